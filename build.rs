@@ -25,7 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         // Most commands have none, and all are moved about.
-        .boxed(".decklog.Command.ordered_by")
+        .boxed(".decklog.Command.requester")
         .codec_path("crate::wire::MessageCodec")
         // Stored pairs and events travel as their encoded bytes (src/wire.rs).
         .extern_path(".mvccpb.KeyValue", "crate::wire::EncodedKeyValue")

@@ -204,14 +204,14 @@ impl Applier {
     }
 
     fn command(&mut self, command: Command) -> Result<Outcome, Failure> {
-        let Command { kind, only_in_term, ordered_by } = command;
+        let Command { kind, only_in_term, requester } = command;
         let Some(kind) = kind else {
             return Err(Rejection::UnknownCommand.into());
         };
         self.check_alarms(&kind)?;
         // Commands that are bound to a term come from the leader itself and have no user.
         if self.tables.auth.is_enabled() && only_in_term == 0 {
-            let identity = ordered_by.map(|by| Identity { user: by.user, revision: by.auth_revision });
+            let identity = requester.map(|by| Identity { user: by.user, revision: by.auth_revision });
             let identity = identity.unwrap_or_default();
             auth::check(&self.tables.auth.now(), &self.tables.leases, &identity, &kind)
                 .map_err(Rejection::Auth)?;

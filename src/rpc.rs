@@ -32,7 +32,7 @@ pub use leader_client::LeaderClient;
 pub use lease::LeaseService;
 pub use lock::LockService;
 pub use maintenance::MaintenanceService;
-pub use queue::Queue;
+pub use queue::WaitQueues;
 pub use quota::Quota;
 pub use snapshot::MAX_SNAPSHOTS;
 pub use watch::{WatchResponses, WatchService};

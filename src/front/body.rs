@@ -66,7 +66,7 @@ impl Framing {
 
 /// A request's body. A message above the limit is refused with the error of Go's gRPC.
 pub struct RequestBody {
-    inner: Requests,
+    inner: RequestMessages,
     framing: Framing,
     max_message_bytes: usize,
     messages: IntCounter,
@@ -118,12 +118,12 @@ impl Body for RequestSource {
 }
 
 /// The messages of a request.
-pub enum Requests {
+pub enum RequestMessages {
     Plain(RequestSource),
     Compressed(Box<Decompressed>),
 }
 
-impl Requests {
+impl RequestMessages {
     pub fn new(inner: RequestSource, is_compressed: bool, max_message_bytes: usize) -> Self {
         if is_compressed {
             Self::Compressed(Box::new(Decompressed::new(inner, max_message_bytes)))
@@ -135,7 +135,7 @@ impl Requests {
 
 impl RequestBody {
     pub fn new(
-        inner: Requests,
+        inner: RequestMessages,
         call: &Call,
         max_message_bytes: usize,
         cancellation: Option<Cancellation>,
@@ -200,8 +200,8 @@ impl Body for RequestBody {
             return self.end();
         }
         let frame = match &mut self.inner {
-            Requests::Plain(inner) => Pin::new(inner).poll_frame(context),
-            Requests::Compressed(inner) => inner.poll_frame(context),
+            RequestMessages::Plain(inner) => Pin::new(inner).poll_frame(context),
+            RequestMessages::Compressed(inner) => inner.poll_frame(context),
         };
         match frame {
             Poll::Ready(Some(Ok(frame))) => {
@@ -221,15 +221,15 @@ impl Body for RequestBody {
 
     fn is_end_stream(&self) -> bool {
         match &self.inner {
-            Requests::Plain(inner) => inner.is_end_stream(),
-            Requests::Compressed(inner) => inner.is_end_stream(),
+            RequestMessages::Plain(inner) => inner.is_end_stream(),
+            RequestMessages::Compressed(inner) => inner.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.inner {
-            Requests::Plain(inner) => inner.size_hint(),
-            Requests::Compressed(_) => SizeHint::default(),
+            RequestMessages::Plain(inner) => inner.size_hint(),
+            RequestMessages::Compressed(_) => SizeHint::default(),
         }
     }
 }

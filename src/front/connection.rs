@@ -21,14 +21,14 @@ use tokio::sync::watch;
 
 use super::body::ResponseBody;
 use super::connection_limits::ConnectionSlot;
-use super::dispatch::{Dispatcher, ResponseFuture, Serves};
+use super::dispatch::{Dispatcher, ListenerServices, ResponseFuture};
 use super::end_signal::EndSignal;
 use super::gateway::UpgradeTask;
 use super::http::text;
 use super::listener::{ConnectionOptions, Security};
-use super::protocol_detection::{self, DetectedProtocol, Rewound};
-use super::write_batching::{BatchedStream, Cork, Output, batch_writes};
-use crate::net::tls::Rejected;
+use super::protocol_detection::{self, DetectedProtocol, RewoundStream};
+use super::write_batching::{BatchedStream, Cork, FlushHandle, batch_writes};
+use crate::net::tls::HandshakeError;
 use crate::net::{DetachedSocket, Socket, Stream};
 use crate::rpc::Caller;
 
@@ -88,7 +88,7 @@ async fn accept_tls(
     };
     match accepted {
         Ok(stream) => return Some(stream),
-        Err(error @ Rejected::Left) => tracing::debug!(remote, %error, "rejected a connection"),
+        Err(error @ HandshakeError::Left) => tracing::debug!(remote, %error, "rejected a connection"),
         Err(error) => tracing::warn!(remote, %error, "rejected a connection"),
     }
     None
@@ -101,7 +101,7 @@ async fn accept_tls(
 pub async fn serve(
     (socket, security): (DetachedSocket, Security),
     slot: &ConnectionSlot,
-    (dispatcher, serves): (Arc<Dispatcher>, Serves),
+    (dispatcher, serves): (Arc<Dispatcher>, ListenerServices),
     options: ConnectionOptions,
     stopping: watch::Receiver<bool>,
 ) -> Result<(), BoxError> {
@@ -134,7 +134,7 @@ pub async fn serve(
 async fn detect_protocol<S: AsyncRead + Unpin>(
     stream: S,
     close_signal: &mut CloseSignal<'_>,
-) -> io::Result<Option<(DetectedProtocol, Rewound<S>)>> {
+) -> io::Result<Option<(DetectedProtocol, RewoundStream<S>)>> {
     tokio::select! {
         biased;
         detected = protocol_detection::detect(stream) => detected.map(Some),
@@ -143,7 +143,7 @@ async fn detect_protocol<S: AsyncRead + Unpin>(
 }
 
 async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
-    (stream, output): (BatchedStream<S>, Output<S>),
+    (stream, output): (BatchedStream<S>, FlushHandle<S>),
     answer: impl Fn(Request<Incoming>) -> ResponseFuture,
     options: ConnectionOptions,
     mut close_signal: CloseSignal<'_>,
@@ -180,7 +180,7 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
 }
 
 async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
-    (stream, output): (BatchedStream<S>, Output<S>),
+    (stream, output): (BatchedStream<S>, FlushHandle<S>),
     answer: impl Fn(Request<Incoming>) -> ResponseFuture,
     mut close_signal: CloseSignal<'_>,
 ) -> Result<(), BoxError> {

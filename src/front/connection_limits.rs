@@ -15,7 +15,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::dispatch::{HttpScope, Serves};
+use super::dispatch::{HttpScope, ListenerServices};
 
 /// File descriptors that clients do not get. The server itself needs about 30, and the two limits below add 20 and 64.
 /// The store needs one for each 64 to 256 MiB.
@@ -122,7 +122,7 @@ impl ConnectionLimits {
 
     /// Waits for a slot for an accepted connection. Logs a warning if none is free. `last_warning` is the time of the last
     /// warning.
-    pub async fn take(&self, serves: Serves, last_warning: &mut Option<Instant>) -> ConnectionSlot {
+    pub async fn take(&self, serves: ListenerServices, last_warning: &mut Option<Instant>) -> ConnectionSlot {
         let is_metrics = !serves.grpc && serves.http == HttpScope::Metrics;
         let is_peer = serves.peer && !serves.grpc;
         let group = match (is_metrics, is_peer) {
@@ -268,7 +268,7 @@ fn now() -> u64 {
 mod tests {
     use super::*;
 
-    const CLIENTS: Serves = Serves { grpc: true, http: HttpScope::All, peer: false };
+    const CLIENTS: ListenerServices = ListenerServices { grpc: true, http: HttpScope::All, peer: false };
 
     /// The connections that are asked to close, in order, if `milliseconds` pass.
     fn asked(connection_limits: &ConnectionLimits, open: &[ConnectionSlot], milliseconds: u64) -> Vec<usize> {

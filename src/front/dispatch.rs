@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tonic::Status;
 use tower_service::Service;
 
-use super::body::{RequestBody, RequestSource, Requests, ResponseBody};
+use super::body::{RequestBody, RequestMessages, RequestSource, ResponseBody};
 use super::end_signal::EndSignal;
 use super::gateway;
 use super::handlers::{self, Services};
@@ -34,7 +34,7 @@ use crate::peers::PeerService;
 use crate::rpc::{CallContext, Caller};
 use crate::wire::Reply;
 use crate::wire::peer::peer_server::PeerServer;
-use options::{ENCODING, Options, Refusal};
+use options::{CallOptions, CallRefusal, ENCODING};
 
 pub use call::Call;
 pub use cancellation::Cancellation;
@@ -52,7 +52,7 @@ const CALLS_WITHOUT_END: [&str; 4] = [
     "/v3electionpb.Election/Observe",
 ];
 
-impl Serves {
+impl ListenerServices {
     /// Adds what is served for another URL of the same address.
     pub fn add(&mut self, other: Self) {
         self.grpc |= other.grpc;
@@ -68,7 +68,7 @@ impl Serves {
 
 /// The services of a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Serves {
+pub struct ListenerServices {
     /// The gRPC services for clients.
     pub grpc: bool,
     pub http: HttpScope,
@@ -120,7 +120,7 @@ impl Dispatcher {
     pub fn call(
         self: Arc<Self>,
         request: Request<Incoming>,
-        serves: Serves,
+        serves: ListenerServices,
         caller: &Arc<Caller>,
     ) -> ResponseFuture {
         let is_grpc = is_grpc(&request);
@@ -152,7 +152,11 @@ impl Dispatcher {
         response.map(ResponseBody::uncounted)
     }
 
-    async fn http(self: Arc<Self>, request: Request<Incoming>, serves: Serves) -> Response<ResponseBody> {
+    async fn http(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        serves: ListenerServices,
+    ) -> Response<ResponseBody> {
         if serves.peer
             && let Some(answer) = self.peer_http.answer(&request)
         {
@@ -175,7 +179,7 @@ impl Dispatcher {
         let has_no_end = rpc.kind == RpcKind::BidiStream || CALLS_WITHOUT_END.contains(&path);
         let guard = if has_no_end { InFlight::uncounted() } else { self.in_flight.enter() };
         let call = Call::begin(self.metrics.clone(), rpc, guard);
-        let Options { timeout, is_compressed, wants_leader, .. } = match self.options(&request, &call) {
+        let CallOptions { timeout, is_compressed, wants_leader, .. } = match self.options(&request, &call) {
             Ok(options) => options,
             Err(refusal) => {
                 call.ended_with(refusal.status.code());
@@ -188,7 +192,7 @@ impl Dispatcher {
         let request_cancellation = has_no_end.then(stream_cancellation);
         let max_message_bytes = self.max_message_bytes();
         let mut request = request.map(|body| {
-            let requests = Requests::new(body, is_compressed, max_message_bytes);
+            let requests = RequestMessages::new(body, is_compressed, max_message_bytes);
             RequestBody::new(requests, &call, max_message_bytes, request_cancellation)
         });
         let token = self.services.auth.guard.auth.is_enabled().then(|| token_of(request.headers())).flatten();
@@ -239,8 +243,12 @@ impl Dispatcher {
     }
 
     /// Reads and checks the options in a call's headers, in etcd's order.
-    fn options<'a>(&self, request: &'a Request<RequestSource>, call: &Call) -> Result<Options<'a>, Refusal> {
-        let options = Options::of(request.headers())?;
+    fn options<'a>(
+        &self,
+        request: &'a Request<RequestSource>,
+        call: &Call,
+    ) -> Result<CallOptions<'a>, CallRefusal> {
+        let options = CallOptions::of(request.headers())?;
         self.check_learner(request.uri().path())?;
         let version = options.version.map_or(Ok("unknown"), |value| std::str::from_utf8(value.as_bytes()));
         let version = version.map_err(|error| {
@@ -273,7 +281,7 @@ fn token_of(headers: &HeaderMap) -> Option<String> {
     Some(token.strip_prefix("Bearer ").unwrap_or(token).to_owned())
 }
 
-fn refuse(Refusal { status, http }: Refusal) -> Response<ResponseBody> {
+fn refuse(CallRefusal { status, http }: CallRefusal) -> Response<ResponseBody> {
     let mut response = status.into_http().map(|_: tonic::body::Body| ResponseBody::Http(Full::default()));
     *response.status_mut() = http;
     response

@@ -19,7 +19,7 @@ use crate::mvcc::Reader;
 use crate::version::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::wire::etcdserverpb::{AlarmType, RangeRequest};
 
-pub use access::Access;
+pub use access::HttpAccess;
 pub(super) use access::allow_origin;
 pub(super) use paths::path;
 
@@ -38,7 +38,7 @@ pub struct HttpEndpoints {
     pub alarms: Alarms,
     pub metrics: Metrics,
     pub sample: Sample,
-    pub access: Access,
+    pub access: HttpAccess,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::connection;
 use super::connection_limits::{ConnectionLimits, ConnectionSlot};
-use super::dispatch::{Dispatcher, Serves};
+use super::dispatch::{Dispatcher, ListenerServices};
 use crate::net::{self, DetachedSocket, Tls};
 use crate::reply_queue::ReplyQueue;
 
@@ -22,9 +22,9 @@ const FIRST_BACK_OFF: Duration = Duration::from_millis(10);
 const MAX_BACK_OFF: Duration = Duration::from_secs(1);
 
 /// A socket, and what it serves.
-pub struct Listener {
+pub struct ServiceListener {
     pub socket: net::Listener,
-    pub serves: Serves,
+    pub serves: ListenerServices,
     pub security: Security,
 }
 
@@ -56,16 +56,16 @@ pub struct ConnectionOptions {
 
 /// An accepted connection on its way to a worker. Its socket has no runtime yet, so that the worker can register it
 /// with its own.
-pub struct Accepted {
+pub struct AcceptedConnection {
     socket: DetachedSocket,
-    serves: Serves,
+    serves: ListenerServices,
     security: Security,
     slot: ConnectionSlot,
 }
 
 /// Accepts connections until the server stops, and gives them to the workers in turn.
 pub async fn accept(
-    Listener { socket, serves, security }: Listener,
+    ServiceListener { socket, serves, security }: ServiceListener,
     workers: Arc<Workers>,
     connection_limits: ConnectionLimits,
     mut stopping: watch::Receiver<bool>,
@@ -80,7 +80,7 @@ pub async fn accept(
         let next = async {
             let socket = listener.accept().await?;
             let slot = connection_limits.take(serves, &mut last_warning).await;
-            workers.assign(Accepted { socket, serves, security: security.clone(), slot }).await;
+            workers.assign(AcceptedConnection { socket, serves, security: security.clone(), slot }).await;
             Ok::<_, io::Error>(())
         };
         let accepted = tokio::select! {
@@ -100,19 +100,19 @@ pub async fn accept(
 
 /// The queues of the worker threads.
 pub struct Workers {
-    queues: Vec<mpsc::Sender<Accepted>>,
+    queues: Vec<mpsc::Sender<AcceptedConnection>>,
     next: AtomicUsize,
 }
 
 impl Workers {
     /// Creates the queues of `count` workers, and returns their receiving ends.
-    pub fn new(count: usize) -> (Self, Vec<mpsc::Receiver<Accepted>>) {
+    pub fn new(count: usize) -> (Self, Vec<mpsc::Receiver<AcceptedConnection>>) {
         let (queues, ends) = (0..count).map(|_| mpsc::channel(MAX_QUEUED_CONNECTIONS)).unzip();
         (Self { queues, next: AtomicUsize::new(0) }, ends)
     }
 
     /// Waits if the worker's queue is full. Meanwhile, further connections wait in the system's backlog.
-    async fn assign(&self, accepted: Accepted) {
+    async fn assign(&self, accepted: AcceptedConnection) {
         let slot = self.next.fetch_add(1, Ordering::Relaxed) % self.queues.len();
         // This fails only when the worker has ended, because the server stops.
         drop(self.queues[slot].send(accepted).await);
@@ -121,7 +121,7 @@ impl Workers {
 
 /// Serves the connections of one queue on the current runtime. After the server's stop, it waits until they are closed.
 pub async fn serve(
-    mut connections: mpsc::Receiver<Accepted>,
+    mut connections: mpsc::Receiver<AcceptedConnection>,
     dispatcher: Arc<Dispatcher>,
     options: ConnectionOptions,
     stopping: watch::Receiver<bool>,
@@ -135,7 +135,7 @@ pub async fn serve(
             accepted = connections.recv() => accepted,
             _ = told.wait_for(|stopping| *stopping) => None,
         };
-        let Some(Accepted { socket, serves, security, slot }) = accepted else {
+        let Some(AcceptedConnection { socket, serves, security, slot }) = accepted else {
             break;
         };
         let (dispatcher, stopping, open) = (dispatcher.clone(), stopping.clone(), open.clone());

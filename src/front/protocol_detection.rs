@@ -31,7 +31,7 @@ pub enum DetectedProtocol {
 ///
 /// # Errors
 /// If the connection closes or breaks before.
-pub async fn detect<T: AsyncRead + Unpin>(mut inner: T) -> io::Result<(DetectedProtocol, Rewound<T>)> {
+pub async fn detect<T: AsyncRead + Unpin>(mut inner: T) -> io::Result<(DetectedProtocol, RewoundStream<T>)> {
     let mut read = Vec::with_capacity(HTTP2_PREFACE.len());
     loop {
         let detected = match PREFACES.iter().find(|(preface, _)| preface.starts_with(&read)) {
@@ -44,7 +44,10 @@ pub async fn detect<T: AsyncRead + Unpin>(mut inner: T) -> io::Result<(DetectedP
             } else {
                 AuthorityFilter::unchecked(read)
             };
-            return Ok((detected, Rewound { authority_filter: Some(Box::new(authority_filter)), inner }));
+            return Ok((
+                detected,
+                RewoundStream { authority_filter: Some(Box::new(authority_filter)), inner },
+            ));
         }
         let mut piece = [0; 24];
         let wanted = piece.len() - read.len();
@@ -57,26 +60,26 @@ pub async fn detect<T: AsyncRead + Unpin>(mut inner: T) -> io::Result<(DetectedP
 }
 
 /// A transport whose first bytes can be read again.
-pub struct Rewound<T> {
+pub struct RewoundStream<T> {
     /// `None` if all further bytes are read straight from `inner`.
     authority_filter: Option<Box<AuthorityFilter>>,
     inner: T,
 }
 
-impl<T> Rewound<T> {
+impl<T> RewoundStream<T> {
     /// The transport without its first bytes, which are not needed after the detection.
     pub fn into_inner(self) -> T {
         self.inner
     }
 }
 
-impl<T: Cork> Cork for Rewound<T> {
+impl<T: Cork> Cork for RewoundStream<T> {
     fn cork(&self, holds_back: bool) -> io::Result<()> {
         self.inner.cork(holds_back)
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Rewound<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for RewoundStream<T> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -100,7 +103,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Rewound<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Rewound<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for RewoundStream<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

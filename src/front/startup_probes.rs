@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::http::{HttpResponse, metrics_answer, path, plain};
-use super::listener::{Listener, Security};
+use super::listener::{Security, ServiceListener};
 use crate::metrics::Metrics;
 use crate::net::{Acceptor, Socket, Stream};
 
@@ -39,11 +39,11 @@ impl StartupProbes {
     ///
     /// # Errors
     /// If the system refuses a thread or a file descriptor.
-    pub fn begin(listeners: &[Listener], metrics: &Metrics) -> io::Result<Self> {
+    pub fn begin(listeners: &[ServiceListener], metrics: &Metrics) -> io::Result<Self> {
         let (until, over) = watch::channel(());
         let for_probes = listeners.iter().filter(|listener| listener.serves.is_for_probes());
-        let listeners = for_probes.map(|Listener { socket, serves, security }| {
-            Ok(Listener { socket: socket.try_clone()?, serves: *serves, security: security.clone() })
+        let listeners = for_probes.map(|ServiceListener { socket, serves, security }| {
+            Ok(ServiceListener { socket: socket.try_clone()?, serves: *serves, security: security.clone() })
         });
         let listeners: Vec<_> = listeners.collect::<io::Result<_>>()?;
         if !listeners.is_empty() {
@@ -55,10 +55,10 @@ impl StartupProbes {
     }
 }
 
-async fn serve(listeners: Vec<Listener>, metrics: Metrics, over: watch::Receiver<()>) {
+async fn serve(listeners: Vec<ServiceListener>, metrics: Metrics, over: watch::Receiver<()>) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS as usize));
     let mut accepting = JoinSet::new();
-    for Listener { socket, security, .. } in listeners {
+    for ServiceListener { socket, security, .. } in listeners {
         match socket.attach() {
             Ok(socket) => {
                 let socket = (socket, security);

@@ -67,11 +67,11 @@ pub struct BatchedStream<S>(Arc<Mutex<WriteBatch<S>>>);
 
 /// The handle that writes the buffer out. The lock is needed because the protocol's code owns the other handle. Both
 /// live in one task, so there is never a wait for it.
-pub struct Output<S>(Arc<Mutex<WriteBatch<S>>>);
+pub struct FlushHandle<S>(Arc<Mutex<WriteBatch<S>>>);
 
 /// Creates both handles of a stream. `sleeps`: whether the thread may sleep briefly during long writes. False if other
 /// work of the thread must not wait.
-pub fn batch_writes<S>(stream: S, sleeps: bool) -> (BatchedStream<S>, Output<S>) {
+pub fn batch_writes<S>(stream: S, sleeps: bool) -> (BatchedStream<S>, FlushHandle<S>) {
     let shared = Arc::new(Mutex::new(WriteBatch {
         stream,
         sleeps,
@@ -83,10 +83,10 @@ pub fn batch_writes<S>(stream: S, sleeps: bool) -> (BatchedStream<S>, Output<S>)
         is_over: false,
         is_corked: false,
     }));
-    (BatchedStream(shared.clone()), Output(shared))
+    (BatchedStream(shared.clone()), FlushHandle(shared))
 }
 
-impl<S: AsyncWrite + Cork + Unpin> Output<S> {
+impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
     /// Runs a connection's future, and writes the buffer after each turn.
     ///
     /// # Errors
@@ -210,7 +210,7 @@ impl<S: AsyncWrite + Cork + Unpin> AsyncWrite for BatchedStream<S> {
         true
     }
 
-    /// Does nothing, because `Output::drive` flushes at the end of the turn.
+    /// Does nothing, because `FlushHandle::drive` flushes at the end of the turn.
     fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

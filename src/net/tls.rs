@@ -29,12 +29,12 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use super::socket::Socket;
 use super::stream::Stream;
 use crate::config::{Identity, KeyPair, NamedFile, Protocol, TlsConfig};
+pub use accept::HandshakeError;
 use accept::Handshakes;
-pub use accept::Rejected;
 pub use arguments::TlsArguments;
 pub use certificate::Certificate;
 use certificate::without_leading_zeros;
-use verify::{ClientVerifier, Rules, ServerVerifier, Trusted};
+use verify::{ClientVerifier, Rules, ServerVerifier, TrustedCas};
 
 /// Why a file cannot be used, in one line that names the file.
 #[derive(Debug, thiserror::Error)]
@@ -201,7 +201,7 @@ impl Credentials {
 fn client(
     config: &TlsConfig,
     provider: &Arc<CryptoProvider>,
-    (trusted, rules): (Arc<Trusted>, Arc<Rules>),
+    (trusted, rules): (Arc<TrustedCas>, Arc<Rules>),
     shown: Option<&KeyPair>,
     own: &mut Vec<(String, Certificate)>,
 ) -> Result<ClientConfig, Error> {
@@ -273,12 +273,12 @@ fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
 }
 
 /// The CAs in the configured file, or else those of the system, as in Go.
-fn trusted(config: &TlsConfig) -> Result<Trusted, Error> {
+fn trusted(config: &TlsConfig) -> Result<TrustedCas, Error> {
     let mut store = RootCertStore::empty();
     let Some(file) = &config.trusted_ca else {
         // The system may have no CAs, or some that cannot be read. Those are not trusted.
         store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        return Ok(Trusted { store: Arc::new(store), certificates: Vec::new() });
+        return Ok(TrustedCas { store: Arc::new(store), certificates: Vec::new() });
     };
     let certificates = files::certificates(file)?;
     for (place, certificate) in certificates.iter().enumerate() {
@@ -288,7 +288,7 @@ fn trusted(config: &TlsConfig) -> Result<Trusted, Error> {
             reason: error.to_string(),
         })?;
     }
-    Ok(Trusted { store: Arc::new(store), certificates })
+    Ok(TrustedCas { store: Arc::new(store), certificates })
 }
 
 fn revoked(file: Option<&NamedFile>) -> Result<std::collections::BTreeSet<Vec<u8>>, Error> {

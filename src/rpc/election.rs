@@ -7,7 +7,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::queue::{Queue, pair};
+use super::queue::{WaitQueues, pair};
 use crate::ids::Revision;
 use crate::watch::WatchOptions;
 use crate::wire::v3electionpb as pb;
@@ -19,7 +19,7 @@ const MAX_QUEUED_LEADERS: usize = 16;
 
 /// The election service. Cheap to clone.
 #[derive(Clone)]
-pub struct ElectionService(pub Queue);
+pub struct ElectionService(pub WaitQueues);
 
 type Leader = Result<pb::LeaderResponse, Status>;
 

@@ -16,7 +16,7 @@ use crate::client_error::ClientError;
 use crate::command::{AuthChange, Command, Kind};
 use crate::consensus::Handle;
 use crate::lease::Leases;
-use crate::wire::log::{Login, Orderer, auth_change::Kind as Change};
+use crate::wire::log::{Login, Requester, auth_change::Kind as Change};
 
 /// Random letters in a simple token, as in etcd.
 const TOKEN_LETTERS: usize = 16;
@@ -155,8 +155,8 @@ impl Guard {
             let identity = self.identify(extensions).await.map_err(ClientError::from)?;
             self.check_twice(|users| auth::check(users, &self.leases, &identity, &kind)).await?;
             let Identity { user, revision } = identity;
-            let ordered_by = Some(Box::new(Orderer { user, auth_revision: revision }));
-            Ok(Command { ordered_by, ..kind.into() })
+            let requester = Some(Box::new(Requester { user, auth_revision: revision }));
+            Ok(Command { requester, ..kind.into() })
         })
         .await
     }

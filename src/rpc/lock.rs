@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
-use super::queue::Queue;
+use super::queue::WaitQueues;
 use crate::wire::etcdserverpb::DeleteRangeRequest;
 use crate::wire::etcdserverpb::kv_server::Kv;
 use crate::wire::v3lockpb as pb;
@@ -11,7 +11,7 @@ use crate::wire::v3lockpb::lock_server::Lock;
 
 /// The lock service. Cheap to clone.
 #[derive(Clone)]
-pub struct LockService(pub Queue);
+pub struct LockService(pub WaitQueues);
 
 #[tonic::async_trait]
 impl Lock for LockService {

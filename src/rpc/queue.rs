@@ -29,7 +29,7 @@ const LEASE_SECONDS: i64 = 60;
 
 /// The queues of the lock and election services. Cheap to clone.
 #[derive(Clone)]
-pub struct Queue {
+pub struct WaitQueues {
     pub kv: KvService,
     pub lease: LeaseService,
     pub hub: HubHandle,
@@ -39,7 +39,7 @@ pub struct Queue {
 
 /// A client's place in the queue. Dropping it deletes its key, because the client has gone. `keep` prevents that.
 pub struct Ticket {
-    queue: Queue,
+    queue: WaitQueues,
     pub key: Bytes,
     pub lease: i64,
     /// Create revision of the key.
@@ -86,7 +86,7 @@ fn has_create_revision(key: &Bytes, create_revision: i64) -> pb::Compare {
     }
 }
 
-impl Queue {
+impl WaitQueues {
     /// Creates a queue that acts for the caller of this request.
     pub fn for_request<M>(&self, request: Request<M>) -> (Self, M) {
         let (_, extensions, message) = request.into_parts();

@@ -15,8 +15,8 @@ use super::restore_store::restore_store;
 use crate::config::{BindAddress, Config, InitialMember, ListenConfig, UrlError};
 use crate::consensus::{self, BEGINNING, Node, NodeOptions, RaftLog};
 use crate::datadir::{DataDir, MemberIdentity};
-use crate::front::dispatch::{HttpScope, Serves};
-use crate::front::listener::{Listener, Security};
+use crate::front::dispatch::{HttpScope, ListenerServices};
+use crate::front::listener::{Security, ServiceListener};
 use crate::ids::{LogIndex, LogPosition, MemberId};
 use crate::members::Membership;
 use crate::metrics::Metrics;
@@ -58,16 +58,16 @@ pub struct Opened {
 ///
 /// # Errors
 /// `Url`, `Listen`, `ListenTwice`.
-pub fn listeners(config: &ListenConfig, server_tls: &ServerTls) -> Result<Vec<Listener>, Error> {
+pub fn listeners(config: &ListenConfig, server_tls: &ServerTls) -> Result<Vec<ServiceListener>, Error> {
     let has_http_urls = !config.client_http.is_empty();
-    let client = Serves {
+    let client = ListenerServices {
         grpc: true,
         http: if has_http_urls { HttpScope::None } else { HttpScope::All },
         peer: false,
     };
-    let http = Serves { grpc: false, http: HttpScope::All, peer: false };
-    let metrics = Serves { grpc: false, http: HttpScope::Metrics, peer: false };
-    let peer = Serves { grpc: false, http: HttpScope::None, peer: true };
+    let http = ListenerServices { grpc: false, http: HttpScope::All, peer: false };
+    let metrics = ListenerServices { grpc: false, http: HttpScope::Metrics, peer: false };
+    let peer = ListenerServices { grpc: false, http: HttpScope::None, peer: true };
     let wanted = [
         (&config.client, client),
         (&config.client_http, http),
@@ -75,7 +75,7 @@ pub fn listeners(config: &ListenConfig, server_tls: &ServerTls) -> Result<Vec<Li
         (&config.peer, peer),
     ];
     // URLs with the same address share one socket. It serves what each of them needs.
-    let mut addresses: BTreeMap<BindAddress, (Serves, Security)> = BTreeMap::new();
+    let mut addresses: BTreeMap<BindAddress, (ListenerServices, Security)> = BTreeMap::new();
     for (urls, serves) in wanted {
         for url in urls {
             let security = match (url.is_secure(), serves.peer) {
@@ -104,7 +104,7 @@ pub fn listeners(config: &ListenConfig, server_tls: &ServerTls) -> Result<Vec<Li
     let options = BindOptions { all: &all, reuse_port: config.reuse_port };
     let listeners = addresses.into_iter().map(|(address, (serves, security))| {
         let socket = bind(&address, options).map_err(|source| unbound(address, &all, source))?;
-        Ok(Listener { socket, serves, security })
+        Ok(ServiceListener { socket, serves, security })
     });
     listeners.collect()
 }

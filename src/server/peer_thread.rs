@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::thread_runtime::ThreadRuntime;
 use crate::front::connection_limits::ConnectionLimits;
 use crate::front::dispatch::Dispatcher;
-use crate::front::listener::{self, ConnectionOptions, Listener, Workers};
+use crate::front::listener::{self, ConnectionOptions, ServiceListener, Workers};
 use crate::yielding;
 
 /// The thread's runtime, before the thread starts.
@@ -19,7 +19,7 @@ pub struct PeerThread(ThreadRuntime);
 
 /// The thread's listeners, and how to serve them.
 pub struct PeerServing {
-    pub listeners: Vec<Listener>,
+    pub listeners: Vec<ServiceListener>,
     pub dispatcher: Arc<Dispatcher>,
     pub options: ConnectionOptions,
     pub connection_limits: ConnectionLimits,

@@ -31,9 +31,9 @@ use crate::datadir::DataDir;
 use crate::front::connection_limits::ConnectionLimits;
 use crate::front::dispatch::Dispatcher;
 use crate::front::handlers::Services;
-use crate::front::http::{Access, HttpEndpoints};
+use crate::front::http::{HttpAccess, HttpEndpoints};
 use crate::front::in_flight::InFlight;
-use crate::front::listener::{self, ConnectionOptions, Listener, Workers};
+use crate::front::listener::{self, ConnectionOptions, ServiceListener, Workers};
 use crate::front::peer_http::PeerEndpoints;
 use crate::ids::{MemberId, Revision};
 use crate::leader::Leader;
@@ -210,7 +210,7 @@ impl Stages {
     pub async fn serve(
         mut self,
         config: &Config,
-        listeners: Vec<Listener>,
+        listeners: Vec<ServiceListener>,
         connection_limits: ConnectionLimits,
     ) -> Result<RunningServer, Error> {
         let (stop, stopping) = watch::channel(false);
@@ -327,7 +327,7 @@ impl Stages {
             alarms: self.tables.alarms.clone(),
             metrics: self.metrics.clone(),
             sample,
-            access: Access::new(&config.listen.origins, &config.listen.hosts),
+            access: HttpAccess::new(&config.listen.origins, &config.listen.hosts),
         };
         let peer = PeerService {
             peers: self.peers.clone(),
@@ -457,7 +457,7 @@ impl Stages {
         };
         let hub = self.watches.clone();
         let queue =
-            rpc::Queue { kv: kv.clone(), lease: lease.clone(), hub, extensions: Extensions::default() };
+            rpc::WaitQueues { kv: kv.clone(), lease: lease.clone(), hub, extensions: Extensions::default() };
         Services {
             kv,
             watch,

@@ -17,7 +17,7 @@ const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 /// `GET http://x/` as the whole of stream 1. Except for the host, the fields come from HPACK's static table.
 const CALL: &[u8] = &[0, 0, 6, 1, 5, 0, 0, 0, 1, 0x82, 0x84, 0x86, 0x41, 1, b'x'];
 const PING: u8 = 6;
-const METRICS: Serves = Serves { grpc: false, http: HttpScope::Metrics, peer: false };
+const METRICS: ListenerServices = ListenerServices { grpc: false, http: HttpScope::Metrics, peer: false };
 const OPTIONS: ConnectionOptions = ConnectionOptions {
     max_concurrent_streams: 100,
     keepalive_interval: Duration::from_secs(7200),

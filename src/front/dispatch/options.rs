@@ -14,7 +14,7 @@ const SHORTEST_TIMEOUT: Duration = Duration::from_micros(1);
 
 /// See the module.
 #[derive(Default)]
-pub struct Options<'a> {
+pub struct CallOptions<'a> {
     /// How long the client waits for the end of the call.
     pub timeout: Option<Duration>,
     /// Requests are compressed by gzip, and so are the answers.
@@ -26,23 +26,23 @@ pub struct Options<'a> {
 }
 
 /// The response to a call that does not run.
-pub struct Refusal {
+pub struct CallRefusal {
     pub status: Status,
     pub http: StatusCode,
 }
 
-impl From<Status> for Refusal {
+impl From<Status> for CallRefusal {
     fn from(status: Status) -> Self {
         Self { status, http: StatusCode::OK }
     }
 }
 
-impl<'a> Options<'a> {
+impl<'a> CallOptions<'a> {
     /// Reads the headers in one pass. A call has few, so a lookup for each option would cost more.
     ///
     /// # Errors
     /// If the timeout is over or malformed, or the compression is unknown.
-    pub fn of(headers: &'a HeaderMap) -> Result<Self, Refusal> {
+    pub fn of(headers: &'a HeaderMap) -> Result<Self, CallRefusal> {
         let mut options = Self::default();
         let mut encoding = None;
         for (name, value) in headers {
@@ -71,9 +71,9 @@ impl<'a> Options<'a> {
 }
 
 /// Up to eight digits and a unit.
-fn read_timeout(value: &HeaderValue) -> Result<Duration, Refusal> {
+fn read_timeout(value: &HeaderValue) -> Result<Duration, CallRefusal> {
     let text = String::from_utf8_lossy(value.as_bytes());
-    let malformed = |reason: String| Refusal {
+    let malformed = |reason: String| CallRefusal {
         status: Status::internal(format!("malformed grpc-timeout: {reason}")),
         http: StatusCode::BAD_REQUEST,
     };

@@ -14,7 +14,7 @@ const ANY: &str = "*";
 
 /// See the module. Cheap to clone.
 #[derive(Clone)]
-pub struct Access {
+pub struct HttpAccess {
     origins: Arc<[String]>,
     hosts: Arc<[String]>,
 }
@@ -23,7 +23,7 @@ fn allows(list: &[String], name: &str) -> bool {
     list.is_empty() || list.iter().any(|allowed| allowed == ANY || allowed == name)
 }
 
-impl Access {
+impl HttpAccess {
     pub fn new(origins: &[String], hosts: &[String]) -> Self {
         Self { origins: origins.into(), hosts: hosts.into() }
     }
@@ -74,9 +74,9 @@ mod tests {
     #[test]
     fn only_listed_origins_and_hosts_are_allowed() {
         let list = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
-        let some = Access::new(&list(&["https://a.example"]), &list(&["store.example", "::1"]));
-        let all = Access::new(&list(&["*"]), &[]);
-        let origin = |access: &Access, name: &'static str| {
+        let some = HttpAccess::new(&list(&["https://a.example"]), &list(&["store.example", "::1"]));
+        let all = HttpAccess::new(&list(&["*"]), &[]);
+        let origin = |access: &HttpAccess, name: &'static str| {
             let asked = HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(name))]);
             access.origin(&asked).map(|value| value.to_str().expect("origin is text").to_owned())
         };

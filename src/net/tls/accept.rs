@@ -28,7 +28,7 @@ const HANDSHAKE: u8 = 0x16;
 
 /// Why a connection was refused, in one line for operators, with the remedy.
 #[derive(Debug, thiserror::Error)]
-pub enum Rejected {
+pub enum HandshakeError {
     /// A probe of the port, or a member that uses another connection. A client that refuses this server's certificate
     /// sends an alert instead.
     #[error("the client closed the connection during the TLS handshake")]
@@ -98,26 +98,26 @@ impl Tls {
     /// Does the server's side of the handshake. With `takes_plain`, clients without TLS are accepted, too.
     ///
     /// # Errors
-    /// See `Rejected`.
-    pub async fn accept(&self, socket: Socket, takes_plain: bool) -> Result<Stream, Rejected> {
+    /// See `HandshakeError`.
+    pub async fn accept(&self, socket: Socket, takes_plain: bool) -> Result<Stream, HandshakeError> {
         let (number, end) = self.0.handshakes.begin();
         let _open = OpenHandshake(&self.0.handshakes, number);
         tokio::select! {
             accepted = timeout(TIMEOUT, self.handshake(socket, takes_plain)) => {
-                accepted.map_err(|_elapsed| Rejected::TooSlow)?
+                accepted.map_err(|_elapsed| HandshakeError::TooSlow)?
             }
-            () = end.notified() => Err(Rejected::Crowded),
+            () = end.notified() => Err(HandshakeError::Crowded),
         }
     }
 
-    async fn handshake(&self, socket: Socket, takes_plain: bool) -> Result<Stream, Rejected> {
-        let first = socket.first_byte().await.map_err(rejected)?.ok_or(Rejected::Left)?;
+    async fn handshake(&self, socket: Socket, takes_plain: bool) -> Result<Stream, HandshakeError> {
+        let first = socket.first_byte().await.map_err(rejected)?.ok_or(HandshakeError::Left)?;
         if first != HANDSHAKE {
-            return if takes_plain { Ok(Stream::Plain(socket)) } else { Err(Rejected::PlainText) };
+            return if takes_plain { Ok(Stream::Plain(socket)) } else { Err(HandshakeError::PlainText) };
         }
         let remote = socket.remote();
         let Some(server) = self.0.current.load().server.clone() else {
-            return Err(Rejected::Other(io::Error::other("this server has no certificate")));
+            return Err(HandshakeError::Other(io::Error::other("this server has no certificate")));
         };
         let accepted = TlsAcceptor::from(server).accept(socket).into_fallible().await;
         let stream = match accepted {
@@ -149,34 +149,34 @@ async fn let_client_read_alert(mut socket: Socket) {
     }
 }
 
-fn rejected(error: io::Error) -> Rejected {
+fn rejected(error: io::Error) -> HandshakeError {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
     match inner {
-        Some(TlsError::InvalidMessage(InvalidMessage::InvalidContentType)) => Rejected::PlainText,
-        Some(TlsError::NoCertificatesPresented) => Rejected::NoCertificate,
+        Some(TlsError::InvalidMessage(InvalidMessage::InvalidContentType)) => HandshakeError::PlainText,
+        Some(TlsError::NoCertificatesPresented) => HandshakeError::NoCertificate,
         Some(TlsError::InvalidCertificate(fault)) => match fault {
-            CertificateError::UnknownIssuer => Rejected::UnknownAuthority,
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => Rejected::Expired,
+            CertificateError::UnknownIssuer => HandshakeError::UnknownAuthority,
+            CertificateError::Expired | CertificateError::ExpiredContext { .. } => HandshakeError::Expired,
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                Rejected::NotYetValid
+                HandshakeError::NotYetValid
             }
-            CertificateError::Revoked => Rejected::Revoked,
+            CertificateError::Revoked => HandshakeError::Revoked,
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-                Rejected::Usage
+                HandshakeError::Usage
             }
-            CertificateError::Other(why) => Rejected::NotAllowed(why.0.to_string()),
-            _ => Rejected::Other(error),
+            CertificateError::Other(why) => HandshakeError::NotAllowed(why.0.to_string()),
+            _ => HandshakeError::Other(error),
         },
         Some(TlsError::AlertReceived(alert)) => match alert {
             AlertDescription::UnknownCA
             | AlertDescription::BadCertificate
             | AlertDescription::CertificateUnknown
-            | AlertDescription::CertificateExpired => Rejected::NotTrusted(format!("{alert:?}")),
-            _ => Rejected::Other(error),
+            | AlertDescription::CertificateExpired => HandshakeError::NotTrusted(format!("{alert:?}")),
+            _ => HandshakeError::Other(error),
         },
         None if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
-            Rejected::Left
+            HandshakeError::Left
         }
-        _ => Rejected::Other(error),
+        _ => HandshakeError::Other(error),
     }
 }

@@ -21,15 +21,16 @@ pub struct Certificate {
 /// The bytes are not a certificate.
 #[derive(Debug, thiserror::Error)]
 #[error("it is not a certificate: {0}")]
-pub struct Unreadable(String);
+pub struct InvalidCertificate(String);
 
 impl Certificate {
     /// # Errors
     /// When the bytes are not a certificate.
-    pub fn read(der: &[u8]) -> Result<Self, Unreadable> {
+    pub fn read(der: &[u8]) -> Result<Self, InvalidCertificate> {
         let (_, certificate) =
-            X509Certificate::from_der(der).map_err(|error| Unreadable(error.to_string()))?;
-        let names = certificate.subject_alternative_name().map_err(|error| Unreadable(error.to_string()))?;
+            X509Certificate::from_der(der).map_err(|error| InvalidCertificate(error.to_string()))?;
+        let names =
+            certificate.subject_alternative_name().map_err(|error| InvalidCertificate(error.to_string()))?;
         let names = names.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
         let dns_names = names.iter().filter_map(|name| match name {
             GeneralName::DNSName(name) => Some((*name).to_owned()),

@@ -23,7 +23,7 @@ use crate::config::Allowed;
 
 /// The trusted CAs.
 #[derive(Debug)]
-pub struct Trusted {
+pub struct TrustedCas {
     pub store: Arc<RootCertStore>,
     pub certificates: Vec<CertificateDer<'static>>,
 }
@@ -74,7 +74,7 @@ enum Usage {
     Server,
 }
 
-impl Trusted {
+impl TrustedCas {
     /// webpki refuses a certificate that is marked as a CA, as `openssl req -x509` marks its own. Go accepts it. So
     /// does this function, if the certificate is trusted itself or signed by a trusted CA. It refuses a certificate
     /// with anything that it cannot check.
@@ -115,7 +115,7 @@ fn has_signed(ca: &CertificateDer<'_>, certificate: &X509Certificate<'_>) -> boo
 #[derive(Debug)]
 pub struct ClientVerifier {
     chains: Arc<dyn ClientCertVerifier>,
-    trusted: Arc<Trusted>,
+    trusted: Arc<TrustedCas>,
     rules: Arc<Rules>,
 }
 
@@ -124,7 +124,7 @@ impl ClientVerifier {
     /// When there is no trusted CA.
     pub fn new(
         provider: &Arc<CryptoProvider>,
-        trusted: Arc<Trusted>,
+        trusted: Arc<TrustedCas>,
         rules: Arc<Rules>,
     ) -> Result<Arc<Self>, VerifierBuilderError> {
         let chains =
@@ -178,7 +178,7 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 pub struct ServerVerifier {
     pub algorithms: WebPkiSupportedAlgorithms,
-    pub trusted: Arc<Trusted>,
+    pub trusted: Arc<TrustedCas>,
     pub rules: Arc<Rules>,
     /// Accepts every certificate. Members with self-signed ones cannot check each other's.
     pub trusts_all: bool,
