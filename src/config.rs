@@ -33,7 +33,7 @@ pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
 pub use ids::new_member as new_member_id;
 pub use setting::Setting;
 pub use signing::{SIGNING_METHODS, SigningKind, SigningMethod};
-pub use tls::{Allowed, Identity, KeyPair, NamedFile, Protocol, TlsConfig};
+pub use tls::{AllowedNames, CertificateSource, KeyPair, NamedFile, Protocol, TlsConfig};
 pub use url::{BindAddress, Url, UrlError};
 
 /// The configuration of a server.

@@ -19,9 +19,9 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 use crate::config::LogConfig;
 use journal::Journal;
-use line::{Format, Origin};
-use output::{LogFile, Output};
-use queue::Queue;
+use line::{LineFormat, Origin};
+use output::{LogFile, LogOutput};
+use queue::LineQueue;
 
 pub use queue::dropped_lines;
 
@@ -30,7 +30,7 @@ const LAST_LINES_LIMIT: Duration = Duration::from_secs(2);
 const STDERR: &str = "stderr";
 
 /// The queues, by their names in `--log-outputs`. All servers in one process share the outputs of the first.
-static OUTPUTS: OnceLock<BTreeMap<String, Arc<Queue>>> = OnceLock::new();
+static OUTPUTS: OnceLock<BTreeMap<String, Arc<LineQueue>>> = OnceLock::new();
 
 /// Why logging cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +54,7 @@ pub fn begin(config: &LogConfig) -> Result<(), Error> {
     if OUTPUTS.get().is_some() {
         return Ok(());
     }
-    let format = if config.json { Format::Json } else { Format::Console };
+    let format = if config.json { LineFormat::Json } else { LineFormat::Console };
     // An output that is named twice gets each line once. The default is stderr, also under systemd.
     let names = config.outputs.iter().map(|name| if name == "default" { STDERR } else { name });
     let mut names: BTreeSet<&str> = names.collect();
@@ -95,7 +95,7 @@ pub fn print_exit_reason(text: &str) {
         stderr.push(origin, &line);
         return finish();
     }
-    match Output::Stderr(io::stderr()).start(Format::Console) {
+    match LogOutput::Stderr(io::stderr()).start(LineFormat::Console) {
         Ok(stderr) => {
             stderr.push(origin, &line);
             finish();
@@ -106,13 +106,13 @@ pub fn print_exit_reason(text: &str) {
     }
 }
 
-fn open(name: &str) -> Result<Output, Error> {
+fn open(name: &str) -> Result<LogOutput, Error> {
     match name {
-        STDERR => Ok(Output::Stderr(io::stderr())),
-        "stdout" => Ok(Output::Stdout(io::stdout())),
-        "systemd/journal" => Journal::open().map(Output::Journal).map_err(Error::Journal),
+        STDERR => Ok(LogOutput::Stderr(io::stderr())),
+        "stdout" => Ok(LogOutput::Stdout(io::stdout())),
+        "systemd/journal" => Journal::open().map(LogOutput::Journal).map_err(Error::Journal),
         path => match LogFile::open(Path::new(path.strip_prefix("file://").unwrap_or(path))) {
-            Ok(file) => Ok(Output::File(file)),
+            Ok(file) => Ok(LogOutput::File(file)),
             Err(source) => Err(Error::File { path: path.to_owned(), source }),
         },
     }
@@ -120,8 +120,8 @@ fn open(name: &str) -> Result<Output, Error> {
 
 /// Gives each line to all outputs.
 struct Logger {
-    format: Format,
-    outputs: &'static BTreeMap<String, Arc<Queue>>,
+    format: LineFormat,
+    outputs: &'static BTreeMap<String, Arc<LineQueue>>,
     /// Held while a line is queued, so that all outputs have the same order.
     order: Mutex<()>,
 }

@@ -19,8 +19,8 @@ use crate::consensus::LogTimers;
 use crate::mvcc::Operations;
 
 pub use rpc::{Rpc, RpcKind, RpcMetrics};
-pub use sample::Sample;
-pub use table::Table;
+pub use sample::GaugeSources;
+pub use table::MetricTable;
 pub use text::CONTENT_TYPE;
 
 /// How many client versions a thread counts separately, and how long their names may be. Clients must not add labels
@@ -34,7 +34,7 @@ pub struct Metrics(Arc<Inner>);
 
 struct Inner {
     registry: Registry,
-    table: Table,
+    table: MetricTable,
     rpcs: RpcMetrics,
     /// Looked up once, because every range needs them.
     range_success: Histogram,
@@ -56,7 +56,7 @@ impl Metrics {
 
     fn new_empty(extensive: bool) -> Self {
         let registry = Registry::new();
-        let table = Table::new(&registry);
+        let table = MetricTable::new(&registry);
         table::register_unused(&registry);
         let rpcs = RpcMetrics::new(&registry, extensive);
         let range_success = table.range_seconds.with_label_values(&["true"]);
@@ -168,9 +168,9 @@ impl Metrics {
 }
 
 impl Deref for Metrics {
-    type Target = Table;
+    type Target = MetricTable;
 
-    fn deref(&self) -> &Table {
+    fn deref(&self) -> &MetricTable {
         &self.0.table
     }
 }

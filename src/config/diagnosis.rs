@@ -1,23 +1,23 @@
 //! Explains why a configuration file cannot be parsed. Often the parser reports a later line, in its own terms. So
 //! common mistakes are looked for first.
 
-use super::document::Fault;
+use super::document::DocumentError;
 use super::{flags, hint};
 
 /// Explains an error of the parser.
-pub fn explain(text: &str, error: &serde_saphyr::Error) -> Fault {
+pub fn explain(text: &str, error: &serde_saphyr::Error) -> DocumentError {
     let error = error.without_snippet();
     let reported = error.location().and_then(|location| u32::try_from(location.line()).ok());
     find_mistake(text, reported).or_else(|| wrong_column(text, reported?)).unwrap_or_else(|| {
         let message = error.to_string();
         let message = message.lines().next().unwrap_or_default();
         let what = message.rsplit_once(" at line ").map_or(message, |(what, _place)| what);
-        Fault { line: reported, what: what.to_owned() }
+        DocumentError { line: reported, what: what.to_owned() }
     })
 }
 
 /// The first common mistake, up to the line after the one that the parser reported.
-pub fn find_mistake(text: &str, reported: Option<u32>) -> Option<Fault> {
+pub fn find_mistake(text: &str, reported: Option<u32>) -> Option<DocumentError> {
     let last = reported.map_or(u32::MAX, |line| line.saturating_add(1));
     let is_json = text.trim_start().starts_with('{');
     (1..=last).zip(text.lines()).find_map(|(number, line)| {
@@ -30,7 +30,7 @@ pub fn find_mistake(text: &str, reported: Option<u32>) -> Option<Fault> {
             _ if has_tab() => "the line is indented with a tab: YAML needs spaces".to_owned(),
             _ => mistake_after_key(content)?,
         };
-        Some(Fault::at(number, what))
+        Some(DocumentError::at(number, what))
     })
 }
 
@@ -55,12 +55,12 @@ fn mistake_after_key(content: &str) -> Option<String> {
 }
 
 /// Finds a key in the reported line that is not indented like the first key.
-fn wrong_column(text: &str, reported: u32) -> Option<Fault> {
+fn wrong_column(text: &str, reported: u32) -> Option<DocumentError> {
     let column = |line: &str| 1 + line.len() - line.trim_start().len();
     let is_key = |line: &str| flags::find(&hint::plain(line.split(':').next().unwrap_or_default())).is_some();
     let first = column(text.lines().find(|line| is_key(line))?);
     let (_, line) = (1..).zip(text.lines()).find(|(number, _)| *number == reported)?;
     let what =
         format!("the key begins in column {}, but the first key in column {first}: align them", column(line));
-    (is_key(line) && column(line) != first).then(|| Fault::at(reported, what))
+    (is_key(line) && column(line) != first).then(|| DocumentError::at(reported, what))
 }

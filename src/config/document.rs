@@ -9,29 +9,29 @@ use serde_saphyr::{DuplicateKeyPolicy, Spanned};
 
 use super::diagnosis;
 
-pub struct Entry {
+pub struct DocumentEntry {
     pub key: String,
     pub line: u32,
-    pub value: Node,
+    pub value: DocumentNode,
 }
 
-pub enum Node {
+pub enum DocumentNode {
     Nothing,
     /// A number or a boolean: its place in the text.
     Plain(Range<usize>),
     Text(String),
-    List(Vec<Node>),
-    Block(Vec<Entry>),
+    List(Vec<DocumentNode>),
+    Block(Vec<DocumentEntry>),
 }
 
 /// An error in a text, with its line if that is known.
 #[derive(Debug)]
-pub struct Fault {
+pub struct DocumentError {
     pub line: Option<u32>,
     pub what: String,
 }
 
-impl Fault {
+impl DocumentError {
     pub fn at(line: u32, what: impl ToString) -> Self {
         Self { line: Some(line), what: what.to_string() }
     }
@@ -41,38 +41,38 @@ impl Fault {
 ///
 /// # Errors
 /// When the text cannot be parsed, or a key is set twice.
-pub fn read(text: &str) -> Result<Vec<Entry>, Fault> {
+pub fn read(text: &str) -> Result<Vec<DocumentEntry>, DocumentError> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::PassThrough,
         // Far above any configuration. The depth bounds the stack, since reading is recursive.
         budget: serde_saphyr::budget! { max_depth: 8, max_nodes: 10_000 },
     };
-    let documents = serde_saphyr::from_multiple_with_options::<Spanned<Node>>(text, options);
+    let documents = serde_saphyr::from_multiple_with_options::<Spanned<DocumentNode>>(text, options);
     let mut documents = documents.map_err(|error| diagnosis::explain(text, &error))?.into_iter();
     let Some(document) = documents.next() else {
         return Ok(Vec::new());
     };
     if let Some(second) = documents.next() {
-        return Err(Fault::at(line(&second), "a second YAML document begins here: keep only one"));
+        return Err(DocumentError::at(line(&second), "a second YAML document begins here: keep only one"));
     }
     let begin = line(&document);
-    let Node::Block(entries) = document.value else {
+    let DocumentNode::Block(entries) = document.value else {
         return Err(diagnosis::find_mistake(text, None)
-            .unwrap_or(Fault::at(begin, "it must be a map of flag names to values")));
+            .unwrap_or(DocumentError::at(begin, "it must be a map of flag names to values")));
     };
     check_twice(&entries)?;
     Ok(entries)
 }
 
 /// Refuses a key that is set twice. etcd silently uses the last one.
-fn check_twice(entries: &[Entry]) -> Result<(), Fault> {
+fn check_twice(entries: &[DocumentEntry]) -> Result<(), DocumentError> {
     for (place, entry) in entries.iter().enumerate() {
         if let Some(first) = entries[..place].iter().find(|first| first.key.eq_ignore_ascii_case(&entry.key))
         {
             let what = format!("{:?} is already set in line {}: keep one of them", entry.key, first.line);
-            return Err(Fault::at(entry.line, what));
+            return Err(DocumentError::at(entry.line, what));
         }
-        if let Node::Block(inner) = &entry.value {
+        if let DocumentNode::Block(inner) = &entry.value {
             check_twice(inner)?;
         }
     }
@@ -83,7 +83,7 @@ fn line<T>(spanned: &Spanned<T>) -> u32 {
     u32::try_from(spanned.referenced.line()).unwrap_or(u32::MAX)
 }
 
-impl Node {
+impl DocumentNode {
     fn of(spanned: Spanned<Self>) -> Self {
         let span = spanned.defined.span();
         let begin = span.byte_offset().and_then(|begin| usize::try_from(begin).ok());
@@ -95,7 +95,7 @@ impl Node {
     }
 }
 
-impl<'de> Deserialize<'de> for Node {
+impl<'de> Deserialize<'de> for DocumentNode {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(NodeVisitor)
     }
@@ -103,61 +103,61 @@ impl<'de> Deserialize<'de> for Node {
 
 struct NodeVisitor;
 
-/// `Node::of` fills in the place.
-const PLAIN: Node = Node::Plain(0..0);
+/// `DocumentNode::of` fills in the place.
+const PLAIN: DocumentNode = DocumentNode::Plain(0..0);
 
 impl<'de> Visitor<'de> for NodeVisitor {
-    type Value = Node;
+    type Value = DocumentNode;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a value")
     }
 
-    fn visit_unit<E>(self) -> Result<Node, E> {
-        Ok(Node::Nothing)
+    fn visit_unit<E>(self) -> Result<DocumentNode, E> {
+        Ok(DocumentNode::Nothing)
     }
 
-    fn visit_bool<E>(self, _: bool) -> Result<Node, E> {
+    fn visit_bool<E>(self, _: bool) -> Result<DocumentNode, E> {
         Ok(PLAIN)
     }
 
-    fn visit_i64<E>(self, _: i64) -> Result<Node, E> {
+    fn visit_i64<E>(self, _: i64) -> Result<DocumentNode, E> {
         Ok(PLAIN)
     }
 
-    fn visit_u64<E>(self, _: u64) -> Result<Node, E> {
+    fn visit_u64<E>(self, _: u64) -> Result<DocumentNode, E> {
         Ok(PLAIN)
     }
 
-    fn visit_i128<E>(self, _: i128) -> Result<Node, E> {
+    fn visit_i128<E>(self, _: i128) -> Result<DocumentNode, E> {
         Ok(PLAIN)
     }
 
-    fn visit_u128<E>(self, _: u128) -> Result<Node, E> {
+    fn visit_u128<E>(self, _: u128) -> Result<DocumentNode, E> {
         Ok(PLAIN)
     }
 
-    fn visit_f64<E>(self, _: f64) -> Result<Node, E> {
+    fn visit_f64<E>(self, _: f64) -> Result<DocumentNode, E> {
         Ok(PLAIN)
     }
 
-    fn visit_str<E>(self, text: &str) -> Result<Node, E> {
-        Ok(Node::Text(text.to_owned()))
+    fn visit_str<E>(self, text: &str) -> Result<DocumentNode, E> {
+        Ok(DocumentNode::Text(text.to_owned()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Node, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<DocumentNode, A::Error> {
         let mut nodes = Vec::new();
-        while let Some(node) = list.next_element::<Spanned<Node>>()? {
-            nodes.push(Node::of(node));
+        while let Some(node) = list.next_element::<Spanned<DocumentNode>>()? {
+            nodes.push(DocumentNode::of(node));
         }
-        Ok(Node::List(nodes))
+        Ok(DocumentNode::List(nodes))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Node, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<DocumentNode, A::Error> {
         let mut entries = Vec::new();
-        while let Some((key, value)) = map.next_entry::<Spanned<String>, Spanned<Node>>()? {
-            entries.push(Entry { line: line(&key), key: key.value, value: Node::of(value) });
+        while let Some((key, value)) = map.next_entry::<Spanned<String>, Spanned<DocumentNode>>()? {
+            entries.push(DocumentEntry { line: line(&key), key: key.value, value: DocumentNode::of(value) });
         }
-        Ok(Node::Block(entries))
+        Ok(DocumentNode::Block(entries))
     }
 }

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use super::document::{self, Entry, Node};
+use super::document::{self, DocumentEntry, DocumentNode};
 use super::flags::{self, Kind};
-use super::number::{self, Fault};
+use super::number::{self, NumberError};
 use super::setting::Setting;
 use super::values::Values;
 use super::{Error, duration, hint};
@@ -39,8 +39,10 @@ pub fn read(path: &str, others_given: bool) -> Result<Values, Error> {
     }
     for entry in &entries {
         match (&entry.value, BLOCKS.iter().find(|(block, _)| *block == entry.key)) {
-            (Node::Block(inner), Some((_, prefix))) => read.set_block(prefix, inner)?,
-            (Node::Block(inner), None) if entry.key == DISCOVERY_BLOCK => read.set_discovery(inner)?,
+            (DocumentNode::Block(inner), Some((_, prefix))) => read.set_block(prefix, inner)?,
+            (DocumentNode::Block(inner), None) if entry.key == DISCOVERY_BLOCK => {
+                read.set_discovery(inner)?
+            }
             _ => read.set(&entry.key, entry)?,
         }
     }
@@ -85,8 +87,8 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// Sets the flag `name` to the value of a key. A key without a value is skipped.
-    fn set(&mut self, name: &str, Entry { key, line, value }: &Entry) -> Result<(), Error> {
-        if matches!(value, Node::Nothing) {
+    fn set(&mut self, name: &str, DocumentEntry { key, line, value }: &DocumentEntry) -> Result<(), Error> {
+        if matches!(value, DocumentNode::Nothing) {
             return Ok(());
         }
         let fault = |what| Error::Text { line: Some(*line), what };
@@ -101,7 +103,7 @@ impl Reader<'_> {
             return Ok(());
         }
         let time = duration::parse(&text).filter(|time| !time.is_zero() && *time < TINY);
-        if flag.kind == Kind::Duration && matches!(value, Node::Plain(_)) && time.is_some() {
+        if flag.kind == Kind::Duration && matches!(value, DocumentNode::Plain(_)) && time.is_some() {
             let warning = format!("{key} is {text}: a number without a unit is nanoseconds, as in etcd");
             self.values.warnings.push(warning);
         }
@@ -109,7 +111,7 @@ impl Reader<'_> {
     }
 
     /// Skips keys that are false or empty: these are defaults, also for keys without a flag.
-    fn set_block(&mut self, prefix: &str, entries: &[Entry]) -> Result<(), Error> {
+    fn set_block(&mut self, prefix: &str, entries: &[DocumentEntry]) -> Result<(), Error> {
         for entry in entries {
             let name = format!("{prefix}{}", entry.key);
             let renamed = RENAMED.iter().find(|(key, _)| *key == name);
@@ -121,12 +123,12 @@ impl Reader<'_> {
     }
 
     /// Sets the flags for discovery. Their keys are in nested blocks, and are shorter than the names of the flags.
-    fn set_discovery(&mut self, entries: &[Entry]) -> Result<(), Error> {
+    fn set_discovery(&mut self, entries: &[DocumentEntry]) -> Result<(), Error> {
         for entry in entries {
             let key = entry.key.strip_prefix("discovery-").unwrap_or(&entry.key);
             let name = format!("discovery-{}", if key == "username" { "user" } else { key });
             match &entry.value {
-                Node::Block(inner) => self.set_discovery(inner)?,
+                DocumentNode::Block(inner) => self.set_discovery(inner)?,
                 _ if flags::find(&name).is_some() => self.set(&name, entry)?,
                 _ => {}
             }
@@ -135,16 +137,16 @@ impl Reader<'_> {
     }
 
     /// The value in the form that a flag of this kind accepts.
-    fn text_of(&self, kind: Kind, value: &Node) -> Option<String> {
+    fn text_of(&self, kind: Kind, value: &DocumentNode) -> Option<String> {
         let (text, is_plain) = match value {
-            Node::Nothing => return Some(String::new()),
-            Node::Plain(place) => (self.text.get(place.clone())?, true),
-            Node::Text(text) => (text.as_str(), false),
-            Node::List(list) if matches!(kind, Kind::Text | Kind::Urls) => {
+            DocumentNode::Nothing => return Some(String::new()),
+            DocumentNode::Plain(place) => (self.text.get(place.clone())?, true),
+            DocumentNode::Text(text) => (text.as_str(), false),
+            DocumentNode::List(list) if matches!(kind, Kind::Text | Kind::Urls) => {
                 let texts: Option<Vec<_>> = list.iter().map(|node| self.text_of(kind, node)).collect();
                 return texts.map(|texts| texts.join(","));
             }
-            Node::List(_) | Node::Block(_) => return None,
+            DocumentNode::List(_) | DocumentNode::Block(_) => return None,
         };
         Some(match kind {
             Kind::Bool => match text.to_ascii_lowercase().as_str() {
@@ -168,7 +170,7 @@ fn whole(text: &str) -> String {
     const MAX_EXACT: f64 = 9e15;
     match (number::parse(text), text.parse::<f64>()) {
         (Ok(number), _) => number.to_string(),
-        (Err(Fault::NoNumber), Ok(float)) if float.fract() == 0.0 && float.abs() < MAX_EXACT => {
+        (Err(NumberError::NoNumber), Ok(float)) if float.fract() == 0.0 && float.abs() < MAX_EXACT => {
             format!("{float:.0}")
         }
         _ => text.to_owned(),

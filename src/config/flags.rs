@@ -4,8 +4,8 @@ mod old;
 
 pub use old::FLAGS as OLD;
 
+use FlagEffect::{Honoured, Ignored, Refused};
 use Kind::{Bool, Duration, Signed, Text, Unsigned, Urls};
-use Use::{Honoured, Ignored, Refused};
 
 /// The form of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub enum Kind {
 
 /// The effect of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Use {
+pub enum FlagEffect {
     /// The flag works as described here.
     Honoured(&'static str),
     /// Accepted, with a warning that says why it does nothing.
@@ -51,7 +51,7 @@ pub struct Flag {
     pub name: &'static str,
     pub kind: Kind,
     pub default: &'static str,
-    pub action: Use,
+    pub action: FlagEffect,
 }
 
 /// Flags that belong together in the help.

@@ -1,7 +1,7 @@
 //! The syntax of values, and error messages for values that do not follow it.
 
 use super::flags::{Flag, Kind};
-use super::number::{self, Fault};
+use super::number::{self, NumberError};
 use super::{Url, UrlError, duration};
 
 /// The units of numbers. Flags that end in `-bytes` are not listed.
@@ -24,10 +24,10 @@ pub fn check(flag: &Flag, value: &str) -> Result<(), String> {
             Ok(number) if flag.kind == Kind::Unsigned && u64::try_from(number).is_ok() => return Ok(()),
             Ok(number) if number < 0 => "it must not be negative".to_owned(),
             Ok(_) => "it is too large".to_owned(),
-            Err(Fault::Octal { octal, decimal }) => {
+            Err(NumberError::Octal { octal, decimal }) => {
                 format!("etcd reads the leading 0 as octal, which is {octal}: write {octal} or {decimal}")
             }
-            Err(Fault::NoNumber) => no_number(flag.name, value),
+            Err(NumberError::NoNumber) => no_number(flag.name, value),
         },
         Kind::Duration if duration::parse(value).is_some() => return Ok(()),
         Kind::Duration if value.starts_with('-') => "it must not be negative".to_owned(),

@@ -1,6 +1,6 @@
 //! The texts of `--help` and `--version`. The help and docs/flags.md are generated from the table of flags.
 
-use super::flags::{GROUPS, Use};
+use super::flags::{FlagEffect, GROUPS};
 use crate::version::{DECKLOG_VERSION, ETCD_VERSION};
 
 /// Four lines, as `etcd --version` prints them. Scripts read the first.
@@ -19,7 +19,7 @@ pub fn text() -> String {
     );
     for group in GROUPS {
         let honoured = group.flags.iter().filter_map(|flag| match flag.action {
-            Use::Honoured(help) => Some((flag, help)),
+            FlagEffect::Honoured(help) => Some((flag, help)),
             _ => None,
         });
         for (place, (flag, help)) in honoured.enumerate() {
@@ -46,18 +46,18 @@ mod tests {
         type Note = fn(&Flag) -> Option<&'static str>;
         let sections: [(&str, Note); 3] = [
             ("Honoured", |flag| match flag.action {
-                Use::Honoured(help) => Some(help),
+                FlagEffect::Honoured(help) => Some(help),
                 _ => None,
             }),
             (
                 "Accepted, without effect, with a warning at start when set to anything but the default",
                 |flag| match flag.action {
-                    Use::Ignored(why) => Some(why),
+                    FlagEffect::Ignored(why) => Some(why),
                     _ => None,
                 },
             ),
             ("Refused when set to anything but the default", |flag| match flag.action {
-                Use::Refused(why) => Some(why),
+                FlagEffect::Refused(why) => Some(why),
                 _ => None,
             }),
         ];
@@ -80,13 +80,15 @@ mod tests {
         let mut rows: Vec<(Vec<String>, String)> = Vec::new();
         for flag in flags::OLD {
             let new = match flag.action {
-                Use::Replaced(Successor::Flag(new)) => format!("`--{new}`"),
-                Use::Replaced(Successor::Gate(gate)) => format!("`--feature-gates={gate}=true` or `false`"),
-                Use::Replaced(Successor::Value(new, value)) => format!("`--{new}={value}`"),
-                Use::Refused(why) => {
+                FlagEffect::Replaced(Successor::Flag(new)) => format!("`--{new}`"),
+                FlagEffect::Replaced(Successor::Gate(gate)) => {
+                    format!("`--feature-gates={gate}=true` or `false`")
+                }
+                FlagEffect::Replaced(Successor::Value(new, value)) => format!("`--{new}={value}`"),
+                FlagEffect::Refused(why) => {
                     format!("none; refused when set to anything but `{}`: {why}", flag.default)
                 }
-                Use::Ignored(why) | Use::Honoured(why) => format!("none, and no effect: {why}"),
+                FlagEffect::Ignored(why) | FlagEffect::Honoured(why) => format!("none, and no effect: {why}"),
             };
             match rows.last_mut().filter(|(_, last)| *last == new) {
                 Some((names, _)) => names.push(format!("`--{}`", flag.name)),

@@ -2,7 +2,7 @@
 
 /// Why a text is not accepted as a number.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum NumberError {
     NoNumber,
     /// A leading 0: etcd reads 0100 as 64, and most users mean 100.
     Octal {
@@ -12,8 +12,8 @@ pub enum Fault {
 }
 
 /// # Errors
-/// See `Fault`.
-pub fn parse(text: &str) -> Result<i128, Fault> {
+/// See `NumberError`.
+pub fn parse(text: &str) -> Result<i128, NumberError> {
     let (is_negative, unsigned) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, text.strip_prefix('+').unwrap_or(text)),
@@ -24,12 +24,12 @@ pub fn parse(text: &str) -> Result<i128, Fault> {
         [b'0', b'b' | b'B', ..] => (2, &unsigned[2..]),
         _ => (10, unsigned),
     };
-    let number = digits_of(digits, radix).ok_or(Fault::NoNumber)?;
+    let number = digits_of(digits, radix).ok_or(NumberError::NoNumber)?;
     if radix == 10
         && digits.starts_with('0')
         && let Some(octal) = digits_of(digits, 8).filter(|octal| *octal != number)
     {
-        return Err(Fault::Octal { octal, decimal: number });
+        return Err(NumberError::Octal { octal, decimal: number });
     }
     Ok(if is_negative { -number } else { number })
 }
@@ -65,8 +65,8 @@ mod tests {
         for text in
             ["", "-", "x", "0x", "1__0", "_1", "1_", "1.0", "1e3", " 1", "0xg", "--1", "-+1", "\u{0661}"]
         {
-            assert_eq!(parse(text), Err(Fault::NoNumber), "{text}");
+            assert_eq!(parse(text), Err(NumberError::NoNumber), "{text}");
         }
-        assert_eq!(parse("0100"), Err(Fault::Octal { octal: 64, decimal: 100 }));
+        assert_eq!(parse("0100"), Err(NumberError::Octal { octal: 64, decimal: 100 }));
     }
 }

@@ -21,14 +21,14 @@ const SHORT_NAMES: [(&str, &str); 2] = [
 /// TLS with clients, or with other members.
 #[derive(Clone, Debug)]
 pub struct TlsConfig {
-    pub identity: Identity,
+    pub identity: CertificateSource,
     /// The certificate for outgoing connections. `None` means that of `identity`.
     pub outgoing: Option<KeyPair>,
     pub trusted_ca: Option<NamedFile>,
     /// Callers must show a certificate.
     pub client_cert_auth: bool,
     pub revoked: Option<NamedFile>,
-    pub allowed: Allowed,
+    pub allowed: AllowedNames,
     /// On outgoing connections, a server needs no certificate of a trusted CA.
     pub trusts_all_servers: bool,
     /// A caller's certificate must name the address that the caller has.
@@ -38,7 +38,7 @@ pub struct TlsConfig {
 
 /// The certificate of a server.
 #[derive(Clone, Debug)]
-pub enum Identity {
+pub enum CertificateSource {
     /// No TLS.
     None,
     Files(KeyPair),
@@ -66,7 +66,7 @@ pub struct NamedFile {
 
 /// The certificates that are accepted, among those that a trusted CA has signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Allowed {
+pub enum AllowedNames {
     All,
     /// Those with one of these Common Names.
     Names(Vec<String>),
@@ -85,7 +85,7 @@ pub struct Protocol {
 
 impl TlsConfig {
     pub fn serves(&self) -> bool {
-        !matches!(self.identity, Identity::None)
+        !matches!(self.identity, CertificateSource::None)
     }
 }
 
@@ -176,13 +176,13 @@ fn build(values: &mut Values, names: &Names, data_dir: &Path, urls: &[Url]) -> R
                 let (auto, given) = (values.setting(names.auto), values.setting(names.certificate));
                 values.warnings.push(format!("{auto} has no effect: {given} is given"));
             }
-            Identity::Files(pair)
+            CertificateSource::Files(pair)
         }
         None if values.bool(names.auto) => self_signed(values, data_dir.join(names.directory), urls)?,
-        None => Identity::None,
+        None => CertificateSource::None,
     };
     let secure = urls.iter().find(|url| url.is_secure());
-    if let (Identity::None, Some(url)) = (&identity, secure) {
+    if let (CertificateSource::None, Some(url)) = (&identity, secure) {
         let (certificate, key) = (values.setting(names.certificate), values.setting(names.key));
         return Err(Error::NoCertificate { url: url.to_string(), certificate, key });
     }
@@ -193,9 +193,9 @@ fn build(values: &mut Values, names: &Names, data_dir: &Path, urls: &[Url]) -> R
     let (allowed_names, hosts) =
         (names.allowed_names.map(list).unwrap_or_default(), list(names.allowed_hosts));
     let allowed = match (allowed_names.is_empty(), hosts.is_empty()) {
-        (true, true) => Allowed::All,
-        (false, true) => Allowed::Names(allowed_names),
-        (true, false) => Allowed::Hosts(hosts),
+        (true, true) => AllowedNames::All,
+        (false, true) => AllowedNames::Names(allowed_names),
+        (true, false) => AllowedNames::Hosts(hosts),
         (false, false) => {
             let one = values.setting(names.allowed_names.unwrap_or_default());
             return Err(Error::AllowedTwice { one, other: values.setting(names.allowed_hosts) });
@@ -207,7 +207,7 @@ fn build(values: &mut Values, names: &Names, data_dir: &Path, urls: &[Url]) -> R
     };
     Ok(TlsConfig {
         // Members with self-signed certificates cannot verify each other.
-        trusts_all_servers: matches!(identity, Identity::SelfSigned { .. }),
+        trusts_all_servers: matches!(identity, CertificateSource::SelfSigned { .. }),
         identity,
         outgoing,
         trusted_ca: file(values, names.trusted_ca),
@@ -224,9 +224,9 @@ fn warn_of_plain_urls(values: &mut Values, names: &Names, tls: &TlsConfig, urls:
     let Some(plain) = urls.iter().find(|url| !url.is_secure()) else { return };
     let flag = match tls.identity {
         _ if tls.client_cert_auth => names.client_cert_auth,
-        Identity::None => return,
-        Identity::Files(_) => names.certificate,
-        Identity::SelfSigned { .. } => names.auto,
+        CertificateSource::None => return,
+        CertificateSource::Files(_) => names.certificate,
+        CertificateSource::SelfSigned { .. } => names.auto,
     };
     let warning = format!("{} has no effect for {plain}, which is served without TLS", values.setting(flag));
     values.warnings.push(warning);
@@ -240,12 +240,12 @@ impl TlsConfig {
         trusts_all_servers: bool,
     ) -> Self {
         Self {
-            identity: Identity::None,
+            identity: CertificateSource::None,
             outgoing,
             trusted_ca,
             client_cert_auth: false,
             revoked: None,
-            allowed: Allowed::All,
+            allowed: AllowedNames::All,
             trusts_all_servers,
             checks_address: false,
             protocol: Protocol { tls12: true, tls13: true, suites: Vec::new() },
@@ -277,13 +277,13 @@ pub(super) fn key_pair(
     }
 }
 
-fn self_signed(values: &Values, directory: PathBuf, urls: &[Url]) -> Result<Identity, Error> {
+fn self_signed(values: &Values, directory: PathBuf, urls: &[Url]) -> Result<CertificateSource, Error> {
     let flag = "self-signed-cert-validity";
     let years = u32::try_from(values.unsigned(flag)).unwrap_or(u32::MAX);
     let too_long = || values.wrong(flag, "it must be a number of years, from 1 to 100");
     let validity = YEAR.checked_mul(years).filter(|_| (1..=100).contains(&years)).ok_or_else(too_long)?;
     let hosts = urls.iter().map(|url| url.host().to_owned()).filter(|host| !host.is_empty()).collect();
-    Ok(Identity::SelfSigned { directory, hosts, validity })
+    Ok(CertificateSource::SelfSigned { directory, hosts, validity })
 }
 
 /// Reads versions and cipher suites. The error texts are etcd's, where it has the same rules.

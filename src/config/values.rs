@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::flags::{self, Flag, Kind, Successor, Use};
+use super::flags::{self, Flag, FlagEffect, Kind, Successor};
 use super::setting::Setting;
 use super::{Error, Url, duration, form, hint, number};
 
@@ -65,7 +65,7 @@ impl Values {
     /// `BothForms`.
     pub fn settle(&mut self) -> Result<(), Error> {
         for old in flags::OLD {
-            if let Use::Replaced(successor) = old.action
+            if let FlagEffect::Replaced(successor) = old.action
                 && let Some(given) = self.given.remove(old.name)
             {
                 self.replace(old.name, successor, given)?;
@@ -191,11 +191,11 @@ impl Values {
                 continue;
             };
             match flag.action {
-                Use::Refused(why) => {
+                FlagEffect::Refused(why) => {
                     return Err(Error::Refused { setting: setting.clone(), value: value.clone(), why });
                 }
-                Use::Ignored(why) => self.warnings.push(format!("{setting} has no effect: {why}")),
-                Use::Honoured(_) | Use::Replaced(_) => {}
+                FlagEffect::Ignored(why) => self.warnings.push(format!("{setting} has no effect: {why}")),
+                FlagEffect::Honoured(_) | FlagEffect::Replaced(_) => {}
             }
         }
         Ok(())

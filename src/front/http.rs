@@ -14,7 +14,7 @@ use crate::alarm::Alarms;
 use crate::client_error::ClientError;
 use crate::consensus::Handle;
 use crate::ids::MemberId;
-use crate::metrics::{self, Metrics, Sample};
+use crate::metrics::{self, GaugeSources, Metrics};
 use crate::mvcc::Reader;
 use crate::version::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::wire::etcdserverpb::{AlarmType, RangeRequest};
@@ -37,7 +37,7 @@ pub struct HttpEndpoints {
     pub reader: Reader,
     pub alarms: Alarms,
     pub metrics: Metrics,
-    pub sample: Sample,
+    pub sample: GaugeSources,
     pub access: HttpAccess,
 }
 

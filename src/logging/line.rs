@@ -11,7 +11,7 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 const USUAL_BYTES: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub enum LineFormat {
     Json,
     Console,
 }
@@ -24,7 +24,7 @@ pub struct Origin {
     pub line: u32,
 }
 
-impl Format {
+impl LineFormat {
     /// The line of an event, with its line break.
     pub fn event(self, origin: Origin, event: &Event<'_>) -> String {
         let mut line = Line::begin(self, origin);
@@ -54,16 +54,16 @@ pub fn escape(text: &str) -> String {
 
 /// A line that grows by its fields.
 struct Line {
-    format: Format,
+    format: LineFormat,
     text: String,
 }
 
 impl Line {
-    fn begin(format: Format, Origin { level, module, line }: Origin) -> Self {
+    fn begin(format: LineFormat, Origin { level, module, line }: Origin) -> Self {
         let mut text = String::with_capacity(USUAL_BYTES);
         let time = |text: &mut String| SystemTime.format_time(&mut Writer::new(text)).unwrap_or_default();
         match format {
-            Format::Json => {
+            LineFormat::Json => {
                 let level = match level {
                     Level::ERROR => "error",
                     Level::WARN => "warn",
@@ -74,7 +74,7 @@ impl Line {
                 time(&mut text);
                 put(&mut text, format_args!("\",\"caller\":\"{module}:{line}\""));
             }
-            Format::Console => {
+            LineFormat::Console => {
                 time(&mut text);
                 put(&mut text, format_args!(" {level:>5} {module}:"));
             }
@@ -83,22 +83,22 @@ impl Line {
     }
 
     fn end(mut self) -> String {
-        self.text.push_str(if self.format == Format::Json { "}\n" } else { "\n" });
+        self.text.push_str(if self.format == LineFormat::Json { "}\n" } else { "\n" });
         self.text
     }
 
     fn name(&mut self, field: &str) {
         match (self.format, field) {
-            (Format::Json, "message") => self.text.push_str(",\"msg\":"),
-            (Format::Json, name) => put(&mut self.text, format_args!(",\"{name}\":")),
-            (Format::Console, "message") => self.text.push(' '),
-            (Format::Console, name) => put(&mut self.text, format_args!(" {name}=")),
+            (LineFormat::Json, "message") => self.text.push_str(",\"msg\":"),
+            (LineFormat::Json, name) => put(&mut self.text, format_args!(",\"{name}\":")),
+            (LineFormat::Console, "message") => self.text.push(' '),
+            (LineFormat::Console, name) => put(&mut self.text, format_args!(" {name}=")),
         }
     }
 
     fn text(&mut self, field: &str, value: fmt::Arguments<'_>) {
         self.name(field);
-        let in_json = self.format == Format::Json;
+        let in_json = self.format == LineFormat::Json;
         let quote = if in_json { "\"" } else { "" };
         self.text.push_str(quote);
         put(&mut Escape { text: &mut self.text, in_json }, value);
@@ -119,7 +119,7 @@ impl Visit for Line {
 
     fn record_str(&mut self, field: &Field, value: &str) {
         // For a console, quotes show where a text ends.
-        if self.format == Format::Json || field.name() == "message" {
+        if self.format == LineFormat::Json || field.name() == "message" {
             self.text(field.name(), format_args!("{value}"));
         } else {
             self.text(field.name(), format_args!("{value:?}"));

@@ -12,32 +12,32 @@ use std::time::Duration;
 use rustix::io::Errno;
 
 use super::journal::Journal;
-use super::line::Format;
-use super::queue::{Lines, Queue};
+use super::line::LineFormat;
+use super::queue::{LineQueue, Lines};
 
 /// The pause after a failed write. A full disk may have space again by then.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-pub enum Output {
+pub enum LogOutput {
     Stderr(io::Stderr),
     Stdout(io::Stdout),
     File(LogFile),
     Journal(Journal),
 }
 
-impl Output {
+impl LogOutput {
     /// Starts a thread that writes the lines of the queue, until the process ends.
     ///
     /// # Errors
     /// When the thread cannot be started.
-    pub fn start(self, format: Format) -> io::Result<Arc<Queue>> {
-        let queue = Arc::new(Queue::new(format));
+    pub fn start(self, format: LineFormat) -> io::Result<Arc<LineQueue>> {
+        let queue = Arc::new(LineQueue::new(format));
         let lines = queue.clone();
         Builder::new().name("log".to_owned()).spawn(move || self.run(&lines))?;
         Ok(queue)
     }
 
-    fn run(mut self, queue: &Queue) {
+    fn run(mut self, queue: &LineQueue) {
         let mut lines = Lines::default();
         if ends_inside_a_line(self.fd()) {
             self.write("\n", queue);
@@ -55,7 +55,7 @@ impl Output {
     }
 
     /// Tries until the whole line is written.
-    fn write(&mut self, line: &str, queue: &Queue) {
+    fn write(&mut self, line: &str, queue: &LineQueue) {
         let mut rest = line.as_bytes();
         while !rest.is_empty() {
             match rustix::io::write(self.fd(), rest) {

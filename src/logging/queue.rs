@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tracing::Level;
 
-use super::line::{Format, Origin};
+use super::line::{LineFormat, Origin};
 
 /// Lines beyond this are dropped.
 const MAX_BYTES: usize = 4 << 20;
@@ -53,8 +53,8 @@ impl Lines {
     }
 }
 
-pub struct Queue {
-    format: Format,
+pub struct LineQueue {
+    format: LineFormat,
     state: Mutex<State>,
     /// Wakes the writer: there is something to take.
     filled: Condvar,
@@ -73,8 +73,8 @@ struct State {
     failed: bool,
 }
 
-impl Queue {
-    pub fn new(format: Format) -> Self {
+impl LineQueue {
+    pub fn new(format: LineFormat) -> Self {
         Self { format, state: Mutex::default(), filled: Condvar::new(), finishing: Condvar::new() }
     }
 
@@ -138,7 +138,7 @@ impl Queue {
 }
 
 impl State {
-    fn report_dropped(&mut self, format: Format) {
+    fn report_dropped(&mut self, format: LineFormat) {
         if self.dropped > 0 {
             let origin = Origin { level: Level::WARN, module: module_path!(), line: line!() };
             self.waiting.push(origin, &format.dropped(origin, self.dropped));

@@ -32,7 +32,7 @@ const FEATURES: [(&str, &str, bool); 11] = [
 
 /// The sources of the gauges. Cheap to clone.
 #[derive(Clone)]
-pub struct Sample {
+pub struct GaugeSources {
     pub member: MemberId,
     pub consensus: Handle,
     pub reader: Reader,
@@ -43,7 +43,7 @@ pub struct Sample {
     pub auth: Auth,
 }
 
-impl Sample {
+impl GaugeSources {
     /// Sets every gauge.
     pub fn take(&self, metrics: &Metrics) {
         self.consensus(metrics);

@@ -42,11 +42,11 @@ macro_rules! make {
 macro_rules! table {
     ($($field:ident: $type:ident = $name:literal, $help:literal, [$($label:literal),*], $buckets:tt;)*) => {
         /// The metrics that the server counts or sets.
-        pub struct Table {
+        pub struct MetricTable {
             $(#[doc = $help] pub $field: $type,)*
         }
 
-        impl Table {
+        impl MetricTable {
             pub(super) fn new(registry: &Registry) -> Self {
                 $(let $field = make!($type, $name, $help, [$($label),*], $buckets);
                   register(registry, &$field);)*

@@ -6,7 +6,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::tls::TlsArguments;
 use super::{SharedStream, Socket, Stream, Tls, WireProtocol};
-use crate::config::{Identity, TlsConfig};
+use crate::config::{CertificateSource, TlsConfig};
 
 /// TLS without a certificate, for connections to servers that ask for none.
 pub fn no_tls() -> Tls {
@@ -31,7 +31,7 @@ pub async fn shared() -> (SharedStream, SharedStream) {
 /// Both ends of a connection with TLS. Each side has a self-signed certificate, which the other does not verify.
 pub async fn secured() -> (Stream, Stream) {
     let folder = tempfile::tempdir().expect("a folder");
-    let identity = Identity::SelfSigned {
+    let identity = CertificateSource::SelfSigned {
         directory: folder.path().to_owned(),
         hosts: vec!["127.0.0.1".to_owned()],
         validity: Duration::from_secs(365 * 24 * 3600),

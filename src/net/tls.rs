@@ -28,7 +28,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
 use super::socket::Socket;
 use super::stream::Stream;
-use crate::config::{Identity, KeyPair, NamedFile, Protocol, TlsConfig};
+use crate::config::{CertificateSource, KeyPair, NamedFile, Protocol, TlsConfig};
 pub use accept::HandshakeError;
 use accept::Handshakes;
 pub use arguments::TlsArguments;
@@ -147,7 +147,7 @@ impl Shared {
     fn has_old_self_signed(&self) -> bool {
         let is_old =
             |(_, certificate): &(_, Certificate)| self_signed::is_old(certificate, SystemTime::now());
-        matches!(self.config.identity, Identity::SelfSigned { .. })
+        matches!(self.config.identity, CertificateSource::SelfSigned { .. })
             && self.current.load().own.iter().any(is_old)
     }
 }
@@ -156,9 +156,9 @@ impl Credentials {
     fn load(config: &TlsConfig) -> Result<Self, Error> {
         let made;
         let identity = match &config.identity {
-            Identity::None => None,
-            Identity::Files(pair) => Some(pair),
-            Identity::SelfSigned { directory, hosts, validity } => {
+            CertificateSource::None => None,
+            CertificateSource::Files(pair) => Some(pair),
+            CertificateSource::SelfSigned { directory, hosts, validity } => {
                 made = self_signed::make(directory, hosts, *validity)?;
                 Some(&made)
             }
@@ -306,8 +306,8 @@ fn revoked(file: Option<&NamedFile>) -> Result<std::collections::BTreeSet<Vec<u8
 
 fn file_versions(config: &TlsConfig) -> Vec<FileVersion> {
     let own = match &config.identity {
-        Identity::Files(pair) => Some(pair),
-        Identity::None | Identity::SelfSigned { .. } => None,
+        CertificateSource::Files(pair) => Some(pair),
+        CertificateSource::None | CertificateSource::SelfSigned { .. } => None,
     };
     let pairs = own.into_iter().chain(&config.outgoing).flat_map(|pair| [&pair.certificate, &pair.key]);
     let files = pairs.chain(&config.trusted_ca).chain(&config.revoked);

@@ -37,7 +37,7 @@ use crate::front::listener::{self, ConnectionOptions, ServiceListener, Workers};
 use crate::front::peer_http::PeerEndpoints;
 use crate::ids::{MemberId, Revision};
 use crate::leader::Leader;
-use crate::metrics::{Metrics, Sample};
+use crate::metrics::{GaugeSources, Metrics};
 use crate::mvcc::Reader;
 use crate::net::Tls;
 use crate::peers::{PeerService, Peers};
@@ -312,7 +312,7 @@ impl Stages {
     }
 
     fn dispatcher(&self, config: &Config, own: PerThread, ends: StopSignals) -> Dispatcher {
-        let sample = Sample {
+        let sample = GaugeSources {
             member: self.data_dir.member(),
             consensus: own.consensus.clone(),
             reader: self.reader.clone(),

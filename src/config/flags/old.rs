@@ -1,14 +1,14 @@
 //! Flags of etcd 3.3 to 3.6 that 3.7 does not have, with their successors.
 
 use super::Kind::{Bool, Duration, Text, Unread, Unsigned};
-use super::{Flag, Kind, Successor, Use, ignored, refused};
+use super::{Flag, FlagEffect, Kind, Successor, ignored, refused};
 
 const fn renamed(name: &'static str, kind: Kind, successor: &'static str) -> Flag {
-    Flag { name, kind, default: "", action: Use::Replaced(Successor::Flag(successor)) }
+    Flag { name, kind, default: "", action: FlagEffect::Replaced(Successor::Flag(successor)) }
 }
 
 const fn gate(name: &'static str, gate: &'static str) -> Flag {
-    Flag { name, kind: Bool, default: "", action: Use::Replaced(Successor::Gate(gate)) }
+    Flag { name, kind: Bool, default: "", action: FlagEffect::Replaced(Successor::Gate(gate)) }
 }
 
 const V2: &str = "the v2 API was removed in etcd 3.6";
@@ -54,7 +54,7 @@ pub const FLAGS: &[Flag] = &[
         name: "debug",
         kind: Bool,
         default: "",
-        action: Use::Replaced(Successor::Value("log-level", "debug")),
+        action: FlagEffect::Replaced(Successor::Value("log-level", "debug")),
     },
     ignored("log-package-levels", Text, "", "--log-level applies to the whole server"),
     ignored("next-cluster-version-compatible", Bool, "false", "it only lets etcd 3.4 join a cluster of 3.5"),

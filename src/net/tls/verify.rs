@@ -19,7 +19,7 @@ use rustls::{
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::certificate::{Certificate, is_valid_for};
-use crate::config::Allowed;
+use crate::config::AllowedNames;
 
 /// The trusted CAs.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct TrustedCas {
 pub struct Rules {
     /// Revoked serial numbers. As in etcd, they apply to every CA.
     pub revoked: BTreeSet<Vec<u8>>,
-    pub allowed: Allowed,
+    pub allowed: AllowedNames,
 }
 
 /// Why a certificate of a trusted CA is refused.
@@ -58,11 +58,13 @@ impl Rules {
             }
         }
         let refusal = match &self.allowed {
-            Allowed::All => return Ok(()),
-            Allowed::Names(names) if names.contains(&read(end_entity)?.common_name) => return Ok(()),
-            Allowed::Hosts(hosts) if hosts.iter().any(|host| is_valid_for(end_entity, host)) => return Ok(()),
-            Allowed::Names(names) => Refusal::Name(names.clone()),
-            Allowed::Hosts(hosts) => Refusal::Host(hosts.clone()),
+            AllowedNames::All => return Ok(()),
+            AllowedNames::Names(names) if names.contains(&read(end_entity)?.common_name) => return Ok(()),
+            AllowedNames::Hosts(hosts) if hosts.iter().any(|host| is_valid_for(end_entity, host)) => {
+                return Ok(());
+            }
+            AllowedNames::Names(names) => Refusal::Name(names.clone()),
+            AllowedNames::Hosts(hosts) => Refusal::Host(hosts.clone()),
         };
         Err(CertificateError::Other(OtherError(Arc::new(refusal))).into())
     }

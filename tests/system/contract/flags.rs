@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::process::Command;
 
-use decklog::config::flags::{self, Flag, Kind, Use};
+use decklog::config::flags::{self, Flag, FlagEffect, Kind};
 use decklog::config::{self, Invocation};
 use serde_json::Value;
 
@@ -171,10 +171,12 @@ fn every_flag_is_honoured_ignored_or_refused() {
         let without = outcome(&sample.with_companions(&[]), &[]);
         let is_invisible = WITHOUT_VISIBLE_EFFECT.iter().any(|(name, _)| *name == flag.name);
         let is_expected = match flag.action {
-            Use::Honoured(_) => given.starts_with("Config") && (given != without) != is_invisible,
-            Use::Ignored(why) => given == with_warning(&without, flag, why),
-            Use::Refused(why) => given == format!("--{}={} is refused: {why}", flag.name, sample.value),
-            Use::Replaced(_) => false,
+            FlagEffect::Honoured(_) => given.starts_with("Config") && (given != without) != is_invisible,
+            FlagEffect::Ignored(why) => given == with_warning(&without, flag, why),
+            FlagEffect::Refused(why) => {
+                given == format!("--{}={} is refused: {why}", flag.name, sample.value)
+            }
+            FlagEffect::Replaced(_) => false,
         };
         assert!(is_expected, "--{}={} ({:?}) gives {given}", flag.name, sample.value, flag.action);
     }

@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 
-use decklog::config::flags::{self, Use};
+use decklog::config::flags::{self, FlagEffect};
 use decklog::config::{self, Invocation};
 use serde_json::Value;
 
@@ -146,7 +146,7 @@ fn old_flags_act_like_successors_or_warn() {
 #[test]
 fn defaults_of_removed_flags_change_nothing() {
     let defaults = load(&[], &[]).expect("the defaults are valid");
-    for flag in flags::OLD.iter().filter(|flag| !matches!(flag.action, Use::Replaced(_))) {
+    for flag in flags::OLD.iter().filter(|flag| !matches!(flag.action, FlagEffect::Replaced(_))) {
         for (form, outcome) in outcome_of_each_form(flag.name, flag.default) {
             assert_eq!(outcome.as_ref(), Ok(&defaults), "{form}={}", flag.default);
         }
