@@ -17,7 +17,7 @@ use tonic::transport::Endpoint;
 
 use crate::config::{self, Config, Invocation};
 use crate::console;
-use crate::etcd_files::{self, Restore, Status, check_digest};
+use crate::etcd_files::{self, Restore, SnapshotStatus, check_digest};
 use crate::login::{UserArguments, with_token};
 use crate::net::tls::{self, TlsArguments};
 use crate::net::{Dialer, Target};
@@ -262,8 +262,8 @@ fn status(options: &StatusOptions) -> Result<String, Error> {
         Err(etcd_files::Error::NoDigest) | Ok(()) => {}
         Err(error) => return Err(error.into()),
     }
-    let status = Status::of(&options.file)?;
-    let Status { hash, revision, keys, bytes, version } = &status;
+    let status = SnapshotStatus::of(&options.file)?;
+    let SnapshotStatus { hash, revision, keys, bytes, version } = &status;
     Ok(match format {
         "json" => {
             let version = serde_json::json!(version);
@@ -279,11 +279,11 @@ fn status(options: &StatusOptions) -> Result<String, Error> {
     })
 }
 
-fn row(Status { hash, revision, keys, bytes, version }: &Status) -> [String; 5] {
+fn row(SnapshotStatus { hash, revision, keys, bytes, version }: &SnapshotStatus) -> [String; 5] {
     [format!("{hash:x}"), revision.to_string(), keys.to_string(), size(*bytes), version.clone()]
 }
 
-fn table(status: &Status) -> String {
+fn table(status: &SnapshotStatus) -> String {
     let (heads, row) = (["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"], row(status));
     let widths = [0, 1, 2, 3, 4].map(|column| heads[column].len().max(row[column].len()));
     let line = |left: &str, middle: &str, right: &str| {

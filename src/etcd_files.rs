@@ -10,7 +10,7 @@ use std::io;
 
 pub use export::Export;
 pub use restore::Restore;
-pub use status::{Status, check_digest};
+pub use status::{SnapshotStatus, check_digest};
 
 /// An error in a file of etcd.
 #[derive(Debug, thiserror::Error)]

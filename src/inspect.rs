@@ -21,7 +21,7 @@ use crate::datadir::{self, MemberIdentity};
 use crate::ids::FullRevision;
 use crate::mvcc::Keyspace;
 use crate::storage::disk::{Disk, RealDisk};
-use crate::storage::wal::{self, Inspected, Owner, WalEntry};
+use crate::storage::wal::{self, InspectedRecord, Owner, WalEntry};
 use crate::storage::{DiskStore, DiskStoreOptions, Store, Table};
 use crate::wire::etcdserverpb::Member;
 use summary::{OmittedRecords, Summary};
@@ -127,13 +127,13 @@ impl Report {
         Ok(printed?)
     }
 
-    fn record(&mut self, record: Inspected) -> std::fmt::Result {
+    fn record(&mut self, record: InspectedRecord) -> std::fmt::Result {
         if !self.records && self.omitted.try_add(&record) {
             return Ok(());
         }
         write!(self.text, "{}", std::mem::take(&mut self.omitted))?;
         match record {
-            Inspected::Head { segment, owner, hard_state } => {
+            InspectedRecord::Head { segment, owner, hard_state } => {
                 let wal::HardState { term, vote, commit } = hard_state;
                 let foreign = self.owner.is_some_and(|expected| expected != owner);
                 self.damaged |= foreign;
@@ -143,7 +143,7 @@ impl Report {
                     "  {segment} at 0: of {owner}{foreign}; term {term}, vote {vote:x}, commit {commit}"
                 )
             }
-            Inspected::Batch { segment, offset, hard_state, entries: found } => {
+            InspectedRecord::Batch { segment, offset, hard_state, entries: found } => {
                 let span = match (found.first(), found.last()) {
                     (Some(mark), _) if mark.is_mark() => {
                         format!("the log begins after entry {} of term {}", mark.index, mark.term)
@@ -162,14 +162,14 @@ impl Report {
                 }
                 Ok(())
             }
-            Inspected::End { segment, offset } => {
+            InspectedRecord::End { segment, offset } => {
                 writeln!(self.text, "  {segment} at {offset}: continues in the next segment")
             }
-            Inspected::Closed { segment, offset } => {
+            InspectedRecord::Closed { segment, offset } => {
                 writeln!(self.text, "  {segment} at {offset}: closed by an orderly stop")
             }
-            Inspected::Tail { segment, offset } => writeln!(self.text, "  {segment} at {offset}: ends"),
-            Inspected::Damaged { segment, offset } => {
+            InspectedRecord::Tail { segment, offset } => writeln!(self.text, "  {segment} at {offset}: ends"),
+            InspectedRecord::Damaged { segment, offset } => {
                 self.damaged = true;
                 writeln!(self.text, "  {segment} at {offset}: DAMAGED")
             }

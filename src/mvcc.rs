@@ -28,7 +28,7 @@ pub use lazy_pairs::LazyPairs;
 pub use range::{KeyRange, RangeCursor, RangeResult};
 pub use range_output::RangeOutput;
 pub use read::{Reader, Snapshot, WriteBuffer};
-pub use recover::{Attachment, Recovered, Recovery};
+pub use recover::{Attachment, RecoveredKeyspace, Recovery};
 pub use transfer::{ChangeSlice, CompactionPin, meta_rows};
 pub use txn::{TxnPath, range_response, read_txn};
 pub use write::{Keyspace, Operations, Publication, TxnWrite};

@@ -6,7 +6,7 @@ use crate::alarm::Alarms;
 use crate::auth::Auth;
 use crate::lease::Leases;
 use crate::members::{Members, Membership};
-use crate::mvcc::{Error, Keyspace, Recovered};
+use crate::mvcc::{Error, Keyspace, RecoveredKeyspace};
 use crate::storage::{self, Store, TableWrite};
 
 /// The small tables. Only `apply` changes them. Cheap to clone; all clones share one state.
@@ -77,8 +77,11 @@ impl ReplicatedState {
     ///
     /// # Errors
     /// Disk errors and damaged data.
-    pub fn with_tables(recovered: Recovered, store: &dyn Store) -> Result<(Self, bool), storage::Error> {
-        let Recovered { keyspace, attachments, compaction_is_open } = recovered;
+    pub fn with_tables(
+        recovered: RecoveredKeyspace,
+        store: &dyn Store,
+    ) -> Result<(Self, bool), storage::Error> {
+        let RecoveredKeyspace { keyspace, attachments, compaction_is_open } = recovered;
         let tables = Tables {
             leases: Leases::recover(store, &attachments)?,
             alarms: Alarms::recover(store)?,

@@ -45,12 +45,12 @@ pub fn yield_cpu_after(work: Duration) {
 }
 
 /// Counts the steps of long work, about 50 ns each, and lets other threads run in between.
-pub struct Steps {
+pub struct YieldCounter {
     done: Cell<usize>,
     yields: bool,
 }
 
-impl Steps {
+impl YieldCounter {
     const AT_ONCE: usize = 4096;
 
     /// `yields`: whether to yield. False if other threads wait for this work.

@@ -4,8 +4,8 @@
 mod read;
 mod write;
 
-pub use read::{File, Tree};
-pub use write::{BucketWriter, Layout, Page, Writer};
+pub use read::{BucketRoot, File};
+pub use write::{BucketWriter, Layout, Page, PageWriter};
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;

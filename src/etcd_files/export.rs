@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use serde_json::{Map, Value, json};
 
-use super::bbolt::{BucketWriter, Layout, Page, Writer};
+use super::bbolt::{BucketWriter, Layout, Page, PageWriter};
 use crate::alarm;
 use crate::auth::UserDirectory;
 use crate::ids::{FullRevision, Revision};
@@ -68,7 +68,7 @@ impl Export {
     }
 
     fn pages(&self, take: &mut Take<'_>) -> Result<Layout, Error> {
-        let mut writer = Writer::new(take);
+        let mut writer = PageWriter::new(take);
         let mut roots = Vec::with_capacity(BUCKETS.len());
         for name in BUCKETS {
             let mut bucket = BucketWriter::default();
@@ -83,7 +83,11 @@ impl Export {
         writer.finish(&roots)
     }
 
-    fn add_changes(&self, bucket: &mut BucketWriter, writer: &mut Writer<'_, Error>) -> Result<(), Error> {
+    fn add_changes(
+        &self,
+        bucket: &mut BucketWriter,
+        writer: &mut PageWriter<'_, Error>,
+    ) -> Result<(), Error> {
         let mut from = Some(FullRevision::default());
         while let Some(at) = from {
             let slice = self.0.changes(at)?;

@@ -5,7 +5,7 @@ use std::path::Path;
 use bytes::{Buf, Bytes};
 use prost::Message;
 
-use super::bbolt::{File, Tree};
+use super::bbolt::{BucketRoot, File};
 use super::{Error, export};
 use crate::alarm;
 use crate::auth::UserDirectory;
@@ -22,7 +22,7 @@ pub(super) const REVISION_BYTES: usize = 17;
 /// See the module.
 pub struct Restore {
     file: File,
-    keys: Tree,
+    keys: BucketRoot,
     rows: Vec<TableWrite>,
     revision: Revision,
     compacted: Revision,

@@ -20,7 +20,7 @@ const READ_BYTES: usize = 1 << 20;
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct SnapshotStatus {
     /// CRC-32C of all buckets.
     pub hash: u32,
     pub revision: i64,
@@ -32,7 +32,7 @@ pub struct Status {
     pub version: String,
 }
 
-impl Status {
+impl SnapshotStatus {
     /// Reads the whole file.
     ///
     /// # Errors

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use crate::ids::{LogIndex, LogPosition, Revision, Term};
-use crate::storage::wal::{Inspected, WalEntry};
+use crate::storage::wal::{InspectedRecord, WalEntry};
 
 /// The progress of a member.
 #[derive(Default)]
@@ -18,20 +18,20 @@ pub struct Summary {
 
 impl Summary {
     /// Adds a record of the log. Later records override earlier ones.
-    pub fn read(&mut self, record: &Inspected) {
+    pub fn read(&mut self, record: &InspectedRecord) {
         match record {
-            Inspected::Head { hard_state, .. } => self.commit = hard_state.commit,
-            Inspected::Batch { hard_state, entries, .. } => {
+            InspectedRecord::Head { hard_state, .. } => self.commit = hard_state.commit,
+            InspectedRecord::Batch { hard_state, entries, .. } => {
                 self.commit = hard_state.commit;
                 let last = entries.last();
                 let last =
                     last.map(|last| LogPosition { index: LogIndex(last.index), term: Term(last.term) });
                 self.last = last.or(self.last);
             }
-            Inspected::End { .. }
-            | Inspected::Closed { .. }
-            | Inspected::Tail { .. }
-            | Inspected::Damaged { .. } => {}
+            InspectedRecord::End { .. }
+            | InspectedRecord::Closed { .. }
+            | InspectedRecord::Tail { .. }
+            | InspectedRecord::Damaged { .. } => {}
         }
     }
 
@@ -80,9 +80,9 @@ pub struct OmittedRecords {
 
 impl OmittedRecords {
     /// Adds a record if this summary can represent it. Returns whether it can.
-    pub fn try_add(&mut self, record: &Inspected) -> bool {
+    pub fn try_add(&mut self, record: &InspectedRecord) -> bool {
         match record {
-            Inspected::Batch { entries, .. } if !entries.iter().any(WalEntry::is_mark) => {
+            InspectedRecord::Batch { entries, .. } if !entries.iter().any(WalEntry::is_mark) => {
                 self.records += 1;
                 self.closed = false;
                 if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
@@ -91,7 +91,7 @@ impl OmittedRecords {
                 }
                 true
             }
-            Inspected::Closed { .. } => {
+            InspectedRecord::Closed { .. } => {
                 self.closed = true;
                 true
             }

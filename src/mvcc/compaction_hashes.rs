@@ -169,7 +169,7 @@ struct Progress {
 }
 
 /// The exclusive right to add changes to an incomplete hash.
-pub(super) struct Hashing<'a> {
+pub(super) struct HashGuard<'a> {
     of: &'a IncompleteHash,
     progress: MutexGuard<'a, Progress>,
 }
@@ -181,13 +181,13 @@ impl IncompleteHash {
     }
 
     /// Returns `None` while a reader completes the hash.
-    pub fn try_hashing(&self) -> Option<Hashing<'_>> {
-        Some(Hashing { of: self, progress: self.progress.try_lock()? })
+    pub fn try_hashing(&self) -> Option<HashGuard<'_>> {
+        Some(HashGuard { of: self, progress: self.progress.try_lock()? })
     }
 
     /// Adds all missing changes.
     fn complete(&self) -> Result<HashKv, Error> {
-        let mut hashing = Hashing { of: self, progress: self.progress.lock() };
+        let mut hashing = HashGuard { of: self, progress: self.progress.lock() };
         let (from, revision) = (hashing.progress.next, self.index.compacted);
         let mut failed = None;
         let end = FullRevision::start_of(Revision(revision.0 + 1));
@@ -206,7 +206,7 @@ impl IncompleteHash {
     }
 }
 
-impl Hashing<'_> {
+impl HashGuard<'_> {
     /// Adds the next change of the store, if it counts. `keeps` tells whether the compaction of the given index
     /// keeps the change.
     pub fn add(&mut self, stored: &StoredChange, keeps: impl FnOnce(&View) -> bool) {

@@ -33,9 +33,9 @@ impl PairLocation {
 /// A location, and the position of its pair in the answer, packed into one integer. Integers sort faster. They
 /// keep the store's order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ranked(u128);
+pub struct NumberedLocation(u128);
 
-impl Ranked {
+impl NumberedLocation {
     pub fn new(location: &PairLocation, number: usize) -> Self {
         let number = u32::try_from(number).expect("an index has fewer than 2^32 keys");
         Self(

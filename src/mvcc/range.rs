@@ -13,7 +13,7 @@ use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 use crate::wire::{EncodedKeyValue, KeyValue};
-use crate::yielding::Steps;
+use crate::yielding::YieldCounter;
 
 /// The keys that a request selects by `key` and `range_end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -385,7 +385,7 @@ fn filters(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-fn filter(rows: &mut Vec<Row<'_>>, request: &RangeRequest, steps: &Steps) {
+fn filter(rows: &mut Vec<Row<'_>>, request: &RangeRequest, steps: &YieldCounter) {
     if !filters(request) {
         return;
     }
@@ -397,7 +397,7 @@ fn filter(rows: &mut Vec<Row<'_>>, request: &RangeRequest, steps: &Steps) {
     });
 }
 
-fn sort_by<T, K: Ord>(rows: &mut [T], descend: bool, steps: &Steps, rank: impl Fn(&T) -> K) {
+fn sort_by<T, K: Ord>(rows: &mut [T], descend: bool, steps: &YieldCounter, rank: impl Fn(&T) -> K) {
     rows.sort_by(|left, right| {
         steps.step();
         let order = rank(left).cmp(&rank(right));

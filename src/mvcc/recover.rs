@@ -31,7 +31,7 @@ pub struct Attachment {
 }
 
 /// The key space of a store.
-pub struct Recovered {
+pub struct RecoveredKeyspace {
     pub keyspace: Keyspace,
     /// Every live key that has a lease.
     pub attachments: Vec<Attachment>,
@@ -44,7 +44,7 @@ impl Keyspace {
     ///
     /// # Errors
     /// Storage errors, damaged pairs.
-    pub fn recover(store: Arc<dyn Store>) -> Result<Recovered, Error> {
+    pub fn recover(store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
         let mut recovery = Recovery::default();
         let end = FullRevision::start_of(Revision(revision_of(&meta_of(&*store)?)?.0 + 1));
         store.scan(FullRevision::default(), end, &mut |stored| {
@@ -101,7 +101,7 @@ impl Recovery {
     ///
     /// # Errors
     /// Storage errors, damaged pairs.
-    pub fn finish(self, store: Arc<dyn Store>) -> Result<Recovered, Error> {
+    pub fn finish(self, store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
         if let Some(error) = self.failed {
             return Err(error);
         }
@@ -138,7 +138,7 @@ impl Recovery {
         let leases = self.leases.into_iter();
         let mut attachments: Vec<_> = leases.map(|(key, lease)| Attachment { key, lease }).collect();
         attachments.sort_by(|left, right| left.key.cmp(&right.key));
-        Ok(Recovered { keyspace, attachments, compaction_is_open: scheduled > finished })
+        Ok(RecoveredKeyspace { keyspace, attachments, compaction_is_open: scheduled > finished })
     }
 }
 

@@ -4,12 +4,12 @@
 use bytes::Bytes;
 
 use super::Error;
-use super::history::{PairLocation, Ranked};
+use super::history::{NumberedLocation, PairLocation};
 use super::read::{LOOKUP_BATCH, SharedKeyspace, View};
 use crate::ids::{FullRevision, Revision};
 use crate::storage::{self, PairSlice, StoredChange, VisitPair};
 use crate::wire::{EncodedKeyValue, PairFields};
-use crate::yielding::{self, Steps};
+use crate::yielding::{self, YieldCounter};
 
 /// A pair of this size is a large part of its block, and is not copied.
 const LARGE_PAIR_BYTES: usize = 16 << 10;
@@ -41,8 +41,8 @@ impl ReadOptions {
     pub const BULK: Self = Self { yields: true, fills_cache: false };
 
     /// Counts the steps of a long read.
-    pub fn steps(self) -> Steps {
-        Steps::new(self.yields)
+    pub fn steps(self) -> YieldCounter {
+        YieldCounter::new(self.yields)
     }
 }
 
@@ -92,25 +92,25 @@ impl Source<'_> {
     /// Copies pairs into their gaps. They are read in the store's order. Each block is thus loaded once, even if the
     /// keys were written in another order.
     pub fn fill(&self, locations: &[PairLocation], fields: &mut PairFields) -> Result<(), Error> {
-        for (number, ranked) in self.ranked(locations).chunks(LOOKUP_BATCH).enumerate() {
+        for (number, sorted) in self.in_store_order(locations).chunks(LOOKUP_BATCH).enumerate() {
             if self.options.yields && number > 0 {
                 yielding::yield_cpu();
             }
-            self.fill_some(ranked, fields)?;
+            self.fill_some(sorted, fields)?;
         }
         Ok(())
     }
 
-    fn fill_some(&self, ranked: &[Ranked], fields: &mut PairFields) -> Result<(), Error> {
-        let ascending: Vec<_> = ranked.iter().map(Ranked::revision).collect();
-        let (mut left, mut wrong) = (ranked.iter(), None);
+    fn fill_some(&self, sorted: &[NumberedLocation], fields: &mut PairFields) -> Result<(), Error> {
+        let ascending: Vec<_> = sorted.iter().map(NumberedLocation::revision).collect();
+        let (mut left, mut wrong) = (sorted.iter(), None);
         self.visit_ascending(&ascending, &mut |found: Option<PairSlice<'_>>| {
-            let Some(ranked) = left.next() else { return };
-            let gap = fields.gap(ranked.number());
+            let Some(location) = left.next() else { return };
+            let gap = fields.gap(location.number());
             match found {
                 Some(found) if found.pair.len() == gap.len() => gap.copy_from_slice(found.pair),
                 found => {
-                    wrong.get_or_insert((ranked.revision(), found.is_some()));
+                    wrong.get_or_insert((location.revision(), found.is_some()));
                 }
             }
         })?;
@@ -122,21 +122,22 @@ impl Source<'_> {
     }
 
     /// Sorts locations into the store's order.
-    fn ranked(&self, locations: &[PairLocation]) -> Vec<Ranked> {
+    fn in_store_order(&self, locations: &[PairLocation]) -> Vec<NumberedLocation> {
         let steps = self.options.steps();
         let numbered = locations.iter().enumerate().inspect(|_| steps.step());
-        let mut ranked: Vec<_> = numbered.map(|(number, location)| Ranked::new(location, number)).collect();
-        if ranked.len() > MANY_PAIRS {
-            ranked.sort_unstable_by(|left, right| {
+        let mut sorted: Vec<_> =
+            numbered.map(|(number, location)| NumberedLocation::new(location, number)).collect();
+        if sorted.len() > MANY_PAIRS {
+            sorted.sort_unstable_by(|left, right| {
                 steps.step();
                 left.cmp(right)
             });
         } else {
             // This takes a few ms at most. Counting the steps of the sort would make a page of keys 10 %
             // slower.
-            ranked.sort_unstable();
+            sorted.sort_unstable();
         }
-        ranked
+        sorted
     }
 
     /// Calls `found` for the pair of each change in `wanted`, in ascending order; see `Store::visit_ascending`.

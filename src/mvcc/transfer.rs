@@ -13,7 +13,7 @@ use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, REVISION, meta
 use super::{Error, decode};
 use crate::ids::{FullRevision, Revision};
 use crate::storage::{StoredChange, TableWrite};
-use crate::yielding::Steps;
+use crate::yielding::YieldCounter;
 
 /// The pins of all readers. They need a lock, because `apply`, the readers and the store's thread use them.
 #[derive(Default)]
@@ -140,7 +140,7 @@ impl Snapshot {
     /// The number of changes in the index. All slices together have as many.
     pub fn count_changes(&self) -> u64 {
         let compacted = self.view.compacted;
-        let (mut named, steps) = (0, Steps::new(true));
+        let (mut named, steps) = (0, YieldCounter::new(true));
         for entry in self.view.tree.range(&[], None) {
             steps.step();
             let history = entry.history();

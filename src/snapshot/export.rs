@@ -28,7 +28,7 @@ pub struct SnapshotSource {
 
 impl std::fmt::Debug for SnapshotSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Capture").field("position", &self.position).finish_non_exhaustive()
+        f.debug_struct("SnapshotSource").field("position", &self.position).finish_non_exhaustive()
     }
 }
 

@@ -293,7 +293,7 @@ pub struct ReceivedSnapshot {
 
 impl std::fmt::Debug for ReceivedSnapshot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Received").field("position", &self.position()).finish_non_exhaustive()
+        f.debug_struct("ReceivedSnapshot").field("position", &self.position()).finish_non_exhaustive()
     }
 }
 

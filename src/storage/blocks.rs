@@ -26,9 +26,9 @@ use super::{Error, StoredChange, VisitChange, VisitRow};
 use crate::ids::FullRevision;
 use crate::yielding;
 pub use batch::{BlockChanges, NewBlock, OpenBlock, WrittenBlocks};
-pub use cache::Index;
+pub use cache::BlockIndex;
 use cache::{BlockCache, IndexedBlock};
-pub use compaction::Compacted;
+pub use compaction::CompactedSlice;
 use files::BlockFiles;
 pub use files::Extent;
 
@@ -61,7 +61,7 @@ pub struct Blocks {
     files: BlockFiles,
     cache: BlockCache,
     /// The lock is held for a few lookups, part of an eviction scan, or a batch that removes blocks.
-    index: RwLock<Index>,
+    index: RwLock<BlockIndex>,
     /// First revision of the last block that the start read from its outline.
     last_outlined: FullRevision,
 }
@@ -93,7 +93,7 @@ impl Blocks {
     }
 
     /// Locks the index for `WrittenBlocks::publish` or `WrittenBlocks::roll_back`. Readers wait meanwhile.
-    pub fn lock_index(&self) -> RwLockWriteGuard<'_, Index> {
+    pub fn lock_index(&self) -> RwLockWriteGuard<'_, BlockIndex> {
         self.index.write()
     }
 

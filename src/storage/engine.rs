@@ -25,9 +25,9 @@ use sled::IVec;
 use super::disk::{io_error, make_directory};
 use super::row_batch::RowBatch;
 use super::{Error, VisitRow, locate_damage};
-pub use applied::Applied;
+pub use applied::AppliedRow;
 use database::{Database, LiveDatabase, SEGMENT_BYTES, make_durable, of_sled, open_existing};
-use defragmentation::Copying;
+use defragmentation::Defragmentation;
 pub use disk_space::BallastShare;
 use disk_space::{Ballast, OPENING_BYTES, with_ballast};
 use manifest::{CURRENT, database, read_manifest, refuse_foreign, remove_others, write_manifest};
@@ -55,7 +55,7 @@ pub(super) struct Engine {
 /// The writer's state. It is locked for a batch, a flush, or a slice of a defragmentation.
 #[derive(Default)]
 struct Writing {
-    copying: Option<Copying>,
+    copying: Option<Defragmentation>,
     /// The database that a finished copy has replaced.
     retired: Option<RetiredDatabase>,
     /// A batch was written since the last flush.
@@ -83,7 +83,7 @@ impl Engine {
         };
         let engine = Self::from_parts(directory, live, cache_bytes);
         engine.is_staged.store(false, Ordering::Release);
-        if engine.get(Applied::KEY)?.is_none() {
+        if engine.get(AppliedRow::KEY)?.is_none() {
             let place = database(directory, engine.live.load().number).display().to_string();
             return Err(Error::Damaged {
                 place,
@@ -125,9 +125,9 @@ impl Engine {
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
-    pub fn applied(&self) -> Result<Option<Applied>, Error> {
-        let row = self.get(Applied::KEY)?;
-        row.map(|row| locate_damage(&self.directory, Applied::decode(&row))).transpose()
+    pub fn applied(&self) -> Result<Option<AppliedRow>, Error> {
+        let row = self.get(AppliedRow::KEY)?;
+        row.map(|row| locate_damage(&self.directory, AppliedRow::decode(&row))).transpose()
     }
 
     /// Runs `attempt`, which needs disk space outside the database's own file. While the disk is full, some ballast is
@@ -363,7 +363,7 @@ fn create_database(directory: &Path, number: u64, cache_bytes: u64) -> Result<Li
     }
     let db = Database::create_unsynced(&path, cache_bytes)?;
     db.write(|db| {
-        db.insert(Applied::KEY, Applied::default().encode())?;
+        db.insert(AppliedRow::KEY, AppliedRow::default().encode())?;
         db.flush()
     })?;
     Ok(LiveDatabase::new(db, number))

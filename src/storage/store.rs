@@ -20,12 +20,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::blocks::{BlockChanges, BlockRows, Blocks, Compacted, OpenBlock};
-use super::engine::{Applied, BallastShare, Engine};
+use super::blocks::{BlockChanges, BlockRows, Blocks, CompactedSlice, OpenBlock};
+use super::engine::{AppliedRow, BallastShare, Engine};
 use super::row_batch::RowBatch;
 use super::{Error, Sizes, Store, StoreBatch, StoredChange, Table, VisitPair, VisitRow, change_size};
 use crate::ids::{FullRevision, LogPosition, Revision};
-use commit::{WriteState, Writer};
+use commit::{StoreWriter, WriteState};
 
 /// A slice of a compaction ends after this many bytes of revisions.
 const MAX_SLICE_BYTES: u64 = 2 << 20;
@@ -69,7 +69,7 @@ pub struct DiskStore {
     directory: PathBuf,
     engine: Arc<Engine>,
     blocks: Blocks,
-    writer: Mutex<Writer>,
+    writer: Mutex<StoreWriter>,
     in_use: AtomicU64,
     on_disk: AtomicU64,
 }
@@ -95,7 +95,7 @@ impl Store for DiskStore {
         let pairs =
             self.engine.with_ballast(BallastShare::StoreBatch, || self.blocks.write_pairs(&round.changes))?;
         let added = after.open.add(&round.changes, &pairs);
-        after.applied = Applied { position: round.applied, in_use };
+        after.applied = AppliedRow { position: round.applied, in_use };
         self.commit(&mut writer, rows, after, BlockChanges { added, pairs, ..BlockChanges::default() })
     }
 
@@ -146,11 +146,11 @@ impl Store for DiskStore {
         writer.state.open = OpenBlock::default();
         let end = FullRevision::start_of(Revision(through.0 + 1));
         let max_bytes = if self.engine.is_nearly_full() { MAX_TIGHT_SLICE_BYTES } else { MAX_SLICE_BYTES };
-        let Compacted { changes, dropped_bytes, next } =
+        let CompactedSlice { changes, dropped_bytes, next } =
             self.blocks.compact(from..end, limit, max_bytes, keep)?;
         if !changes.removed.is_empty() {
-            let Applied { position, in_use } = writer.state.applied;
-            let applied = Applied { position, in_use: in_use.saturating_sub(dropped_bytes) };
+            let AppliedRow { position, in_use } = writer.state.applied;
+            let applied = AppliedRow { position, in_use: in_use.saturating_sub(dropped_bytes) };
             let after = WriteState { applied, open: OpenBlock::default() };
             self.commit(&mut writer, RowBatch::default(), after, changes)?;
             // Frees the space of the removed blocks now, and not only with the next batch.

@@ -20,7 +20,7 @@ use super::disk::Disk;
 use crate::ids::{ClusterId, LogIndex, LogPosition, MemberId};
 use record::{HEADER_BYTES, RecordPosition};
 
-pub use recovery::{Inspected, inspect};
+pub use recovery::{InspectedRecord, inspect};
 
 /// Segments that are kept for reuse. One of them is the reserve for a full disk.
 const MAX_SPARES: usize = 3;

@@ -9,7 +9,7 @@ use decklog::alarm::Alarms;
 use decklog::ids::{FullRevision, LeaseId, Revision};
 use decklog::lease::Leases;
 use decklog::members::Membership;
-use decklog::mvcc::{Compaction, Keyspace, Recovered};
+use decklog::mvcc::{Compaction, Keyspace, RecoveredKeyspace};
 use decklog::storage::{MemoryStore, Store, StoreBatch, StoredChange, Table, TableWrite};
 use decklog::wire::KeyValue;
 use decklog::wire::etcdserverpb as pb;
@@ -79,8 +79,8 @@ fn store_with(changes: Vec<StoredChange>, tables: Vec<TableWrite>) -> (Arc<Memor
 }
 
 /// Reads and changes a key space in every way. No call may panic.
-fn use_every_operation(recovered: Recovered, store: &Arc<MemoryStore>) {
-    let Recovered { mut keyspace, attachments, .. } = recovered;
+fn use_every_operation(recovered: RecoveredKeyspace, store: &Arc<MemoryStore>) {
+    let RecoveredKeyspace { mut keyspace, attachments, .. } = recovered;
     drop(Leases::recover(&**store, &attachments));
     let reader = keyspace.reader();
     let snapshot = reader.snapshot();

@@ -33,7 +33,7 @@ struct Meta {
 
 /// The location of a bucket's pairs.
 #[derive(Clone, Debug)]
-pub enum Tree {
+pub enum BucketRoot {
     Page(u64),
     /// A small bucket is a page inside its value.
     Inline(Bytes),
@@ -81,15 +81,15 @@ impl File {
     ///
     /// # Errors
     /// `Io`, `Damaged`.
-    pub fn buckets(&self) -> Result<BTreeMap<Bytes, Tree>, Error> {
+    pub fn buckets(&self) -> Result<BTreeMap<Bytes, BucketRoot>, Error> {
         let mut buckets = BTreeMap::new();
-        self.walk(&Tree::Page(self.meta.root), &mut |name, mut value, is_bucket| {
+        self.walk(&BucketRoot::Page(self.meta.root), &mut |name, mut value, is_bucket| {
             if !is_bucket || value.len() < 16 {
                 return Err(self.damaged("its root has an entry that is not a bucket"));
             }
             let root = value.get_u64_le();
             value.advance(8);
-            buckets.insert(name, if root == 0 { Tree::Inline(value) } else { Tree::Page(root) });
+            buckets.insert(name, if root == 0 { BucketRoot::Inline(value) } else { BucketRoot::Page(root) });
             Ok(())
         })?;
         Ok(buckets)
@@ -101,7 +101,7 @@ impl File {
     /// `Io`, `Damaged`, and the errors of `take`.
     pub fn visit(
         &self,
-        bucket: &Tree,
+        bucket: &BucketRoot,
         take: &mut dyn FnMut(Bytes, Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
         self.walk(bucket, &mut |key, value, _| take(key, value))
@@ -111,7 +111,7 @@ impl File {
     ///
     /// # Errors
     /// `Io`, `Damaged`.
-    pub fn last_key(&self, bucket: &Tree) -> Result<Option<Bytes>, Error> {
+    pub fn last_key(&self, bucket: &BucketRoot) -> Result<Option<Bytes>, Error> {
         let mut page = self.root_of(bucket)?;
         for _ in 0..MAX_DEPTH {
             let Some(last) = page.elements.checked_sub(1) else { return Ok(None) };
@@ -125,7 +125,7 @@ impl File {
 
     fn walk(
         &self,
-        tree: &Tree,
+        tree: &BucketRoot,
         take: &mut dyn FnMut(Bytes, Bytes, bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut levels = vec![self.root_of(tree)?];
@@ -160,10 +160,10 @@ impl File {
         Ok(())
     }
 
-    fn root_of(&self, tree: &Tree) -> Result<Page, Error> {
+    fn root_of(&self, tree: &BucketRoot) -> Result<Page, Error> {
         match tree {
-            Tree::Page(number) => self.page(*number),
-            Tree::Inline(bytes) => self.parse_page(bytes.clone()),
+            BucketRoot::Page(number) => self.page(*number),
+            BucketRoot::Inline(bytes) => self.parse_page(bytes.clone()),
         }
     }
 

@@ -16,7 +16,7 @@ fn file_of(pairs: &Pairs) -> Vec<u8> {
         pages.extend(bytes);
         Ok::<_, std::convert::Infallible>(())
     };
-    let mut writer = Writer::new(&mut take);
+    let mut writer = PageWriter::new(&mut take);
     let Ok(empty) = BucketWriter::default().finish(&mut writer);
     let mut bucket = BucketWriter::default();
     for (key, value) in pairs {

@@ -157,12 +157,12 @@ impl Page {
 }
 
 /// Assigns numbers to the pages after the meta pages.
-pub struct Writer<'a, E> {
+pub struct PageWriter<'a, E> {
     next: u64,
     take: &'a mut dyn FnMut(u64, &Page) -> Result<(), E>,
 }
 
-impl<'a, E> Writer<'a, E> {
+impl<'a, E> PageWriter<'a, E> {
     /// `take` gets each page with its number, in the order of the file.
     pub fn new(take: &'a mut dyn FnMut(u64, &Page) -> Result<(), E>) -> Self {
         Self { next: META_PAGES, take }
@@ -206,11 +206,11 @@ impl BucketWriter {
     ///
     /// # Errors
     /// The errors of the writer.
-    pub fn add<E>(&mut self, key: Bytes, value: Bytes, writer: &mut Writer<'_, E>) -> Result<(), E> {
+    pub fn add<E>(&mut self, key: Bytes, value: Bytes, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
         self.push(0, Element { key, value: Value::Bytes(value) }, writer)
     }
 
-    fn push<E>(&mut self, level: usize, element: Element, writer: &mut Writer<'_, E>) -> Result<(), E> {
+    fn push<E>(&mut self, level: usize, element: Element, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
         if level == self.levels.len() {
             self.levels.push(Page::new(BRANCH));
         }
@@ -223,7 +223,7 @@ impl BucketWriter {
     }
 
     /// Writes the page of a level, and adds it to the level above. `next` takes its place.
-    fn close<E>(&mut self, level: usize, next: Page, writer: &mut Writer<'_, E>) -> Result<(), E> {
+    fn close<E>(&mut self, level: usize, next: Page, writer: &mut PageWriter<'_, E>) -> Result<(), E> {
         let page = std::mem::replace(&mut self.levels[level], next);
         let number = writer.write(&page)?;
         let key = page.elements.into_iter().next().map(|first| first.key).unwrap_or_default();
@@ -234,7 +234,7 @@ impl BucketWriter {
     ///
     /// # Errors
     /// The errors of the writer.
-    pub fn finish<E>(mut self, writer: &mut Writer<'_, E>) -> Result<u64, E> {
+    pub fn finish<E>(mut self, writer: &mut PageWriter<'_, E>) -> Result<u64, E> {
         for level in 0.. {
             if level + 1 == self.levels.len()
                 && let [Element { value: Value::Child(root), .. }] = self.levels[level].elements.as_slice()

@@ -6,7 +6,7 @@ use std::ops::{ControlFlow, Range};
 use super::leaf::Leaf;
 use super::{Node, Tree};
 use crate::ids::Revision;
-use crate::yielding::Steps;
+use crate::yielding::YieldCounter;
 
 /// A part of a count.
 enum Counted<'a> {
@@ -25,12 +25,12 @@ impl Tree {
     /// The number of keys from `from` up to `to` whose newest version is not a deletion. Without `to`, the
     /// range has no end.
     pub fn count_live(&self, from: &[u8], to: Option<&[u8]>) -> u64 {
-        self.count(from, to, Revision(i64::MAX), &Steps::new(false))
+        self.count(from, to, Revision(i64::MAX), &YieldCounter::new(false))
     }
 
     /// The number of keys that exist at `at`. Single keys are examined only in leaves where some were created
     /// or deleted later. Each of these keys is one step.
-    pub fn count(&self, from: &[u8], to: Option<&[u8]>, at: Revision, steps: &Steps) -> u64 {
+    pub fn count(&self, from: &[u8], to: Option<&[u8]>, at: Revision, steps: &YieldCounter) -> u64 {
         let mut live = 0;
         self.visit_counted(from, to, at, &mut |counted| {
             live += match counted {

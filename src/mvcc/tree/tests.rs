@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ids::FullRevision;
-use crate::yielding::Steps;
+use crate::yielding::YieldCounter;
 
 /// Every version of every key.
 type Model = BTreeMap<Vec<u8>, Vec<Version>>;
@@ -67,7 +67,7 @@ fn check_count(tree: &Tree, model: &Model, (from, to): (&[u8], &[u8]), at: i64) 
         versions.iter().rfind(|version| version.modified().main.0 <= at).is_some_and(|it| !it.is_tombstone())
     };
     let exist = among.iter().filter(|(_, versions)| visible(versions)).count();
-    assert_eq!(tree.count(from, Some(to), Revision(at), &Steps::new(false)), exist as u64, "at {at}");
+    assert_eq!(tree.count(from, Some(to), Revision(at), &YieldCounter::new(false)), exist as u64, "at {at}");
     let others = among.iter().filter(|(_, versions)| versions.last().unwrap().since().0 > at).count();
     let examined = tree.count_examined(from, Some(to), Revision(at), usize::MAX);
     // Each such key is examined with its whole leaf. The leaves at both ends of the range are examined, too.

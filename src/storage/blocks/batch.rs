@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use super::super::row_batch::RowBatch;
 use super::super::{Error, StoredChange, checksum};
-use super::block::{self, BLOCK_BYTES, Entry, MAX_PAIR_BYTES};
-use super::cache::{Index, IndexEntry};
+use super::block::{self, BLOCK_BYTES, BlockEntry, MAX_PAIR_BYTES};
+use super::cache::{BlockIndex, IndexEntry};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
 use super::{Blocks, outline};
@@ -19,7 +19,7 @@ pub(super) const MIN_BYTES_IN_FILE: usize = 8 << 10;
 /// The newest block until it is full. Each store batch writes it again.
 #[derive(Clone, Default)]
 pub struct OpenBlock {
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<BlockEntry>,
     /// Their part of `BLOCK_BYTES`.
     pub(super) fill: usize,
 }
@@ -31,7 +31,7 @@ impl OpenBlock {
         let (mut blocks, mut pairs) = (Vec::new(), pairs.iter());
         for change in changes {
             let external = if change.pair.len() > MAX_PAIR_BYTES { pairs.next() } else { None };
-            let entry = Entry::of(change, external.copied());
+            let entry = BlockEntry::of(change, external.copied());
             self.fill += entry.fill();
             self.entries.push(entry);
             if self.fill >= BLOCK_BYTES {
@@ -59,7 +59,7 @@ pub struct NewBlock {
 
 impl NewBlock {
     /// A block with these changes, if there are any.
-    pub(super) fn of(entries: &[Entry], is_open: bool) -> Option<Self> {
+    pub(super) fn of(entries: &[BlockEntry], is_open: bool) -> Option<Self> {
         let first = entries.first()?.at;
         let mut block = Self { first, bytes: block::encode(entries), outline: None, is_open };
         if block.goes_to_a_file() {
@@ -105,13 +105,13 @@ impl WrittenBlocks {
     }
 
     /// Makes the index agree with the written rows.
-    pub fn publish(&self, index: &mut Index) {
+    pub fn publish(&self, index: &mut BlockIndex) {
         remove_from_index(index, self.removed.iter());
         add_to_index(index, &self.added);
     }
 
     /// Makes the index agree with the rows from before the batch.
-    pub fn roll_back(&self, index: &mut Index) {
+    pub fn roll_back(&self, index: &mut BlockIndex) {
         remove_from_index(index, self.added.iter().map(|(first, _)| first));
         add_to_index(index, &self.replaced);
     }
@@ -242,14 +242,14 @@ impl Blocks {
     }
 }
 
-fn remove_from_index<'a>(index: &mut Index, firsts: impl Iterator<Item = &'a FullRevision>) {
+fn remove_from_index<'a>(index: &mut BlockIndex, firsts: impl Iterator<Item = &'a FullRevision>) {
     for first in firsts {
         index.remove(first);
     }
 }
 
 /// Adds blocks without their cached contents, which may be outdated.
-fn add_to_index(index: &mut Index, blocks: &[(FullRevision, BlockLocation)]) {
+fn add_to_index(index: &mut BlockIndex, blocks: &[(FullRevision, BlockLocation)]) {
     index.extend(blocks.iter().map(|(first, place)| (*first, IndexEntry::at(*place))));
 }
 

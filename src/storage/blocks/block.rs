@@ -32,7 +32,7 @@ const EXTERNAL: u8 = 2;
 
 /// A change as stored in a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct BlockEntry {
     pub at: FullRevision,
     pub tombstone: bool,
     pub pair: Pair,
@@ -45,7 +45,7 @@ pub(super) enum Pair {
     External(Extent),
 }
 
-impl Entry {
+impl BlockEntry {
     /// An entry with its pair in the block, or in an extent if one is given.
     pub fn of(change: &StoredChange, external: Option<Extent>) -> Self {
         let pair = external.map_or_else(|| Pair::Inline(change.pair.clone()), Pair::External);
@@ -75,8 +75,8 @@ fn fill(pair_bytes: usize, is_external: bool) -> usize {
 }
 
 /// Encodes a block.
-pub(super) fn encode(entries: &[Entry]) -> Vec<u8> {
-    let bytes: usize = entries.iter().map(Entry::fill).sum();
+pub(super) fn encode(entries: &[BlockEntry]) -> Vec<u8> {
+    let bytes: usize = entries.iter().map(BlockEntry::fill).sum();
     let mut out = Vec::with_capacity(CHECKSUM_BYTES + 4 + bytes);
     encode_into(&mut out, entries, |pair, out| out.put_slice(pair));
     out
@@ -85,7 +85,7 @@ pub(super) fn encode(entries: &[Entry]) -> Vec<u8> {
 /// Appends a block to `out`. `put_pair` writes each pair that is stored in the block.
 pub(super) fn encode_into(
     out: &mut Vec<u8>,
-    entries: &[Entry],
+    entries: &[BlockEntry],
     mut put_pair: impl FnMut(&Bytes, &mut Vec<u8>),
 ) {
     let begin = out.len();
@@ -344,16 +344,16 @@ impl Block {
         self.changes.partition_point(|change| change.at() < at)..self.changes.len()
     }
 
-    pub fn entry(&self, place: usize) -> Entry {
+    pub fn entry(&self, place: usize) -> BlockEntry {
         let Change { flags, length, mut rest } = self.change(place);
         let pair = self.pair(place).map_or_else(
             || Pair::External(Extent { file: rest.get_u32_le(), start: rest.get_u32_le(), length }),
             |pair| Pair::Inline(pair.to_bytes()),
         );
-        Entry { at: self.changes[place].at(), tombstone: flags & TOMBSTONE != 0, pair }
+        BlockEntry { at: self.changes[place].at(), tombstone: flags & TOMBSTONE != 0, pair }
     }
 
-    pub fn entries(&self) -> impl Iterator<Item = Entry> {
+    pub fn entries(&self) -> impl Iterator<Item = BlockEntry> {
         (0..self.len()).map(|place| self.entry(place))
     }
 }

@@ -22,7 +22,7 @@ const MAX_EXAMINED: usize = 512;
 const MAX_EVICTED: usize = 512;
 
 /// All blocks by first revision.
-pub type Index = BTreeMap<FullRevision, IndexEntry>;
+pub type BlockIndex = BTreeMap<FullRevision, IndexEntry>;
 
 /// A block in the index: its first revision and its location.
 pub(super) type IndexedBlock = (FullRevision, BlockLocation);
@@ -142,7 +142,7 @@ impl BlockCache {
     }
 
     /// Caches a block that was read from this location, unless the index has a different one by now.
-    pub fn keep(&self, index: &RwLock<Index>, (first, place): IndexedBlock, block: Block) -> BlockRef {
+    pub fn keep(&self, index: &RwLock<BlockIndex>, (first, place): IndexedBlock, block: Block) -> BlockRef {
         let bytes = block.memory() as u64;
         self.charged.fetch_add(bytes, Ordering::Relaxed);
         let block = Arc::new(block.with_charge(MemoryCharge { bytes, all: self.charged.clone() }));
@@ -160,7 +160,7 @@ impl BlockCache {
     /// Evicts blocks that were not read since the previous round through the index, until the cache is
     /// below its limit. A full round may be necessary to find one. Each call therefore examines a
     /// limited number, and the next call continues.
-    fn evict_for_space(&self, index: &RwLock<Index>) {
+    fn evict_for_space(&self, index: &RwLock<BlockIndex>) {
         // If the lock is held, another thread is already evicting blocks.
         if self.exceeds_limit()
             && let Some(mut next) = self.space_cursor.try_lock()
@@ -173,7 +173,7 @@ impl BlockCache {
     /// Evicts some of the blocks that were not read since the previous round. Returns `true` while there
     /// may be more. Each call evicts only a few. Their memory returns to the threads that allocated it,
     /// and clients may wait for those.
-    pub fn evict_unread(&self, index: &RwLock<Index>) -> bool {
+    pub fn evict_unread(&self, index: &RwLock<BlockIndex>) -> bool {
         let mut next = self.age_cursor.lock();
         if *next == FullRevision::default() {
             // Requests from before this round do not show regular use.
@@ -197,7 +197,7 @@ impl BlockCache {
 /// and decides whether to continue. Returns the next block to examine, or `None` at the end of the index. The number of
 /// blocks per call is limited.
 fn evict_some(
-    index: &RwLock<Index>,
+    index: &RwLock<BlockIndex>,
     from: FullRevision,
     reason: EvictionReason,
     mut proceed: impl FnMut(bool) -> bool,
@@ -246,29 +246,29 @@ impl AdmissionFilter {
 
 #[cfg(test)]
 mod tests {
-    use super::super::block::{Entry, Pair, encode};
+    use super::super::block::{BlockEntry, Pair, encode};
     use super::*;
 
-    fn index_of(firsts: std::ops::Range<i64>) -> RwLock<Index> {
+    fn index_of(firsts: std::ops::Range<i64>) -> RwLock<BlockIndex> {
         RwLock::new(
             firsts.map(|main| (FullRevision::new(main, 0), IndexEntry::at(BlockLocation::Row))).collect(),
         )
     }
 
     /// Caches a block with one pair.
-    fn keep(cache: &BlockCache, index: &RwLock<Index>, main: i64) {
+    fn keep(cache: &BlockCache, index: &RwLock<BlockIndex>, main: i64) {
         let at = FullRevision::new(main, 0);
-        let entry = Entry { at, tombstone: false, pair: Pair::Inline(vec![7; 100].into()) };
+        let entry = BlockEntry { at, tombstone: false, pair: Pair::Inline(vec![7; 100].into()) };
         cache.keep(index, (at, BlockLocation::Row), Block::decode(at, &encode(&[entry])).expect("whole"));
     }
 
-    fn read(index: &RwLock<Index>, main: i64) -> bool {
+    fn read(index: &RwLock<BlockIndex>, main: i64) -> bool {
         let at = FullRevision::new(main, 0);
         let found = index.read()[&at].block(at);
         found.as_ref().inspect(|(block, _)| block.mark_read()).is_some_and(|(block, _)| block.first() == at)
     }
 
-    fn cached(index: &RwLock<Index>) -> Vec<i64> {
+    fn cached(index: &RwLock<BlockIndex>) -> Vec<i64> {
         let index = index.read();
         index.iter().filter(|(_, indexed)| indexed.is_cached()).map(|(first, _)| first.main.0).collect()
     }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::super::{Error, StoredChange, change_size};
 use super::Blocks;
 use super::batch::{BlockChanges, MIN_BYTES_IN_FILE, NewBlock};
-use super::block::{BLOCK_BYTES, Block, Entry};
+use super::block::{BLOCK_BYTES, Block, BlockEntry};
 use super::rows::BlockLocation;
 use crate::ids::FullRevision;
 use crate::yielding;
@@ -15,7 +15,7 @@ use crate::yielding;
 const SMALL_BLOCK_BYTES: usize = BLOCK_BYTES / 2;
 
 /// The effects of a slice of a compaction.
-pub struct Compacted {
+pub struct CompactedSlice {
     pub changes: BlockChanges,
     /// Bytes of the dropped changes.
     pub dropped_bytes: u64,
@@ -35,7 +35,7 @@ impl Blocks {
         limit: usize,
         max_bytes: u64,
         keep: &mut dyn FnMut(&StoredChange) -> bool,
-    ) -> Result<Compacted, Error> {
+    ) -> Result<CompactedSlice, Error> {
         let mut slice = Slice { sparse: self.files.sparse(), ..Slice::default() };
         let mut next = None;
         for found in self.blocks_between(range.start, range.end) {
@@ -54,7 +54,7 @@ impl Blocks {
             });
         }
         slice.close_run();
-        Ok(Compacted { changes: slice.changes, dropped_bytes: slice.dropped_bytes, next })
+        Ok(CompactedSlice { changes: slice.changes, dropped_bytes: slice.dropped_bytes, next })
     }
 }
 
@@ -66,7 +66,7 @@ struct Slice {
     sparse: BTreeSet<u32>,
     changes: BlockChanges,
     /// Remaining changes of the blocks that were removed since the last unmodified block.
-    run: Vec<Entry>,
+    run: Vec<BlockEntry>,
     examined: usize,
     examined_bytes: u64,
     dropped_bytes: u64,
@@ -97,7 +97,7 @@ impl Slice {
                 // A large pair that moves becomes part of its block.
                 moves = true;
                 self.changes.dropped.push(extent);
-                kept.push(Entry::of(change, None));
+                kept.push(BlockEntry::of(change, None));
             } else {
                 kept.push(entry);
             }

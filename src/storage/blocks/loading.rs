@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::super::{Error, PairSlice, StoredChange, VisitPair, checksum, locate_damage};
 use super::Blocks;
-use super::block::{Block, Entry, Pair};
+use super::block::{Block, BlockEntry, Pair};
 use super::cache::{BlockRef, IndexedBlock, MAX_UNCOUNTED_REFS};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
@@ -170,7 +170,7 @@ impl Blocks {
     }
 
     /// A change with its pair. Returns `None` if it was removed meanwhile.
-    pub(super) fn change(&self, entry: Entry) -> Result<Option<StoredChange>, Error> {
+    pub(super) fn change(&self, entry: BlockEntry) -> Result<Option<StoredChange>, Error> {
         let (at, extent) = (entry.at, entry.extent());
         let fault = match self.resolve_pair(entry) {
             Ok(change) => return Ok(Some(change)),
@@ -187,8 +187,8 @@ impl Blocks {
     }
 
     /// A change with its pair, which must not be removed meanwhile.
-    pub(super) fn resolve_pair(&self, entry: Entry) -> Result<StoredChange, Error> {
-        let Entry { at, tombstone, pair } = entry;
+    pub(super) fn resolve_pair(&self, entry: BlockEntry) -> Result<StoredChange, Error> {
+        let BlockEntry { at, tombstone, pair } = entry;
         let pair = match pair {
             Pair::Inline(pair) => pair,
             Pair::External(extent) => {

@@ -4,7 +4,7 @@
 use super::super::{Error, VisitChange, locate_damage};
 use super::batch::OpenBlock;
 use super::block::{BLOCK_BYTES, Block};
-use super::cache::{Index, IndexEntry};
+use super::cache::{BlockIndex, IndexEntry};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
 use super::{Blocks, outline};
@@ -20,7 +20,7 @@ impl Blocks {
     pub(super) fn read_index(
         &self,
         visit: &mut VisitChange<'_>,
-    ) -> Result<(Index, Option<FullRevision>), Error> {
+    ) -> Result<(BlockIndex, Option<FullRevision>), Error> {
         let (mut index, mut extents, mut last_outlined) = (Vec::new(), Vec::new(), None);
         self.rows.visit(rows::PREFIX, &mut |key, row| {
             let first = locate_damage(&self.directory, rows::first_revision(key))?;

@@ -10,7 +10,7 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use super::super::{Error, OutlinedChange};
-use super::block::{self, Block, Entry};
+use super::block::{self, Block, BlockEntry};
 use super::files::Extent;
 use crate::ids::FullRevision;
 use crate::wire::without_value;
@@ -22,7 +22,7 @@ const SHARE: usize = 2;
 
 /// The outline of a block that has `block_bytes` bytes, or `None` if it would be too long. The caller
 /// must still call `set_block` for it.
-pub(super) fn encode(entries: &[Entry], block_bytes: usize) -> Option<Vec<u8>> {
+pub(super) fn encode(entries: &[BlockEntry], block_bytes: usize) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(block_bytes / SHARE);
     out.put_bytes(0, EXTENT_BYTES);
     block::encode_into(&mut out, entries, |pair, out| {

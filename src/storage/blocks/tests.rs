@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::block::{Block, Entry, Pair};
+use super::block::{Block, BlockEntry, Pair};
 use super::rows::BlockLocation;
 use super::*;
 use crate::storage::row_batch::RowBatch;
@@ -155,7 +155,7 @@ pub fn any_row(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
     let row = match random.random_range(0..5) {
         0 => checksum::seal(&bytes),
         1 | 2 => {
-            let changes = [first, second].map(|at| Entry {
+            let changes = [first, second].map(|at| BlockEntry {
                 at,
                 tombstone: random.random(),
                 pair: Pair::Inline(bytes.clone().into()),
@@ -168,7 +168,7 @@ pub fn any_row(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
             if random.random() {
                 rows::encode_location(extent, random.random::<bool>().then_some(extent))
             } else {
-                block::encode(&[Entry { at: first, tombstone: false, pair: Pair::External(extent) }])
+                block::encode(&[BlockEntry { at: first, tombstone: false, pair: Pair::External(extent) }])
             }
         }
         _ => checksum::seal(&[&[0; 4], bytes.as_slice()].concat()),

@@ -8,13 +8,13 @@ use crate::ids::{LogIndex, LogPosition, Term};
 
 /// Value of the row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedRow {
     pub position: LogPosition,
     /// See `Sizes::in_use`.
     pub in_use: u64,
 }
 
-impl Applied {
+impl AppliedRow {
     /// Key of the row.
     pub const KEY: &[u8] = b"a";
 

@@ -18,7 +18,7 @@ const ROW_BYTES: u64 = 32;
 const ROWS_AT_ONCE: usize = 64;
 
 /// A running defragmentation. The copy already has every row below `next`.
-pub(super) struct Copying {
+pub(super) struct Defragmentation {
     pub db: Database,
     number: u64,
     pub next: Vec<u8>,
@@ -72,9 +72,9 @@ impl Engine {
     fn copy_slice(
         &self,
         live: &LiveDatabase,
-        mut copy: Copying,
+        mut copy: Defragmentation,
         wanted: u64,
-    ) -> Result<(Copying, bool), Error> {
+    ) -> Result<(Defragmentation, bool), Error> {
         let (mut rows, mut bytes, mut has_more) = (Vec::new(), 0, false);
         live.read_once(&self.directory, |db| {
             let wrong = |error| of_sled(&self.directory, error);
@@ -115,7 +115,7 @@ impl Engine {
         Ok((copy, has_more))
     }
 
-    fn begin_copy(&self, live: u64) -> Result<Copying, Error> {
+    fn begin_copy(&self, live: u64) -> Result<Defragmentation, Error> {
         let number = live + 1;
         // Removes the remains of a failed copy.
         self.remove_copies(live)?;
@@ -123,6 +123,6 @@ impl Engine {
         let db = with_ballast(&self.ballast, BallastShare::Copy, || {
             Database::create_unsynced(&path, self.cache_bytes)
         })?;
-        Ok(Copying { db, number, next: Vec::new() })
+        Ok(Defragmentation { db, number, next: Vec::new() })
     }
 }

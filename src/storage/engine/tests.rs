@@ -23,19 +23,19 @@ proptest! {
     #[test]
     fn any_bytes_are_an_applied_entry_or_damaged(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
         let sealed = checksum::seal(&bytes);
-        if let Ok(applied) = Applied::decode(&sealed) {
+        if let Ok(applied) = AppliedRow::decode(&sealed) {
             prop_assert_eq!(applied.encode(), sealed);
         }
-        drop(Applied::decode(&bytes));
+        drop(AppliedRow::decode(&bytes));
     }
 
     #[test]
     fn a_changed_applied_entry_is_damaged(at in any::<prop::sample::Index>(), change in 1u8..) {
         let position = LogPosition { index: LogIndex(7), term: Term(3) };
-        let mut row = Applied { position, in_use: 9 }.encode();
+        let mut row = AppliedRow { position, in_use: 9 }.encode();
         let place = at.index(row.len());
         row[place] ^= change;
-        prop_assert!(Applied::decode(&row).is_err());
+        prop_assert!(AppliedRow::decode(&row).is_err());
     }
 
     #[test]

@@ -4,13 +4,13 @@
 use std::sync::atomic::Ordering;
 
 use super::super::Error;
-use super::super::blocks::{BlockChanges, Extent, Index, NewBlock, OpenBlock, WrittenBlocks};
-use super::super::engine::{Applied, BallastShare};
+use super::super::blocks::{BlockChanges, BlockIndex, Extent, NewBlock, OpenBlock, WrittenBlocks};
+use super::super::engine::{AppliedRow, BallastShare};
 use super::super::row_batch::RowBatch;
 use super::DiskStore;
 
 /// State of the writing thread.
-pub(super) struct Writer {
+pub(super) struct StoreWriter {
     pub state: WriteState,
     /// The batch since the last flush. After a failed write, it is unknown whether the database holds it.
     unflushed: Option<WrittenBatch>,
@@ -18,7 +18,7 @@ pub(super) struct Writer {
     is_unverified: bool,
 }
 
-impl Writer {
+impl StoreWriter {
     pub fn new(state: WriteState) -> Self {
         Self { state, unflushed: None, is_unverified: false }
     }
@@ -27,7 +27,7 @@ impl Writer {
 /// State of the store before or after a batch.
 #[derive(Clone)]
 pub(super) struct WriteState {
-    pub applied: Applied,
+    pub applied: AppliedRow,
     pub open: OpenBlock,
 }
 
@@ -43,7 +43,7 @@ impl DiskStore {
     ///
     /// # Errors
     /// `Full`: the previous batch may have been rolled back. I/O errors.
-    pub(super) fn begin_batch(&self, writer: &mut Writer) -> Result<(), Error> {
+    pub(super) fn begin_batch(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         self.reopen_if_failed(writer)?;
         if writer.unflushed.is_some() { self.flush_batch(writer) } else { Ok(()) }
     }
@@ -54,7 +54,7 @@ impl DiskStore {
     /// `Full`: the store holds all of the batch or nothing. I/O errors.
     pub(super) fn commit(
         &self,
-        writer: &mut Writer,
+        writer: &mut StoreWriter,
         mut rows: RowBatch,
         after: WriteState,
         changes: BlockChanges,
@@ -69,7 +69,7 @@ impl DiskStore {
         let written = self.write_blocks(&changes.added, share);
         let extents = written.inspect_err(|_| self.blocks.free(&changes.pairs))?;
         let blocks = self.blocks.add_rows(changes, extents, &mut rows);
-        rows.put(Applied::KEY.to_vec(), after.applied.encode());
+        rows.put(AppliedRow::KEY.to_vec(), after.applied.encode());
         let batch = WrittenBatch { before: writer.state.clone(), after, blocks };
         let written = if batch.blocks.removes_blocks() {
             let mut index = self.blocks.lock_index();
@@ -115,7 +115,7 @@ impl DiskStore {
     ///
     /// # Errors
     /// `Full`: the batch may have been rolled back. I/O errors.
-    pub(super) fn flush_batch(&self, writer: &mut Writer) -> Result<(), Error> {
+    pub(super) fn flush_batch(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         self.blocks.sync()?;
         self.engine.flush().map_err(|fault| self.recover_from(writer, fault))?;
         if let Some(durable) = writer.unflushed.take() {
@@ -128,7 +128,7 @@ impl DiskStore {
     ///
     /// # Errors
     /// `Full` if there is too little space to reopen it. I/O errors.
-    pub(super) fn reopen_if_failed(&self, writer: &mut Writer) -> Result<(), Error> {
+    pub(super) fn reopen_if_failed(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         if !writer.is_unverified && !self.engine.has_failed() {
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl DiskStore {
     }
 
     /// Reopens the database if `fault` is `Full`. Returns the error for the caller.
-    fn recover_from(&self, writer: &mut Writer, fault: Error) -> Error {
+    fn recover_from(&self, writer: &mut StoreWriter, fault: Error) -> Error {
         if !matches!(fault, Error::Full { .. }) {
             return fault;
         }
@@ -182,17 +182,17 @@ impl DiskStore {
         }
     }
 
-    fn publish(&self, writer: &mut Writer, batch: &WrittenBatch, index: &mut Index) {
+    fn publish(&self, writer: &mut StoreWriter, batch: &WrittenBatch, index: &mut BlockIndex) {
         batch.blocks.publish(index);
         self.set_state(writer, &batch.after);
     }
 
-    fn roll_back(&self, writer: &mut Writer, batch: &WrittenBatch, index: &mut Index) {
+    fn roll_back(&self, writer: &mut StoreWriter, batch: &WrittenBatch, index: &mut BlockIndex) {
         batch.blocks.roll_back(index);
         self.set_state(writer, &batch.before);
     }
 
-    fn set_state(&self, writer: &mut Writer, state: &WriteState) {
+    fn set_state(&self, writer: &mut StoreWriter, state: &WriteState) {
         writer.state = state.clone();
         self.in_use.store(state.applied.in_use, Ordering::Release);
     }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::super::blocks::Blocks;
 use super::super::engine::Engine;
 use super::super::{Error, VisitChange};
-use super::commit::{WriteState, Writer};
+use super::commit::{StoreWriter, WriteState};
 use super::{DiskStore, DiskStoreOptions};
 use crate::ids::LogPosition;
 
@@ -90,7 +90,7 @@ impl DiskStore {
             directory: directory.to_owned(),
             engine,
             blocks,
-            writer: Mutex::new(Writer::new(state)),
+            writer: Mutex::new(StoreWriter::new(state)),
             in_use: AtomicU64::new(applied.in_use),
             on_disk: AtomicU64::default(),
         };

@@ -55,7 +55,7 @@ impl RecordPosition {
 
 /// The result of decoding at a position.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Decoded {
+pub(super) enum DecodedRecord {
     /// Only at the beginning of a segment.
     Head {
         owner: Owner,
@@ -164,39 +164,48 @@ pub(super) fn entry_size(data: usize) -> usize {
     HEADER_BYTES + PREFIX_BYTES + ENTRY_BYTES + data + 8
 }
 
-pub(super) fn decode(segment: &Bytes, position: RecordPosition) -> Decoded {
+pub(super) fn decode(segment: &Bytes, position: RecordPosition) -> DecodedRecord {
     let Some(start) = position.offset.checked_add(HEADER_BYTES).filter(|start| *start <= segment.len())
     else {
-        return Decoded::CutShort;
+        return DecodedRecord::CutShort;
     };
     let Some(Header { length, payload_checksum, .. }) = read_header(segment, position) else {
-        return Decoded::Nothing;
+        return DecodedRecord::Nothing;
     };
     match length {
         // No segment ends before its head.
-        END | CLOSED if position.offset == 0 => return Decoded::BadPayload,
-        END => return Decoded::End,
-        CLOSED => return Decoded::Closed { next: start },
+        END | CLOSED if position.offset == 0 => return DecodedRecord::BadPayload,
+        END => return DecodedRecord::End,
+        CLOSED => return DecodedRecord::Closed { next: start },
         _ => {}
     }
     if length as usize > segment.len() - start {
-        return Decoded::CutShort;
+        return DecodedRecord::CutShort;
     }
     let end = start + length as usize;
     let next = end.next_multiple_of(8);
     if next > segment.len() {
-        return Decoded::CutShort;
+        return DecodedRecord::CutShort;
     }
     let payload = segment.slice(start..end);
     if checksum(position, &payload) != payload_checksum {
-        return Decoded::BadPayload;
+        return DecodedRecord::BadPayload;
     }
     let found = if position.offset == 0 {
-        decode_head(payload).map(|(owner, hard_state, salt)| Decoded::Head { owner, hard_state, salt, next })
+        decode_head(payload).map(|(owner, hard_state, salt)| DecodedRecord::Head {
+            owner,
+            hard_state,
+            salt,
+            next,
+        })
     } else {
-        decode_payload(payload).map(|(hard_state, entries)| Decoded::Batch { hard_state, entries, next })
+        decode_payload(payload).map(|(hard_state, entries)| DecodedRecord::Batch {
+            hard_state,
+            entries,
+            next,
+        })
     };
-    found.unwrap_or(Decoded::BadPayload)
+    found.unwrap_or(DecodedRecord::BadPayload)
 }
 
 /// The end of the flushed part when the record at this position was written. `None` without a valid header.

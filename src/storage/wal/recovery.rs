@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::record::{self, Decoded, RecordPosition};
+use super::record::{self, DecodedRecord, RecordPosition};
 use super::{HardState, Owner, Segment, Spare, WalContent, WalEntry, segment_name};
 use crate::ids::{LogIndex, LogPosition, Term};
 use crate::storage::Error;
@@ -14,7 +14,7 @@ use crate::storage::disk::Disk;
 /// The size of one write of zeros.
 const ZERO_BYTES: usize = 1 << 20;
 
-pub(super) struct Recovered {
+pub(super) struct RecoveredLog {
     owner: Owner,
     pub segments: VecDeque<Segment>,
     pub spares: Vec<Spare>,
@@ -26,7 +26,7 @@ pub(super) struct Recovered {
 
 /// A record as `decklog inspect` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Inspected {
+pub enum InspectedRecord {
     /// The head of a segment.
     Head {
         segment: String,
@@ -65,7 +65,7 @@ pub enum Inspected {
 ///
 /// # Errors
 /// I/O errors. Damage is passed to `visit` instead.
-pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(Inspected)) -> Result<(), Error> {
+pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(InspectedRecord)) -> Result<(), Error> {
     for id in list(disk)?.0 {
         let segment = segment_name(id);
         let bytes = Bytes::from(disk.read(&segment)?);
@@ -73,24 +73,24 @@ pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(Inspected)) -> Result<(), 
         loop {
             let (segment, offset) = (segment.clone(), place.offset);
             match record::decode(&bytes, place) {
-                Decoded::Head { owner, hard_state, salt, next } => {
-                    visit(Inspected::Head { segment, owner, hard_state });
+                DecodedRecord::Head { owner, hard_state, salt, next } => {
+                    visit(InspectedRecord::Head { segment, owner, hard_state });
                     place = RecordPosition { salt, offset: next, ..place };
                 }
-                Decoded::Batch { hard_state, entries, next } => {
-                    visit(Inspected::Batch { segment, offset, hard_state, entries });
+                DecodedRecord::Batch { hard_state, entries, next } => {
+                    visit(InspectedRecord::Batch { segment, offset, hard_state, entries });
                     place.offset = next;
                 }
-                Decoded::Closed { next } => {
-                    visit(Inspected::Closed { segment, offset });
+                DecodedRecord::Closed { next } => {
+                    visit(InspectedRecord::Closed { segment, offset });
                     place.offset = next;
                 }
                 last => {
-                    let is_damaged = last == Decoded::CutShort || was_flushed(&bytes, place);
+                    let is_damaged = last == DecodedRecord::CutShort || was_flushed(&bytes, place);
                     visit(match last {
-                        _ if is_damaged => Inspected::Damaged { segment, offset },
-                        Decoded::End => Inspected::End { segment, offset },
-                        _ => Inspected::Tail { segment, offset },
+                        _ if is_damaged => InspectedRecord::Damaged { segment, offset },
+                        DecodedRecord::End => InspectedRecord::End { segment, offset },
+                        _ => InspectedRecord::Tail { segment, offset },
                     });
                     break;
                 }
@@ -100,10 +100,10 @@ pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(Inspected)) -> Result<(), 
     Ok(())
 }
 
-pub(super) fn recover(disk: &dyn Disk, owner: Owner) -> Result<Recovered, Error> {
+pub(super) fn recover(disk: &dyn Disk, owner: Owner) -> Result<RecoveredLog, Error> {
     let (ids, spares) = list(disk)?;
     let next_spare = spares.iter().filter_map(|spare| number(&spare.name, ".spare")).max().unwrap_or(0);
-    let mut recovered = Recovered {
+    let mut recovered = RecoveredLog {
         owner,
         segments: VecDeque::new(),
         spares,
@@ -121,7 +121,7 @@ pub(super) fn recover(disk: &dyn Disk, owner: Owner) -> Result<Recovered, Error>
     Ok(recovered)
 }
 
-impl Recovered {
+impl RecoveredLog {
     fn read_segment(&mut self, disk: &dyn Disk, id: u64, is_last: bool) -> Result<(), Error> {
         let name = segment_name(id);
         let bytes = Bytes::from(disk.read(&name)?);
@@ -135,16 +135,16 @@ impl Recovered {
             let place = segment.place(offset);
             flushed = record::flushed_mark(&bytes, place).unwrap_or(flushed);
             match record::decode(&bytes, place) {
-                Decoded::Head { owner, .. } if owner != self.owner => {
+                DecodedRecord::Head { owner, .. } if owner != self.owner => {
                     let path = format!("{}/{name}", disk.place());
                     return Err(Error::ForeignLog { path, found: owner, expected: self.owner });
                 }
-                Decoded::Head { hard_state, salt, next, .. } => {
+                DecodedRecord::Head { hard_state, salt, next, .. } => {
                     self.content.hard_state = hard_state;
                     segment.salt = salt;
                     offset = next;
                 }
-                Decoded::Batch { hard_state, entries, next } => {
+                DecodedRecord::Batch { hard_state, entries, next } => {
                     self.content.hard_state = hard_state;
                     if let Some(last) = entries.last() {
                         segment.last_index = segment.last_index.max(last.index);
@@ -154,21 +154,23 @@ impl Recovered {
                     }
                     offset = next;
                 }
-                Decoded::Closed { next } => offset = next,
-                Decoded::CutShort => return damaged(offset, "the file was truncated"),
-                Decoded::Nothing | Decoded::BadPayload if !is_last => {
+                DecodedRecord::Closed { next } => offset = next,
+                DecodedRecord::CutShort => return damaged(offset, "the file was truncated"),
+                DecodedRecord::Nothing | DecodedRecord::BadPayload if !is_last => {
                     return damaged(offset, "a flushed record was changed");
                 }
-                Decoded::Nothing | Decoded::BadPayload | Decoded::End if was_flushed(&bytes, place) => {
+                DecodedRecord::Nothing | DecodedRecord::BadPayload | DecodedRecord::End
+                    if was_flushed(&bytes, place) =>
+                {
                     return damaged(offset, "a flushed record was changed");
                 }
-                Decoded::End if !is_last => {
+                DecodedRecord::End if !is_last => {
                     self.segments.push_back(segment);
                     return Ok(());
                 }
                 // After an end mark, a crash prevented the next segment. This segment then continues in place of the
                 // mark.
-                Decoded::Nothing | Decoded::BadPayload | Decoded::End => break,
+                DecodedRecord::Nothing | DecodedRecord::BadPayload | DecodedRecord::End => break,
             }
         }
         if offset == 0 {

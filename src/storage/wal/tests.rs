@@ -355,7 +355,7 @@ proptest! {
         prop_assert_eq!(bytes.len(), place.offset + record::size(&entries));
         let next = bytes.len();
         let whole = record::decode(&bytes.clone().into(), place);
-        let expected = record::Decoded::Batch { hard_state, entries: entries.to_vec(), next };
+        let expected = record::DecodedRecord::Batch { hard_state, entries: entries.to_vec(), next };
         prop_assert_eq!(&whole, &expected);
         let elsewhere = [
             RecordPosition { segment: 8, ..place },
@@ -365,13 +365,13 @@ proptest! {
         ];
         for elsewhere in elsewhere {
             let moved = [&vec![0; elsewhere.offset], &bytes[place.offset..]].concat();
-            prop_assert_eq!(record::decode(&moved.into(), elsewhere), record::Decoded::Nothing);
+            prop_assert_eq!(record::decode(&moved.into(), elsewhere), record::DecodedRecord::Nothing);
         }
         let written = HEADER_BYTES + 28 + 21 + length;
         if at < written {
             bytes[place.offset + at] ^= change;
             let found = record::decode(&bytes.into(), place);
-            let nothing = matches!(found, record::Decoded::Nothing | record::Decoded::BadPayload);
+            let nothing = matches!(found, record::DecodedRecord::Nothing | record::DecodedRecord::BadPayload);
             prop_assert!(nothing, "{:?}", found);
         }
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use decklog::storage::disk::RealDisk;
-use decklog::storage::wal::{Inspected, inspect};
+use decklog::storage::wal::{InspectedRecord, inspect};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
@@ -102,11 +102,13 @@ impl CrashedMember {
         let disk = RealDisk::new(&self.data_dir().join("wal")).expect("the log's directory can be opened");
         let (mut records, mut end) = (Vec::new(), None);
         let visited = inspect(&disk, &mut |found| match found {
-            Inspected::Head { segment, .. } => records.push(RecordPosition { segment, offset: 0 }),
-            Inspected::Batch { segment, offset, .. } => records.push(RecordPosition { segment, offset }),
-            Inspected::Tail { segment, offset } => end = Some(RecordPosition { segment, offset }),
-            Inspected::End { .. } | Inspected::Closed { .. } => {}
-            Inspected::Damaged { segment, offset } => panic!("{segment} is damaged at {offset}"),
+            InspectedRecord::Head { segment, .. } => records.push(RecordPosition { segment, offset: 0 }),
+            InspectedRecord::Batch { segment, offset, .. } => {
+                records.push(RecordPosition { segment, offset })
+            }
+            InspectedRecord::Tail { segment, offset } => end = Some(RecordPosition { segment, offset }),
+            InspectedRecord::End { .. } | InspectedRecord::Closed { .. } => {}
+            InspectedRecord::Damaged { segment, offset } => panic!("{segment} is damaged at {offset}"),
         });
         visited.expect("the log can be read");
         (records, end.expect("a killed server leaves an open log"))

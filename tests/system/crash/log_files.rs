@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use decklog::storage::disk::RealDisk;
-use decklog::storage::wal::{HardState, Inspected, Owner, Wal, WalEntry, WalOptions, inspect};
+use decklog::storage::wal::{HardState, InspectedRecord, Owner, Wal, WalEntry, WalOptions, inspect};
 
 const ENTRIES_PER_RECORD: usize = 50;
 
@@ -25,19 +25,19 @@ impl Log {
         let (mut owner, mut hard_state) = (None, HardState::default());
         let (mut entries, mut last_offsets, mut ends) = (Vec::new(), Vec::new(), Vec::new());
         let visited = inspect(&RealDisk::existing(&data.join("wal")), &mut |found| match found {
-            Inspected::Head { owner: found, .. } => {
+            InspectedRecord::Head { owner: found, .. } => {
                 owner = Some(found);
                 last_offsets = vec![0];
             }
-            Inspected::Batch { offset, hard_state: found, entries: more, .. } => {
+            InspectedRecord::Batch { offset, hard_state: found, entries: more, .. } => {
                 hard_state = found;
                 entries.extend(more);
                 last_offsets.push(offset);
             }
-            Inspected::Tail { offset, .. } => last_offsets.push(offset),
-            Inspected::End { offset, .. } => ends.push(offset),
-            Inspected::Closed { .. } => {}
-            Inspected::Damaged { segment, offset } => panic!("{segment} is damaged at {offset}"),
+            InspectedRecord::Tail { offset, .. } => last_offsets.push(offset),
+            InspectedRecord::End { offset, .. } => ends.push(offset),
+            InspectedRecord::Closed { .. } => {}
+            InspectedRecord::Damaged { segment, offset } => panic!("{segment} is damaged at {offset}"),
         });
         visited.expect("the log can be read");
         Self { owner: owner.expect("the log has a segment"), hard_state, entries, last_offsets, ends }

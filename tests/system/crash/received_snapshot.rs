@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use decklog::storage::disk::RealDisk;
-use decklog::storage::wal::{self, Inspected};
+use decklog::storage::wal::{self, InspectedRecord};
 use decklog::wire::etcdserverpb::request_op::Request;
 use decklog::wire::etcdserverpb::{
     HashKvRequest, MemberAddRequest, PutRequest, RequestOp, StatusRequest, TxnRequest,
@@ -177,7 +177,7 @@ fn is_snapshot_file(path: &Path) -> bool {
 fn last_entry(data: &Path) -> u64 {
     let mut last = 0;
     let read = wal::inspect(&RealDisk::existing(&data.join("wal")), &mut |found| {
-        if let Inspected::Batch { entries, .. } = found {
+        if let InspectedRecord::Batch { entries, .. } = found {
             last = entries.last().map_or(last, |entry| entry.index);
         }
     });

@@ -20,15 +20,15 @@ fn use_block(block: &Block) {
 }
 
 /// The part of a block that its checksum covers.
-fn body(changes: &[Entry]) -> Vec<u8> {
+fn body(changes: &[BlockEntry]) -> Vec<u8> {
     block::encode(changes)[CHECKSUM_BYTES..].to_vec()
 }
 
 /// Every fifth change has its pair in an extent.
-fn changes(lengths: &[usize]) -> Vec<Entry> {
+fn changes(lengths: &[usize]) -> Vec<BlockEntry> {
     let changes = (1..).zip(lengths).map(|(main, length)| {
         let extent = Extent { file: 7, start: 1 << 20, length: u32::try_from(*length).expect("small") };
-        Entry::of(&change(main, 0, *length, main % 3 == 0), (main % 5 == 0).then_some(extent))
+        BlockEntry::of(&change(main, 0, *length, main % 3 == 0), (main % 5 == 0).then_some(extent))
     });
     changes.collect()
 }

@@ -152,7 +152,7 @@ fn an_end_mark_before_flushed_records_is_damage() {
     assert!(error.to_string().contains(&format!("{FIRST} at byte {offset}")), "{error}");
     let mut last = None;
     wal::inspect(&disk, &mut |found| last = Some(found)).expect("inspected");
-    assert_eq!(last, Some(wal::Inspected::Damaged { segment: FIRST.to_owned(), offset }));
+    assert_eq!(last, Some(wal::InspectedRecord::Damaged { segment: FIRST.to_owned(), offset }));
     // The same with a next segment.
     let mut second = record::head(2, OWNER, wal::HardState::default(), 7);
     second.resize(2048, 0);
@@ -259,12 +259,12 @@ proptest! {
         bytes.resize(bytes.len().next_multiple_of(8), 0);
         let bytes = Bytes::from(bytes);
         match record::decode(&bytes, place) {
-            record::Decoded::Batch { hard_state, entries, .. } => {
+            record::DecodedRecord::Batch { hard_state, entries, .. } => {
                 let mut again = vec![0; place.offset];
                 record::encode(&mut again, place, 0, hard_state, &entries);
                 prop_assert_eq!(&again[..bytes.len()], bytes.as_ref());
             }
-            found => prop_assert_eq!(found, record::Decoded::BadPayload),
+            found => prop_assert_eq!(found, record::DecodedRecord::BadPayload),
         }
     }
 
@@ -280,13 +280,13 @@ proptest! {
         bytes.resize(bytes.len().next_multiple_of(8), 0);
         match record::decode(&bytes.clone().into(), RecordPosition::head(1)) {
             // Heads of format 3 have no salt.
-            record::Decoded::Head { salt: 0, next, .. } if payload.len() == 40 => prop_assert_eq!(next, bytes.len()),
-            record::Decoded::Head { owner, hard_state, salt, next } => {
+            record::DecodedRecord::Head { salt: 0, next, .. } if payload.len() == 40 => prop_assert_eq!(next, bytes.len()),
+            record::DecodedRecord::Head { owner, hard_state, salt, next } => {
                 prop_assert_eq!(&record::head(1, owner, hard_state, salt), &bytes);
                 prop_assert_eq!(next, bytes.len());
             }
             found => {
-                let nothing = if payload.is_empty() { record::Decoded::Nothing } else { record::Decoded::BadPayload };
+                let nothing = if payload.is_empty() { record::DecodedRecord::Nothing } else { record::DecodedRecord::BadPayload };
                 prop_assert_eq!(found, nothing);
                 let limit = i64::MAX as u64;
                 prop_assert!(![40, 48].contains(&payload.len()) || numbers[2] > limit || numbers[4] > limit);
