@@ -25,7 +25,7 @@ use crate::ids::{LogPosition, MemberId, Term};
 use crate::members::Membership;
 use crate::snapshot::ReceivedSnapshot;
 
-pub use connections::{Connected, Connections};
+pub use connections::{ConnectionGuard, Connections};
 #[cfg(test)]
 pub(crate) use event_loop::tests::idle_loop;
 pub use event_loop::{Committed, Loop, LoopOptions, LoopParts, Stopper, Transport};
@@ -35,7 +35,7 @@ pub use message::{BadMessage, from_wire, to_wire};
 pub use node::{CommittedEntry, Error, Network, Node, NodeOptions, Step};
 pub use progress::Progress;
 pub use proposal::{Proposal, Replies};
-pub use read_index::{Granted, ReadReply};
+pub use read_index::{GrantedReads, ReadReply};
 pub use recovery::{
     NeededSnapshot, changes_after, force_new_cluster, needed_snapshot, removed_after, restart_after,
 };

@@ -82,7 +82,7 @@ pub struct TimeToLive {
 
 /// A renewed lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Renewed {
+pub struct RenewedLease {
     /// Seconds from now.
     pub ttl: i64,
     /// A checkpoint with less time exists or is in the log. It must be cleared before the client gets a response.
@@ -240,7 +240,7 @@ impl Leases {
     }
 
     /// Restarts the time of a lease. `None` if the lease does not exist or has expired.
-    pub fn renew(&self, id: LeaseId, now: Instant) -> Option<Renewed> {
+    pub fn renew(&self, id: LeaseId, now: Instant) -> Option<RenewedLease> {
         let inner = &mut *self.0.lock();
         let lease = inner.leases.get(&id)?;
         inner.deadlines.start(&inner.leases, now);
@@ -249,7 +249,7 @@ impl Leases {
         }
         inner.deadlines.set(id, now + seconds(lease.ttl));
         let is_checkpointed = lease.remaining != 0 || inner.pending_checkpoints.contains_key(&id);
-        Some(Renewed { ttl: lease.ttl, is_checkpointed })
+        Some(RenewedLease { ttl: lease.ttl, is_checkpointed })
     }
 
     /// The TTL and the remaining time of a lease, with its keys if `keys` is set.
@@ -409,7 +409,7 @@ mod tests {
         leases.grant(LeaseId(7), 10).expect("granted");
         let at = |seconds| start + Duration::from_secs(seconds);
         assert!(leases.due(at(0), 10).is_empty());
-        assert_eq!(leases.renew(LeaseId(7), at(9)), Some(Renewed { ttl: 10, is_checkpointed: false }));
+        assert_eq!(leases.renew(LeaseId(7), at(9)), Some(RenewedLease { ttl: 10, is_checkpointed: false }));
         assert!(leases.due(at(18), 10).is_empty());
         assert_eq!(leases.time_to_live(LeaseId(7), false, at(18)).map(|t| t.remaining), Some(1));
         assert_eq!(leases.due(at(19), 10), [LeaseId(7)]);

@@ -26,7 +26,7 @@ pub struct ReplyQueue(Option<Arc<Queue>>);
 
 impl std::fmt::Debug for ReplyQueue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.0.is_some() { "Courier" } else { "no queue" })
+        f.write_str(if self.0.is_some() { "ReplyQueue" } else { "no queue" })
     }
 }
 

@@ -53,7 +53,7 @@ pub struct WatchOptions {
 
 /// Why a watcher is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum WatchRefusal {
     #[error("mvcc: watcher range is empty")]
     EmptyRange,
     #[error("mvcc: duplicate watch ID provided on the WatchStream")]
@@ -76,7 +76,7 @@ pub enum HubResponse {
         revision: Revision,
     },
     Refused {
-        reason: Refusal,
+        reason: WatchRefusal,
         revision: Revision,
     },
     Canceled {

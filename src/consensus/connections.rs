@@ -22,10 +22,10 @@ struct Reachability {
 
 impl Connections {
     /// Records a member as reachable until the returned value is dropped.
-    pub fn begin(&self, member: MemberId) -> Connected {
+    pub fn begin(&self, member: MemberId) -> ConnectionGuard {
         let since = Instant::now();
         self.0.lock().since.insert(member, since);
-        Connected { connections: self.clone(), member, since }
+        ConnectionGuard { connections: self.clone(), member, since }
     }
 
     /// Since when a member has been reachable. `None` if it is unreachable.
@@ -54,13 +54,13 @@ impl Connections {
 
 /// An open connection to a member.
 #[derive(Debug)]
-pub struct Connected {
+pub struct ConnectionGuard {
     connections: Connections,
     member: MemberId,
     since: Instant,
 }
 
-impl Drop for Connected {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut reachability = self.connections.0.lock();
         // A newer connection to the same member may have replaced this one.

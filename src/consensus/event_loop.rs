@@ -46,7 +46,7 @@ const APPLY_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The events of the loop.
 #[derive(Debug)]
-pub enum Event {
+pub enum LoopEvent {
     Proposal(Proposal),
     Change(Proposal),
     /// Readers wait in the [`ReadQueue`].
@@ -109,9 +109,9 @@ pub struct Loop {
     node: Node,
     transport: Box<dyn Transport>,
     options: LoopOptions,
-    events: Receiver<Event>,
+    events: Receiver<LoopEvent>,
     /// Events that were taken from the inbox and are not handled yet.
-    taken: VecDeque<Event>,
+    taken: VecDeque<LoopEvent>,
     /// When the inbox was last emptied.
     emptied_at: Instant,
     read_queue: ReadQueue,
@@ -132,11 +132,11 @@ pub struct Loop {
 
 /// Stops the loop, after the proposals that are already queued.
 #[derive(Clone)]
-pub struct Stopper(Sender<Event>);
+pub struct Stopper(Sender<LoopEvent>);
 
 impl Stopper {
     pub fn stop(&self) {
-        self.0.send_unbounded(Event::Stop);
+        self.0.send_unbounded(LoopEvent::Stop);
     }
 }
 
@@ -193,7 +193,7 @@ impl Loop {
         (this, LoopParts { handle, stopper: Stopper(event_sender), committed: committed_receiver })
     }
 
-    /// Runs until `Event::Stop`.
+    /// Runs until `LoopEvent::Stop`.
     ///
     /// # Errors
     /// A fault after which nothing may be acknowledged. The process must stop.
@@ -241,7 +241,7 @@ impl Loop {
             yield_now().await;
         }
         if !self.taken.is_empty() {
-            let is_message = |event: &Event| matches!(event, Event::Messages(..));
+            let is_message = |event: &LoopEvent| matches!(event, LoopEvent::Messages(..));
             self.events.take_matching(&mut self.taken, is_message);
             let left = std::mem::take(&mut self.taken);
             let (messages, rest): (VecDeque<_>, VecDeque<_>) = left.into_iter().partition(is_message);
@@ -375,7 +375,7 @@ impl Loop {
         soon.into_iter().chain(late).fold(self.next_tick, Instant::min)
     }
 
-    /// Handles the taken events, up to the limit of one iteration. Returns `false` after `Event::Stop`. Proposals
+    /// Handles the taken events, up to the limit of one iteration. Returns `false` after `LoopEvent::Stop`. Proposals
     /// behind that event are dropped.
     fn take_events(&mut self) -> Result<bool, Error> {
         let mut proposals = Vec::with_capacity(self.taken.len());
@@ -383,36 +383,38 @@ impl Loop {
         while iteration_bytes < MAX_ITERATION_BYTES
             && let Some(event) = self.taken.pop_front()
         {
-            if let Event::Proposal(proposal) | Event::Change(proposal) = &event {
+            if let LoopEvent::Proposal(proposal) | LoopEvent::Change(proposal) = &event {
                 iteration_bytes += proposal.command.len();
                 self.progress.queued_proposals.0.remove(proposal.command.len());
             }
             match event {
-                Event::Proposal(proposal) if keeps_running => proposals.push(proposal),
-                Event::Change(proposal) if keeps_running => self.node.propose_change(proposal),
+                LoopEvent::Proposal(proposal) if keeps_running => proposals.push(proposal),
+                LoopEvent::Change(proposal) if keeps_running => self.node.propose_change(proposal),
                 // Every iteration checks the queue of readers.
-                Event::Proposal(_) | Event::Change(_) | Event::Readers => {}
-                Event::Messages(messages, bytes) => {
+                LoopEvent::Proposal(_) | LoopEvent::Change(_) | LoopEvent::Readers => {}
+                LoopEvent::Messages(messages, bytes) => {
                     iteration_bytes += bytes;
                     self.progress.queued_messages.remove(bytes);
                     self.take_messages(messages)?;
                 }
-                Event::SnapshotReceived(received) => self.node.receive_snapshot(*received),
-                Event::SnapshotReady(to, position, members) => {
+                LoopEvent::SnapshotReceived(received) => self.node.receive_snapshot(*received),
+                LoopEvent::SnapshotReady(to, position, members) => {
                     self.node.offer_snapshot(to, position, &members)
                 }
-                Event::SnapshotSent(to, arrived) => self.node.snapshot_sent(to, arrived),
-                Event::Reachable(peer) => self.node.reachable(peer),
-                Event::Unreachable(peer) => self.node.unreachable(peer),
-                Event::Transfer(to) => {
+                LoopEvent::SnapshotSent(to, arrived) => self.node.snapshot_sent(to, arrived),
+                LoopEvent::Reachable(peer) => self.node.reachable(peer),
+                LoopEvent::Unreachable(peer) => self.node.unreachable(peer),
+                LoopEvent::Transfer(to) => {
                     if let Some(to) = to.or_else(|| self.node.best_successor()) {
                         self.node.transfer_leadership(to);
                     }
                 }
                 // The caller may be gone.
-                Event::PercentOfLog(member, reply) => drop(reply.send(self.node.percent_of_log(member))),
-                Event::ProvideSnapshot(reply) => self.backlog.push_back(Committed::ProvideSnapshot(reply)),
-                Event::Stop => keeps_running = false,
+                LoopEvent::PercentOfLog(member, reply) => drop(reply.send(self.node.percent_of_log(member))),
+                LoopEvent::ProvideSnapshot(reply) => {
+                    self.backlog.push_back(Committed::ProvideSnapshot(reply))
+                }
+                LoopEvent::Stop => keeps_running = false,
             }
         }
         if self.progress.disk_full() {

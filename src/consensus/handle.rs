@@ -10,7 +10,7 @@ use prometheus::HistogramVec;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use super::event_loop::{Event, MAX_QUEUED_REQUESTS};
+use super::event_loop::{LoopEvent, MAX_QUEUED_REQUESTS};
 use super::read_queue::ReadQueueSender;
 use super::{
     ConsensusError, LeaderSnapshot, MAX_APPLY_BACKLOG, MAX_COMMAND_BYTES, Message, Progress, Proposal,
@@ -38,7 +38,7 @@ pub struct Handle(Arc<Inner>);
 /// The content of a handle.
 #[derive(Clone)]
 pub struct Inner {
-    pub(super) events: Sender<Event>,
+    pub(super) events: Sender<LoopEvent>,
     pub(super) read_sender: ReadQueueSender,
     pub(super) progress: Arc<Progress>,
     pub(super) max_request_bytes: usize,
@@ -89,7 +89,7 @@ impl Handle {
     /// # Errors
     /// `TooLarge`, `TooManyRequests`, `Stopped`.
     pub fn submit(&self, command: &Command) -> Result<SubmittedCommand<'_>, ConsensusError> {
-        self.send(command, Event::Proposal)
+        self.send(command, LoopEvent::Proposal)
     }
 
     /// Changes the membership. Only the leader can do this.
@@ -97,13 +97,13 @@ impl Handle {
     /// # Errors
     /// See `propose`; `NotLeader`.
     pub async fn change_members(&self, change: MemberChange) -> Result<Outcome, ConsensusError> {
-        self.send(&Kind::MemberChange(change).into(), Event::Change)?.outcome().await
+        self.send(&Kind::MemberChange(change).into(), LoopEvent::Change)?.outcome().await
     }
 
     fn send(
         &self,
         command: &Command,
-        event: fn(Proposal) -> Event,
+        event: fn(Proposal) -> LoopEvent,
     ) -> Result<SubmittedCommand<'_>, ConsensusError> {
         let allowed_when_full = command::allowed_when_full(command);
         let command = Bytes::from(command.encode_to_vec());
@@ -158,7 +158,8 @@ impl Handle {
         let (reply, granted) = oneshot::channel();
         let reader = ReadReply { reply, reply_queue: ReplyQueue::current() };
         // If the inbox is full, the loop is awake and checks the queue of readers anyway.
-        if self.read_sender.push(reader)? && self.events.try_send(Event::Readers) == Err(Refused::Closed) {
+        if self.read_sender.push(reader)? && self.events.try_send(LoopEvent::Readers) == Err(Refused::Closed)
+        {
             return Err(ConsensusError::Stopped);
         }
         match tokio::time::timeout(self.request_timeout, granted).await {
@@ -189,7 +190,7 @@ impl Handle {
         let queued = &self.progress.queued_messages;
         if !queued.add(bytes, MAX_QUEUED_MESSAGE_BYTES) {
             tracing::debug!("dropped messages of a peer: too many are queued");
-        } else if let Err(refused) = self.events.try_send(Event::Messages(messages, bytes)) {
+        } else if let Err(refused) = self.events.try_send(LoopEvent::Messages(messages, bytes)) {
             queued.remove(bytes);
             tracing::debug!(%refused, "dropped messages of a peer");
         }
@@ -197,36 +198,36 @@ impl Handle {
 
     /// Passes on a snapshot that was received completely.
     pub fn receive_snapshot(&self, received: LeaderSnapshot) {
-        self.events.send_unbounded(Event::SnapshotReceived(Box::new(received)));
+        self.events.send_unbounded(LoopEvent::SnapshotReceived(Box::new(received)));
     }
 
     /// Reports that a snapshot for a member is ready to be sent.
     pub fn offer_snapshot(&self, to: MemberId, position: LogPosition, members: Membership) {
-        self.events.send_unbounded(Event::SnapshotReady(to, position, members));
+        self.events.send_unbounded(LoopEvent::SnapshotReady(to, position, members));
     }
 
     /// Reports that the transfer of a snapshot has ended, and whether it arrived.
     pub fn snapshot_sent(&self, to: MemberId, arrived: bool) {
-        self.events.send_unbounded(Event::SnapshotSent(to, arrived));
+        self.events.send_unbounded(LoopEvent::SnapshotSent(to, arrived));
     }
 
     /// Reports that a peer is unreachable.
     pub fn unreachable(&self, peer: MemberId) {
-        if let Err(refused) = self.events.try_send(Event::Unreachable(peer)) {
+        if let Err(refused) = self.events.try_send(LoopEvent::Unreachable(peer)) {
             tracing::debug!(%refused, "did not report an unreachable peer");
         }
     }
 
     /// Reports that a peer is reachable again.
     pub fn reachable(&self, peer: MemberId) {
-        if let Err(refused) = self.events.try_send(Event::Reachable(peer)) {
+        if let Err(refused) = self.events.try_send(LoopEvent::Reachable(peer)) {
             tracing::debug!(%refused, "did not report a reachable peer");
         }
     }
 
     /// Starts a transfer of the leadership to `to`, or to the best successor. Returns at once.
     pub fn transfer_leadership(&self, to: Option<MemberId>) {
-        if let Err(refused) = self.events.try_send(Event::Transfer(to)) {
+        if let Err(refused) = self.events.try_send(LoopEvent::Transfer(to)) {
             tracing::warn!(%refused, "cannot transfer the leadership");
         }
     }
@@ -238,7 +239,7 @@ impl Handle {
     pub async fn percent_of_log(&self, member: MemberId) -> Result<u64, ConsensusError> {
         let (reply, answer) = oneshot::channel();
         self.events
-            .try_send_below(MAX_QUEUED_REQUESTS, Event::PercentOfLog(member, reply))
+            .try_send_below(MAX_QUEUED_REQUESTS, LoopEvent::PercentOfLog(member, reply))
             .map_err(queue_error)?;
         match answer.await {
             Ok(percent) => percent.ok_or(ConsensusError::NotLeader),
@@ -253,7 +254,7 @@ impl Handle {
     pub async fn provide_snapshot(&self) -> Result<SnapshotSource, ConsensusError> {
         let (reply, answer) = oneshot::channel();
         self.events
-            .try_send_below(MAX_QUEUED_REQUESTS, Event::ProvideSnapshot(reply))
+            .try_send_below(MAX_QUEUED_REQUESTS, LoopEvent::ProvideSnapshot(reply))
             .map_err(queue_error)?;
         answer.await.map_err(|_closed| ConsensusError::Stopped)
     }

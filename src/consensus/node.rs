@@ -21,7 +21,7 @@ use changes::CatchUp;
 use super::log::RaftLog;
 use super::pending::PendingProposals;
 use super::proposal::{ProposalBatch, Replies};
-use super::read_index::{Granted, ReadRounds};
+use super::read_index::{GrantedReads, ReadRounds};
 use super::{ConsensusError, Install, LeaderSnapshot, Proposal};
 use crate::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::members::Membership;
@@ -120,7 +120,7 @@ pub struct Node {
     pending: PendingProposals,
     reads: ReadRounds,
     /// Readers whose round is complete.
-    granted: Vec<Granted>,
+    granted: Vec<GrantedReads>,
     /// Responses to the ReadIndex requests of other members.
     read_responses: Vec<Message>,
     /// The other voters, ordered by their last message. The most recent is last.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::Status;
 use super::connections::Connections;
-use super::read_index::Granted;
+use super::read_index::GrantedReads;
 use super::stall_detector::StallDetector;
 use crate::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::reply_queue::Outbox;
@@ -49,7 +49,7 @@ pub struct Progress {
     /// When this member learned of the present leader.
     leader_since: Mutex<Option<Instant>>,
     /// Readers that wait for an entry to be applied. Behind a lock, because consensus adds them and apply takes them.
-    granted: Mutex<Vec<Granted>>,
+    granted: Mutex<Vec<GrantedReads>>,
 }
 
 /// A value on its own cache lines. All callers write it, and each write invalidates the whole line for the other cores.
@@ -86,7 +86,7 @@ impl Progress {
 
     /// Called by consensus: readers that may read when an entry is applied. If it already is, they get their reply at
     /// once.
-    pub(super) fn grant(&self, granted: Granted, outbox: &mut Outbox) {
+    pub(super) fn grant(&self, granted: GrantedReads, outbox: &mut Outbox) {
         let mut waiting = self.granted.lock();
         if granted.index > self.applied().index {
             waiting.push(granted);
@@ -240,7 +240,7 @@ impl Progress {
     }
 }
 
-fn answer(granted: Granted, outbox: &mut Outbox) {
+fn answer(granted: GrantedReads, outbox: &mut Outbox) {
     for reader in granted.readers {
         reader.answer(Ok(()), outbox);
     }

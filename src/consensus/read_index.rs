@@ -45,7 +45,7 @@ enum Waiter {
 
 /// Readers that may read as soon as this member has applied everything through `index`.
 #[derive(Debug)]
-pub struct Granted {
+pub struct GrantedReads {
     pub index: LogIndex,
     pub readers: Vec<ReadReply>,
 }
@@ -128,7 +128,11 @@ impl ReadRounds {
 
     /// Handles a confirmed round. Returns the readers that it grants, and the requests of other members that it
     /// answers. `None` if the round is not valid here.
-    pub fn answered(&mut self, mut context: &[u8], index: LogIndex) -> Option<(Granted, Vec<ReadRequest>)> {
+    pub fn answered(
+        &mut self,
+        mut context: &[u8],
+        index: LogIndex,
+    ) -> Option<(GrantedReads, Vec<ReadRequest>)> {
         let ours = context.len() == size_of::<RoundContext>()
             && context.get_u64() == self.member.0
             && context.get_u64() == self.incarnation;
@@ -149,7 +153,7 @@ impl ReadRounds {
                 Waiter::Member(request) => members.push(request),
             }
         }
-        Some((Granted { index, readers }, members))
+        Some((GrantedReads { index, readers }, members))
     }
 
     /// The leader or the term has changed. Running rounds become invalid, and their readers wait for the next one.
@@ -187,7 +191,7 @@ mod tests {
         (ReadReply { reply, reply_queue: ReplyQueue::current() }, answer)
     }
 
-    fn readers(answered: Option<(Granted, Vec<ReadRequest>)>) -> Option<usize> {
+    fn readers(answered: Option<(GrantedReads, Vec<ReadRequest>)>) -> Option<usize> {
         answered.map(|(granted, _)| granted.readers.len())
     }
 

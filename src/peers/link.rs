@@ -17,7 +17,7 @@ use super::handshake::{broken, read_answer};
 use super::lanes::Lanes;
 use super::queue::{LinkWriter, microseconds, queue};
 use super::{Peers, endpoint};
-use crate::consensus::{Connected, Handle};
+use crate::consensus::{ConnectionGuard, Handle};
 use crate::ids::MemberId;
 use crate::net::{SharedStream, Target};
 
@@ -150,7 +150,7 @@ struct LinkTask {
     retry_now: Arc<Notify>,
     /// The time limit of the next handshake.
     handshake_timeout: Duration,
-    connected: Option<(Connected, Active)>,
+    connected: Option<(ConnectionGuard, Active)>,
 }
 
 impl LinkTask {

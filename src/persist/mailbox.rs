@@ -20,7 +20,7 @@ const SMALL_BATCH_BYTES: usize = 1 << 20;
 /// Replaces `MAX_WAITING_BYTES` and `LARGE_BATCH_BYTES` when the disk is nearly full.
 const REDUCED_LIMIT_BYTES: usize = 512 << 10;
 
-pub(super) type Done = oneshot::Sender<Result<(), String>>;
+pub(super) type DefragmentReply = oneshot::Sender<Result<(), String>>;
 
 /// See the module.
 #[derive(Default)]
@@ -41,7 +41,7 @@ struct Queued {
     /// Arrival of the oldest waiting batch.
     since: Option<Instant>,
     compact: Option<Revision>,
-    defragment: Vec<Done>,
+    defragment: Vec<DefragmentReply>,
     /// The disk is nearly full.
     is_nearly_full: bool,
     closed: bool,
@@ -64,11 +64,11 @@ impl Queued {
 
 /// The next work for the store.
 #[derive(Default)]
-pub(super) struct Work {
+pub(super) struct StoreWork {
     pub install: Option<StoreSwap>,
     pub batch: Option<StoreBatch>,
     pub compact: Option<Revision>,
-    pub defragment: Vec<Done>,
+    pub defragment: Vec<DefragmentReply>,
 }
 
 impl Mailbox {
@@ -130,7 +130,7 @@ impl Mailbox {
     }
 
     /// Takes only the waiting requests for a defragmentation.
-    pub(super) fn take_defragment(&self) -> Vec<Done> {
+    pub(super) fn take_defragment(&self) -> Vec<DefragmentReply> {
         std::mem::take(&mut self.waiting.lock().defragment)
     }
 
@@ -147,7 +147,7 @@ impl Mailbox {
 
     /// Waits up to `timeout` for work: an old or large batch, a received snapshot, or a defragmentation. Returns
     /// `None` when the mailbox is closed and empty.
-    pub(super) fn take(&self, options: &PersistOptions, timeout: Duration) -> Option<Work> {
+    pub(super) fn take(&self, options: &PersistOptions, timeout: Duration) -> Option<StoreWork> {
         let deadline = Instant::now() + timeout;
         let mut waiting = self.waiting.lock();
         loop {
@@ -164,7 +164,7 @@ impl Mailbox {
                 return Some(self.empty(&mut waiting));
             }
             if deadline <= now {
-                return Some(Work::default());
+                return Some(StoreWork::default());
             }
             let until = due.map_or(deadline, |due| due.min(deadline));
             self.filled.wait_until(&mut waiting, until);
@@ -178,11 +178,11 @@ impl Mailbox {
         while !waiting.closed && !self.filled.wait_until(&mut waiting, until).timed_out() {}
     }
 
-    fn empty(&self, waiting: &mut Queued) -> Work {
+    fn empty(&self, waiting: &mut Queued) -> StoreWork {
         self.emptied.notify_all();
         waiting.bytes = 0;
         waiting.since = None;
-        Work {
+        StoreWork {
             install: waiting.install.take(),
             batch: waiting.batch.take(),
             compact: waiting.compact.take(),

@@ -17,8 +17,8 @@ use crate::client_error::ClientError;
 use crate::ids::Revision;
 use crate::metrics::Metrics;
 use crate::watch::{
-    ALL_WATCHERS, HubHandle, HubResponse, QueuedResponse, Refusal, StreamRequests, StreamResponses,
-    WatchCreate, WatchOptions,
+    ALL_WATCHERS, HubHandle, HubResponse, QueuedResponse, StreamRequests, StreamResponses, WatchCreate,
+    WatchOptions, WatchRefusal,
 };
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::watch_create_request::FilterType;
@@ -232,19 +232,19 @@ impl WatchResponses {
     }
 }
 
-impl From<ClientError> for Refusal {
+impl From<ClientError> for WatchRefusal {
     fn from(error: ClientError) -> Self {
         Self::NotAllowed { code: error.code(), text: error.text() }
     }
 }
 
 /// As in etcd, a negative start revision gets the text of the gRPC error.
-fn reason_text(reason: Refusal) -> String {
+fn reason_text(reason: WatchRefusal) -> String {
     match reason {
-        Refusal::NegativeStart => ClientError::Compacted.text().to_owned(),
-        Refusal::EmptyRange | Refusal::DuplicateId => reason.to_string(),
+        WatchRefusal::NegativeStart => ClientError::Compacted.text().to_owned(),
+        WatchRefusal::EmptyRange | WatchRefusal::DuplicateId => reason.to_string(),
         // The format of a gRPC error in Go.
-        Refusal::NotAllowed { code, text } => format!("rpc error: code = {code:?} desc = {text}"),
+        WatchRefusal::NotAllowed { code, text } => format!("rpc error: code = {code:?} desc = {text}"),
     }
 }
 

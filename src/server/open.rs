@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Error;
-use super::first_start::to_initial_member;
+use super::bootstrap::to_initial_member;
 use super::restore_store::restore_store;
 use crate::config::{BindAddress, Config, InitialMember, ListenConfig, UrlError};
 use crate::consensus::{self, BEGINNING, Node, NodeOptions, RaftLog};
@@ -41,7 +41,7 @@ pub struct ServerTls {
 }
 
 /// The opened data directory, with the recovered state.
-pub struct Opened {
+pub struct OpenedDataDir {
     pub data_dir: DataDir,
     pub store: Arc<dyn Store>,
     pub state: ReplicatedState,
@@ -200,7 +200,12 @@ impl OpenedLog {
 
     /// # Errors
     /// `Consensus`, `Log`.
-    pub fn begin(self, config: &Config, opened: OpenedStore, metrics: Metrics) -> Result<Opened, Error> {
+    pub fn begin(
+        self,
+        config: &Config,
+        opened: OpenedStore,
+        metrics: Metrics,
+    ) -> Result<OpenedDataDir, Error> {
         let Self { data_dir, wal, content } = self;
         let OpenedStore { store, state, compaction_is_open } = opened;
         let membership = Membership::clone(&state.tables.members.now());
@@ -211,7 +216,7 @@ impl OpenedLog {
             tracing::info!(count = removed.len(), "the log has removed members that the store still knows");
         }
         let node = node(config, (wal, content), store.applied(), &metrics, (data_dir.member(), membership))?;
-        Ok(Opened { data_dir, store, state, compaction_is_open, node, importer, metrics, removed })
+        Ok(OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed })
     }
 }
 
@@ -225,7 +230,7 @@ pub async fn open(
     first: Option<MemberIdentity>,
     metrics: Metrics,
     tls: &Tls,
-) -> Result<Opened, Error> {
+) -> Result<OpenedDataDir, Error> {
     let is_first = first.is_some();
     let mut log = OpenedLog::open(config, first)?;
     let opened = match open_store_when_unlocked(&mut log).await {

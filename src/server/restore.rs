@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::Error;
-use super::first_start::new_incarnation;
+use super::bootstrap::new_incarnation;
 use super::open::{importer_at, membership_of};
 use crate::config::Config;
 use crate::consensus::{self, BEGINNING};

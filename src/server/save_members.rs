@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
-use super::first_start::to_initial_member;
+use super::bootstrap::to_initial_member;
 use crate::datadir::KnownMembers;
 use crate::members::{Members, Membership};
 

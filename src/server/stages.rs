@@ -17,7 +17,7 @@ use super::apply_stage::{AlarmLog, ApplyStage};
 use super::certificates;
 use super::consensus_thread::ConsensusThread;
 use super::front_threads;
-use super::open::{Opened, ServerTls, membership_of};
+use super::open::{OpenedDataDir, ServerTls, membership_of};
 use super::peer_thread::{PeerServing, PeerThread};
 use super::save_members;
 use super::stop::{FrontEnd, RunningServer, StageEnd};
@@ -97,10 +97,11 @@ struct StopSignals {
 /// `Thread`.
 pub fn start(
     config: &Config,
-    opened: Opened,
+    opened: OpenedDataDir,
     (server_tls, tokens): (ServerTls, Tokens),
 ) -> Result<Stages, Error> {
-    let Opened { data_dir, store, state, compaction_is_open, node, importer, metrics, removed } = opened;
+    let OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed } =
+        opened;
     let (reader, write_buffer, applied) =
         (state.keyspace.reader(), state.keyspace.write_buffer(), store.applied());
     let tables = state.tables.clone();

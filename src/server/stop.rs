@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::Error;
-use super::first_start::already_bootstrapped;
+use super::bootstrap::already_bootstrapped;
 use crate::background;
 use crate::consensus::{Handle, Stopper};
 use crate::datadir::DataDir;

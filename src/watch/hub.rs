@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{Ordering, fence};
 use std::time::{Duration, Instant};
 
-use super::index::Index;
+use super::index::WatcherIndex;
 use super::lazy_event::LazyEvent;
 use super::thread::{Request, StreamCommand, WatchBatch};
-use super::watcher::{Stream, StreamId, Watcher, WatcherId};
-use super::{ALL_WATCHERS, Events, HubResponse, QueuedResponse, Refusal, Stats, WatchCreate};
+use super::watcher::{StreamId, StreamState, Watcher, WatcherId};
+use super::{ALL_WATCHERS, Events, HubResponse, QueuedResponse, Stats, WatchCreate, WatchRefusal};
 use crate::ids::Revision;
 use crate::mvcc::{self, Change, Reader};
 use crate::reply_queue::Outbox;
@@ -58,12 +58,12 @@ pub struct Hub {
     stats: Stats,
     /// The watchers in sync have got all changes up to this revision.
     revision: Revision,
-    streams: HashMap<StreamId, Stream>,
+    streams: HashMap<StreamId, StreamState>,
     /// Responses for the streams, which `send` sends.
     outbox: Outbox,
     watchers: Vec<Option<Watcher>>,
     free: Vec<WatcherId>,
-    index: Index,
+    index: WatcherIndex,
     /// Watchers that read the store, by the revision they need next.
     behind: BTreeSet<(Revision, WatcherId)>,
     /// Streams with responses that found no room.
@@ -89,7 +89,7 @@ impl Hub {
             outbox: Outbox::default(),
             watchers: Vec::new(),
             free: Vec::new(),
-            index: Index::default(),
+            index: WatcherIndex::default(),
             behind: BTreeSet::new(),
             waiting: BTreeSet::new(),
             wants_progress: BTreeSet::new(),
@@ -179,7 +179,7 @@ impl Hub {
         }
         match command {
             StreamCommand::Open { sender, queued_bytes, reply_queue } => {
-                self.streams.insert(stream, Stream::new(sender, queued_bytes, reply_queue));
+                self.streams.insert(stream, StreamState::new(sender, queued_bytes, reply_queue));
                 self.stats.streams.fetch_add(1, Ordering::Relaxed);
                 // The count must be visible before the stream's watchers read the revision. See `HubInput::publish`.
                 fence(Ordering::SeqCst);
@@ -252,13 +252,13 @@ impl Hub {
         let revision = self.reader.revision();
         let refuse = |reason| HubResponse::Refused { reason, revision };
         if create.start_revision < 0 {
-            return refuse(Refusal::NegativeStart);
+            return refuse(WatchRefusal::NegativeStart);
         }
         let Some(range) = create.range() else {
-            return refuse(Refusal::EmptyRange);
+            return refuse(WatchRefusal::EmptyRange);
         };
         let Some(owner) = self.streams.get_mut(&stream) else {
-            return refuse(Refusal::EmptyRange);
+            return refuse(WatchRefusal::EmptyRange);
         };
         let id = if create.id == 0 {
             while owner.is_taken(owner.next_id) {
@@ -267,7 +267,7 @@ impl Hub {
             owner.next_id += 1;
             owner.next_id - 1
         } else if owner.is_taken(create.id) {
-            return refuse(Refusal::DuplicateId);
+            return refuse(WatchRefusal::DuplicateId);
         } else {
             create.id
         };
@@ -347,7 +347,7 @@ impl Hub {
     /// Adds the events of `changes` to the watchers in `index`. Returns the watchers that got events.
     fn collect_events(
         &mut self,
-        index: &mut Index,
+        index: &mut WatcherIndex,
         changes: &[Change],
     ) -> Result<Vec<WatcherId>, mvcc::Error> {
         let snapshot = self.reader.snapshot();
@@ -447,7 +447,7 @@ impl Hub {
 
     fn has_room(&self, id: WatcherId) -> bool {
         let stream = self.watchers[id.0].as_ref().and_then(|watcher| self.streams.get(&watcher.stream));
-        stream.is_some_and(Stream::has_room)
+        stream.is_some_and(StreamState::has_room)
     }
 
     fn watcher_mut(&mut self, id: WatcherId) -> &mut Watcher {

@@ -11,14 +11,14 @@ use crate::mvcc::KeyRange;
 type Span = (Bytes, Option<Bytes>);
 
 #[derive(Default)]
-pub(super) struct Index {
+pub(super) struct WatcherIndex {
     keys: HashMap<Bytes, Vec<WatcherId>>,
     spans: BTreeMap<Span, Vec<WatcherId>>,
     /// `None` after the set of distinct ranges has changed. The next lookup builds it again.
     tree: Option<IntervalTree>,
 }
 
-impl Index {
+impl WatcherIndex {
     pub fn insert(&mut self, range: &KeyRange, watcher: WatcherId) {
         match range {
             KeyRange::One(key) => self.keys.entry(key.clone()).or_default().push(watcher),
@@ -156,7 +156,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_index_matches_a_full_scan(ranges in ranges(), removed in 0usize..40, key in proptest::collection::vec(0u8..4, 0..3)) {
-            let mut index = Index::default();
+            let mut index = WatcherIndex::default();
             let all: Vec<_> = ranges
                 .iter()
                 .map(|(from, to)| KeyRange::new(&from.clone().into(), &to.clone().into()))

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::thread::{HubEvent, Request, StreamCommand};
 use super::watcher::StreamId;
-use super::{HubStats, QueuedResponse, Refusal, Stats, WatchCreate};
+use super::{HubStats, QueuedResponse, Stats, WatchCreate, WatchRefusal};
 use crate::inbox::Sender;
 use crate::reply_queue::ReplyQueue;
 
@@ -92,7 +92,7 @@ impl StreamRequests {
     ///
     /// # Errors
     /// When the server is stopping.
-    pub async fn refuse(&self, reason: Refusal) -> Result<(), HubStopped> {
+    pub async fn refuse(&self, reason: WatchRefusal) -> Result<(), HubStopped> {
         self.request(StreamCommand::Refuse(reason)).await
     }
 

@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::hub::Hub;
 use super::watcher::StreamId;
-use super::{HubHandle, HubOptions, HubStats, QueuedResponse, Refusal, WatchCreate};
+use super::{HubHandle, HubOptions, HubStats, QueuedResponse, WatchCreate, WatchRefusal};
 use crate::ids::Revision;
 use crate::inbox::{Receiver, Sender, WaitResult, bounded};
 use crate::mvcc::{self, Change, Reader};
@@ -60,7 +60,7 @@ pub(super) enum StreamCommand {
         reply_queue: ReplyQueue,
     },
     Create(WatchCreate),
-    Refuse(Refusal),
+    Refuse(WatchRefusal),
     Cancel(i64),
     Progress,
     Close,

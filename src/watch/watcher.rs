@@ -62,7 +62,7 @@ impl Watcher {
 /// Limit for the ids of ended watchers that a stream remembers.
 const MAX_ENDED: usize = 1 << 16;
 
-pub(super) struct Stream {
+pub(super) struct StreamState {
     pub watchers: BTreeMap<i64, WatcherId>,
     /// Ids of watchers that a compaction has ended. As in etcd, an id stays in use until the client cancels it.
     pub ended: BTreeSet<i64>,
@@ -76,7 +76,7 @@ pub(super) struct Stream {
     reply_queue: ReplyQueue,
 }
 
-impl Stream {
+impl StreamState {
     pub fn new(
         sender: Sender<Vec<QueuedResponse>>,
         queued_bytes: Arc<AtomicUsize>,

@@ -137,13 +137,14 @@ async fn only_messages_are_taken_while_events_are_left() {
     let mut timer = Timer::new(Instant::now());
     for left in [0, 1, 2 * BURST_EVENTS] {
         consensus.taken.clear();
-        consensus.taken.extend((0..left).map(|_| Event::Readers));
+        consensus.taken.extend((0..left).map(|_| LoopEvent::Readers));
         for number in 0..BURST_EVENTS {
             parts.handle.transfer_leadership(None);
             parts.handle.receive(vec![forwarded_proposal()], number);
         }
         assert_eq!(consensus.wait_for_events(Instant::now(), &mut timer).await, WaitResult::Items);
-        let bytes = |event: &Event| if let Event::Messages(_, bytes) = event { Some(*bytes) } else { None };
+        let bytes =
+            |event: &LoopEvent| if let LoopEvent::Messages(_, bytes) = event { Some(*bytes) } else { None };
         let messages: Vec<_> = consensus.taken.iter().map_while(bytes).collect();
         if left == 0 {
             assert_eq!(consensus.taken.len(), 2 * BURST_EVENTS);
@@ -168,7 +169,7 @@ fn queued_proposals_use_segments_of_the_usual_size() {
         let command = vec![0; 1 << 20].into();
         let proposal =
             Proposal { command, allowed_when_full: false, reply, reply_queue: ReplyQueue::current() };
-        consensus.taken.push_back(Event::Proposal(proposal));
+        consensus.taken.push_back(LoopEvent::Proposal(proposal));
     }
     while !consensus.taken.is_empty() {
         consensus.take_events().expect("handled");

@@ -5,7 +5,7 @@ use raft::INVALID_ID;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::super::ConsensusError;
-use super::super::read_index::{Granted, ReadReply, ReadRequest, RoundContext};
+use super::super::read_index::{GrantedReads, ReadReply, ReadRequest, RoundContext};
 use super::{MAX_QUEUED, Node};
 use crate::ids::{LogIndex, MemberId};
 
@@ -119,7 +119,7 @@ impl Node {
 
     /// Takes the readers whose round is complete. The loop does this before it sends messages, so that the request of
     /// the next round leaves with them.
-    pub fn take_granted(&mut self) -> Vec<Granted> {
+    pub fn take_granted(&mut self) -> Vec<GrantedReads> {
         std::mem::take(&mut self.granted)
     }
 

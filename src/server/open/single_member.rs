@@ -7,7 +7,7 @@ use crate::datadir::{self, DataDir};
 use crate::ids::LogIndex;
 use crate::members::Membership;
 use crate::server::Error;
-use crate::server::first_start::new_incarnation;
+use crate::server::bootstrap::new_incarnation;
 use crate::storage::wal::HardState;
 use crate::storage::{DiskStore, DiskStoreOptions, Store};
 

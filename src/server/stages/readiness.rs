@@ -2,7 +2,7 @@
 //! this one's name and client URLs.
 
 use super::super::Error;
-use super::super::first_start::already_bootstrapped;
+use super::super::bootstrap::already_bootstrapped;
 use super::super::stop::StageEnd;
 use super::Stages;
 use crate::command::Kind;

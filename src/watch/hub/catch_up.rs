@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-use super::super::index::Index;
+use super::super::index::WatcherIndex;
 use super::super::watcher::WatcherId;
 use super::super::{HubResponse, QueuedResponse};
 use super::Hub;
@@ -39,7 +39,7 @@ impl Hub {
             }
             Err(fault) => return Err(fault),
         };
-        let mut index = Index::default();
+        let mut index = WatcherIndex::default();
         for (_, id) in &group {
             index.insert(&self.watcher_mut(*id).range.clone(), *id);
         }

@@ -121,7 +121,7 @@ fn a_compacted_watcher_keeps_its_id() {
         kinds.extend(queued.iter().filter_map(|queued| match &queued.answer {
             HubResponse::Created { id: 5, .. } => Some("created"),
             HubResponse::Compacted { id: 5, .. } => Some("compacted"),
-            HubResponse::Refused { reason: Refusal::DuplicateId, .. } => Some("taken"),
+            HubResponse::Refused { reason: WatchRefusal::DuplicateId, .. } => Some("taken"),
             HubResponse::Canceled { id: 5, .. } => Some("canceled"),
             _ => None,
         }));

@@ -6,7 +6,8 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use decklog::watch::{
-    ALL_WATCHERS, HubHandle, HubResponse, Refusal, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
+    ALL_WATCHERS, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
+    WatchRefusal,
 };
 use rand::Rng;
 
@@ -298,16 +299,16 @@ fn refusal(
     create: &WatchCreate,
     watchers: &BTreeMap<i64, ActiveWatcher>,
     ended: &BTreeSet<i64>,
-) -> Option<Refusal> {
+) -> Option<WatchRefusal> {
     let (from, end) = (key_of(create), &create.range_end);
     if create.start_revision < 0 {
-        return Some(Refusal::NegativeStart);
+        return Some(WatchRefusal::NegativeStart);
     }
     if !end.is_empty() && end.as_ref() != [0] && from >= *end {
-        return Some(Refusal::EmptyRange);
+        return Some(WatchRefusal::EmptyRange);
     }
     let is_taken = watchers.contains_key(&create.id) || ended.contains(&create.id);
-    (create.id != 0 && is_taken).then_some(Refusal::DuplicateId)
+    (create.id != 0 && is_taken).then_some(WatchRefusal::DuplicateId)
 }
 
 fn random_create(naive: &NaiveModel, programs: &mut Programs) -> WatchCreate {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use decklog::apply::Applier;
 use decklog::command::{Command, CommandResult, Outcome};
 use decklog::consensus::{
-    ConsensusError, Granted, LeaderSnapshot, Message, MessageType, Network, Node, NodeOptions, Progress,
+    ConsensusError, GrantedReads, LeaderSnapshot, Message, MessageType, Network, Node, NodeOptions, Progress,
     Proposal, RaftLog, ReadReply, Step, to_wire,
 };
 use decklog::ids::{ClusterId, LogPosition, MemberId, Revision};
@@ -134,7 +134,7 @@ pub struct Process {
     /// Whether a step publishes all its entries at once.
     publishes_together: bool,
     store_batches: VecDeque<(StoreBatch, Option<Revision>)>,
-    granted: Vec<Granted>,
+    granted: Vec<GrantedReads>,
     reads_need_no_round: bool,
     /// The step that waits for the end of a slow flush.
     unfinished: Option<Step>,
