@@ -56,7 +56,7 @@ pub enum Case {
 /// Drives a server and reports throughput, latencies, errors and the server's CPU time.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "decklog bench", after_help = KUBE_HELP)]
-pub struct Options {
+pub struct BenchOptions {
     /// Load to generate.
     pub case: Case,
     /// URL of a server. Repeat the flag to use several servers in turn.
@@ -142,13 +142,13 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     driven.unwrap_or_else(|code| code)
 }
 
-fn run_case(options: Options) -> Result<ExitCode, ExitCode> {
+fn run_case(options: BenchOptions) -> Result<ExitCode, ExitCode> {
     let result = block_on(drive::drive(&options))?;
     let text = if options.json { result.json().to_string() } else { result.text() };
     Ok(print(&text, result.operations()))
 }
 
-fn run_kube(options: kube::Options) -> Result<ExitCode, ExitCode> {
+fn run_kube(options: kube::KubeOptions) -> Result<ExitCode, ExitCode> {
     let result = block_on(kube::drive(&options))?;
     let text = if options.json { result.json().to_string() } else { result.text() };
     Ok(print(&text, result.operations()))

@@ -5,7 +5,7 @@ use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
-use super::{Case, Options};
+use super::{BenchOptions, Case};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::wire::etcdserverpb::request_op::Request as Operation;
@@ -23,7 +23,7 @@ const PREFIX: &[u8] = b"bench/";
 const MIXED_PUT_EVERY: u32 = 5;
 
 /// Makes the requests of one client. The same seed gives the same requests.
-pub struct Requests {
+pub struct RequestGenerator {
     case: Case,
     serializable: bool,
     count_only: bool,
@@ -37,8 +37,8 @@ pub struct Requests {
     random: SmallRng,
 }
 
-impl Requests {
-    pub fn new(options: &Options, client: u64) -> Self {
+impl RequestGenerator {
+    pub fn new(options: &BenchOptions, client: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(options.seed ^ (client << 32));
         let mut value = vec![0; options.value_size];
         random.fill_bytes(&mut value);

@@ -11,8 +11,8 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
-use super::Options;
-use super::codec::Raw;
+use super::BenchOptions;
+use super::codec::RawCodec;
 use crate::login::{Token, with_token};
 use crate::net::tls::{self, TlsArguments};
 use crate::net::{Dialer, Target};
@@ -95,7 +95,12 @@ impl Client {
     /// The status of a failed call.
     pub async fn unary(&mut self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
         let path = PathAndQuery::from_static(path);
-        Ok(self.calls().await?.unary(with_token(message, self.token.as_ref()), path, Raw).await?.into_inner())
+        Ok(self
+            .calls()
+            .await?
+            .unary(with_token(message, self.token.as_ref()), path, RawCodec)
+            .await?
+            .into_inner())
     }
 
     /// # Errors
@@ -109,7 +114,7 @@ impl Client {
         Ok(self
             .calls()
             .await?
-            .streaming(with_token(messages, self.token.as_ref()), path, Raw)
+            .streaming(with_token(messages, self.token.as_ref()), path, RawCodec)
             .await?
             .into_inner())
     }
@@ -138,7 +143,7 @@ fn unavailable(error: tonic::transport::Error) -> Status {
 ///
 /// # Errors
 /// When a server cannot be reached.
-pub async fn clients(options: &Options, count: usize) -> Result<Vec<Client>, Error> {
+pub async fn clients(options: &BenchOptions, count: usize) -> Result<Vec<Client>, Error> {
     let mut connected = connect(&options.endpoints, &options.tls, options.connections.max(1)).await?;
     if let Some(first) = connected.first()
         && let Some(token) = options.user.log_in(&first.channel).await?

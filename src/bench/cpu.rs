@@ -11,7 +11,7 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// The resource usage of processes since they started.
 #[derive(Debug, Default)]
-pub struct Reading {
+pub struct UsageCounters {
     /// In whole ticks, including threads that have ended.
     cpu: Duration,
     /// Each live thread, to the nanosecond.
@@ -26,7 +26,7 @@ pub struct Usage {
     pub context_switches: u64,
 }
 
-impl Reading {
+impl UsageCounters {
     /// The sum for several processes. `None` if there are none, or if one cannot be read.
     pub fn of(pids: &[u32]) -> Option<Self> {
         let mut total = Self::default();
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn an_ended_thread_does_not_reduce_the_usage() {
         let usage = |millis| Usage { cpu: Duration::from_millis(millis), context_switches: millis };
-        let reading = |cpu, threads: &[(u32, u64)]| Reading {
+        let reading = |cpu, threads: &[(u32, u64)]| UsageCounters {
             cpu: Duration::from_millis(cpu),
             threads: threads.iter().map(|(id, millis)| (*id, usage(*millis))).collect(),
         };
@@ -122,8 +122,8 @@ mod tests {
 
     #[test]
     fn usage_of_this_process_is_read() {
-        let reading = Reading::of(&[std::process::id()]).expect("this process is running");
+        let reading = UsageCounters::of(&[std::process::id()]).expect("this process is running");
         assert!(!reading.threads.is_empty() && reading.threads.values().any(|usage| !usage.cpu.is_zero()));
-        assert!(Reading::of(&[]).is_none());
+        assert!(UsageCounters::of(&[]).is_none());
     }
 }

@@ -14,12 +14,12 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::cases::{self, Requests};
+use super::cases::{self, RequestGenerator};
 use super::connections::{self, Client};
-use super::cpu::{self, Reading};
+use super::cpu::{self, UsageCounters};
 use super::report::{LoadReport, Tally};
 use super::steering::Steering;
-use super::{Case, Options, watching};
+use super::{BenchOptions, Case, watching};
 use crate::wire::etcdserverpb as pb;
 
 /// Puts in flight while the store is filled.
@@ -31,7 +31,7 @@ const DAY_SECONDS: f64 = 86_400.0;
 
 /// The state of a run that all clients share.
 pub struct LoadRun {
-    pub options: Options,
+    pub options: BenchOptions,
     measuring: AtomicBool,
     stopped: watch::Sender<bool>,
     /// Operations since measuring began.
@@ -44,7 +44,7 @@ pub struct LoadRun {
 }
 
 impl LoadRun {
-    fn new(options: Options) -> Self {
+    fn new(options: BenchOptions) -> Self {
         Self {
             // Without a warm-up, every operation counts.
             measuring: AtomicBool::new(options.warm_up == 0.0 && !options.steered),
@@ -108,8 +108,8 @@ impl LoadRun {
 
 /// # Errors
 /// When the server cannot be reached, a key cannot be filled, or a watch cannot be created.
-pub async fn drive(options: &Options) -> Result<LoadReport, Box<dyn std::error::Error>> {
-    let fill_options = |options: Options| Options {
+pub async fn drive(options: &BenchOptions) -> Result<LoadReport, Box<dyn std::error::Error>> {
+    let fill_options = |options: BenchOptions| BenchOptions {
         case: Case::Fill,
         total: Some(options.keys),
         seconds: DAY_SECONDS,
@@ -122,7 +122,7 @@ pub async fn drive(options: &Options) -> Result<LoadReport, Box<dyn std::error::
     }
     if options.fill {
         let filled =
-            run(fill_options(Options { clients: FILL_CLIENTS, rate: None, ..options.clone() })).await?;
+            run(fill_options(BenchOptions { clients: FILL_CLIENTS, rate: None, ..options.clone() })).await?;
         if let Some(error) = filled.tally.errors.into_keys().next() {
             return Err(format!("cannot fill the store: {error}").into());
         }
@@ -130,7 +130,7 @@ pub async fn drive(options: &Options) -> Result<LoadReport, Box<dyn std::error::
     run(options.clone()).await
 }
 
-async fn run(options: Options) -> Result<LoadReport, Box<dyn std::error::Error>> {
+async fn run(options: BenchOptions) -> Result<LoadReport, Box<dyn std::error::Error>> {
     let shared = Arc::new(LoadRun::new(options));
     let options = &shared.options;
     let mut tasks = JoinSet::new();
@@ -139,7 +139,7 @@ async fn run(options: Options) -> Result<LoadReport, Box<dyn std::error::Error>>
         return measure(&shared, tasks).await;
     }
     for (number, client) in (0..).zip(connections::clients(options, options.clients.max(1)).await?) {
-        let (shared, requests) = (shared.clone(), Requests::new(options, number));
+        let (shared, requests) = (shared.clone(), RequestGenerator::new(options, number));
         match options.case {
             Case::Fill => tasks.spawn(fill(shared, client, requests)),
             Case::WatchLatency => tasks.spawn(watching::time_events(shared, client, (requests, number))),
@@ -162,7 +162,7 @@ async fn measure(
     }
     let bar = progress(options);
     let tool = [std::process::id()];
-    let before = (Reading::of(&options.pids), Reading::of(&tool));
+    let before = (UsageCounters::of(&options.pids), UsageCounters::of(&tool));
     let began = Instant::now();
     shared.measuring.store(true, Ordering::Relaxed);
     let mut tally = Tally::default();
@@ -184,7 +184,7 @@ async fn measure(
     }
     shared.measuring.store(false, Ordering::Relaxed);
     let took = began.elapsed();
-    let after = (Reading::of(&options.pids), Reading::of(&tool));
+    let after = (UsageCounters::of(&options.pids), UsageCounters::of(&tool));
     shared.stopped.send_replace(true);
     bar.finish_and_clear();
     let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
@@ -192,7 +192,7 @@ async fn measure(
     while let Ok(Some(ended)) = tokio::time::timeout_at(deadline, tasks.join_next()).await {
         tally.add(&ended?);
     }
-    let used = |before: Option<Reading>, after: Option<Reading>| Some(after?.since(&before?));
+    let used = |before: Option<UsageCounters>, after: Option<UsageCounters>| Some(after?.since(&before?));
     Ok(LoadReport {
         case: options.case.to_possible_value().map_or(String::new(), |value| value.get_name().to_owned()),
         tally,
@@ -203,7 +203,7 @@ async fn measure(
     })
 }
 
-fn progress(options: &Options) -> ProgressBar {
+fn progress(options: &BenchOptions) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
@@ -211,7 +211,7 @@ fn progress(options: &Options) -> ProgressBar {
 }
 
 /// Puts keys that no other client has put.
-async fn fill(shared: Arc<LoadRun>, mut client: Client, requests: Requests) -> Tally {
+async fn fill(shared: Arc<LoadRun>, mut client: Client, requests: RequestGenerator) -> Tally {
     let mut tally = Tally::default();
     while shared.is_running() {
         let number = shared.next_key.fetch_add(1, Ordering::Relaxed);
@@ -227,7 +227,7 @@ async fn fill(shared: Arc<LoadRun>, mut client: Client, requests: Requests) -> T
     tally
 }
 
-async fn unary(shared: Arc<LoadRun>, mut client: Client, mut requests: Requests) -> Tally {
+async fn unary(shared: Arc<LoadRun>, mut client: Client, mut requests: RequestGenerator) -> Tally {
     let mut tally = Tally::default();
     while shared.is_running() {
         let (path, message) = requests.next();

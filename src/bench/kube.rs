@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use super::connections::{self, Client};
 use crate::net::tls::TlsArguments;
-use caller::Caller;
+use caller::KubeCaller;
 use phase::Phase;
 
 /// Samples that wait to be counted. A full queue delays the callers.
@@ -31,7 +31,7 @@ const FILL_CLIENTS: u64 = 64;
 /// server again.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "decklog bench kube")]
-pub struct Options {
+pub struct KubeOptions {
     /// URL of a server. Repeat the flag to use several servers in turn.
     #[arg(long = "endpoint", default_value = "http://127.0.0.1:2379")]
     pub endpoints: Vec<String>,
@@ -69,7 +69,7 @@ pub struct Options {
     pub tls: TlsArguments,
 }
 
-impl Options {
+impl KubeOptions {
     async fn connect(&self, count: usize) -> Result<Vec<Client>, connections::Error> {
         connections::connect(&self.endpoints, &self.tls, count).await
     }
@@ -77,7 +77,7 @@ impl Options {
 
 /// The results of all phases.
 pub struct KubeReport {
-    options: Options,
+    options: KubeOptions,
     phases: Vec<Phase>,
 }
 
@@ -107,7 +107,7 @@ impl KubeReport {
 
 /// # Errors
 /// When the server cannot be reached, or a list or a watch fails.
-pub async fn drive(options: &Options) -> Result<KubeReport, Box<dyn std::error::Error>> {
+pub async fn drive(options: &KubeOptions) -> Result<KubeReport, Box<dyn std::error::Error>> {
     let clock = Instant::now();
     let filled = fill(options, clock).await?;
     let (started, informers) = start("start", options, clock).await?;
@@ -119,11 +119,11 @@ pub async fn drive(options: &Options) -> Result<KubeReport, Box<dyn std::error::
 }
 
 /// Creates the pods that exist during the whole run.
-async fn fill(options: &Options, clock: Instant) -> Result<Phase, connections::Error> {
+async fn fill(options: &KubeOptions, clock: Instant) -> Result<Phase, connections::Error> {
     let (samples, received) = mpsc::channel(SAMPLES);
     let mut tasks = JoinSet::new();
     for (first, client) in (0..).zip(options.connect(FILL_CLIENTS as usize).await?) {
-        let mut caller = Caller::new(client, samples.clone(), clock);
+        let mut caller = KubeCaller::new(client, samples.clone(), clock);
         let (objects, size) = (options.objects, options.object_size);
         tasks.spawn(async move {
             for number in (first..objects).step_by(FILL_CLIENTS as usize) {
@@ -138,14 +138,14 @@ async fn fill(options: &Options, clock: Instant) -> Result<Phase, connections::E
 /// Lists and watches every resource, each on its own connection.
 async fn start(
     name: &'static str,
-    options: &Options,
+    options: &KubeOptions,
     clock: Instant,
 ) -> Result<(Phase, Vec<api_server::Informer>), Box<dyn std::error::Error>> {
     let (samples, received) = mpsc::channel(SAMPLES);
     let resources = api_server::watched(options.informers);
     let mut tasks = JoinSet::new();
     for (resource, client) in resources.iter().zip(options.connect(resources.len()).await?) {
-        let caller = Caller::new(client, samples.clone(), clock);
+        let caller = KubeCaller::new(client, samples.clone(), clock);
         tasks.spawn(api_server::list_and_watch(caller, resource, options.page));
     }
     drop(samples);
@@ -156,7 +156,7 @@ async fn start(
 
 /// Runs the cluster. All its tasks end when this returns.
 async fn steady(
-    options: &Options,
+    options: &KubeOptions,
     clock: Instant,
     informers: Vec<api_server::Informer>,
 ) -> Result<Phase, Box<dyn std::error::Error>> {
@@ -166,7 +166,7 @@ async fn steady(
         tasks.spawn(informer.run(samples.clone(), clock));
     }
     let callers = options.connect(cluster::CONNECTIONS).await?;
-    let callers = callers.into_iter().map(|client| Caller::new(client, samples.clone(), clock));
+    let callers = callers.into_iter().map(|client| KubeCaller::new(client, samples.clone(), clock));
     cluster::spawn(options, callers.collect(), &mut tasks).await;
     let warm_up = Duration::from_secs_f64(options.warm_up);
     // Samples of the warm-up are dropped.

@@ -9,7 +9,7 @@ use tokio_stream::StreamExt;
 use tonic::Status;
 
 use super::Case;
-use super::cases::{self, Requests};
+use super::cases::{self, RequestGenerator};
 use super::connections::{self, Client};
 use super::drive::LoadRun;
 use super::report::Tally;
@@ -33,13 +33,13 @@ pub async fn spawn(
     let window = Arc::new(Semaphore::new(writers * events_per_put as usize));
     let streams = options.streams.unwrap_or(watchers).clamp(1, watchers);
     for (number, client) in connections::clients(options, streams).await?.into_iter().enumerate() {
-        let requests = Requests::new(options, 0);
+        let requests = RequestGenerator::new(options, 0);
         let keys = (number..watchers).step_by(streams).map(|key| if is_fan_out { 0 } else { key as u64 });
         let events = watch(client, keys.map(|key| requests.watch(key)).collect()).await?;
         tasks.spawn(count_events(shared.clone(), events, window.clone()));
     }
     for (number, client) in (1..).zip(connections::clients(options, writers).await?) {
-        let requests = Requests::new(options, number);
+        let requests = RequestGenerator::new(options, number);
         tasks.spawn(put_watched(shared.clone(), (client, requests), (window.clone(), events_per_put)));
     }
     Ok(())
@@ -88,7 +88,7 @@ async fn count_events(
 
 async fn put_watched(
     shared: Arc<LoadRun>,
-    (mut client, mut requests): (Client, Requests),
+    (mut client, mut requests): (Client, RequestGenerator),
     (window, events_per_put): (Arc<Semaphore>, u32),
 ) -> Tally {
     let mut tally = Tally::default();
@@ -119,7 +119,7 @@ async fn put_watched(
 pub async fn time_events(
     shared: Arc<LoadRun>,
     mut client: Client,
-    (requests, key): (Requests, u64),
+    (requests, key): (RequestGenerator, u64),
 ) -> Tally {
     let mut tally = Tally::default();
     let mut events = match watch(client.clone(), vec![requests.watch(key)]).await {

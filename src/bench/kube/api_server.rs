@@ -7,8 +7,8 @@ use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::caller::{Caller, sent, undecodable};
-use super::phase::Sample;
+use super::caller::{KubeCaller, sent, undecodable};
+use super::phase::LatencySample;
 use super::requests::{self, Pages};
 use crate::bench::cases::{RANGE, WATCH};
 
@@ -97,7 +97,7 @@ pub struct Informer {
 /// # Errors
 /// When a page cannot be read, or the watch fails.
 pub async fn list_and_watch(
-    mut caller: Caller,
+    mut caller: KubeCaller,
     resource: &'static str,
     page: i64,
 ) -> Result<Informer, Status> {
@@ -112,13 +112,13 @@ pub async fn list_and_watch(
     requests.try_send(requests::watch(resource, pages.revision + 1)).map_err(|_full| ended())?;
     let mut answers = caller.client.stream(WATCH, ReceiverStream::new(messages)).await?;
     answers.message().await?.ok_or_else(ended)?;
-    caller.report(Sample { request: "watch", items: 0, outcome: Ok(begun.elapsed()) }).await;
+    caller.report(LatencySample { request: "watch", items: 0, outcome: Ok(begun.elapsed()) }).await;
     Ok(Informer { answers, requests, is_busy: BUSY.contains(&resource) })
 }
 
 impl Informer {
     /// Reports each event with the time since its write was requested.
-    pub async fn run(mut self, samples: Sender<Sample>, clock: Instant) {
+    pub async fn run(mut self, samples: Sender<LatencySample>, clock: Instant) {
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
             let answer = tokio::select! {
@@ -136,13 +136,17 @@ impl Informer {
             let values = match values {
                 Ok(values) => values,
                 Err(status) => {
-                    drop(samples.send(Sample { request: "event", items: 0, outcome: Err(status) }).await);
+                    drop(
+                        samples
+                            .send(LatencySample { request: "event", items: 0, outcome: Err(status) })
+                            .await,
+                    );
                     return;
                 }
             };
             for sent in values.iter().filter_map(|value| sent(value)) {
                 let outcome = Ok(now.saturating_sub(sent));
-                drop(samples.send(Sample { request: "event", items: 1, outcome }).await);
+                drop(samples.send(LatencySample { request: "event", items: 1, outcome }).await);
             }
         }
     }

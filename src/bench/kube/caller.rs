@@ -8,8 +8,8 @@ use prost::{DecodeError, Message};
 use tokio::sync::mpsc::Sender;
 use tonic::Status;
 
-use super::phase::Sample;
-use super::requests::{self, Written};
+use super::phase::LatencySample;
+use super::requests::{self, TxnOutcome};
 use crate::bench::cases::{LEASE_GRANT, TXN};
 use crate::bench::connections::Client;
 use crate::wire::etcdserverpb as pb;
@@ -19,9 +19,9 @@ const FILLER: u8 = b'.';
 
 /// See the module.
 #[derive(Clone)]
-pub struct Caller {
+pub struct KubeCaller {
     pub client: Client,
-    pub samples: Sender<Sample>,
+    pub samples: Sender<LatencySample>,
     clock: Instant,
 }
 
@@ -31,8 +31,8 @@ pub struct Object {
     revision: i64,
 }
 
-impl Caller {
-    pub fn new(client: Client, samples: Sender<Sample>, clock: Instant) -> Self {
+impl KubeCaller {
+    pub fn new(client: Client, samples: Sender<LatencySample>, clock: Instant) -> Self {
         Self { client, samples, clock }
     }
 
@@ -62,12 +62,12 @@ impl Caller {
         let items = answer.and_then(read);
         let count = *items.as_ref().unwrap_or(&0);
         let outcome = items.map(|_| took);
-        self.report(Sample { request, items: count, outcome: outcome.clone() }).await;
+        self.report(LatencySample { request, items: count, outcome: outcome.clone() }).await;
         outcome.map(drop)
     }
 
     /// Reports a sample. It is dropped if the phase is over.
-    pub async fn report(&self, sample: Sample) {
+    pub async fn report(&self, sample: LatencySample) {
         drop(self.samples.send(sample).await);
     }
 
@@ -76,7 +76,7 @@ impl Caller {
         let mut object = Object { key: key.into(), revision: 0 };
         let message = requests::put(&object.key, 0, self.value(bytes), lease);
         let read = |answer| {
-            let (Written::Done(revision) | Written::Conflict(revision)) = written(answer)?;
+            let (TxnOutcome::Done(revision) | TxnOutcome::Conflict(revision)) = written(answer)?;
             object.revision = revision;
             Ok(1)
         };
@@ -97,11 +97,11 @@ impl Caller {
 
     async fn write(&mut self, request: &'static str, object: &mut Object, message: Bytes) {
         let read = |answer| match written(answer)? {
-            Written::Done(revision) => {
+            TxnOutcome::Done(revision) => {
                 object.revision = revision;
                 Ok(1)
             }
-            Written::Conflict(revision) => {
+            TxnOutcome::Conflict(revision) => {
                 object.revision = revision;
                 Err(Status::aborted("the object has another revision"))
             }
@@ -126,7 +126,7 @@ impl Caller {
     }
 }
 
-fn written(answer: Bytes) -> Result<Written, Status> {
+fn written(answer: Bytes) -> Result<TxnOutcome, Status> {
     requests::written(answer).map_err(undecodable)
 }
 

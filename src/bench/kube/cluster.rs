@@ -6,9 +6,9 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, interval_at, sleep};
 
-use super::Options;
+use super::KubeOptions;
 use super::api_server::counted;
-use super::caller::Caller;
+use super::caller::KubeCaller;
 use super::requests;
 use crate::bench::cases::RANGE;
 use crate::wire::etcdserverpb as pb;
@@ -40,8 +40,8 @@ pub fn pod_key(number: u64) -> String {
 }
 
 /// Starts all tasks of the cluster.
-pub async fn spawn(options: &Options, callers: Vec<Caller>, tasks: &mut JoinSet<()>) {
-    let [leases, nodes, pods, events, mut others]: [Caller; CONNECTIONS] =
+pub async fn spawn(options: &KubeOptions, callers: Vec<KubeCaller>, tasks: &mut JoinSet<()>) {
+    let [leases, nodes, pods, events, mut others]: [KubeCaller; CONNECTIONS] =
         callers.try_into().unwrap_or_else(|_| unreachable!("there is one caller for each connection"));
     let event_lease = others.grant(EVENT_TTL).await;
     let began = Instant::now();
@@ -61,7 +61,7 @@ pub async fn spawn(options: &Options, callers: Vec<Caller>, tasks: &mut JoinSet<
     tasks.spawn(read(others));
 }
 
-async fn run_node(mut leases: Caller, mut nodes: Caller, number: u64, first: Instant) {
+async fn run_node(mut leases: KubeCaller, mut nodes: KubeCaller, number: u64, first: Instant) {
     let name = format!("node-{number:06}");
     let key = format!("/registry/leases/kube-node-lease/{name}");
     let mut lease = leases.create("create lease", key, LEASE_BYTES, 0).await;
@@ -79,11 +79,11 @@ async fn run_node(mut leases: Caller, mut nodes: Caller, number: u64, first: Ins
 /// Creates events. They share a lease, and expire with it.
 #[derive(Clone)]
 struct Events {
-    caller: Caller,
+    caller: KubeCaller,
     lease: i64,
 }
 
-async fn run_pods(pods: Caller, events: Events, options: Options) {
+async fn run_pods(pods: KubeCaller, events: Events, options: KubeOptions) {
     let mut starts = interval(Duration::from_secs_f64(1.0 / options.churn));
     let mut lives = JoinSet::new();
     for number in options.objects.. {
@@ -94,7 +94,7 @@ async fn run_pods(pods: Caller, events: Events, options: Options) {
 }
 
 /// A pod is created, bound, started, ready, marked as deleted, and deleted.
-async fn run_pod(mut pods: Caller, mut events: Events, number: u64, bytes: usize) {
+async fn run_pod(mut pods: KubeCaller, mut events: Events, number: u64, bytes: usize) {
     let mut pod = pods.create("create pod", pod_key(number), bytes, 0).await;
     for step in 0..EVENTS_PER_POD {
         sleep(POD_STEP).await;
@@ -109,7 +109,7 @@ async fn run_pod(mut pods: Caller, mut events: Events, number: u64, bytes: usize
 }
 
 /// A controller renews its lease to stay the leader.
-async fn run_controller(mut leases: Caller, name: &str) {
+async fn run_controller(mut leases: KubeCaller, name: &str) {
     let key = format!("/registry/leases/kube-system/{name}");
     let mut lease = leases.create("create lease", key, LEASE_BYTES, 0).await;
     let mut renewals = interval(LEADER_LEASE_INTERVAL);
@@ -120,7 +120,7 @@ async fn run_controller(mut leases: Caller, name: &str) {
 }
 
 /// Renews the address of the API server. It expires with its lease, and each renewal grants a new one.
-async fn renew_master_lease(mut caller: Caller) {
+async fn renew_master_lease(mut caller: KubeCaller) {
     let mut renewals = interval(MASTER_LEASE_INTERVAL);
     let mut address = None;
     loop {
@@ -137,7 +137,7 @@ async fn renew_master_lease(mut caller: Caller) {
 }
 
 /// Reads that the watch cache does not answer.
-async fn read(mut caller: Caller) {
+async fn read(mut caller: KubeCaller) {
     let mut reads = interval(READ_INTERVAL);
     for turn in 0.. {
         reads.tick().await;

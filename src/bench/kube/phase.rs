@@ -7,14 +7,14 @@ use serde_json::{Map, Value, json};
 use tokio::sync::mpsc::Receiver;
 use tonic::Status;
 
-use crate::bench::cpu::{self, Reading, Usage};
+use crate::bench::cpu::{self, Usage, UsageCounters};
 use crate::bench::report::Tally;
 
 /// The most samples taken from the queue at once.
 const BATCH: usize = 1024;
 
 /// A finished request, or a delivered event.
-pub struct Sample {
+pub struct LatencySample {
     pub request: &'static str,
     /// Objects or events in the answer.
     pub items: u64,
@@ -37,14 +37,14 @@ pub struct Phase {
 pub async fn measure(
     name: &'static str,
     pids: &[u32],
-    mut samples: Receiver<Sample>,
+    mut samples: Receiver<LatencySample>,
     time: Option<Duration>,
 ) -> Phase {
-    let before = (Reading::of(pids), cpu::written_bytes(pids));
+    let before = (UsageCounters::of(pids), cpu::written_bytes(pids));
     let began = Instant::now();
     let tallies = collect(&mut samples, time).await;
     let took = began.elapsed();
-    let after = (Reading::of(pids), cpu::written_bytes(pids));
+    let after = (UsageCounters::of(pids), cpu::written_bytes(pids));
     Phase {
         name,
         took,
@@ -56,7 +56,7 @@ pub async fn measure(
 }
 
 /// Counts samples until the time is over, or until all senders are gone.
-pub async fn collect(samples: &mut Receiver<Sample>, time: Option<Duration>) -> Tallies {
+pub async fn collect(samples: &mut Receiver<LatencySample>, time: Option<Duration>) -> Tallies {
     let mut tallies = Tallies::new();
     let mut batch = Vec::with_capacity(BATCH);
     let over = async {
@@ -157,7 +157,7 @@ mod tests {
     #[tokio::test]
     async fn samples_are_counted_by_request() {
         let (sender, received) = tokio::sync::mpsc::channel(10);
-        let sample = |request, outcome| Sample { request, items: 2, outcome };
+        let sample = |request, outcome| LatencySample { request, items: 2, outcome };
         for sample in [
             sample("get", Ok(Duration::from_millis(3))),
             sample("get", Err(Status::unavailable("gone"))),

@@ -52,7 +52,7 @@ fn txn(key: &Bytes, revision: i64, then: Request) -> Bytes {
 
 /// The result of a transaction on one key.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Written {
+pub enum TxnOutcome {
     /// The key was written or deleted at this revision.
     Done(i64),
     /// The key has this other modification revision, 0 if it does not exist.
@@ -61,17 +61,17 @@ pub enum Written {
 
 /// # Errors
 /// When the bytes are not an answer to a transaction.
-pub fn written(answer: Bytes) -> Result<Written, DecodeError> {
+pub fn written(answer: Bytes) -> Result<TxnOutcome, DecodeError> {
     let answer = pb::TxnResponse::decode(answer)?;
     if answer.succeeded {
-        return Ok(Written::Done(answer.header.unwrap_or_default().revision));
+        return Ok(TxnOutcome::Done(answer.header.unwrap_or_default().revision));
     }
     let found = match answer.responses.into_iter().next().and_then(|response| response.response) {
         Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
         _ => None,
     };
     let found = found.map(|pair| pair.decode()).transpose()?;
-    Ok(Written::Conflict(found.map_or(0, |pair| pair.mod_revision)))
+    Ok(TxnOutcome::Conflict(found.map_or(0, |pair| pair.mod_revision)))
 }
 
 pub fn get(key: &Bytes) -> Bytes {
@@ -221,14 +221,14 @@ mod tests {
     fn a_conflict_returns_the_revision_of_the_key() {
         let header = Some(pb::ResponseHeader { revision: 20, ..Default::default() });
         let done = pb::TxnResponse { header, succeeded: true, ..Default::default() };
-        assert_eq!(written(done.encode_to_vec().into()), Ok(Written::Done(20)));
+        assert_eq!(written(done.encode_to_vec().into()), Ok(TxnOutcome::Done(20)));
         let failed = |kvs| {
             let range = Response::ResponseRange(pb::RangeResponse { kvs, ..Default::default() });
             let responses = vec![pb::ResponseOp { response: Some(range) }];
             written(pb::TxnResponse { responses, ..Default::default() }.encode_to_vec().into())
         };
-        assert_eq!(failed(vec![EncodedKeyValue::from(&pair("a", b""))]), Ok(Written::Conflict(7)));
-        assert_eq!(failed(Vec::new()), Ok(Written::Conflict(0)));
+        assert_eq!(failed(vec![EncodedKeyValue::from(&pair("a", b""))]), Ok(TxnOutcome::Conflict(7)));
+        assert_eq!(failed(Vec::new()), Ok(TxnOutcome::Conflict(0)));
     }
 
     #[test]
