@@ -192,6 +192,7 @@ pub fn read_error_status(error: mvcc::Error) -> Status {
     match error {
         mvcc::Error::Compacted => ClientError::Compacted.into(),
         mvcc::Error::FutureRevision => ClientError::FutureRev.into(),
+        mvcc::Error::TooLong(error) => error.into(),
         fault => {
             tracing::error!(error = %fault, "read failed");
             Status::unknown(format!("decklog: {fault}"))

@@ -30,12 +30,12 @@ pub use range_output::RangeOutput;
 pub use read::{Reader, Snapshot, WriteBuffer};
 pub use recover::{Attachment, RecoveredKeyspace, Recovery};
 pub use transfer::{ChangeSlice, CompactionPin, meta_rows};
-pub use txn::{TxnPath, range_response, read_txn};
+pub use txn::{TxnPath, range_response};
 pub use write::{Keyspace, Operations, Publication, TxnWrite};
 
 use crate::ids::FullRevision;
 use crate::storage;
-use crate::wire::{EncodedKeyValue, KeyValue};
+use crate::wire::{EncodedKeyValue, KeyValue, MessageTooLong};
 
 /// Why a read failed.
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +47,8 @@ pub enum Error {
     FutureRevision,
     #[error(transparent)]
     Storage(#[from] storage::Error),
+    #[error(transparent)]
+    TooLong(#[from] MessageTooLong),
     /// A stored pair is not a valid `mvccpb.KeyValue`.
     #[error("the pair of revision {}.{} is damaged: {source}", at.main, at.sub)]
     DamagedPair { at: FullRevision, source: prost::DecodeError },

@@ -153,8 +153,8 @@ pub trait Store: Send + Sync + 'static {
     /// Reads one change.
     fn read(&self, at: FullRevision) -> Result<Option<StoredChange>, Error>;
 
-    /// Passes the pairs of sorted changes to `found`: one call for each change, in order, until an error. The flag
-    /// allows repeatedly read data to stay in memory.
+    /// Passes the pairs of sorted changes to `found`: one call for each change, in order, until an error. A change may
+    /// occur several times. The flag allows repeatedly read data to stay in memory.
     fn visit_ascending(
         &self,
         wanted: &[FullRevision],

@@ -13,7 +13,7 @@ use prost::DecodeError;
 use prost::encoding::{self, DecodeContext, WireType};
 
 pub use codec::{MessageCodec, MessageDecoder, MessageEncoder};
-pub use outgoing_message::{LONG_BYTES, OutgoingMessage, PairReader, encode_pairs};
+pub use outgoing_message::{LONG_BYTES, MessageTooLong, OutgoingMessage, PairReader, checked_len};
 pub use pair_fields::{PairFields, field_len};
 pub use reply::Reply;
 pub use watch_piece::WatchPiece;

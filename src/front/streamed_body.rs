@@ -107,7 +107,7 @@ impl PieceSource for Long {
             if let Some(piece) = self.answer.next_piece() {
                 return Poll::Ready(Some(Ok(piece)));
             }
-            match self.answer.take_unread() {
+            match self.answer.take_reader() {
                 Some(mut rest) => self.reading = Some(spawn_blocking(move || Ok((rest()?, rest)))),
                 None => return Poll::Ready(None),
             }
@@ -118,7 +118,7 @@ impl PieceSource for Long {
 impl Drop for Long {
     /// Freeing many pairs takes long. That must not happen on a thread that serves connections.
     fn drop(&mut self) {
-        if !self.answer.is_slow_to_drop() {
+        if !self.answer.is_long() {
             return;
         }
         let rest = std::mem::take(&mut self.answer);

@@ -13,7 +13,6 @@ use super::read::{Reader, Snapshot, View};
 use super::source::{ReadOptions, Source};
 use super::transfer::CompactionPin;
 use super::tree::Tree;
-use crate::wire::field_len;
 
 /// An answer with more bytes of pairs than this is read while it is sent.
 pub(super) const MAX_LOADED_BYTES: usize = 16 << 20;
@@ -85,11 +84,6 @@ impl LazyPairs {
         let snapshot = Snapshot { view: Arc::new(view), shared: snapshot.shared.clone() };
         let needed_memory = needed_memory(&locations);
         Ok(Self { snapshot, pin, ends, locations, read: 0, needed_memory, memory_permit: None })
-    }
-
-    /// The bytes of the pairs that were not read yet, as encoded fields.
-    pub fn unread_bytes(&self) -> usize {
-        self.locations[self.read..].iter().map(|location| field_len(location.length())).sum()
     }
 
     /// The bytes for which this answer needs a permit. `None` when it can be read in parts.

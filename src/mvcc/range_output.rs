@@ -1,31 +1,89 @@
-//! The encoded answer to a range. A small answer is one message. The pairs of a very large one are read while it is
-//! sent.
+//! The encoded response to a range, or to a transaction of ranges. The index gives the locations and lengths of the
+//! pairs. The response is encoded with gaps for them, and one stream of pairs fills these gaps. Its size decides whether
+//! this happens at once, or while the response is sent.
 
-use bytes::{Bytes, BytesMut};
 use prost::Message;
 
 use super::history::PairLocation;
 use super::lazy_pairs::{LazyPairs, MAX_LOADED_BYTES};
 use super::range::RangeSelection;
 use super::read::Snapshot;
-use super::{Error, RangeResult};
-use crate::wire::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use crate::wire::{LONG_BYTES, PREFIX_BYTES, PairFields, encode_pairs, field_len, put_prefix};
+use super::{Error, RangeResult, TxnPath};
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::etcdserverpb::response_op::Response;
+use crate::wire::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnResponse};
+use crate::wire::{
+    LONG_BYTES, OutgoingMessage, PREFIX_BYTES, PairFields, Reply, checked_len, field_len, put_prefix,
+};
 
-/// The encoded answer to a range.
+/// An encoded response.
 pub enum RangeOutput {
-    /// The message with its gRPC prefix.
-    Message(Bytes),
-    /// The message without its pairs, the first encoded pairs, and the reader for the others.
-    Long(RangeResponse, Vec<Bytes>, Option<Box<LazyPairs>>),
+    /// All pairs have been read.
+    Complete(Reply),
+    /// The message has gaps. Their pairs are read while it is sent.
+    Lazy(OutgoingMessage, Box<LazyPairs>),
+}
+
+/// The pairs that a response still lacks, in its order.
+#[derive(Default)]
+struct UnreadPairs {
+    locations: Vec<PairLocation>,
+    /// Their size as encoded fields.
+    bytes: usize,
 }
 
 impl Snapshot {
     /// Like `range`, but encoded. The revision of `header` is filled in.
     ///
     /// # Errors
-    /// Those of `range`. Also `Compacted` when a newer compaction was published.
+    /// Those of `range`, and `TooLong`. Also `Compacted` when a newer compaction was published.
     pub fn answer(&self, request: &RangeRequest, header: &ResponseHeader) -> Result<RangeOutput, Error> {
+        let (response, unread) = self.select(request, header)?;
+        if unread.locations.is_empty() {
+            return Ok(RangeOutput::Complete(Reply::range(response)?));
+        }
+        if unread.bytes > LONG_BYTES {
+            return self.fill_gaps(OutgoingMessage::range(response, unread.bytes)?, unread);
+        }
+        let mut fields = in_one_buffer(response, &unread);
+        self.source().fill(&unread.locations, &mut fields)?;
+        Ok(RangeOutput::Complete(Reply::Whole(fields.into_buffers().next().unwrap_or_default())))
+    }
+
+    /// The same for a transaction that has only ranges. Its path must have been chosen on this snapshot.
+    ///
+    /// # Errors
+    /// Those of `answer`.
+    pub fn answer_txn(&self, path: &TxnPath<'_>, header: &ResponseHeader) -> Result<RangeOutput, Error> {
+        path.check_ranges(self)?;
+        let (mut responses, mut gaps, mut all) = (Vec::new(), Vec::new(), UnreadPairs::default());
+        for (operation, _) in &path.operations {
+            let Some(Request::RequestRange(request)) = &operation.request else {
+                unreachable!("a read-only transaction has only ranges");
+            };
+            // As in etcd, the inner headers have only the revision.
+            let (response, unread) = self.select(request, &ResponseHeader::default())?;
+            responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
+            gaps.push(unread.bytes);
+            all.bytes += unread.bytes;
+            // Checked after each range, because the locations of the others would take memory in vain.
+            checked_len(all.bytes)?;
+            all.locations.extend(unread.locations);
+        }
+        let header = Some(ResponseHeader { revision: self.revision().0, ..*header });
+        let response = TxnResponse { header, succeeded: path.succeeded, responses };
+        if all.locations.is_empty() {
+            return Ok(RangeOutput::Complete(Reply::txn(response)?));
+        }
+        self.fill_gaps(OutgoingMessage::txn(response, &gaps)?, all)
+    }
+
+    /// The response to a range. It has either all of its pairs or none.
+    fn select(
+        &self,
+        request: &RangeRequest,
+        header: &ResponseHeader,
+    ) -> Result<(RangeResponse, UnreadPairs), Error> {
         let source = self.source();
         let RangeSelection { result, locations } = source.find(request)?;
         let RangeResult { revision, count, more, pairs: kvs } = result;
@@ -36,50 +94,30 @@ impl Snapshot {
             bytes += field_len(location.length());
             have_lengths &= location.has_length();
         }
-        if have_lengths && bytes > MAX_LOADED_BYTES {
-            let lazy = LazyPairs::new(self, locations)?;
-            return Ok(RangeOutput::Long(response, Vec::new(), Some(Box::new(lazy))));
+        // A gap needs a length. A single pair is cheaper without a gap.
+        if !have_lengths || (locations.len() == 1 && bytes <= MAX_LOADED_BYTES) {
+            response.kvs = source.encoded(&locations)?;
+            return Ok((response, UnreadPairs::default()));
         }
-        if !have_lengths || locations.len() < 2 {
-            if !locations.is_empty() {
-                response.kvs = source.encoded(&locations)?;
-            }
-            return Ok(RangeOutput::of(response));
-        }
-        if bytes > LONG_BYTES {
-            let pairs = source.fields(&locations)?.into_buffers().collect();
-            return Ok(RangeOutput::Long(response, pairs, None));
-        }
-        let mut fields = message_with_gaps(response, &locations, bytes);
-        source.fill(&locations, &mut fields)?;
-        Ok(RangeOutput::Message(fields.into_buffers().next().unwrap_or_default()))
+        Ok((response, UnreadPairs { locations, bytes }))
     }
-}
 
-impl RangeOutput {
-    fn of(mut response: RangeResponse) -> Self {
-        match response.encoded_len() {
-            length @ ..=LONG_BYTES => {
-                let mut message = BytesMut::with_capacity(PREFIX_BYTES + length);
-                put_prefix(length as u32, &mut message);
-                response.encode_raw(&mut message);
-                Self::Message(message.freeze())
-            }
-            _ => {
-                let pairs = encode_pairs(std::mem::take(&mut response.kvs));
-                Self::Long(response, pairs, None)
-            }
+    fn fill_gaps(&self, mut message: OutgoingMessage, unread: UnreadPairs) -> Result<RangeOutput, Error> {
+        if unread.bytes > MAX_LOADED_BYTES {
+            return Ok(RangeOutput::Lazy(message, Box::new(LazyPairs::new(self, unread.locations)?)));
         }
+        message.add_pairs(self.source().fields(&unread.locations)?.into_buffers());
+        Ok(RangeOutput::Complete(Reply::of_pieces(message)))
     }
 }
 
 /// A whole message with gaps for pairs. These come after the header, and before the other fields.
-fn message_with_gaps(mut response: RangeResponse, locations: &[PairLocation], bytes: usize) -> PairFields {
+fn in_one_buffer(mut response: RangeResponse, UnreadPairs { locations, bytes }: &UnreadPairs) -> PairFields {
     let header = RangeResponse { header: response.header.take(), ..RangeResponse::default() };
     let end = response.encode_to_vec();
     let header_bytes = header.encoded_len();
     let mut begin = Vec::with_capacity(PREFIX_BYTES + header_bytes);
     put_prefix((header_bytes + bytes + end.len()) as u32, &mut begin);
     header.encode_raw(&mut begin);
-    PairFields::within(&begin, locations.iter().map(PairLocation::length), bytes, &end)
+    PairFields::within(&begin, locations.iter().map(PairLocation::length), *bytes, &end)
 }

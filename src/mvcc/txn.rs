@@ -4,7 +4,6 @@
 use super::{Error, Readable, all_hold};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
-use crate::wire::etcdserverpb::response_op::Response;
 
 /// The chosen branch, with the branches of its nested transactions. All are chosen on the state before the
 /// transaction.
@@ -53,39 +52,12 @@ impl<'a> TxnPath<'a> {
     }
 }
 
-/// The response to a transaction that has only ranges. Its header has only the revision.
+/// The response to a range inside a transaction that writes. Its header has only the revision.
 ///
-/// # Errors
-/// `FutureRevision`, `Compacted`, a storage error.
-pub fn read_txn(state: &impl Readable, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-    let path = TxnPath::choose(state, request)?;
-    path.check_ranges(state)?;
-    let mut responses = Vec::with_capacity(path.operations.len());
-    for (operation, _) in &path.operations {
-        let response = match &operation.request {
-            Some(Request::RequestRange(range)) => {
-                Some(Response::ResponseRange(range_response(state, range)?))
-            }
-            _ => None,
-        };
-        responses.push(pb::ResponseOp { response });
-    }
-    let header = Some(revision_header(state));
-    Ok(pb::TxnResponse { header, succeeded: path.succeeded, responses })
-}
-
 /// # Errors
 /// `FutureRevision`, `Compacted`, a storage error.
 pub fn range_response(state: &impl Readable, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
     let answer = state.range(request)?;
-    Ok(pb::RangeResponse {
-        header: Some(revision_header(state)),
-        kvs: answer.pairs,
-        more: answer.more,
-        count: answer.count,
-    })
-}
-
-fn revision_header(state: &impl Readable) -> pb::ResponseHeader {
-    pb::ResponseHeader { revision: state.revision().0, ..pb::ResponseHeader::default() }
+    let header = Some(pb::ResponseHeader { revision: state.revision().0, ..pb::ResponseHeader::default() });
+    Ok(pb::RangeResponse { header, kvs: answer.pairs, more: answer.more, count: answer.count })
 }

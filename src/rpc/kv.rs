@@ -19,13 +19,13 @@ use crate::command::{Kind, Outcome};
 use crate::consensus::Handle;
 use crate::ids::Revision;
 use crate::metrics::Metrics;
-use crate::mvcc::{self, LazyPairs, Operations, RangeCursor, RangeOutput, Reader, Snapshot};
+use crate::mvcc::{self, LazyPairs, Operations, RangeCursor, RangeOutput, Reader, Snapshot, TxnPath};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::kv_server::Kv;
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::wire::etcdserverpb::request_op::Request as Operation;
 use crate::wire::etcdserverpb::response_op::Response as OperationResponse;
-use crate::wire::{LONG_BYTES, OutgoingMessage, PairReader, Reply};
+use crate::wire::{LONG_BYTES, OutgoingMessage, Reply};
 
 /// Larger ranges run on a blocking thread, so that they do not delay other connections. A page of 500 keys runs inline,
 /// even if some more keys must be counted.
@@ -81,24 +81,23 @@ impl KvService {
         let snapshot = self.reader.snapshot();
         let keys = snapshot.estimate_txn(&request);
         let compares = request.compare.len();
-        let reader = self.reader.clone();
-        let read_txn = move || reader.read(snapshot, |snapshot| mvcc::read_txn(snapshot, &request));
+        let (reader, header) = (self.reader.clone(), self.headers.at(snapshot.revision()));
+        let read_txn = move || {
+            reader.read(snapshot, |snapshot| {
+                let path = TxnPath::choose(snapshot, &request)?;
+                Ok((snapshot.answer_txn(&path, &header)?, path.operations.len()))
+            })
+        };
         let result = read(keys, read_txn).await;
         let success = if result.is_ok() { "true" } else { "false" };
         let seconds = self.metrics.request_seconds.with_label_values(&["ReadonlyTxn", success]);
         seconds.observe(began.elapsed().as_secs_f64());
-        let asked = compares + result.as_ref().map_or(0, |response| response.responses.len());
+        let asked = compares + result.as_ref().map_or(0, |(_, ranges)| *ranges);
         let txns = u64::from(asked > 1);
         self.metrics.count_operations(&Operations { ranges: asked as u64, txns, ..Operations::default() });
-        self.txn_reply(result?).await
-    }
-
-    async fn txn_reply(&self, mut response: pb::TxnResponse) -> Result<Reply, Status> {
-        self.headers.fill(&mut response.header);
-        if is_long(&response) {
-            read(u64::MAX, || Ok(Reply::txn(response))).await?
-        } else {
-            Reply::txn(response)
+        match result?.0 {
+            RangeOutput::Complete(reply) => Ok(reply),
+            RangeOutput::Lazy(message, lazy) => Box::pin(self.begin_lazy(message, lazy)).await,
         }
     }
 
@@ -106,7 +105,7 @@ impl KvService {
     /// sent.
     async fn begin_lazy(
         &self,
-        response: pb::RangeResponse,
+        mut message: OutgoingMessage,
         mut lazy: Box<LazyPairs>,
     ) -> Result<Reply, Status> {
         if let Some(bytes) = lazy.needed_memory() {
@@ -114,11 +113,10 @@ impl KvService {
         }
         let read_first_part = move || {
             let first = lazy.read()?;
-            let unread = lazy.unread_bytes();
-            let rest: PairReader = Box::new(move || lazy.read().map_err(read_error_status));
-            Ok(OutgoingMessage::range(response, first, Some((rest, unread))))
+            message.resume(first, Box::new(move || lazy.read().map_err(read_error_status)));
+            Ok(Reply::Streamed(message))
         };
-        Ok(Reply::Streamed(read(u64::MAX, read_first_part).await??))
+        read(u64::MAX, read_first_part).await
     }
 
     /// Serves Range and returns the encoded response. The pairs of a large response are read while it is sent.
@@ -138,12 +136,9 @@ impl KvService {
         let (reader, header) = (self.reader.clone(), self.headers.at(snapshot.revision()));
         let read_range = move || reader.read(snapshot, |snapshot| snapshot.answer(&request, &header));
         let result = match read(keys, read_range).await {
-            Ok(RangeOutput::Message(message)) => Ok(Reply::Whole(message)),
-            Ok(RangeOutput::Long(response, pairs, None)) => {
-                OutgoingMessage::range(response, pairs, None).map(Reply::Streamed)
-            }
+            Ok(RangeOutput::Complete(reply)) => Ok(reply),
             // Boxed, because it would enlarge the futures of all other calls.
-            Ok(RangeOutput::Long(response, _, Some(lazy))) => Box::pin(self.begin_lazy(response, lazy)).await,
+            Ok(RangeOutput::Lazy(message, lazy)) => Box::pin(self.begin_lazy(message, lazy)).await,
             Err(status) => Err(status),
         };
         self.metrics.ranges.inc();
@@ -162,10 +157,14 @@ impl KvService {
         if is_read_only(&request) {
             return self.read_txn(&extensions, request).await;
         }
-        let Outcome::Txn(response) = self.propose(&extensions, Kind::Txn(request)).await? else {
+        let Outcome::Txn(mut response) = self.propose(&extensions, Kind::Txn(request)).await? else {
             return Err(wrong_outcome("Txn"));
         };
-        self.txn_reply(response).await
+        self.headers.fill(&mut response.header);
+        if is_long(&response) {
+            return read(u64::MAX, || Ok(Reply::txn(response)?)).await;
+        }
+        Ok(Reply::txn(response)?)
     }
 }
 

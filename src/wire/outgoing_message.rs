@@ -1,5 +1,5 @@
-//! A response that is too long for one buffer. It is sent piece by piece, and its pairs may be read in the meantime.
-//! The result equals that of prost, byte by byte.
+//! The encoder for responses that are sent piece by piece. It leaves a gap for the unread pairs of each range. One
+//! stream of encoded pairs fills all gaps, in order. The result equals that of prost, byte by byte.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use prost::encoding::{self, encoded_len_varint, key_len};
 use tonic::Status;
 
 use super::etcdserverpb::response_op::Response;
-use super::etcdserverpb::{RangeResponse, ResponseHeader, ResponseOp, TxnResponse};
+use super::etcdserverpb::{RangeResponse, ResponseOp, TxnResponse};
 use super::pair_fields::{put_field_prefix, put_pair_prefix};
 use super::{EncodedKeyValue, put_prefix};
 
@@ -21,111 +21,116 @@ const LARGE_BYTES: usize = 16 << 10;
 /// the thread.
 pub const LONG_BYTES: usize = 256 << 10;
 
-/// Field numbers: `header` of every response, `responses` of a transaction, and their `response_range`.
-const HEADER: u32 = 1;
+/// Field numbers: `responses` of a transaction, and their `response_range`.
 const RESPONSES: u32 = 3;
 const RESPONSE_RANGE: u32 = 1;
 
-/// Reads the next pairs of an answer, and returns them as encoded fields. Returns none at the end. An error ends the
-/// answer.
+/// Reads the next pairs of a response, and returns them as encoded fields. An error ends the response.
 pub type PairReader = Box<dyn FnMut() -> Result<Vec<Bytes>, Status> + Send>;
 
-/// A long message that is being sent.
+/// A message is too long for gRPC. The text is that of tonic.
+#[derive(Debug, thiserror::Error)]
+#[error("Cannot return body with more than 4GB of data but got {0} bytes")]
+pub struct MessageTooLong(usize);
+
+impl From<MessageTooLong> for Status {
+    fn from(error: MessageTooLong) -> Self {
+        Self::resource_exhausted(error.to_string())
+    }
+}
+
+/// A message that is being sent.
 #[derive(Default)]
 pub struct OutgoingMessage {
     parts: VecDeque<Part>,
+    /// Encoded pairs for the next gaps. A buffer may reach from one gap into the next.
+    pairs: VecDeque<Bytes>,
+    /// The source of the pairs after these.
+    reader: Option<PairReader>,
     /// The bytes that have not been sent.
     left: usize,
 }
 
 enum Part {
     Encoded(Bytes),
-    Unread(PairReader),
+    /// This many bytes of pairs, at least one.
+    Gap(usize),
 }
 
 impl OutgoingMessage {
-    /// A range response. Its pairs are the encoded fields `first`, and those that `rest` reads, with their size.
+    /// A range response, with a gap of `gap` bytes for further pairs.
     ///
     /// # Errors
-    /// `ResourceExhausted` when the message is too long for gRPC.
-    pub fn range(
-        mut response: RangeResponse,
-        first: Vec<Bytes>,
-        rest: Option<(PairReader, usize)>,
-    ) -> Result<Self, Status> {
-        let header = response.header.take().unwrap_or_default();
+    /// The message is too long for gRPC.
+    pub fn range(response: RangeResponse, gap: usize) -> Result<Self, MessageTooLong> {
         let mut content = Content::default();
-        first.into_iter().for_each(|pairs| content.put_bytes(pairs));
-        if let Some((read, bytes)) = rest {
-            content.end_piece();
-            content.bytes += bytes;
-            content.parts.push_back(Part::Unread(read));
-        }
-        content.put(&response.encode_to_vec());
-        content.framed(&header)
+        content.put_range(response, gap);
+        content.framed()
     }
 
-    /// The response to a transaction.
+    /// The response to a transaction. `gaps` has the gap of each range, or is empty if no pairs are missing.
     ///
     /// # Errors
-    /// `ResourceExhausted` when the message is too long for gRPC.
-    pub fn txn(mut response: TxnResponse) -> Result<Self, Status> {
+    /// The message is too long for gRPC.
+    pub fn txn(response: TxnResponse, gaps: &[usize]) -> Result<Self, MessageTooLong> {
         checked_len(response.encoded_len())?;
-        let header = response.header.take().unwrap_or_default();
         let mut content = Content::default();
-        content.put_txn(response);
-        content.framed(&header)
+        content.put_txn(response, gaps);
+        content.framed()
     }
 
-    /// Whether dropping this takes long.
-    pub fn is_slow_to_drop(&self) -> bool {
+    /// Whether more than `LONG_BYTES` have not been sent.
+    pub fn is_long(&self) -> bool {
         self.left > LONG_BYTES
+    }
+
+    /// Adds encoded pairs for the next gaps.
+    pub fn add_pairs(&mut self, pairs: impl IntoIterator<Item = Bytes>) {
+        self.pairs.extend(pairs);
     }
 
     /// The next bytes to send. `None` at the end, and when pairs must be read first.
     pub fn next_piece(&mut self) -> Option<Bytes> {
-        match self.parts.pop_front()? {
-            Part::Encoded(piece) => {
-                self.left -= piece.len();
-                Some(piece)
+        let (piece, ends_part) = match self.parts.front_mut()? {
+            Part::Encoded(piece) => (std::mem::take(piece), true),
+            Part::Gap(gap) => {
+                let mut piece = self.pairs.pop_front()?;
+                if piece.len() > *gap {
+                    self.pairs.push_front(piece.split_off(*gap));
+                }
+                *gap -= piece.len();
+                (piece, *gap == 0)
             }
-            unread @ Part::Unread(_) => {
-                self.parts.push_front(unread);
-                None
-            }
+        };
+        if ends_part {
+            self.parts.pop_front();
         }
+        self.left -= piece.len();
+        Some(piece)
     }
 
-    /// The way to read the pairs that come next. `None` when `next_piece` can continue, and at the end.
-    pub fn take_unread(&mut self) -> Option<PairReader> {
-        match self.parts.pop_front()? {
-            Part::Unread(read) => Some(read),
-            encoded @ Part::Encoded(_) => {
-                self.parts.push_front(encoded);
-                None
-            }
-        }
+    /// The reader of the next pairs, after `next_piece` has returned `None`. At the end, drops it and returns `None`.
+    pub fn take_reader(&mut self) -> Option<PairReader> {
+        self.reader.take().filter(|_| self.left > 0)
     }
 
-    /// Continues with the pairs that `rest` has read. After none, `rest` is at its end.
-    pub fn resume(&mut self, pairs: Vec<Bytes>, rest: PairReader) {
-        if !pairs.is_empty() {
-            self.parts.push_front(Part::Unread(rest));
-            pairs.into_iter().rev().for_each(|pairs| self.parts.push_front(Part::Encoded(pairs)));
-        }
+    /// Continues with the pairs that `reader` has read.
+    pub fn resume(&mut self, pairs: Vec<Bytes>, reader: PairReader) {
+        assert!(!pairs.is_empty(), "the reader has pairs for all gaps");
+        self.add_pairs(pairs);
+        self.reader = Some(reader);
     }
 }
 
-/// Pairs as encoded fields of a range response. Large pairs are not copied.
-pub fn encode_pairs(pairs: Vec<EncodedKeyValue>) -> Vec<Bytes> {
-    let mut content = Content::default();
-    content.put_pairs(pairs);
-    content.end_piece();
-    let encoded = |part| if let Part::Encoded(bytes) = part { Some(bytes) } else { None };
-    content.parts.into_iter().filter_map(encoded).collect()
+/// The length of a message, as gRPC's prefix has it.
+///
+/// # Errors
+/// The message is too long for gRPC.
+pub fn checked_len(bytes: usize) -> Result<u32, MessageTooLong> {
+    u32::try_from(bytes).map_err(|_too_long| MessageTooLong(bytes))
 }
 
-/// The encoded fields of a message after its header.
+/// The encoded fields of a message.
 #[derive(Default)]
 struct Content {
     parts: VecDeque<Part>,
@@ -159,29 +164,36 @@ impl Content {
         }
     }
 
-    fn put_txn(&mut self, mut response: TxnResponse) {
+    fn put_txn(&mut self, mut response: TxnResponse, gaps: &[usize]) {
+        let mut gaps = gaps.iter().copied();
         let operations = std::mem::take(&mut response.responses);
         self.put(&response.encode_to_vec());
         for operation in operations {
             match operation.response {
                 Some(Response::ResponseRange(range)) => {
-                    let bytes = range.encoded_len();
+                    let gap = gaps.next().unwrap_or(0);
+                    let bytes = range.encoded_len() + gap;
                     let bytes_with_key = key_len(RESPONSE_RANGE) + encoded_len_varint(bytes as u64) + bytes;
                     put_field_prefix(RESPONSES, bytes_with_key, &mut self.piece);
                     put_field_prefix(RESPONSE_RANGE, bytes, &mut self.piece);
-                    self.put_range(range);
+                    self.put_range(range, gap);
                 }
                 response => encoding::message::encode(RESPONSES, &ResponseOp { response }, &mut self.piece),
             }
         }
     }
 
-    fn put_range(&mut self, mut range: RangeResponse) {
+    fn put_range(&mut self, mut range: RangeResponse, gap: usize) {
         let pairs = std::mem::take(&mut range.kvs);
         // The pairs come after the header, and before the other fields.
         let header = RangeResponse { header: range.header.take(), ..RangeResponse::default() };
         self.put(&header.encode_to_vec());
         self.put_pairs(pairs);
+        if gap > 0 {
+            self.end_piece();
+            self.bytes += gap;
+            self.parts.push_back(Part::Gap(gap));
+        }
         self.put(&range.encode_to_vec());
     }
 
@@ -195,26 +207,15 @@ impl Content {
         }
     }
 
-    /// Adds the header, and the gRPC prefix of the message.
-    fn framed(mut self, header: &ResponseHeader) -> Result<OutgoingMessage, Status> {
+    /// Adds the gRPC prefix of the message.
+    fn framed(mut self) -> Result<OutgoingMessage, MessageTooLong> {
         self.end_piece();
-        let mut encoded = Vec::new();
-        encoding::message::encode(HEADER, header, &mut encoded);
-        let length = checked_len(encoded.len() + self.bytes)?;
-        let mut begin = Vec::new();
-        put_prefix(length, &mut begin);
-        begin.extend(encoded);
-        let left = begin.len() + self.bytes;
-        self.parts.push_front(Part::Encoded(begin.into()));
-        Ok(OutgoingMessage { parts: self.parts, left })
+        let mut prefix = Vec::new();
+        put_prefix(checked_len(self.bytes)?, &mut prefix);
+        let left = prefix.len() + self.bytes;
+        self.parts.push_front(Part::Encoded(prefix.into()));
+        Ok(OutgoingMessage { parts: self.parts, left, ..OutgoingMessage::default() })
     }
-}
-
-/// The length of a message, as gRPC's prefix has it.
-fn checked_len(bytes: usize) -> Result<u32, Status> {
-    // tonic uses the same text.
-    let text = || format!("Cannot return body with more than 4GB of data but got {bytes} bytes");
-    u32::try_from(bytes).map_err(|_too_long| Status::resource_exhausted(text()))
 }
 
 #[cfg(test)]
@@ -222,7 +223,7 @@ mod tests {
     use bytes::BufMut;
     use proptest::prelude::*;
 
-    use super::super::etcdserverpb::PutResponse;
+    use super::super::etcdserverpb::{PutResponse, ResponseHeader};
     use super::super::{PairFields, field_len};
     use super::*;
 
@@ -285,10 +286,10 @@ mod tests {
         let mut pieces = Vec::new();
         loop {
             pieces.extend(std::iter::from_fn(|| message.next_piece()));
-            let Some(mut rest) = message.take_unread() else { break };
+            let Some(mut rest) = message.take_reader() else { break };
             message.resume(rest().expect("no read error"), rest);
         }
-        assert!(message.parts.is_empty() && message.left == 0);
+        assert!(message.parts.is_empty() && message.pairs.is_empty() && message.left == 0);
         pieces
     }
 
@@ -300,6 +301,24 @@ mod tests {
         fields.into_buffers().collect()
     }
 
+    /// Moves the pairs of a range to `unread`, and returns the size of their gap.
+    fn take_pairs(range: &mut RangeResponse, unread: &mut Vec<EncodedKeyValue>) -> usize {
+        let gap = range.kvs.iter().map(|pair| field_len(pair.as_bytes().len())).sum();
+        unread.append(&mut range.kvs);
+        gap
+    }
+
+    /// The bytes of a message whose pairs are read in parts.
+    fn sent_lazily(
+        mut message: OutgoingMessage,
+        mut unread: Vec<EncodedKeyValue>,
+        at_once: usize,
+    ) -> Vec<u8> {
+        let read = move || Ok(fields(unread.drain(..at_once.min(unread.len())).as_slice()));
+        message.reader = Some(Box::new(read));
+        sent(message).concat()
+    }
+
     proptest! {
         #[test]
         fn a_range_in_pieces_equals_the_encoded_message(
@@ -307,37 +326,43 @@ mod tests {
             header in header(),
             at_once in 1usize..5,
         ) {
-            let range = RangeResponse { header: Some(header), ..range };
-            let bytes: usize = range.kvs.iter().map(|pair| field_len(pair.as_bytes().len())).sum();
-            let mut rest = range.kvs.clone();
-            let mut read = move || fields(&rest.drain(..at_once.min(rest.len())).collect::<Vec<_>>());
-            let first = read();
-            let without_pairs = RangeResponse { kvs: Vec::new(), ..range.clone() };
-            let rest: PairReader = Box::new(move || Ok(read()));
-            let unread = bytes - first.iter().map(Bytes::len).sum::<usize>();
-            let message = OutgoingMessage::range(without_pairs.clone(), first, Some((rest, unread)));
-            prop_assert!(sent(message.expect("short enough")).concat() == framed(&range));
-            let message = OutgoingMessage::range(without_pairs, encode_pairs(range.kvs.clone()), None);
-            prop_assert!(sent(message.expect("short enough")).concat() == framed(&range));
+            let mut range = RangeResponse { header: Some(header), ..range };
+            let expected = framed(&range);
+            let message = OutgoingMessage::range(range.clone(), 0).expect("short enough");
+            prop_assert!(sent(message).concat() == expected);
+            let mut unread = Vec::new();
+            let gap = take_pairs(&mut range, &mut unread);
+            let message = OutgoingMessage::range(range, gap).expect("short enough");
+            prop_assert!(sent_lazily(message, unread, at_once) == expected);
         }
 
         #[test]
         fn a_transaction_in_pieces_equals_the_encoded_message(
-            responses in proptest::collection::vec(operation(), 0..5),
+            responses in proptest::collection::vec(operation(), 0..8),
             succeeded in any::<bool>(),
             header in header(),
+            at_once in 1usize..20,
         ) {
-            let txn = TxnResponse { header: Some(header), succeeded, responses };
-            let message = OutgoingMessage::txn(txn.clone()).expect("short enough");
-            prop_assert!(sent(message).concat() == framed(&txn));
+            let mut txn = TxnResponse { header: Some(header), succeeded, responses };
+            let expected = framed(&txn);
+            let message = OutgoingMessage::txn(txn.clone(), &[]).expect("short enough");
+            prop_assert!(sent(message).concat() == expected);
+            let (mut gaps, mut unread) = (Vec::new(), Vec::new());
+            for operation in &mut txn.responses {
+                if let Some(Response::ResponseRange(range)) = &mut operation.response {
+                    gaps.push(take_pairs(range, &mut unread));
+                }
+            }
+            let message = OutgoingMessage::txn(txn, &gaps).expect("short enough");
+            prop_assert!(sent_lazily(message, unread, at_once) == expected);
         }
     }
 
     #[test]
     fn a_message_above_the_grpc_limit_is_refused() {
-        let rest: PairReader = Box::new(|| Ok(Vec::new()));
-        let rest = Some((rest, u32::MAX as usize));
-        let refused = OutgoingMessage::range(RangeResponse::default(), Vec::new(), rest);
-        assert_eq!(refused.err().expect("it is too long").code(), tonic::Code::ResourceExhausted);
+        let message = |gap| OutgoingMessage::range(RangeResponse::default(), gap);
+        assert!(message(u32::MAX as usize).is_ok());
+        let refused = message(u32::MAX as usize + 1).err().expect("it is too long");
+        assert_eq!(Status::from(refused).code(), tonic::Code::ResourceExhausted);
     }
 }

@@ -5,8 +5,8 @@ use prost::Message;
 use tokio::task::spawn_blocking;
 use tonic::Status;
 
-use super::etcdserverpb::TxnResponse;
-use super::{LONG_BYTES, OutgoingMessage, PREFIX_BYTES, put_prefix};
+use super::etcdserverpb::{RangeResponse, TxnResponse};
+use super::{LONG_BYTES, MessageTooLong, OutgoingMessage, PREFIX_BYTES, checked_len, put_prefix};
 
 /// The encoded response to a unary call.
 pub enum Reply {
@@ -21,23 +21,42 @@ impl Reply {
     /// # Errors
     /// `ResourceExhausted` when the message is too long for gRPC.
     pub fn of(message: &impl Message) -> Result<Self, Status> {
-        Self::whole(message, message.encoded_len())
+        Ok(Self::whole(message, message.encoded_len())?)
+    }
+
+    /// The response to a range, in pieces if it is long.
+    ///
+    /// # Errors
+    /// The message is too long for gRPC.
+    pub fn range(response: RangeResponse) -> Result<Self, MessageTooLong> {
+        match response.encoded_len() {
+            length @ ..=LONG_BYTES => Self::whole(&response, length),
+            _ => OutgoingMessage::range(response, 0).map(Self::Streamed),
+        }
     }
 
     /// The response to a transaction, in pieces if it is long.
     ///
     /// # Errors
-    /// `ResourceExhausted` when the message is too long for gRPC.
-    pub fn txn(response: TxnResponse) -> Result<Self, Status> {
+    /// The message is too long for gRPC.
+    pub fn txn(response: TxnResponse) -> Result<Self, MessageTooLong> {
         match response.encoded_len() {
             length @ ..=LONG_BYTES => Self::whole(&response, length),
-            _ => Ok(Self::Streamed(OutgoingMessage::txn(response)?)),
+            _ => OutgoingMessage::txn(response, &[]).map(Self::Streamed),
         }
     }
 
-    fn whole(message: &impl Message, length: usize) -> Result<Self, Status> {
-        let prefix = u32::try_from(length)
-            .map_err(|_too_long| Status::resource_exhausted(format!("the answer has {length} bytes")))?;
+    /// A message that has the pairs for all its gaps. The pieces of a short one are joined.
+    pub fn of_pieces(mut message: OutgoingMessage) -> Self {
+        if message.is_long() {
+            return Self::Streamed(message);
+        }
+        let pieces: Vec<_> = std::iter::from_fn(|| message.next_piece()).collect();
+        Self::Whole(pieces.concat().into())
+    }
+
+    fn whole(message: &impl Message, length: usize) -> Result<Self, MessageTooLong> {
+        let prefix = checked_len(length)?;
         let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
         put_prefix(prefix, &mut bytes);
         message.encode_raw(&mut bytes);
@@ -57,7 +76,7 @@ impl Reply {
                     while let Some(piece) = answer.next_piece() {
                         framed.extend_from_slice(&piece);
                     }
-                    let Some(mut rest) = answer.take_unread() else { break framed.freeze() };
+                    let Some(mut rest) = answer.take_reader() else { break framed.freeze() };
                     let read = spawn_blocking(move || Ok::<_, Status>((rest()?, rest))).await;
                     let (pairs, rest) =
                         read.map_err(|ended| Status::internal(format!("decklog: {ended}")))??;
@@ -72,7 +91,7 @@ impl Reply {
 #[cfg(test)]
 mod tests {
     use super::super::etcdserverpb::response_op::Response;
-    use super::super::etcdserverpb::{RangeResponse, ResponseHeader, ResponseOp};
+    use super::super::etcdserverpb::{ResponseHeader, ResponseOp};
     use super::super::{EncodedKeyValue, KeyValue, PairFields, field_len};
     use super::*;
 
@@ -98,10 +117,9 @@ mod tests {
             fields.gap(0).copy_from_slice(pair().as_bytes());
             fields.into_buffers().collect()
         };
-        let first = read();
-        let rest = Box::new(move || Ok(read()));
-        let message = OutgoingMessage::range(of(0), first, Some((rest, 4 * field_len(length))));
-        let reply = Reply::Streamed(message.expect("the message is not too long"));
+        let mut message = OutgoingMessage::range(of(0), 5 * field_len(length)).expect("short enough");
+        message.resume(read(), Box::new(move || Ok(read())));
+        let reply = Reply::Streamed(message);
         assert_eq!(reply.into_message::<RangeResponse>().await.expect("the whole message"), of(5));
     }
 

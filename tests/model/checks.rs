@@ -3,9 +3,13 @@
 use std::ops::ControlFlow;
 
 use decklog::ids::{FullRevision, Revision};
-use decklog::mvcc::{Change, ChangeKind, Error, RangeCursor, RangeOutput, RangeResult, Reader, Snapshot};
+use decklog::mvcc::{
+    Change, ChangeKind, Error, RangeCursor, RangeOutput, RangeResult, Reader, Snapshot, TxnPath,
+};
 use decklog::wire::etcdserverpb as pb;
-use decklog::wire::{EncodedKeyValue, KeyValue, PREFIX_BYTES};
+use decklog::wire::etcdserverpb::request_op::Request;
+use decklog::wire::etcdserverpb::response_op::Response;
+use decklog::wire::{EncodedKeyValue, KeyValue, PREFIX_BYTES, Reply};
 use prost::Message;
 use rand::Rng;
 
@@ -48,16 +52,20 @@ fn compare<T: PartialEq + std::fmt::Debug>(
     }
 }
 
-fn decoded(output: RangeOutput) -> RangeResult {
-    match output {
-        RangeOutput::Long(..) => panic!("a range of a small store is not long"),
-        RangeOutput::Message(message) => {
-            let response =
-                pb::RangeResponse::decode(&message[PREFIX_BYTES..]).expect("the response is valid");
-            let revision = Revision(response.header.map_or(0, |header| header.revision));
-            RangeResult { revision, count: response.count, more: response.more, pairs: response.kvs }
+fn decoded<M: Message + Default>(output: RangeOutput) -> M {
+    let framed = match output {
+        RangeOutput::Complete(Reply::Whole(message)) => vec![message],
+        RangeOutput::Complete(Reply::Streamed(mut message)) => {
+            std::iter::from_fn(|| message.next_piece()).collect()
         }
-    }
+        RangeOutput::Lazy(..) => panic!("a small store is read at once"),
+    };
+    M::decode(&framed.concat()[PREFIX_BYTES..]).expect("the response is valid")
+}
+
+fn to_result(response: pb::RangeResponse) -> RangeResult {
+    let revision = Revision(response.header.map_or(0, |header| header.revision));
+    RangeResult { revision, count: response.count, more: response.more, pairs: response.kvs }
 }
 
 impl HeldSnapshot {
@@ -78,10 +86,9 @@ impl HeldSnapshot {
 
     /// One random read of each kind.
     pub fn check(&self, naive: &NaiveModel, programs: &mut Programs) {
-        for _ in 0..4 {
-            let request = programs.range(naive);
-            self.range(naive, &request);
-        }
+        let requests: Vec<_> = (0..4).map(|_| programs.range(naive)).collect();
+        requests.iter().for_each(|request| self.range(naive, request));
+        self.txn(naive, requests);
         let at = programs.revision(naive);
         self.hash(naive, at);
         self.changes(naive, programs);
@@ -97,13 +104,33 @@ impl HeldSnapshot {
             assert!(self.snapshot.estimate(request) >= answer.pairs.len() as u64, "{request:?}");
         }
         let may_be_compacted = self.is_compacted(naive, request.revision);
-        let response = self.snapshot.answer(request, &pb::ResponseHeader::default()).map(decoded);
+        let response =
+            self.snapshot.answer(request, &pb::ResponseHeader::default()).map(decoded).map(to_result);
         compare(response, naive.range(self.pin, request), may_be_compacted, &|| {
             format!("{:?}, encoded response: {request:?}", self.pin)
         });
         compare(found, naive.range(self.pin, request), may_be_compacted, &|| {
             format!("{:?}: {request:?}", self.pin)
         });
+    }
+
+    /// Reads the valid ranges in one transaction. Ranges that overlap need the same pairs.
+    fn txn(&self, naive: &NaiveModel, mut requests: Vec<pb::RangeRequest>) {
+        requests.retain(|request| request.revision >= 0 && self.pin.resolve(request.revision).is_ok());
+        let may_be_compacted = requests.iter().any(|request| self.is_compacted(naive, request.revision));
+        let expected: Result<Vec<_>, _> =
+            requests.iter().map(|request| naive.range(self.pin, request)).collect();
+        let operation = |range| pb::RequestOp { request: Some(Request::RequestRange(range)) };
+        let txn =
+            pb::TxnRequest { success: requests.into_iter().map(operation).collect(), ..Default::default() };
+        let path = TxnPath::choose(&self.snapshot, &txn).expect("no compare reads the store");
+        let result = |operation: pb::ResponseOp| match operation.response {
+            Some(Response::ResponseRange(range)) => to_result(range),
+            other => panic!("not a range: {other:?}"),
+        };
+        let found = self.snapshot.answer_txn(&path, &pb::ResponseHeader::default()).map(decoded);
+        let found = found.map(|txn: pb::TxnResponse| txn.responses.into_iter().map(result).collect());
+        compare(found, expected, may_be_compacted, &|| format!("{:?}: {txn:?}", self.pin));
     }
 
     pub fn hash(&self, naive: &NaiveModel, at: i64) {

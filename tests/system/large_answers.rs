@@ -4,6 +4,8 @@ use bytes::{Bytes, BytesMut};
 use decklog::wire::KeyValue;
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::wire::etcdserverpb::response_op::Response;
 use h2::RecvStream;
 use http::Request;
 use prost::Message;
@@ -14,18 +16,18 @@ use crate::support::turns;
 
 const KEYS: i64 = 2000;
 const VALUE_BYTES: usize = 32 << 10;
-/// Answers of 64 MiB each.
+/// Ranges of 64 MiB each. As many transactions have two such ranges.
 const CLIENTS: u32 = 24;
 /// The memory for each answer: the part that is being sent, and some overhead.
 const BYTES_PER_ANSWER: f64 = 12e6;
 
-/// Calls Range on a new connection, and reads only the headers of the answer.
-async fn start_range(server: &Server, request: &pb::RangeRequest) -> RecvStream {
+/// Calls a method of KV on a new connection, and reads only the headers of the answer.
+async fn start_call(server: &Server, method: &str, request: &impl Message) -> RecvStream {
     let address = format!("127.0.0.1:{}", server.launch.client_port);
     let connection = TcpStream::connect(&address).await.expect("the server listens");
     let (mut client, connection) = h2::client::handshake(connection).await.expect("the server speaks HTTP/2");
     tokio::spawn(connection);
-    let call = Request::post(format!("http://{address}/etcdserverpb.KV/Range"))
+    let call = Request::post(format!("http://{address}/etcdserverpb.KV/{method}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers");
     let (answer, mut message) = client.send_request(call.body(()).expect("a request"), false).expect("sent");
@@ -35,7 +37,19 @@ async fn start_range(server: &Server, request: &pb::RangeRequest) -> RecvStream 
     answer.await.expect("an answer").into_body()
 }
 
-async fn read_answer(mut answer: RecvStream) -> pb::RangeResponse {
+/// Starts the calls of all clients, and checks the memory of their answers.
+async fn start_calls(server: &Server, method: &str, request: &impl Message) -> Vec<RecvStream> {
+    let memory = server.metric("process_resident_memory_bytes");
+    let mut answers = Vec::new();
+    for _ in 0..CLIENTS {
+        answers.push(start_call(server, method, request).await);
+    }
+    let grown = server.metric("process_resident_memory_bytes") - memory;
+    assert!(grown < f64::from(CLIENTS) * BYTES_PER_ANSWER, "{method}: the memory has grown by {grown} bytes");
+    answers
+}
+
+async fn read_answer<M: Message + Default>(mut answer: RecvStream) -> M {
     let mut bytes = BytesMut::new();
     while let Some(data) = answer.data().await {
         let data = data.expect("the stream is open");
@@ -44,7 +58,7 @@ async fn read_answer(mut answer: RecvStream) -> pb::RangeResponse {
     }
     let status = answer.trailers().await.expect("the stream ends").expect("with trailers");
     assert_eq!(status["grpc-status"], "0");
-    pb::RangeResponse::decode(bytes.freeze().slice(5..)).expect("a whole message")
+    M::decode(bytes.freeze().slice(5..)).expect("a whole message")
 }
 
 #[tokio::test]
@@ -58,13 +72,12 @@ async fn large_answers_take_little_memory_and_survive_compaction() {
         kv.put(pb::PutRequest { key, value: value.clone(), ..Default::default() }).await.expect("written");
     }
     let everything = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let memory = server.metric("process_resident_memory_bytes");
-    let mut answers = Vec::new();
-    for _ in 0..CLIENTS {
-        answers.push(start_range(&server, &everything).await);
-    }
-    let grown = server.metric("process_resident_memory_bytes") - memory;
-    assert!(grown < f64::from(CLIENTS) * BYTES_PER_ANSWER, "the memory has grown by {grown} bytes");
+    let operation = pb::RequestOp { request: Some(Operation::RequestRange(everything.clone())) };
+    let txn = |ranges| pb::TxnRequest { success: vec![operation.clone(); ranges], ..Default::default() };
+    let ranges = start_calls(&server, "Range", &everything).await;
+    let mut txns = start_calls(&server, "Txn", &txn(2)).await;
+    let refused = kv.txn(txn(128)).await.expect_err("8 GiB do not fit in a message");
+    assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
     // Deletes and compacts all pairs of the open answers.
     let delete = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let deleted = kv.delete_range(delete).await.expect("the server answers").into_inner();
@@ -72,7 +85,13 @@ async fn large_answers_take_little_memory_and_survive_compaction() {
     kv.put(pb::PutRequest { key: "new".into(), ..Default::default() }).await.expect("the server answers");
     let compaction = pb::CompactionRequest { revision: revision + 1, physical: false };
     kv.compact(compaction).await.expect("the server answers");
-    for answer in futures_util::future::join_all(answers.into_iter().take(3).map(read_answer)).await {
+    let mut answers = futures_util::future::join_all(ranges.into_iter().take(3).map(read_answer)).await;
+    for operation in read_answer::<pb::TxnResponse>(txns.remove(0)).await.responses {
+        let Some(Response::ResponseRange(range)) = operation.response else { panic!("not a range") };
+        answers.push(range);
+    }
+    assert_eq!(answers.len(), 5);
+    for answer in answers {
         assert_eq!((answer.count, answer.more), (KEYS, false));
         assert_eq!(answer.header.expect("a header").revision, revision - 1);
         let pairs = answer.kvs.iter().map(|pair| pair.decode().expect("a pair"));

@@ -5,6 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 use decklog::command::Kind;
 use decklog::mvcc::RangeOutput;
+use decklog::wire::Reply;
 use decklog::wire::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader};
 
 use super::machine::{StateMachine, entry};
@@ -75,12 +76,13 @@ fn range_request(key: Bytes, range_end: &'static [u8], limit: usize) -> RangeReq
 fn answer(machine: &StateMachine, pairs: usize, requests: &[RangeRequest]) {
     for request in requests {
         match machine.reader.snapshot().answer(request, &ResponseHeader::default()) {
-            Ok(RangeOutput::Message(message)) => {
+            Ok(RangeOutput::Complete(Reply::Whole(message))) => {
                 let value_bytes = if request.keys_only || request.count_only { 0 } else { VALUE_BYTES };
                 assert!(message.len() > pairs * value_bytes);
             }
-            Ok(RangeOutput::Long(_, fields, None)) => {
-                assert!(fields.iter().map(|field| field.len()).sum::<usize>() > pairs * VALUE_BYTES);
+            Ok(RangeOutput::Complete(Reply::Streamed(mut message))) => {
+                let pieces = std::iter::from_fn(|| message.next_piece());
+                assert!(pieces.map(|piece| piece.len()).sum::<usize>() > pairs * VALUE_BYTES);
             }
             _ => panic!("the range fails or is too large"),
         }

@@ -8,10 +8,14 @@ use prost::Message;
 use super::*;
 use crate::ids::{FullRevision, LeaseId, LogPosition, Revision};
 use crate::mvcc::history::Version;
-use crate::mvcc::{Compaction, Keyspace, RangeOutput};
+use crate::mvcc::{Compaction, Keyspace, RangeOutput, TxnPath, range_response};
 use crate::storage::{MemoryStore, Store, StoreBatch};
-use crate::wire::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use crate::wire::{EncodedKeyValue, PREFIX_BYTES};
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::etcdserverpb::response_op::Response;
+use crate::wire::etcdserverpb::{
+    RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+};
+use crate::wire::{EncodedKeyValue, PREFIX_BYTES, Reply};
 
 /// With this many keys, an answer is read while it is sent.
 const KEYS: usize = MAX_LOADED_BYTES / VALUE_BYTES;
@@ -45,9 +49,7 @@ fn everything(revision: i64) -> RangeRequest {
 
 fn lazy(snapshot: &Snapshot, request: &RangeRequest) -> LazyPairs {
     match snapshot.answer(request, &ResponseHeader::default()) {
-        Ok(RangeOutput::Long(response, first, Some(lazy))) if response.kvs.is_empty() && first.is_empty() => {
-            *lazy
-        }
+        Ok(RangeOutput::Lazy(_, lazy)) => *lazy,
         _ => panic!("the answer is not read in parts"),
     }
 }
@@ -66,8 +68,28 @@ fn bytes(pairs: &[EncodedKeyValue]) -> usize {
     pairs.iter().map(|pair| pair.as_bytes().len()).sum()
 }
 
-#[test]
-fn a_lazy_answer_has_all_pairs() {
+/// The response as a client receives it.
+async fn received<M: Message + Default>(output: RangeOutput) -> M {
+    let reply = match output {
+        RangeOutput::Complete(reply) => reply,
+        RangeOutput::Lazy(mut message, mut lazy) => {
+            let mut read = move || lazy.read().expect("read");
+            message.resume(read(), Box::new(move || Ok(read())));
+            Reply::Streamed(message)
+        }
+    };
+    reply.into_message().await.expect("a whole message")
+}
+
+fn answer_txn(snapshot: &Snapshot, ranges: &[RangeRequest]) -> Result<RangeOutput, Error> {
+    let operation = |range| RequestOp { request: Some(Request::RequestRange(range)) };
+    let txn =
+        TxnRequest { success: ranges.iter().cloned().map(operation).collect(), ..TxnRequest::default() };
+    snapshot.answer_txn(&TxnPath::choose(snapshot, &txn)?, &ResponseHeader::default())
+}
+
+#[tokio::test]
+async fn a_lazy_answer_has_all_pairs() {
     let (store, mut keyspace) = key_space(0..KEYS);
     let before = keyspace.revision().0;
     keyspace.write().put("000007".into(), "short".into(), LeaseId(0));
@@ -75,16 +97,15 @@ fn a_lazy_answer_has_all_pairs() {
     let snapshot = keyspace.reader().snapshot();
     for request in [everything(0), everything(before), RangeRequest { sort_order: 2, ..everything(0) }] {
         let expected = snapshot.range(&request).expect("found").pairs;
-        let lazy = lazy(&snapshot, &request);
-        let framed: usize = expected.iter().map(|pair| field_len(pair.as_bytes().len())).sum();
-        assert_eq!(lazy.unread_bytes(), framed);
-        let parts = parts(lazy);
+        let output = snapshot.answer(&request, &ResponseHeader::default()).expect("found");
+        assert!(received::<RangeResponse>(output).await.kvs == expected);
+        let parts = parts(lazy(&snapshot, &request));
         assert!(parts.iter().all(|part| bytes(part) < PART_BYTES + 2 * VALUE_BYTES));
         assert!(parts.concat() == expected);
     }
     let few = RangeRequest { limit: 10, ..everything(0) };
     let header = ResponseHeader { cluster_id: 7, ..ResponseHeader::default() };
-    let Ok(RangeOutput::Message(message)) = snapshot.answer(&few, &header) else {
+    let Ok(RangeOutput::Complete(Reply::Whole(message))) = snapshot.answer(&few, &header) else {
         panic!("it is not encoded")
     };
     let answer = RangeResponse::decode(&message[PREFIX_BYTES..]).expect("a range response");
@@ -95,23 +116,42 @@ fn a_lazy_answer_has_all_pairs() {
 }
 
 /// Between a message and a lazy answer: the pairs are read at once, and sent in pieces.
-#[test]
-fn a_long_answer_has_all_pairs() {
+#[tokio::test]
+async fn a_long_answer_has_all_pairs() {
     let (_store, keyspace) = key_space(0..200);
     let snapshot = keyspace.reader().snapshot();
     let keys_only = RangeRequest { keys_only: true, ..everything(0) };
     for request in [everything(0), RangeRequest { sort_order: 2, ..everything(0) }] {
-        let Ok(RangeOutput::Long(response, pairs, None)) =
-            snapshot.answer(&request, &ResponseHeader::default())
-        else {
-            panic!("the answer is not long")
-        };
-        let encoded = [response.encode_to_vec(), pairs.concat()].concat();
-        let answer = RangeResponse::decode(&encoded[..]).expect("a range response");
+        let output = snapshot.answer(&request, &ResponseHeader::default()).expect("found");
+        assert!(matches!(output, RangeOutput::Complete(Reply::Streamed(_))));
+        let answer: RangeResponse = received(output).await;
         let expected = snapshot.range(&request).expect("found");
         assert_eq!((answer.kvs, answer.count), (expected.pairs, 200));
     }
-    assert!(matches!(snapshot.answer(&keys_only, &ResponseHeader::default()), Ok(RangeOutput::Message(_))));
+    let output = snapshot.answer(&keys_only, &ResponseHeader::default());
+    assert!(matches!(output, Ok(RangeOutput::Complete(Reply::Whole(_)))));
+}
+
+/// Each range alone would be read at once. The ranges overlap, and some have no gap.
+#[tokio::test]
+async fn ranges_of_a_transaction_share_one_stream() {
+    let (_store, keyspace) = key_space(0..KEYS / 2);
+    let snapshot = keyspace.reader().snapshot();
+    let ranges = [
+        everything(0),
+        RangeRequest { keys_only: true, ..everything(0) },
+        RangeRequest { limit: 1, ..everything(0) },
+        everything(9),
+        RangeRequest { sort_order: 2, ..everything(0) },
+        RangeRequest { count_only: true, ..everything(0) },
+    ];
+    for (ranges, is_lazy) in [(&ranges[..], true), (&ranges[1..], false)] {
+        let output = answer_txn(&snapshot, ranges).expect("found");
+        assert_eq!(matches!(output, RangeOutput::Lazy(..)), is_lazy);
+        let expected = ranges.iter().map(|range| range_response(&snapshot, range).expect("found"));
+        let found = received::<TxnResponse>(output).await.responses.into_iter().map(|found| found.response);
+        assert!(found.eq(expected.map(|range| Some(Response::ResponseRange(range)))));
+    }
 }
 
 #[test]
