@@ -19,7 +19,7 @@ use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::{damage, memory_lock, with_memory_limit};
+use super::{damage, in_own_process, with_memory_limit};
 
 /// A piece is copied into the buffer of records, and its content into the store.
 const SNAPSHOT_MEMORY_FACTOR: usize = 12;
@@ -134,7 +134,6 @@ fn snapshot_of(
 /// In random snapshots, another check usually fails before these.
 #[test]
 fn wrong_trailers_and_piece_numbers_are_refused() {
-    let _lock = memory_lock();
     receive(&[piece(0, &snapshot_with_trailer(1, 2, 0))]).expect("the snapshot is valid");
     let assert_refused = |pieces: &[Bytes], reason: &str| {
         let error = receive(pieces).expect_err(reason);
@@ -151,7 +150,6 @@ fn wrong_trailers_and_piece_numbers_are_refused() {
 /// All checksums are valid, as from a sender with a damaged store. The receiver does not read written changes again.
 #[test]
 fn an_invalid_change_is_refused_at_every_position() {
-    let _lock = memory_lock();
     for place in 0..2 {
         let mut truncated = [2, 3].map(generated_change);
         let complete = truncated[place].pair.clone();
@@ -189,44 +187,46 @@ fn receive(pieces: &[Bytes]) -> Result<(), Error> {
 
 #[test]
 fn any_snapshot_is_received_or_refused() {
-    let _lock = memory_lock();
-    let mut random = SmallRng::seed_from_u64(6);
-    let (mut received, mut refused) = (0, 0);
-    for _ in 0..20_000 {
-        let all = records(&mut random);
-        let middle = random.random_range(0..=all.len());
-        let mut pieces = vec![piece(0, &all[..middle]), piece(1, &all[middle..])];
-        if random.random_ratio(1, 10) {
-            let place = random.random_range(0..2);
-            let mut damaged = pieces[place].to_vec();
-            damage(&mut damaged, &mut random);
-            pieces[place] = damaged.into();
+    in_own_process(|| {
+        let mut random = SmallRng::seed_from_u64(6);
+        let (mut received, mut refused) = (0, 0);
+        for _ in 0..20_000 {
+            let all = records(&mut random);
+            let middle = random.random_range(0..=all.len());
+            let mut pieces = vec![piece(0, &all[..middle]), piece(1, &all[middle..])];
+            if random.random_ratio(1, 10) {
+                let place = random.random_range(0..2);
+                let mut damaged = pieces[place].to_vec();
+                damage(&mut damaged, &mut random);
+                pieces[place] = damaged.into();
+            }
+            let bytes = pieces.iter().map(Bytes::len).sum();
+            match with_memory_limit(bytes, SNAPSHOT_MEMORY_FACTOR, || receive(&pieces)) {
+                Ok(()) => received += 1,
+                Err(_) => refused += 1,
+            }
         }
-        let bytes = pieces.iter().map(Bytes::len).sum();
-        match with_memory_limit(bytes, SNAPSHOT_MEMORY_FACTOR, || receive(&pieces)) {
-            Ok(()) => received += 1,
-            Err(_) => refused += 1,
-        }
-    }
-    assert!(received > 100 && refused > 1000, "{received} received, {refused} refused");
+        assert!(received > 100 && refused > 1000, "{received} received, {refused} refused");
+    });
 }
 
 /// The record claims a length of 1 GiB. Only received bytes may take memory.
 #[test]
 fn a_claimed_record_length_allocates_no_memory() {
-    let _lock = memory_lock();
-    let mut random = SmallRng::seed_from_u64(7);
-    let mut begun = header(&mut random);
-    begun.extend([3]);
-    begun.extend((1_u32 << 30).to_le_bytes());
-    let pieces = [piece(0, &begun), piece(1, &[0; 1000])];
-    let refused = with_memory_limit(2000, SNAPSHOT_MEMORY_FACTOR, || receive(&pieces));
-    assert!(refused.is_err(), "an incomplete record was accepted");
-    let longer = [piece(0, &[begun, vec![0; MAX_PIECE_BYTES]].concat())];
-    assert!(
-        matches!(receive(&longer), Err(Error::Damaged(_))),
-        "a piece above the maximum size was accepted"
-    );
+    in_own_process(|| {
+        let mut random = SmallRng::seed_from_u64(7);
+        let mut begun = header(&mut random);
+        begun.extend([3]);
+        begun.extend((1_u32 << 30).to_le_bytes());
+        let pieces = [piece(0, &begun), piece(1, &[0; 1000])];
+        let refused = with_memory_limit(2000, SNAPSHOT_MEMORY_FACTOR, || receive(&pieces));
+        assert!(refused.is_err(), "an incomplete record was accepted");
+        let longer = [piece(0, &[begun, vec![0; MAX_PIECE_BYTES]].concat())];
+        assert!(
+            matches!(receive(&longer), Err(Error::Damaged(_))),
+            "a piece above the maximum size was accepted"
+        );
+    });
 }
 
 const CHANGES: i64 = 4096;
@@ -321,22 +321,24 @@ impl Store for GeneratedStore {
 
 #[test]
 fn transfer_memory_does_not_depend_on_snapshot_size() {
-    let _lock = memory_lock();
-    let keyspace =
-        Keyspace::recover(Arc::new(GeneratedStore::default())).expect("the key space is recovered").keyspace;
-    let tables = Tables::new(Membership::default());
-    let position = LogPosition { index: LogIndex(9), term: Term(2) };
-    let applier = Applier::new(ReplicatedState { keyspace, tables }, position);
-    let store = Arc::new(GeneratedStore::default());
-    let into = store.clone();
-    let importer = Importer::new(move || Ok(into.clone() as Arc<dyn Store>));
-    let received = with_memory_limit(1, MAX_TRANSFER_BYTES, || {
-        let mut incoming = importer.begin().expect("the importer is free");
-        for piece in applier.capture(Instant::now() + Duration::from_secs(600)).pieces() {
-            incoming.write(&piece.expect("the piece is read")).expect("the piece is valid");
-        }
-        incoming.finish().expect("the snapshot is complete")
+    in_own_process(|| {
+        let keyspace = Keyspace::recover(Arc::new(GeneratedStore::default()))
+            .expect("the key space is recovered")
+            .keyspace;
+        let tables = Tables::new(Membership::default());
+        let position = LogPosition { index: LogIndex(9), term: Term(2) };
+        let applier = Applier::new(ReplicatedState { keyspace, tables }, position);
+        let store = Arc::new(GeneratedStore::default());
+        let into = store.clone();
+        let importer = Importer::new(move || Ok(into.clone() as Arc<dyn Store>));
+        let received = with_memory_limit(1, MAX_TRANSFER_BYTES, || {
+            let mut incoming = importer.begin().expect("the importer is free");
+            for piece in applier.capture(Instant::now() + Duration::from_secs(600)).pieces() {
+                incoming.write(&piece.expect("the piece is read")).expect("the piece is valid");
+            }
+            incoming.finish().expect("the snapshot is complete")
+        });
+        assert_eq!(received.position(), position);
+        assert_eq!(store.0.lock().1, u64::try_from(CHANGES).expect("the number is positive"));
     });
-    assert_eq!(received.position(), position);
-    assert_eq!(store.0.lock().1, u64::try_from(CHANGES).expect("the number is positive"));
 }

@@ -1,8 +1,6 @@
 //! The decoders for files and received data, with damaged input. They must return an error and never panic.
 //! Their memory is limited to a small multiple of the input's size, even if the input contains huge lengths.
 //! The decoders of the store's blocks have their own tests in `src/storage/blocks/tests/decoders.rs`.
-//!
-//! These tests are a separate binary, because the allocator counts the memory of the whole process.
 
 mod config;
 mod directory;
@@ -10,25 +8,36 @@ mod log;
 mod snapshot_pieces;
 mod state;
 
-use parking_lot::{Mutex, MutexGuard};
+use std::process::Command;
+use std::{env, thread};
+
 use peak_alloc::PeakAlloc;
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// Memory that a decoder may use for any input: a read buffer of 64 KiB, error texts, tables of fixed size. The test
-/// harness needs some, too, when it starts a thread meanwhile.
-const FIXED_BYTES: usize = 128 << 10;
+/// Memory that a decoder may use for any input: error texts, tables of fixed size.
+const FIXED_BYTES: usize = 64 << 10;
 
-/// Only one test runs at a time, because the allocator counts the whole process.
-static MEMORY_LOCK: Mutex<()> = Mutex::new(());
+/// A variable that is set in the process of a single test.
+const OWN_PROCESS: &str = "DECKLOG_OWN_PROCESS";
 
-fn memory_lock() -> MutexGuard<'static, ()> {
-    MEMORY_LOCK.lock()
+/// Runs the calling test alone in a new process, because the allocator counts all threads. A count for each thread
+/// would miss the threads that a decoder starts.
+fn in_own_process(test: impl FnOnce()) {
+    if env::var_os(OWN_PROCESS).is_some() {
+        return test();
+    }
+    let mut command = Command::new(env::current_exe().expect("the program has a path"));
+    command.args(["--exact", thread::current().name().expect("the thread has the name of its test")]);
+    let output = command.arg("--test-threads=1").env(OWN_PROCESS, "1").output().expect("the program starts");
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && text.contains("ok. 1 passed"), "{}: {text}", output.status);
 }
 
 /// Runs a decoder, which may use `factor` times the size of its input.
 fn with_memory_limit<T>(input_bytes: usize, factor: usize, decode: impl FnOnce() -> T) -> T {
+    assert!(env::var_os(OWN_PROCESS).is_some(), "the test must use `in_own_process`");
     MEMORY.reset_peak_usage();
     let before = MEMORY.current_usage();
     let decoded = decode();

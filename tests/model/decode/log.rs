@@ -18,7 +18,7 @@ use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::{damage, memory_lock, with_memory_limit};
+use super::{damage, in_own_process, with_memory_limit};
 
 /// High, because an empty message of two bytes becomes a whole struct.
 const MESSAGE_MEMORY_FACTOR: usize = 400;
@@ -48,30 +48,34 @@ fn commands(random: &mut SmallRng) -> Vec<Kind> {
 
 #[test]
 fn any_entry_is_decoded_or_refused() {
-    let _lock = memory_lock();
-    let mut random = SmallRng::seed_from_u64(1);
-    let (mut accepted, mut refused) = (0, 0);
-    for _ in 0..20_000 {
-        let commands = commands(&mut random).into_iter().map(Into::into).collect();
-        let mut bytes = Batch { proposer: 1, sequence: 2, commands }.encode_to_vec();
-        for _ in 0..random.random_range(0..4) {
-            damage(&mut bytes, &mut random);
-        }
-        let data = Bytes::from(bytes);
-        match with_memory_limit(data.len(), MESSAGE_MEMORY_FACTOR, || command::decode(5, &data)) {
-            Ok(batch) => {
-                for command in &batch.commands {
-                    assert!(!command::name(command).is_empty());
+    in_own_process(|| {
+        let mut random = SmallRng::seed_from_u64(1);
+        let (mut accepted, mut refused) = (0, 0);
+        for _ in 0..20_000 {
+            let commands = commands(&mut random).into_iter().map(Into::into).collect();
+            let mut bytes = Batch { proposer: 1, sequence: 2, commands }.encode_to_vec();
+            for _ in 0..random.random_range(0..4) {
+                damage(&mut bytes, &mut random);
+            }
+            let data = Bytes::from(bytes);
+            match with_memory_limit(data.len(), MESSAGE_MEMORY_FACTOR, || command::decode(5, &data)) {
+                Ok(batch) => {
+                    for command in &batch.commands {
+                        assert!(!command::name(command).is_empty());
+                    }
+                    accepted += 1;
                 }
-                accepted += 1;
-            }
-            Err(error) => {
-                assert!(error.to_string().contains("entry 5"), "the error does not name the entry: {error}");
-                refused += 1;
+                Err(error) => {
+                    assert!(
+                        error.to_string().contains("entry 5"),
+                        "the error does not name the entry: {error}"
+                    );
+                    refused += 1;
+                }
             }
         }
-    }
-    assert!(accepted > 1000 && refused > 1000, "{accepted} accepted, {refused} refused");
+        assert!(accepted > 1000 && refused > 1000, "{accepted} accepted, {refused} refused");
+    });
 }
 
 /// A record in the format of docs/storage.md. Its checksums are valid for any payload.
@@ -119,43 +123,45 @@ fn payload(random: &mut SmallRng) -> Vec<u8> {
 
 #[test]
 fn any_segment_is_opened_or_refused() {
-    let _lock = memory_lock();
-    let mut random = SmallRng::seed_from_u64(2);
-    let (mut opened, mut damaged, mut foreign) = (0, 0, 0);
-    for _ in 0..4000 {
-        let first = segment_header(&mut random);
-        let mut file = record(0, u32::try_from(first.len()).expect("the payload is small"), 0, &first);
-        for _ in 0..random.random_range(0..5) {
-            let payload = payload(&mut random);
-            let real_length = u32::try_from(payload.len()).expect("the payload is small");
-            let lengths = [real_length, real_length, real_length, 0, u32::MAX, u32::MAX - 1, u32::MAX / 2];
-            let length = lengths[random.random_range(0..7)];
-            let flushed = [0, 8, u32::MAX][random.random_range(0..3)];
-            file.extend(record(file.len(), length, flushed, &payload));
-        }
-        file.resize(file.len() + random.random_range(0..3) * 64, 0);
-        if random.random_ratio(1, 4) {
-            damage(&mut file, &mut random);
-        }
-        let (disk, length) = (MemoryDisk::default(), file.len());
-        disk.replace("0000000000000001.wal", file);
-        let inspected = with_memory_limit(length, LOG_MEMORY_FACTOR, || wal::inspect(&disk, &mut |_| {}));
-        inspected.expect("a damaged log can be inspected");
-        let options = WalOptions { segment_bytes: 1024 };
-        match with_memory_limit(length, LOG_MEMORY_FACTOR, || Wal::open(Arc::new(disk), OWNER, options)) {
-            Ok(_) => opened += 1,
-            Err(Error::Damaged { .. }) => damaged += 1,
-            Err(Error::ForeignLog { found, expected, .. }) => {
-                assert!(found != OWNER && expected == OWNER, "{found}, {expected}");
-                foreign += 1;
+    in_own_process(|| {
+        let mut random = SmallRng::seed_from_u64(2);
+        let (mut opened, mut damaged, mut foreign) = (0, 0, 0);
+        for _ in 0..4000 {
+            let first = segment_header(&mut random);
+            let mut file = record(0, u32::try_from(first.len()).expect("the payload is small"), 0, &first);
+            for _ in 0..random.random_range(0..5) {
+                let payload = payload(&mut random);
+                let real_length = u32::try_from(payload.len()).expect("the payload is small");
+                let lengths =
+                    [real_length, real_length, real_length, 0, u32::MAX, u32::MAX - 1, u32::MAX / 2];
+                let length = lengths[random.random_range(0..7)];
+                let flushed = [0, 8, u32::MAX][random.random_range(0..3)];
+                file.extend(record(file.len(), length, flushed, &payload));
             }
-            Err(error) => panic!("{error}"),
+            file.resize(file.len() + random.random_range(0..3) * 64, 0);
+            if random.random_ratio(1, 4) {
+                damage(&mut file, &mut random);
+            }
+            let (disk, length) = (MemoryDisk::default(), file.len());
+            disk.replace("0000000000000001.wal", file);
+            let inspected = with_memory_limit(length, LOG_MEMORY_FACTOR, || wal::inspect(&disk, &mut |_| {}));
+            inspected.expect("a damaged log can be inspected");
+            let options = WalOptions { segment_bytes: 1024 };
+            match with_memory_limit(length, LOG_MEMORY_FACTOR, || Wal::open(Arc::new(disk), OWNER, options)) {
+                Ok(_) => opened += 1,
+                Err(Error::Damaged { .. }) => damaged += 1,
+                Err(Error::ForeignLog { found, expected, .. }) => {
+                    assert!(found != OWNER && expected == OWNER, "{found}, {expected}");
+                    foreign += 1;
+                }
+                Err(error) => panic!("{error}"),
+            }
         }
-    }
-    assert!(
-        opened > 100 && damaged > 100 && foreign > 100,
-        "{opened} opened, {damaged} damaged, {foreign} foreign"
-    );
+        assert!(
+            opened > 100 && damaged > 100 && foreign > 100,
+            "{opened} opened, {damaged} damaged, {foreign} foreign"
+        );
+    });
 }
 
 fn number(random: &mut SmallRng) -> u64 {
@@ -192,7 +198,6 @@ impl Network for NoPeers {
 /// The store's position is random, too. If the log matches it, the member becomes leader and commits every entry.
 #[test]
 fn any_log_starts_a_member_or_is_refused() {
-    let _lock = memory_lock();
     let mut random = SmallRng::seed_from_u64(3);
     let metrics = Metrics::new(false);
     let (mut started, mut refused) = (0, 0);

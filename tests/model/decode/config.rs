@@ -7,8 +7,6 @@ use std::os::unix::ffi::OsStringExt;
 use decklog::config::{self, flags};
 use proptest::prelude::*;
 
-use crate::memory_lock;
-
 fn value() -> impl Strategy<Value = String> {
     prop_oneof![
         "[0-9]{1,20}(ns|ms|s|m|h|G|KiB)?",
@@ -50,7 +48,6 @@ proptest! {
         args in proptest::collection::vec(arg(), 0..5),
         env in proptest::collection::vec((name(), value()), 0..3),
     ) {
-        let _lock = memory_lock();
         let variable = |name: &str| format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"));
         let env: Vec<_> =
             env.into_iter().map(|(name, value)| (variable(&name).into(), value.into())).collect();
@@ -63,7 +60,6 @@ proptest! {
         garbage in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..60)),
         is_wide in any::<bool>(),
     ) {
-        let _lock = memory_lock();
         let file = tempfile::NamedTempFile::new().expect("a temporary file is created");
         let mut text = String::new();
         for (name, value, form) in pairs {
@@ -87,7 +83,6 @@ proptest! {
 /// The files are deeply nested, or contain aliases that expand exponentially.
 #[test]
 fn hostile_files_are_refused() {
-    let _lock = memory_lock();
     let file = tempfile::NamedTempFile::new().expect("a temporary file is created");
     let mut expanding = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
     for number in 1..12 {

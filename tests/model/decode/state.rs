@@ -17,7 +17,7 @@ use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::{damage, memory_lock, with_memory_limit};
+use super::{damage, in_own_process, with_memory_limit};
 
 /// High, because the index stores more than the pair for each key, and copies nodes before it changes them.
 const STATE_MEMORY_FACTOR: usize = 200;
@@ -116,71 +116,81 @@ fn use_every_operation(recovered: RecoveredKeyspace, store: &Arc<MemoryStore>) {
 
 #[test]
 fn any_pairs_are_recovered_or_refused() {
-    let _lock = memory_lock();
-    let mut random = SmallRng::seed_from_u64(4);
-    let (mut recovered, mut refused) = (0, 0);
-    for _ in 0..6000 {
-        let mut main = 1;
-        let changes: Vec<_> = (0..random.random_range(0..8))
-            .map(|_| {
-                main += random.random_range(1..3);
-                change(&mut random, main)
-            })
-            .collect();
-        let mut tables: Vec<_> =
-            (0..random.random_range(0..3)).map(|_| row(&mut random, Table::Meta)).collect();
-        if random.random() {
-            // Recovery reads only changes up to this revision.
-            let value = Some(Bytes::copy_from_slice(&main.to_be_bytes()));
-            tables.push(TableWrite { table: Table::Meta, key: "revision".into(), value });
-        }
-        let (store, bytes) = store_with(changes, tables);
-        match with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Keyspace::recover(store.clone())) {
-            Ok(keyspace) => {
-                use_every_operation(keyspace, &store);
-                recovered += 1;
+    in_own_process(|| {
+        let mut random = SmallRng::seed_from_u64(4);
+        let (mut recovered, mut refused) = (0, 0);
+        for _ in 0..6000 {
+            let mut main = 1;
+            let changes: Vec<_> = (0..random.random_range(0..8))
+                .map(|_| {
+                    main += random.random_range(1..3);
+                    change(&mut random, main)
+                })
+                .collect();
+            let mut tables: Vec<_> =
+                (0..random.random_range(0..3)).map(|_| row(&mut random, Table::Meta)).collect();
+            if random.random() {
+                // Recovery reads only changes up to this revision.
+                let value = Some(Bytes::copy_from_slice(&main.to_be_bytes()));
+                tables.push(TableWrite { table: Table::Meta, key: "revision".into(), value });
             }
-            Err(error) => {
-                assert!(error.to_string().contains("damaged"), "{error}");
-                refused += 1;
+            let (store, bytes) = store_with(changes, tables);
+            match with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Keyspace::recover(store.clone())) {
+                Ok(keyspace) => {
+                    use_every_operation(keyspace, &store);
+                    recovered += 1;
+                }
+                Err(error) => {
+                    assert!(error.to_string().contains("damaged"), "{error}");
+                    refused += 1;
+                }
             }
         }
-    }
-    assert!(recovered > 500 && refused > 500, "{recovered} recovered, {refused} refused");
+        assert!(recovered > 500 && refused > 500, "{recovered} recovered, {refused} refused");
+    });
 }
 
 #[test]
 fn any_table_rows_are_recovered_or_refused() {
-    let _lock = memory_lock();
-    let mut random = SmallRng::seed_from_u64(5);
-    // Recovered tables of leases, alarms and members.
-    let mut recovered = [0; 3];
-    for _ in 0..6000 {
-        let mut tables = Vec::new();
-        for table in [Table::Lease, Table::Alarm, Table::Member] {
-            tables.extend((0..random.random_range(0..4)).map(|_| row(&mut random, table)));
-        }
-        let (store, bytes) = store_with(Vec::new(), tables);
-        if let Ok(leases) = with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Leases::recover(&*store, &[])) {
-            recovered[0] += 1;
-            let now = Instant::now();
-            for id in leases.list(now) {
-                assert!(leases.time_to_live(id, true, now).is_some());
-                leases.renew(id, now);
+    in_own_process(|| {
+        let mut random = SmallRng::seed_from_u64(5);
+        // Recovered tables of leases, alarms and members.
+        let mut recovered = [0; 3];
+        for _ in 0..6000 {
+            let mut tables = Vec::new();
+            for table in [Table::Lease, Table::Alarm, Table::Member] {
+                tables.extend((0..random.random_range(0..4)).map(|_| row(&mut random, table)));
             }
-            let long = leases.to_checkpoint(now, Duration::ZERO);
-            leases.propose_checkpoint(&long, now + Duration::from_secs(5), |left| assert!(left.len() <= 4));
-            drop(leases.due(now, 10));
+            let (store, bytes) = store_with(Vec::new(), tables);
+            if let Ok(leases) =
+                with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Leases::recover(&*store, &[]))
+            {
+                recovered[0] += 1;
+                let now = Instant::now();
+                for id in leases.list(now) {
+                    assert!(leases.time_to_live(id, true, now).is_some());
+                    leases.renew(id, now);
+                }
+                let long = leases.to_checkpoint(now, Duration::ZERO);
+                leases
+                    .propose_checkpoint(&long, now + Duration::from_secs(5), |left| assert!(left.len() <= 4));
+                drop(leases.due(now, 10));
+            }
+            if let Ok(alarms) = with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Alarms::recover(&*store)) {
+                recovered[1] += 1;
+                alarms.list(pb::AlarmType::None);
+            }
+            if let Ok(members) =
+                with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Membership::of_store(&*store))
+            {
+                recovered[2] += 1;
+                members.list();
+            }
         }
-        if let Ok(alarms) = with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Alarms::recover(&*store)) {
-            recovered[1] += 1;
-            alarms.list(pb::AlarmType::None);
-        }
-        if let Ok(members) = with_memory_limit(bytes, STATE_MEMORY_FACTOR, || Membership::of_store(&*store)) {
-            recovered[2] += 1;
-            members.list();
-        }
-    }
-    // Most rows are valid, some are damaged.
-    assert!(recovered.iter().all(|count| (1000..6000).contains(count)), "{recovered:?} of 6000 recovered");
+        // Most rows are valid, some are damaged.
+        assert!(
+            recovered.iter().all(|count| (1000..6000).contains(count)),
+            "{recovered:?} of 6000 recovered"
+        );
+    });
 }

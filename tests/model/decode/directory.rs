@@ -10,7 +10,7 @@ use decklog::storage::{DiskStore, DiskStoreOptions};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::{damage, memory_lock, with_memory_limit};
+use super::{damage, in_own_process, with_memory_limit};
 
 /// JSON is decoded into a tree, which is much larger than the text.
 const IDENTITY_MEMORY_FACTOR: usize = 100;
@@ -30,37 +30,45 @@ fn identity(member: u64, cluster: u64, members: &[u64], joined: bool, log: bool)
 
 #[test]
 fn a_damaged_identity_is_refused() {
-    let _lock = memory_lock();
-    let directory = tempfile::tempdir().expect("a temporary directory is created");
-    let path = directory.path().join("decklog.json");
-    let mut random = SmallRng::seed_from_u64(6);
-    let mut accepted = 0;
-    for _ in 0..4000 {
-        let (member, cluster) = (random.random(), random.random());
-        let ids: Vec<u64> = (0..random.random_range(1..4)).collect();
-        let (joined, log) = (random.random(), random.random());
-        let mut text = identity(member, cluster, &ids, joined, log).into_bytes();
-        let damages = random.random_range(0..3);
-        for _ in 0..damages {
-            damage(&mut text, &mut random);
-        }
-        fs::write(&path, &text).expect("the file is written");
-        match with_memory_limit(text.len(), IDENTITY_MEMORY_FACTOR, || datadir::identity(directory.path())) {
-            Ok(found) => {
-                accepted += 1;
-                let found_ids = found.members.iter().map(|member| member.id.0).collect();
-                let found = (found.member.0, found.cluster.0, found_ids, found.joins, found.has_log);
-                assert_eq!(found, (member, cluster, ids, joined, log), "{}", String::from_utf8_lossy(&text));
+    in_own_process(|| {
+        let directory = tempfile::tempdir().expect("a temporary directory is created");
+        let path = directory.path().join("decklog.json");
+        let mut random = SmallRng::seed_from_u64(6);
+        let mut accepted = 0;
+        for _ in 0..4000 {
+            let (member, cluster) = (random.random(), random.random());
+            let ids: Vec<u64> = (0..random.random_range(1..4)).collect();
+            let (joined, log) = (random.random(), random.random());
+            let mut text = identity(member, cluster, &ids, joined, log).into_bytes();
+            let damages = random.random_range(0..3);
+            for _ in 0..damages {
+                damage(&mut text, &mut random);
             }
-            Err(error) => assert!(damages > 0, "{error}: {}", String::from_utf8_lossy(&text)),
+            fs::write(&path, &text).expect("the file is written");
+            match with_memory_limit(text.len(), IDENTITY_MEMORY_FACTOR, || {
+                datadir::identity(directory.path())
+            }) {
+                Ok(found) => {
+                    accepted += 1;
+                    let found_ids = found.members.iter().map(|member| member.id.0).collect();
+                    let found = (found.member.0, found.cluster.0, found_ids, found.joins, found.has_log);
+                    assert_eq!(
+                        found,
+                        (member, cluster, ids, joined, log),
+                        "{}",
+                        String::from_utf8_lossy(&text)
+                    );
+                }
+                Err(error) => assert!(damages > 0, "{error}: {}", String::from_utf8_lossy(&text)),
+            }
         }
-    }
-    assert!(accepted > 1000, "only {accepted} of 4000 identities were accepted");
-    let nested = "[".repeat(1 << 20);
-    for text in ["", "7", "[]", "{}", "{\"format\":3}", "{\"format\":3,\"member\":7}", &nested] {
-        fs::write(&path, text).expect("the file is written");
-        assert!(datadir::identity(directory.path()).is_err(), "an invalid identity was accepted");
-    }
+        assert!(accepted > 1000, "only {accepted} of 4000 identities were accepted");
+        let nested = "[".repeat(1 << 20);
+        for text in ["", "7", "[]", "{}", "{\"format\":3}", "{\"format\":3,\"member\":7}", &nested] {
+            fs::write(&path, text).expect("the file is written");
+            assert!(datadir::identity(directory.path()).is_err(), "an invalid identity was accepted");
+        }
+    });
 }
 
 fn inspect(directory: &Path) -> ExitCode {
@@ -104,23 +112,28 @@ fn create_random_directory(root: &Path, random: &mut SmallRng) {
     }
 }
 
+/// In its own process, because the test harness cannot capture what `inspect` prints.
 #[test]
 fn inspect_does_not_change_a_damaged_directory() {
-    let _lock = memory_lock();
-    for seed in 0..40 {
-        let directory = tempfile::tempdir().expect("a temporary directory is created");
-        let mut random = SmallRng::seed_from_u64(seed);
-        create_random_directory(directory.path(), &mut random);
-        let before = contents(directory.path());
-        // The exit code depends on the random files.
-        inspect(directory.path());
-        assert!(contents(directory.path()) == before, "seed {seed}: `decklog inspect` changed the directory");
-        // The store may be refused, but opening it must not panic.
-        drop(DiskStore::open(&directory.path().join("store"), &DiskStoreOptions::default()));
-    }
-    let empty = tempfile::tempdir().expect("a temporary directory is created");
-    assert_eq!(inspect(empty.path()), ExitCode::FAILURE);
-    assert_eq!(inspect(Path::new("/nonexistent")), ExitCode::FAILURE);
+    in_own_process(|| {
+        for seed in 0..40 {
+            let directory = tempfile::tempdir().expect("a temporary directory is created");
+            let mut random = SmallRng::seed_from_u64(seed);
+            create_random_directory(directory.path(), &mut random);
+            let before = contents(directory.path());
+            // The exit code depends on the random files.
+            inspect(directory.path());
+            assert!(
+                contents(directory.path()) == before,
+                "seed {seed}: `decklog inspect` changed the directory"
+            );
+            // The store may be refused, but opening it must not panic.
+            drop(DiskStore::open(&directory.path().join("store"), &DiskStoreOptions::default()));
+        }
+        let empty = tempfile::tempdir().expect("a temporary directory is created");
+        assert_eq!(inspect(empty.path()), ExitCode::FAILURE);
+        assert_eq!(inspect(Path::new("/nonexistent")), ExitCode::FAILURE);
+    });
 }
 
 fn contents(root: &Path) -> Vec<(String, Vec<u8>)> {
