@@ -11,7 +11,6 @@
 //! cargo test --bench guard -- --profile apply-put   # where the instructions of one case are
 //! ```
 
-mod baseline;
 mod cases;
 mod counter;
 mod valgrind;
@@ -20,8 +19,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use baseline::{Baseline, Count};
 use counter::Counter;
+use decklog::bench::baseline::{Baseline, Count};
 
 /// Arguments of the program under valgrind. The case, if any, and a directory follow.
 const ALL: &str = "--count-all";

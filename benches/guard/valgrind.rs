@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::baseline::Count;
+use decklog::bench::baseline::Count;
 
 /// Fixes settings that would change the counts between machines or runs. No other variable except PATH is passed on.
 const ENVIRONMENT: [(&str, &str); 2] = [

@@ -68,7 +68,7 @@ impl Drop for Ticket {
             let (queue, key, create_revision) = (self.queue.clone(), self.key.clone(), self.create_revision);
             runtime.spawn(async move {
                 if let Err(status) = queue.leave(key, create_revision).await {
-                    tracing::debug!(%status, "cannot leave a queue; the place ends with its lease");
+                    tracing::debug!(%status, "cannot delete the key of a lock or election; it expires with its lease");
                 }
             });
         }

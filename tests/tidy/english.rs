@@ -1,4 +1,7 @@
-//! The writing rule for comments and test names, as far as a test can check it. `docs/contributing.md` has the whole rule.
+//! The writing rule for comments, log lines, errors and test names, as far as a test can check it.
+//! `docs/contributing.md` has the whole rule.
+
+use proc_macro2::{TokenStream, TokenTree};
 
 use super::{has_word, rust_files};
 
@@ -22,6 +25,23 @@ fn comments_are_plain_english() {
                 let faults = faults(&sentence);
                 wrong.extend(
                     faults.into_iter().map(|fault| format!("{}:{line}: {fault}: {sentence}", file.name)),
+                );
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// Log lines, errors and help texts. They join their sentences with colons and semicolons, too.
+#[test]
+fn messages_are_plain_english() {
+    let mut wrong = Vec::new();
+    for file in rust_files("src").into_iter().filter(|file| !file.is_test()) {
+        for message in strings(file.text.parse().expect("the file is Rust")) {
+            let clauses = message.split("\\n").flat_map(|line| line.split_inclusive([':', ';']));
+            for sentence in clauses.flat_map(sentences) {
+                wrong.extend(
+                    faults(&sentence).iter().map(|fault| format!("{}: {fault}: {sentence}", file.name)),
                 );
             }
         }
@@ -62,6 +82,25 @@ fn faults(sentence: &str) -> Vec<String> {
         PRIVATE_WORDS.iter().filter(|word| has_word(sentence, word)).map(|word| format!("\"{word}\"")),
     );
     faults
+}
+
+/// The string literals of some code, with their escapes. Documentation comments are left out.
+fn strings(code: TokenStream) -> Vec<String> {
+    let mut found = Vec::new();
+    for token in code {
+        match token {
+            TokenTree::Ident(name) if name == "doc" => break,
+            TokenTree::Group(group) => found.extend(strings(group.stream())),
+            TokenTree::Literal(literal) => {
+                let text = literal.to_string();
+                found.extend(
+                    text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).map(str::to_owned),
+                );
+            }
+            _ => {}
+        }
+    }
+    found
 }
 
 /// The paragraphs of the comments, with the number of their first line. Lists have one for each item. Code and tables are
@@ -132,4 +171,10 @@ fn sentences_are_found() {
     assert_eq!(faults("What stands beside it"), ["begins with What", "\"beside\"", "\"stands\""]);
     assert_eq!(faults(&"word ".repeat(21)), ["21 words"]);
     assert!(faults("A plain sentence.").is_empty());
+}
+
+#[test]
+fn strings_are_found() {
+    let code = r#"/** "a" */ #[error("b {0}")] fn f() { warn!(quote = '"', "c"); }"#;
+    assert_eq!(strings(code.parse().expect("the text is Rust")), ["b {0}", "c"]);
 }

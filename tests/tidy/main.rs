@@ -2,12 +2,14 @@
 //! The table of module uses is also in docs/architecture.md.
 
 mod english;
-mod guard;
+mod names;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use decklog::bench::baseline::Baseline;
 
 /// The longest allowed file, in lines. Generated files are in the build directory and do not count.
 const MAX_LINES: usize = 500;
@@ -146,9 +148,9 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("src", &["\"etcdserver:"], &["src/client_error.rs"]),
     ("src", &["#[allow", "#![allow", "#[ignore", "should_panic"], &[]),
     ("tests", &["TODO", "FIXME", "#[allow", "#![allow", "#[ignore", "should_panic"], &["tests/tidy/main.rs"]),
-    // Each module has one path. The exception tests a module of a bench, because benches run no tests of their own.
+    // Each module has one path.
     ("src", &["#[path"], &[]),
-    ("tests", &["#[path"], &["tests/tidy/"]),
+    ("tests", &["#[path"], &["tests/tidy/main.rs"]),
     ("benches", &["#[path"], &[]),
     ("benches", &["TODO", "FIXME", "#[allow", "#![allow"], &[]),
 ];
@@ -157,8 +159,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
 fn modules_use_only_allowed_modules() {
     let mut used: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     // Test files may use any module.
-    let is_code = |file: &SourceFile| !file.name.ends_with("/tests.rs") && !file.name.contains("/tests/");
-    for file in rust_files("src").into_iter().filter(is_code) {
+    for file in rust_files("src").into_iter().filter(|file| !file.is_test()) {
         let module =
             Path::new(&file.name).iter().nth(1).map(|part| part.to_string_lossy().replace(".rs", ""));
         let module = module.expect("each file is below src");
@@ -339,6 +340,27 @@ fn known_bug_patches_apply() {
     assert!(applied.status.success(), "a patch does not apply: {}", String::from_utf8_lossy(&applied.stderr));
 }
 
+/// Without the baseline of x86-64, the gate would skip the guard.
+#[test]
+fn committed_baselines_are_complete() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/guard");
+    let files = fs::read_dir(folder)
+        .expect("benches/guard is readable")
+        .map(|entry| entry.expect("the entry is readable").path());
+    let files: Vec<_> =
+        files.filter(|path| path.extension().is_some_and(|extension| extension == "txt")).collect();
+    assert!(files.iter().any(|path| path.ends_with("x86_64.txt")), "x86_64.txt is missing: {files:?}");
+    for path in files {
+        let text = fs::read_to_string(&path).expect("the baseline is readable");
+        let baseline = Baseline::parse(&text).expect("the baseline is valid");
+        assert!(
+            baseline.counts.len() > 10 && !baseline.compiler.is_empty(),
+            "{} is incomplete",
+            path.display()
+        );
+    }
+}
+
 /// The cells of one column, in the table whose first column has this title.
 fn column<'a>(document: &'a str, title: &str, index: usize) -> impl Iterator<Item = &'a str> {
     let head = format!("| {title} |");
@@ -351,6 +373,13 @@ struct SourceFile {
     /// Relative to the project directory.
     name: String,
     text: String,
+}
+
+impl SourceFile {
+    /// Whether a file of `src` has only tests.
+    fn is_test(&self) -> bool {
+        self.name.ends_with("/tests.rs") || self.name.contains("/tests/")
+    }
 }
 
 /// Every Rust file below a directory of the project.

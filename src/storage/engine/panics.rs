@@ -43,7 +43,7 @@ pub(super) fn guarded<T>(path: &Path, call: impl FnOnce() -> T) -> Result<T, Err
     result.map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        let detail = format!("the engine gave up on it: {}", text.as_deref().unwrap_or("no reason given"));
+        let detail = format!("the storage engine panicked: {}", text.as_deref().unwrap_or("no reason given"));
         Error::Damaged { place: path.display().to_string(), detail }
     })
 }

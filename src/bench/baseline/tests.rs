@@ -1,9 +1,6 @@
-//! Tests how `benches/guard` compares instruction counts with a baseline. A bench cannot run tests of its own.
+//! The comparison of instruction counts with a baseline.
 
-#[path = "../../benches/guard/baseline.rs"]
-mod baseline;
-
-use baseline::{Baseline, Count, Verdict};
+use super::*;
 
 const FILE: &str =
     "# of the hot paths\ncompiler rustc 1.90.0 (of some day)\napply-put    1000\nrange        20\n";
@@ -84,25 +81,4 @@ fn an_invalid_baseline_is_refused() {
 fn huge_counts_do_not_overflow() {
     let huge = Baseline { compiler: String::new(), counts: counts_of(&[("a", u64::MAX / 2), ("b", 0)]) };
     assert_eq!(huge.compare(&counts_of(&[("a", u64::MAX), ("b", 1)])).failures, 2);
-}
-
-/// Without the baseline of x86-64, the gate would skip the guard.
-#[test]
-fn committed_baselines_are_complete() {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/guard");
-    let files = std::fs::read_dir(folder)
-        .expect("benches/guard is readable")
-        .map(|entry| entry.expect("the entry is readable").path());
-    let files: Vec<_> =
-        files.filter(|path| path.extension().is_some_and(|extension| extension == "txt")).collect();
-    assert!(files.iter().any(|path| path.ends_with("x86_64.txt")), "x86_64.txt is missing: {files:?}");
-    for path in files {
-        let text = std::fs::read_to_string(&path).expect("the baseline is readable");
-        let baseline = Baseline::parse(&text).expect("the baseline is valid");
-        assert!(
-            baseline.counts.len() > 10 && !baseline.compiler.is_empty(),
-            "{} is incomplete",
-            path.display()
-        );
-    }
 }

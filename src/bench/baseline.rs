@@ -1,4 +1,5 @@
-//! The committed counts, and their comparison with new ones. A pure module, which tests/tidy/guard.rs tests.
+//! The committed instruction counts of `benches/guard`, and their comparison with new ones. The module is in the
+//! library, because a bench cannot run tests of its own.
 
 use std::collections::BTreeMap;
 
@@ -137,3 +138,6 @@ fn judge(case: &str, before: u64, now: u64) -> (String, bool) {
         (line, false)
     }
 }
+
+#[cfg(test)]
+mod tests;
