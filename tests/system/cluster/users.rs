@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use decklog::bench::codec::Raw;
+use decklog::bench::codec::RawCodec;
 use decklog::wire::authpb::{Permission, UserAddOptions, permission::Type};
 use decklog::wire::etcdserverpb as pb;
 use futures_util::StreamExt;
@@ -122,9 +122,9 @@ async fn first_answer_text(endpoint: &Channel, token: &str, call: &Call) -> Stri
     let path = call.path.parse().expect("the path is valid");
     let message = tokio_stream::once(call.message.clone());
     let answer = if call.stays_open {
-        client.streaming(with_token(message.chain(tokio_stream::pending()), token), path, Raw).await
+        client.streaming(with_token(message.chain(tokio_stream::pending()), token), path, RawCodec).await
     } else {
-        client.streaming(with_token(message, token), path, Raw).await
+        client.streaming(with_token(message, token), path, RawCodec).await
     };
     let first = match answer {
         Ok(mut answers) => answers.get_mut().message().await,
