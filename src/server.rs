@@ -141,7 +141,7 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;
     }
-    let first = bootstrap::bootstrap(&config, &server_tls.peers).await?;
+    let first = bootstrap::new_identity(&config, &server_tls.peers).await?;
     let opened = open::open(&config, first, metrics, &server_tls.peers).await?;
     // After the first start, the flags do not say whether there are other members. So this is checked again here.
     if !opened.node.is_only_voter() {

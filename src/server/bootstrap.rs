@@ -24,7 +24,7 @@ const REJOIN_PAUSE: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// `FirstStart` when the cluster does not know this member, or knows that it had data before. `Removed`.
-pub async fn bootstrap(config: &Config, tls: &Tls) -> Result<Option<MemberIdentity>, Error> {
+pub async fn new_identity(config: &Config, tls: &Tls) -> Result<Option<MemberIdentity>, Error> {
     if datadir::is_initialised(&config.data_dir) {
         return Ok(None);
     }

@@ -110,7 +110,7 @@ pub fn listeners(config: &ListenConfig, server_tls: &ServerTls) -> Result<Vec<Se
 }
 
 fn unbound(address: BindAddress, all: &[BindAddress], source: io::Error) -> Error {
-    let stands_for = |other: &&BindAddress| match (other, &address) {
+    let includes_it = |other: &&BindAddress| match (other, &address) {
         (BindAddress::Tcp(other), BindAddress::Tcp(address)) => {
             other.port() == address.port() && other.ip().is_unspecified()
         }
@@ -118,7 +118,7 @@ fn unbound(address: BindAddress, all: &[BindAddress], source: io::Error) -> Erro
     };
     // Sockets are opened in this order, so only an earlier one can be in the way.
     let mut before = all.iter().take_while(|other| **other != address);
-    match before.find(stands_for).filter(|_| source.kind() == io::ErrorKind::AddrInUse) {
+    match before.find(includes_it).filter(|_| source.kind() == io::ErrorKind::AddrInUse) {
         Some(all) => Error::ListenTwice { address, all: all.clone() },
         None => Error::Listen { address, source },
     }
