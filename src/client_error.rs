@@ -2,9 +2,9 @@
 
 use tonic::{Code, Status};
 
-use crate::command::{AuthError, Rejection};
-use crate::consensus::ConsensusError;
-use crate::mvcc;
+use crate::pipeline::consensus::ConsensusError;
+use crate::state::command::{AuthError, Rejection};
+use crate::state::mvcc;
 
 /// The text for an unknown action. etcd has no error code for it.
 pub const UNKNOWN_METHOD: &str = "etcdserver: unknown method";

@@ -26,7 +26,7 @@ mod tls;
 mod url;
 mod values;
 
-use crate::ids::{ClusterId, MemberId};
+use crate::base::ids::{ClusterId, MemberId};
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
 use command_line::ParsedCommandLine;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};

@@ -6,104 +6,44 @@
 //!            +------------- read: barrier, then the Reader -------+
 //! ```
 //!
-//! The source lists the modules in reading order. A comment above each one keeps rustfmt from sorting them.
+//! The source lists the layers from top to bottom. Each uses only those below it. A comment above each one keeps
+//! rustfmt from sorting them.
 
-// == The way of a write, from the client to the store and the watchers ==
-
-// Connections, with TLS and without.
-pub mod net;
-// The way of a request from a socket to its service.
-pub mod front;
+// etcdctl, etcdutl and the other commands.
+mod tools;
 // The start, the stages and their threads.
 pub mod server;
-// The gRPC services.
-pub mod rpc;
+// The way of a request from a socket to its service.
+mod api;
+// Links to the other members, and the work of the leader.
+mod cluster;
+// Metrics and log lines.
+mod telemetry;
 // The table of errors that clients get.
 pub mod client_error;
-// The commands in the raft log, and their outcomes.
-pub mod command;
-// Raft and its log.
-pub mod consensus;
-// The order in which committed entries are applied, published and answered.
-pub mod turn;
-// The state machine, which carries out the commands.
-pub mod apply;
+// The stages of a write.
+mod pipeline;
 // The replicated state.
 pub mod state;
-// The multi-version key space: its index, its pairs, and reads.
-pub mod mvcc;
-// The stage that writes to the store, compacts and defragments.
-pub mod persist;
 // The files of the store and of the log.
 pub mod storage;
-// The delivery of changes to watchers.
-pub mod watch;
-
-// == The other replicated tables ==
-
-// Leases and their deadlines.
-pub mod lease;
-// Alarms that restrict requests.
-pub mod alarm;
-// Users, roles and tokens.
-pub mod auth;
-// The members of the cluster.
-pub mod members;
-
-// == The cluster ==
-
-// The work that only the leader does.
-pub mod leader;
-// Links to the other members.
-pub mod peers;
-// Snapshots for members that the log cannot bring up to date.
-pub mod snapshot;
-
-// == Around the server ==
-
+// Connections, with TLS and without.
+pub mod net;
 // Flags, variables and the configuration file.
 pub mod config;
-// The data directory and its identity.
-pub mod datadir;
-// Finding the first members of a cluster.
-pub mod discovery;
-// Jobs such as lease expiry and automatic compaction.
-pub mod background;
-// Metrics under etcd's names.
-pub mod metrics;
-// Log lines and their outputs.
-pub mod logging;
-// Panics, signals and limits of the process.
-pub mod process;
-
-// == The tools ==
-
-// `decklog snapshot`.
-pub mod backup;
-// etcd's database file, the format of saved snapshots.
-pub mod etcd_files;
-// `decklog inspect`.
-pub mod inspect;
-// `decklog health`.
-pub mod health;
-// `decklog bench`.
-pub mod bench;
-// Logging in to a server.
-pub mod login;
-// Output on the terminal.
-pub mod console;
-
-// == Small parts that every module may use ==
-
 // Protobuf messages and services.
 pub mod wire;
-// Types for ids, revisions and log positions.
-pub mod ids;
-// Version numbers.
-pub mod version;
-// The queue into the thread of a stage.
-pub mod inbox;
-// Replies from a stage to the tasks of a front-end thread.
-pub mod reply_queue;
-// How long work gives way to requests.
-pub mod yielding;
+// Small parts that every module may use.
+mod base;
+
+// The public paths of the modules within layers. Code in this crate names the layer.
+pub use api::{front, rpc};
+pub use base::{ids, inbox, reply_queue, version, yielding};
+pub use cluster::{background, discovery, leader, peers};
+pub use net::login;
+pub use pipeline::{apply, consensus, persist, watch};
+pub use server::{process, turn};
+pub use state::{alarm, auth, command, etcd_files, lease, members, mvcc, snapshot};
+pub use storage::datadir;
+pub use telemetry::{logging, metrics};
+pub use tools::{backup, bench, console, health, inspect};

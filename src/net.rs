@@ -2,6 +2,7 @@
 
 mod dial;
 mod listen;
+pub mod login;
 mod shared;
 mod socket;
 mod stream;

@@ -8,6 +8,7 @@ mod consensus_thread;
 mod front_threads;
 mod open;
 mod peer_thread;
+pub mod process;
 mod restore;
 mod restore_store;
 mod save_members;
@@ -15,19 +16,22 @@ mod stages;
 mod stop;
 mod thread_runtime;
 mod tuning;
+pub mod turn;
 
 use std::io;
 use std::sync::Arc;
 
-use crate::auth::Tokens;
-use crate::auth::jwt::{self, Jwt};
+use crate::api::front::connection_limits::ConnectionLimits;
+use crate::api::front::startup_probes::StartupProbes;
+use crate::base::ids::LogIndex;
+use crate::cluster::discovery;
 use crate::config::{BindAddress, Config, TokenConfig, UrlError};
-use crate::front::connection_limits::ConnectionLimits;
-use crate::front::startup_probes::StartupProbes;
-use crate::ids::LogIndex;
-use crate::metrics::Metrics;
 use crate::net::{self, Tls};
-use crate::{datadir, discovery, mvcc, storage};
+use crate::state::auth::Tokens;
+use crate::state::auth::jwt::{self, Jwt};
+use crate::state::mvcc;
+use crate::storage::{self, datadir};
+use crate::telemetry::metrics::Metrics;
 
 use open::ServerTls;
 pub use open::bootstrap;
@@ -60,7 +64,7 @@ pub enum Error {
     #[error("cannot read the key space: {0}")]
     Keyspace(#[from] mvcc::Error),
     #[error("cannot start consensus: {0}")]
-    Consensus(#[from] crate::consensus::Error),
+    Consensus(#[from] crate::pipeline::consensus::Error),
     #[error(transparent)]
     Url(#[from] UrlError),
     #[error(transparent)]
@@ -90,9 +94,9 @@ pub enum Error {
         "member {:x}: the member has been permanently removed from the cluster; to come back, empty its data directory \
          and start it with --rejoin", .0.0
     )]
-    Removed(crate::ids::MemberId),
+    Removed(crate::base::ids::MemberId),
     #[error("not ready: {0}")]
-    NotReady(crate::consensus::ConsensusError),
+    NotReady(crate::pipeline::consensus::ConsensusError),
 }
 
 impl Error {

@@ -1,12 +1,21 @@
 //! The replicated state, which is the same on every member: the key space and the small tables.
 
+pub mod alarm;
+pub mod auth;
+pub mod command;
+pub mod etcd_files;
+pub mod lease;
+pub mod members;
+pub mod mvcc;
+pub mod snapshot;
+
 use std::sync::Arc;
 
-use crate::alarm::Alarms;
-use crate::auth::Auth;
-use crate::lease::Leases;
-use crate::members::{Members, Membership};
-use crate::mvcc::{Error, Keyspace, RecoveredKeyspace};
+use crate::state::alarm::Alarms;
+use crate::state::auth::Auth;
+use crate::state::lease::Leases;
+use crate::state::members::{Members, Membership};
+use crate::state::mvcc::{Error, Keyspace, RecoveredKeyspace};
 use crate::storage::{self, Store, TableWrite};
 
 /// The small tables. Only `apply` changes them. Cheap to clone; all clones share one state.

@@ -7,6 +7,7 @@
 mod access;
 mod blocks;
 pub mod checksum;
+pub mod datadir;
 pub mod disk;
 mod engine;
 mod memory;
@@ -26,7 +27,7 @@ pub use engine::panics_are_caught_here;
 pub use memory::MemoryStore;
 pub use store::{DiskStore, DiskStoreOptions};
 
-use crate::ids::{FullRevision, LogPosition, Revision};
+use crate::base::ids::{FullRevision, LogPosition, Revision};
 
 /// An I/O error or damaged data. Missing data is no error: methods return an `Option`.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! The texts of `--help` and `--version`. The help and docs/flags.md are generated from the table of flags.
 
 use super::flags::{FlagEffect, GROUPS};
-use crate::version::{DECKLOG_VERSION, ETCD_VERSION};
+use crate::base::version::{DECKLOG_VERSION, ETCD_VERSION};
 
 /// Four lines, as `etcd --version` prints them. Scripts read the first.
 pub fn version() -> String {

@@ -3,7 +3,7 @@
 use sha1::{Digest, Sha1};
 
 use super::Url;
-use crate::ids::{ClusterId, MemberId};
+use crate::base::ids::{ClusterId, MemberId};
 
 /// The first 8 bytes of SHA-1 over the sorted peer URLs and the cluster's token.
 pub fn member(peer_urls: &[Url], token: &str) -> MemberId {

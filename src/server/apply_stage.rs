@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use crate::apply::Applier;
-use crate::command::{self, CommandResult};
-use crate::consensus::{Committed, CommittedEntry, Handle, Install, Progress};
-use crate::datadir::Format;
-use crate::inbox::{Receiver, WaitResult};
-use crate::metrics::Metrics;
-use crate::peers::Peers;
-use crate::persist::Mailbox;
-use crate::reply_queue::Outbox;
-use crate::snapshot::SnapshotSource;
-use crate::turn::{ApplyTurn, Error};
-use crate::watch::HubInput;
+use crate::base::inbox::{Receiver, WaitResult};
+use crate::base::reply_queue::Outbox;
+use crate::cluster::peers::Peers;
+use crate::pipeline::apply::Applier;
+use crate::pipeline::consensus::{Committed, CommittedEntry, Handle, Install, Progress};
+use crate::pipeline::persist::Mailbox;
+use crate::pipeline::watch::HubInput;
+use crate::server::turn::{ApplyTurn, Error};
+use crate::state::command::{self, CommandResult};
+use crate::state::snapshot::SnapshotSource;
+use crate::storage::datadir::Format;
+use crate::telemetry::metrics::Metrics;
 
 pub use alarm_log::AlarmLog;
 

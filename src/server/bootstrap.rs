@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::Error;
-use crate::command::MemberChange;
+use crate::base::ids::MemberId;
+use crate::cluster::peers::{self, KnownCluster};
 use crate::config::{self, Config, InitialMember, MemberConfig, Url};
-use crate::datadir::{self, Incarnation, MemberIdentity};
-use crate::ids::MemberId;
 use crate::net::Tls;
-use crate::peers::{self, KnownCluster};
+use crate::state::command::MemberChange;
+use crate::storage::datadir::{self, Incarnation, MemberIdentity};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 

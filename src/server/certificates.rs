@@ -7,8 +7,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::open::ServerTls;
-use crate::metrics::Metrics;
 use crate::net::Tls;
+use crate::telemetry::metrics::Metrics;
 
 /// How often the files are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,7 +5,7 @@ use std::io;
 use tokio::runtime::{Builder, Handle};
 
 use super::thread_runtime::ThreadRuntime;
-use crate::consensus::{Error, Loop};
+use crate::pipeline::consensus::{Error, Loop};
 
 /// The consensus loop, before and after it runs.
 pub struct ConsensusThread {

@@ -9,9 +9,9 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
 use super::thread_runtime::ThreadRuntime;
-use crate::front::connection_limits::ConnectionLimits;
-use crate::front::dispatch::Dispatcher;
-use crate::front::listener::{self, ConnectionOptions, ServiceListener, Workers};
+use crate::api::front::connection_limits::ConnectionLimits;
+use crate::api::front::dispatch::Dispatcher;
+use crate::api::front::listener::{self, ConnectionOptions, ServiceListener, Workers};
 
 /// The thread's runtime, before the thread starts.
 pub struct PeerThread(ThreadRuntime);

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use super::Error;
 use super::bootstrap::new_incarnation;
 use super::open::{importer_at, membership_of};
+use crate::base::ids::{LogIndex, LogPosition};
 use crate::config::Config;
-use crate::consensus::{self, BEGINNING};
-use crate::datadir::{self, MemberIdentity, Places};
-use crate::ids::{LogIndex, LogPosition};
-use crate::members::Membership;
-use crate::snapshot::{IncomingSnapshot, ReceivedSnapshot};
+use crate::pipeline::consensus::{self, BEGINNING};
+use crate::state::members::Membership;
+use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot};
+use crate::storage::datadir::{self, MemberIdentity, Places};
 use crate::storage::disk::RealDisk;
 use crate::storage::wal::{Owner, Wal, WalOptions};
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use super::Error;
 use super::open::{OpenedLog, snapshot_importer};
+use crate::base::ids::MemberId;
+use crate::cluster::peers::{self, FetchError, KnownCluster, SnapshotFetch};
 use crate::config::InitialMember;
-use crate::consensus::{self, NeededSnapshot};
-use crate::ids::MemberId;
 use crate::net::Tls;
-use crate::peers::{self, FetchError, KnownCluster, SnapshotFetch};
-use crate::snapshot::{self, Importer, ReceivedSnapshot};
+use crate::pipeline::consensus::{self, NeededSnapshot};
+use crate::state::snapshot::{self, Importer, ReceivedSnapshot};
 use crate::storage;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);

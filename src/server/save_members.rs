@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 use super::bootstrap::to_initial_member;
-use crate::datadir::KnownMembers;
-use crate::members::{Members, Membership};
+use crate::state::members::{Members, Membership};
+use crate::storage::datadir::KnownMembers;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

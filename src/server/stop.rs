@@ -10,13 +10,13 @@ use tokio::task::JoinSet;
 
 use super::Error;
 use super::bootstrap::already_bootstrapped;
-use crate::background;
-use crate::consensus::{Handle, Stopper};
-use crate::datadir::DataDir;
-use crate::front::in_flight::InFlight;
-use crate::lease::Leases;
-use crate::members::Members;
-use crate::persist::Mailbox;
+use crate::api::front::in_flight::InFlight;
+use crate::cluster::background;
+use crate::pipeline::consensus::{Handle, Stopper};
+use crate::pipeline::persist::Mailbox;
+use crate::state::lease::Leases;
+use crate::state::members::Members;
+use crate::storage::datadir::DataDir;
 
 /// How long open requests may take to finish.
 const REQUEST_GRACE: Duration = Duration::from_secs(5);
@@ -83,7 +83,7 @@ impl RunningServer {
         &self.front.addresses
     }
 
-    pub fn member(&self) -> crate::ids::MemberId {
+    pub fn member(&self) -> crate::base::ids::MemberId {
         self.data_dir.member()
     }
 

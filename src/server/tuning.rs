@@ -1,10 +1,10 @@
 //! The options of the stages, taken from the configuration.
 
 use crate::config::Config;
-use crate::consensus::LoopOptions;
-use crate::metrics::Metrics;
-use crate::persist::{PersistMetrics, PersistOptions};
-use crate::watch::{HubLimits, HubOptions};
+use crate::pipeline::consensus::LoopOptions;
+use crate::pipeline::persist::{PersistMetrics, PersistOptions};
+use crate::pipeline::watch::{HubLimits, HubOptions};
+use crate::telemetry::metrics::Metrics;
 
 pub fn hub_options(config: &Config) -> HubOptions {
     HubOptions { progress_interval: config.progress_notify_interval, limits: HubLimits::DEFAULT }

@@ -24,8 +24,8 @@ use bytes::Bytes;
 use parking_lot::{RwLock, RwLockWriteGuard};
 
 use super::{Error, StoredChange, VisitChange, VisitRow};
-use crate::ids::FullRevision;
-use crate::yielding;
+use crate::base::ids::FullRevision;
+use crate::base::yielding;
 pub use batch::{BlockChanges, NewBlock, OpenBlock, WrittenBlocks};
 pub use cache::BlockIndex;
 use cache::{BlockCache, IndexedBlock};

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::disk::Fault;
 use super::{Error, Sizes, Store, StoreBatch, StoredChange, Table, change_size, row_size};
-use crate::ids::{FullRevision, LogPosition, Revision};
+use crate::base::ids::{FullRevision, LogPosition, Revision};
 
 #[derive(Clone, Default)]
 struct Contents {

@@ -24,7 +24,7 @@ use super::blocks::{BlockChanges, BlockRows, Blocks, CompactedSlice, OpenBlock};
 use super::engine::{AppliedRow, BallastShare, Engine};
 use super::row_batch::RowBatch;
 use super::{Error, Sizes, Store, StoreBatch, StoredChange, Table, VisitPair, VisitRow, change_size};
-use crate::ids::{FullRevision, LogPosition, Revision};
+use crate::base::ids::{FullRevision, LogPosition, Revision};
 use commit::{StoreWriter, WriteState};
 
 /// A slice of a compaction ends after this many bytes of revisions.

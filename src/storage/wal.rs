@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use super::Error;
 use super::disk::Disk;
-use crate::ids::{ClusterId, LogIndex, LogPosition, MemberId};
+use crate::base::ids::{ClusterId, LogIndex, LogPosition, MemberId};
 use record::{HEADER_BYTES, RecordPosition};
 
 pub use recovery::{InspectedRecord, inspect};

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::etcdserverpb::{ResponseHeader, WatchResponse};
 use super::{EncodedEvent, PREFIX_BYTES};
-use crate::ids::Revision;
+use crate::base::ids::Revision;
 
 /// A piece of this size takes no more messages.
 const FULL_BYTES: usize = 48 << 10;

@@ -1,5 +1,5 @@
 //! Idle, half-closed and dead connections, and the addresses of listeners. Timeouts of a minute and more are tested in
-//! `src/front/connection/tests.rs`, where the clock is paused.
+//! `src/api/front/connection/tests.rs`, where the clock is paused.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -1,10 +1,9 @@
 //! Rules that neither the compiler nor clippy checks: module uses, file lengths, banned words.
-//! The table of module uses is also in docs/architecture.md.
 
 mod english;
+mod modules;
 mod names;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,98 +15,6 @@ const MAX_LINES: usize = 500;
 
 /// Files that may be longer, each with the reason.
 const LENGTH_EXCEPTIONS: &[(&str, &str)] = &[];
-
-/// Modules that all others may use. They use only each other.
-const COMMON: [&str; 8] = ["console", "reply_queue", "yielding", "ids", "inbox", "login", "version", "wire"];
-
-/// Each module with the modules that it may use. Data flows one way: rpc, consensus, apply, mvcc, watch.
-const ALLOWED_USES: &[(&str, &[&str])] = &[
-    ("alarm", &["storage"]),
-    ("apply", &["auth", "command", "lease", "mvcc", "snapshot", "state", "storage"]),
-    ("auth", &["command", "config", "lease", "net", "storage"]),
-    ("background", &["auth", "command", "config", "consensus", "lease", "metrics", "mvcc"]),
-    ("backup", &["config", "etcd_files", "net", "server", "storage"]),
-    ("bench", &["net"]),
-    ("client_error", &["command", "consensus", "mvcc"]),
-    ("command", &["mvcc"]),
-    ("config", &[]),
-    ("consensus", &["command", "members", "snapshot", "storage"]),
-    ("datadir", &["config", "storage"]),
-    ("discovery", &["config", "net"]),
-    ("etcd_files", &["alarm", "auth", "lease", "members", "mvcc", "snapshot", "storage"]),
-    ("front", &["alarm", "client_error", "consensus", "members", "metrics", "mvcc", "net", "peers", "rpc"]),
-    ("health", &["config", "net"]),
-    ("inspect", &["command", "datadir", "mvcc", "storage"]),
-    ("leader", &["client_error", "command", "config", "consensus", "lease", "members", "metrics"]),
-    ("lease", &["command", "mvcc", "storage"]),
-    ("logging", &["config"]),
-    ("members", &["command", "storage"]),
-    ("metrics", &["alarm", "auth", "consensus", "logging", "mvcc", "watch"]),
-    ("mvcc", &["storage"]),
-    ("net", &["config"]),
-    (
-        "peers",
-        &["command", "consensus", "datadir", "leader", "members", "metrics", "net", "snapshot", "state"],
-    ),
-    ("persist", &["consensus", "mvcc", "snapshot", "storage"]),
-    ("process", &["storage"]),
-    (
-        "rpc",
-        &[
-            "alarm",
-            "auth",
-            "client_error",
-            "command",
-            "config",
-            "consensus",
-            "etcd_files",
-            "leader",
-            "lease",
-            "members",
-            "metrics",
-            "mvcc",
-            "net",
-            "peers",
-            "persist",
-            "snapshot",
-            "watch",
-        ],
-    ),
-    (
-        "server",
-        &[
-            "alarm",
-            "apply",
-            "auth",
-            "background",
-            "command",
-            "config",
-            "consensus",
-            "datadir",
-            "discovery",
-            "front",
-            "leader",
-            "lease",
-            "members",
-            "metrics",
-            "mvcc",
-            "net",
-            "peers",
-            "persist",
-            "rpc",
-            "snapshot",
-            "state",
-            "storage",
-            "turn",
-            "watch",
-        ],
-    ),
-    ("snapshot", &["datadir", "members", "mvcc", "state", "storage"]),
-    ("state", &["alarm", "auth", "lease", "members", "mvcc", "storage"]),
-    ("storage", &[]),
-    ("turn", &["apply", "command", "consensus", "datadir", "metrics", "mvcc", "persist", "watch"]),
-    ("watch", &["mvcc"]),
-];
 
 /// A directory, words that its Rust files must not contain, and the exceptions.
 const BANNED: &[(&str, &[&str], &[&str])] = &[
@@ -129,18 +36,18 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
         &[
             "src/storage.rs",
             "src/storage/",
-            "src/datadir.rs",
-            "src/datadir/",
+            "src/storage/datadir.rs",
+            "src/storage/datadir/",
             "src/config/file.rs",
             "src/config/help.rs",
-            "src/logging/output.rs",
-            "src/inspect.rs",
-            "src/backup.rs",
-            "src/etcd_files/",
+            "src/telemetry/logging/output.rs",
+            "src/tools/inspect.rs",
+            "src/tools/backup.rs",
+            "src/state/etcd_files/",
             "src/server/restore.rs",
-            "src/metrics/sample/process.rs",
-            "src/bench/cpu.rs",
-            "src/auth/jwt/tests.rs",
+            "src/telemetry/metrics/sample/process.rs",
+            "src/tools/bench/cpu.rs",
+            "src/state/auth/jwt/tests.rs",
             "src/net/tls.rs",
             "src/net/tls/files.rs",
             "src/net/tls/self_signed.rs",
@@ -156,47 +63,6 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("benches", &["#[path"], &[]),
     ("benches", &["TODO", "FIXME", "#[allow", "#![allow"], &[]),
 ];
-
-#[test]
-fn modules_use_only_allowed_modules() {
-    let mut used: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    // Test files may use any module.
-    for file in rust_files("src").into_iter().filter(|file| !file.is_test()) {
-        let module =
-            Path::new(&file.name).iter().nth(1).map(|part| part.to_string_lossy().replace(".rs", ""));
-        let module = module.expect("each file is below src");
-        let uses = used.entry(module.clone()).or_default();
-        uses.extend(used_modules(&file.text).into_iter().filter(|path| *path != module));
-    }
-    let mut wrong = Vec::new();
-    for (module, uses) in used.iter().filter(|(module, _)| !["lib", "main"].contains(&module.as_str())) {
-        let is_common = COMMON.contains(&module.as_str());
-        let row = ALLOWED_USES.iter().find(|(name, _)| name == module).map(|(_, allowed_uses)| *allowed_uses);
-        let Some(allowed_uses) = row.or(is_common.then_some(&[][..])) else {
-            wrong.push(format!("{module} is not in ALLOWED_USES"));
-            continue;
-        };
-        let is_allowed =
-            |name: &&String| allowed_uses.contains(&name.as_str()) || COMMON.contains(&name.as_str());
-        wrong
-            .extend(uses.iter().filter(|name| !is_allowed(name)).map(|name| format!("{module} uses {name}")));
-        let unused = allowed_uses.iter().filter(|name| !uses.contains(**name));
-        wrong.extend(unused.map(|name| format!("{module} no longer uses {name}")));
-    }
-    assert!(wrong.is_empty(), "module uses differ from ALLOWED_USES: {wrong:#?}");
-}
-
-#[test]
-fn module_uses_have_no_cycle() {
-    let mut left: BTreeMap<&str, &[&str]> = ALLOWED_USES.iter().copied().collect();
-    while !left.is_empty() {
-        let free = |allowed_uses: &[&str]| allowed_uses.iter().all(|name| !left.contains_key(name));
-        let lowest: Vec<_> =
-            left.iter().filter(|(_, allowed_uses)| free(allowed_uses)).map(|(name, _)| *name).collect();
-        assert!(!lowest.is_empty(), "these modules use each other in a cycle: {:?}", left.keys());
-        left.retain(|name, _| !lowest.contains(name));
-    }
-}
 
 /// With several packages, `cargo install --git URL` needs a package name.
 #[test]
@@ -406,42 +272,6 @@ fn rust_files(folder: &str) -> Vec<SourceFile> {
     }
     assert!(!files.is_empty(), "{folder} has no Rust files");
     files
-}
-
-/// Modules that a file names with `crate::`, alone or in a group.
-fn used_modules(text: &str) -> BTreeSet<String> {
-    let code: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-    let mut found = BTreeSet::new();
-    for (index, _) in code.match_indices("crate::") {
-        let rest = &code[index + "crate::".len()..];
-        match rest.strip_prefix('{') {
-            Some(group) => found.extend(group_members(group)),
-            None => drop(found.insert(word(rest))),
-        }
-    }
-    // Items that lib.rs exports begin with a capital letter and are no modules.
-    found.retain(|name| name.starts_with(|first: char| first.is_ascii_lowercase()));
-    found
-}
-
-/// The first word of each item, up to the brace that closes the group.
-fn group_members(group: &str) -> Vec<String> {
-    let (mut members, mut depth, mut start) = (Vec::new(), 0_usize, 0);
-    for (index, letter) in group.char_indices() {
-        match letter {
-            '{' => depth += 1,
-            '}' if depth > 0 => depth -= 1,
-            ',' | '}' if depth == 0 => {
-                members.push(word(group[start..index].trim()));
-                start = index + 1;
-                if letter == '}' {
-                    break;
-                }
-            }
-            _ => {}
-        }
-    }
-    members
 }
 
 fn word(text: &str) -> String {

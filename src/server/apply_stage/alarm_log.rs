@@ -1,8 +1,8 @@
 //! Logs which alarms are raised and which are over, with the size of the store and the quota. Each member logs the
 //! alarms of all members.
 
-use crate::alarm::Alarms;
-use crate::mvcc::Reader;
+use crate::state::alarm::Alarms;
+use crate::state::mvcc::Reader;
 use crate::wire::etcdserverpb::{AlarmMember, AlarmType};
 
 /// The active alarms, and those already logged.

@@ -2,12 +2,12 @@
 //! the store holds.
 
 use super::{OpenedLog, OpenedStore};
-use crate::consensus;
-use crate::datadir::{self, DataDir};
-use crate::ids::LogIndex;
-use crate::members::Membership;
+use crate::base::ids::LogIndex;
+use crate::pipeline::consensus;
 use crate::server::Error;
 use crate::server::bootstrap::new_incarnation;
+use crate::state::members::Membership;
+use crate::storage::datadir::{self, DataDir};
 use crate::storage::wal::HardState;
 use crate::storage::{DiskStore, DiskStoreOptions, Store};
 

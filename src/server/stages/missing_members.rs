@@ -6,10 +6,10 @@ use tokio::time::MissedTickBehavior;
 
 use super::super::open::membership_of;
 use super::Stages;
+use crate::base::ids::MemberId;
 use crate::config::InitialMember;
-use crate::consensus::Handle;
-use crate::ids::MemberId;
-use crate::members::Members;
+use crate::pipeline::consensus::Handle;
+use crate::state::members::Members;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before the first line. It doubles after each line.

@@ -5,11 +5,11 @@ use super::super::Error;
 use super::super::bootstrap::already_bootstrapped;
 use super::super::stop::StageEnd;
 use super::Stages;
-use crate::command::Kind;
+use crate::base::ids::MemberId;
 use crate::config::Config;
-use crate::consensus::{ConsensusError, Handle};
-use crate::ids::MemberId;
-use crate::members::Members;
+use crate::pipeline::consensus::{ConsensusError, Handle};
+use crate::state::command::Kind;
+use crate::state::members::Members;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 

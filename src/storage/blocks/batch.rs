@@ -11,7 +11,7 @@ use super::cache::{BlockIndex, IndexEntry};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
 use super::{Blocks, outline};
-use crate::ids::FullRevision;
+use crate::base::ids::FullRevision;
 
 /// Smaller blocks are stored in rows.
 pub(super) const MIN_BYTES_IN_FILE: usize = 8 << 10;

@@ -16,7 +16,7 @@ use super::super::checksum::{self, CHECKSUM_BYTES};
 use super::super::{Error, OutlinedChange, PairSlice, StoredChange};
 use super::cache::MemoryCharge;
 use super::files::Extent;
-use crate::ids::{FullRevision, Revision};
+use crate::base::ids::{FullRevision, Revision};
 
 /// A block of this size is full. The change that fills it usually brings it to just below 16 KiB. For a little more,
 /// the allocator would use 20 KiB. With smaller blocks, single reads are cheaper. Ranges of keys that were written in

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::block::{BLOCK_BYTES, Block, EvictionReason};
 use super::rows::BlockLocation;
-use crate::ids::FullRevision;
+use crate::base::ids::FullRevision;
 
 /// Index entries to examine while the index is locked.
 const MAX_EXAMINED: usize = 512;

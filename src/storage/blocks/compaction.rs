@@ -8,8 +8,8 @@ use super::Blocks;
 use super::batch::{BlockChanges, MIN_BYTES_IN_FILE, NewBlock};
 use super::block::{BLOCK_BYTES, Block, BlockEntry};
 use super::rows::BlockLocation;
-use crate::ids::FullRevision;
-use crate::yielding;
+use crate::base::ids::FullRevision;
+use crate::base::yielding;
 
 /// A compaction merges smaller blocks with their neighbours.
 const SMALL_BLOCK_BYTES: usize = BLOCK_BYTES / 2;

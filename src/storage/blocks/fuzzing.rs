@@ -8,7 +8,7 @@ use super::block::{self, Block, BlockEntry};
 use super::files::Extent;
 use super::outline;
 use super::rows::{self, BlockLocation};
-use crate::ids::{FullRevision, Revision};
+use crate::base::ids::{FullRevision, Revision};
 
 const EXTENT: Extent = Extent { file: 1, start: 4096, length: 100 };
 

@@ -12,7 +12,7 @@ use super::block::{Block, BlockEntry, Pair};
 use super::cache::{BlockRef, IndexedBlock, MAX_UNCOUNTED_REFS};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
-use crate::ids::FullRevision;
+use crate::base::ids::FullRevision;
 
 /// Limit for adjacent blocks that are read at once.
 const MAX_ADJACENT_BYTES: u32 = 256 << 10;

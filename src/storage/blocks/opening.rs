@@ -8,8 +8,8 @@ use super::cache::{BlockIndex, IndexEntry};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
 use super::{Blocks, outline};
-use crate::ids::FullRevision;
-use crate::yielding;
+use crate::base::ids::FullRevision;
+use crate::base::yielding;
 
 /// Bytes of blocks to verify per call.
 const MAX_VERIFIED_BYTES: usize = 1 << 20;

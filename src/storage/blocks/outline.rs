@@ -12,7 +12,7 @@ use bytes::{Buf, BufMut, Bytes};
 use super::super::{Error, OutlinedChange};
 use super::block::{self, Block, BlockEntry};
 use super::files::Extent;
-use crate::ids::FullRevision;
+use crate::base::ids::FullRevision;
 use crate::wire::without_value;
 
 const EXTENT_BYTES: usize = 12;

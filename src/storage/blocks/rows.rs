@@ -5,7 +5,7 @@ use bytes::{Buf, BufMut};
 use super::super::Error;
 use super::super::checksum::{self, CHECKSUM_BYTES};
 use super::files::Extent;
-use crate::ids::{FullRevision, Revision};
+use crate::base::ids::{FullRevision, Revision};
 
 /// The first byte of the keys.
 pub(super) const PREFIX: &[u8] = b"b";

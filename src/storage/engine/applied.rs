@@ -4,7 +4,7 @@
 use bytes::{Buf, BufMut};
 
 use super::super::{Error, checksum};
-use crate::ids::{LogIndex, LogPosition, Term};
+use crate::base::ids::{LogIndex, LogPosition, Term};
 
 /// Value of the row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use super::database::{Database, LiveDatabase, make_durable, of_sled};
 use super::disk_space::{self, BallastShare, with_ballast};
 use super::manifest::{database, write_manifest};
 use super::retired::RetiredDatabase;
-use crate::yielding;
+use crate::base::yielding;
 
 /// Overhead of a row in a slice, in addition to its key and value.
 const ROW_BYTES: u64 = 32;

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::manifest::{manifest, parse_manifest};
 use super::*;
-use crate::ids::{LogIndex, LogPosition, Term};
+use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::storage::checksum;
 
 /// Closes the database like a reopening that found too little space.

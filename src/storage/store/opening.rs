@@ -12,7 +12,7 @@ use super::super::engine::Engine;
 use super::super::{Error, VisitChange};
 use super::commit::{StoreWriter, WriteState};
 use super::{DiskStore, DiskStoreOptions};
-use crate::ids::LogPosition;
+use crate::base::ids::LogPosition;
 
 impl DiskStore {
     /// Opens the store in a directory. A missing directory is created.

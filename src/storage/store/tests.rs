@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use rustix::fs::{FlockOperation, flock};
 
 use super::*;
-use crate::ids::{LogIndex, Term};
+use crate::base::ids::{LogIndex, Term};
 use crate::storage::blocks::tests::{self as blocks, change};
 use crate::storage::engine::tests::{close, is_opening};
 use crate::storage::{MemoryStore, PairSlice, TableWrite};

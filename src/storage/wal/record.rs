@@ -18,7 +18,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::super::checksum;
 use super::{HardState, Owner, WalEntry};
-use crate::ids::{ClusterId, MemberId};
+use crate::base::ids::{ClusterId, MemberId};
 
 pub(super) const HEADER_BYTES: usize = 16;
 /// The length field of the mark at the end of a segment. The next segment continues the log. No payload has this

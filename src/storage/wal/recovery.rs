@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::record::{self, DecodedRecord, RecordPosition};
 use super::{HardState, Owner, Segment, Spare, WalContent, WalEntry, segment_name};
-use crate::ids::{LogIndex, LogPosition, Term};
+use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::storage::Error;
 use crate::storage::disk::Disk;
 

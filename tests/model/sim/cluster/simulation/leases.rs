@@ -224,7 +224,7 @@ impl Simulation {
         self.run_machine(index);
     }
 
-    /// Like `lead` of `src/leader.rs`.
+    /// Like `lead` of `src/cluster/leader.rs`.
     fn lead(&mut self, index: usize) -> bool {
         let clock = self.clock(index);
         let Some(process) = &self.machines[index].process else { return false };
@@ -324,7 +324,7 @@ impl Simulation {
         Some(renewal)
     }
 
-    /// Like the first half of `renew_leases` in `src/leader.rs`.
+    /// Like the first half of `renew_leases` in `src/cluster/leader.rs`.
     fn restart_lease(&mut self, index: usize, id: i64, starts: u64, term: u64) -> Option<Stage> {
         let is_leader = self.machines[index].process.as_ref()?.node.is_leader();
         let (leads, clock) = (is_leader && self.lead(index), self.clock(index));

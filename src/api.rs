@@ -1,0 +1,4 @@
+//! What clients call. `front` brings a request from its socket to a service of `rpc`.
+
+pub mod front;
+pub mod rpc;

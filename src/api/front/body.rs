@@ -1,0 +1,500 @@
+//! Request and response bodies. They count gRPC messages by their length prefixes, and limit their size.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderValue};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use prometheus::IntCounter;
+use tonic::{Code, Status};
+
+use super::dispatch::{Call, Cancellation, Compressed, Decompressed};
+use super::gateway::{JsonLines, JsonRequests};
+use super::streamed_body;
+use crate::wire::{PREFIX_BYTES, Reply};
+
+/// Counts of the messages that begin in a chunk of a body. Sizes do not include the prefix.
+#[derive(Default)]
+struct MessageCounts {
+    messages: u64,
+    bytes: u64,
+    largest: usize,
+    /// The highest compression flag of these messages. 0 is uncompressed.
+    format: u8,
+}
+
+/// Finds the messages in a body that arrives in chunks of any size.
+#[derive(Default)]
+struct Framing {
+    prefix: [u8; PREFIX_BYTES],
+    have: usize,
+    left: usize,
+}
+
+impl Framing {
+    /// Scans a chunk, and counts the messages that begin in it.
+    fn pass(&mut self, mut data: &[u8]) -> MessageCounts {
+        let mut counts = MessageCounts::default();
+        while !data.is_empty() {
+            if self.left > 0 {
+                let skip = self.left.min(data.len());
+                self.left -= skip;
+                data = &data[skip..];
+                continue;
+            }
+            let take = (PREFIX_BYTES - self.have).min(data.len());
+            self.prefix[self.have..self.have + take].copy_from_slice(&data[..take]);
+            self.have += take;
+            data = &data[take..];
+            if self.have == PREFIX_BYTES {
+                let [format, length @ ..] = self.prefix;
+                self.left = u32::from_be_bytes(length) as usize;
+                self.have = 0;
+                counts.messages += 1;
+                counts.bytes += self.left as u64;
+                counts.largest = counts.largest.max(self.left);
+                counts.format = counts.format.max(format);
+            }
+        }
+        counts
+    }
+}
+
+/// A request's body. A message above the limit is refused with the error of Go's gRPC.
+pub struct RequestBody {
+    inner: RequestMessages,
+    framing: Framing,
+    max_message_bytes: usize,
+    messages: IntCounter,
+    bytes: IntCounter,
+    /// Only for streams: closes the body when the call is cancelled, even if the client would send more.
+    cancellation: Option<Cancellation>,
+}
+
+/// The origin of a request's body.
+pub enum RequestSource {
+    Client(Incoming),
+    /// One framed message from the gateway.
+    Single(Option<Bytes>),
+    /// A stream of JSON messages from the gateway.
+    Json(Box<JsonRequests>),
+}
+
+impl Body for RequestSource {
+    type Data = Bytes;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        match self.get_mut() {
+            Self::Client(incoming) => Pin::new(incoming).poll_frame(context).map_err(Into::into),
+            Self::Single(message) => Poll::Ready(message.take().map(|message| Ok(Frame::data(message)))),
+            Self::Json(messages) => {
+                messages.poll_next(context).map(|next| next.map(|next| Ok(Frame::data(next?))))
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Client(incoming) => incoming.is_end_stream(),
+            Self::Single(message) => message.is_none(),
+            Self::Json(_) => false,
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Client(incoming) => incoming.size_hint(),
+            Self::Single(_) | Self::Json(_) => SizeHint::default(),
+        }
+    }
+}
+
+/// The messages of a request.
+pub enum RequestMessages {
+    Plain(RequestSource),
+    Compressed(Box<Decompressed>),
+}
+
+impl RequestMessages {
+    pub fn new(inner: RequestSource, is_compressed: bool, max_message_bytes: usize) -> Self {
+        if is_compressed {
+            Self::Compressed(Box::new(Decompressed::new(inner, max_message_bytes)))
+        } else {
+            Self::Plain(inner)
+        }
+    }
+}
+
+impl RequestBody {
+    pub fn new(
+        inner: RequestMessages,
+        call: &Call,
+        max_message_bytes: usize,
+        cancellation: Option<Cancellation>,
+    ) -> Self {
+        Self {
+            inner,
+            framing: Framing::default(),
+            max_message_bytes,
+            messages: call.rpc.received.clone(),
+            bytes: call.metrics.received_bytes.clone(),
+            cancellation,
+        }
+    }
+
+    fn is_cancelled(
+        &mut self,
+        poll: fn(&mut Cancellation, &mut Context<'_>) -> Poll<Status>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        self.cancellation.as_mut().is_some_and(|cancellation| poll(cancellation, context).is_ready())
+    }
+
+    /// Closes the body. It is not polled after that.
+    fn end<T>(&mut self) -> Poll<Option<T>> {
+        self.cancellation = None;
+        Poll::Ready(None)
+    }
+
+    /// Counts the messages that begin in a chunk.
+    ///
+    /// # Errors
+    /// If a message is too large, or its compression flag is set.
+    fn pass(&mut self, data: &[u8]) -> Result<(), Status> {
+        let MessageCounts { messages, bytes, largest, format } = self.framing.pass(data);
+        self.messages.inc_by(messages);
+        self.bytes.inc_by(bytes);
+        if largest > self.max_message_bytes {
+            return Err(too_large(largest, self.max_message_bytes));
+        }
+        match format {
+            0 => Ok(()),
+            1 => Err(Status::internal("grpc: compressed flag set with identity or empty encoding")),
+            format => Err(Status::internal(format!("grpc: received unexpected payload format {format}"))),
+        }
+    }
+}
+
+/// The error text is that of Go's gRPC.
+pub fn too_large(bytes: usize, limit: usize) -> Status {
+    Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {limit})"))
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        if self.is_cancelled(Cancellation::poll_events, context) {
+            return self.end();
+        }
+        let frame = match &mut self.inner {
+            RequestMessages::Plain(inner) => Pin::new(inner).poll_frame(context),
+            RequestMessages::Compressed(inner) => inner.poll_frame(context),
+        };
+        match frame {
+            Poll::Ready(Some(Ok(frame))) => {
+                let passed = frame.data_ref().map_or(Ok(()), |data| self.pass(data));
+                Poll::Ready(Some(passed.map(|()| frame).map_err(Into::into)))
+            }
+            Poll::Pending if self.is_cancelled(Cancellation::poll_deadline, context) => self.end(),
+            // The client has disconnected, and hyper will soon drop the call. Before that, a stream is closed, and a
+            // single message stays pending.
+            Poll::Ready(Some(Err(error))) if error.is::<hyper::Error>() => match self.cancellation {
+                Some(_) => self.end(),
+                None => Poll::Pending,
+            },
+            end => end,
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.inner {
+            RequestMessages::Plain(inner) => inner.is_end_stream(),
+            RequestMessages::Compressed(inner) => inner.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.inner {
+            RequestMessages::Plain(inner) => inner.size_hint(),
+            RequestMessages::Compressed(_) => SizeHint::default(),
+        }
+    }
+}
+
+/// A response's body.
+pub enum ResponseBody {
+    Grpc {
+        inner: tonic::body::Body,
+        framing: FramingState,
+        /// `None` after the answer is complete. Calls between members have none, because they are not counted.
+        call: Option<Call>,
+        cancellation: Cancellation,
+    },
+    /// One framed message, then the trailers of a successful call.
+    Unary {
+        message: Bytes,
+        call: Option<Call>,
+    },
+    Compressed(Box<Compressed>),
+    Http(Full<Bytes>),
+    Json(Box<JsonLines>),
+}
+
+/// The position in a response whose messages are counted.
+#[derive(Default)]
+pub struct FramingState(Framing);
+
+impl ResponseBody {
+    /// The body of a gRPC answer. An answer without messages is counted at once. When `cancellation` fires, the stream closes
+    /// with an error, so that clients retry. After a success, etcd's Go client would close a watch for good.
+    pub fn grpc(
+        inner: tonic::body::Body,
+        headers: &HeaderMap,
+        mut call: Call,
+        cancellation: Cancellation,
+    ) -> Self {
+        let framing = FramingState::default();
+        if headers.contains_key(Status::GRPC_STATUS) {
+            call.ended_with(code_in(headers));
+            return Self::Grpc { inner, framing, call: None, cancellation };
+        }
+        call.is_answered();
+        Self::Grpc { inner, framing, call: Some(call), cancellation }
+    }
+
+    /// The response for a reply of one message.
+    pub fn of_reply(reply: Reply, mut call: Call, cancellation: Cancellation) -> http::Response<Self> {
+        let mut response = http::Response::new(match reply {
+            Reply::Whole(message) => {
+                call.is_answered();
+                Self::Unary { message, call: Some(call) }
+            }
+            Reply::Streamed(answer) => {
+                Self::grpc(streamed_body::long_answer_body(answer), &HeaderMap::new(), call, cancellation)
+            }
+        });
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        response
+    }
+
+    pub fn of_http(answer: http::Response<Full<Bytes>>) -> http::Response<Self> {
+        answer.map(Self::Http)
+    }
+
+    /// A response between members, which is not counted.
+    pub fn uncounted(inner: tonic::body::Body) -> Self {
+        Self::Grpc {
+            inner,
+            framing: FramingState::default(),
+            call: None,
+            cancellation: Cancellation::default(),
+        }
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        match self.get_mut() {
+            Self::Http(full) => Pin::new(full).poll_frame(context).map_err(Into::into),
+            Self::Compressed(inner) => inner.poll_frame(context),
+            Self::Json(lines) => lines.poll_line(context).map(|line| line.map(Ok)),
+            Self::Unary { message, call } => {
+                let message = std::mem::take(message);
+                Poll::Ready(if let Some(open) = call.as_ref().filter(|_| !message.is_empty()) {
+                    open.rpc.sent.inc();
+                    open.metrics.sent_bytes.inc_by((message.len() - PREFIX_BYTES) as u64);
+                    Some(Ok(Frame::data(message)))
+                } else {
+                    call.take().map(|call| Ok(Frame::trailers(success_trailers(call))))
+                })
+            }
+            Self::Grpc { inner, framing, call, cancellation } => {
+                if call.is_none() {
+                    return Pin::new(inner).poll_frame(context).map_err(Into::into);
+                }
+                if let Poll::Ready(status) = cancellation.poll_events(context) {
+                    return Poll::Ready(close_with(inner, call, &status));
+                }
+                let Poll::Ready(frame) = Pin::new(&mut *inner).poll_frame(context) else {
+                    let ended = cancellation.poll_deadline(context);
+                    return ended.map(|status| close_with(inner, call, &status));
+                };
+                // The service may have seen the event first, and closed the stream with success.
+                if is_success(frame.as_ref())
+                    && let Some(status) = cancellation.has_occurred()
+                {
+                    return Poll::Ready(close_with(inner, call, &status));
+                }
+                if let (Some(Ok(frame)), Some(open)) = (&frame, &call) {
+                    if let Some(data) = frame.data_ref() {
+                        let counts = framing.0.pass(data);
+                        open.rpc.sent.inc_by(counts.messages);
+                        open.metrics.sent_bytes.inc_by(counts.bytes);
+                    } else if let Some(trailers) = frame.trailers_ref()
+                        && let Some(call) = call.take()
+                    {
+                        call.ended_with(code_in(trailers));
+                    }
+                }
+                Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Http(full) => full.is_end_stream(),
+            Self::Unary { call, .. } => call.is_none(),
+            Self::Compressed(inner) => inner.is_end_stream(),
+            Self::Json(_) => false,
+            Self::Grpc { inner, .. } => inner.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Http(full) => full.size_hint(),
+            Self::Unary { .. } | Self::Compressed(_) | Self::Json(_) => SizeHint::default(),
+            Self::Grpc { inner, .. } => inner.size_hint(),
+        }
+    }
+}
+
+/// The gRPC status code in an answer's headers or trailers.
+fn code_in(headers: &HeaderMap) -> Code {
+    let code = headers.get(Status::GRPC_STATUS).and_then(|value| value.to_str().ok()?.parse().ok());
+    code.map_or(Code::Unknown, Code::from_i32)
+}
+
+/// Whether the stream closes here with success.
+fn is_success<E>(frame: Option<&Result<Frame<Bytes>, E>>) -> bool {
+    match frame {
+        None => true,
+        Some(Ok(frame)) => {
+            frame.trailers_ref().is_some_and(|end| end.get("grpc-status").is_some_and(|code| code == "0"))
+        }
+        Some(Err(_)) => false,
+    }
+}
+
+/// Records the success of a call, and returns its trailers.
+fn success_trailers(call: Call) -> HeaderMap {
+    call.ended_with(Code::Ok);
+    HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))])
+}
+
+/// Replaces the rest of an answer by trailers with `status`.
+fn close_with<E>(
+    inner: &mut tonic::body::Body,
+    call: &mut Option<Call>,
+    status: &Status,
+) -> Option<Result<Frame<Bytes>, E>> {
+    *inner = tonic::body::Body::empty();
+    if let Some(call) = call.take() {
+        call.ended_with(status.code());
+    }
+    let mut trailers = HeaderMap::new();
+    if let Err(error) = status.add_header(&mut trailers) {
+        tracing::debug!(%error, "stream closed without a status");
+    }
+    Some(Ok(Frame::trailers(trailers)))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::api::front::end_signal::EndSignal;
+    use crate::api::front::in_flight::InFlight;
+    use crate::client_error::ClientError;
+    use crate::telemetry::metrics::Metrics;
+
+    /// A stream that closes with success, because its service sees the server's stop before the response does.
+    struct ClosedByStop(watch::Sender<bool>);
+
+    impl Body for ClosedByStop {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(
+            self: Pin<&mut Self>,
+            _context: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            self.0.send_replace(true);
+            let mut trailers = HeaderMap::new();
+            Status::ok("").add_header(&mut trailers).expect("status is a valid header");
+            Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+        }
+    }
+
+    /// etcd's Go client closes a watch for good when its stream closes with success.
+    #[test]
+    fn a_stopping_server_closes_streams_with_an_error() {
+        let (stop, stopping) = watch::channel(false);
+        let metrics = Metrics::new(false);
+        let rpc = metrics.rpcs().find("/etcdserverpb.Watch/Watch").expect("method exists");
+        let call = Call::begin(metrics, rpc, InFlight::uncounted());
+        let inner = tonic::body::Body::new(ClosedByStop(stop));
+        let mut cancellation = Cancellation::default();
+        cancellation.add(EndSignal::new(stopping), ClientError::Stopped);
+        let mut body = ResponseBody::grpc(inner, &HeaderMap::new(), call, cancellation);
+        let mut context = Context::from_waker(std::task::Waker::noop());
+        let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut body).poll_frame(&mut context) else {
+            panic!("stream does not close at once");
+        };
+        let trailers = frame.into_trailers().expect("frame has trailers");
+        assert_eq!(trailers["grpc-status"], "14", "{trailers:?}");
+    }
+
+    proptest! {
+        #[test]
+        fn messages_are_found_in_any_pieces(sizes in proptest::collection::vec(0usize..40, 0..20), piece in 1usize..50) {
+            let mut bytes = Vec::new();
+            for size in &sizes {
+                bytes.push(0);
+                bytes.extend_from_slice(&u32::try_from(*size).expect("size is small").to_be_bytes());
+                bytes.resize(bytes.len() + size, 7);
+            }
+            let mut framing = Framing::default();
+            let found: Vec<_> = bytes.chunks(piece).map(|piece| framing.pass(piece)).collect();
+            prop_assert_eq!(found.iter().map(|counts| counts.messages).sum::<u64>(), sizes.len() as u64);
+            prop_assert_eq!(found.iter().map(|counts| counts.bytes).sum::<u64>(), sizes.iter().sum::<usize>() as u64);
+            prop_assert_eq!(found.iter().map(|counts| counts.largest).max().unwrap_or(0), sizes.iter().copied().max().unwrap_or(0));
+        }
+
+        /// For any length prefixes, no sum overflows, and the size of the chunks makes no difference.
+        #[test]
+        fn counts_do_not_depend_on_chunk_sizes(
+            bytes in proptest::collection::vec(prop_oneof![Just(0u8), Just(0xff), any::<u8>()], 0..200),
+            piece in 1usize..50,
+        ) {
+            let whole = Framing::default().pass(&bytes);
+            let mut framing = Framing::default();
+            let pieces: Vec<_> = bytes.chunks(piece).map(|piece| framing.pass(piece)).collect();
+            prop_assert_eq!(pieces.iter().map(|counts| counts.messages).sum::<u64>(), whole.messages);
+            prop_assert_eq!(pieces.iter().map(|counts| counts.bytes).sum::<u64>(), whole.bytes);
+            prop_assert_eq!(pieces.iter().map(|counts| counts.largest).max().unwrap_or(0), whole.largest);
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! Dispatches each request to its handler, by path. gRPC calls on HTTP/2 go to the services. Other requests go to the
+//! JSON gateway or to the HTTP endpoints.
+
+mod call;
+mod cancellation;
+mod compression;
+mod options;
+
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Instant;
+
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, Version};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use tokio::sync::watch;
+use tonic::Status;
+use tower_service::Service;
+
+use super::body::{RequestBody, RequestMessages, RequestSource, ResponseBody};
+use super::end_signal::EndSignal;
+use super::gateway;
+use super::handlers::{self, Services};
+use super::http::HttpEndpoints;
+use super::in_flight::InFlight;
+use super::peer_http::PeerEndpoints;
+use super::unary_calls;
+use crate::api::rpc::{CallContext, Caller};
+use crate::base::ids::MemberId;
+use crate::client_error::{ClientError, with_code_of_etcd_3_5};
+use crate::cluster::peers::PeerService;
+use crate::pipeline::consensus::Handle;
+use crate::telemetry::metrics::{Metrics, RpcKind};
+use crate::wire::Reply;
+use crate::wire::peer::peer_server::PeerServer;
+use options::{CallOptions, CallRefusal, ENCODING};
+
+pub use call::Call;
+pub use cancellation::Cancellation;
+pub use compression::{Compressed, Decompressed, gzip};
+
+/// A gRPC message may be this much longer than the request size that `--max-request-bytes` sets. The value is etcd's.
+const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+const PEER_SERVICE: &str = "/decklogpeer.Peer/";
+/// Unary calls that wait for other clients, and streams that last as long as the client wants. The server's stop does
+/// not wait for them.
+const CALLS_WITHOUT_END: [&str; 4] = [
+    "/grpc.health.v1.Health/Watch",
+    "/v3lockpb.Lock/Lock",
+    "/v3electionpb.Election/Campaign",
+    "/v3electionpb.Election/Observe",
+];
+
+impl ListenerServices {
+    /// Adds what is served for another URL of the same address.
+    pub fn add(&mut self, other: Self) {
+        self.grpc |= other.grpc;
+        self.peer |= other.peer;
+        self.http = self.http.max(other.http);
+    }
+
+    /// Whether only probes and scrapers use this listener: `--listen-metrics-urls`.
+    pub fn is_for_probes(self) -> bool {
+        !self.grpc && !self.peer && self.http == HttpScope::Metrics
+    }
+}
+
+/// The services of a listener.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListenerServices {
+    /// The gRPC services for clients.
+    pub grpc: bool,
+    pub http: HttpScope,
+    /// The services for other members.
+    pub peer: bool,
+}
+
+/// The HTTP endpoints of a listener.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HttpScope {
+    None,
+    /// Only metrics and health: `--listen-metrics-urls`.
+    Metrics,
+    All,
+}
+
+/// The answer of a service to a call.
+enum ServiceAnswer {
+    Message(Reply),
+    Stream(Response<tonic::body::Body>),
+}
+
+/// The future of a response.
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<ResponseBody>> + Send>>;
+
+/// See the module. There is one for each front-end thread, and one for connections from members.
+pub struct Dispatcher {
+    pub services: Services,
+    pub http: HttpEndpoints,
+    /// Whether the JSON gateway is enabled.
+    pub takes_json: bool,
+    pub peer_http: PeerEndpoints,
+    pub metrics: Metrics,
+    pub consensus: Handle,
+    /// Serves members: `peer` their gRPC calls, and `members` their streams of raft messages.
+    pub peer: PeerServer<PeerService>,
+    pub members: PeerService,
+    pub in_flight: InFlight,
+    pub max_request_bytes: usize,
+    /// Becomes true when the server stops.
+    pub stopping: watch::Receiver<bool>,
+    /// True while there has been no leader for a long time.
+    pub leaderless: watch::Receiver<bool>,
+}
+
+impl Dispatcher {
+    /// Answers a request. The future is boxed because hyper moves it several times before it runs. A box is two words,
+    /// and the future has kilobytes.
+    pub fn call(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        serves: ListenerServices,
+        caller: &Arc<Caller>,
+    ) -> ResponseFuture {
+        let is_grpc = is_grpc(&request);
+        if serves.peer && is_grpc && request.uri().path().starts_with(PEER_SERVICE) {
+            Box::pin(self.peer(request, caller.address))
+        } else if serves.grpc && is_grpc {
+            Box::pin(self.grpc(request.map(RequestSource::Client), caller.clone()))
+        } else {
+            if serves.http == HttpScope::All
+                && !caller.is_secure
+                && let Err(answer) = self.http.access.check_host(&request)
+            {
+                return Box::pin(std::future::ready(ResponseBody::of_http(*answer)));
+            }
+            let is_json = self.takes_json
+                && serves.http == HttpScope::All
+                && request.method() != Method::OPTIONS
+                && gateway::path_of(request.uri().path()).is_some();
+            if is_json {
+                Box::pin(self.json(request, caller.clone()))
+            } else {
+                Box::pin(self.http(request, serves))
+            }
+        }
+    }
+
+    async fn peer(
+        self: Arc<Self>,
+        mut request: Request<Incoming>,
+        address: Option<SocketAddr>,
+    ) -> Response<ResponseBody> {
+        if let Some(address) = address {
+            request.extensions_mut().insert(address);
+        }
+        let Ok(response) = self.peer.clone().call(request.map(tonic::body::Body::new)).await;
+        response.map(ResponseBody::uncounted)
+    }
+
+    async fn http(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        serves: ListenerServices,
+    ) -> Response<ResponseBody> {
+        if serves.peer
+            && let Some(answer) = self.peer_http.answer(&request)
+        {
+            return ResponseBody::of_http(answer);
+        }
+        let _guard = self.in_flight.enter();
+        ResponseBody::of_http(self.http.answer(&request, serves.http).await)
+    }
+
+    /// Answers a gRPC call, from a client or from the gateway.
+    pub(super) async fn grpc(
+        self: Arc<Self>,
+        request: Request<RequestSource>,
+        caller: Arc<Caller>,
+    ) -> Response<ResponseBody> {
+        let path = request.uri().path();
+        let Some(rpc) = self.metrics.rpcs().find(path) else {
+            return refuse(unknown(path, &self.metrics).into());
+        };
+        let has_no_end = rpc.kind == RpcKind::BidiStream || CALLS_WITHOUT_END.contains(&path);
+        let guard = if has_no_end { InFlight::uncounted() } else { self.in_flight.enter() };
+        let call = Call::begin(self.metrics.clone(), rpc, guard);
+        let CallOptions { timeout, is_compressed, wants_leader, version } =
+            match self.options(&request, &call) {
+                Ok(options) => options,
+                Err(refusal) => {
+                    return fail(call, refusal, is_before_3_6(request.headers().get("client-api-version")));
+                }
+            };
+        let is_old_client = is_before_3_6(version);
+        let deadline = timeout.and_then(|timeout| call.began.checked_add(timeout));
+        let stream_cancellation = || self.stream_cancellation(deadline, wants_leader);
+        let mut cancellation = if has_no_end { stream_cancellation() } else { Cancellation::at(deadline) };
+        let request_cancellation = has_no_end.then(stream_cancellation);
+        let max_message_bytes = self.max_message_bytes();
+        let mut request = request.map(|body| {
+            let requests = RequestMessages::new(body, is_compressed, max_message_bytes);
+            RequestBody::new(requests, &call, max_message_bytes, request_cancellation)
+        });
+        let token = self.services.auth.guard.auth.is_enabled().then(|| token_of(request.headers())).flatten();
+        request.extensions_mut().insert(CallContext { caller, token, deadline });
+        let answer = cancellation.before(pin!(self.answer(request))).await;
+        let response = match answer.and_then(|answer| answer) {
+            Ok(ServiceAnswer::Message(reply)) => ResponseBody::of_reply(reply, call, cancellation),
+            Ok(ServiceAnswer::Stream(response)) => {
+                let (parts, body) = response.into_parts();
+                let body = ResponseBody::grpc(body, &parts.headers, call, cancellation);
+                Response::from_parts(parts, body)
+            }
+            Err(status) => return fail(call, status.into(), is_old_client),
+        };
+        if is_compressed { Compressed::answer(response) } else { response }
+    }
+
+    pub(super) fn max_message_bytes(&self) -> usize {
+        self.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
+    }
+
+    fn stream_cancellation(&self, deadline: Option<Instant>, wants_leader: bool) -> Cancellation {
+        let mut cancellation = Cancellation::at(deadline);
+        cancellation.add(EndSignal::new(self.stopping.clone()), ClientError::Stopped);
+        if wants_leader {
+            cancellation.add(EndSignal::new(self.leaderless.clone()), ClientError::NoLeader);
+        }
+        cancellation
+    }
+
+    async fn answer(&self, mut request: Request<RequestBody>) -> Result<ServiceAnswer, Status> {
+        let guard = &self.services.auth.guard;
+        match handlers::unary(request.uri().path()) {
+            Some((rule, handler)) => {
+                guard.allow(rule, request.extensions()).await?;
+                unary_calls::call(&self.services, handler, request).await.map(ServiceAnswer::Message)
+            }
+            None => {
+                guard.allow(handlers::rule_of_stream(request.uri().path()), request.extensions()).await?;
+                // The messages are decompressed already.
+                request.headers_mut().remove(ENCODING);
+                Ok(ServiceAnswer::Stream(self.services.stream(request).await))
+            }
+        }
+    }
+
+    /// Reads and checks the options in a call's headers, in etcd's order.
+    fn options<'a>(
+        &self,
+        request: &'a Request<RequestSource>,
+        call: &Call,
+    ) -> Result<CallOptions<'a>, CallRefusal> {
+        let options = CallOptions::of(request.headers())?;
+        self.check_learner(request.uri().path())?;
+        let version = options.version.map_or(Ok("unknown"), |value| std::str::from_utf8(value.as_bytes()));
+        let version = version.map_err(|error| {
+            tracing::debug!(%error, "client version is not UTF-8");
+            Status::from(ClientError::InvalidClientAPIVersion)
+        })?;
+        self.metrics.count_client(call.rpc.kind, version);
+        if options.wants_leader && self.consensus.status().leader == MemberId(0) {
+            return Err(Status::from(ClientError::NoLeader).into());
+        }
+        Ok(options)
+    }
+
+    /// Refuses the calls that a learner does not answer, of all services. As in etcd, it answers its status, snapshots
+    /// and ranges. The KV service then refuses linearizable ranges. Unlike etcd, it also maintains its own store.
+    fn check_learner(&self, path: &str) -> Result<(), Status> {
+        const ANSWERED: [&str; 6] = [
+            "/etcdserverpb.Maintenance/Defragment",
+            "/etcdserverpb.Maintenance/Hash",
+            "/etcdserverpb.Maintenance/HashKV",
+            "/etcdserverpb.Maintenance/Status",
+            "/etcdserverpb.Maintenance/Snapshot",
+            "/etcdserverpb.KV/Range",
+        ];
+        let is_refused = !ANSWERED.contains(&path) && self.consensus.status().is_learner;
+        if is_refused { Err(ClientError::NotSupportedForLearner.into()) } else { Ok(()) }
+    }
+}
+
+/// The client's token. gRPC clients send it as `token`, and HTTP clients as `authorization`.
+fn token_of(headers: &HeaderMap) -> Option<String> {
+    let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION))?.to_str().ok()?;
+    Some(token.strip_prefix("Bearer ").unwrap_or(token).to_owned())
+}
+
+/// Whether etcd's Go client has sent a version up to 3.5.
+fn is_before_3_6(version: Option<&HeaderValue>) -> bool {
+    version.is_some_and(|version| matches!(version.as_bytes(), [b'3', b'.', b'0'..=b'5']))
+}
+
+/// Ends a call with an error, under the code that its client knows.
+fn fail(call: Call, mut refusal: CallRefusal, is_old_client: bool) -> Response<ResponseBody> {
+    if is_old_client {
+        refusal.status = with_code_of_etcd_3_5(refusal.status);
+    }
+    call.ended_with(refusal.status.code());
+    refuse(refusal)
+}
+
+fn refuse(CallRefusal { status, http }: CallRefusal) -> Response<ResponseBody> {
+    let mut response = status.into_http().map(|_: tonic::body::Body| ResponseBody::Http(Full::default()));
+    *response.status_mut() = http;
+    response
+}
+
+fn is_grpc(request: &Request<Incoming>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && request.method() == Method::POST
+        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// The error of Go's gRPC for an unknown path.
+fn unknown(path: &str, metrics: &Metrics) -> Status {
+    match path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) {
+        Some((service, method)) if metrics.rpcs().has_service(service) => {
+            Status::unimplemented(format!("unknown method {method} for service {service}"))
+        }
+        Some((service, _)) => Status::unimplemented(format!("unknown service {service}")),
+        None => Status::unimplemented(format!("malformed method name: {path:?}")),
+    }
+}

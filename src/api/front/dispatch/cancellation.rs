@@ -1,0 +1,79 @@
+//! Cancels a call before its client or its service does. The reasons are the server's stop, the loss of the leader, and
+//! the client's deadline.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use tokio::time::{Sleep, sleep_until};
+use tonic::Status;
+
+use crate::api::front::end_signal::EndSignal;
+use crate::client_error::ClientError;
+
+/// See the module.
+#[derive(Default)]
+pub struct Cancellation {
+    /// Each event with the error that the client gets.
+    events: Vec<(EndSignal, ClientError)>,
+    deadline: Option<Deadline>,
+}
+
+/// The client's deadline. A timer is expensive for a short call, so it starts only when the call has to wait.
+struct Deadline {
+    at: Instant,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Cancellation {
+    pub fn at(deadline: Option<Instant>) -> Self {
+        Self { events: Vec::new(), deadline: deadline.map(|at| Deadline { at, timer: None }) }
+    }
+
+    pub fn add(&mut self, event: EndSignal, says: ClientError) {
+        self.events.push((event, says));
+    }
+
+    /// Waits for `future`, but not longer than the deadline. Events are not checked here: the service of a stream sees
+    /// them in the request body.
+    pub async fn before<F: Future>(&mut self, mut future: Pin<&mut F>) -> Result<F::Output, Status> {
+        poll_fn(|context| match future.as_mut().poll(context) {
+            Poll::Ready(outcome) => Poll::Ready(Ok(outcome)),
+            Poll::Pending => self.poll_deadline(context).map(Err),
+        })
+        .await
+    }
+
+    /// Ready with the client's error when an event has occurred. Cheap otherwise.
+    pub fn poll_events(&mut self, context: &mut Context<'_>) -> Poll<Status> {
+        let mut events = self.events.iter_mut();
+        if let Some(says) = events.find_map(|(event, says)| event.poll(context).is_ready().then_some(*says)) {
+            return Poll::Ready(says.into());
+        }
+        // A busy stream never waits, so a running timer is checked here, too.
+        if self.deadline.as_ref().is_some_and(|deadline| deadline.timer.is_some()) {
+            return self.poll_deadline(context);
+        }
+        Poll::Pending
+    }
+
+    /// Checks the deadline of a call that has to wait, and starts its timer if needed.
+    pub fn poll_deadline(&mut self, context: &mut Context<'_>) -> Poll<Status> {
+        let Some(Deadline { at, timer }) = &mut self.deadline else {
+            return Poll::Pending;
+        };
+        let timer = timer.get_or_insert_with(|| Box::pin(sleep_until((*at).into())));
+        timer.as_mut().poll(context).map(|()| deadline_exceeded())
+    }
+
+    /// The client's error if an event has occurred, even if this call has not been woken for it yet.
+    pub fn has_occurred(&self) -> Option<Status> {
+        self.events.iter().find(|(event, _)| event.has_occurred()).map(|(_, says)| (*says).into())
+    }
+}
+
+/// The error text is that of Go's gRPC.
+pub fn deadline_exceeded() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
+}

@@ -1,0 +1,238 @@
+//! JSON over HTTP for the RPCs of etcd's gateway. Messages are converted by their descriptors. The calls then pass the
+//! same checks, limits and metrics as gRPC calls.
+
+mod answers;
+pub(super) mod encoding;
+mod paths;
+mod requests;
+mod websocket;
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::sync::{Arc, LazyLock};
+use std::task::Poll;
+
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+use super::body::{RequestSource, ResponseBody};
+use super::dispatch::Dispatcher;
+use super::hang_up::ClientInput;
+use super::http::{allow_origin, path, plain};
+use crate::api::rpc::Caller;
+use crate::wire::DESCRIPTORS;
+use answers::JsonAnswers;
+use requests::{Input, framed};
+
+pub use answers::JsonLines;
+pub use paths::PATHS;
+pub use requests::JsonRequests;
+pub use websocket::UpgradeTask;
+
+/// The allowance for base64, which makes bytes longer in JSON.
+const JSON_BYTES_PER_BYTE: usize = 2;
+/// Headers with this prefix are passed on without it.
+const METADATA: &str = "grpc-metadata-";
+/// The answer to clients whose certificate names a user. A proxy in front of the gateway uses its own certificate, and
+/// would act as that user. The text is etcd's.
+const CERTIFICATE_REFUSED: &str =
+    "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
+
+/// Methods that wait for other clients, perhaps for ever. They are cancelled when their own client hangs up.
+const WAITING_METHODS: [&str; 4] = ["Lock", "Campaign", "Observe", "Watch"];
+
+/// The method of each path.
+static METHODS: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build");
+    let method = |(path, service, name): &(&'static str, &str, &str)| {
+        let service = pool.get_service_by_name(service)?;
+        let method = service.methods().find(|method| method.name() == *name)?;
+        Some((*path, method))
+    };
+    paths::PATHS.iter().filter_map(method).collect()
+});
+
+/// The path behind the version prefix. `None` if the request is not for the gateway.
+pub fn path_of(path: &str) -> Option<&str> {
+    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
+}
+
+impl Dispatcher {
+    /// Handles a request to a path of the gateway.
+    pub(super) async fn json(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        caller: Arc<Caller>,
+    ) -> Response<ResponseBody> {
+        if self.services.auth.guard.certificate_user(&caller).is_some() {
+            return ResponseBody::of_http(plain(StatusCode::BAD_REQUEST, CERTIFICATE_REFUSED));
+        }
+        let origin = self.http.access.origin(request.headers());
+        let method = path(&request).map(|path| path_of(&path).and_then(|path| METHODS.get(path)));
+        let mut response = match method {
+            Err(answer) => ResponseBody::of_http(*answer),
+            Ok(None) => failed(&Status::not_found("Not Found")),
+            Ok(Some(method)) if websocket::is_upgrade(&request) => {
+                self.open_websocket(method, request, caller)
+            }
+            Ok(Some(_)) if request.method() != Method::POST => {
+                failed(&Status::unimplemented("Method Not Allowed"))
+            }
+            Ok(Some(method)) => {
+                let (parts, body) = request.into_parts();
+                let input = body.map_err(Into::into).boxed_unsync();
+                let response = self.clone().call_service(method, input, &parts, caller).await;
+                response.unwrap_or_else(|status| match method.is_server_streaming() {
+                    // The same format as for an error behind other answers.
+                    true => refused(&status, &json!({ "error": error_text(&status) })),
+                    false => failed(&status),
+                })
+            }
+        };
+        allow_origin(origin, response.headers_mut());
+        response
+    }
+
+    fn max_json_bytes(&self) -> usize {
+        self.max_message_bytes().saturating_mul(JSON_BYTES_PER_BYTE)
+    }
+
+    /// Makes the call, and cancels it if it would wait for a client that has gone. Over HTTP/2, hyper does that.
+    async fn call_service(
+        self: Arc<Self>,
+        method: &MethodDescriptor,
+        input: Input,
+        head: &Parts,
+        caller: Arc<Caller>,
+    ) -> Result<Response<ResponseBody>, Status> {
+        let client = client_of_waiting(method, head);
+        let hang_up = poll_fn(|context| client.map_or(Poll::Pending, |client| client.poll_hang_up(context)));
+        tokio::select! {
+            biased;
+            () = hang_up => Err(Status::cancelled("context canceled")),
+            response = self.respond(method, input, head, caller) => response,
+        }
+    }
+
+    async fn respond(
+        self: Arc<Self>,
+        method: &MethodDescriptor,
+        input: Input,
+        head: &Parts,
+        caller: Arc<Caller>,
+    ) -> Result<Response<ResponseBody>, Status> {
+        let mut requests = JsonRequests::new(input, method.input(), self.max_json_bytes());
+        let messages = if method.is_client_streaming() {
+            RequestSource::Json(Box::new(requests))
+        } else {
+            let first = poll_fn(|context| requests.poll_next(context)).await.transpose()?;
+            // A request without a body is an empty message.
+            RequestSource::Single(Some(first.unwrap_or_else(|| framed(&[]))))
+        };
+        let response = self.grpc(call(method, messages, &head.headers), caller).await;
+        let (parts, body) = response.into_parts();
+        if parts.headers.contains_key(Status::GRPC_STATUS) {
+            return Err(Status::from_header_map(&parts.headers).unwrap_or_else(|| Status::unknown("")));
+        }
+        let mut answers = JsonAnswers::new(body, method.output());
+        let first = answers.next().await.map_err(|status| {
+            // A unary call has an answer or an error. A stream may have neither.
+            if status.code() == Code::Ok && !method.is_server_streaming() {
+                Status::internal("the call ended without an answer")
+            } else {
+                status
+            }
+        })?;
+        let body = if method.is_server_streaming() {
+            ResponseBody::Json(Box::new(JsonLines::new(
+                first,
+                answers,
+                client_of_waiting(method, head).cloned(),
+            )))
+        } else {
+            ResponseBody::Http(Full::new(first.into()))
+        };
+        let mut response = Response::new(body);
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        headers.insert("grpc-metadata-content-type", HeaderValue::from_static("application/grpc"));
+        Ok(response)
+    }
+}
+
+/// The HTTP/1 client of a method that waits for others.
+fn client_of_waiting<'a>(method: &MethodDescriptor, head: &'a Parts) -> Option<&'a ClientInput> {
+    head.extensions.get().filter(|_| WAITING_METHODS.contains(&method.name()))
+}
+
+/// The request that a gRPC client would send.
+fn call(method: &MethodDescriptor, messages: RequestSource, headers: &HeaderMap) -> Request<RequestSource> {
+    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    let mut call = Request::new(messages);
+    *call.method_mut() = Method::POST;
+    *call.version_mut() = Version::HTTP_2;
+    *call.uri_mut() = path.parse().expect("method names are valid in a path");
+    for (name, value) in headers {
+        let name = match name.as_str().strip_prefix(METADATA) {
+            Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
+            None => (name == AUTHORIZATION || name == "grpc-timeout").then(|| name.clone()),
+        };
+        // The converted messages are not compressed.
+        if let Some(name) = name.filter(|name| name != "grpc-encoding") {
+            call.headers_mut().append(name, value.clone());
+        }
+    }
+    call.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    call
+}
+
+/// `error` is for clients of etcd 3.4 and 3.5, `code` and `message` are for all.
+fn error_text(status: &Status) -> Value {
+    json!({ "error": status.message(), "code": i32::from(status.code()), "message": status.message() })
+}
+
+fn failed(status: &Status) -> Response<ResponseBody> {
+    refused(status, &error_text(status))
+}
+
+fn refused(status: &Status, text: &Value) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Http(Full::new(text.to_string().into())));
+    *response.status_mut() = http_status(status.code());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+/// The same mapping as in grpc-gateway.
+fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_path_leads_to_a_method() {
+        let mut unknown = paths::PATHS.iter().filter(|(path, ..)| !METHODS.contains_key(path));
+        assert_eq!(unknown.next(), None);
+    }
+}

@@ -1,0 +1,138 @@
+//! A call over a websocket, for browsers. Each message from the client is a request, and each message to it is an
+//! answer.
+
+use std::sync::Arc;
+
+use futures_util::{SinkExt, StreamExt};
+use http::header::{
+    AUTHORIZATION, CONNECTION, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
+    UPGRADE,
+};
+use http::request::Parts;
+use http::{HeaderMap, Request, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::Incoming;
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use prost_reflect::MethodDescriptor;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+
+use super::requests::Input;
+use crate::api::front::body::ResponseBody;
+use crate::api::front::dispatch::Dispatcher;
+use crate::api::rpc::Caller;
+
+/// Requests that wait until the call takes them.
+const MAX_QUEUED_REQUESTS: usize = 16;
+
+type Future = std::pin::Pin<
+    Box<dyn std::future::Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>> + Send>,
+>;
+
+/// The websocket's future, which the connection runs after its last HTTP answer. Requests that may upgrade the
+/// connection have this among their extensions.
+#[derive(Clone, Default)]
+pub struct UpgradeTask(Arc<Mutex<Option<Future>>>);
+
+impl UpgradeTask {
+    pub fn take(&self) -> Option<Future> {
+        self.0.lock().take()
+    }
+}
+
+/// Whether a request asks for a websocket, and its connection can be upgraded.
+pub fn is_upgrade(request: &Request<Incoming>) -> bool {
+    let is_one = request
+        .headers()
+        .get(UPGRADE)
+        .is_some_and(|wanted| wanted.as_bytes().eq_ignore_ascii_case(b"websocket"));
+    is_one
+        && request.headers().contains_key(SEC_WEBSOCKET_KEY)
+        && request.extensions().get::<UpgradeTask>().is_some()
+}
+
+impl Dispatcher {
+    /// Accepts the upgrade to a websocket. The call begins when the connection is upgraded.
+    pub(super) fn open_websocket(
+        self: Arc<Self>,
+        method: &MethodDescriptor,
+        mut request: Request<Incoming>,
+        caller: Arc<Caller>,
+    ) -> Response<ResponseBody> {
+        let mut response = Response::new(ResponseBody::Http(Full::default()));
+        *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+        let headers = response.headers_mut();
+        headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+        let key = request.headers().get(SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).unwrap_or_default();
+        if let Ok(accept) = HeaderValue::from_str(&derive_accept_key(key)) {
+            headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
+        }
+        if let Some(token) = bearer(request.headers()) {
+            headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
+            request.headers_mut().insert(AUTHORIZATION, token);
+        }
+        let upgraded = hyper::upgrade::on(&mut request);
+        // The task is removed from the request, because it would otherwise own itself.
+        let upgrade_task = request.extensions_mut().remove::<UpgradeTask>().unwrap_or_default();
+        let (method, (head, _)) = (method.clone(), request.into_parts());
+        *upgrade_task.0.lock() = Some(Box::pin(self.serve_websocket(method, head, caller, upgraded)));
+        response
+    }
+
+    async fn serve_websocket(
+        self: Arc<Self>,
+        method: MethodDescriptor,
+        head: Parts,
+        caller: Arc<Caller>,
+        upgraded: OnUpgrade,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let socket = TokioIo::new(upgraded.await?);
+        let max_bytes = self.max_json_bytes();
+        let config =
+            WebSocketConfig::default().max_message_size(Some(max_bytes)).max_frame_size(Some(max_bytes));
+        let socket: WebSocketStream<TokioIo<Upgraded>> =
+            WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
+        let (mut answers, mut messages) = socket.split();
+        let (requests, input) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let read = async {
+            while let Some(Ok(message)) = messages.next().await {
+                let is_request = message.is_text() || message.is_binary();
+                if is_request && requests.send(Ok(Frame::data(message.into_data()))).await.is_err() {
+                    break;
+                }
+            }
+        };
+        let write = async {
+            let input: Input = StreamBody::new(ReceiverStream::new(input)).boxed_unsync();
+            let response = self.clone().call_service(&method, input, &head, caller).await;
+            let mut body = response.unwrap_or_else(|status| super::failed(&status)).into_body();
+            while let Some(Ok(frame)) = body.frame().await {
+                let line = frame.into_data().unwrap_or_default();
+                let text = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
+                answers.send(Message::text(text)).await?;
+            }
+            answers.close().await
+        };
+        tokio::select! {
+            // The client has disconnected.
+            () = read => Ok(()),
+            written = write => Ok(written?),
+        }
+    }
+}
+
+/// The token from `Sec-WebSocket-Protocol: Bearer, TOKEN`. Browsers cannot send an `authorization` header with a
+/// websocket.
+fn bearer(headers: &HeaderMap) -> Option<HeaderValue> {
+    let asked = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
+    let token = asked.strip_prefix("Bearer,")?.trim();
+    HeaderValue::from_str(&format!("Bearer {token}")).ok()
+}

@@ -1,0 +1,285 @@
+//! The HTTP endpoints for health, version and metrics. Paths, bodies and status codes are etcd's.
+
+mod accepts;
+mod access;
+mod paths;
+
+use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http_body_util::Full;
+use serde_json::json;
+
+use super::dispatch::{HttpScope, gzip};
+use crate::base::ids::MemberId;
+use crate::base::version::{CLUSTER_VERSION, ETCD_VERSION};
+use crate::client_error::ClientError;
+use crate::pipeline::consensus::Handle;
+use crate::state::alarm::Alarms;
+use crate::state::mvcc::Reader;
+use crate::telemetry::metrics::{self, GaugeSources, Metrics};
+use crate::wire::etcdserverpb::{AlarmType, RangeRequest};
+
+pub use access::HttpAccess;
+pub(super) use access::allow_origin;
+pub(super) use paths::path;
+
+pub(super) type HttpResponse = Response<Full<bytes::Bytes>>;
+
+const LIVE_CHECKS: &[Check] = &[Check::SerializableRead];
+/// The check that may wait comes last. If a probe gives up on it, the others are counted already.
+const READY_CHECKS: &[Check] =
+    &[Check::DataCorruption, Check::SerializableRead, Check::NonLearner, Check::LinearizableRead];
+
+/// The data that the endpoints read. Cheap to clone.
+#[derive(Clone)]
+pub struct HttpEndpoints {
+    pub consensus: Handle,
+    pub reader: Reader,
+    pub alarms: Alarms,
+    pub metrics: Metrics,
+    pub sample: GaugeSources,
+    pub access: HttpAccess,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    DataCorruption,
+    SerializableRead,
+    LinearizableRead,
+    NonLearner,
+}
+
+impl Check {
+    fn name(self) -> &'static str {
+        match self {
+            Self::DataCorruption => "data_corruption",
+            Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
+        }
+    }
+}
+
+/// The parameters of a query string. Values are not decoded, because these endpoints need plain ones only.
+struct Query<'a>(&'a str);
+
+impl<'a> Query<'a> {
+    fn values(&self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
+    }
+
+    fn has(&self, name: &'a str) -> bool {
+        self.values(name).next().is_some()
+    }
+}
+
+impl HttpEndpoints {
+    pub async fn answer<B>(&self, request: &Request<B>, scope: HttpScope) -> HttpResponse {
+        let mut answer = self.route(request, scope).await;
+        // A malformed request is refused before its origin is checked.
+        if scope == HttpScope::All && answer.status() != StatusCode::BAD_REQUEST {
+            allow_origin(self.access.origin(request.headers()), answer.headers_mut());
+        }
+        answer
+    }
+
+    async fn route<B>(&self, request: &Request<B>, scope: HttpScope) -> HttpResponse {
+        if scope == HttpScope::None {
+            return not_found();
+        }
+        if scope == HttpScope::All && request.method() == Method::OPTIONS {
+            // A CORS preflight request. etcd allows it for every path.
+            return Response::new(Full::default());
+        }
+        let path = match path(request) {
+            Ok(path) => path,
+            Err(answer) => return *answer,
+        };
+        let (path, query) = (path.as_str(), Query(request.uri().query().unwrap_or_default()));
+        if path == "/metrics" {
+            return metrics_answer(self.metrics.text(|metrics| self.sample.take(metrics)), request.headers());
+        }
+        let is_known = matches!(path, "/health" | "/livez" | "/readyz")
+            || (scope == HttpScope::All && path == "/version")
+            || self.check_of_path(path).is_some();
+        if !is_known {
+            return not_found();
+        }
+        if request.method() != Method::GET {
+            let mut answer = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+            return answer;
+        }
+        match path {
+            "/version" => version(),
+            "/health" => self.health(&query).await,
+            "/livez" => self.checks("livez", LIVE_CHECKS, &query).await,
+            "/readyz" => self.checks("readyz", READY_CHECKS, &query).await,
+            _ => match self.check_of_path(path) {
+                Some((kind, check)) => {
+                    self.checks(kind, &[check], &Query(if query.has("verbose") { "verbose" } else { "" }))
+                        .await
+                }
+                None => not_found(),
+            },
+        }
+    }
+
+    /// The check that a path such as `/readyz/non_learner` names.
+    fn check_of_path(&self, path: &str) -> Option<(&'static str, Check)> {
+        let (kind, checks, name) = match path.strip_prefix("/livez/") {
+            Some(name) => ("livez", LIVE_CHECKS, name),
+            None => ("readyz", READY_CHECKS, path.strip_prefix("/readyz/")?),
+        };
+        checks.iter().find(|check| check.name() == name).map(|check| (kind, *check))
+    }
+
+    /// The older health endpoint, which has its own format.
+    async fn health(&self, query: &Query<'_>) -> HttpResponse {
+        let excluded: Vec<&str> = query.values("exclude").collect();
+        let serializable = query.values("serializable").any(|value| value == "true");
+        let count = |is_healthy| {
+            if is_healthy { &self.metrics.health_successes } else { &self.metrics.health_failures }.inc();
+        };
+        let healthy = counted(self.healthy(&excluded, serializable), count).await;
+        let reason = healthy.as_ref().err().map_or("", String::as_str);
+        let body = json!({"health": healthy.is_ok().to_string(), "reason": reason});
+        match healthy {
+            Ok(()) => text(StatusCode::OK, &body.to_string()),
+            Err(reason) => {
+                tracing::warn!(%reason, "serving /health false");
+                plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{body}\n"))
+            }
+        }
+    }
+
+    async fn healthy(&self, excluded: &[&str], serializable: bool) -> Result<(), String> {
+        for alarm in self.alarms.list(AlarmType::None) {
+            let name = alarm.alarm().as_str_name();
+            if !excluded.contains(&name) {
+                return Err(format!("ALARM {name}"));
+            }
+        }
+        // This reason does not exist in etcd, which stops when its disk is full.
+        if self.consensus.progress().is_out_of_space() && !excluded.contains(&"NOSPACE") {
+            return Err("DISK FULL".to_owned());
+        }
+        if !serializable && self.consensus.status().leader == MemberId(0) {
+            return Err("RAFT NO LEADER".to_owned());
+        }
+        let check = if serializable { Check::SerializableRead } else { Check::LinearizableRead };
+        self.run(check).await.map_err(|error| format!("RANGE ERROR:{error}"))
+    }
+
+    async fn checks(&self, kind: &str, checks: &[Check], query: &Query<'_>) -> HttpResponse {
+        let excluded: Vec<&str> = query.values("exclude").collect();
+        let mut lines = String::new();
+        let mut failed = false;
+        for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
+            let name = check.name();
+            let count = |passed| {
+                let status = if passed { "success" } else { "error" };
+                self.metrics.health_checks.with_label_values(&[kind, name, status]).inc();
+                self.metrics.health_check.with_label_values(&[kind, name]).set(i64::from(passed));
+            };
+            match counted(self.run(*check), count).await {
+                Ok(()) => lines += &format!("[+]{name} ok\n"),
+                Err(reason) => {
+                    lines += &format!("[-]{name} failed: {reason}\n");
+                    failed = true;
+                }
+            }
+        }
+        if failed {
+            tracing::warn!(%kind, checks = %lines.trim_end(), "health check failed");
+            // etcd's answer has an empty line at its end.
+            return plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{lines}\n"));
+        }
+        let verbose = if query.has("verbose") { lines.as_str() } else { "" };
+        plain(StatusCode::OK, &format!("{verbose}ok\n"))
+    }
+
+    async fn run(&self, check: Check) -> Result<(), String> {
+        match check {
+            Check::DataCorruption if self.alarms.is_active(AlarmType::Corrupt) => {
+                Err("alarm activated: CORRUPT".to_owned())
+            }
+            Check::DataCorruption => Ok(()),
+            Check::NonLearner if self.consensus.status().is_learner => {
+                Err("the member is a learner".to_owned())
+            }
+            Check::NonLearner => Ok(()),
+            Check::SerializableRead => self.read(),
+            Check::LinearizableRead => {
+                let barrier = self.consensus.read_barrier().await;
+                barrier.map_err(|error| ClientError::from(error).text().to_owned())?;
+                self.read()
+            }
+        }
+    }
+
+    fn read(&self) -> Result<(), String> {
+        let request = RangeRequest { key: bytes::Bytes::from_static(b"a"), limit: 1, ..Default::default() };
+        self.reader.snapshot().range(&request).map(drop).map_err(|error| error.to_string())
+    }
+}
+
+/// Runs a check, and counts whether it passed. If the probe gives up, the check has failed.
+async fn counted(
+    check: impl Future<Output = Result<(), String>>,
+    count: impl Fn(bool),
+) -> Result<(), String> {
+    struct Counted<F: Fn(bool)>(F, bool);
+    impl<F: Fn(bool)> Drop for Counted<F> {
+        fn drop(&mut self) {
+            (self.0)(self.1);
+        }
+    }
+    let mut counted = Counted(count, false);
+    let result = check.await;
+    counted.1 = result.is_ok();
+    result
+}
+
+/// The metrics as text, compressed if the client prefers that.
+pub(super) fn metrics_answer(text: String, asked: &HeaderMap) -> HttpResponse {
+    let is_compressed = accepts::gzip(asked);
+    let body = if is_compressed { gzip(text.as_bytes(), Vec::new()) } else { text.into_bytes() };
+    let mut answer = Response::new(Full::new(body.into()));
+    let headers = answer.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(metrics::CONTENT_TYPE));
+    if is_compressed {
+        headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    }
+    answer
+}
+
+/// The version, with exactly etcd's fields in etcd's order. Some clients refuse unknown fields.
+pub(super) fn version() -> HttpResponse {
+    let body = format!(
+        r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{CLUSTER_VERSION}","storage":"{CLUSTER_VERSION}"}}"#
+    );
+    let mut answer = text(StatusCode::OK, &body);
+    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    answer
+}
+
+fn not_found() -> HttpResponse {
+    plain(StatusCode::NOT_FOUND, "404 page not found\n")
+}
+
+pub(super) fn plain(status: StatusCode, body: &str) -> HttpResponse {
+    let mut answer = text(status, body);
+    let name = HeaderName::from_static("x-content-type-options");
+    answer.headers_mut().insert(name, HeaderValue::from_static("nosniff"));
+    answer
+}
+
+pub(super) fn text(status: StatusCode, body: &str) -> HttpResponse {
+    let mut answer = Response::new(Full::new(body.to_owned().into()));
+    *answer.status_mut() = status;
+    let kind = HeaderValue::from_static("text/plain; charset=utf-8");
+    answer.headers_mut().insert(CONTENT_TYPE, kind);
+    answer
+}

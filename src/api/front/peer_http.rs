@@ -1,0 +1,63 @@
+//! The HTTP endpoints of the peer URLs, as in etcd: `/members` and `/version`.
+
+use http::header::{ALLOW, CONTENT_TYPE, HeaderName, HeaderValue};
+use http::{Method, Request, StatusCode};
+use serde_json::{Map, Value, json};
+
+use super::http::{HttpResponse, path, plain, text, version};
+use crate::base::ids::ClusterId;
+use crate::state::members::Members;
+use crate::wire::etcdserverpb::Member;
+
+/// The data that the endpoints report. Cheap to clone.
+#[derive(Clone)]
+pub struct PeerEndpoints {
+    pub cluster: ClusterId,
+    pub members: Members,
+}
+
+impl PeerEndpoints {
+    /// Returns `None` for any other path.
+    pub fn answer<B>(&self, request: &Request<B>) -> Option<HttpResponse> {
+        let path = match path(request) {
+            Ok(path) => path,
+            Err(answer) => return Some(*answer),
+        };
+        if !matches!(path.as_str(), "/members" | "/version") {
+            return None;
+        }
+        if request.method() != Method::GET {
+            let mut answer = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+            return Some(answer);
+        }
+        Some(if path == "/version" { version() } else { self.list() })
+    }
+
+    fn list(&self) -> HttpResponse {
+        let members: Vec<Value> = self.members.list().into_iter().map(to_json).collect();
+        let mut answer = text(StatusCode::OK, &format!("{}\n", Value::Array(members)));
+        let cluster = format!("{:x}", self.cluster.0);
+        let cluster = HeaderValue::from_str(&cluster).expect("hexadecimal digits are a valid header value");
+        answer.headers_mut().insert(HeaderName::from_static("x-etcd-cluster-id"), cluster);
+        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        answer
+    }
+}
+
+/// Leaves out empty fields.
+fn to_json(member: Member) -> Value {
+    let mut fields = Map::new();
+    fields.insert("id".to_owned(), json!(member.id));
+    fields.insert("peerURLs".to_owned(), json!(member.peer_ur_ls));
+    if member.is_learner {
+        fields.insert("isLearner".to_owned(), json!(true));
+    }
+    if !member.name.is_empty() {
+        fields.insert("name".to_owned(), json!(member.name));
+    }
+    if !member.client_ur_ls.is_empty() {
+        fields.insert("clientURLs".to_owned(), json!(member.client_ur_ls));
+    }
+    Value::Object(fields)
+}

@@ -1,0 +1,200 @@
+//! Detects the protocol of a connection by its first bytes, which the server then reads again.
+//! This works on any transport, including TLS and unix sockets.
+
+mod authority;
+mod header_block;
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+
+use super::write_batching::Cork;
+use crate::cluster::peers;
+use authority::AuthorityFilter;
+
+/// The first bytes of every HTTP/2 connection.
+const HTTP2_PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const PREFACES: [(&[u8; 24], DetectedProtocol); 2] =
+    [(HTTP2_PREFACE, DetectedProtocol::Http2), (peers::PREFACE, DetectedProtocol::Member)];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DetectedProtocol {
+    Http1,
+    Http2,
+    /// Another member, which sends raft messages.
+    Member,
+}
+
+/// Reads until the protocol is certain.
+///
+/// # Errors
+/// If the connection closes or breaks before.
+pub async fn detect<T: AsyncRead + Unpin>(mut inner: T) -> io::Result<(DetectedProtocol, RewoundStream<T>)> {
+    let mut read = Vec::with_capacity(HTTP2_PREFACE.len());
+    loop {
+        let detected = match PREFACES.iter().find(|(preface, _)| preface.starts_with(&read)) {
+            None => Some(DetectedProtocol::Http1),
+            Some((preface, detected)) => (read.len() == preface.len()).then_some(*detected),
+        };
+        if let Some(detected) = detected {
+            let authority_filter = if detected == DetectedProtocol::Http2 {
+                AuthorityFilter::http2(read)
+            } else {
+                AuthorityFilter::unchecked(read)
+            };
+            return Ok((
+                detected,
+                RewoundStream { authority_filter: Some(Box::new(authority_filter)), inner },
+            ));
+        }
+        let mut piece = [0; 24];
+        let wanted = piece.len() - read.len();
+        let length = inner.read(&mut piece[..wanted]).await?;
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        read.extend_from_slice(&piece[..length]);
+    }
+}
+
+/// A transport whose first bytes can be read again.
+pub struct RewoundStream<T> {
+    /// `None` if all further bytes are read straight from `inner`.
+    authority_filter: Option<Box<AuthorityFilter>>,
+    inner: T,
+}
+
+impl<T> RewoundStream<T> {
+    /// The transport without its first bytes, which are not needed after the detection.
+    pub fn into_inner(self) -> T {
+        self.inner
+    }
+}
+
+impl<T: Cork> Cork for RewoundStream<T> {
+    fn cork(&self, holds_back: bool) -> io::Result<()> {
+        self.inner.cork(holds_back)
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for RewoundStream<T> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        while let Some(authority_filter) = &mut this.authority_filter {
+            if authority_filter.read(buffer) {
+                return Poll::Ready(Ok(()));
+            }
+            if authority_filter.is_over() {
+                this.authority_filter = None;
+                break;
+            }
+            let begin = buffer.filled().len();
+            ready!(Pin::new(&mut this.inner).poll_read(context, buffer))?;
+            authority_filter.add(&buffer.filled()[begin..])?;
+            buffer.set_filled(begin);
+        }
+        Pin::new(&mut this.inner).poll_read(context, buffer)
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for RewoundStream<T> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write_vectored(context, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_protocol_is_detected_without_losing_bytes() {
+        for (sent, expected) in [
+            (&b"GET / HTTP/1.1\r\n\r\n"[..], DetectedProtocol::Http1),
+            (&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nframe"[..], DetectedProtocol::Http2),
+            (&b"DECKLOG MEMBER STREAM 1\nhello"[..], DetectedProtocol::Member),
+        ] {
+            let (protocol, mut rewound) = detect(sent).await.expect("protocol is detected");
+            let mut read = Vec::new();
+            rewound.read_to_end(&mut read).await.expect("bytes are readable");
+            assert_eq!((protocol, read.as_slice()), (expected, sent));
+        }
+        assert!(detect(&b"PRI * HT"[..]).await.is_err());
+    }
+
+    proptest! {
+        /// For any first bytes, in chunks of any size, the protocol is detected and every byte is read again.
+        #[test]
+        fn any_first_bytes_are_detected_and_kept(
+            (preface, protocol) in proptest::sample::select(&PREFACES[..]),
+            agree in 0usize..30,
+            rest in proptest::collection::vec(any::<u8>(), 0..60),
+            pieces in proptest::collection::vec(1usize..20, 1..40),
+        ) {
+            let whole: Vec<u8> =
+                preface.iter().copied().take(agree).chain(rest).collect();
+            let (read, detected) = tokio::runtime::Builder::new_current_thread().build().expect("runtime").block_on(async {
+                let (mut client, server) = tokio::io::duplex(16);
+                let sent = whole.clone();
+                let writes = async move {
+                    let mut left = sent.as_slice();
+                    for length in pieces.iter().cycle() {
+                        let (piece, others) = left.split_at((*length).min(left.len()));
+                        if piece.is_empty() || client.write_all(piece).await.is_err() {
+                            break;
+                        }
+                        left = others;
+                    }
+                };
+                let reads = async {
+                    let (detected, mut rewound) = detect(server).await.ok()?;
+                    let mut read = Vec::new();
+                    rewound.read_to_end(&mut read).await.expect("bytes are readable");
+                    Some((read, detected))
+                };
+                tokio::join!(writes, reads).1
+            }).unzip();
+            let expected = if whole.starts_with(preface) {
+                Some(protocol)
+            } else {
+                let is_open = PREFACES.iter().any(|(preface, _)| preface.starts_with(&whole));
+                (!is_open).then_some(DetectedProtocol::Http1)
+            };
+            prop_assert_eq!(detected, expected);
+            prop_assert_eq!(read, expected.map(|_| whole));
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! Batches the small writes of a connection. A turn is one poll of the connection's task, and its small writes go out
+//! in one system call.
+//! Without batching, an answer or event of a few hundred bytes would cost a system call and a packet. The reason is
+//! that h2 flushes after each larger frame.
+//! Large writes go out at once, without a copy. The system holds back partial packets until the turn is over.
+//! A turn also has a maximum of bytes. So a long answer on one connection does not delay the others of its thread.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::base::yielding;
+use crate::net::Stream;
+
+/// The maximum of bytes that wait for the end of the turn. Further ones are written at once.
+const MAX_WAITING_BYTES: usize = 64 << 10;
+/// Buffer capacity that an idle connection keeps.
+const MAX_KEPT_BYTES: usize = 8 << 10;
+/// A write of this size bypasses the buffer. The buffered bytes go out first.
+const LARGE_WRITE_BYTES: usize = 16 << 10;
+/// A turn is over after this many bytes, which takes about 0.1 ms. Shorter turns do not reduce the delay of others.
+const MAX_TURN_BYTES: usize = 128 << 10;
+/// A connection that writes this much without a break would occupy its thread's core for many ms. From then on the
+/// thread sleeps briefly after each `WORK`, which is about one turn.
+const LONG_BYTES: usize = 4 << 20;
+const WORK: Duration = Duration::from_micros(200);
+
+/// A stream that can hold back partial packets.
+pub trait Cork {
+    /// Holds back partial packets, or sends them and all later ones.
+    fn cork(&self, holds_back: bool) -> io::Result<()>;
+}
+
+impl Cork for Stream {
+    fn cork(&self, holds_back: bool) -> io::Result<()> {
+        self.socket().cork(holds_back)
+    }
+}
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+struct WriteBatch<S> {
+    stream: S,
+    sleeps: bool,
+    waiting: Vec<u8>,
+    /// Bytes of `waiting` that the stream has taken.
+    written: usize,
+    /// Bytes that the stream has taken in this turn.
+    turn_bytes: usize,
+    /// Bytes that the stream has taken since the connection last had nothing more to write.
+    bytes: usize,
+    /// A write had to wait in this turn.
+    has_more: bool,
+    /// The turn has reached its maximum of bytes. The task must then wake itself for the next turn.
+    is_over: bool,
+    is_corked: bool,
+}
+
+/// The handle for the protocol's code, which reads and writes.
+pub struct BatchedStream<S>(Arc<Mutex<WriteBatch<S>>>);
+
+/// The handle that writes the buffer out. The lock is needed because the protocol's code owns the other handle. Both
+/// live in one task, so there is never a wait for it.
+pub struct FlushHandle<S>(Arc<Mutex<WriteBatch<S>>>);
+
+/// Creates both handles of a stream. `sleeps`: whether the thread may sleep briefly during long writes. False if other
+/// work of the thread must not wait.
+pub fn batch_writes<S>(stream: S, sleeps: bool) -> (BatchedStream<S>, FlushHandle<S>) {
+    let shared = Arc::new(Mutex::new(WriteBatch {
+        stream,
+        sleeps,
+        waiting: Vec::new(),
+        written: 0,
+        turn_bytes: 0,
+        bytes: 0,
+        has_more: false,
+        is_over: false,
+        is_corked: false,
+    }));
+    (BatchedStream(shared.clone()), FlushHandle(shared))
+}
+
+impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
+    /// Runs a connection's future, and writes the buffer after each turn.
+    ///
+    /// # Errors
+    /// Those of the connection, and failed writes.
+    pub async fn drive<E: Into<BoxError>>(
+        &self,
+        mut connection: Pin<&mut impl Future<Output = Result<(), E>>>,
+    ) -> Result<(), BoxError> {
+        poll_fn(|context| {
+            self.0.lock().turn_bytes = 0;
+            let polled = connection.as_mut().poll(context);
+            let mut shared = self.0.lock();
+            // If the write is pending, the stream wakes the task when it can continue.
+            let written = shared.poll_write_rest(context);
+            let (is_over, sleeps) = shared.end_turn();
+            drop(shared);
+            if is_over {
+                // First run everything else that is ready on this thread, also other sockets. Then let other threads
+                // use the core. Otherwise puts take 50 % longer while a large range is sent.
+                let _pending = pin!(tokio::task::yield_now()).poll(context);
+                if sleeps { yielding::yield_cpu_after(WORK) } else { yielding::yield_without_sleep() }
+            }
+            match written {
+                Poll::Ready(Err(error)) => Poll::Ready(Err(error.into())),
+                Poll::Ready(Ok(())) | Poll::Pending => polled.map_err(Into::into),
+            }
+        })
+        .await?;
+        Ok(poll_fn(|context| self.0.lock().poll_write_rest(context)).await?)
+    }
+}
+
+impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
+    /// Returns whether the task must wake itself for another turn, and whether the thread sleeps before it.
+    fn end_turn(&mut self) -> (bool, bool) {
+        let has_more = std::mem::take(&mut self.has_more);
+        self.bytes = if has_more { self.bytes.saturating_add(self.turn_bytes) } else { 0 };
+        (std::mem::take(&mut self.is_over), self.sleeps && self.bytes >= LONG_BYTES)
+    }
+
+    fn poll_write_out(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.written < self.waiting.len() {
+            let rest = &self.waiting[self.written..];
+            let taken = ready!(Pin::new(&mut self.stream).poll_write(context, rest))?;
+            if taken == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.written += taken;
+            self.turn_bytes += taken;
+        }
+        self.written = 0;
+        if self.waiting.capacity() > MAX_KEPT_BYTES {
+            self.waiting = Vec::new();
+        }
+        self.waiting.clear();
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_write_rest(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let written = self.poll_write_out(context);
+        if std::mem::take(&mut self.is_corked) {
+            self.stream.cork(false)?;
+        }
+        written
+    }
+
+    fn poll_take(&mut self, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        if self.turn_bytes >= MAX_TURN_BYTES {
+            self.is_over = true;
+            return Poll::Pending;
+        }
+        let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+        if bytes >= LARGE_WRITE_BYTES {
+            if !self.is_corked {
+                self.stream.cork(true)?;
+                self.is_corked = true;
+            }
+            ready!(self.poll_write_out(context))?;
+            let taken = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices))?;
+            self.turn_bytes += taken;
+            return Poll::Ready(Ok(taken));
+        }
+        ready!(self.poll_room(context))?;
+        let room = MAX_WAITING_BYTES.saturating_sub(self.waiting.len());
+        let mut left = bytes.min(room);
+        let taken = left;
+        for slice in slices {
+            let piece = &slice[..left.min(slice.len())];
+            self.waiting.extend_from_slice(piece);
+            left -= piece.len();
+        }
+        Poll::Ready(Ok(taken))
+    }
+
+    fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.waiting.len() < MAX_WAITING_BYTES {
+            Poll::Ready(Ok(()))
+        } else {
+            self.poll_write_out(context)
+        }
+    }
+}
+
+impl<S: AsyncWrite + Cork + Unpin> AsyncWrite for BatchedStream<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut shared = self.0.lock();
+        let taken = shared.poll_take(context, slices);
+        shared.has_more |= taken.is_pending();
+        taken
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// Does nothing, because `FlushHandle::drive` flushes at the end of the turn.
+    fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut shared = self.0.lock();
+        ready!(shared.poll_write_out(context))?;
+        Pin::new(&mut shared.stream).poll_shutdown(context)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for BatchedStream<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().stream).poll_read(context, buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::net::sockopt::tcp_cork;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
+    use super::*;
+    use crate::net::Socket;
+
+    impl Cork for tokio::io::DuplexStream {
+        fn cork(&self, _holds_back: bool) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// All bytes of a turn are sent when it ends, in order, for writes of any size.
+    #[tokio::test]
+    async fn writes_of_any_size_arrive_in_order() {
+        let (near, mut far) = tokio::io::duplex(1000);
+        let (mut stream, output) = batch_writes(near, true);
+        let sizes = [1, 500, LARGE_WRITE_BYTES, 3, MAX_WAITING_BYTES, 7, 200_000, 0, 100];
+        let expected: Vec<u8> =
+            sizes.iter().zip(1u8..).flat_map(|(size, byte)| std::iter::repeat_n(byte, *size)).collect();
+        let reader = tokio::spawn(async move {
+            let mut read = Vec::new();
+            far.read_to_end(&mut read).await.map(|_| read)
+        });
+        let mut write = Box::pin(async {
+            for (size, byte) in sizes.iter().zip(1u8..) {
+                stream.write_all(&vec![byte; *size]).await?;
+                stream.flush().await?;
+                tokio::task::yield_now().await;
+            }
+            Ok::<(), io::Error>(())
+        });
+        output.drive(write.as_mut()).await.expect("reader is open");
+        drop(write);
+        drop((output, stream));
+        let read = reader.await.expect("reader does not panic").expect("stream is closed");
+        assert!(read == expected, "{} bytes arrived of {}", read.len(), expected.len());
+    }
+
+    #[tokio::test]
+    async fn a_turn_ends_at_its_byte_limit() {
+        let (near, mut far) = tokio::io::duplex(10 * MAX_TURN_BYTES);
+        let (mut stream, output) = batch_writes(near, true);
+        let piece = vec![7; LARGE_WRITE_BYTES];
+        let mut write = pin!(async {
+            for _ in 0..=2 * MAX_TURN_BYTES / LARGE_WRITE_BYTES {
+                stream.write_all(&piece).await?;
+            }
+            Ok::<(), io::Error>(())
+        });
+        let mut drive = pin!(output.drive(write.as_mut()));
+        let mut read = vec![0; 10 * MAX_TURN_BYTES];
+        for turn in [MAX_TURN_BYTES, MAX_TURN_BYTES, LARGE_WRITE_BYTES] {
+            let is_over = poll_fn(|context| Poll::Ready(drive.as_mut().poll(context).is_ready())).await;
+            assert_eq!(is_over, turn < MAX_TURN_BYTES);
+            assert_eq!(far.read(&mut read).await.expect("connection is open"), turn);
+        }
+    }
+
+    #[test]
+    fn long_writes_make_the_thread_sleep() {
+        let (near, _far) = tokio::io::duplex(2 * LONG_BYTES);
+        let (mut stream, output) = batch_writes(near, true);
+        let (piece, pieces) = (vec![7; LARGE_WRITE_BYTES], MAX_TURN_BYTES / LARGE_WRITE_BYTES);
+        let mut turn = |pieces| {
+            output.0.lock().turn_bytes = 0;
+            let mut context = Context::from_waker(std::task::Waker::noop());
+            let taken =
+                (0..pieces).filter(|_| Pin::new(&mut stream).poll_write(&mut context, &piece).is_ready());
+            (taken.count(), output.0.lock().end_turn())
+        };
+        for turns in 1..=LONG_BYTES / MAX_TURN_BYTES {
+            assert_eq!(turn(pieces + 1), (pieces, (true, turns * MAX_TURN_BYTES == LONG_BYTES)));
+        }
+        assert_eq!(turn(1), (1, (false, false)));
+        assert_eq!(turn(pieces + 1), (pieces, (true, false)));
+    }
+
+    /// Otherwise the system would hold back the last packet for 200 ms.
+    #[tokio::test]
+    async fn packets_are_held_back_until_the_turn_ends() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("port is free");
+        let near = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("it is open");
+        let near = Stream::Plain(Socket::Tcp(near));
+        let (mut far, _) = listener.accept().await.expect("client connects");
+        let (mut stream, output) = batch_writes(near, true);
+        let is_corked = || match output.0.lock().stream.socket() {
+            Socket::Tcp(stream) => tcp_cork(stream).expect("connection is open"),
+            Socket::Unix(_) => panic!("not a TCP socket"),
+        };
+        let mut write = pin!(async {
+            stream.write_all(b"small").await?;
+            assert!(!is_corked(), "small writes are sent together without holding back packets");
+            stream.write_all(&[7; LARGE_WRITE_BYTES]).await?;
+            assert!(is_corked());
+            Ok::<(), io::Error>(())
+        });
+        output.drive(write.as_mut()).await.expect("reader is open");
+        assert!(!is_corked());
+        let mut read = vec![0; 5 + LARGE_WRITE_BYTES];
+        far.read_exact(&mut read).await.expect("all bytes arrive");
+        assert!(read.starts_with(b"small\x07"));
+    }
+
+    #[tokio::test]
+    async fn a_broken_connection_ends_the_turn() {
+        let (near, far) = tokio::io::duplex(10);
+        let (mut stream, output) = batch_writes(near, true);
+        drop(far);
+        let write = std::pin::pin!(async {
+            stream.write_all(b"into the void").await?;
+            std::future::pending::<Result<(), io::Error>>().await
+        });
+        assert!(output.drive(write).await.is_err());
+    }
+}

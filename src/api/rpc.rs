@@ -1,0 +1,49 @@
+//! The gRPC services. A service validates the request, proposes a command or reads, and replies.
+//! The services own no state. `client_error` has etcd's error texts.
+
+mod auth;
+mod cluster;
+mod context;
+mod election;
+mod guard;
+mod header;
+mod health;
+mod kv;
+mod leader_client;
+mod lease;
+mod lock;
+mod maintenance;
+mod move_leader;
+mod queue;
+mod quota;
+mod snapshot;
+mod validate;
+mod watch;
+
+pub use auth::AuthService;
+pub use cluster::ClusterService;
+pub use context::{CallContext, Caller};
+pub use election::ElectionService;
+pub use guard::{Guard, Rule};
+pub use header::Headers;
+pub use health::HealthService;
+pub use kv::KvService;
+pub use leader_client::LeaderClient;
+pub use lease::LeaseService;
+pub use lock::LockService;
+pub use maintenance::MaintenanceService;
+pub use queue::WaitQueues;
+pub use quota::Quota;
+pub use snapshot::MAX_SNAPSHOTS;
+pub use watch::{WatchResponses, WatchService};
+
+use tonic::Code;
+
+use crate::telemetry::metrics::Metrics;
+
+/// Counts a client stream that ended with an unreadable message. A plain disconnect is not counted.
+fn count_failure(metrics: &Metrics, api: &str, status: &tonic::Status) {
+    if matches!(status.code(), Code::Internal | Code::ResourceExhausted | Code::Unimplemented) {
+        metrics.stream_failures.with_label_values(&["receive", api]).inc();
+    }
+}

@@ -1,0 +1,313 @@
+//! The auth service. It hashes and checks passwords. The log gets only their hashes.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use tonic::{Code, Request, Response, Status};
+
+use super::context::client;
+use super::guard::{Guard, Rule};
+use super::header::Headers;
+use crate::client_error::{ClientError, wrong_outcome};
+use crate::cluster::peers::Peers;
+use crate::state::auth::{Identity, PasswordError, Passwords, ROOT};
+use crate::state::command::{AuthChange, Kind, Outcome};
+use crate::wire::authpb::permission::Type;
+use crate::wire::authpb::{Permission, UserAddOptions};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::auth_server::Auth;
+use crate::wire::log::auth_change::Kind as Change;
+
+/// The auth service. Cheap to clone.
+#[derive(Clone)]
+pub struct AuthService {
+    pub headers: Headers,
+    pub guard: Guard,
+    pub passwords: Passwords,
+    pub peers: Peers,
+}
+
+fn password_status(error: PasswordError) -> Status {
+    match error {
+        PasswordError::QueueFull => ClientError::RequestTooManyRequests.into(),
+        _ => Status::new(Code::Unknown, error.to_string()),
+    }
+}
+
+fn no_password_status() -> Status {
+    Status::unknown("auth: authentication failed, password was given for no password user")
+}
+
+/// Decodes a hash that a client has made. Bad base64 gets etcd's error. Other bytes than a hash match no password.
+fn given_hash(base64: &str) -> Result<String, Status> {
+    let hash = BASE64_STANDARD.decode(base64.replace(['\r', '\n'], ""));
+    hash.map(|hash| String::from_utf8_lossy(&hash).into_owned()).map_err(|_not_base64| no_password_status())
+}
+
+/// The user and the role that a change is about.
+fn subject(change: &Change) -> (Option<&str>, Option<&str>) {
+    match change {
+        Change::Enable(_) | Change::Disable(_) | Change::Login(_) => (None, None),
+        Change::UserAdd(request) => (Some(&request.name), None),
+        Change::UserDelete(request) => (Some(&request.name), None),
+        Change::ChangePassword(request) => (Some(&request.name), None),
+        Change::GrantRole(request) => (Some(&request.user), Some(&request.role)),
+        Change::RevokeRole(request) => (Some(&request.name), Some(&request.role)),
+        Change::RoleAdd(request) => (None, Some(&request.name)),
+        Change::RoleDelete(request) => (None, Some(&request.role)),
+        Change::GrantPermission(request) => (None, Some(&request.name)),
+        Change::RevokePermission(request) => (None, Some(&request.role)),
+    }
+}
+
+impl AuthService {
+    async fn change<M>(
+        &self,
+        request: &Request<M>,
+        rpc: &str,
+        change: Change,
+    ) -> Result<Option<pb::ResponseHeader>, Status> {
+        let (user, role) = subject(&change);
+        let by = self.guard.identify(request.extensions()).await.map(|caller| caller.user).ok();
+        let by = by.filter(|name| !name.is_empty());
+        tracing::info!(rpc, by, user, role, client = client(request.extensions()), "administrative request");
+        self.peers.all_know_this_release()?;
+        self.guard.confirm(Rule::Admin, request.extensions()).await?;
+        let kind = Kind::Auth(AuthChange { kind: Some(change) });
+        let command = self.guard.command(request.extensions(), kind).await?;
+        match self.guard.consensus.propose(command).await.map_err(ClientError::from)? {
+            Outcome::Auth => Ok(Some(self.headers.now())),
+            _ => Err(wrong_outcome(rpc)),
+        }
+    }
+
+    /// Waits until this member has applied every change that any member has acknowledged.
+    async fn wait_for_latest(&self) -> Result<(), Status> {
+        Ok(self.guard.consensus.read_barrier().await.map_err(ClientError::from)?)
+    }
+
+    /// Checks that the caller is an administrator or asks about their own user or role.
+    async fn check_own_or_admin<M>(
+        &self,
+        request: &Request<M>,
+        is_own: impl Fn(&Identity) -> bool,
+    ) -> Result<(), Status> {
+        let identity = self.guard.identify(request.extensions()).await.map_err(ClientError::from)?;
+        match self.guard.auth.now().check_admin(&identity) {
+            Err(refused) if !is_own(&identity) => Err(ClientError::from(refused).into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Auth for AuthService {
+    async fn auth_status(
+        &self,
+        _request: Request<pb::AuthStatusRequest>,
+    ) -> Result<Response<pb::AuthStatusResponse>, Status> {
+        self.wait_for_latest().await?;
+        let users = self.guard.auth.now();
+        let (header, enabled, auth_revision) =
+            (Some(self.headers.now()), users.is_enabled(), users.revision());
+        Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
+    }
+
+    async fn auth_enable(
+        &self,
+        request: Request<pb::AuthEnableRequest>,
+    ) -> Result<Response<pb::AuthEnableResponse>, Status> {
+        let header = self.change(&request, "AuthEnable", Change::Enable(pb::AuthEnableRequest {})).await?;
+        Ok(Response::new(pb::AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<pb::AuthDisableRequest>,
+    ) -> Result<Response<pb::AuthDisableResponse>, Status> {
+        let header = self.change(&request, "AuthDisable", Change::Disable(pb::AuthDisableRequest {})).await?;
+        Ok(Response::new(pb::AuthDisableResponse { header }))
+    }
+
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> Result<Response<pb::AuthenticateResponse>, Status> {
+        let (_, extensions, pb::AuthenticateRequest { name, password }) = request.into_parts();
+        self.wait_for_latest().await?;
+        loop {
+            let users = self.guard.auth.now();
+            if !users.is_enabled() {
+                return Err(ClientError::AuthNotEnabled.into());
+            }
+            let user = users.user(&name).ok_or(ClientError::AuthFailed)?;
+            if user.options.is_some_and(|options| options.no_password) {
+                return Err(no_password_status());
+            }
+            let is_correct = self.passwords.is_correct(password.clone(), user.password.to_vec()).await;
+            if !is_correct.map_err(password_status)? {
+                tracing::warn!(user = name, client = client(&extensions), "wrong password");
+                return Err(ClientError::AuthFailed.into());
+            }
+            let identity = Identity { user: name.clone(), revision: users.revision() };
+            let token = self.guard.begin_session(&identity).await;
+            // The password may have changed during the check. Then it is checked again.
+            if self.guard.auth.now().revision() == identity.revision {
+                return Ok(Response::new(pb::AuthenticateResponse {
+                    header: Some(self.headers.now()),
+                    token: token?,
+                }));
+            }
+        }
+    }
+
+    async fn user_add(
+        &self,
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
+        let pb::AuthUserAddRequest { name, password, options, .. } = request.get_ref().clone();
+        if name.is_empty() {
+            return Err(ClientError::UserEmpty.into());
+        }
+        let options = options.unwrap_or(UserAddOptions { no_password: false });
+        let hashed_password = match options.no_password {
+            true => String::new(),
+            false => self.passwords.hash(password).await.map_err(password_status)?,
+        };
+        let add =
+            pb::AuthUserAddRequest { name, password: String::new(), options: Some(options), hashed_password };
+        let header = self.change(&request, "UserAdd", Change::UserAdd(add)).await?;
+        Ok(Response::new(pb::AuthUserAddResponse { header }))
+    }
+
+    async fn user_get(
+        &self,
+        request: Request<pb::AuthUserGetRequest>,
+    ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
+        self.wait_for_latest().await?;
+        let name = &request.get_ref().name;
+        self.check_own_or_admin(&request, |identity| identity.user == *name).await?;
+        let users = self.guard.auth.now();
+        let user = users.user(name).ok_or(ClientError::UserNotFound)?;
+        Ok(Response::new(pb::AuthUserGetResponse {
+            header: Some(self.headers.now()),
+            roles: user.roles.clone(),
+        }))
+    }
+
+    async fn user_list(
+        &self,
+        request: Request<pb::AuthUserListRequest>,
+    ) -> Result<Response<pb::AuthUserListResponse>, Status> {
+        self.wait_for_latest().await?;
+        self.guard.allow(Rule::Admin, request.extensions()).await?;
+        let users = self.guard.auth.now();
+        let users = users.users().map(|user| String::from_utf8_lossy(&user.name).into_owned()).collect();
+        Ok(Response::new(pb::AuthUserListResponse { header: Some(self.headers.now()), users }))
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<pb::AuthUserDeleteRequest>,
+    ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
+        let header =
+            self.change(&request, "UserDelete", Change::UserDelete(request.get_ref().clone())).await?;
+        Ok(Response::new(pb::AuthUserDeleteResponse { header }))
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<pb::AuthUserChangePasswordRequest>,
+    ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
+        let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request.get_ref().clone();
+        let hashed_password = match password.is_empty() {
+            true => given_hash(&hashed_password)?,
+            false => self.passwords.hash(password).await.map_err(password_status)?,
+        };
+        let change = pb::AuthUserChangePasswordRequest { name, password: String::new(), hashed_password };
+        let header = self.change(&request, "UserChangePassword", Change::ChangePassword(change)).await?;
+        Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
+        let header =
+            self.change(&request, "UserGrantRole", Change::GrantRole(request.get_ref().clone())).await?;
+        Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
+        let header =
+            self.change(&request, "UserRevokeRole", Change::RevokeRole(request.get_ref().clone())).await?;
+        Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
+        let header = self.change(&request, "RoleAdd", Change::RoleAdd(request.get_ref().clone())).await?;
+        Ok(Response::new(pb::AuthRoleAddResponse { header }))
+    }
+
+    async fn role_get(
+        &self,
+        request: Request<pb::AuthRoleGetRequest>,
+    ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
+        self.wait_for_latest().await?;
+        let name = &request.get_ref().role;
+        let users = self.guard.auth.now();
+        self.check_own_or_admin(&request, |identity| users.has_role(&identity.user, name)).await?;
+        let role = users.role(name).ok_or(ClientError::RoleNotFound)?;
+        // The role root has all permissions, whatever it was granted.
+        let everything = Permission {
+            perm_type: Type::Readwrite.into(),
+            key: bytes::Bytes::new(),
+            range_end: vec![0].into(),
+        };
+        let perm = if name == ROOT { vec![everything] } else { role.key_permission.clone() };
+        Ok(Response::new(pb::AuthRoleGetResponse { header: Some(self.headers.now()), perm }))
+    }
+
+    async fn role_list(
+        &self,
+        request: Request<pb::AuthRoleListRequest>,
+    ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
+        self.wait_for_latest().await?;
+        self.guard.allow(Rule::Admin, request.extensions()).await?;
+        let users = self.guard.auth.now();
+        let roles = users.roles().map(|role| String::from_utf8_lossy(&role.name).into_owned()).collect();
+        Ok(Response::new(pb::AuthRoleListResponse { header: Some(self.headers.now()), roles }))
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<pb::AuthRoleDeleteRequest>,
+    ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
+        let header =
+            self.change(&request, "RoleDelete", Change::RoleDelete(request.get_ref().clone())).await?;
+        Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
+        let grant = request.get_ref().clone();
+        let header = self.change(&request, "RoleGrantPermission", Change::GrantPermission(grant)).await?;
+        Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
+        let revoke = request.get_ref().clone();
+        let header = self.change(&request, "RoleRevokePermission", Change::RevokePermission(revoke)).await?;
+        Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
+    }
+}

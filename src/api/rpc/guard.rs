@@ -1,0 +1,237 @@
+//! Authentication and permission checks, before a read and before a command enters the log. `apply` checks commands
+//! again, against the users at that point of the log. With authentication off, a call only reads a flag: the other code
+//! is boxed.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::Extensions;
+use rand::Rng;
+use rand::distr::Alphabetic;
+use tonic::Status;
+
+use super::context::{CallContext, Caller};
+use crate::client_error::ClientError;
+use crate::pipeline::consensus::Handle;
+use crate::state::auth::{
+    self, Access, Auth, AuthError, Authorizer, Identity, SessionUse, Tokens, UserDirectory,
+};
+use crate::state::command::{Command, Kind};
+use crate::state::lease::Leases;
+
+/// Random letters in a simple token, as in etcd.
+const TOKEN_LETTERS: usize = 16;
+
+/// The callers that may make a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rule {
+    /// Every caller, also without a user.
+    Public,
+    /// Every user. As in etcd, a signed token may be older than a change of users or roles.
+    User,
+    /// Users with the role root.
+    Admin,
+    /// The permission depends on the request, so the handler checks it.
+    ByRequest,
+}
+
+/// See the module. Cheap to clone.
+#[derive(Clone)]
+pub struct Guard {
+    pub auth: Auth,
+    pub leases: Leases,
+    pub consensus: Handle,
+    pub tokens: Tokens,
+    /// Accept the Common Name of a client certificate as a user name.
+    pub accepts_certificate_names: bool,
+}
+
+impl Guard {
+    /// Identifies the caller. The identity is empty without credentials, or with authentication off.
+    ///
+    /// # Errors
+    /// `InvalidToken`.
+    pub async fn identify(&self, extensions: &Extensions) -> Result<Identity, AuthError> {
+        if !self.auth.is_enabled() {
+            return Ok(Identity::default());
+        }
+        let Some(context) = extensions.get::<CallContext>() else { return Ok(Identity::default()) };
+        let found = |user: &str| Identity { user: user.to_owned(), revision: self.auth.now().revision() };
+        let Some(token) = &context.token else {
+            return Ok(self.certificate_user(&context.caller).map_or_else(Identity::default, found));
+        };
+        let identity = match &self.tokens {
+            Tokens::Jwt(jwt) => jwt.check(token),
+            Tokens::Simple { ttl } => self.session_user(token, *ttl).await,
+        };
+        identity.ok_or(AuthError::InvalidToken)
+    }
+
+    /// The user that a client's certificate names.
+    pub fn certificate_user<'a>(&self, caller: &'a Caller) -> Option<&'a str> {
+        let certificate = caller
+            .certificate
+            .as_ref()
+            .filter(|_| self.accepts_certificate_names && self.auth.is_enabled())?;
+        Some(certificate.common_name.as_str()).filter(|name| !name.is_empty())
+    }
+
+    async fn session_user(&self, token: &str, ttl: Duration) -> Option<Identity> {
+        let find = || self.auth.use_session(token, ttl, Instant::now());
+        let found = match find() {
+            // Another member may have issued the token a moment ago.
+            None if self.consensus.read_barrier().await.is_ok() => find(),
+            found => found,
+        };
+        let SessionUse { identity, announcement } = found?;
+        if let Some(announcement) = announcement {
+            let consensus = self.consensus.clone();
+            tokio::spawn(async move {
+                if let Err(error) = consensus.propose(announcement).await {
+                    tracing::debug!(%error, "cannot tell the other members that a session is in use");
+                }
+            });
+        }
+        Some(identity)
+    }
+
+    /// Creates a token for a user whose password was correct. `identity` has the auth revision of that check.
+    ///
+    /// # Errors
+    /// When the login cannot be proposed, users or roles have changed since, or this server has no signing key.
+    pub async fn begin_session(&self, identity: &Identity) -> Result<String, Status> {
+        if let Tokens::Jwt(jwt) = &self.tokens {
+            let refused = || Status::unknown("auth: token signing attempted with verify-only key");
+            return jwt.sign(identity).ok_or_else(refused);
+        }
+        let letters = rand::rng().sample_iter(Alphabetic).take(TOKEN_LETTERS).map(char::from);
+        let token = format!("{}.{}", letters.collect::<String>(), self.consensus.status().committed.index.0);
+        self.consensus.propose(identity.clone().login(token.clone())).await.map_err(ClientError::from)?;
+        Ok(token)
+    }
+
+    /// Checks the rule of a call.
+    ///
+    /// # Errors
+    /// The status for the client.
+    pub async fn allow(&self, rule: Rule, extensions: &Extensions) -> Result<(), Status> {
+        if matches!(rule, Rule::Public | Rule::ByRequest) || !self.auth.is_enabled() {
+            return Ok(());
+        }
+        let check = |users: &UserDirectory, identity: &Identity| match rule {
+            Rule::Admin => users.check_admin(identity),
+            _ => users.check_identified(identity),
+        };
+        Box::pin(self.check_twice(extensions, check)).await.map(drop)
+    }
+
+    /// Checks a rule against every acknowledged change of users, because a lagging member still accepts ended tokens.
+    /// A write needs this unless `apply` checks the revision of its user.
+    pub(crate) async fn confirm(&self, rule: Rule, extensions: &Extensions) -> Result<(), Status> {
+        if !self.auth.is_enabled() {
+            return Ok(());
+        }
+        Box::pin(self.consensus.read_barrier()).await.map_err(ClientError::from)?;
+        self.allow(rule, extensions).await
+    }
+
+    /// Identifies the caller and checks against the users known here. After a refusal it waits for the read barrier
+    /// and repeats both, so that a new permission counts at once.
+    async fn check_twice(
+        &self,
+        extensions: &Extensions,
+        check: impl Fn(&UserDirectory, &Identity) -> Result<(), AuthError>,
+    ) -> Result<Identity, Status> {
+        let identity = self.identify(extensions).await.map_err(ClientError::from)?;
+        let Err(refused) = check(&self.auth.now(), &identity) else { return Ok(identity) };
+        if self.consensus.read_barrier().await.is_err() {
+            return Err(ClientError::from(refused).into());
+        }
+        let identity = self.identify(extensions).await.map_err(ClientError::from)?;
+        check(&self.auth.now(), &identity).map_err(ClientError::from)?;
+        Ok(identity)
+    }
+
+    /// Creates a command for the log, with the identity of the caller.
+    ///
+    /// # Errors
+    /// The status for the client.
+    pub async fn command(&self, extensions: &Extensions, kind: Kind) -> Result<Command, Status> {
+        if !self.auth.is_enabled() {
+            return Ok(kind.into());
+        }
+        let check =
+            |users: &UserDirectory, identity: &Identity| auth::check(users, &self.leases, identity, &kind);
+        let identity = Box::pin(self.check_twice(extensions, check)).await?;
+        Ok(identity.command(kind))
+    }
+
+    /// Checks whether the caller may read these keys. Call this after the barrier of the read.
+    ///
+    /// # Errors
+    /// `InvalidToken`, and the errors of `UserDirectory::check`.
+    pub async fn check_read(
+        &self,
+        extensions: &Extensions,
+        key: &Bytes,
+        range_end: &Bytes,
+    ) -> Result<(), ClientError> {
+        if !self.auth.is_enabled() {
+            return Ok(());
+        }
+        Box::pin(async {
+            let identity = self.identify(extensions).await?;
+            Ok(self.auth.now().check(&identity, key, range_end, Access::Read)?)
+        })
+        .await
+    }
+
+    /// Same as `check_read`, for all keys in a transaction.
+    ///
+    /// # Errors
+    /// See `check_read`.
+    pub async fn check_kind(&self, extensions: &Extensions, kind: &Kind) -> Result<(), ClientError> {
+        if !self.auth.is_enabled() {
+            return Ok(());
+        }
+        Box::pin(async {
+            let identity = self.identify(extensions).await?;
+            Ok(auth::check(&self.auth.now(), &self.leases, &identity, kind)?)
+        })
+        .await
+    }
+
+    /// Checks whether the caller may see the keys of a lease. As in etcd, root may also with an old signed token.
+    pub(crate) async fn check_lease_keys(
+        &self,
+        extensions: &Extensions,
+        keys: &[Bytes],
+    ) -> Result<(), Status> {
+        let check = |users: &UserDirectory, identity: &Identity| {
+            let read = |key| users.check(identity, key, &Bytes::new(), Access::Read);
+            users.check_admin(identity).or_else(|_| keys.iter().try_for_each(read))
+        };
+        Box::pin(self.check_twice(extensions, check)).await.map(drop)
+    }
+
+    /// Checks the permission for every key of some leases.
+    ///
+    /// # Errors
+    /// The status for the client.
+    pub async fn check_leases(
+        &self,
+        extensions: &Extensions,
+        ids: &[i64],
+        access: Access,
+    ) -> Result<(), Status> {
+        if !self.auth.is_enabled() {
+            return Ok(());
+        }
+        let check = |users: &UserDirectory, identity: &Identity| {
+            users.check_identified(identity)?;
+            let authorizer = Authorizer { users, leases: &self.leases, identity };
+            ids.iter().try_for_each(|id| authorizer.keys_of_lease(*id, access))
+        };
+        Box::pin(self.check_twice(extensions, check)).await.map(drop)
+    }
+}

@@ -1,0 +1,208 @@
+//! Sends requests to the leader, which may be this member or another one.
+
+use std::error::Error as _;
+use std::time::{Duration, Instant};
+
+use tonic::Status;
+
+use crate::base::ids::{LeaseId, MemberId};
+use crate::client_error::{ClientError, has_etcd_text};
+use crate::cluster::leader::{Leader, is_not_leader};
+use crate::cluster::peers::{Peers, says_removed};
+use crate::state::command::MemberChange;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::log::member_change::Kind as Change;
+
+/// Pause before the next attempt to reach a leader.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// See the module. Cheap to clone.
+#[derive(Clone)]
+pub struct LeaderClient {
+    /// Serves the requests when this member is the leader.
+    pub own: Leader,
+    pub peers: Peers,
+}
+
+/// The location of the leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeaderLocation {
+    Local,
+    Remote(MemberId),
+}
+
+impl LeaderClient {
+    fn leader(&self) -> Option<LeaderLocation> {
+        let status = self.own.consensus.status();
+        if status.is_leader {
+            return Some(LeaderLocation::Local);
+        }
+        (status.leader != MemberId(0)).then_some(LeaderLocation::Remote(status.leader))
+    }
+
+    /// Waits for a leader, up to the deadline of the request.
+    async fn find_leader(&self, deadline: Instant) -> Result<LeaderLocation, Status> {
+        loop {
+            if let Some(leader) = self.leader() {
+                return Ok(leader);
+            }
+            if Instant::now() >= deadline {
+                return Err(ClientError::NoLeader.into());
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Returns when a leader other than `asked` is known.
+    async fn wait_for_successor(&self, asked: LeaderLocation) {
+        while self.leader().is_none_or(|leader| leader == asked) {
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.own.consensus.request_timeout()
+    }
+
+    /// Makes a call that may safely run twice. It is repeated if the leader stops, cannot be reached, or is replaced.
+    async fn call_until_answered<T, F>(&self, call: impl Fn(LeaderLocation) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let deadline = self.deadline();
+        loop {
+            let leader = self.find_leader(deadline).await?;
+            let status = tokio::select! {
+                biased;
+                answer = call(leader) => match answer {
+                    Ok(answer) => return Ok(answer),
+                    Err(status) => status,
+                },
+                // A frozen leader gives no answer, and its connection fails only after short leases have expired.
+                () = self.wait_for_successor(leader) => continue,
+            };
+            if !may_retry(&status, leader) || Instant::now() >= deadline {
+                return Err(client_status(status, leader));
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Renews a lease at the leader. Returns its TTL in seconds, or 0 for an unknown lease.
+    ///
+    /// # Errors
+    /// The status for the client.
+    pub async fn renew(&self, id: LeaseId) -> Result<i64, Status> {
+        Ok(self.renew_all(&[id]).await?[0])
+    }
+
+    /// The same for up to `MAX_RENEWALS` leases together.
+    pub(crate) async fn renew_all(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
+        self.call_until_answered(|leader| async move {
+            match leader {
+                LeaderLocation::Local => self.own.renew_leases(ids).await,
+                LeaderLocation::Remote(leader) => self.peers.renew_leases(leader, ids).await,
+            }
+        })
+        .await
+    }
+
+    /// Asks the leader for the remaining time of a lease.
+    ///
+    /// # Errors
+    /// The status for the client.
+    pub async fn time_left(&self, id: LeaseId, keys: bool) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+        self.call_until_answered(|leader| async move {
+            match leader {
+                LeaderLocation::Local => self.own.time_to_live(id, keys).await,
+                LeaderLocation::Remote(leader) => self.peers.time_to_live(leader, id, keys).await,
+            }
+        })
+        .await
+    }
+
+    /// Changes the membership through the leader, and returns the new members.
+    ///
+    /// # Errors
+    /// The status for the client. After a connection error the change may have been made.
+    pub async fn change(&self, change: MemberChange) -> Result<Vec<pb::Member>, Status> {
+        if self.own.consensus.status().leader == MemberId(0) {
+            // Without a leader, the view of this member is enough to refuse a change. The client need not wait for the
+            // timeout.
+            self.own.check_quorum(&change)?;
+        }
+        let deadline = self.deadline();
+        loop {
+            let leader = self.find_leader(deadline).await?;
+            let changed = match leader {
+                LeaderLocation::Local => self.own.change_members(change.clone()).await,
+                LeaderLocation::Remote(leader) => self.peers.change_members(leader, &change).await,
+            };
+            match changed {
+                Err(status) if is_not_leader(&status) && Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY).await;
+                }
+                changed => return changed.map_err(|status| client_status(status, leader)),
+            }
+        }
+    }
+
+    /// Promotes a learner to a voter through the leader.
+    ///
+    /// # Errors
+    /// The reason for the refusal, or the connection error.
+    pub async fn promote(&self, member: MemberId) -> Result<(), String> {
+        let change = MemberChange { kind: Some(Change::Promote(member.0)), ..MemberChange::default() };
+        self.change(change).await.map(drop).map_err(|status| status.message().to_owned())
+    }
+}
+
+/// Whether another member has stopped, or the connection to it has failed.
+fn is_lost(status: &Status, leader: LeaderLocation) -> bool {
+    // Only an error of the transport has a source. Its code may be any.
+    let is_unreachable =
+        status.source().is_some() || status.code() == tonic::Code::Unavailable && !has_etcd_text(status);
+    leader != LeaderLocation::Local && (is_unreachable || status.message() == ClientError::Stopped.text())
+}
+
+/// Whether the leader has changed or is lost. Only for calls that may safely run twice.
+fn may_retry(status: &Status, leader: LeaderLocation) -> bool {
+    is_not_leader(status) || status.message() == ClientError::LeaderChanged.text() || is_lost(status, leader)
+}
+
+/// Replaces errors that only members exchange by errors that etcd's clients know.
+fn client_status(status: Status, leader: LeaderLocation) -> Status {
+    if says_removed(&status) {
+        return ClientError::Stopped.into();
+    }
+    if is_lost(&status, leader) { ClientError::Timeout.into() } else { status }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    const OTHER: LeaderLocation = LeaderLocation::Remote(MemberId(2));
+
+    /// Texts of the peer protocol, such as the one for a removed member, must not reach clients.
+    #[test]
+    fn clients_get_only_etcds_errors() {
+        let removed = Status::permission_denied("the member has been permanently removed from the cluster");
+        assert_eq!(client_status(removed, OTHER).message(), ClientError::Stopped.text());
+        let own = client_status(ClientError::LeaseNotFound.into(), OTHER);
+        assert_eq!((own.code(), own.message()), (Code::NotFound, ClientError::LeaseNotFound.text()));
+    }
+
+    #[test]
+    fn calls_to_a_lost_leader_are_repeated() {
+        let cut = Status::from_error(std::io::Error::other("transport error").into());
+        for lost in [Status::unavailable("tcp connect error"), cut, ClientError::Stopped.into()] {
+            assert!(may_retry(&lost, OTHER), "{lost}");
+            let status = client_status(lost, OTHER);
+            assert_eq!((status.code(), status.message()), (Code::Unavailable, ClientError::Timeout.text()));
+        }
+        assert!(!may_retry(&ClientError::Stopped.into(), LeaderLocation::Local));
+    }
+}

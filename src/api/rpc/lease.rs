@@ -1,0 +1,188 @@
+//! The lease service. Grants and revocations go through the log. The leader alone handles renewals.
+
+use std::pin::Pin;
+use std::time::Instant;
+
+use futures_util::{FutureExt, StreamExt, stream};
+use http::Extensions;
+use tokio_stream::Stream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::guard::Guard;
+use super::header::Headers;
+use super::leader_client::LeaderClient;
+use super::quota::Quota;
+use super::{count_failure, validate};
+use crate::base::ids::LeaseId;
+use crate::client_error::{ClientError, wrong_outcome};
+use crate::cluster::leader::MAX_RENEWALS;
+use crate::pipeline::consensus::{ConsensusError, Handle};
+use crate::state::auth::Access;
+use crate::state::command::{Kind, Outcome, Rejection};
+use crate::state::lease::{Leases, MAX_TTL};
+use crate::telemetry::metrics::Metrics;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::lease_server::Lease;
+
+/// The lease service. Cheap to clone.
+#[derive(Clone)]
+pub struct LeaseService {
+    pub consensus: Handle,
+    pub headers: Headers,
+    pub leases: Leases,
+    pub leader: LeaderClient,
+    pub quota: Quota,
+    /// The shortest TTL in seconds: one and a half election timeouts, rounded up.
+    pub min_ttl: i64,
+    pub metrics: Metrics,
+    pub guard: Guard,
+}
+
+impl LeaseService {
+    async fn grant(&self, id: LeaseId, ttl: i64) -> Result<pb::LeaseGrantResponse, ConsensusError> {
+        let ttl = ttl.max(self.min_ttl);
+        let request = pb::LeaseGrantRequest { id: id.0, ttl };
+        match self.consensus.propose(Kind::LeaseGrant(request).into()).await? {
+            Outcome::LeaseGrant(response) => Ok(response),
+            _ => Err(ConsensusError::Rejected(Rejection::UnknownCommand)),
+        }
+    }
+
+    /// Waits for a renewal, and answers it together with all others that have arrived. So the rate of a stream does not
+    /// depend on the distance between members. Returns the responses in order; an error comes last. `None` at the end.
+    async fn renew_next(
+        &self,
+        extensions: &Extensions,
+        requests: &mut Streaming<pb::LeaseKeepAliveRequest>,
+    ) -> Option<Vec<Result<pb::LeaseKeepAliveResponse, Status>>> {
+        let (mut ids, mut refusal) = (Vec::new(), None);
+        let mut next = Some(requests.next().await?);
+        while let Some(request) = next {
+            match self.check_renewal(extensions, request).await {
+                Ok(id) => ids.push(id),
+                Err(status) => refusal = Some(status),
+            }
+            let takes_more = refusal.is_none() && ids.len() < MAX_RENEWALS;
+            next = if takes_more { requests.next().now_or_never().flatten() } else { None };
+        }
+        // As in etcd, the revision is read before the lease. A lease must not seem alive at a revision at which it is
+        // revoked.
+        let header = Some(self.headers.now());
+        let renewed = if ids.is_empty() { Ok(Vec::new()) } else { self.leader.renew_all(&ids).await };
+        let ttls = match renewed {
+            Ok(ttls) => ttls,
+            Err(status) => return Some(vec![Err(status)]),
+        };
+        let answers =
+            ids.iter().zip(ttls).map(|(id, ttl)| Ok(pb::LeaseKeepAliveResponse { header, id: id.0, ttl }));
+        Some(answers.chain(refusal.map(Err)).collect())
+    }
+
+    /// The lease of a renewal that is readable and allowed.
+    async fn check_renewal(
+        &self,
+        extensions: &Extensions,
+        request: Result<pb::LeaseKeepAliveRequest, Status>,
+    ) -> Result<LeaseId, Status> {
+        let id = request.inspect_err(|status| count_failure(&self.metrics, "lease-keepalive", status))?.id;
+        self.guard.check_leases(extensions, &[id], Access::Write).await?;
+        Ok(LeaseId(id))
+    }
+}
+
+/// A random positive id.
+fn random_id() -> LeaseId {
+    LeaseId(rand::random_range(1..=i64::MAX))
+}
+
+#[tonic::async_trait]
+impl Lease for LeaseService {
+    async fn lease_grant(
+        &self,
+        request: Request<pb::LeaseGrantRequest>,
+    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+        let pb::LeaseGrantRequest { id, ttl } = request.into_inner();
+        self.quota.check(validate::GRANT_COST).await?;
+        if ttl > MAX_TTL {
+            return Err(ClientError::LeaseTTLTooLarge.into());
+        }
+        let granted = loop {
+            let chosen = if id == 0 { random_id() } else { LeaseId(id) };
+            match self.grant(chosen, ttl).await {
+                Err(ConsensusError::Rejected(Rejection::LeaseExists)) if id == 0 => {}
+                granted => break granted,
+            }
+        };
+        let mut response = granted.map_err(|error| Status::from(ClientError::from(error)))?;
+        let status = self.consensus.status();
+        // Starts the lease now, not at the next run of the expiry job.
+        if status.is_leader && self.leader.own.lead(status.term) {
+            self.leader.own.restart_lease(LeaseId(response.id)).await.map_err(ClientError::from)?;
+        }
+        self.metrics.lease_granted.inc();
+        self.metrics.lease_ttl.observe(response.ttl as f64);
+        self.headers.fill(&mut response.header);
+        Ok(Response::new(response))
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: Request<pb::LeaseRevokeRequest>,
+    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let command = self.guard.command(&extensions, Kind::LeaseRevoke(request)).await?;
+        let outcome = self.consensus.propose(command).await;
+        let Outcome::LeaseRevoke(mut response) = outcome.map_err(ClientError::from)? else {
+            return Err(wrong_outcome("LeaseRevoke"));
+        };
+        self.metrics.lease_revoked.inc();
+        self.headers.fill(&mut response.header);
+        Ok(Response::new(response))
+    }
+
+    type LeaseKeepAliveStream =
+        Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
+    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+        // Requests are read after the previous responses were sent. This runs in the task of the stream, which saves a
+        // wake-up.
+        let (_, extensions, requests) = request.into_parts();
+        let open = Some(Box::new((self.clone(), extensions, requests)));
+        let answers = stream::unfold(open, |open| async move {
+            let mut open = open?;
+            let (service, extensions, requests) = &mut *open;
+            // A client with many queued requests must let other tasks of this thread run.
+            tokio::task::coop::consume_budget().await;
+            let answers = service.renew_next(extensions, requests).await?;
+            let open = answers.last().is_some_and(Result::is_ok).then_some(open);
+            Some((stream::iter(answers), open))
+        });
+        Ok(Response::new(Box::pin(answers.flatten())))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<pb::LeaseTimeToLiveRequest>,
+    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+        let (_, extensions, pb::LeaseTimeToLiveRequest { id, keys }) = request.into_parts();
+        let mut response = self.leader.time_left(LeaseId(id), keys).await?;
+        // The leader may know more keys of the lease than this member.
+        self.guard.check_lease_keys(&extensions, &response.keys).await?;
+        response.header = Some(self.headers.now());
+        Ok(Response::new(response))
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<pb::LeaseLeasesRequest>,
+    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+        let leases = self.leases.list(Instant::now());
+        let ids: Vec<_> = leases.iter().map(|id| id.0).collect();
+        self.guard.check_leases(request.extensions(), &ids, Access::Read).await?;
+        let leases = leases.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
+        Ok(Response::new(pb::LeaseLeasesResponse { header: Some(self.headers.now()), leases }))
+    }
+}

@@ -1,0 +1,292 @@
+//! The queues of locks and elections. Each client has a key below the name of the queue, attached to a lease. The
+//! oldest key is first. The keys have the format of etcd's clients, which can join the same queues.
+
+use std::future::poll_fn;
+
+use bytes::Bytes;
+use http::Extensions;
+use tokio::runtime::Handle;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
+
+use super::guard::Rule;
+use super::kv::KvService;
+use super::lease::LeaseService;
+use crate::base::ids::Revision;
+use crate::client_error::ClientError;
+use crate::pipeline::watch::{
+    Events, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
+};
+use crate::state::mvcc::RangeResult;
+use crate::wire::KeyValue;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::wire::etcdserverpb::kv_server::Kv;
+use crate::wire::etcdserverpb::lease_server::Lease;
+use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::wire::etcdserverpb::request_op::Request as Operation;
+
+/// TTL of the lease for a client that brings none. The server does not renew it.
+const LEASE_SECONDS: i64 = 60;
+
+/// The queues of the lock and election services. Cheap to clone.
+#[derive(Clone)]
+pub struct WaitQueues {
+    pub kv: KvService,
+    pub lease: LeaseService,
+    pub hub: HubHandle,
+    /// Extensions of the current request, which identify the caller.
+    pub extensions: Extensions,
+}
+
+/// A client's place in the queue. Dropping it deletes its key, because the client has gone. `keep` prevents that.
+pub struct Ticket {
+    queue: WaitQueues,
+    pub key: Bytes,
+    pub lease: i64,
+    /// Create revision of the key.
+    pub create_revision: i64,
+    /// Value of the key.
+    pub value: Bytes,
+    pub header: Option<pb::ResponseHeader>,
+    /// The key stays when this is dropped.
+    is_kept: bool,
+}
+
+impl Ticket {
+    /// Leaves the place to the client, which later deletes the key or lets the lease expire.
+    pub fn keep(mut self) -> Bytes {
+        self.is_kept = true;
+        self.key.clone()
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        // The runtime is gone when the server stops. The place then ends with its lease.
+        if !self.is_kept
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let (queue, key, create_revision) = (self.queue.clone(), self.key.clone(), self.create_revision);
+            runtime.spawn(async move {
+                if let Err(status) = queue.leave(key, create_revision).await {
+                    tracing::debug!(%status, "cannot delete the key of a lock or election; it expires with its lease");
+                }
+            });
+        }
+    }
+}
+
+/// Compares the create revision of a key. 0 means that the key does not exist.
+fn has_create_revision(key: &Bytes, create_revision: i64) -> pb::Compare {
+    pb::Compare {
+        key: key.clone(),
+        target: CompareTarget::Create.into(),
+        result: CompareResult::Equal.into(),
+        target_union: Some(TargetUnion::CreateRevision(create_revision)),
+        ..pb::Compare::default()
+    }
+}
+
+impl WaitQueues {
+    /// Creates a queue that acts for the caller of this request.
+    pub fn for_request<M>(&self, request: Request<M>) -> (Self, M) {
+        let (_, extensions, message) = request.into_parts();
+        (Self { extensions, ..self.clone() }, message)
+    }
+
+    fn request<M>(&self, message: M) -> Request<M> {
+        Request::from_parts(MetadataMap::new(), self.extensions.clone(), message)
+    }
+
+    /// The lease of a request. Without one, the caller gets a new lease, so that the key does not stay for ever.
+    async fn given_or_new(&self, lease: i64) -> Result<i64, Status> {
+        if lease != 0 {
+            return Ok(lease);
+        }
+        self.kv.guard.confirm(Rule::User, &self.extensions).await?;
+        let grant = pb::LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 };
+        Ok(self.lease.lease_grant(self.request(grant)).await?.into_inner().id)
+    }
+
+    /// Creates a place, or finds the existing one of this lease.
+    ///
+    /// # Errors
+    /// See LeaseGrant and Txn.
+    pub async fn join(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Ticket, Status> {
+        // The write takes effect even if the call is cancelled meanwhile. The task then drops the ticket.
+        let (queue, name) = (self.clone(), name.to_vec());
+        let joined = tokio::spawn(async move { queue.take_place(&name, lease, value).await }).await;
+        joined.unwrap_or_else(|_stopping| Err(ClientError::Stopped.into()))
+    }
+
+    async fn take_place(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Ticket, Status> {
+        let lease = self.given_or_new(lease).await?;
+        let key: Bytes = [name, b"/", format!("{lease:x}").as_bytes()].concat().into();
+        let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
+        let response = self.change(has_create_revision(&key, 0), Operation::RequestPut(put.clone())).await?;
+        let header = response.header;
+        // If a client repeats its request and then gives up, its older place must stay: it may hold a lock.
+        let is_kept = !response.succeeded;
+        let ticket = |create_revision, value| {
+            let queue = self.clone();
+            Ticket { queue, key: key.clone(), lease, create_revision, value, header, is_kept }
+        };
+        if response.succeeded {
+            return Ok(ticket(header.unwrap_or_default().revision, put.value));
+        }
+        let found = self.find(pb::RangeRequest { key: key.clone(), ..pb::RangeRequest::default() }).await?;
+        let found = pair(&found)?.ok_or_else(|| Status::unknown("the session has expired"))?;
+        Ok(ticket(found.create_revision, found.value))
+    }
+
+    /// Waits until no older key is in the queue.
+    ///
+    /// # Errors
+    /// When the server stops, or the lease of the place has expired.
+    pub async fn wait(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
+        loop {
+            let newest_before = pb::RangeRequest {
+                max_create_revision: ticket.create_revision - 1,
+                ..by_age(name, SortOrder::Descend)
+            };
+            let found = self.find(newest_before).await?;
+            let Some(before) = pair(&found)? else { break };
+            let mut events = self
+                .watch(
+                    before.key,
+                    found.revision.0 + 1,
+                    WatchOptions { no_put: true, ..WatchOptions::default() },
+                )
+                .await?;
+            events.next().await?;
+        }
+        let own = pb::RangeRequest { key: ticket.key.clone(), ..pb::RangeRequest::default() };
+        let found = self.find(own).await?;
+        if pair(&found)?.is_none_or(|own| own.create_revision != ticket.create_revision) {
+            return Err(Status::unknown("the session has expired"));
+        }
+        Ok(self.kv.headers.at(found.revision))
+    }
+
+    /// Deletes the key of a place, unless the key has been recreated.
+    ///
+    /// # Errors
+    /// See Txn.
+    pub async fn leave(&self, key: Bytes, create_revision: i64) -> Result<pb::TxnResponse, Status> {
+        let delete = pb::DeleteRangeRequest { key: key.clone(), ..pb::DeleteRangeRequest::default() };
+        self.change(has_create_revision(&key, create_revision), Operation::RequestDeleteRange(delete)).await
+    }
+
+    /// Changes the value of a place, unless its key has been recreated.
+    ///
+    /// # Errors
+    /// See LeaseGrant and Txn.
+    pub async fn set(
+        &self,
+        (key, create_revision, lease): (Bytes, i64, i64),
+        value: Bytes,
+    ) -> Result<pb::TxnResponse, Status> {
+        let lease = self.given_or_new(lease).await?;
+        let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
+        self.change(has_create_revision(&key, create_revision), Operation::RequestPut(put)).await
+    }
+
+    async fn change(&self, compare: pb::Compare, operation: Operation) -> Result<pb::TxnResponse, Status> {
+        let success = vec![pb::RequestOp { request: Some(operation) }];
+        let request = pb::TxnRequest { compare: vec![compare], success, ..pb::TxnRequest::default() };
+        Ok(self.kv.txn(self.request(request)).await?.into_inner())
+    }
+
+    /// The first place in the queue.
+    ///
+    /// # Errors
+    /// See Range.
+    pub async fn first(&self, name: &[u8]) -> Result<RangeResult, Status> {
+        self.find(by_age(name, SortOrder::Ascend)).await
+    }
+
+    async fn find(&self, request: pb::RangeRequest) -> Result<RangeResult, Status> {
+        let pb::RangeResponse { header, kvs, more, count } =
+            self.kv.range(self.request(request)).await?.into_inner();
+        Ok(RangeResult { revision: Revision(header.unwrap_or_default().revision), count, more, pairs: kvs })
+    }
+
+    /// Watches a key. A key that ends with `/` means all keys in a queue.
+    ///
+    /// # Errors
+    /// When the server stops.
+    pub async fn watch(
+        &self,
+        key: Bytes,
+        start_revision: i64,
+        wants: WatchOptions,
+    ) -> Result<KeyWatcher, Status> {
+        let stopped = |_| Status::from(ClientError::Stopped);
+        let (requests, answers) = self.hub.open().await.map_err(stopped)?;
+        let range_end = if key.ends_with(b"/") { prefix_end(&key) } else { Bytes::new() };
+        self.kv.guard.check_read(&self.extensions, &key, &range_end).await?;
+        requests
+            .create(WatchCreate { key, range_end, start_revision, id: 0, wants })
+            .await
+            .map_err(stopped)?;
+        Ok(KeyWatcher { _requests: requests, answers })
+    }
+}
+
+/// A watcher with its own stream.
+pub struct KeyWatcher {
+    /// Dropping it closes the stream.
+    _requests: StreamRequests,
+    answers: StreamResponses,
+}
+
+impl KeyWatcher {
+    /// The next events. An empty list means that the watcher has ended, for example after a compaction.
+    ///
+    /// # Errors
+    /// When the server stops.
+    pub async fn next(&mut self) -> Result<Events, Status> {
+        loop {
+            match poll_fn(|context| self.answers.poll_next(context)).await.map(|queued| queued.answer) {
+                None => return Err(ClientError::Stopped.into()),
+                Some(HubResponse::Events { events, .. }) => return Ok(events),
+                Some(HubResponse::Created { .. } | HubResponse::Progress { .. }) => {}
+                Some(
+                    HubResponse::Refused { .. }
+                    | HubResponse::Canceled { .. }
+                    | HubResponse::Compacted { .. },
+                ) => {
+                    return Ok(Events::new());
+                }
+            }
+        }
+    }
+}
+
+/// The first pair of a response, if any.
+///
+/// # Errors
+/// When the pair cannot be decoded.
+pub fn pair(answer: &RangeResult) -> Result<Option<KeyValue>, Status> {
+    let pair = answer.pairs.first().map(|pair| pair.decode());
+    pair.transpose().map_err(|error| Status::internal(error.to_string()))
+}
+
+/// A request for the oldest or the newest key of a queue.
+fn by_age(name: &[u8], order: SortOrder) -> pb::RangeRequest {
+    let key: Bytes = [name, b"/"].concat().into();
+    pb::RangeRequest {
+        range_end: prefix_end(&key),
+        key,
+        limit: 1,
+        sort_order: order.into(),
+        sort_target: SortTarget::Create.into(),
+        ..pb::RangeRequest::default()
+    }
+}
+
+/// The range end for a prefix that ends with `/`. The byte after `/` is `0`.
+fn prefix_end(prefix: &Bytes) -> Bytes {
+    [&prefix[..prefix.len() - 1], b"0"].concat().into()
+}

@@ -1,0 +1,123 @@
+//! Maintenance.Snapshot: sends the state of this member as an etcd database file, in blobs. The last blob is the
+//! SHA-256 digest of the file.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sha2::{Digest, Sha256};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use crate::state::etcd_files::{Export, STORAGE_VERSION};
+use crate::state::snapshot::{Error, SnapshotSource};
+use crate::wire::etcdserverpb::SnapshotResponse;
+
+/// The size that etcd uses.
+const BLOB_BYTES: usize = 32 << 10;
+/// Blobs that are queued for the client.
+const MAX_QUEUED_BLOBS: usize = 16;
+/// Concurrent snapshots. Each one uses a thread, and keeps deleted data in the store until it ends.
+pub const MAX_SNAPSHOTS: usize = 16;
+/// Timeout for a client that reads nothing.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
+
+type Blob = Result<SnapshotResponse, Status>;
+
+/// Reads on a blocking thread, at the speed of the client.
+pub fn stream(capture: SnapshotSource, permit: OwnedSemaphorePermit) -> ReceiverStream<Blob> {
+    let (sender, blobs) = mpsc::channel(MAX_QUEUED_BLOBS);
+    tokio::task::spawn_blocking(move || {
+        let client = Client { sender, timeout: CLIENT_TIMEOUT };
+        if let Err(error) = send(&Export::new(capture), &client)
+            && !client.sender.is_closed()
+        {
+            tracing::warn!(%error, "cannot send the whole snapshot");
+            // The client may have disconnected in the meantime.
+            drop(client.send(Err(Status::unknown(format!("decklog: {error}")))));
+        }
+        drop(permit);
+    });
+    ReceiverStream::new(blobs)
+}
+
+struct Client {
+    sender: mpsc::Sender<Blob>,
+    timeout: Duration,
+}
+
+impl Client {
+    fn send(&self, blob: Blob) -> Result<(), Error> {
+        let sent = Handle::current().block_on(self.sender.send_timeout(blob, self.timeout));
+        sent.map_err(|_unsent| Error::Expired)
+    }
+}
+
+fn send(export: &Export, client: &Client) -> Result<(), Error> {
+    let layout = export.layout()?;
+    let mut blobs = Blobs { partial: BytesMut::new(), left: layout.bytes(), digest: Sha256::new(), client };
+    blobs.push(&layout.encode())?;
+    let written = export.write(&mut |pages| blobs.push(&pages))?;
+    if written != layout {
+        return Err(Error::Damaged("it changed while it was read".to_owned()));
+    }
+    blobs.finish()
+}
+
+struct Blobs<'a> {
+    partial: BytesMut,
+    /// Bytes that have not been sent.
+    left: u64,
+    digest: Sha256,
+    client: &'a Client,
+}
+
+impl Blobs<'_> {
+    fn push(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.digest.update(bytes);
+        self.partial.extend_from_slice(bytes);
+        while self.partial.len() >= BLOB_BYTES {
+            let blob = self.partial.split_to(BLOB_BYTES).freeze();
+            self.send(blob)?;
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> Result<(), Error> {
+        let last = self.partial.split().freeze();
+        if !last.is_empty() {
+            self.send(last)?;
+        }
+        let digest = Bytes::copy_from_slice(&std::mem::take(&mut self.digest).finalize());
+        self.send_blob(digest)
+    }
+
+    fn send(&mut self, blob: Bytes) -> Result<(), Error> {
+        self.left = self.left.saturating_sub(blob.len() as u64);
+        self.send_blob(blob)
+    }
+
+    fn send_blob(&self, blob: Bytes) -> Result<(), Error> {
+        let version = STORAGE_VERSION.to_owned();
+        let answer = SnapshotResponse { header: None, remaining_bytes: self.left, blob, version };
+        self.client.send(Ok(answer))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_that_reads_nothing_times_out() {
+        let (sender, mut blobs) = mpsc::channel(1);
+        let sent = tokio::task::spawn_blocking(|| {
+            let client = Client { sender, timeout: Duration::from_millis(10) };
+            [(); 2].map(|()| client.send(Ok(SnapshotResponse::default())))
+        });
+        let sent = sent.await.expect("no panic");
+        assert!(matches!(sent, [Ok(()), Err(Error::Expired)]), "{sent:?}");
+        assert!(blobs.recv().await.is_some_and(|blob| blob.is_ok()));
+    }
+}

@@ -1,0 +1,280 @@
+//! The watch service. One stream has the requests and responses of many watchers.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use bytes::Bytes;
+use http::Extensions;
+use tokio::sync::oneshot;
+use tonic::{Status, Streaming};
+
+use super::count_failure;
+use super::guard::Guard;
+use super::header::Headers;
+use crate::base::ids::Revision;
+use crate::client_error::ClientError;
+use crate::pipeline::watch::{
+    ALL_WATCHERS, HubHandle, HubResponse, QueuedResponse, StreamRequests, StreamResponses, WatchCreate,
+    WatchOptions, WatchRefusal,
+};
+use crate::telemetry::metrics::Metrics;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::watch_create_request::FilterType;
+use crate::wire::etcdserverpb::watch_request::RequestUnion;
+use crate::wire::{EncodedEvent, WatchPiece};
+
+/// The watch service. Cheap to clone.
+#[derive(Clone)]
+pub struct WatchService {
+    pub hub: HubHandle,
+    pub headers: Headers,
+    /// Maximum size of a response for watchers that want fragments. Larger responses are split.
+    pub max_fragment_bytes: usize,
+    pub metrics: Metrics,
+    pub guard: Guard,
+}
+
+impl WatchService {
+    /// Opens a stream. This is not a method of tonic's trait, because the responses are encoded here.
+    ///
+    /// # Errors
+    /// When the server stops.
+    pub async fn open(
+        &self,
+        extensions: Extensions,
+        incoming: Streaming<pb::WatchRequest>,
+    ) -> Result<WatchResponses, Status> {
+        let (requests, responses) = self.hub.open().await.map_err(|stopped| {
+            tracing::debug!(%stopped, "cannot open a watch stream");
+            Status::from(ClientError::Stopped)
+        })?;
+        let metrics = self.metrics.clone();
+        let (open, responses_closed) = oneshot::channel();
+        let (fault_sender, fault) = oneshot::channel();
+        let guard = (self.guard.clone(), extensions);
+        tokio::spawn(forward_requests(
+            (incoming, requests),
+            guard,
+            responses_closed,
+            fault_sender,
+            metrics.clone(),
+        ));
+        let (headers, max_fragment_bytes) = (self.headers.clone(), self.max_fragment_bytes);
+        let fragments = VecDeque::new();
+        Ok(WatchResponses { responses, headers, max_fragment_bytes, metrics, fragments, fault, _open: open })
+    }
+}
+
+/// Passes requests to the hub. A client may close its side of the stream early. As in etcd, its watchers then live
+/// until the responses are dropped, which ends `responses_closed`. An unreadable request ends the responses with its error.
+async fn forward_requests(
+    (mut incoming, requests): (Streaming<pb::WatchRequest>, StreamRequests),
+    (guard, extensions): (Guard, Extensions),
+    responses_closed: oneshot::Receiver<Infallible>,
+    fault: oneshot::Sender<Status>,
+    metrics: Metrics,
+) {
+    loop {
+        let request = match incoming.message().await {
+            Ok(Some(request)) => request,
+            Ok(None) => {
+                let Err(_gone) = responses_closed.await;
+                return;
+            }
+            Err(status) => {
+                count_failure(&metrics, "watch", &status);
+                // The send fails only if the responses have been dropped.
+                return drop(fault.send(status));
+            }
+        };
+        let sent = match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => {
+                let create = to_create(create);
+                // As in the hub, an empty key means the smallest key.
+                let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
+                match guard.check_read(&extensions, &key, &create.range_end).await {
+                    Ok(()) => requests.create(create).await,
+                    Err(error) => requests.refuse(error.into()).await,
+                }
+            }
+            Some(RequestUnion::CancelRequest(cancel)) => requests.cancel(cancel.watch_id).await,
+            Some(RequestUnion::ProgressRequest(_)) => requests.progress().await,
+            None => {
+                tracing::debug!("empty watch request");
+                Ok(())
+            }
+        };
+        if sent.is_err() {
+            return;
+        }
+    }
+}
+
+fn to_create(request: pb::WatchCreateRequest) -> WatchCreate {
+    let filters: Vec<FilterType> = request.filters().collect();
+    let wants = WatchOptions {
+        no_put: filters.contains(&FilterType::Noput),
+        no_delete: filters.contains(&FilterType::Nodelete),
+        previous: request.prev_kv,
+        progress: request.progress_notify,
+        fragments: request.fragment,
+    };
+    WatchCreate {
+        key: request.key,
+        range_end: request.range_end,
+        start_revision: request.start_revision,
+        id: request.watch_id,
+        wants,
+    }
+}
+
+/// The encoded responses of a stream.
+pub struct WatchResponses {
+    responses: StreamResponses,
+    headers: Headers,
+    max_fragment_bytes: usize,
+    metrics: Metrics,
+    /// Fragments of a split response that are not encoded yet.
+    fragments: VecDeque<pb::WatchResponse>,
+    /// The error of an unreadable request. It is read after the hub has closed the stream.
+    fault: oneshot::Receiver<Status>,
+    /// Dropped with the responses, which also ends the request task.
+    _open: oneshot::Sender<Infallible>,
+}
+
+impl WatchResponses {
+    /// The available responses, as whole messages. `None` when the hub has closed the stream.
+    pub fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        let mut piece = WatchPiece::default();
+        while !piece.is_full() {
+            if let Some(fragment) = self.fragments.pop_front() {
+                if let Err(status) = piece.add(&fragment) {
+                    return Poll::Ready(Some(Err(status)));
+                }
+                continue;
+            }
+            match self.responses.poll_next(context) {
+                Poll::Ready(Some(QueuedResponse { answer, .. })) => {
+                    piece.expect_messages(1 + self.responses.buffered());
+                    if let Err(status) = self.add(answer, &mut piece) {
+                        return Poll::Ready(Some(Err(status)));
+                    }
+                }
+                Poll::Ready(None) if piece.is_empty() => {
+                    return Poll::Ready(self.fault.try_recv().ok().map(Err));
+                }
+                Poll::Pending if piece.is_empty() => return Poll::Pending,
+                Poll::Ready(None) | Poll::Pending => break,
+            }
+        }
+        Poll::Ready(Some(Ok(piece.into_bytes())))
+    }
+
+    fn add(&mut self, answer: HubResponse, piece: &mut WatchPiece) -> Result<(), Status> {
+        if !self.metrics.are_extensive() {
+            return self.encode(answer, piece);
+        }
+        let (began, metrics) = (Instant::now(), self.metrics.clone());
+        let (seconds, events) = match &answer {
+            HubResponse::Events { events, .. } => (&metrics.watch_events_seconds, events.len()),
+            HubResponse::Progress { .. } => (&metrics.watch_progress_seconds, 0),
+            _ => (&metrics.watch_control_seconds, 0),
+        };
+        self.encode(answer, piece)?;
+        let took = began.elapsed().as_secs_f64();
+        seconds.observe(took);
+        if events > 0 {
+            metrics.watch_event_seconds.observe(took / events as f64);
+        }
+        Ok(())
+    }
+
+    fn encode(&mut self, answer: HubResponse, piece: &mut WatchPiece) -> Result<(), Status> {
+        let response = match answer {
+            HubResponse::Events { id, revision, events, fragments: false } => {
+                return piece.add_events(id, revision, &events, |revision| self.headers.at(revision));
+            }
+            HubResponse::Events { id, revision, events, fragments: true } => {
+                let mut pieces = pieces(events, self.max_fragment_bytes).into_iter().peekable();
+                while let Some(events) = pieces.next() {
+                    let fragment = pieces.peek().is_some();
+                    let response = self.response(id, revision);
+                    self.fragments.push_back(pb::WatchResponse { events, fragment, ..response });
+                }
+                return Ok(());
+            }
+            HubResponse::Created { id, revision } => {
+                pb::WatchResponse { created: true, ..self.response(id, revision) }
+            }
+            HubResponse::Refused { reason, revision } => pb::WatchResponse {
+                created: true,
+                canceled: true,
+                cancel_reason: reason_text(reason),
+                ..self.response(ALL_WATCHERS, revision)
+            },
+            HubResponse::Canceled { id, revision } => {
+                pb::WatchResponse { canceled: true, ..self.response(id, revision) }
+            }
+            HubResponse::Compacted { id, compacted } => pb::WatchResponse {
+                canceled: true,
+                compact_revision: compacted.0,
+                ..self.response(id, Revision(0))
+            },
+            HubResponse::Progress { id, revision } => self.response(id, revision),
+        };
+        piece.add(&response)
+    }
+
+    fn response(&self, id: i64, revision: Revision) -> pb::WatchResponse {
+        pb::WatchResponse { header: Some(self.headers.at(revision)), watch_id: id, ..Default::default() }
+    }
+}
+
+impl From<ClientError> for WatchRefusal {
+    fn from(error: ClientError) -> Self {
+        Self::NotAllowed { code: error.code(), text: error.text() }
+    }
+}
+
+/// As in etcd, a negative start revision gets the text of the gRPC error.
+fn reason_text(reason: WatchRefusal) -> String {
+    match reason {
+        WatchRefusal::NegativeStart => ClientError::Compacted.text().to_owned(),
+        WatchRefusal::EmptyRange | WatchRefusal::DuplicateId => reason.to_string(),
+        // The format of a gRPC error in Go.
+        WatchRefusal::NotAllowed { code, text } => format!("rpc error: code = {code:?} desc = {text}"),
+    }
+}
+
+/// Splits events into groups below `max_bytes`. A larger event gets its own group.
+fn pieces(events: impl IntoIterator<Item = EncodedEvent>, max_bytes: usize) -> Vec<Vec<EncodedEvent>> {
+    let (mut pieces, mut bytes) = (vec![Vec::new()], 0);
+    for event in events {
+        let size = event.as_bytes().len() + 8;
+        let piece = pieces.last_mut().expect("the list is never empty");
+        if piece.is_empty() || bytes + size < max_bytes {
+            piece.push(event);
+            bytes += size;
+        } else {
+            pieces.push(vec![event]);
+            bytes = size;
+        }
+    }
+    pieces
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_keep_all_events_in_order_below_the_limit() {
+        let events: Vec<_> = (0u8..10).map(|i| EncodedEvent::from_encoded(vec![i; 12].into())).collect();
+        let split = pieces(events.clone(), 61);
+        assert_eq!(split.iter().map(Vec::len).collect::<Vec<_>>(), [3, 3, 3, 1]);
+        assert_eq!(split.concat(), events);
+        assert_eq!(pieces(events, 1).len(), 10);
+    }
+}

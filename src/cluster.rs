@@ -1,0 +1,6 @@
+//! The work among members: their links, their first meeting, and the duties of the leader.
+
+pub mod background;
+pub mod discovery;
+pub mod leader;
+pub mod peers;

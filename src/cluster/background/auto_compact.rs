@@ -1,0 +1,146 @@
+//! Automatic compaction: keeps a number of revisions, or the revisions of a period.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use crate::base::ids::Revision;
+use crate::config::AutoCompaction;
+use crate::pipeline::consensus::{ConsensusError, Handle};
+use crate::state::command::{Command, Kind, Rejection};
+use crate::state::mvcc::Reader;
+use crate::wire::etcdserverpb::CompactionRequest;
+
+/// How often the number of revisions is checked.
+const REVISION_INTERVAL: Duration = Duration::from_secs(300);
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// Decides when to compact, and at which revision, from the revisions seen over time. The caller passes the time.
+struct Plan {
+    keep: AutoCompaction,
+    seen: VecDeque<(Instant, Revision)>,
+    compacted: Revision,
+    next: Instant,
+}
+
+impl Plan {
+    fn new(keep: AutoCompaction, now: Instant) -> Self {
+        let first = match keep {
+            AutoCompaction::Periodic(period) => period,
+            AutoCompaction::Revision(_) => REVISION_INTERVAL,
+        };
+        Self { keep, seen: VecDeque::new(), compacted: Revision(0), next: now + first }
+    }
+
+    /// How often to call `check`. For a period, that is ten times between two compactions.
+    fn check_interval(&self) -> Duration {
+        match self.keep {
+            AutoCompaction::Periodic(period) => (period.min(HOUR) / 10).max(Duration::from_millis(10)),
+            AutoCompaction::Revision(_) => REVISION_INTERVAL,
+        }
+    }
+
+    /// Records the current revision. Returns the revision to compact at, when it is time.
+    fn check(&mut self, now: Instant, current: Revision) -> Option<Revision> {
+        self.seen.push_back((now, current));
+        let wanted = match self.keep {
+            AutoCompaction::Revision(keep) => Revision(current.0 - keep),
+            AutoCompaction::Periodic(period) => {
+                let old = |(at, _): &(Instant, Revision)| *at + period <= now;
+                while self.seen.get(1).is_some_and(old) {
+                    self.seen.pop_front();
+                }
+                self.seen.front().filter(|seen| old(seen)).map_or(Revision(0), |(_, revision)| *revision)
+            }
+        };
+        (now >= self.next && wanted.0 > 0 && wanted > self.compacted).then_some(wanted)
+    }
+
+    /// Notes a compaction at the revision that a check returned at `checked`. Without it, the next check returns one
+    /// again.
+    fn done(&mut self, checked: Instant, revision: Revision) {
+        self.compacted = revision;
+        if let AutoCompaction::Periodic(period) = self.keep {
+            self.next = checked + period.min(HOUR);
+        }
+    }
+}
+
+/// Runs until it is dropped. Only the leader compacts.
+pub async fn run(keep: AutoCompaction, reader: Reader, consensus: Handle) {
+    let mut plan = Plan::new(keep, now());
+    let mut ticks = tokio::time::interval(plan.check_interval());
+    loop {
+        ticks.tick().await;
+        let checked = now();
+        let Some(revision) = plan.check(checked, reader.revision()) else {
+            continue;
+        };
+        if !consensus.status().is_leader {
+            continue;
+        }
+        let request = CompactionRequest { revision: revision.0, physical: false };
+        let command: Command = Kind::Compact(request).into();
+        match consensus.propose(command).await {
+            Ok(_) => tracing::info!(%revision, "automatic compaction started"),
+            Err(ConsensusError::Rejected(Rejection::Compacted)) => {}
+            Err(error) => {
+                tracing::warn!(%revision, %error, "automatic compaction failed");
+                continue;
+            }
+        }
+        plan.done(checked, revision);
+    }
+}
+
+/// tokio's clock, which tests can control.
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_period_is_kept_whole() {
+        let start = Instant::now();
+        let mut plan = Plan::new(AutoCompaction::Periodic(Duration::from_secs(600)), start);
+        assert_eq!(plan.check_interval(), Duration::from_secs(60));
+        let mut compactions = Vec::new();
+        for minute in 0..=30u32 {
+            let (now, revision) =
+                (start + Duration::from_secs(60) * minute, Revision(i64::from(minute) * 10 + 1));
+            if let Some(at) = plan.check(now, revision) {
+                plan.done(now, at);
+                compactions.push((minute, at.0));
+            }
+        }
+        assert_eq!(compactions, [(10, 1), (20, 101), (30, 201)]);
+    }
+
+    /// As in etcd, a failed compaction does not wait for the next period. Nor does that of a new leader.
+    #[test]
+    fn a_failed_compaction_is_repeated_soon() {
+        let start = Instant::now();
+        let mut plan = Plan::new(AutoCompaction::Periodic(HOUR), start);
+        assert_eq!(plan.check(start, Revision(5)), None);
+        let due = start + HOUR;
+        assert_eq!(plan.check(due, Revision(50)), Some(Revision(5)));
+        let again = due + plan.check_interval();
+        assert_eq!(plan.check(again, Revision(60)), Some(Revision(5)));
+        plan.done(again, Revision(5));
+        assert_eq!(plan.check(again + plan.check_interval(), Revision(70)), None);
+    }
+
+    #[test]
+    fn a_number_of_revisions_is_kept() {
+        let start = Instant::now();
+        let mut plan = Plan::new(AutoCompaction::Revision(100), start);
+        assert_eq!(plan.check(start, Revision(500)), None);
+        let later = start + REVISION_INTERVAL;
+        assert_eq!(plan.check(later, Revision(50)), None);
+        assert_eq!(plan.check(later, Revision(500)), Some(Revision(400)));
+        plan.done(later, Revision(400));
+        assert_eq!(plan.check(later + REVISION_INTERVAL, Revision(500)), None);
+    }
+}

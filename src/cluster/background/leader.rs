@@ -1,0 +1,32 @@
+//! Watches for a missing leader: ends streams that require one when there has been none for long. Also logs when this
+//! member's own consensus loop stalls.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
+
+use crate::base::ids::MemberId;
+use crate::pipeline::consensus::Handle;
+
+/// Streams that require a leader end after this many checks without one, an election timeout apart, as in etcd.
+const MAX_CHECKS_WITHOUT_LEADER: u32 = 3;
+
+/// Runs until it is dropped. `leaderless` is true while streams that require a leader must end.
+pub async fn run(consensus: Handle, election_timeout: Duration, leaderless: watch::Sender<bool>) {
+    let mut ticks = tokio::time::interval(election_timeout);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut without, mut stalls) = (0_u32, false);
+    loop {
+        ticks.tick().await;
+        without = if consensus.status().leader == MemberId(0) { without.saturating_add(1) } else { 0 };
+        let is_lost = without >= MAX_CHECKS_WITHOUT_LEADER;
+        leaderless.send_if_modified(|before| std::mem::replace(before, is_lost) != is_lost);
+        let stalled = consensus.progress().stall_detector.stalled_for();
+        if let Some(time) = stalled.filter(|_| !stalls) {
+            let milliseconds = time.as_millis();
+            tracing::warn!(milliseconds, "consensus waits for the disk of the log: this member cannot lead");
+        }
+        stalls = stalled.is_some();
+    }
+}

@@ -1,0 +1,131 @@
+//! Revokes expired leases, and checkpoints the remaining time of long ones.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use tokio::time::MissedTickBehavior;
+
+use crate::base::ids::{LeaseId, Term};
+use crate::pipeline::consensus::{ConsensusError, Handle};
+use crate::state::command::{Command, Kind, Rejection};
+use crate::state::lease::Leases;
+use crate::telemetry::metrics::Metrics;
+use crate::wire::etcdserverpb as pb;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The most revocations that are proposed together. The next ones wait until these are applied, so clients get a turn.
+const MAX_REVOKES_IN_FLIGHT: usize = 256;
+/// How often the remaining time of leases is written to the log.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
+const MAX_CHECKPOINTS_PER_COMMAND: usize = 1000;
+
+/// Runs until it is dropped. `lead` starts the lease timers in a term in which this member leads. It returns `false`
+/// while this member does not know all leases.
+pub async fn run(leases: Leases, consensus: Handle, metrics: Metrics, lead: impl Fn(Term) -> bool) {
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut next_checkpoint = Instant::now() + CHECKPOINT_INTERVAL;
+    loop {
+        ticks.tick().await;
+        let status = consensus.status();
+        if !status.is_leader || !lead(status.term) {
+            continue;
+        }
+        let now = Instant::now();
+        revoke_due(&leases, now, |id| revoke(id, status.term, &consensus, &metrics)).await;
+        if now >= next_checkpoint {
+            next_checkpoint = now + CHECKPOINT_INTERVAL;
+            checkpoint(&leases, &consensus, CHECKPOINT_INTERVAL).await;
+        }
+    }
+}
+
+/// Revokes all leases that have expired by `now`, as fast as the log takes them. Ends at the first failure. That lease
+/// is still due, so the next check tries again.
+async fn revoke_due<F>(leases: &Leases, now: Instant, revoke: impl Fn(LeaseId) -> F)
+where
+    F: Future<Output = Result<(), ConsensusError>>,
+{
+    loop {
+        let due = leases.due(now, MAX_REVOKES_IN_FLIGHT);
+        if due.is_empty() {
+            return;
+        }
+        if let Some(error) = join_all(due.into_iter().map(&revoke)).await.into_iter().find_map(Result::err) {
+            return tracing::debug!(%error, "cannot revoke an expired lease");
+        }
+    }
+}
+
+async fn revoke(
+    id: LeaseId,
+    term: Term,
+    consensus: &Handle,
+    metrics: &Metrics,
+) -> Result<(), ConsensusError> {
+    let kind = Kind::LeaseRevoke(pb::LeaseRevokeRequest { id: id.0 });
+    // A deposed leader may not know it yet. The term stops it from revoking leases.
+    match consensus.propose(Command { only_in_term: term.0, ..kind.into() }).await {
+        Ok(_) => {
+            metrics.lease_expired.inc();
+            metrics.lease_revoked.inc();
+            Ok(())
+        }
+        // Its client was faster.
+        Err(ConsensusError::Rejected(Rejection::LeaseNotFound)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Writes the remaining time of each lease longer than `longer_than` to the log.
+pub async fn checkpoint(leases: &Leases, consensus: &Handle, longer_than: Duration) {
+    if !consensus.status().is_leader {
+        return;
+    }
+    let ids = leases.to_checkpoint(Instant::now(), longer_than);
+    for some in ids.chunks(MAX_CHECKPOINTS_PER_COMMAND) {
+        let mut proposed = Vec::new();
+        let submitted = leases.propose_checkpoint(some, Instant::now(), |left| {
+            proposed.extend(left.iter().map(|(id, _)| *id));
+            let checkpoints = left
+                .iter()
+                .map(|(id, remaining)| pb::LeaseCheckpoint { id: id.0, remaining_ttl: *remaining });
+            let request = pb::LeaseCheckpointRequest { checkpoints: checkpoints.collect() };
+            let kind = Kind::LeaseCheckpoint(request);
+            consensus.submit(&Command { only_in_term: consensus.status().term.0, ..kind.into() })
+        });
+        let outcome = match submitted {
+            Ok(submitted) => submitted.outcome().await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = outcome {
+            if error.is_refusal() {
+                leases.checkpoint_refused(&proposed);
+            }
+            tracing::warn!(%error, "cannot checkpoint leases");
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_check_revokes_all_expired_leases() {
+        let (leases, began) = (Leases::default(), Instant::now());
+        for id in 1..=6001 {
+            leases.grant(LeaseId(id), if id == 1 { 60 } else { 5 }).expect("the id is new");
+        }
+        assert!(leases.lead(Term(1), Term(1), began, Duration::ZERO));
+        let now = began + Duration::from_secs(5);
+        revoke_due(&leases, now, |_| ready(Err(ConsensusError::TooManyRequests))).await;
+        assert_eq!(leases.list(now).len(), 6001);
+        revoke_due(&leases, now, |id| ready(leases.revoke(id).map(drop).map_err(ConsensusError::Rejected)))
+            .await;
+        assert_eq!(leases.list(now), [LeaseId(1)]);
+    }
+}

@@ -1,0 +1,40 @@
+//! `--promote-when-ready`: a learner asks to become a voter until it is one. The leader decides whether it is in sync.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use tokio::time::MissedTickBehavior;
+
+use crate::base::ids::MemberId;
+use crate::pipeline::consensus::Handle;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until this member is a voter. `promote` asks the leader.
+pub async fn run<F, E>(consensus: Handle, promote: impl Fn() -> F)
+where
+    F: Future<Output = Result<(), E>>,
+    E: Display,
+{
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut logged = String::new();
+    loop {
+        ticks.tick().await;
+        let status = consensus.status();
+        if status.leader == MemberId(0) {
+            continue;
+        }
+        if !status.is_learner {
+            return;
+        }
+        match promote().await {
+            Ok(()) => tracing::info!("this member is in sync and has become a voter"),
+            Err(error) if error.to_string() != logged => {
+                logged = error.to_string();
+                tracing::info!(%error, "this learner is not promoted yet");
+            }
+            Err(_already_logged) => {}
+        }
+    }
+}

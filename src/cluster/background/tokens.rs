@@ -1,0 +1,45 @@
+//! Drops unused simple tokens, and reloads changed keys of JSON Web Tokens.
+
+use std::time::{Duration, Instant};
+
+use tokio::task::spawn_blocking;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::state::auth::{Sessions, Tokens};
+
+/// How often the key files are checked, and how often unused tokens are dropped.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Runs until it is dropped.
+pub async fn run(sessions: Sessions, tokens: Tokens) {
+    let mut ticks = interval(if matches!(tokens, Tokens::Jwt(_)) { CHECK_INTERVAL } else { SWEEP_INTERVAL });
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut logged = String::new();
+    loop {
+        ticks.tick().await;
+        let jwt = match &tokens {
+            Tokens::Simple { ttl } => {
+                sessions.end_unused(*ttl, Instant::now());
+                continue;
+            }
+            Tokens::Jwt(jwt) => jwt.clone(),
+        };
+        // The files may be on a slow disk.
+        match spawn_blocking(move || jwt.reload()).await {
+            Ok(Ok(false)) => {}
+            Ok(Ok(true)) => {
+                logged.clear();
+                tracing::info!(
+                    "changed token keys are in use; the old ones stay valid until their tokens expire"
+                );
+            }
+            Ok(Err(error)) if error.to_string() != logged => {
+                logged = error.to_string();
+                tracing::error!(%error, "changed token keys cannot be used; the old ones stay in use");
+            }
+            Ok(Err(_already_logged)) => {}
+            Err(error) => tracing::error!(%error, "cannot check the token keys"),
+        }
+    }
+}

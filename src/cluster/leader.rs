@@ -1,0 +1,222 @@
+//! The work that only the leader does: it renews leases, tells their remaining time, and changes the membership. `rpc`
+//! calls it for this member's clients, and `peers` for those of other members.
+
+mod change;
+mod reconfiguration;
+
+use std::time::{Duration, Instant};
+
+use tonic::Status;
+
+use crate::base::ids::{LeaseId, MemberId, Term};
+use crate::client_error::{ClientError, wrong_outcome};
+use crate::pipeline::consensus::{ConsensusError, Handle};
+use crate::state::command::{Kind, MemberChange, Outcome};
+use crate::state::lease::Leases;
+use crate::state::members::Members;
+use crate::telemetry::metrics::Metrics;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::log::member_change::Kind as Change;
+use reconfiguration::Connection;
+
+pub use change::peer_urls;
+
+/// The percentage of the leader's log that a learner must have before it can be promoted.
+const READY_PERCENT: u64 = 90;
+/// A connection that has lasted this long counts as sound, as in etcd.
+const HEALTHY_AFTER: Duration = Duration::from_secs(5);
+/// The pause before a renewal is tried again.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The most leases that are renewed together.
+pub(crate) const MAX_RENEWALS: usize = 4096;
+
+/// See the module. Cheap to clone.
+#[derive(Clone)]
+pub struct Leader {
+    /// This member.
+    pub own: MemberId,
+    pub consensus: Handle,
+    pub leases: Leases,
+    pub members: Members,
+    pub metrics: Metrics,
+    /// A new leader extends every lease by this time, because the previous leader may have renewed it until then.
+    pub extension: Duration,
+    /// Whether to refuse membership changes that could cost the quorum.
+    pub strict: bool,
+    pub max_learners: usize,
+}
+
+impl Leader {
+    /// Renews a lease. Returns its TTL in seconds, or 0 if it does not exist.
+    ///
+    /// # Errors
+    /// An error for the client, or `NotLeader`.
+    pub async fn renew_lease(&self, id: LeaseId) -> Result<i64, Status> {
+        Ok(self.renew_leases(&[id]).await?[0])
+    }
+
+    /// Renews leases with one confirmation by a majority. Returns their TTLs, as `renew_lease` does.
+    pub(crate) async fn renew_leases(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
+        let term = self.term()?;
+        loop {
+            let mut ttls = vec![0; ids.len()];
+            if self.lead(term) {
+                ttls = self.restart_leases(ids).await.map_err(ClientError::from)?;
+            }
+            // After the renewal. A leader elected later gives the leases their full time again.
+            self.confirm(term).await?;
+            // Now this member knows every grant and revocation that was acknowledged before this call.
+            let granted: Vec<i64> = ids.iter().map(|id| self.leases.granted_ttl(*id).unwrap_or(0)).collect();
+            if granted.iter().zip(&ttls).all(|(granted, renewed)| *granted == 0 || granted == renewed) {
+                self.metrics.lease_renewed.inc_by(granted.iter().filter(|ttl| **ttl > 0).count() as u64);
+                return Ok(granted);
+            }
+            // A lease was not known yet, or it has expired and is not revoked yet. A new leader may still extend it.
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// The remaining time of a lease.
+    ///
+    /// # Errors
+    /// An error for the client, or `NotLeader`.
+    pub async fn time_to_live(&self, id: LeaseId, keys: bool) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+        let term = self.term()?;
+        self.confirm(term).await?;
+        self.check_lead(term)?;
+        let found = self.leases.time_to_live(id, keys, Instant::now());
+        let (header, id) = (None, id.0);
+        Ok(match found {
+            Some(lease) => pb::LeaseTimeToLiveResponse {
+                header,
+                id,
+                ttl: lease.remaining,
+                granted_ttl: lease.granted,
+                keys: lease.keys,
+            },
+            None => pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
+        })
+    }
+
+    /// Changes the membership. Returns the members after the change.
+    ///
+    /// # Errors
+    /// An error for the client, or `NotLeader`.
+    pub async fn change_members(&self, change: MemberChange) -> Result<Vec<pb::Member>, Status> {
+        self.term()?;
+        let is_promotion = matches!(change.kind, Some(Change::Promote(_)));
+        let changed = self.checked_change(change).await;
+        match &changed {
+            Ok(_) if is_promotion => self.metrics.promote_successes.inc(),
+            Err(status) if is_promotion && !is_not_leader(status) => {
+                self.metrics.promote_failures.with_label_values(&[status.message()]).inc();
+            }
+            _ => {}
+        }
+        changed
+    }
+
+    /// Starts the lease deadlines of a new leader, once per term. `false` until this member has applied an entry of
+    /// `term`. Before that it may not know all leases.
+    pub fn lead(&self, term: Term) -> bool {
+        let alone = self.members.now().voters().len() == 1;
+        let extension = if alone { Duration::ZERO } else { self.extension };
+        self.leases.lead(term, self.consensus.status().applied.term, Instant::now(), extension)
+    }
+
+    /// Confirms with a read barrier that this member still leads in `term`.
+    async fn confirm(&self, term: Term) -> Result<(), Status> {
+        self.consensus.read_barrier().await.map_err(ClientError::from)?;
+        let status = self.consensus.status();
+        if status.is_leader && status.term == term { Ok(()) } else { Err(ClientError::NotLeader.into()) }
+    }
+
+    /// Starts the lease deadlines after a barrier. That fails only if there is a newer leader.
+    fn check_lead(&self, term: Term) -> Result<(), Status> {
+        if self.lead(term) { Ok(()) } else { Err(ClientError::NotLeader.into()) }
+    }
+
+    /// The term in which this member leads.
+    fn term(&self) -> Result<Term, Status> {
+        let status = self.consensus.status();
+        if status.is_leader { Ok(status.term) } else { Err(ClientError::NotLeader.into()) }
+    }
+
+    /// Gives a lease its full time. A checkpoint with less time is first cleared through the log. Returns the TTL in
+    /// seconds, or 0 if the lease no longer exists or has expired.
+    pub async fn restart_lease(&self, id: LeaseId) -> Result<i64, ConsensusError> {
+        let ttl = self.restart_leases(&[id]).await?[0];
+        // The lease may have been revoked during a proposal.
+        Ok(if self.leases.exists(id) { ttl } else { 0 })
+    }
+
+    /// Restarts leases, and clears their checkpoints with one command. Returns the TTLs that they had before that.
+    async fn restart_leases(&self, ids: &[LeaseId]) -> Result<Vec<i64>, ConsensusError> {
+        let (now, mut checkpoints) = (Instant::now(), Vec::new());
+        let restart = |id: &LeaseId| {
+            let Some(renewed) = self.leases.renew(*id, now) else { return 0 };
+            if renewed.is_checkpointed {
+                checkpoints.push(pb::LeaseCheckpoint { id: id.0, remaining_ttl: 0 });
+            }
+            renewed.ttl
+        };
+        let ttls = ids.iter().map(restart).collect();
+        if !checkpoints.is_empty() {
+            let clear = Kind::LeaseCheckpoint(pb::LeaseCheckpointRequest { checkpoints });
+            self.consensus.propose(clear.into()).await?;
+        }
+        Ok(ttls)
+    }
+
+    /// Whether a change leaves enough members that have started and are connected.
+    pub fn check_quorum(&self, change: &MemberChange) -> Result<(), ClientError> {
+        if !self.strict {
+            return Ok(());
+        }
+        reconfiguration::check(change, &self.members.list(), |id| self.connection(id))
+    }
+
+    fn connection(&self, member: MemberId) -> Connection {
+        if member == self.own {
+            return Connection::Own;
+        }
+        match self.consensus.progress().connections.since(member) {
+            Some(since) if since.elapsed() > HEALTHY_AFTER => Connection::Sound,
+            Some(_) => Connection::Fresh,
+            None => Connection::Broken,
+        }
+    }
+
+    /// Checks that a member has nearly all of the log before it is promoted. As in etcd, this also applies to a voter.
+    /// The rules refuse its promotion only after the commit, which a voter that was never started may prevent.
+    async fn check_promotion(&self, id: u64) -> Result<(), Status> {
+        if self.members.get(MemberId(id)).is_none() {
+            // A new leader may not have applied the addition of this member yet.
+            self.consensus.read_barrier().await.map_err(ClientError::from)?;
+        }
+        if self.members.get(MemberId(id)).is_none() {
+            return Err(ClientError::MemberNotFound.into());
+        }
+        let percent = self.consensus.percent_of_log(MemberId(id)).await.map_err(ClientError::from)?;
+        if percent >= READY_PERCENT { Ok(()) } else { Err(ClientError::LearnerNotReady.into()) }
+    }
+
+    async fn checked_change(&self, mut change: MemberChange) -> Result<Vec<pb::Member>, Status> {
+        if let Some(Change::Promote(id)) = change.kind {
+            self.check_promotion(id).await?;
+        }
+        change.kind = change.kind.map(change::validated).transpose()?;
+        self.check_quorum(&change)?;
+        change.max_learners = Some(self.max_learners as u64);
+        let outcome = self.consensus.change_members(change).await;
+        let Outcome::Members(members) = outcome.map_err(ClientError::from)? else {
+            return Err(wrong_outcome("the membership change"));
+        };
+        Ok(members)
+    }
+}
+
+/// Whether a call failed because this member does not lead.
+pub fn is_not_leader(status: &Status) -> bool {
+    status.message() == ClientError::NotLeader.text()
+}

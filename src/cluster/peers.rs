@@ -1,0 +1,275 @@
+//! The other members of the cluster: a link to each, requests to them, and the service that answers theirs. Owns the
+//! connections between members and what is known about them. Raft defines the messages.
+//!
+//! A link is a long-lived stream of message batches in order, with a second stream for urgent messages. Its queue is
+//! bounded. Messages that find no room or no connection are lost, and raft sends them again. Snapshots have
+//! connections of their own, so that they delay no heartbeat.
+
+mod ask;
+mod batch;
+mod foreign;
+mod frames;
+#[doc(hidden)]
+pub mod fuzzing;
+mod handshake;
+mod inbound;
+mod lanes;
+mod link;
+mod outbound;
+mod queue;
+mod releases;
+mod removal;
+mod service;
+mod snapshot_fetch;
+mod snapshot_transfer;
+mod unknown_peers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tonic::Status;
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
+use tonic::transport::{Channel, Endpoint};
+
+use crate::base::ids::{ClusterId, MemberId};
+use crate::base::version::RELEASE;
+use crate::net::{Dialer, Target, Tls};
+use crate::pipeline::consensus::{Connections, Handle, MAX_COMMAND_BYTES};
+use crate::state::Tables;
+use crate::state::members::Membership;
+use crate::state::snapshot::SnapshotSource;
+use crate::storage::datadir::{DataDir, Incarnation, KnownMembers};
+use crate::telemetry::metrics::Metrics;
+use crate::wire::peer as pb;
+
+pub use ask::{AskError, KnownCluster, ask_members, request_change};
+pub use frames::PREFACE;
+use link::Link;
+pub use outbound::Outbound;
+pub use service::PeerService;
+pub use snapshot_fetch::{FetchError, SnapshotFetch};
+
+/// Headers of a call: the cluster, the sender and the receiver. All ids are hexadecimal.
+const CLUSTER: &str = "decklog-cluster";
+const FROM: &str = "decklog-from";
+const TO: &str = "decklog-to";
+/// The sender's incarnation: a random number drawn when a member starts with an empty data directory. A member that
+/// has lost its data, and with it its votes, has another one.
+const INCARNATION: &str = "decklog-birth";
+/// The sender's `RELEASE`, see `version`.
+const SENDER_RELEASE: &str = "decklog-release";
+/// The refusal for a member that comes back with an empty data directory.
+const LOST_DATA: &str = "the member was here before, and has lost its data since";
+/// The refusals for a removed member: from a voter, and from a learner.
+const REMOVED: &str = "the member has been permanently removed from the cluster";
+const REFUSED_BY_LEARNER: &str = "this learner does not accept the member: ask a voter why";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const KEEPALIVE: Duration = Duration::from_secs(3);
+/// HTTP/2 flow control: bytes that may be sent before the receiver has read them.
+const WINDOW_BYTES: u32 = 8 << 20;
+/// The largest request to a member, and the largest snapshot piece. Both are far smaller in practice.
+const MAX_CALL_BYTES: usize = 16 << 20;
+/// The largest raft message: the leader's largest command, and room for what raft and the link add. This member's own
+/// limit for client requests does not matter here.
+const MAX_MESSAGE_BYTES: usize = MAX_COMMAND_BYTES + (16 << 20);
+/// The most messages in a batch, for the sender and the receiver. One turn of consensus has far fewer for a member.
+const MAX_BATCH_MESSAGES: usize = 4096;
+
+/// All links to other members. Cheap to clone.
+#[derive(Clone)]
+pub struct Peers(Arc<Shared>);
+
+struct Shared {
+    cluster: ClusterId,
+    member: MemberId,
+    runtime: tokio::runtime::Handle,
+    metrics: Metrics,
+    tls: Tls,
+    tables: Tables,
+    /// The release of each member that has been in contact.
+    releases: Mutex<BTreeMap<MemberId, u32>>,
+    /// A lock, because consensus changes the links while services look one up. It is held only for that.
+    links: Mutex<BTreeMap<MemberId, Link>>,
+    /// The number of the next stream from an unknown peer.
+    streams: AtomicU64,
+    removed: watch::Sender<bool>,
+    /// The members that refuse this one as removed.
+    removal_reports: Mutex<BTreeMap<MemberId, removal::RemovalReport>>,
+    /// Members that the log had removed when this member started, even if its store still lists them. They get no
+    /// messages, and theirs are refused.
+    removed_in_log: BTreeSet<MemberId>,
+    /// The peer URLs of this member, as far as it knows them. Each handshake sends them.
+    own_urls: Mutex<Vec<String>>,
+    incarnation: Incarnation,
+    known: Arc<KnownMembers>,
+    /// Becomes true when another member knows this one under another incarnation.
+    lost_data: watch::Sender<bool>,
+    /// Snapshots that are ready, but not sent by raft yet.
+    finished_snapshots: Mutex<BTreeMap<MemberId, SnapshotSource>>,
+    /// Notified when this member stops leading.
+    lost_leadership: watch::Sender<()>,
+    /// Allows one snapshot at a time for members that have lost their store.
+    snapshot_fetch: Arc<Semaphore>,
+}
+
+impl Peers {
+    /// Starts without links. They run on `runtime`, and none leads to a member that the log has removed.
+    pub fn new(
+        data_dir: &DataDir,
+        removed_in_log: BTreeSet<MemberId>,
+        runtime: tokio::runtime::Handle,
+        tables: Tables,
+        (metrics, tls): (Metrics, Tls),
+    ) -> Self {
+        Self(Arc::new(Shared {
+            cluster: data_dir.cluster(),
+            member: data_dir.member(),
+            runtime,
+            metrics,
+            tls,
+            tables,
+            releases: Mutex::default(),
+            links: Mutex::default(),
+            streams: AtomicU64::new(0),
+            removed: watch::channel(false).0,
+            removal_reports: Mutex::default(),
+            removed_in_log,
+            own_urls: Mutex::default(),
+            incarnation: data_dir.incarnation(),
+            known: data_dir.known().clone(),
+            lost_data: watch::channel(false).0,
+            finished_snapshots: Mutex::default(),
+            lost_leadership: watch::channel(()).0,
+            snapshot_fetch: Arc::new(Semaphore::new(1)),
+        }))
+    }
+
+    /// The network that consensus sends through. Until consensus knows the members, it uses those in `initial_peers`.
+    pub fn outbound(&self, consensus: &Handle, initial_peers: Membership) -> Outbound {
+        Outbound::new(self.clone(), consensus.clone(), initial_peers)
+    }
+
+    /// Becomes true when this member has been removed from the cluster.
+    pub fn removed(&self) -> watch::Receiver<bool> {
+        self.0.removed.subscribe()
+    }
+
+    /// Becomes true when another member reports that this one has lost its data.
+    pub fn lost_data(&self) -> watch::Receiver<bool> {
+        self.0.lost_data.subscribe()
+    }
+
+    /// Whether there is a link to `to`, which may be a member or an unknown peer.
+    fn has_link(&self, to: MemberId) -> bool {
+        self.0.links.lock().contains_key(&to)
+    }
+
+    /// Evaluates the refusal of a call. A member can report that this one was removed or has lost its data, which
+    /// may end this process. Unknown peers are not believed.
+    fn handle_refusal(&self, from: MemberId, said: &Status, connections: &Connections) {
+        if self.0.links.lock().get(&from).is_none_or(Link::is_unknown) {
+            return;
+        }
+        if says_removed(said) && self.believes_removal(from, connections) {
+            tracing::error!("{}", said.message());
+            self.0.removed.send_replace(true);
+        }
+        if says_lost_data(said) {
+            self.0.lost_data.send_replace(true);
+        }
+    }
+
+    /// Connects to a member at once if there is no connection: the link skips its back-off.
+    fn reconnect_now(&self, member: MemberId) {
+        self.0.links.lock().get(&member).inspect(|link| link.reconnect_now());
+    }
+
+    /// Drops the metrics and notes of a peer that has gone. Runs on the thread of the links: elsewhere its link might
+    /// still be counting.
+    fn forget(&self, member: MemberId) {
+        self.0.releases.lock().remove(&member);
+        self.withdraw_removal(member);
+        let (own, gone) = (format!("{:x}", self.0.member.0), format!("{:x}", member.0));
+        self.0.metrics.forget_peer(&own, &gone);
+    }
+
+    fn urls(&self, member: MemberId) -> Vec<String> {
+        self.0.links.lock().get(&member).map(|link| link.urls().to_vec()).unwrap_or_default()
+    }
+
+    fn lanes(&self, member: MemberId) -> Option<lanes::Lanes> {
+        self.0.links.lock().get(&member).map(Link::lanes)
+    }
+
+    fn channel(&self, member: MemberId) -> Option<Channel> {
+        self.0.links.lock().get(&member).map(|link| link.channel())
+    }
+
+    fn request<T>(&self, to: MemberId, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        *request.metadata_mut() = metadata(self.0.cluster, (self.0.member, self.0.incarnation), to);
+        request
+    }
+
+    fn hello(&self, to: MemberId) -> pb::Hello {
+        pb::Hello {
+            cluster: self.0.cluster.0,
+            from: self.0.member.0,
+            to: to.0,
+            birth: self.0.incarnation.0,
+            urls: self.0.own_urls.lock().clone(),
+            release: RELEASE,
+        }
+    }
+}
+
+fn metadata(cluster: ClusterId, (from, incarnation): (MemberId, Incarnation), to: MemberId) -> MetadataMap {
+    let mut metadata = MetadataMap::new();
+    let release = u64::from(RELEASE);
+    for (key, id) in [
+        (CLUSTER, cluster.0),
+        (FROM, from.0),
+        (TO, to.0),
+        (INCARNATION, incarnation.0),
+        (SENDER_RELEASE, release),
+    ] {
+        metadata.insert(key, hexadecimal(id));
+    }
+    metadata
+}
+
+fn hexadecimal(id: u64) -> MetadataValue<Ascii> {
+    format!("{id:016x}").parse().expect("digits are ASCII")
+}
+
+/// Whether a peer reports that this member was removed from the cluster.
+pub fn says_removed(status: &Status) -> bool {
+    status.code() == tonic::Code::PermissionDenied && status.message() == REMOVED
+}
+
+/// Whether a peer knows this member under another incarnation.
+fn says_lost_data(status: &Status) -> bool {
+    status.code() == tonic::Code::PermissionDenied && status.message() == LOST_DATA
+}
+
+/// The endpoint and the dialer for calls to a member. `None` if the URL is invalid.
+fn endpoint(url: &str, tls: &Tls) -> Option<(Endpoint, Dialer)> {
+    let target = Target::of(url)?;
+    // The URL is always plain: the dialer adds TLS.
+    let endpoint = Endpoint::from_shared(format!("http://{}", target.authority())).ok()?;
+    let endpoint = endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(KEEPALIVE)
+        .keep_alive_timeout(KEEPALIVE)
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES);
+    Some((endpoint, Dialer { target, tls: tls.clone() }))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,63 @@
+//! The handshake on a new connection to a member: tells it who calls, and reads whether the call is accepted.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::frames::{FrameReader, PREFACE, put_frame, write_all};
+use super::{Peers, foreign};
+use crate::base::ids::MemberId;
+use crate::net::{SharedStream, Target, WireProtocol};
+use crate::wire::peer as pb;
+
+/// The largest frame that the other member may answer with.
+const MAX_HEARD_BYTES: usize = 64 << 10;
+
+impl Peers {
+    /// Connects to a member and does the handshake. `None` if the member does not answer within `handshake_timeout`.
+    ///
+    /// # Errors
+    /// Why the member cannot be reached, or its refusal.
+    pub(super) async fn handshake(
+        &self,
+        member: MemberId,
+        target: &Target,
+        handshake_timeout: Duration,
+    ) -> Result<Option<(SharedStream, FrameReader)>, Status> {
+        let stream = target.connect(&self.0.tls, WireProtocol::Members).await.map_err(broken)?;
+        let stream = SharedStream::from(stream);
+        let greeted = async {
+            let mut frames = FrameReader::new(MAX_HEARD_BYTES);
+            // In one write, because another program may close the connection after the preface.
+            let mut greeting = PREFACE.to_vec();
+            put_frame(&self.hello(member), &mut greeting);
+            write_all(&stream, &greeting).await.map_err(broken)?;
+            if let Some(why) = foreign::explain(frames.peek(&stream).await.map_err(broken)?) {
+                return Err(Status::unimplemented(why));
+            }
+            let heard = frames.next::<pb::Heard>(&stream).await;
+            let release = heard.as_ref().map_or(0, |heard| heard.as_ref().map_or(0, |heard| heard.release));
+            read_answer(heard)?;
+            self.check_release(member, release)?;
+            Ok((stream, frames))
+        };
+        timeout(handshake_timeout, greeted).await.ok().transpose()
+    }
+}
+
+pub(super) fn broken(error: io::Error) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+/// Returns the `sent_at` of the batch that the other member has read. 0 is a mere sign of life.
+pub(super) fn read_answer(heard: io::Result<Option<pb::Heard>>) -> Result<u64, Status> {
+    match heard.map_err(broken)? {
+        None => Err(Status::unavailable("the member closed the connection")),
+        Some(pb::Heard { refusal: Some(refusal), .. }) => {
+            Err(Status::new(Code::from(refusal.code), refusal.text))
+        }
+        Some(pb::Heard { sent_at, refusal: None, .. }) => Ok(sent_at),
+    }
+}

@@ -1,0 +1,95 @@
+//! The two connections to a member. The first one carries all messages in order. While it is slow, the second one
+//! carries those without entries. Otherwise a large value on a slow network would delay heartbeats, and the leader
+//! would lose its leadership.
+
+use super::queue::LinkQueue;
+use crate::pipeline::consensus::MessageType;
+use crate::wire::peer as pb;
+
+/// The queues of both connections. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Lanes {
+    pub in_order: LinkQueue,
+    pub urgent: LinkQueue,
+}
+
+impl Lanes {
+    /// Returns `false` if there is no room for all messages: some are lost.
+    pub fn push(&self, messages: Vec<pb::RaftMessage>) -> bool {
+        if !self.in_order.is_slow() || !self.urgent.is_connected() {
+            return self.in_order.push(messages);
+        }
+        let (urgent, others) = messages.into_iter().partition(may_overtake);
+        // Both queues get their messages, even if one of them has no room.
+        self.urgent.push(urgent) & self.in_order.push(others)
+    }
+}
+
+/// Appends carry entries or how far they are committed, and proposals carry entries. Out of order, raft would send
+/// them again.
+fn may_overtake(message: &pb::RaftMessage) -> bool {
+    ![MessageType::MsgAppend as u32, MessageType::MsgPropose as u32].contains(&message.kind)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use prometheus::IntCounter;
+
+    use super::super::frames::FrameReader;
+    use super::super::queue::{LinkWriter, queue};
+    use super::*;
+    use crate::net::SharedStream;
+    use crate::net::testing::shared;
+
+    /// Connects a queue. Returns both ends of the connection.
+    async fn connect(writer: &mut LinkWriter) -> (Arc<SharedStream>, SharedStream) {
+        let (ours, theirs) = shared().await;
+        let ours = Arc::new(ours);
+        writer.open(ours.clone(), IntCounter::new("sent", "bytes").expect("a name"));
+        (ours, theirs)
+    }
+
+    fn message(kind: MessageType, bytes: usize) -> pb::RaftMessage {
+        let entry = pb::RaftEntry { data: vec![0; bytes].into(), ..Default::default() };
+        pb::RaftMessage { kind: kind as u32, entries: vec![entry], ..Default::default() }
+    }
+
+    async fn next(stream: &SharedStream, frames: &mut FrameReader) -> (Vec<u32>, u64) {
+        let batch: pb::MessageBatch = frames.next(stream).await.expect("read").expect("another batch");
+        (batch.messages.iter().map(|message| message.kind).collect(), batch.sent_at)
+    }
+
+    #[tokio::test]
+    async fn heartbeats_overtake_large_values_and_entries_do_not() {
+        let ((in_order, mut first), (urgent, mut second)) = (queue(), queue());
+        let lanes = Lanes { in_order, urgent };
+        let (ours, theirs) = connect(&mut first).await;
+        let turn = || vec![message(MessageType::MsgHeartbeat, 0), message(MessageType::MsgAppend, 1)];
+        let kinds = turn().iter().map(|message| message.kind).collect::<Vec<_>>();
+        assert!(lanes.push(vec![message(MessageType::MsgAppend, 20 << 20)]));
+        while !lanes.in_order.is_slow() {
+            tokio::task::yield_now().await;
+        }
+        // There is no second connection yet.
+        assert!(lanes.push(turn()));
+        let (_ours, urgent_stream) = connect(&mut second).await;
+        assert!(lanes.push(turn()));
+        assert_eq!(next(&urgent_stream, &mut FrameReader::new(1000)).await, (vec![kinds[0]], 0));
+        let mut frames = FrameReader::new(usize::MAX);
+        let reading = async {
+            let (_, asked_at) = next(&theirs, &mut frames).await;
+            (asked_at, next(&theirs, &mut frames).await.0, next(&theirs, &mut frames).await.0)
+        };
+        let (asked_at, before, after) = tokio::select! {
+            read = reading => read,
+            ended = first.write(&ours) => panic!("the connection ended: {ended:?}"),
+        };
+        assert_eq!((before, after), (kinds.clone(), vec![kinds[1]]));
+        // The other member has read all of these messages.
+        assert!(!first.acknowledge(asked_at + 1) && first.acknowledge(asked_at) && !lanes.in_order.is_slow());
+        assert!(lanes.push(turn()));
+        assert_eq!(next(&theirs, &mut frames).await.0, kinds);
+    }
+}

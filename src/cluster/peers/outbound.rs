@@ -1,0 +1,130 @@
+//! Sends the messages of consensus. Collects them until a turn ends, then queues one batch per member. Never waits.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use super::Peers;
+use super::lanes::Lanes;
+use super::link::Link;
+use crate::base::ids::MemberId;
+use crate::pipeline::consensus::{Handle, Message, MessageType, Network, Transport, to_wire};
+use crate::state::members::Membership;
+use crate::wire::peer as pb;
+
+/// How long a member keeps running after its removal. The others may still need its last messages.
+const REMOVAL_DELAY: Duration = Duration::from_secs(1);
+
+/// See the module.
+pub struct Outbound {
+    peers: Peers,
+    consensus: Handle,
+    /// The members that a joining member can reach until consensus knows the members.
+    initial_peers: Membership,
+    /// The queues of links to members. Links to unknown peers come and go, so theirs are looked up.
+    queues: HashMap<u64, Lanes>,
+    members: Membership,
+    pending: Vec<(u64, Vec<pb::RaftMessage>)>,
+}
+
+impl Outbound {
+    pub(super) fn new(peers: Peers, consensus: Handle, initial_peers: Membership) -> Self {
+        Self {
+            peers,
+            consensus,
+            initial_peers,
+            queues: HashMap::new(),
+            members: Membership::default(),
+            pending: Vec::new(),
+        }
+    }
+}
+
+impl Network for Outbound {
+    fn send(&mut self, message: Message) {
+        if message.get_msg_type() == MessageType::MsgSnapshot {
+            return self.peers.send_snapshot(&self.consensus, message);
+        }
+        let to = message.to;
+        let message = to_wire(message);
+        match self.pending.iter_mut().find(|(known, _)| *known == to) {
+            Some((_, messages)) => messages.push(message),
+            None => self.pending.push((to, vec![message])),
+        }
+    }
+
+    fn send_buffered(&mut self) {
+        for (to, messages) in self.pending.drain(..) {
+            let heartbeats = messages.iter().any(|message| message.kind == MessageType::MsgHeartbeat as u32);
+            let queue = self.queues.get(&to).cloned().or_else(|| self.peers.lanes(MemberId(to)));
+            let is_known = queue.is_some() || self.members.contains(MemberId(to));
+            if queue.is_some_and(|queue| queue.push(messages)) {
+                continue;
+            }
+            // Raft answers every sender. A failure is counted only for known peers.
+            if is_known {
+                let metrics = &self.peers.0.metrics;
+                metrics.peer_sent_failures.with_label_values(&[&format!("{to:x}")]).inc();
+            }
+            if heartbeats {
+                self.consensus.progress().heartbeats_failed(1);
+            }
+            self.consensus.unreachable(MemberId(to));
+        }
+    }
+}
+
+impl Transport for Outbound {
+    fn set_members(&mut self, members: &Membership) {
+        self.members.clone_from(members);
+        let own = self.peers.0.member;
+        let is_joining = members.voters().is_empty();
+        let members = if is_joining { &self.initial_peers } else { members };
+        if members.is_removed(own) {
+            let removed = self.peers.0.removed.clone();
+            self.peers.0.runtime.spawn(async move {
+                tokio::time::sleep(REMOVAL_DELAY).await;
+                removed.send_replace(true);
+            });
+        }
+        self.peers.0.finished_snapshots.lock().retain(|member, _| members.contains(*member));
+        let mut links = self.peers.0.links.lock();
+        // The link to an unknown peer that has become a member is replaced: refusals from a member count.
+        links.retain(|id, link| match members.get(*id) {
+            Some(member) => !link.is_unknown() && member.peer_ur_ls == link.urls(),
+            None => {
+                let stays = link.is_unknown() && !members.is_removed(*id);
+                if !stays {
+                    let (peers, gone) = (self.peers.clone(), *id);
+                    self.peers.0.runtime.spawn(async move { peers.forget(gone) });
+                }
+                stays
+            }
+        });
+        if let Some(member) = members.get(own) {
+            self.peers.0.own_urls.lock().clone_from(&member.peer_ur_ls);
+        }
+        for member in members.list() {
+            let id = MemberId(member.id);
+            if id != own && !links.contains_key(&id) && !self.peers.0.removed_in_log.contains(&id) {
+                match Link::begin(&self.peers, &self.consensus, (id, None), &member.peer_ur_ls) {
+                    Some(link) => drop(links.insert(id, link)),
+                    None => {
+                        tracing::warn!(member = %format!("{:x}", id.0), "a member has no valid peer URL")
+                    }
+                }
+            }
+        }
+        let to_members = || links.iter().filter(|(_, link)| !link.is_unknown());
+        self.queues = to_members().map(|(id, link)| (id.0, link.lanes())).collect();
+        let (local, metrics) = (format!("{:x}", own.0), &self.peers.0.metrics);
+        metrics.known_peers.reset();
+        for (id, _) in to_members() {
+            metrics.known_peers.with_label_values(&[&local, &format!("{:x}", id.0)]).set(1);
+        }
+    }
+
+    fn stopped_leading(&mut self) {
+        self.peers.0.finished_snapshots.lock().clear();
+        self.peers.0.lost_leadership.send_replace(());
+    }
+}

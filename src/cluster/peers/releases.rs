@@ -1,0 +1,58 @@
+//! The release of each member. The log gets a new kind of data only when all members know it. A member that does not
+//! know data already in use is refused: its state would diverge.
+
+use tonic::Status;
+
+use super::Peers;
+use crate::base::ids::MemberId;
+use crate::base::version::RELEASE;
+
+impl Peers {
+    /// Notes the release of a member.
+    ///
+    /// # Errors
+    /// `FailedPrecondition` if the cluster uses data that this release does not know.
+    pub(super) fn check_release(&self, member: MemberId, release: u32) -> Result<(), Status> {
+        // A link may connect before `apply` lists its member. Other peers are not noted: they can choose any id.
+        if self.has_link(member) || self.0.tables.members.now().contains(member) {
+            self.0.releases.lock().insert(member, release);
+        }
+        if release >= self.0.tables.needed_release() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(
+            "the cluster uses a feature that this member's release of Decklog does not support: upgrade it",
+        ))
+    }
+
+    /// Whether the log may get data that releases before this one do not know.
+    ///
+    /// # Errors
+    /// `FailedPrecondition`, `Unavailable`: which member prevents it, and what to do.
+    pub fn all_know_this_release(&self) -> Result<(), Status> {
+        if self.0.tables.needed_release() >= RELEASE {
+            return Ok(());
+        }
+        let releases = self.0.releases.lock();
+        for member in self.0.tables.members.list().iter().filter(|member| member.id != self.0.member.0) {
+            let (id, name) = (member.id, &member.name);
+            match releases.get(&MemberId(id)) {
+                Some(release) if *release >= RELEASE => {}
+                Some(_older) => {
+                    let text = format!(
+                        "decklog: the release of member {id:x} ({name}) does not support this request: upgrade it"
+                    );
+                    return Err(Status::failed_precondition(text));
+                }
+                None => {
+                    let text = format!(
+                        "decklog: member {id:x} ({name}) has not connected yet, and may not support this request: \
+                         start it, or remove it"
+                    );
+                    return Err(Status::unavailable(text));
+                }
+            }
+        }
+        Ok(())
+    }
+}

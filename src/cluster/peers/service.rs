@@ -1,0 +1,312 @@
+//! Receives what peers send. Checks who they are, then hands it to consensus or to the leader's services.
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::time::Duration;
+
+use prost::Message as _;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::batch::CheckedBatch;
+use super::{
+    CLUSTER, FROM, INCARNATION, LOST_DATA, MAX_CALL_BYTES, Peers, REFUSED_BY_LEARNER, REMOVED,
+    SENDER_RELEASE, TO,
+};
+use crate::base::ids::{LeaseId, MemberId};
+use crate::cluster::leader::{Leader, MAX_RENEWALS};
+use crate::pipeline::consensus::{Handle, Message};
+use crate::state::command::MemberChange;
+use crate::state::members::Members;
+use crate::state::snapshot::Importer;
+use crate::storage::datadir::Incarnation;
+use crate::wire::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+};
+use crate::wire::log::member_change::Kind as Change;
+use crate::wire::peer as pb;
+use crate::wire::peer::peer_server::{Peer, PeerServer};
+
+/// How long this member waits to learn the latest membership before it answers. Shorter than the asking member waits.
+const CATCH_UP: Duration = Duration::from_secs(1);
+const NOT_A_MEMBER: &str = "the caller is not a known member";
+
+/// See the module. Cheap to clone.
+#[derive(Clone)]
+pub struct PeerService {
+    pub peers: Peers,
+    /// The runtime on the thread of consensus. Messages from members are read there.
+    pub consensus_runtime: tokio::runtime::Handle,
+    pub consensus: Handle,
+    pub members: Members,
+    pub importer: Importer,
+    pub leader: Leader,
+}
+
+/// A member and its incarnation.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PeerIdentity {
+    pub id: MemberId,
+    incarnation: Incarnation,
+}
+
+impl PeerService {
+    /// The gRPC service.
+    pub fn server(self) -> PeerServer<Self> {
+        PeerServer::new(self).max_decoding_message_size(MAX_CALL_BYTES)
+    }
+
+    /// Identifies the caller by its headers, and checks it.
+    async fn caller(&self, metadata: &MetadataMap) -> Result<PeerIdentity, Status> {
+        self.identify(&hello_of(metadata)?).await
+    }
+
+    /// Checks that the caller is another member. Only these may forward the requests of their clients.
+    async fn check_member(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        let id = self.caller(metadata).await?.id;
+        if !self.members.now().contains(id) {
+            // A new leader may not have applied the addition of the caller yet.
+            drop(tokio::time::timeout(CATCH_UP, self.consensus.read_barrier()).await);
+        }
+        if self.members.now().contains(id) { Ok(()) } else { Err(Status::unavailable(NOT_A_MEMBER)) }
+    }
+
+    /// Checks that a change is a step of `--rejoin`, whose caller has no id. It removes a member that is not running,
+    /// and adds a learner.
+    fn check_rejoin(&self, change: &MemberChange) -> Result<(), Status> {
+        let connections = &self.consensus.progress().connections;
+        let is_running = |id| id == self.peers.0.member || connections.since(id).is_some();
+        match &change.kind {
+            Some(Change::Add(member)) if member.is_learner => Ok(()),
+            Some(Change::Remove(id)) if !is_running(MemberId(*id)) => Ok(()),
+            Some(Change::Remove(id)) => Err(Status::permission_denied(format!(
+                "member {id:x} is running, so --rejoin cannot replace it: stop it, or correct the peer URLs"
+            ))),
+            _ => Err(Status::permission_denied(NOT_A_MEMBER)),
+        }
+    }
+
+    /// Identifies a peer and checks that it means this member and may talk to it.
+    pub(super) async fn identify(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
+        let caller = self.check_addressee(hello)?;
+        self.peers.check_release(caller.id, hello.release)?;
+        self.admit(caller).await?;
+        Ok(caller)
+    }
+
+    /// Refuses a removed member, and one that has lost its data since the first contact. The first contact is made
+    /// durable before any message from it counts. So an emptied member never votes under its old id where it was
+    /// known.
+    pub(super) async fn admit(&self, caller: PeerIdentity) -> Result<(), Status> {
+        let PeerIdentity { id, incarnation } = caller;
+        let members = self.members.now();
+        if members.is_removed(id) || self.peers.0.removed_in_log.contains(&id) {
+            // A removed member stops when it is told so. The others need it until one of the voters knows of the
+            // removal. A learner does not tell it: the voters may not know yet, and could not learn it without that
+            // member.
+            let is_learner = members.get(self.peers.0.member).is_some_and(|own| own.is_learner);
+            return Err(if is_learner {
+                Status::unavailable(REFUSED_BY_LEARNER)
+            } else {
+                Status::permission_denied(REMOVED)
+            });
+        }
+        let known = &self.peers.0.known;
+        let is_same = match known.is_same(id, incarnation) {
+            None if members.contains(id) => {
+                let known = known.clone();
+                let met = tokio::task::spawn_blocking(move || known.meet(id, incarnation)).await;
+                let met = met.map_err(|error| Status::internal(error.to_string()))?;
+                met.map_err(|error| Status::unavailable(error.to_string()))?
+            }
+            known => known != Some(false),
+        };
+        if is_same {
+            return Ok(());
+        }
+        tracing::warn!(from = %format!("{:x}", id.0), "refused a member that lost its data since the first contact");
+        Err(Status::permission_denied(LOST_DATA))
+    }
+
+    /// Checks that a peer means this cluster and this member.
+    fn check_addressee(&self, hello: &pb::Hello) -> Result<PeerIdentity, Status> {
+        let from = MemberId(hello.from);
+        if hello.cluster != self.peers.0.cluster.0 {
+            let own = self.peers.0.cluster.0;
+            tracing::warn!(
+                from = %format!("{:x}", from.0),
+                theirs = %format!("{:x}", hello.cluster),
+                ours = %format!("{own:x}"),
+                "refused a member of another cluster: cluster ID mismatch"
+            );
+            return Err(Status::failed_precondition("cluster ID mismatch"));
+        }
+        if hello.to != self.peers.0.member.0 {
+            let own = self.peers.0.member.0;
+            // Bitnami's scripts look for etcd's words.
+            tracing::warn!(
+                from = %format!("{:x}", from.0),
+                wanted = %format!("{:x}", hello.to),
+                ours = %format!("{own:x}"),
+                "refused a member that expected another one here: ignored streaming request; ID mismatch"
+            );
+            return Err(Status::failed_precondition("member ID mismatch"));
+        }
+        // No incarnation is noted for the own id, so any caller could use it.
+        if from == self.peers.0.member {
+            return Err(Status::permission_denied("the caller uses the id of this member"));
+        }
+        Ok(PeerIdentity { id: from, incarnation: Incarnation(hello.birth) })
+    }
+
+    /// Whether this is a member, or an unknown peer with a link. Others can choose any id, so nothing is counted
+    /// under theirs.
+    pub(super) fn knows(&self, id: MemberId) -> bool {
+        self.members.now().contains(id) || self.peers.has_link(id)
+    }
+
+    /// Hands the valid messages of a batch to consensus.
+    pub(super) fn deliver(&self, from: MemberId, batch: pb::MessageBatch) {
+        let bytes = batch.encoded_len();
+        let CheckedBatch { messages, refused, why } = CheckedBatch::of(from, batch);
+        let label = format!("{:x}", from.0);
+        if let Some(why) = why {
+            tracing::warn!(from = label, refused, %why, "dropped invalid messages from a member");
+        }
+        if self.knows(from) {
+            let metrics = &self.peers.0.metrics;
+            metrics.peer_received_bytes.with_label_values(&[&label]).inc_by(bytes as u64);
+            if refused > 0 {
+                metrics.peer_received_failures.with_label_values(&[&label]).inc_by(refused);
+            }
+        }
+        if !messages.is_empty() {
+            // Small messages need more memory here than bytes on the wire.
+            let room = bytes + messages.len() * size_of::<Message>();
+            self.consensus.receive(messages, room);
+        }
+    }
+}
+
+/// A membership change, for the log.
+fn describe(change: &MemberChange) -> Option<String> {
+    Some(match change.kind.as_ref()? {
+        Change::Add(member) => format!("add {:x} at {}", member.id, member.peer_ur_ls.join(",")),
+        Change::Update(member) => format!("update {:x} to {}", member.id, member.peer_ur_ls.join(",")),
+        Change::Remove(id) => format!("remove {id:x}"),
+        Change::Promote(id) => format!("promote {id:x}"),
+    })
+}
+
+/// Reads the headers of a call: the caller, and the member that it calls.
+fn hello_of(metadata: &MetadataMap) -> Result<pb::Hello, Status> {
+    let id = |key: &str| {
+        let text = metadata.get(key).and_then(|value| value.to_str().ok());
+        text.and_then(|text| u64::from_str_radix(text, 16).ok())
+            .ok_or_else(|| Status::invalid_argument(format!("{key} is missing or is not an id")))
+    };
+    // Older versions send no incarnation and no release.
+    let [incarnation, release] =
+        [INCARNATION, SENDER_RELEASE].map(|key| if metadata.contains_key(key) { id(key) } else { Ok(0) });
+    let release = u32::try_from(release?).unwrap_or(u32::MAX);
+    Ok(pb::Hello {
+        cluster: id(CLUSTER)?,
+        from: id(FROM)?,
+        to: id(TO)?,
+        birth: incarnation?,
+        urls: Vec::new(),
+        release,
+    })
+}
+
+#[tonic::async_trait]
+impl Peer for PeerService {
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<pb::SnapshotPiece>>,
+    ) -> Result<Response<pb::SnapshotReply>, Status> {
+        let from = self.caller(request.metadata()).await?.id;
+        self.receive_snapshot(from, request.into_inner()).await.map(Response::new)
+    }
+
+    type StateStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotPiece, Status>> + Send>>;
+
+    async fn state(&self, request: Request<pb::StateRequest>) -> Result<Response<Self::StateStream>, Status> {
+        let to = self.caller(request.metadata()).await?.id;
+        let pieces = self.provide_snapshot(to, request.into_inner()).await?;
+        Ok(Response::new(Box::pin(ReceiverStream::new(pieces))))
+    }
+
+    async fn members(
+        &self,
+        _request: Request<pb::MembersRequest>,
+    ) -> Result<Response<pb::MembersReply>, Status> {
+        // The asking member may have been added a moment ago, and this member may not have applied that yet. Without
+        // a leader, the local list is the best there is.
+        if self.consensus.status().leader != MemberId(0) {
+            drop(tokio::time::timeout(CATCH_UP, self.consensus.read_barrier()).await);
+        }
+        let members = self.members.now();
+        Ok(Response::new(pb::MembersReply {
+            cluster_id: self.peers.0.cluster.0,
+            members: members.list(),
+            removed: members.removed().map(|id| id.0).collect(),
+            begun: self.peers.0.known.begun().into_iter().map(|id| id.0).collect(),
+        }))
+    }
+
+    async fn change_members(
+        &self,
+        request: Request<MemberChange>,
+    ) -> Result<Response<pb::ChangeMembersReply>, Status> {
+        let from = hello_of(request.metadata())?.from;
+        tracing::info!(
+            rpc = "ChangeMembers",
+            from = %format!("{from:x}"),
+            client = request.extensions().get::<SocketAddr>().map(tracing::field::display),
+            change = describe(request.get_ref()),
+            "administrative request"
+        );
+        if from == 0 {
+            self.caller(request.metadata()).await?;
+            self.check_rejoin(request.get_ref())?;
+        } else {
+            self.check_member(request.metadata()).await?;
+        }
+        let members = self.leader.change_members(request.into_inner()).await?;
+        Ok(Response::new(pb::ChangeMembersReply { members }))
+    }
+
+    async fn renew_lease(
+        &self,
+        request: Request<LeaseKeepAliveRequest>,
+    ) -> Result<Response<LeaseKeepAliveResponse>, Status> {
+        self.check_member(request.metadata()).await?;
+        let id = request.into_inner().id;
+        let ttl = self.leader.renew_lease(LeaseId(id)).await?;
+        Ok(Response::new(LeaseKeepAliveResponse { header: None, id, ttl }))
+    }
+
+    async fn renew_leases(
+        &self,
+        request: Request<pb::RenewLeasesRequest>,
+    ) -> Result<Response<pb::RenewLeasesReply>, Status> {
+        self.check_member(request.metadata()).await?;
+        let ids: Vec<_> = request.into_inner().ids.into_iter().map(LeaseId).collect();
+        if ids.len() > MAX_RENEWALS {
+            return Err(Status::invalid_argument(format!("a call renews at most {MAX_RENEWALS} leases")));
+        }
+        Ok(Response::new(pb::RenewLeasesReply { ttls: self.leader.renew_leases(&ids).await? }))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<LeaseTimeToLiveRequest>,
+    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
+        self.check_member(request.metadata()).await?;
+        let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        Ok(Response::new(self.leader.time_to_live(LeaseId(id), keys).await?))
+    }
+}

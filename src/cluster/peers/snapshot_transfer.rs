@@ -1,0 +1,350 @@
+//! Snapshots on their way between members. Each has a connection of its own, and threads that may block read and
+//! write it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::SendTimeoutError;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+
+use super::ask::root_cause;
+use super::service::PeerService;
+use super::{Peers, endpoint};
+use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
+use crate::pipeline::consensus::{Handle, LeaderSnapshot, Message, to_wire};
+use crate::state::members::Membership;
+use crate::state::snapshot::{IncomingSnapshot, SnapshotSource};
+use crate::wire::peer as pb;
+use crate::wire::peer::peer_client::PeerClient;
+
+/// The most pieces between reading and sending, and between receiving and writing.
+const MAX_QUEUED_PIECES: usize = 4;
+/// A member that neither takes nor sends a snapshot piece for this long is gone. The whole transfer has no time limit
+/// except that of the [`SnapshotSource`].
+pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a finished snapshot waits for raft to send it. While it exists, it holds up compactions. Raft sends no
+/// snapshot to an unreachable member.
+pub(super) const OFFER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time from the last piece to the answer. Meanwhile the receiver gets the pieces under way, makes the snapshot
+/// durable, and recovers from it.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
+
+impl Peers {
+    /// Keeps a finished snapshot for a member. It is sent if raft asks for it within `OFFER_TIMEOUT`.
+    pub fn offer_snapshot(&self, consensus: &Handle, to: MemberId, capture: SnapshotSource) {
+        let (position, members) = (capture.position(), capture.members().clone());
+        self.0.finished_snapshots.lock().insert(to, capture);
+        consensus.offer_snapshot(to, position, members);
+        let peers = self.clone();
+        self.0.runtime.spawn(async move {
+            tokio::time::sleep(OFFER_TIMEOUT).await;
+            if let Some(unsent) = peers.take_finished(to, position) {
+                // Dropping a large snapshot takes a while.
+                tokio::task::spawn_blocking(|| drop(unsent));
+            }
+        });
+    }
+
+    /// Takes the snapshot of this position, if it is still there for this member.
+    fn take_finished(&self, to: MemberId, position: LogPosition) -> Option<SnapshotSource> {
+        let mut finished_snapshots = self.0.finished_snapshots.lock();
+        let is_same = finished_snapshots.get(&to).is_some_and(|capture| capture.position() == position);
+        if is_same { finished_snapshots.remove(&to) } else { None }
+    }
+
+    /// Sends the finished snapshot to a member, with raft's message for it. Then tells consensus the result.
+    pub(super) fn send_snapshot(&self, consensus: &Handle, message: Message) {
+        let to = MemberId(message.to);
+        let metadata = message.get_snapshot().get_metadata();
+        let position = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
+        let Some(capture) = self.take_finished(to, position) else {
+            return consensus.snapshot_sent(to, false);
+        };
+        let (peers, consensus) = (self.clone(), consensus.clone());
+        let mut lost_leadership = self.0.lost_leadership.subscribe();
+        self.0.runtime.spawn(async move {
+            let label = format!("{:x}", to.0);
+            let metrics = peers.0.metrics.clone();
+            tracing::info!(to = label, index = position.index.0, "sending a snapshot to a member");
+            // Holds the gauge itself. Its series may be dropped with the member, and a new lookup would bring it
+            // back.
+            let sending = metrics.snapshots_sending.with_label_values(&[&label]);
+            sending.inc();
+            let timer = metrics.snapshot_send_seconds.with_label_values(&[&label]).start_timer();
+            let sent = tokio::select! {
+                sent = peers.stream_snapshot(to, message, capture) => sent,
+                // A member receives one snapshot at a time. This one is useless by now, and would block that of the
+                // new leader.
+                _ = lost_leadership.changed() => Err(Status::cancelled("this member is no longer the leader")),
+            };
+            timer.observe_duration();
+            sending.dec();
+            match &sent {
+                Ok(()) => metrics.snapshots_sent.with_label_values(&[&label]).inc(),
+                Err(status) => {
+                    tracing::warn!(to = label, error = status.message(), "failed to send a snapshot");
+                    metrics.snapshot_send_failures.with_label_values(&[&label]).inc();
+                }
+            }
+            consensus.snapshot_sent(to, sent.is_ok());
+        });
+    }
+
+    /// Connects to the first of the member's URLs that answers.
+    async fn connect(&self, to: MemberId) -> Result<Channel, Status> {
+        let mut why = "the member is not known".to_owned();
+        for url in self.urls(to) {
+            let Some((endpoint, dialer)) = endpoint(&url, &self.0.tls) else { continue };
+            match endpoint.connect_with_connector(dialer).await {
+                Ok(channel) => return Ok(channel),
+                Err(error) => why = format!("{url}: {}", root_cause(&error)),
+            }
+        }
+        Err(Status::unavailable(why))
+    }
+
+    async fn stream_snapshot(
+        &self,
+        to: MemberId,
+        message: Message,
+        capture: SnapshotSource,
+    ) -> Result<(), Status> {
+        let channel = self.connect(to).await?;
+        let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
+        let reading = tokio::task::spawn_blocking(move || read_pieces(message, capture, &read));
+        let (taken, receiver) = mpsc::channel(1);
+        let request = self.request(to, ReceiverStream::new(receiver));
+        let mut client = PeerClient::new(channel);
+        deliver(pieces, taken, async { client.snapshot(request).await.map(drop) }).await?;
+        // The member's refusal comes first, because it can make the reading fail, too. If the member accepts, all
+        // pieces have arrived.
+        reading.await.map_err(|error| Status::internal(error.to_string()))?
+    }
+}
+
+/// Passes on the pieces of a snapshot until the member answers.
+///
+/// # Errors
+/// The member's refusal. `DeadlineExceeded` if it takes no piece, or gives no answer, for too long.
+async fn deliver(
+    pieces: mpsc::Receiver<pb::SnapshotPiece>,
+    taken: mpsc::Sender<pb::SnapshotPiece>,
+    answer: impl Future<Output = Result<(), Status>>,
+) -> Result<(), Status> {
+    let given_up = async {
+        match forward_pieces(pieces, taken).await {
+            Err(SendTimeoutError::Timeout(_)) => Status::deadline_exceeded("the member has stopped reading"),
+            // If the member wants no more pieces, its answer says why.
+            Ok(()) | Err(SendTimeoutError::Closed(_)) => {
+                tokio::time::sleep(ANSWER_TIMEOUT).await;
+                Status::deadline_exceeded("the member took too long to answer")
+            }
+        }
+    };
+    tokio::select! {
+        answered = answer => answered,
+        status = given_up => Err(status),
+    }
+}
+
+/// Passes on pieces as they are taken, until there are no more.
+///
+/// # Errors
+/// When a piece is not taken for too long, or the receiver is gone.
+pub(super) async fn forward_pieces<T>(
+    mut pieces: mpsc::Receiver<T>,
+    taken: mpsc::Sender<T>,
+) -> Result<(), SendTimeoutError<T>> {
+    while let Some(piece) = pieces.recv().await {
+        taken.send_timeout(piece, PIECE_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+/// Runs on a thread that may block.
+fn read_pieces(
+    message: Message,
+    capture: SnapshotSource,
+    pieces: &mpsc::Sender<pb::SnapshotPiece>,
+) -> Result<(), Status> {
+    let mut message = Some(to_wire(message));
+    for piece in capture.pieces() {
+        if pieces.is_closed() {
+            return Err(Status::unavailable("the connection is lost"));
+        }
+        let data = piece.map_err(|error| Status::internal(error.to_string()))?;
+        let piece = pb::SnapshotPiece { message: message.take(), data };
+        if pieces.blocking_send(piece).is_err() {
+            return Err(Status::unavailable("the connection is lost"));
+        }
+    }
+    Ok(())
+}
+
+impl PeerService {
+    /// Receives a snapshot. Answers when it is complete, durable, and handed to consensus.
+    pub(super) async fn receive_snapshot(
+        &self,
+        from: MemberId,
+        mut pieces: Streaming<pb::SnapshotPiece>,
+    ) -> Result<pb::SnapshotReply, Status> {
+        // The leader has a link, even if it is not a known member yet.
+        if !self.knows(from) {
+            return Err(Status::permission_denied("the sender of the snapshot is not a known member"));
+        }
+        let label = format!("{:x}", from.0);
+        let metrics = &self.peers.0.metrics;
+        let receiving = metrics.snapshots_receiving.with_label_values(&[&label]);
+        receiving.inc();
+        let timer = metrics.snapshot_receive_seconds.with_label_values(&[&label]).start_timer();
+        let taken = self.import_snapshot(from, &mut pieces).await;
+        timer.observe_duration();
+        receiving.dec();
+        match taken {
+            Ok(received) => {
+                metrics.snapshots_received.with_label_values(&[&label]).inc();
+                self.consensus.receive_snapshot(received);
+                Ok(pb::SnapshotReply {})
+            }
+            Err(status) => {
+                tracing::warn!(from = label, error = status.message(), "failed to receive a snapshot");
+                metrics.snapshot_receive_failures.with_label_values(&[&label]).inc();
+                Err(status)
+            }
+        }
+    }
+
+    async fn import_snapshot(
+        &self,
+        from: MemberId,
+        pieces: &mut Streaming<pb::SnapshotPiece>,
+    ) -> Result<LeaderSnapshot, Status> {
+        let first = next_piece(pieces).await?.ok_or_else(|| Status::invalid_argument("it has no pieces"))?;
+        let message = first.message.ok_or_else(|| Status::invalid_argument("it has no message"))?;
+        if message.from != from.0 || message.to != self.peers.0.member.0 || message.term > i64::MAX as u64 {
+            return Err(Status::invalid_argument("its message is not for this member"));
+        }
+        tracing::info!(from = %format!("{:x}", from.0), "receiving a snapshot from a member");
+        let mut incoming = self.importer.begin().map_err(|error| Status::unavailable(error.to_string()))?;
+        let (queue, waiting) = mpsc::channel(MAX_QUEUED_PIECES);
+        let writing = tokio::task::spawn_blocking(move || {
+            write_pieces(&mut incoming, waiting)?;
+            incoming.finish()
+        });
+        let mut next = Some(first.data);
+        while let Some(data) = next.take() {
+            if queue.send(data).await.is_err() {
+                // The writing thread returns the error.
+                break;
+            }
+            next = next_piece(pieces).await?.map(|piece| piece.data);
+        }
+        // The writing thread sees the end of the pieces only after the end of the stream. A broken stream gives no
+        // whole snapshot.
+        drop(queue);
+        let received = writing.await.map_err(|error| Status::internal(error.to_string()))?;
+        let received = received.map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut for_raft = Message::default();
+        (for_raft.from, for_raft.to, for_raft.term) = (message.from, message.to, message.term);
+        let (position, members) = (received.position(), Membership::clone(&received.members()));
+        Ok(LeaderSnapshot { message: for_raft, position, members, snapshot: Box::new(received) })
+    }
+}
+
+async fn next_piece(pieces: &mut Streaming<pb::SnapshotPiece>) -> Result<Option<pb::SnapshotPiece>, Status> {
+    let piece = tokio::time::timeout(PIECE_TIMEOUT, pieces.message()).await;
+    piece.map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for the next piece"))?
+}
+
+/// Runs on a thread that may block. Returns when no more pieces come.
+pub(super) fn write_pieces(
+    incoming: &mut IncomingSnapshot,
+    mut waiting: mpsc::Receiver<Bytes>,
+) -> Result<(), crate::state::snapshot::Error> {
+    while let Some(piece) = waiting.blocking_recv() {
+        incoming.write(&piece)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+    use tonic::Code;
+
+    use super::*;
+
+    type PieceReceiver = mpsc::Receiver<pb::SnapshotPiece>;
+
+    /// Delivers `count` pieces to a simulated member. Returns the result and the time that it took.
+    async fn delivered(
+        count: usize,
+        member: impl AsyncFnOnce(PieceReceiver) -> Result<(), Status>,
+    ) -> (Result<(), Code>, Duration) {
+        let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
+        let (taken, receiver) = mpsc::channel(1);
+        let reading = tokio::spawn(async move {
+            for _ in 0..count {
+                if read.send(pb::SnapshotPiece::default()).await.is_err() {
+                    return;
+                }
+            }
+        });
+        let began = Instant::now();
+        let ended = deliver(pieces, taken, member(receiver)).await.map_err(|status| status.code());
+        let took = began.elapsed();
+        reading.await.expect("it does not panic");
+        (ended, took)
+    }
+
+    async fn take(receiver: &mut PieceReceiver, count: usize) {
+        for _ in 0..count {
+            receiver.recv().await.expect("there are more");
+        }
+    }
+
+    /// Known bug: a large snapshot over a slow link was aborted after ten minutes.
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_lasts_as_long_as_pieces_are_taken() {
+        let slow = PIECE_TIMEOUT - Duration::from_secs(1);
+        let (ended, took) = delivered(100, async |mut receiver| {
+            for _ in 0..100 {
+                tokio::time::advance(slow).await;
+                take(&mut receiver, 1).await;
+            }
+            assert!(receiver.recv().await.is_none(), "there are no more pieces");
+            Ok(())
+        })
+        .await;
+        assert_eq!((ended, took), (Ok(()), 100 * slow));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_stops_reading_times_out() {
+        let stalled = delivered(100, async |mut receiver| {
+            take(&mut receiver, 10).await;
+            std::future::pending().await
+        });
+        assert_eq!(stalled.await, (Err(Code::DeadlineExceeded), PIECE_TIMEOUT));
+        let silent = delivered(10, async |mut receiver| {
+            take(&mut receiver, 10).await;
+            std::future::pending().await
+        });
+        assert_eq!(silent.await, (Err(Code::DeadlineExceeded), ANSWER_TIMEOUT));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_refusal_of_a_member_is_returned() {
+        let late = 2 * PIECE_TIMEOUT;
+        let refused = delivered(100, async |mut receiver| {
+            take(&mut receiver, 10).await;
+            drop(receiver);
+            tokio::time::advance(late).await;
+            Err(Status::unavailable("no room"))
+        });
+        assert_eq!(refused.await, (Err(Code::Unavailable), late));
+    }
+}

@@ -1,0 +1,336 @@
+//! The state machine. It applies log entries and returns the outcomes of their commands. It is the only writer of the
+//! key space, leases, alarms, users and members. It is synchronous, and the result depends only on the state and the
+//! entry.
+
+mod kv;
+mod lease;
+mod txn;
+
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use crate::base::ids::{LogPosition, MemberId, Revision};
+use crate::state::auth::{self, Identity};
+use crate::state::command::{self, Batch, Command, CommandResult, Kind, Outcome, Rejection};
+use crate::state::mvcc::{self, Change, Keyspace, Operations};
+use crate::state::snapshot::{ReceivedSnapshot, SnapshotSource, StoreSwap};
+use crate::state::{ReplicatedState, Tables};
+use crate::storage::{StoreBatch, TableWrite};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::alarm_request::AlarmAction;
+
+/// Leaves of the index that are pruned after each batch during a compaction.
+const PRUNED_LEAVES_PER_BATCH: usize = 64;
+
+/// An error that must stop the process. A member that skips an entry diverges from the others.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Store(#[from] mvcc::Error),
+    #[error(transparent)]
+    Entry(#[from] command::UndecodableEntry),
+}
+
+/// The reason why a command had no effect. A rejection is the same on every member. A fatal error concerns only this
+/// one.
+enum Failure {
+    Rejected(Rejection),
+    Fatal(mvcc::Error),
+}
+
+impl From<Rejection> for Failure {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+impl From<mvcc::Error> for Failure {
+    fn from(error: mvcc::Error) -> Self {
+        match error {
+            mvcc::Error::Compacted => Self::Rejected(Rejection::Compacted),
+            mvcc::Error::FutureRevision => Self::Rejected(Rejection::FutureRevision),
+            fault => Self::Fatal(fault),
+        }
+    }
+}
+
+/// Whether a client of this member waits for the outcomes of an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Caller {
+    Waiting,
+    Absent,
+}
+
+/// The effects of the entries since the last publication.
+#[derive(Debug, Default)]
+pub struct Published {
+    pub revision: Revision,
+    /// For the store.
+    pub store_batch: StoreBatch,
+    /// For watchers.
+    pub changes: Vec<Change>,
+    /// The revision of a new compaction.
+    pub compacted: Option<Revision>,
+    /// The operations in the commands, for the metrics.
+    pub operations: Operations,
+}
+
+/// The state machine.
+pub struct Applier {
+    keyspace: Keyspace,
+    tables: Tables,
+    position: LogPosition,
+    /// Changed rows of the alarm table that are not published yet.
+    rows: Vec<TableWrite>,
+    /// The earliest release that supports everything in the state.
+    needed_release: u32,
+    compacted: Option<Revision>,
+    /// Of the entry that is being applied.
+    caller: Caller,
+}
+
+impl Applier {
+    /// `position` is the last entry that the recovered state includes.
+    pub fn new(state: ReplicatedState, position: LogPosition) -> Self {
+        let ReplicatedState { keyspace, tables } = state;
+        let needed_release = tables.needed_release();
+        Self {
+            keyspace,
+            tables,
+            position,
+            rows: Vec::new(),
+            needed_release,
+            compacted: None,
+            caller: Caller::Waiting,
+        }
+    }
+
+    /// The newest entry applied.
+    pub fn position(&self) -> LogPosition {
+        self.position
+    }
+
+    /// Applies one entry, and returns the outcomes in the order of its commands. An entry at or below the current
+    /// position is skipped. `applied` is called for each command with its name and result.
+    ///
+    /// # Errors
+    /// The process must stop.
+    pub fn apply(
+        &mut self,
+        position: LogPosition,
+        data: &Bytes,
+        applied: &mut dyn FnMut(&'static str, &CommandResult),
+    ) -> Result<Vec<CommandResult>, Error> {
+        if position.index <= self.position.index {
+            return Ok(Vec::new());
+        }
+        let batch = if data.is_empty() { Batch::default() } else { command::decode(position.index.0, data)? };
+        let mut outcomes = Vec::with_capacity(batch.commands.len());
+        for command in batch.commands {
+            let name = command::name(&command);
+            let is_stale = command.only_in_term != 0 && command.only_in_term != position.term.0;
+            let done = if is_stale { Err(Rejection::OtherTerm.into()) } else { self.command(command) };
+            let outcome = match done {
+                Ok(outcome) => Ok(outcome),
+                Err(Failure::Rejected(rejection)) => Err(rejection),
+                Err(Failure::Fatal(fault)) => return Err(fault.into()),
+            };
+            applied(name, &outcome);
+            outcomes.push(outcome);
+        }
+        self.position = position;
+        Ok(outcomes)
+    }
+
+    /// The same for an entry of another member, or of an earlier start. It has the same checks and effects, but nothing
+    /// is read for the outcomes. So an answer that is too large for the memory cannot stop every member at every start.
+    pub(crate) fn apply_without_caller(
+        &mut self,
+        position: LogPosition,
+        data: &Bytes,
+        applied: &mut dyn FnMut(&'static str, &CommandResult),
+    ) -> Result<(), Error> {
+        self.caller = Caller::Absent;
+        let outcomes = self.apply(position, data, applied);
+        self.caller = Caller::Waiting;
+        outcomes.map(drop)
+    }
+
+    /// Prunes a slice of the index, then shows the applied changes to readers at once. Returns the changes for the
+    /// store and the watchers.
+    pub fn publish(&mut self) -> Published {
+        self.prune();
+        self.publish_unpruned()
+    }
+
+    /// Prunes a slice of the index for the newest compaction, if needed.
+    pub fn prune(&mut self) {
+        self.keyspace.prune(PRUNED_LEAVES_PER_BATCH);
+    }
+
+    /// Same as `publish`, for a caller that calls `prune` itself.
+    pub fn publish_unpruned(&mut self) -> Published {
+        let publication = self.keyspace.publish();
+        let mut tables = publication.tables;
+        tables.append(&mut self.rows);
+        tables.append(&mut self.tables.take_rows());
+        Published {
+            revision: publication.revision,
+            store_batch: StoreBatch { applied: self.position, changes: publication.stored, tables },
+            changes: publication.changes,
+            compacted: self.compacted.take(),
+            operations: publication.operations,
+        }
+    }
+
+    /// A snapshot source with the whole state at the newest entry. Compactions leave its data in place until the time
+    /// `until`.
+    ///
+    /// # Panics
+    /// When there are unpublished changes.
+    pub fn capture(&self, until: Instant) -> SnapshotSource {
+        let rows = self.tables.rows();
+        let members = (*self.tables.members.now()).clone();
+        let bytes = self.bytes_in_use();
+        SnapshotSource::new(self.position, self.keyspace.pinned_snapshot(until), members, rows, bytes)
+    }
+
+    /// The earliest release that supports everything in the state.
+    pub fn needed_release(&self) -> u32 {
+        self.needed_release
+    }
+
+    /// Bytes of the stored revisions.
+    pub fn bytes_in_use(&self) -> u64 {
+        self.keyspace.reader().sizes().in_use
+    }
+
+    /// Replaces the whole state by a received snapshot. Returns what the thread of the store needs for the new store.
+    /// All handles to the key space, leases, alarms, users and members see the new state from here on.
+    ///
+    /// # Panics
+    /// When there are unpublished changes, or the snapshot is not newer.
+    pub fn install(&mut self, received: ReceivedSnapshot) -> StoreSwap {
+        let position = received.position();
+        assert!(position.index > self.position.index, "a received snapshot must be newer");
+        assert!(self.rows.is_empty() && self.compacted.is_none(), "all changes must be published");
+        received.keep_files();
+        let ReceivedSnapshot { state, store_swap } = received;
+        self.keyspace.replace(state.keyspace);
+        self.tables.replace(&state.tables);
+        self.needed_release = self.tables.needed_release();
+        self.position = position;
+        store_swap
+    }
+
+    /// The revision that readers see.
+    pub fn revision(&self) -> Revision {
+        self.keyspace.revision()
+    }
+
+    /// Whether the index is still being pruned. Then `publish` has work to do even without new entries.
+    pub fn is_pruning(&self) -> bool {
+        self.keyspace.is_pruning()
+    }
+
+    fn command(&mut self, command: Command) -> Result<Outcome, Failure> {
+        let Command { kind, only_in_term, requester } = command;
+        let Some(kind) = kind else {
+            return Err(Rejection::UnknownCommand.into());
+        };
+        self.check_alarms(&kind)?;
+        // Commands that are bound to a term come from the leader itself and have no user.
+        if self.tables.auth.is_enabled() && only_in_term == 0 {
+            let identity = requester.map(|by| Identity { user: by.user, revision: by.auth_revision });
+            let identity = identity.unwrap_or_default();
+            auth::check(&self.tables.auth.now(), &self.tables.leases, &identity, &kind)
+                .map_err(Rejection::Auth)?;
+        }
+        match kind {
+            Kind::Put(request) => self.put(request).map(Outcome::Put),
+            Kind::DeleteRange(request) => self.delete_range(&request).map(Outcome::DeleteRange),
+            Kind::Txn(request) => self.txn(&request),
+            Kind::Compact(request) => self.compact(&request).map(Outcome::Compact),
+            Kind::LeaseGrant(request) => self.lease_grant(&request).map(Outcome::LeaseGrant),
+            Kind::LeaseRevoke(request) => self.lease_revoke(&request).map(Outcome::LeaseRevoke),
+            Kind::LeaseCheckpoint(request) => Ok(self.lease_checkpoint(&request)),
+            Kind::Alarm(request) => Ok(Outcome::Alarm(self.alarm(&request))),
+            Kind::MemberAttributes(request) => {
+                self.tables.members.set_attributes(&request);
+                Ok(Outcome::Member)
+            }
+            Kind::MemberChange(change) => Ok(Outcome::Members(self.tables.members.apply(&change)?)),
+            Kind::Downgrade(request) => {
+                self.tables.members.set_downgrade(Some(request.ver).filter(|_| request.enabled));
+                self.needed_release = self.tables.needed_release();
+                Ok(Outcome::Member)
+            }
+            Kind::Auth(change) => {
+                self.tables.auth.apply(change).map_err(Rejection::Auth)?;
+                self.needed_release = self.tables.needed_release();
+                Ok(Outcome::Auth)
+            }
+            // Ignored, because the state does not have the cluster version.
+            Kind::ClusterVersion(_) => Ok(Outcome::Member),
+        }
+    }
+
+    /// Rejects commands that an active alarm forbids. NOSPACE still allows reads, deletions, compactions and disarming.
+    fn check_alarms(&self, kind: &Kind) -> Result<(), Rejection> {
+        let changes_data = matches!(
+            kind,
+            Kind::Put(_)
+                | Kind::DeleteRange(_)
+                | Kind::Txn(_)
+                | Kind::Compact(_)
+                | Kind::LeaseGrant(_)
+                | Kind::LeaseRevoke(_)
+        );
+        if changes_data && self.tables.alarms.is_active(pb::AlarmType::Corrupt) {
+            return Err(Rejection::Corrupt);
+        }
+        let needs_space = match kind {
+            Kind::Put(_) | Kind::LeaseGrant(_) => true,
+            Kind::Txn(request) => txn::has_put(request),
+            _ => false,
+        };
+        if needs_space && self.tables.alarms.is_active(pb::AlarmType::Nospace) {
+            return Err(Rejection::NoSpace);
+        }
+        Ok(())
+    }
+
+    fn compact(&mut self, request: &pb::CompactionRequest) -> Result<pb::CompactionResponse, Failure> {
+        self.keyspace.compact(request.revision)?;
+        self.compacted = Some(Revision(request.revision));
+        Ok(pb::CompactionResponse { header: Some(header(self.keyspace.revision())) })
+    }
+
+    fn alarm(&mut self, request: &pb::AlarmRequest) -> pb::AlarmResponse {
+        let member = MemberId(request.member_id);
+        let kind = request.alarm();
+        let alarms = match request.action() {
+            AlarmAction::Get => self.tables.alarms.list(kind),
+            AlarmAction::Activate if kind == pb::AlarmType::None => Vec::new(),
+            AlarmAction::Activate => {
+                let (alarm, row) = self.tables.alarms.activate(member, kind);
+                self.rows.extend(row);
+                vec![alarm]
+            }
+            AlarmAction::Deactivate => match self.tables.alarms.deactivate(member, kind) {
+                Some((alarm, row)) => {
+                    self.rows.push(row);
+                    vec![alarm]
+                }
+                None => Vec::new(),
+            },
+        };
+        pb::AlarmResponse { header: None, alarms }
+    }
+}
+
+/// A header with only the revision. `rpc` adds the other fields.
+fn header(revision: Revision) -> pb::ResponseHeader {
+    pb::ResponseHeader { revision: revision.0, ..pb::ResponseHeader::default() }
+}

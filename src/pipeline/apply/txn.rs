@@ -1,0 +1,161 @@
+//! Transactions that write. The compares choose the path, then all checks run, then the operations. Nothing is written
+//! before all checks have passed.
+
+use bytes::Bytes;
+
+use super::kv::{check_key, check_lease, delete_range, put};
+use super::{Applier, Caller, Failure, header};
+use crate::state::command::{Outcome, Rejection};
+use crate::state::lease::Leases;
+use crate::state::mvcc::{TxnPath, TxnWrite, UnreadRanges};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::etcdserverpb::response_op::Response;
+
+impl Applier {
+    pub(super) fn txn(&mut self, request: &pb::TxnRequest) -> Result<Outcome, Failure> {
+        let mut write = self.keyspace.write();
+        let path = TxnPath::choose(&write, request)?;
+        check_puts(&write, &self.tables.leases, &path, &mut None)?;
+        path.check_ranges(&write)?;
+        write.count_as_command();
+        let mut ranges = UnreadRanges::default();
+        let mut response = execute(&mut write, &mut self.tables.leases, &path, (&mut ranges, self.caller))?;
+        response.header = Some(header(write.revision()));
+        Ok(if ranges.is_empty() {
+            Outcome::Txn(response)
+        } else {
+            Outcome::TxnWithUnreadRanges(Box::new((response, ranges)))
+        })
+    }
+}
+
+/// Whether any branch has a put. The transaction then needs space.
+pub(super) fn has_put(request: &pb::TxnRequest) -> bool {
+    request.success.iter().chain(&request.failure).any(|operation| match &operation.request {
+        Some(Request::RequestPut(_)) => true,
+        Some(Request::RequestTxn(nested)) => has_put(nested),
+        _ => false,
+    })
+}
+
+/// Checks all puts on the path. Earlier operations have deleted all keys from `deleted_from` on. A put there that keeps
+/// the value or the lease would find no key, and etcd's members crash on it. Other deletions cannot conflict with a put
+/// (see `rpc::validate`).
+fn check_puts<'a>(
+    write: &TxnWrite<'_>,
+    leases: &Leases,
+    path: &TxnPath<'a>,
+    deleted_from: &mut Option<&'a Bytes>,
+) -> Result<(), Rejection> {
+    for (operation, nested) in &path.operations {
+        if let Some(nested) = nested {
+            check_puts(write, leases, nested, deleted_from)?;
+        }
+        match &operation.request {
+            Some(Request::RequestPut(put)) => {
+                check_key(write, put)?;
+                let keeps = put.ignore_value || put.ignore_lease;
+                if keeps && deleted_from.is_some_and(|from| *from <= put.key) {
+                    return Err(Rejection::KeyNotFound);
+                }
+                check_lease(leases, put)?;
+            }
+            Some(Request::RequestDeleteRange(delete)) if *delete.range_end == [0] => {
+                *deleted_from = Some(deleted_from.map_or(&delete.key, |from| from.min(&delete.key)));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn execute(
+    write: &mut TxnWrite<'_>,
+    leases: &mut Leases,
+    path: &TxnPath<'_>,
+    (ranges, caller): (&mut UnreadRanges, Caller),
+) -> Result<pb::TxnResponse, Failure> {
+    let mut responses = Vec::with_capacity(path.operations.len());
+    for (operation, nested) in &path.operations {
+        let response = match &operation.request {
+            Some(Request::RequestRange(_)) if caller == Caller::Absent => {
+                write.count_range();
+                None
+            }
+            Some(Request::RequestRange(request)) => {
+                Some(Response::ResponseRange(ranges.add(write, request)?))
+            }
+            Some(Request::RequestPut(request)) => {
+                Some(Response::ResponsePut(put(write, leases, request.clone(), caller)?))
+            }
+            Some(Request::RequestDeleteRange(request)) => {
+                Some(Response::ResponseDeleteRange(delete_range(write, leases, request, caller)?))
+            }
+            Some(Request::RequestTxn(_)) => match nested {
+                Some(nested) => {
+                    Some(Response::ResponseTxn(execute(write, leases, nested, (ranges, caller))?))
+                }
+                None => None,
+            },
+            None => None,
+        };
+        responses.push(pb::ResponseOp { response });
+    }
+    // The caller adds the revision to the outer header. As in etcd, the header of a nested transaction stays empty.
+    let header = Some(pb::ResponseHeader::default());
+    Ok(pb::TxnResponse { header, succeeded: path.succeeded, responses })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use prost::Message;
+
+    use super::*;
+    use crate::base::ids::{LogIndex, LogPosition, Term};
+    use crate::state::ReplicatedState;
+    use crate::state::command::{Batch, Kind};
+    use crate::storage::MemoryStore;
+
+    /// Applies transactions without a caller. Returns their outcomes.
+    fn outcomes(txns: Vec<Vec<Request>>) -> Vec<Result<Outcome, Rejection>> {
+        let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
+        let commands = txns.into_iter().map(|operations| {
+            let success = operations.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
+            Kind::Txn(pb::TxnRequest { success, ..Default::default() }).into()
+        });
+        let entry = Batch { commands: commands.collect(), ..Batch::default() }.encode_to_vec().into();
+        let (position, mut outcomes) = (LogPosition { index: LogIndex(1), term: Term(1) }, Vec::new());
+        Applier::new(state, LogPosition::default())
+            .apply_without_caller(position, &entry, &mut |_, outcome| outcomes.push(outcome.clone()))
+            .expect("the entry is valid");
+        outcomes
+    }
+
+    #[test]
+    fn ranges_without_a_caller_are_checked_but_not_read() {
+        let (key, value) = (Bytes::from("key"), Bytes::from(vec![0; 1000]));
+        let put = Request::RequestPut(pb::PutRequest {
+            key: key.clone(),
+            value,
+            prev_kv: true,
+            ..Default::default()
+        });
+        let range = |revision| {
+            Request::RequestRange(pb::RangeRequest { key: key.clone(), revision, ..Default::default() })
+        };
+        let delete = pb::DeleteRangeRequest { key: key.clone(), prev_kv: true, ..Default::default() };
+        let mut outcomes = outcomes(vec![
+            vec![put.clone(), range(0)],
+            vec![put.clone()],
+            vec![Request::RequestDeleteRange(delete)],
+            vec![put, range(99)],
+        ]);
+        assert_eq!(outcomes.pop(), Some(Err(Rejection::FutureRevision)));
+        let is_short =
+            |outcome: &_| matches!(outcome, Ok(Outcome::Txn(response)) if response.encoded_len() < 100);
+        assert!(outcomes.len() == 3 && outcomes.iter().all(is_short), "{outcomes:?}");
+    }
+}

@@ -1,0 +1,107 @@
+//! Records since when each member has been reachable without a break. The links write it. The error of a write that has
+//! timed out depends on it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use crate::base::ids::MemberId;
+
+/// See the module. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Connections(Arc<Mutex<Reachability>>);
+
+/// Behind a lock, because links, consensus and requests are on different threads. The lock is held only briefly.
+#[derive(Debug, Default)]
+struct Reachability {
+    voters: Vec<u64>,
+    since: BTreeMap<MemberId, Instant>,
+}
+
+impl Connections {
+    /// Records a member as reachable until the returned value is dropped.
+    pub fn begin(&self, member: MemberId) -> ConnectionGuard {
+        let since = Instant::now();
+        self.0.lock().since.insert(member, since);
+        ConnectionGuard { connections: self.clone(), member, since }
+    }
+
+    /// Since when a member has been reachable. `None` if it is unreachable.
+    pub fn since(&self, member: MemberId) -> Option<Instant> {
+        self.0.lock().since.get(&member).copied()
+    }
+
+    pub(super) fn set_voters(&self, voters: Vec<u64>) {
+        self.0.lock().voters = voters;
+    }
+
+    /// Whether this member has reached a quorum since `start`, itself included.
+    pub(super) fn has_reached_quorum_since(&self, start: Instant) -> bool {
+        let reachability = self.0.lock();
+        let held =
+            |voter: &&u64| reachability.since.get(&MemberId(**voter)).is_some_and(|since| *since < start);
+        let reached = reachability.voters.iter().filter(held).count() + 1;
+        reached > reachability.voters.len() / 2
+    }
+
+    /// Whether a member has been reachable since `start`.
+    pub(super) fn has_reached_since(&self, member: MemberId, start: Instant) -> bool {
+        self.since(member).is_some_and(|since| since < start)
+    }
+}
+
+/// An open connection to a member.
+#[derive(Debug)]
+pub struct ConnectionGuard {
+    connections: Connections,
+    member: MemberId,
+    since: Instant,
+}
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        let mut reachability = self.connections.0.lock();
+        // A newer connection to the same member may have replaced this one.
+        if reachability.since.get(&self.member) == Some(&self.since) {
+            reachability.since.remove(&self.member);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quorum_counts_voters_that_were_always_reachable() {
+        let connections = Connections::default();
+        connections.set_voters(vec![1, 2, 3, 4, 5]);
+        let one = connections.begin(MemberId(2));
+        let _learner = connections.begin(MemberId(9));
+        let two = connections.begin(MemberId(3));
+        let start = Instant::now() + std::time::Duration::from_nanos(1);
+        assert!(connections.has_reached_quorum_since(start));
+        drop(two);
+        let _again = connections.begin(MemberId(3));
+        let late = connections.since(MemberId(3)).expect("it is reachable");
+        assert!(!connections.has_reached_quorum_since(start.min(late)));
+        assert!(connections.has_reached_since(MemberId(2), start));
+        drop(one);
+        assert!(!connections.has_reached_since(MemberId(2), start));
+        assert_eq!(connections.since(MemberId(2)), None);
+    }
+
+    #[test]
+    fn closing_an_old_connection_keeps_the_new_one() {
+        let connections = Connections::default();
+        let old = connections.begin(MemberId(2));
+        let first = old.since;
+        let new = std::iter::repeat_with(|| connections.begin(MemberId(2))).find(|new| new.since > first);
+        drop(old);
+        assert!(connections.since(MemberId(2)).is_some());
+        drop(new);
+        assert_eq!(connections.since(MemberId(2)), None);
+    }
+}

@@ -1,0 +1,499 @@
+//! The event loop around the node: it takes events, steps the node, and passes on the results. Only it uses a clock.
+//! Group commit: while one flush runs, the next batch gathers in the inbox and in the connections. No batch is delayed
+//! for more proposals, because 1 ms of delay saves no CPU.
+//!
+//! The loop is a task. Other tasks of its thread read the messages of other members, which need wake no other thread.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use prometheus::HistogramVec;
+use tokio::sync::oneshot;
+use tokio::task::yield_now;
+
+use super::handle::Inner;
+use super::node::{CommittedEntry, Error, Network, Node};
+use super::read_queue::{ReadQueue, read_queue};
+use super::timer::Timer;
+use super::{ConsensusError, Handle, Install, LeaderSnapshot, Message, MessageType, Progress, Proposal};
+use crate::base::ids::{LogIndex, LogPosition, MemberId};
+use crate::base::inbox::{Receiver, Sender, WaitResult, bounded};
+use crate::base::reply_queue::Outbox;
+use crate::state::command;
+use crate::state::members::Membership;
+use crate::state::snapshot::SnapshotSource;
+
+/// Requests that may wait for the loop. More are refused with "too many requests".
+pub(super) const MAX_QUEUED_REQUESTS: usize = 16 * 1024;
+/// Batches of peers' messages that may wait in addition to the requests.
+const MAX_QUEUED_MESSAGES: usize = 4096;
+/// Batches of committed entries in apply's queue. More wait in the loop, in order.
+const MAX_QUEUED_BATCHES: usize = 256;
+/// Bytes of entries in memory above which a follower accepts no more while the disk is full.
+const MAX_BYTES_WHEN_FULL: usize = 64 << 20;
+/// Bytes of requests and messages that one iteration handles. They make one record, which must fit into a log segment.
+const MAX_ITERATION_BYTES: usize = 8 << 20;
+/// With this many events at once, more are likely to follow. Then the thread yields its core once.
+const BURST_EVENTS: usize = 8;
+/// The average time between these events must also be shorter than this.
+const BURST_INTERVAL: Duration = Duration::from_micros(100);
+/// How long the leader waits for the first members of a ReadIndex round before it asks all.
+const PARTIAL_ROUND_TIMEOUT: Duration = Duration::from_millis(2);
+/// The time between two tries to pass work to apply while its queue is full.
+const APPLY_RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The events of the loop.
+#[derive(Debug)]
+pub enum LoopEvent {
+    Proposal(Proposal),
+    Change(Proposal),
+    /// Readers wait in the [`ReadQueue`].
+    Readers,
+    /// Messages of one peer, in order, and the bytes that they count for in the queue.
+    Messages(Vec<Message>, usize),
+    /// A complete snapshot was received.
+    SnapshotReceived(Box<LeaderSnapshot>),
+    /// A snapshot for a member is ready to be sent.
+    SnapshotReady(MemberId, LogPosition, Membership),
+    /// The transfer of a snapshot has ended. `true` if it arrived.
+    SnapshotSent(MemberId, bool),
+    Reachable(MemberId),
+    Unreachable(MemberId),
+    Transfer(Option<MemberId>),
+    PercentOfLog(MemberId, oneshot::Sender<Option<u64>>),
+    /// A caller wants a snapshot of this member, which need not lead.
+    ProvideSnapshot(oneshot::Sender<SnapshotSource>),
+    /// Stops the loop after the events queued before this one.
+    Stop,
+}
+
+/// Work for apply, in order.
+#[derive(Debug)]
+pub enum Committed {
+    Entries(Vec<CommittedEntry>),
+    /// A received snapshot replaces everything applied so far.
+    Install(Install),
+    /// Apply must capture a snapshot at this point, for this member.
+    TakeSnapshot(MemberId),
+    /// The same, for a caller of `Handle::provide_snapshot`.
+    ProvideSnapshot(oneshot::Sender<SnapshotSource>),
+}
+
+/// The loop's access to the other members.
+pub trait Transport: Network + Send {
+    /// The membership has changed, or is announced for the first time.
+    fn set_members(&mut self, members: &Membership);
+
+    /// This member no longer leads. The snapshots that it has offered are of no use.
+    fn stopped_leading(&mut self);
+}
+
+/// The options of the loop.
+#[derive(Clone, Copy, Debug)]
+pub struct LoopOptions {
+    /// One raft tick: the heartbeat interval.
+    pub tick: Duration,
+    pub election_timeout: Duration,
+    /// Entries that the log keeps for lagging followers, although the store has flushed them.
+    pub catch_up_entries: u64,
+    pub max_request_bytes: usize,
+    pub request_timeout: Duration,
+    /// Whether the first election timeout is shortened.
+    pub skip_first_timeout: bool,
+}
+
+/// See the module.
+pub struct Loop {
+    node: Node,
+    transport: Box<dyn Transport>,
+    options: LoopOptions,
+    events: Receiver<LoopEvent>,
+    /// Events that were taken from the inbox and are not handled yet.
+    taken: VecDeque<LoopEvent>,
+    /// When the inbox was last emptied.
+    emptied_at: Instant,
+    read_queue: ReadQueue,
+    committed: Sender<Committed>,
+    /// Work that waits for space in apply's queue.
+    backlog: VecDeque<Committed>,
+    /// Replies to readers that are not sent yet.
+    outbox: Outbox,
+    progress: Arc<Progress>,
+    next_tick: Instant,
+    /// The ReadIndex round that has not asked all members yet, and when the loop first saw it.
+    partial_round: Option<(u64, Instant)>,
+    /// The commit index at the last membership change. Other members may have acknowledged everything through it.
+    members_changed_at: LogIndex,
+    /// The length of the last iteration, if it was a stall.
+    stalled: Option<Duration>,
+}
+
+/// Stops the loop, after the proposals that are already queued.
+#[derive(Clone)]
+pub struct Stopper(Sender<LoopEvent>);
+
+impl Stopper {
+    pub fn stop(&self) {
+        self.0.send_unbounded(LoopEvent::Stop);
+    }
+}
+
+/// The other ends of the loop's queues.
+pub struct LoopParts {
+    pub handle: Handle,
+    pub stopper: Stopper,
+    pub committed: Receiver<Committed>,
+}
+
+impl Loop {
+    /// `request_seconds` records how long each proposal took, by the command's name and whether it had an outcome.
+    /// `transport` gets the handle, because the messages of other members arrive through it.
+    pub fn new(
+        node: Node,
+        options: LoopOptions,
+        request_seconds: HistogramVec,
+        transport: impl FnOnce(&Handle) -> Box<dyn Transport>,
+    ) -> (Self, LoopParts) {
+        let (event_sender, events) = bounded(MAX_QUEUED_REQUESTS + MAX_QUEUED_MESSAGES);
+        let (committed, committed_receiver) = bounded(MAX_QUEUED_BATCHES);
+        let progress = Arc::new(Progress::default());
+        let (read_sender, read_queue) = read_queue();
+        let handle = Handle::new(Inner {
+            events: event_sender.clone(),
+            read_sender,
+            progress: progress.clone(),
+            max_request_bytes: options.max_request_bytes,
+            request_timeout: options.request_timeout,
+            leader_loss: 2 * options.election_timeout,
+            seconds: request_seconds,
+        });
+        let transport = transport(&handle);
+        let mut this = Self {
+            node,
+            transport,
+            options,
+            events,
+            taken: VecDeque::new(),
+            emptied_at: Instant::now(),
+            read_queue,
+            committed,
+            backlog: VecDeque::new(),
+            outbox: Outbox::default(),
+            progress,
+            next_tick: Instant::now() + options.tick,
+            partial_round: None,
+            members_changed_at: LogIndex(0),
+            stalled: None,
+        };
+        this.members_changed();
+        // The status is valid before the first event.
+        this.publish_status(Some(this.node.committed()));
+        (this, LoopParts { handle, stopper: Stopper(event_sender), committed: committed_receiver })
+    }
+
+    /// Runs until `LoopEvent::Stop`.
+    ///
+    /// # Errors
+    /// A fault after which nothing may be acknowledged. The process must stop.
+    pub async fn run(&mut self) -> Result<(), Error> {
+        let result = self.run_iterations().await.and_then(|()| self.node.close());
+        let error = if result.is_ok() { ConsensusError::Stopped } else { ConsensusError::Timeout };
+        self.node.fail_pending(&error);
+        result
+    }
+
+    async fn run_iterations(&mut self) -> Result<(), Error> {
+        let mut timer = Timer::new(self.next_tick);
+        self.node.campaign_if_alone()?;
+        if self.options.skip_first_timeout {
+            self.node.skip_first_timeout();
+        }
+        loop {
+            self.step_until_idle()?;
+            self.stalled = self.progress.stall_detector.end();
+            let taken = self.wait_for_events(self.wake_at(), &mut timer).await;
+            self.progress.stall_detector.begin();
+            match taken {
+                WaitResult::Items => {
+                    if !self.take_events()? {
+                        return self.step_until_idle();
+                    }
+                }
+                WaitResult::TimedOut => {}
+                WaitResult::Closed => return Ok(()),
+            }
+            self.transfer_after_stall();
+            self.ask_all_when_late();
+            self.tick_when_due()?;
+        }
+    }
+
+    /// Waits for events, unless the last iteration left some. Then it takes no new requests, which bounds the memory
+    /// for events. It still takes the messages of other members, and they go first. Without them nothing is committed,
+    /// and a leader steps down.
+    /// Under load the thread yields its core once. Threads that wait for the core add their requests, and all share one
+    /// flush. At other times a yield is too expensive: the thread may wait milliseconds for its core.
+    async fn wait_for_events(&mut self, until: Instant, timer: &mut Timer) -> WaitResult {
+        if !self.taken.is_empty() || !self.events.is_empty() {
+            // The tasks that read the messages of other members run now.
+            yield_now().await;
+        }
+        if !self.taken.is_empty() {
+            let is_message = |event: &LoopEvent| matches!(event, LoopEvent::Messages(..));
+            self.events.take_matching(&mut self.taken, is_message);
+            let left = std::mem::take(&mut self.taken);
+            let (messages, rest): (VecDeque<_>, VecDeque<_>) = left.into_iter().partition(is_message);
+            self.taken = messages;
+            self.taken.extend(rest);
+            return WaitResult::Items;
+        }
+        let timed_out = tokio::select! {
+            biased;
+            () = self.events.filled() => false,
+            () = timer.wait_until(until) => true,
+        };
+        self.events.take_now(&mut self.taken);
+        if timed_out && self.taken.is_empty() {
+            // Events that have arrived by now are handled before the timeout.
+            yield_now().await;
+            self.events.take_now(&mut self.taken);
+        }
+        if self.taken.is_empty() {
+            return if timed_out { WaitResult::TimedOut } else { WaitResult::Closed };
+        }
+        let count = u32::try_from(self.taken.len()).unwrap_or(u32::MAX);
+        if self.taken.len() >= BURST_EVENTS && self.emptied_at.elapsed() / count < BURST_INTERVAL {
+            crate::base::yielding::yield_without_sleep();
+            self.events.take_now(&mut self.taken);
+        }
+        self.emptied_at = Instant::now();
+        WaitResult::Items
+    }
+
+    /// Asks all members to confirm a round when the first ones take too long. One of them may have stalled.
+    fn ask_all_when_late(&mut self) {
+        if let Some((round, since)) = self.partial_round
+            && self.node.partial_round() == Some(round)
+            && since.elapsed() >= PARTIAL_ROUND_TIMEOUT
+        {
+            self.node.ask_all();
+        }
+    }
+
+    /// Transfers the leadership after an iteration longer than the election timeout, because the next flush may stall,
+    /// too. The messages of other members are handled first: they may have elected another leader.
+    fn transfer_after_stall(&mut self) {
+        let Some(took) = self.stalled.take() else { return };
+        let milliseconds = took.as_millis();
+        if !self.node.is_leader() {
+            tracing::warn!(milliseconds, "consensus stalled longer than an election timeout: slow disk?");
+        } else if let Some(to) = self.node.best_successor() {
+            let to_id = format!("{:x}", to.0);
+            tracing::warn!(milliseconds, to = to_id, "leader stalled, slow disk? Transferring leadership");
+            self.node.transfer_leadership(to);
+        }
+    }
+
+    /// Publishes the membership, at the start and after each change.
+    fn members_changed(&mut self) {
+        self.transport.set_members(self.node.members());
+        self.progress.connections.set_voters(self.node.members().voters());
+        let threshold = (!self.node.is_only_voter()).then_some(self.options.election_timeout);
+        self.progress.stall_detector.set_threshold(threshold);
+        self.members_changed_at = self.node.committed().index;
+    }
+
+    /// Steps the node until nothing is left to flush or to pass on.
+    fn step_until_idle(&mut self) -> Result<(), Error> {
+        self.node.applied(self.progress.applied().index);
+        self.start_queued();
+        while self.node.has_ready() {
+            let step = self.node.step(&mut *self.transport)?;
+            self.publish_status(step.committed.last().map(|entry| entry.position));
+            if step.members_changed {
+                self.members_changed();
+            }
+            self.backlog.extend(step.install.map(Committed::Install));
+            if !step.committed.is_empty() {
+                self.backlog.push_back(Committed::Entries(step.committed));
+            }
+            self.pass_to_apply();
+            self.start_queued();
+        }
+        if let Some(member) = self.node.take_snapshot_request() {
+            self.backlog.push_back(Committed::TakeSnapshot(member));
+        }
+        self.pass_to_apply();
+        self.check_reads();
+        let round = self.node.partial_round();
+        if round != self.partial_round.map(|(known, _)| known) {
+            self.partial_round = round.map(|round| (round, Instant::now()));
+        }
+        Ok(())
+    }
+
+    /// Replies to granted readers, and starts the proposals and the ReadIndex round that wait. New readers leave the
+    /// [`ReadQueue`] only while no round is running, because a running round cannot serve them.
+    fn start_queued(&mut self) {
+        loop {
+            for granted in self.node.take_granted() {
+                self.progress.grant(granted, &mut self.outbox);
+            }
+            if self.node.has_round() {
+                self.read_queue.disable_wakeup();
+            } else {
+                self.read_queue.drain().into_iter().for_each(|reader| self.node.read(reader));
+            }
+            self.node.start_queued();
+            // A single voter confirms its round at once, which grants more readers.
+            if !self.node.has_granted() {
+                break;
+            }
+        }
+        // The replies do not wait for the next flush.
+        self.outbox.send();
+    }
+
+    fn pass_to_apply(&mut self) {
+        while self.committed.has_room()
+            && let Some(batch) = self.backlog.pop_front()
+        {
+            // This fails only when apply has ended. Apply has logged the reason, and the process is stopping.
+            if self.committed.try_send(batch).is_err() {
+                break;
+            }
+        }
+    }
+
+    fn wake_at(&self) -> Instant {
+        let is_settling = self.node.is_only_voter() && !self.progress.reads_need_no_round();
+        let unsettled = !self.backlog.is_empty() || is_settling;
+        let soon = unsettled.then(|| Instant::now() + APPLY_RETRY_INTERVAL);
+        let late = self.partial_round.map(|(_, since)| since + PARTIAL_ROUND_TIMEOUT);
+        soon.into_iter().chain(late).fold(self.next_tick, Instant::min)
+    }
+
+    /// Handles the taken events, up to the limit of one iteration. Returns `false` after `LoopEvent::Stop`. Proposals
+    /// behind that event are dropped.
+    fn take_events(&mut self) -> Result<bool, Error> {
+        let mut proposals = Vec::with_capacity(self.taken.len());
+        let (mut keeps_running, mut iteration_bytes) = (true, 0);
+        while iteration_bytes < MAX_ITERATION_BYTES
+            && let Some(event) = self.taken.pop_front()
+        {
+            if let LoopEvent::Proposal(proposal) | LoopEvent::Change(proposal) = &event {
+                iteration_bytes += proposal.command.len();
+                self.progress.queued_proposals.0.remove(proposal.command.len());
+            }
+            match event {
+                LoopEvent::Proposal(proposal) if keeps_running => proposals.push(proposal),
+                LoopEvent::Change(proposal) if keeps_running => self.node.propose_change(proposal),
+                // Every iteration checks the queue of readers.
+                LoopEvent::Proposal(_) | LoopEvent::Change(_) | LoopEvent::Readers => {}
+                LoopEvent::Messages(messages, bytes) => {
+                    iteration_bytes += bytes;
+                    self.progress.queued_messages.remove(bytes);
+                    self.take_messages(messages)?;
+                }
+                LoopEvent::SnapshotReceived(received) => self.node.receive_snapshot(*received),
+                LoopEvent::SnapshotReady(to, position, members) => {
+                    self.node.offer_snapshot(to, position, &members)
+                }
+                LoopEvent::SnapshotSent(to, arrived) => self.node.snapshot_sent(to, arrived),
+                LoopEvent::Reachable(peer) => self.node.reachable(peer),
+                LoopEvent::Unreachable(peer) => self.node.unreachable(peer),
+                LoopEvent::Transfer(to) => {
+                    if let Some(to) = to.or_else(|| self.node.best_successor()) {
+                        self.node.transfer_leadership(to);
+                    }
+                }
+                // The caller may be gone.
+                LoopEvent::PercentOfLog(member, reply) => drop(reply.send(self.node.percent_of_log(member))),
+                LoopEvent::ProvideSnapshot(reply) => {
+                    self.backlog.push_back(Committed::ProvideSnapshot(reply))
+                }
+                LoopEvent::Stop => keeps_running = false,
+            }
+        }
+        if self.progress.disk_full() {
+            let refused = proposals.extract_if(.., |proposal| !proposal.allowed_when_full);
+            refused.for_each(|proposal| proposal.fail(&ConsensusError::NoSpace));
+        }
+        self.node.propose(proposals);
+        Ok(keeps_running)
+    }
+
+    fn take_messages(&mut self, messages: Vec<Message>) -> Result<(), Error> {
+        for message in messages {
+            if self.progress.disk_full() && !self.is_taken_when_full(&message) {
+                tracing::debug!(from = message.from, "the disk is full: dropped entries of a member");
+                continue;
+            }
+            self.node.receive(message)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a message is accepted while the disk is full. Proposals of other members must free space, as those of
+    /// local clients. A follower accepts a leader's entries as long as they fit into memory.
+    fn is_taken_when_full(&self, message: &Message) -> bool {
+        match message.get_msg_type() {
+            MessageType::MsgPropose => {
+                message.entries.iter().all(|entry| command::batch_allowed_when_full(&entry.data))
+            }
+            MessageType::MsgAppend => {
+                message.entries.is_empty() || self.node.log().bytes() < MAX_BYTES_WHEN_FULL
+            }
+            _ => true,
+        }
+    }
+
+    fn tick_when_due(&mut self) -> Result<(), Error> {
+        let now = Instant::now();
+        if now < self.next_tick {
+            return Ok(());
+        }
+        if now > self.next_tick + self.options.tick && self.node.is_leader() && !self.node.is_only_voter() {
+            let milliseconds = (now - self.next_tick).as_millis();
+            tracing::warn!(milliseconds, "late heartbeats: the disk is slow, or the machine is busy");
+            self.progress.heartbeats_failed(self.node.members().list().len() as u64 - 1);
+        }
+        self.next_tick = now + self.options.tick;
+        self.node.tick();
+        self.progress.set_log_full(self.node.log().is_full());
+        let (applied, flushed) = (self.progress.applied().index, self.progress.flushed());
+        self.node.cut_log(applied, flushed, self.options.catch_up_entries)
+    }
+
+    /// Reads need no round if the leader is the only voter and has applied an entry of its term. Then it has applied
+    /// everything of older terms. It must also have applied everything through the last membership change. Removed
+    /// members may have acknowledged that.
+    fn check_reads(&self) {
+        let alone = self.node.is_only_voter() && self.node.is_leader();
+        let applied = self.progress.applied();
+        let none = alone && applied.term == self.node.term() && applied.index >= self.members_changed_at;
+        if none != self.progress.reads_need_no_round() {
+            self.progress.set_reads_need_no_round(none);
+        }
+    }
+
+    fn publish_status(&mut self, committed: Option<LogPosition>) {
+        self.progress.term.store(self.node.term().0, Ordering::Release);
+        self.progress.set_leader(self.node.leader());
+        self.progress.log_bytes.store(self.node.log().bytes_written(), Ordering::Relaxed);
+        let led = self.progress.is_leader.swap(self.node.is_leader(), Ordering::AcqRel);
+        if led && !self.node.is_leader() {
+            self.transport.stopped_leading();
+        }
+        self.progress.is_learner.store(self.node.is_learner(), Ordering::Release);
+        if let Some(committed) = committed {
+            self.progress.committed_term.store(committed.term.0, Ordering::Release);
+            self.progress.committed_index.store(committed.index.0, Ordering::Release);
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,320 @@
+//! The interface of consensus for all other modules: proposals, linearizable reads, and the status.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prometheus::HistogramVec;
+use prost::Message as _;
+use tokio::sync::oneshot;
+
+use super::event_loop::{LoopEvent, MAX_QUEUED_REQUESTS};
+use super::read_queue::ReadQueueSender;
+use super::{
+    ConsensusError, LeaderSnapshot, MAX_APPLY_BACKLOG, MAX_COMMAND_BYTES, Message, Progress, Proposal,
+    ReadReply, Status,
+};
+use crate::base::ids::{LogPosition, MemberId};
+use crate::base::inbox::{Refused, Sender};
+use crate::base::reply_queue::ReplyQueue;
+use crate::state::command::{self, Command, Kind, MemberChange, Outcome};
+use crate::state::members::Membership;
+use crate::state::snapshot::SnapshotSource;
+
+/// The most bytes of proposals that wait for the loop, unless a single one is larger.
+const MAX_QUEUED_PROPOSAL_BYTES: usize = 256 << 20;
+/// The same for the messages of peers.
+const MAX_QUEUED_MESSAGE_BYTES: usize = 128 << 20;
+/// A read that takes longer counts as slow. etcd repeats its ReadIndex request after this time.
+const SLOW_READ: Duration = Duration::from_millis(500);
+
+/// The entry point to consensus. Cheap to clone. All clones share one reference count, so a thread with many callers
+/// has a handle of its own.
+#[derive(Clone)]
+pub struct Handle(Arc<Inner>);
+
+/// The content of a handle.
+#[derive(Clone)]
+pub struct Inner {
+    pub(super) events: Sender<LoopEvent>,
+    pub(super) read_sender: ReadQueueSender,
+    pub(super) progress: Arc<Progress>,
+    pub(super) max_request_bytes: usize,
+    pub(super) request_timeout: Duration,
+    /// A request that began at most this long before an election may have been lost with the previous leader.
+    pub(super) leader_loss: Duration,
+    /// The seconds that proposals took, by the command's name and whether they had an outcome.
+    pub(super) seconds: HistogramVec,
+}
+
+impl Deref for Handle {
+    type Target = Inner;
+
+    fn deref(&self) -> &Inner {
+        &self.0
+    }
+}
+
+impl Handle {
+    pub(super) fn new(inner: Inner) -> Self {
+        Self(Arc::new(inner))
+    }
+
+    /// A handle for the callers of one thread, with a reference count of its own. `seconds` belongs to this thread.
+    pub fn for_one_thread(&self, seconds: HistogramVec) -> Self {
+        Self::new(Inner { seconds, ..Inner::clone(&self.0) })
+    }
+
+    /// Proposes a command and waits for its outcome. By then its effect is durable and visible.
+    ///
+    /// # Errors
+    /// See `ConsensusError`. After the timeouts, `LeaderChanged` and `Stopped` the outcome is unknown.
+    pub async fn propose(&self, command: Command) -> Result<Outcome, ConsensusError> {
+        let began = Instant::now();
+        let result = match self.submit(&command) {
+            Ok(submitted) => submitted.outcome().await,
+            Err(refused) => Err(refused),
+        };
+        let has_outcome = matches!(result, Ok(_) | Err(ConsensusError::Rejected(_)));
+        let success = if has_outcome { "true" } else { "false" };
+        let seconds = self.seconds.with_label_values(&[command::name(&command), success]);
+        seconds.observe(began.elapsed().as_secs_f64());
+        result
+    }
+
+    /// Queues a command for the log without waiting. It comes after all commands that were queued earlier.
+    ///
+    /// # Errors
+    /// `TooLarge`, `TooManyRequests`, `Stopped`.
+    pub fn submit(&self, command: &Command) -> Result<SubmittedCommand<'_>, ConsensusError> {
+        self.send(command, LoopEvent::Proposal)
+    }
+
+    /// Changes the membership. Only the leader can do this.
+    ///
+    /// # Errors
+    /// See `propose`; `NotLeader`.
+    pub async fn change_members(&self, change: MemberChange) -> Result<Outcome, ConsensusError> {
+        self.send(&Kind::MemberChange(change).into(), LoopEvent::Change)?.outcome().await
+    }
+
+    fn send(
+        &self,
+        command: &Command,
+        event: fn(Proposal) -> LoopEvent,
+    ) -> Result<SubmittedCommand<'_>, ConsensusError> {
+        let allowed_when_full = command::allowed_when_full(command);
+        let command = Bytes::from(command.encode_to_vec());
+        if command.len() > self.max_request_bytes.min(MAX_COMMAND_BYTES) {
+            return Err(ConsensusError::TooLarge);
+        }
+        let status = self.progress.status();
+        if status.committed.index.0 > status.applied.index.0 + MAX_APPLY_BACKLOG {
+            return Err(ConsensusError::TooManyRequests);
+        }
+        let (queued, bytes) = (&self.progress.queued_proposals.0, command.len());
+        if !queued.add(bytes, MAX_QUEUED_PROPOSAL_BYTES) {
+            return Err(ConsensusError::TooManyRequests);
+        }
+        let (reply, outcome) = oneshot::channel();
+        let proposal = Proposal { command, allowed_when_full, reply, reply_queue: ReplyQueue::current() };
+        self.events.try_send_below(MAX_QUEUED_REQUESTS, event(proposal)).map_err(|refused| {
+            queued.remove(bytes);
+            queue_error(refused)
+        })?;
+        self.progress.pending.0.fetch_add(1, Ordering::Relaxed);
+        let leaders_before = (!self.progress.has_leader()).then(|| self.progress.leader_changes());
+        Ok(SubmittedCommand {
+            outcome,
+            handle: self,
+            began: Instant::now(),
+            leaders_before,
+            has_outcome: false,
+        })
+    }
+
+    /// Returns when everything acknowledged before this call is visible to a `Reader`.
+    ///
+    /// # Errors
+    /// `Timeout` and its kinds, `TooManyRequests`, `Stopped`.
+    pub async fn read_barrier(&self) -> Result<(), ConsensusError> {
+        if self.progress.reads_need_no_round() {
+            return Ok(());
+        }
+        let began = Instant::now();
+        let result = self.wait_for_round().await;
+        if result.is_err() {
+            self.progress.failed_reads.fetch_add(1, Ordering::Relaxed);
+        }
+        if began.elapsed() > SLOW_READ {
+            self.progress.slow_reads.fetch_add(1, Ordering::Relaxed);
+        }
+        result
+    }
+
+    async fn wait_for_round(&self) -> Result<(), ConsensusError> {
+        let (reply, granted) = oneshot::channel();
+        let reader = ReadReply { reply, reply_queue: ReplyQueue::current() };
+        // If the inbox is full, the loop is awake and checks the queue of readers anyway.
+        if self.read_sender.push(reader)? && self.events.try_send(LoopEvent::Readers) == Err(Refused::Closed)
+        {
+            return Err(ConsensusError::Stopped);
+        }
+        match tokio::time::timeout(self.request_timeout, granted).await {
+            Ok(Ok(granted)) => granted,
+            Ok(Err(_closed)) => Err(ConsensusError::Stopped),
+            // As in etcd, only writes get a more precise error.
+            Err(_elapsed) => Err(ConsensusError::Timeout),
+        }
+    }
+
+    /// The error for a write that has timed out, by etcd's rules.
+    fn timed_out(&self, began: Instant) -> ConsensusError {
+        let (status, connections) = (self.progress.status(), &self.progress.connections);
+        if self.progress.elected_leader_within(began, self.leader_loss) {
+            return ConsensusError::TimeoutLeaderFailed;
+        }
+        let was_connected = match status.leader {
+            MemberId(0) => true,
+            _ if status.is_leader => connections.has_reached_quorum_since(began),
+            leader => connections.has_reached_since(leader, began),
+        };
+        if was_connected { ConsensusError::Timeout } else { ConsensusError::TimeoutConnectionLost }
+    }
+
+    /// Queues messages of a peer, which have `bytes` in total. Messages that do not fit are dropped, and raft sends
+    /// them again.
+    pub fn receive(&self, messages: Vec<Message>, bytes: usize) {
+        let queued = &self.progress.queued_messages;
+        if !queued.add(bytes, MAX_QUEUED_MESSAGE_BYTES) {
+            tracing::debug!("dropped messages of a peer: too many are queued");
+        } else if let Err(refused) = self.events.try_send(LoopEvent::Messages(messages, bytes)) {
+            queued.remove(bytes);
+            tracing::debug!(%refused, "dropped messages of a peer");
+        }
+    }
+
+    /// Passes on a snapshot that was received completely.
+    pub fn receive_snapshot(&self, received: LeaderSnapshot) {
+        self.events.send_unbounded(LoopEvent::SnapshotReceived(Box::new(received)));
+    }
+
+    /// Reports that a snapshot for a member is ready to be sent.
+    pub fn offer_snapshot(&self, to: MemberId, position: LogPosition, members: Membership) {
+        self.events.send_unbounded(LoopEvent::SnapshotReady(to, position, members));
+    }
+
+    /// Reports that the transfer of a snapshot has ended, and whether it arrived.
+    pub fn snapshot_sent(&self, to: MemberId, arrived: bool) {
+        self.events.send_unbounded(LoopEvent::SnapshotSent(to, arrived));
+    }
+
+    /// Reports that a peer is unreachable.
+    pub fn unreachable(&self, peer: MemberId) {
+        if let Err(refused) = self.events.try_send(LoopEvent::Unreachable(peer)) {
+            tracing::debug!(%refused, "did not report an unreachable peer");
+        }
+    }
+
+    /// Reports that a peer is reachable again.
+    pub fn reachable(&self, peer: MemberId) {
+        if let Err(refused) = self.events.try_send(LoopEvent::Reachable(peer)) {
+            tracing::debug!(%refused, "did not report a reachable peer");
+        }
+    }
+
+    /// Starts a transfer of the leadership to `to`, or to the best successor. Returns at once.
+    pub fn transfer_leadership(&self, to: Option<MemberId>) {
+        if let Err(refused) = self.events.try_send(LoopEvent::Transfer(to)) {
+            tracing::warn!(%refused, "cannot transfer the leadership");
+        }
+    }
+
+    /// The percentage of the leader's log that a member has.
+    ///
+    /// # Errors
+    /// `NotLeader` (also when the member is unknown), `TooManyRequests`, `Stopped`.
+    pub async fn percent_of_log(&self, member: MemberId) -> Result<u64, ConsensusError> {
+        let (reply, answer) = oneshot::channel();
+        self.events
+            .try_send_below(MAX_QUEUED_REQUESTS, LoopEvent::PercentOfLog(member, reply))
+            .map_err(queue_error)?;
+        match answer.await {
+            Ok(percent) => percent.ok_or(ConsensusError::NotLeader),
+            Err(_closed) => Err(ConsensusError::Stopped),
+        }
+    }
+
+    /// A snapshot of this member's state, as soon as apply can capture it.
+    ///
+    /// # Errors
+    /// `TooManyRequests`, `Stopped`.
+    pub async fn provide_snapshot(&self) -> Result<SnapshotSource, ConsensusError> {
+        let (reply, answer) = oneshot::channel();
+        self.events
+            .try_send_below(MAX_QUEUED_REQUESTS, LoopEvent::ProvideSnapshot(reply))
+            .map_err(queue_error)?;
+        answer.await.map_err(|_closed| ConsensusError::Stopped)
+    }
+
+    pub fn status(&self) -> Status {
+        self.progress.status()
+    }
+
+    pub fn progress(&self) -> &Arc<Progress> {
+        &self.progress
+    }
+
+    pub fn request_timeout(&self) -> Duration {
+        self.request_timeout
+    }
+}
+
+fn queue_error(refused: Refused) -> ConsensusError {
+    match refused {
+        Refused::Full => ConsensusError::TooManyRequests,
+        Refused::Closed => ConsensusError::Stopped,
+    }
+}
+
+/// A queued command, and the way to its outcome.
+pub struct SubmittedCommand<'a> {
+    outcome: oneshot::Receiver<Result<Outcome, ConsensusError>>,
+    handle: &'a Handle,
+    began: Instant,
+    /// The number of elected leaders so far, if there was no leader at the beginning. While this number stays the same,
+    /// the command waits on this member.
+    leaders_before: Option<u64>,
+    has_outcome: bool,
+}
+
+impl SubmittedCommand<'_> {
+    /// Waits for the outcome of the command.
+    ///
+    /// # Errors
+    /// See `Handle::propose`.
+    pub async fn outcome(mut self) -> Result<Outcome, ConsensusError> {
+        let result = match tokio::time::timeout(self.handle.request_timeout, &mut self.outcome).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_closed)) => Err(ConsensusError::Stopped),
+            Err(_elapsed) if self.leaders_before == Some(self.handle.progress.leader_changes()) => {
+                Err(ConsensusError::TimeoutWithoutLeader)
+            }
+            Err(_elapsed) => Err(self.handle.timed_out(self.began)),
+        };
+        self.has_outcome = matches!(result, Ok(_) | Err(ConsensusError::Rejected(_)));
+        result
+    }
+}
+
+impl Drop for SubmittedCommand<'_> {
+    /// A proposal whose caller left before the outcome counts as failed, as in etcd.
+    fn drop(&mut self) {
+        self.handle.progress.pending.0.fetch_sub(1, Ordering::Relaxed);
+        if !self.has_outcome {
+            self.handle.progress.failed.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}

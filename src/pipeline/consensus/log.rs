@@ -1,0 +1,472 @@
+//! The raft log as raft's storage: recent entries in memory, all entries in the write-ahead log.
+//! Owns the range of entries that is kept. It never interprets their commands.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+
+use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
+use raft::{GetEntriesContext, RaftState, StorageError};
+
+use super::entry_checksum::EntryChecksum;
+use super::message::set_data;
+use crate::base::ids::{LogIndex, LogPosition, Term};
+use crate::state::members::Membership;
+use crate::storage::Error;
+use crate::storage::wal::{self, Wal, WalContent, WalEntry};
+
+/// All members of a new cluster begin as if they had applied this entry. No log holds it, so a member that joins later
+/// first needs a snapshot.
+pub const BEGINNING: LogPosition = LogPosition { index: LogIndex(1), term: Term(1) };
+
+/// The most bytes of entries that stay in memory for lagging members.
+const MAX_CATCH_UP_BYTES: usize = 64 << 20;
+
+/// Histograms of the seconds that the log's writes and flushes take.
+#[derive(Clone)]
+pub struct LogTimers {
+    pub write: prometheus::Histogram,
+    pub flush: prometheus::Histogram,
+}
+
+/// See the module.
+pub struct RaftLog {
+    wal: Wal,
+    timers: LogTimers,
+    /// The entry before the first one in memory. Raft still asks for its term.
+    base: LogPosition,
+    entries: VecDeque<Entry>,
+    /// Bytes of the entries in memory.
+    bytes: usize,
+    hard_state: HardState,
+    conf_state: ConfState,
+    /// A snapshot that is ready to be sent, and its receiver.
+    offer: Option<(u64, Snapshot)>,
+    /// The member that needs a snapshot. In a cell, because raft asks for snapshots through a shared reference.
+    snapshot_wanted_by: Cell<Option<u64>>,
+}
+
+impl RaftLog {
+    /// Loads the entries of the write-ahead log. `applied` is the newest entry that the store contains.
+    ///
+    /// # Errors
+    /// When log and store contradict each other. Then one of them is damaged or belongs to another member.
+    pub fn new(
+        wal: Wal,
+        content: WalContent,
+        applied: LogPosition,
+        members: &Membership,
+        timers: LogTimers,
+    ) -> Result<Self, Error> {
+        check_fit(&content, applied)?;
+        let mut hard_state = HardState::default();
+        hard_state.term = content.hard_state.term.max(applied.term.0);
+        hard_state.vote = content.hard_state.vote;
+        let base = base_of(&content, applied);
+        let kept = content.entries.into_iter().filter(|entry| entry.index > base.index.0);
+        let entries = kept.map(to_raft).collect::<Result<VecDeque<_>, _>>()?;
+        let last = entries.back().map_or(applied.index.0, |entry: &Entry| entry.index);
+        hard_state.commit = content.hard_state.commit.clamp(applied.index.0, last);
+        let bytes = entries.iter().map(size_of).sum();
+        Ok(Self {
+            wal,
+            timers,
+            base,
+            entries,
+            bytes,
+            hard_state,
+            conf_state: conf_state(members),
+            offer: None,
+            snapshot_wanted_by: Cell::new(None),
+        })
+    }
+
+    /// Begins the log of a member of a new cluster.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub fn bootstrap(wal: &mut Wal) -> Result<(), Error> {
+        let (term, commit) = (BEGINNING.term.0, BEGINNING.index.0);
+        wal.append(Some(wal::HardState { term, vote: 0, commit }), &[])?;
+        wal.flush()
+    }
+
+    /// Reserves space for an entry of `bytes`. So a full disk is noticed before raft takes the entry.
+    ///
+    /// # Errors
+    /// `Full`, which changes nothing. A fault of the disk.
+    pub fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
+        self.wal.reserve(bytes)
+    }
+
+    /// The same for an entry that frees space, or that other members have. It may use the space that is kept for a full
+    /// disk.
+    ///
+    /// # Errors
+    /// `Full`, which changes nothing. A fault of the disk.
+    pub fn reserve_with_spares(&mut self, bytes: usize) -> Result<(), Error> {
+        self.wal.reserve_with_spares(bytes)
+    }
+
+    /// Writes the hard state and the entries of a `Ready`. They are durable after `flush`. A new commit index alone is
+    /// written with the next record.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub fn append(&mut self, hard_state: Option<&HardState>, entries: &[Entry]) -> Result<(), Error> {
+        let mut has_new_term_or_vote = false;
+        if let Some(new) = hard_state {
+            has_new_term_or_vote = self.has_new_term_or_vote(new);
+            self.hard_state = new.clone();
+        }
+        if entries.is_empty() && !has_new_term_or_vote {
+            return Ok(());
+        }
+        let records: Vec<WalEntry> = entries.iter().map(from_raft).collect();
+        let HardState { term, vote, commit, .. } = self.hard_state;
+        let timer = self.timers.write.start_timer();
+        self.wal.append(Some(wal::HardState { term, vote, commit }), &records)?;
+        timer.observe_duration();
+        if let Some(first) = entries.first() {
+            let keep = usize::try_from(first.index - self.base.index.0 - 1).expect("indexes in memory fit");
+            self.bytes -= self.entries.range(keep.min(self.entries.len())..).map(size_of).sum::<usize>();
+            self.entries.truncate(keep);
+            for entry in entries {
+                let mut entry = entry.clone();
+                if is_change(&entry) {
+                    // Raft reads `data` only when the change is proposed. The batch is in `context`.
+                    entry.data = bytes::Bytes::new();
+                }
+                self.bytes += size_of(&entry);
+                self.entries.push_back(entry);
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the log with a received snapshot of `position`. This is durable when the call returns.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub fn begin_after(&mut self, position: LogPosition, members: &Membership) -> Result<(), Error> {
+        self.hard_state.commit = position.index.0;
+        self.hard_state.term = self.hard_state.term.max(position.term.0);
+        let HardState { term, vote, commit, .. } = self.hard_state;
+        self.wal.begin_after(wal::HardState { term, vote, commit }, position)?;
+        self.wal.flush()?;
+        self.entries.clear();
+        self.bytes = 0;
+        self.base = position;
+        self.conf_state = conf_state(members);
+        Ok(())
+    }
+
+    /// Sets the membership, in raft's form, after a committed change.
+    pub fn set_conf_state(&mut self, conf_state: ConfState) {
+        self.conf_state = conf_state;
+    }
+
+    /// Takes the member that needs a snapshot, because the log no longer has its next entry.
+    pub fn take_snapshot_request(&mut self) -> Option<u64> {
+        self.snapshot_wanted_by.take()
+    }
+
+    /// Offers a snapshot that is ready to be sent to a member.
+    pub fn offer(&mut self, to: u64, position: LogPosition, members: &Membership) {
+        self.offer = Some((to, snapshot_of(position, members)));
+    }
+
+    /// Withdraws the offered snapshot, after its transfer has ended.
+    pub fn withdraw(&mut self) {
+        self.offer = None;
+    }
+
+    /// Makes everything written durable.
+    ///
+    /// # Errors
+    /// A fault of the disk. Nothing may be acknowledged after it.
+    pub fn flush(&mut self) -> Result<(), Error> {
+        let timer = self.timers.flush.start_timer();
+        self.wal.flush()?;
+        timer.observe_duration();
+        Ok(())
+    }
+
+    /// Whether the term or the vote is new. Then messages must wait for the flush.
+    pub fn has_new_term_or_vote(&self, new: &HardState) -> bool {
+        new.term != self.hard_state.term || new.vote != self.hard_state.vote
+    }
+
+    /// Whether a membership change becomes committed when the commit index rises to `commit`. `new` are entries that
+    /// are not in the log yet.
+    pub fn commits_change(&self, commit: LogIndex, new: &[Entry]) -> bool {
+        let known = self.hard_state.commit;
+        let place = |index: u64| {
+            let place =
+                usize::try_from(index.saturating_sub(self.base.index.0)).expect("indexes in memory fit");
+            place.min(self.entries.len())
+        };
+        let (first, end) = (place(known), place(commit.0));
+        let mut of_log = self.entries.range(first.min(end)..end);
+        let becomes = |entry: &&Entry| entry.index > known && entry.index <= commit.0;
+        of_log.any(is_change) || new.iter().filter(becomes).any(is_change)
+    }
+
+    /// Sets the commit index, which is written with the next record.
+    pub fn set_commit(&mut self, commit: LogIndex) {
+        self.hard_state.commit = commit.0;
+    }
+
+    /// Writes and flushes the commit index.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub fn flush_commit(&mut self) -> Result<(), Error> {
+        let HardState { term, vote, commit, .. } = self.hard_state;
+        self.wal.append(Some(wal::HardState { term, vote, commit }), &[])?;
+        self.flush()
+    }
+
+    /// Removes the entries through `through`.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub fn cut(&mut self, through: LogIndex) -> Result<(), Error> {
+        if through <= self.base.index {
+            return Ok(());
+        }
+        while let Some(first) = self.entries.front()
+            && first.index <= through.0
+        {
+            self.base = LogPosition { index: LogIndex(first.index), term: Term(first.term) };
+            self.bytes -= size_of(first);
+            self.entries.pop_front();
+        }
+        self.wal.cut(self.base.index)
+    }
+
+    /// The last entry that may be cut. Everything through `done` is applied and stored. `catch_up` entries stay for
+    /// lagging members, unless they need too much memory.
+    pub fn cut_point(&self, done: LogIndex, catch_up: u64) -> LogIndex {
+        let mut cut = done.0.saturating_sub(catch_up);
+        let mut bytes = self.bytes;
+        if bytes <= MAX_CATCH_UP_BYTES {
+            return LogIndex(cut);
+        }
+        for entry in &self.entries {
+            if entry.index > done.0 || (entry.index > cut && bytes <= MAX_CATCH_UP_BYTES) {
+                break;
+            }
+            bytes -= size_of(entry);
+            cut = cut.max(entry.index);
+        }
+        LogIndex(cut)
+    }
+
+    /// An entry, if it is in memory.
+    pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
+        let place = index.0.checked_sub(self.base.index.0 + 1)?;
+        self.entries.get(usize::try_from(place).ok()?)
+    }
+
+    /// The checksum of the newest entry with content at or before `index`. `None` if no such entry is in memory.
+    pub fn checksum_before(&self, index: LogIndex) -> Option<EntryChecksum> {
+        let count = usize::try_from(index.0.saturating_sub(self.base.index.0)).unwrap_or(usize::MAX);
+        let known = self.entries.range(..count.min(self.entries.len()));
+        known.rev().find_map(EntryChecksum::of)
+    }
+
+    /// Bytes of the entries in memory.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Closes the log cleanly. The next start then knows that nothing is missing.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub fn close(&mut self) -> Result<(), Error> {
+        self.wal.close()
+    }
+
+    /// Bytes written since the start.
+    pub fn bytes_written(&self) -> u64 {
+        self.wal.bytes_written()
+    }
+
+    /// Whether the log has recently refused an entry for lack of space.
+    pub fn is_full(&self) -> bool {
+        self.wal.is_full()
+    }
+
+    /// The index of the last entry.
+    fn last(&self) -> u64 {
+        self.base.index.0 + self.entries.len() as u64
+    }
+}
+
+/// Checks that log and store match. The store may be behind the log, but not ahead of it, and no entry may be missing
+/// between them.
+pub(super) fn check_fit(content: &WalContent, applied: LogPosition) -> Result<(), Error> {
+    let damaged = |detail: String| Err(Error::Damaged { place: "the raft log".to_owned(), detail });
+    let LogPosition { index: LogIndex(applied), term: Term(applied_term) } = applied;
+    if applied > 0 && content.hard_state.term == 0 {
+        return damaged(format!("it is empty, but the store holds the state after entry {applied}"));
+    }
+    let (Some(first), Some(last)) = (content.entries.first(), content.entries.last()) else {
+        return Ok(());
+    };
+    if first.index > applied + 1 {
+        return damaged(format!(
+            "it begins with entry {}, but the store ends with entry {applied}: the entries between are missing",
+            first.index
+        ));
+    }
+    if last.index < applied {
+        return damaged(format!(
+            "it ends with entry {}, but the store holds the state after entry {applied}",
+            last.index
+        ));
+    }
+    let place = applied.checked_sub(first.index).and_then(|place| usize::try_from(place).ok());
+    if let Some(entry) = place.and_then(|place| content.entries.get(place))
+        && entry.term != applied_term
+    {
+        return damaged(format!(
+            "its entry {applied} is of term {}, but the store has applied an entry {applied} of term {applied_term}",
+            entry.term
+        ));
+    }
+    Ok(())
+}
+
+/// The entry before the first one in memory. Lagging members can use entries before `applied`, so these are loaded,
+/// too. The term of the result must be known.
+fn base_of(content: &WalContent, applied: LogPosition) -> LogPosition {
+    let Some(first) = content.entries.first().filter(|first| first.index <= applied.index.0) else {
+        return applied;
+    };
+    let before = LogIndex(first.index - 1);
+    match content.begins_after {
+        Some(after) if after.index == before => after,
+        // The first entry of a new cluster's log follows `BEGINNING`.
+        _ if before == BEGINNING.index => BEGINNING,
+        _ => LogPosition { index: LogIndex(first.index), term: Term(first.term) },
+    }
+}
+
+fn from_raft(entry: &Entry) -> WalEntry {
+    let kind = match entry.entry_type {
+        EntryType::EntryNormal => 0,
+        EntryType::EntryConfChange => 1,
+        EntryType::EntryConfChangeV2 => 2,
+    };
+    let data = if kind == 0 { &entry.data } else { &entry.context };
+    WalEntry { index: entry.index, term: entry.term, kind, data: data.clone() }
+}
+
+fn to_raft(stored: WalEntry) -> Result<Entry, Error> {
+    let WalEntry { index, term, kind, data } = stored;
+    let is_change = match kind {
+        0 => false,
+        2 => true,
+        kind => {
+            let detail = format!("it is of the kind {kind}, which this version does not know");
+            return Err(Error::Damaged { place: format!("log entry {index}"), detail });
+        }
+    };
+    let mut entry = Entry { index, term, ..Entry::default() };
+    set_data(&mut entry, is_change, data);
+    Ok(entry)
+}
+
+pub(super) fn is_change(entry: &Entry) -> bool {
+    entry.entry_type != EntryType::EntryNormal
+}
+
+fn size_of(entry: &Entry) -> usize {
+    entry.data.len() + entry.context.len() + std::mem::size_of::<Entry>()
+}
+
+/// The metadata of a snapshot, as raft needs it.
+pub(super) fn snapshot_of(position: LogPosition, members: &Membership) -> Snapshot {
+    let mut snapshot = Snapshot::default();
+    let metadata = snapshot.mut_metadata();
+    (metadata.index, metadata.term) = (position.index.0, position.term.0);
+    metadata.set_conf_state(conf_state(members));
+    snapshot
+}
+
+fn conf_state(members: &Membership) -> ConfState {
+    ConfState { voters: members.voters(), learners: members.learners(), ..ConfState::default() }
+}
+
+impl raft::Storage for RaftLog {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        Ok(RaftState { hard_state: self.hard_state.clone(), conf_state: self.conf_state.clone() })
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        _context: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
+        let first = self.base.index.0 + 1;
+        if low < first {
+            return Err(raft::Error::Store(StorageError::Compacted));
+        }
+        if high > self.last() + 1 {
+            return Err(raft::Error::Store(StorageError::Unavailable));
+        }
+        let place = |index: u64| usize::try_from(index - first).expect("indexes in memory fit");
+        // Raft asks for all remaining entries, but takes at most `max_size` bytes. The rest is not copied.
+        let (most, mut bytes) = (max_size.into(), 0);
+        let may_fit = self.entries.range(place(low)..place(high)).take_while(|entry| {
+            let fits = most.is_none_or(|most| bytes <= most);
+            bytes += entry.data.len() as u64;
+            fits
+        });
+        let mut entries = may_fit.cloned().collect();
+        raft::util::limit_size(&mut entries, most);
+        Ok(entries)
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        if index == self.base.index.0 {
+            return Ok(self.base.term.0);
+        }
+        if index < self.base.index.0 {
+            return Err(raft::Error::Store(StorageError::Compacted));
+        }
+        let place = usize::try_from(index - self.base.index.0 - 1).expect("indexes in memory fit");
+        self.entries.get(place).map(|entry| entry.term).ok_or(raft::Error::Store(StorageError::Unavailable))
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        Ok(self.base.index.0 + 1)
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        Ok(self.last())
+    }
+
+    /// The snapshot that is offered to this member. If there is none, the request is noted for the node.
+    fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
+        match &self.offer {
+            // The log must still have all entries after the snapshot.
+            Some((offered_to, snapshot))
+                if *offered_to == to && snapshot.get_metadata().index >= self.base.index.0 =>
+            {
+                Ok(snapshot.clone())
+            }
+            _ => {
+                self.snapshot_wanted_by.set(Some(to));
+                Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,446 @@
+//! The synchronous core of consensus: raft and its log, stepped by the loop (or by a simulation).
+//! Owns the `RawNode`, and the membership after the newest entry that it has handed out.
+//! Input: ticks, proposals, reads and messages. Output: messages, committed entries and granted reads. It uses neither
+//! clock nor network.
+
+mod changes;
+mod checks;
+mod disputes;
+mod elections;
+mod log_space;
+mod read_index;
+mod steps;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use raft::eraftpb::{Entry, Message, MessageType};
+use raft::{INVALID_ID, RawNode, StateRole};
+
+use changes::CatchUp;
+use disputes::Dispute;
+
+use super::log::RaftLog;
+use super::pending::PendingProposals;
+use super::proposal::{ProposalBatch, Replies};
+use super::read_index::{GrantedReads, ReadRounds};
+use super::{ConsensusError, Install, LeaderSnapshot, Proposal};
+use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
+use crate::state::members::Membership;
+use crate::storage;
+
+/// A member campaigns after this many ticks without a message from a leader whose link broke.
+const LOST_LEADER_TICKS: u64 = 2;
+/// The most proposals that wait for a leader, and the most reads that wait for a round. More are refused.
+const MAX_QUEUED: usize = 16 * 1024;
+/// The most bytes of proposals that wait for a leader, unless a single one is larger.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+/// Appends that a member gets before it responds. A lagging member gets all of them in one step, and others wait for
+/// the end of that step. So their number and size are small.
+const MAX_IN_FLIGHT: usize = 32;
+/// The most bytes of entries in one append, unless a single entry is larger.
+pub(super) const MAX_MESSAGE_BYTES: u64 = 128 << 10;
+/// The most bytes of uncommitted proposals in raft. More are refused.
+const MAX_UNCOMMITTED_BYTES: u64 = 256 << 20;
+
+/// The options of a node.
+#[derive(Clone, Debug)]
+pub struct NodeOptions {
+    pub id: MemberId,
+    pub election_ticks: usize,
+    pub heartbeat_ticks: usize,
+    pub pre_vote: bool,
+    /// The newest entry that the recovered state contains.
+    pub applied: LogIndex,
+    /// The membership after that entry.
+    pub members: Membership,
+    /// Unique for each start of each member. It is random, except in a simulation.
+    pub seed: u64,
+}
+
+/// Why the node cannot continue. The process must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("raft log: {0}")]
+    Log(#[from] storage::Error),
+    #[error("raft: {0}")]
+    Raft(#[from] raft::Error),
+    #[error(
+        "this member acknowledged entry {announced}, but its log ends with entry {last}: empty its data directory and \
+         start it with --rejoin"
+    )]
+    LostEntries { announced: u64, last: u64 },
+    #[error(
+        "entry {index} differs from the one of the leader, member {leader:x}. A member was started with an old copy of \
+         its data, so acknowledged writes are lost. To keep the leader's data, empty this member's data directory and \
+         start it with --rejoin. To keep this member's data, stop the other members, and start this one with \
+         --force-new-cluster. Then empty the data directories of the others, and start them with --rejoin"
+    )]
+    OtherHistory { index: u64, leader: u64 },
+    #[error("member {:x} has no data to recover, or was removed from the cluster", .0.0)]
+    NotAMember(MemberId),
+    #[error("entry {index} is not a valid membership change: {detail}")]
+    Change { index: u64, detail: String },
+}
+
+/// Sends messages to other members. It never blocks, and it drops messages that it cannot send.
+pub trait Network {
+    /// May buffer the message until `send_buffered`.
+    fn send(&mut self, message: Message);
+
+    /// Sends the buffered messages.
+    fn send_buffered(&mut self) {}
+}
+
+/// A committed entry, with the callers on this member that wait for it.
+#[derive(Debug)]
+pub struct CommittedEntry {
+    pub position: LogPosition,
+    /// Empty for the first entry of a new leader.
+    pub data: Bytes,
+    pub replies: Replies,
+}
+
+/// The results of one `Node::step`.
+#[derive(Debug, Default)]
+pub struct Step {
+    /// A received snapshot. It is installed before `committed` is applied.
+    pub install: Option<Install>,
+    pub committed: Vec<CommittedEntry>,
+    /// The membership has changed.
+    pub members_changed: bool,
+}
+
+/// Raft over its log.
+pub struct Node {
+    raw: RawNode<RaftLog>,
+    id: MemberId,
+    seed: u64,
+    election_ticks: usize,
+    ticks: u64,
+    members: Membership,
+    pending: PendingProposals,
+    reads: ReadRounds,
+    /// Readers whose round is complete.
+    granted: Vec<GrantedReads>,
+    /// Responses to the ReadIndex requests of other members.
+    read_responses: Vec<Message>,
+    /// The other voters, ordered by their last message. The most recent is last.
+    recent_voters: Vec<u64>,
+    /// Proposals that wait for a leader.
+    queued: VecDeque<Proposal>,
+    /// Membership changes that wait for an earlier one.
+    changes: VecDeque<Proposal>,
+    /// Term and leader after the last call into raft.
+    last_seen: (u64, u64),
+    /// Committed entries that are not handed out yet. The first one removes this member, and the remaining members may
+    /// not know it.
+    withheld: VecDeque<Entry>,
+    /// The newest commit index received from a leader.
+    leader_commit: u64,
+    /// Members that install a snapshot. The log keeps the entries that they need next.
+    catching_up: BTreeMap<MemberId, CatchUp>,
+    /// The first tick at which another snapshot may be made.
+    next_snapshot: u64,
+    /// The tick at which the link to the leader broke. Messages to it would be lost.
+    leader_lost_since: Option<u64>,
+    /// The tick at which this member campaigns if there is no leader.
+    campaign_at: Option<u64>,
+    /// A complete snapshot that raft has not accepted yet.
+    received: Option<LeaderSnapshot>,
+    dispute: Option<Dispute>,
+}
+
+impl Node {
+    /// # Errors
+    /// When the log and the options contradict each other.
+    pub fn new(log: RaftLog, options: &NodeOptions) -> Result<Self, Error> {
+        let config = raft::Config {
+            id: options.id.0,
+            election_tick: options.election_ticks,
+            heartbeat_tick: options.heartbeat_ticks,
+            applied: options.applied.0,
+            pre_vote: options.pre_vote,
+            check_quorum: true,
+            max_size_per_msg: MAX_MESSAGE_BYTES,
+            max_inflight_msgs: MAX_IN_FLIGHT,
+            max_committed_size_per_ready: 16 << 20,
+            max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
+            read_only_option: raft::ReadOnlyOption::Safe,
+            ..raft::Config::default()
+        };
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raw = RawNode::new(&config, log, &logger)?;
+        let mut node = Self {
+            last_seen: (raw.raft.term, INVALID_ID),
+            raw,
+            id: options.id,
+            seed: options.seed,
+            election_ticks: options.election_ticks,
+            ticks: 0,
+            members: options.members.clone(),
+            pending: PendingProposals::new(options.id, options.seed),
+            reads: ReadRounds::new(options.id, options.seed),
+            granted: Vec::new(),
+            read_responses: Vec::new(),
+            recent_voters: Vec::new(),
+            queued: VecDeque::new(),
+            changes: VecDeque::new(),
+            withheld: VecDeque::new(),
+            leader_commit: 0,
+            catching_up: BTreeMap::new(),
+            next_snapshot: 0,
+            leader_lost_since: None,
+            campaign_at: None,
+            received: None,
+            dispute: None,
+        };
+        node.after_raft_call();
+        Ok(node)
+    }
+
+    pub fn is_only_voter(&self) -> bool {
+        let voters = self.raw.raft.prs().conf().voters().ids();
+        voters.len() == 1 && voters.contains(self.id.0)
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.raw.raft.state == StateRole::Leader
+    }
+
+    pub fn is_learner(&self) -> bool {
+        self.raw.raft.prs().conf().learners().contains(&self.id.0)
+    }
+
+    pub fn leader(&self) -> MemberId {
+        MemberId(self.raw.raft.leader_id)
+    }
+
+    pub fn term(&self) -> Term {
+        Term(self.raw.raft.term)
+    }
+
+    /// The newest committed entry. It may not be handed out yet, but raft already announces it to other members.
+    pub fn committed(&self) -> LogPosition {
+        let log = &self.raw.raft.raft_log;
+        LogPosition { index: LogIndex(log.committed), term: Term(log.term(log.committed).unwrap_or(0)) }
+    }
+
+    pub fn log(&self) -> &RaftLog {
+        self.raw.store()
+    }
+
+    /// The membership after the newest entry that was handed out.
+    pub fn members(&self) -> &Membership {
+        &self.members
+    }
+
+    pub fn tick(&mut self) {
+        self.ticks += 1;
+        self.raw.tick();
+        self.repeat_transfer();
+        self.pending.forget_closed();
+        self.reads.forget_closed();
+        self.queued.retain(|proposal| !proposal.reply.is_closed());
+        self.changes.retain(|proposal| !proposal.reply.is_closed());
+        let is_lost = self.leader_lost_since.is_some_and(|since| self.ticks == since + LOST_LEADER_TICKS);
+        if is_lost || self.leader() == MemberId(INVALID_ID) && self.campaign_at == Some(self.ticks) {
+            self.campaign_early();
+        }
+        self.after_raft_call();
+    }
+
+    /// Handles a message of another member.
+    ///
+    /// # Errors
+    /// `LostEntries`, `OtherHistory`.
+    pub fn receive(&mut self, message: Message) -> Result<(), Error> {
+        if !self.has_valid_addresses(&message) {
+            tracing::debug!(from = message.from, to = message.to, "a message is not for this member");
+            return Ok(());
+        }
+        if self.is_disputed(&message) {
+            return self.check_dispute();
+        }
+        if message.from == self.raw.raft.leader_id {
+            self.leader_lost_since = None;
+        }
+        self.note_voter(message.from);
+        if !self.matches_log(&message)? {
+            return Ok(());
+        }
+        if let Err(fault) = self.reserve_for(&message) {
+            tracing::debug!(%fault, from = message.from, "the log cannot take entries of another member");
+            return Ok(());
+        }
+        let (from, term, kind, commit) = (message.from, message.term, message.get_msg_type(), message.commit);
+        if kind == MessageType::MsgReadIndex && self.is_leader() {
+            self.receive_read_request(&message);
+            return Ok(());
+        }
+        if let Err(error) = self.raw.step(message) {
+            tracing::debug!(%error, "raft refused a message");
+        }
+        let is_leaders = matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat);
+        if is_leaders && (term, from) == (self.raw.raft.term, self.raw.raft.leader_id) {
+            self.leader_commit = self.leader_commit.max(commit);
+        }
+        self.after_raft_call();
+        Ok(())
+    }
+
+    /// A peer is unreachable. Raft only probes it until it responds.
+    pub fn unreachable(&mut self, peer: MemberId) {
+        if peer == self.leader() {
+            self.leader_lost_since.get_or_insert(self.ticks);
+        }
+        self.raw.report_unreachable(peer.0);
+    }
+
+    /// Whether a proposal would reach a leader now.
+    fn can_propose(&self) -> bool {
+        let raft = &self.raw.raft;
+        let is_handing_over = self.is_leader() && raft.lead_transferee.is_some();
+        raft.leader_id != INVALID_ID && self.leader_lost_since.is_none() && !is_handing_over
+    }
+
+    /// Puts proposals into log entries, here or through the leader. Without a leader they wait. A proposal that raft
+    /// refuses gets an error.
+    pub fn propose(&mut self, proposals: impl IntoIterator<Item = Proposal>) {
+        if !self.can_propose() || !self.queued.is_empty() {
+            let mut bytes: usize = self.queued.iter().map(|proposal| proposal.command.len()).sum();
+            for proposal in proposals {
+                bytes += proposal.command.len();
+                // A single larger proposal may wait alone.
+                let has_room = self.queued.len() < MAX_QUEUED && bytes <= MAX_QUEUED_BYTES;
+                if has_room || self.queued.is_empty() {
+                    self.queued.push_back(proposal);
+                } else {
+                    bytes -= proposal.command.len();
+                    proposal.fail(&ConsensusError::TooManyRequests);
+                }
+            }
+            return;
+        }
+        self.propose_now(proposals);
+    }
+
+    fn propose_now(&mut self, proposals: impl IntoIterator<Item = Proposal>) {
+        let is_leader = self.is_leader();
+        let mut batch = ProposalBatch::default();
+        for proposal in proposals {
+            if !is_leader && !batch.may_join(&proposal) {
+                self.propose_entry(std::mem::take(&mut batch));
+            }
+            batch.push(proposal);
+            if batch.is_full() {
+                self.propose_entry(std::mem::take(&mut batch));
+            }
+        }
+        self.propose_entry(batch);
+    }
+
+    fn propose_entry(&mut self, mut batch: ProposalBatch) {
+        let is_leader = self.is_leader();
+        // Space is reserved first. An entry that raft has taken can no longer be refused.
+        if is_leader {
+            batch = self.reserve_for_batch(batch);
+        }
+        if batch.is_empty() {
+            return;
+        }
+        let sequence = self.pending.next_sequence();
+        let (data, replies) = batch.finish(self.id, sequence);
+        let term = self.raw.raft.term;
+        match self.raw.propose(Vec::new(), data.into()) {
+            Ok(()) if is_leader => {
+                self.pending.appended(self.raw.raft.raft_log.last_index(), term, sequence, replies);
+            }
+            Ok(()) => self.pending.forwarded(term, sequence, replies),
+            Err(raft::Error::ProposalDropped) => replies.fail(&ConsensusError::TooManyRequests),
+            Err(error) => {
+                tracing::warn!(%error, "raft refused a proposal");
+                replies.fail(&ConsensusError::NoLeader);
+            }
+        }
+    }
+
+    /// Proposes what waited for a leader, and starts a ReadIndex round for waiting readers. The loop calls this after
+    /// it has handled all events that it took.
+    pub fn start_queued(&mut self) {
+        if !self.queued.is_empty() && self.can_propose() {
+            let queued = std::mem::take(&mut self.queued);
+            self.propose_now(queued.into_iter().filter(|proposal| !proposal.reply.is_closed()));
+        }
+        self.propose_next_change();
+        self.begin_round();
+    }
+
+    /// Follows up on each call into raft. A new term or leader cancels the ReadIndex rounds. Raft's random election
+    /// timeout is replaced by one that depends on seed, term and leader. This makes simulations repeatable. Finally,
+    /// confirmed rounds are completed.
+    fn after_raft_call(&mut self) {
+        let now = (self.raw.raft.term, self.raw.raft.leader_id);
+        if now != self.last_seen {
+            self.last_seen = now;
+            self.leader_lost_since = None;
+            self.reads.drop_rounds();
+            self.settle_dispute();
+        }
+        let mixed = mix(self.seed ^ mix(now.0) ^ mix(u64::from(self.is_leader()).wrapping_add(now.1)));
+        let extra = usize::try_from(mixed % self.election_ticks.max(1) as u64).expect("below the timeout");
+        self.raw.raft.set_randomized_election_timeout(self.election_ticks + extra);
+        self.end_rounds();
+    }
+
+    /// Entries through `applied` have taken effect, and the store holds those through `flushed`. The log is cut there,
+    /// except for `catch_up` entries that lagging members may need.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub fn cut_log(&mut self, applied: LogIndex, flushed: LogIndex, catch_up: u64) -> Result<(), Error> {
+        self.applied(applied);
+        let catch_up = if self.raw.raft.prs().iter().count() == 1 { 0 } else { catch_up };
+        let cut = self.raw.store().cut_point(flushed.min(applied), catch_up);
+        let cut = self.cut_limit(cut);
+        self.raw.mut_store().cut(cut)?;
+        Ok(())
+    }
+
+    /// Entries through `through` have taken effect. Raft then accepts the next membership change.
+    pub fn applied(&mut self, through: LogIndex) {
+        if through.0 > self.raw.raft.raft_log.applied {
+            self.raw.advance_apply_to(through.0);
+        }
+    }
+
+    /// Closes the log after the last step. The node cannot be used afterwards.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub fn close(&mut self) -> Result<(), Error> {
+        Ok(self.raw.mut_store().close()?)
+    }
+
+    /// Fails all waiting proposals and reads.
+    pub fn fail_pending(&mut self, error: &ConsensusError) {
+        self.pending.fail_all(error);
+        for proposal in self.queued.drain(..).chain(self.changes.drain(..)) {
+            proposal.fail(error);
+        }
+        for reader in self.reads.take_all() {
+            drop(reader.reply.send(Err(error.clone())));
+        }
+    }
+}
+
+/// Spreads a number over all 64 bits, as SplitMix64 does.
+fn mix(number: u64) -> u64 {
+    let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    number ^ (number >> 31)
+}
+
+#[cfg(test)]
+mod tests;

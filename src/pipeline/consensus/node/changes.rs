@@ -1,0 +1,270 @@
+//! The node's part in membership changes and in snapshots. Raft takes one membership change at a time.
+
+use bytes::Bytes;
+use prost::Message as _;
+use raft::ProgressState;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, MessageType};
+
+use super::super::log::snapshot_of;
+use super::super::proposal::{Proposal, ProposalBatch};
+use super::super::{ConsensusError, Install, LeaderSnapshot};
+use super::{Error, Node};
+use crate::base::ids::{LogIndex, LogPosition, MemberId};
+use crate::state::command::{self, Kind, MemberChange};
+use crate::state::members::Membership;
+use crate::wire::log::member_change::Kind as Change;
+
+/// A snapshot that is not sent after this many ticks may be made again.
+const SNAPSHOT_TIMEOUT_TICKS: u64 = 100;
+/// Ticks to wait after a failed transfer before the next snapshot is made.
+pub(super) const SNAPSHOT_RETRY_TICKS: u64 = 10;
+/// The log stops keeping entries for a member that makes no progress for this many ticks.
+pub(super) const CATCH_UP_TIMEOUT_TICKS: u64 = 600;
+/// The most bytes of entries that the log keeps for members that install a snapshot.
+pub(super) const MAX_BYTES_FOR_CATCH_UP: usize = 256 << 20;
+
+/// A member that receives or installs a snapshot. The log keeps the entries after `through` until the member has caught
+/// up. Otherwise it would need one snapshot after another.
+pub(super) struct CatchUp {
+    /// The newest entry that the member has, or will have with the snapshot.
+    through: LogIndex,
+    /// The last tick at which raft was sending the snapshot, or the member made progress.
+    since: u64,
+}
+
+impl Node {
+    /// Queues a membership change behind the earlier ones. It fails when this member does not lead.
+    pub fn propose_change(&mut self, proposal: Proposal) {
+        if !self.is_leader() {
+            return proposal.fail(&ConsensusError::NotLeader);
+        }
+        self.changes.push_back(proposal);
+    }
+
+    /// Proposes the next membership change. Raft accepts it when the one before is applied. A leader does not remove
+    /// itself: it transfers its leadership, and the next leader removes it. Otherwise the others might not learn that
+    /// they no longer need its vote.
+    pub(super) fn propose_next_change(&mut self) {
+        if !self.is_leader() {
+            self.changes.drain(..).for_each(|proposal| proposal.fail(&ConsensusError::NotLeader));
+        }
+        if self.changes.is_empty() || !self.can_propose() || self.raw.raft.has_pending_conf() {
+            return;
+        }
+        let Some(proposal) = self.changes.pop_front() else {
+            return;
+        };
+        let change = match decode(&proposal.command) {
+            Ok(change) => change,
+            Err(detail) => {
+                tracing::error!(detail, "cannot decode a membership change");
+                return proposal.fail(&ConsensusError::NotLeader);
+            }
+        };
+        if matches!(change.kind, Some(Change::Remove(id)) if id == self.id.0)
+            && let Some(successor) = self.best_successor()
+        {
+            self.raw.transfer_leader(successor.0);
+            return proposal.fail(&ConsensusError::NotLeader);
+        }
+        let mut batch = ProposalBatch::default();
+        batch.push(proposal);
+        if let Err(fault) = self.raw.mut_store().reserve_with_spares(batch.bytes()) {
+            tracing::warn!(%fault, "the log cannot take a membership change");
+            return batch.fail(&ConsensusError::NoSpace);
+        }
+        let sequence = self.pending.next_sequence();
+        let (data, replies) = batch.finish(self.id, sequence);
+        match self.raw.propose_conf_change(data.into(), self.to_raft(&change)) {
+            Ok(()) => {
+                let (index, term) = (self.raw.raft.raft_log.last_index(), self.raw.raft.term);
+                self.pending.appended(index, term, sequence, replies);
+            }
+            Err(error) => {
+                tracing::warn!(%error, "raft refused a membership change");
+                replies.fail(&ConsensusError::TooManyRequests);
+            }
+        }
+    }
+
+    /// Applies a committed membership change, unless the rules refuse it. All members decide the same. Returns whether
+    /// the membership has changed.
+    pub(super) fn change_members(&mut self, at: LogPosition, data: &Bytes) -> Result<bool, Error> {
+        let wrong = |detail: String| Error::Change { index: at.index.0, detail };
+        let batch = command::decode(at.index.0, data).map_err(|error| wrong(error.to_string()))?;
+        let Some(Kind::MemberChange(change)) =
+            batch.commands.into_iter().next().and_then(|command| command.kind)
+        else {
+            return Err(wrong("its command is of another kind".to_owned()));
+        };
+        let for_raft = self.to_raft(&change);
+        if let Err(rejection) = self.members.apply(&change) {
+            tracing::info!(%rejection, index = at.index.0, "refused a membership change");
+            return Ok(false);
+        }
+        let conf_state = self.raw.apply_conf_change(&for_raft)?;
+        self.raw.mut_store().set_conf_state(conf_state);
+        Ok(true)
+    }
+
+    /// Whether an entry would remove this member.
+    pub(super) fn removes_self(&self, data: &Bytes) -> bool {
+        let batch = command::decode(0, data).ok();
+        let command = batch.and_then(|batch| batch.commands.into_iter().next());
+        match command.and_then(|command| command.kind) {
+            Some(Kind::MemberChange(change)) => {
+                matches!(change.kind, Some(Change::Remove(id)) if id == self.id.0)
+                    && self.members.check(&change).is_ok()
+            }
+            _ => false,
+        }
+    }
+
+    /// A leader that has removed itself steps down (raft thesis, 4.2.2). Raft would panic when such a leader flushes
+    /// its next entry.
+    pub(super) fn step_down_if_removed(&mut self) {
+        if !self.is_leader() || self.raw.raft.prs().get(self.id.0).is_some() {
+            return;
+        }
+        if let Some(successor) = self.best_successor() {
+            self.raw.transfer_leader(successor.0);
+        }
+        self.raw.raft.become_follower(self.raw.raft.term, raft::INVALID_ID);
+    }
+
+    /// The change in raft's form. Raft has no update of a member. So the member is added again with its present role,
+    /// which changes nothing.
+    fn to_raft(&self, change: &MemberChange) -> ConfChangeV2 {
+        let role = |is_learner: bool| match is_learner {
+            true => ConfChangeType::AddLearnerNode,
+            false => ConfChangeType::AddNode,
+        };
+        let (kind, id) = match &change.kind {
+            Some(Change::Add(member)) => (role(member.is_learner), member.id),
+            Some(Change::Remove(id)) => (ConfChangeType::RemoveNode, *id),
+            Some(Change::Promote(id)) => (ConfChangeType::AddNode, *id),
+            Some(Change::Update(member)) => {
+                let known = self.members.get(MemberId(member.id));
+                (role(known.is_some_and(|known| known.is_learner)), member.id)
+            }
+            None => (ConfChangeType::AddNode, self.id.0),
+        };
+        let mut single = ConfChangeSingle::default();
+        single.set_change_type(kind);
+        single.node_id = id;
+        let mut change = ConfChangeV2::default();
+        change.set_changes(vec![single].into());
+        change
+    }
+
+    /// The percentage of the leader's log that a member has. `None` when this member does not lead, or does not know
+    /// the other one.
+    pub fn percent_of_log(&self, member: MemberId) -> Option<u64> {
+        let progress = self.raw.raft.prs();
+        let matched = progress.get(member.0).filter(|_| self.is_leader())?.matched;
+        Some(matched.saturating_mul(100) / self.raw.raft.raft_log.last_index().max(1))
+    }
+
+    /// A member that needs a snapshot, because the log no longer has its next entry. One snapshot is made at a time.
+    pub fn take_snapshot_request(&mut self) -> Option<MemberId> {
+        let wanted = self.raw.mut_store().take_snapshot_request()?;
+        if self.ticks < self.next_snapshot || !self.is_leader() {
+            return None;
+        }
+        self.next_snapshot = self.ticks + SNAPSHOT_TIMEOUT_TICKS;
+        self.catching_up.remove(&MemberId(wanted));
+        Some(MemberId(wanted))
+    }
+
+    /// A snapshot of `position` is ready. Raft sends its message now, or when it next has something for the member.
+    pub fn offer_snapshot(&mut self, to: MemberId, position: LogPosition, members: &Membership) {
+        self.catching_up.entry(to).or_insert(CatchUp { through: position.index, since: self.ticks });
+        self.raw.mut_store().offer(to.0, position, members);
+        if self.is_leader() && self.raw.raft.prs().get(to.0).is_some() {
+            self.raw.raft.send_append(to.0);
+        }
+    }
+
+    /// The transfer of a snapshot has ended. `arrived` tells whether it succeeded.
+    pub fn snapshot_sent(&mut self, to: MemberId, arrived: bool) {
+        self.raw.mut_store().withdraw();
+        self.next_snapshot = self.ticks;
+        if !arrived {
+            self.next_snapshot += SNAPSHOT_RETRY_TICKS;
+            self.catching_up.remove(&to);
+        }
+        let status = if arrived { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
+        self.raw.report_snapshot(to.0, status);
+    }
+
+    /// The last entry that may be cut. `cut` is the limit if no member installs a snapshot. A member that has caught up
+    /// with `cut` needs no special care and is forgotten.
+    pub(super) fn cut_limit(&mut self, cut: LogIndex) -> LogIndex {
+        let (is_leader, progress, now) = (self.is_leader(), self.raw.raft.prs(), self.ticks);
+        self.catching_up.retain(|member, catching_up| {
+            let Some(progress) = progress.get(member.0).filter(|_| is_leader) else { return false };
+            let matched = LogIndex(progress.matched);
+            if progress.state == ProgressState::Snapshot || matched > catching_up.through {
+                (catching_up.through, catching_up.since) = (catching_up.through.max(matched), now);
+            }
+            matched < catching_up.through.max(cut) && now < catching_up.since + CATCH_UP_TIMEOUT_TICKS
+        });
+        if self.raw.store().bytes() >= MAX_BYTES_FOR_CATCH_UP {
+            // A member that needs an entry before `cut` gets another snapshot.
+            self.catching_up.retain(|_, catching_up| catching_up.through >= cut);
+        }
+        self.catching_up.values().map(|catching_up| catching_up.through).fold(cut, LogIndex::min)
+    }
+
+    /// Handles a complete snapshot with the leader's message for it. Raft accepts it only if this member needs it.
+    pub fn receive_snapshot(&mut self, received: LeaderSnapshot) {
+        let is_ours = self.has_valid_addresses(&received.message)
+            && !self.is_disputed(&received.message)
+            && received.members.contains(self.id);
+        // Reserved before raft accepts the snapshot. The log needs space for the record of its new beginning.
+        let has_room = self.raw.mut_store().reserve_with_spares(0).is_ok();
+        if !is_ours || !has_room {
+            tracing::warn!(
+                from = received.message.from,
+                is_ours,
+                has_room,
+                "cannot accept a received snapshot"
+            );
+            return;
+        }
+        let mut message = received.message.clone();
+        message.set_msg_type(MessageType::MsgSnapshot);
+        message.set_snapshot(snapshot_of(received.position, &received.members));
+        self.received = Some(received);
+        if let Err(error) = self.raw.step(message) {
+            tracing::debug!(%error, "raft refused a snapshot");
+        }
+        if self.raw.snap().is_none()
+            && let Some(received) = self.received.take()
+        {
+            tracing::info!(index = received.position.index.0, "this member needs no snapshot");
+        }
+        self.after_raft_call();
+    }
+
+    /// Replaces the log with the received snapshot.
+    pub(super) fn install_snapshot(&mut self, position: LogPosition) -> Result<Install, Error> {
+        let Some(received) = self.received.take().filter(|received| received.position == position) else {
+            let detail = "raft installs a snapshot that was not received".to_owned();
+            return Err(Error::Change { index: position.index.0, detail });
+        };
+        received.snapshot.keep_files();
+        self.raw.mut_store().begin_after(position, &received.members)?;
+        self.pending.fail_all(&ConsensusError::LeaderChanged);
+        self.members = received.members;
+        Ok(Install { position, snapshot: received.snapshot })
+    }
+}
+
+fn decode(command: &Bytes) -> Result<MemberChange, String> {
+    let command = command::Command::decode(command.clone()).map_err(|error| error.to_string())?;
+    match command.kind {
+        Some(Kind::MemberChange(change)) => Ok(change),
+        _ => Err("it is of another kind".to_owned()),
+    }
+}

@@ -1,0 +1,120 @@
+//! One step of the node: flushes the log, sends messages, and hands out committed entries.
+
+use raft::eraftpb::Entry;
+
+use super::super::log::is_change;
+use super::super::message::join_appends;
+use super::{CommittedEntry, Error, Network, Node, Step};
+use crate::base::ids::{LogIndex, LogPosition, Term};
+
+impl Node {
+    /// Whether `step` has something to do.
+    pub fn has_ready(&self) -> bool {
+        self.raw.has_ready()
+            || !self.read_responses.is_empty()
+            || self.withheld.front().is_some_and(|entry| self.may_hand_out(entry))
+    }
+
+    /// Flushes what raft wants durable, then hands out the committed entries. A leader's messages leave before its own
+    /// flush, unless its term or vote is new. All other messages leave after the flush.
+    ///
+    /// A membership change is durably committed before any message announces that. The removed member may stop then,
+    /// and a member that forgot the removal would wait for its vote. Raft hands out committed entries in pages, but its
+    /// messages announce all of them at once.
+    ///
+    /// # Errors
+    /// See `Error`. Nothing may be acknowledged after it.
+    pub fn step(&mut self, network: &mut dyn Network) -> Result<Step, Error> {
+        let mut step = Step::default();
+        let mut ready = self.raw.ready();
+        let commit = LogIndex(self.raw.raft.raft_log.committed);
+        let changes_members = self.raw.store().commits_change(commit, ready.entries());
+        let has_new_term_or_vote = ready.hs().is_some_and(|new| self.raw.store().has_new_term_or_vote(new));
+        let mut messages = self.with_checksums(join_appends(ready.take_messages()));
+        messages.append(&mut self.read_responses);
+        if !changes_members && !has_new_term_or_vote {
+            messages.drain(..).for_each(|message| network.send(message));
+            network.send_buffered();
+        }
+        let snapshot = ready.snapshot().get_metadata();
+        if snapshot.index > 0 {
+            let position = LogPosition { index: LogIndex(snapshot.index), term: Term(snapshot.term) };
+            step.install = Some(self.install_snapshot(position)?);
+            step.members_changed = true;
+        }
+        let mut committed = ready.take_committed_entries();
+        self.raw.mut_store().append(ready.hs(), ready.entries())?;
+        if changes_members {
+            self.raw.mut_store().flush_commit()?;
+        } else if ready.must_sync() {
+            self.raw.mut_store().flush()?;
+        }
+        messages.into_iter().for_each(|message| network.send(message));
+        ready.take_persisted_messages().into_iter().for_each(|message| network.send(message));
+        let mut light = self.raw.advance_append(ready);
+        if let Some(install) = &step.install {
+            // The log begins after the snapshot. When raft campaigns, it reads the log from its applied index on.
+            self.applied(install.position.index);
+        }
+        if let Some(commit) = light.commit_index().map(LogIndex) {
+            let changes_members = self.raw.store().commits_change(commit, &[]);
+            self.raw.mut_store().set_commit(commit);
+            if changes_members {
+                self.raw.mut_store().flush_commit()?;
+            }
+        }
+        self.with_checksums(join_appends(light.take_messages()))
+            .into_iter()
+            .for_each(|message| network.send(message));
+        network.send_buffered();
+        committed.append(&mut light.take_committed_entries());
+        // After `advance_append`: that panics if the leader that flushed entries is no longer a member.
+        self.take_committed(committed, &mut step)?;
+        self.step_down_if_removed();
+        self.after_raft_call();
+        Ok(step)
+    }
+
+    fn take_committed(&mut self, entries: Vec<Entry>, step: &mut Step) -> Result<(), Error> {
+        if step.install.is_some() {
+            self.withheld.clear();
+        }
+        self.withheld.extend(entries);
+        while let Some(mut entry) = self.withheld.pop_front() {
+            if !self.may_hand_out(&entry) {
+                self.withheld.push_front(entry);
+                break;
+            }
+            let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
+            let data = match is_change(&entry) {
+                false => entry.take_data(),
+                true => {
+                    let data = entry.take_context();
+                    step.members_changed |= self.change_members(position, &data)?;
+                    data
+                }
+            };
+            let replies = self.pending.committed(position, &data);
+            step.committed.push(CommittedEntry { position, data, replies });
+        }
+        Ok(())
+    }
+
+    /// Whether a committed entry may be handed out. The removal of this member waits until another member knows that it
+    /// is committed. Otherwise the rest could wait for this member's vote forever.
+    ///
+    /// A follower waits until a leader announces the commit. A leader waits until a majority of the remaining voters
+    /// know it. If only the leader knows it and is lost, the others may still need the vote of the removed member. They
+    /// continue when the leader is back.
+    fn may_hand_out(&self, entry: &Entry) -> bool {
+        let knows = |id: &u64| {
+            self.raw.raft.prs().get(*id).is_some_and(|progress| progress.committed_index >= entry.index)
+        };
+        if !is_change(entry) || self.leader_commit >= entry.index || !self.removes_self(&entry.context) {
+            return true;
+        }
+        let mut stay = self.members.voters();
+        stay.retain(|id| *id != self.id.0);
+        self.is_leader() && stay.iter().filter(|id| knows(id)).count() > stay.len() / 2
+    }
+}

@@ -1,0 +1,91 @@
+//! Linearizable reads in a cluster of several members.
+
+use super::*;
+
+#[test]
+fn sender_and_leader_can_be_a_quorum() {
+    let disk = MemoryDisk::default();
+    let mut leader = leader_of(&disk, 3);
+    leader.receive(read_request(3, 2)).expect("accepted");
+    let (sent, heartbeats) = sent(&mut leader);
+    let [answer] = sent.as_slice() else { panic!("not one response: {sent:?}") };
+    assert_eq!((answer.get_msg_type(), answer.to), (MessageType::MsgReadIndexResp, 3));
+    assert_eq!((answer.index, answer.term, heartbeats), (2, 2, 0));
+    assert_eq!(answer.entries[0].data, [7; 24].as_slice());
+}
+
+/// The request may come from a member that followed another leader.
+#[test]
+fn a_request_from_another_term_needs_a_round() {
+    let disk = MemoryDisk::default();
+    let mut leader = leader_of(&disk, 3);
+    for term in [0, 1, 3] {
+        leader.receive(read_request(3, term)).expect("accepted");
+    }
+    leader.start_queued();
+    assert_eq!(sent(&mut leader), (Vec::new(), 1));
+}
+
+/// A leader's round first asks only as many voters as it needs. It asks the others when these do not respond.
+#[test]
+fn the_most_recently_active_voters_are_asked_first() {
+    for (voters, few) in [(3, vec![2]), (5, vec![2, 5])] {
+        let disk = MemoryDisk::default();
+        let mut leader = leader_of(&disk, voters);
+        leader.receive(read_request(3, 1)).expect("accepted");
+        for from in [5, 2] {
+            let mut response = message(MessageType::MsgHeartbeatResponse);
+            response.from = from;
+            leader.receive(response).expect("accepted");
+        }
+        leader.start_queued();
+        assert!(leader.partial_round().is_some());
+        let asked = |leader: &mut Node| {
+            let mut asked: Vec<_> = run(leader).iter().map(|heartbeat| heartbeat.to).collect();
+            asked.sort_unstable();
+            asked
+        };
+        assert_eq!(asked(&mut leader), few);
+        leader.ask_all();
+        assert_eq!(leader.partial_round(), None);
+        assert_eq!(asked(&mut leader), Vec::from_iter(2..=voters));
+    }
+}
+
+#[test]
+fn a_round_of_the_leader_answers_all_earlier_requests() {
+    let disk = MemoryDisk::default();
+    let mut leader = leader_of(&disk, 5);
+    leader.receive(read_request(3, 2)).expect("accepted");
+    leader.receive(read_request(4, 2)).expect("accepted");
+    leader.start_queued();
+    let context = leader.raw.raft.msgs.last().map(|heartbeat| heartbeat.context.clone());
+    assert_eq!(sent(&mut leader), (Vec::new(), 2));
+    leader.receive(read_request(5, 2)).expect("accepted");
+    for from in [3, 4] {
+        let mut answer = message(MessageType::MsgHeartbeatResponse);
+        (answer.from, answer.context) = (from, context.clone().expect("a heartbeat"));
+        leader.receive(answer).expect("accepted");
+    }
+    let (sent, _) = sent(&mut leader);
+    let answered: Vec<_> = sent.iter().map(|answer| (answer.get_msg_type(), answer.to)).collect();
+    assert_eq!(answered, [3, 4].map(|to| (MessageType::MsgReadIndexResp, to)));
+}
+
+#[test]
+fn a_read_request_has_its_term() {
+    let disk = MemoryDisk::default();
+    let mut follower = node_of(&disk, Membership::new(voters(3)), WalOptions::default());
+    follower.receive(message(MessageType::MsgHeartbeat)).expect("accepted");
+    run(&mut follower);
+    let (reply, _answer) = tokio::sync::oneshot::channel();
+    follower.read(crate::pipeline::consensus::ReadReply {
+        reply,
+        reply_queue: crate::base::reply_queue::ReplyQueue::current(),
+    });
+    follower.start_queued();
+    let (sent, _) = sent(&mut follower);
+    let [request] = sent.as_slice() else { panic!("not one request: {sent:?}") };
+    assert_eq!((request.get_msg_type(), request.to), (MessageType::MsgReadIndex, 2));
+    assert_eq!((request.log_term, request.term), (2, 0));
+}

@@ -1,0 +1,177 @@
+//! Callers whose commands are proposed but not committed. Owns the sequence numbers that connect an entry with its
+//! callers.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, Bytes};
+use prost::encoding::decode_varint;
+
+use super::ConsensusError;
+use super::proposal::Replies;
+use crate::base::ids::{LogPosition, MemberId};
+
+/// The waiting callers. See the module.
+#[derive(Debug)]
+pub(super) struct PendingProposals {
+    member: MemberId,
+    next_sequence: u64,
+    /// Entries that this member appended as the leader, by index. If another entry is committed at that index, this one
+    /// was lost.
+    appended: BTreeMap<u64, Appended>,
+    /// Entries that were forwarded to a leader, by sequence number.
+    forwarded: BTreeMap<u64, Forwarded>,
+}
+
+#[derive(Debug)]
+struct Appended {
+    term: u64,
+    sequence: u64,
+    replies: Replies,
+}
+
+#[derive(Debug)]
+struct Forwarded {
+    term: u64,
+    replies: Replies,
+}
+
+impl PendingProposals {
+    /// `first_sequence` is unique for this start of the member. So an entry of an earlier start matches no caller.
+    pub fn new(member: MemberId, first_sequence: u64) -> Self {
+        Self { member, next_sequence: first_sequence, appended: BTreeMap::new(), forwarded: BTreeMap::new() }
+    }
+
+    /// The sequence number for the next entry.
+    pub fn next_sequence(&mut self) -> u64 {
+        let sequence = self.next_sequence;
+        self.next_sequence = sequence.wrapping_add(1);
+        sequence
+    }
+
+    pub fn appended(&mut self, index: u64, term: u64, sequence: u64, replies: Replies) {
+        self.appended.insert(index, Appended { term, sequence, replies });
+    }
+
+    pub fn forwarded(&mut self, term: u64, sequence: u64, replies: Replies) {
+        self.forwarded.insert(sequence, Forwarded { term, replies });
+    }
+
+    /// Returns the callers of a committed entry. Callers whose entries are lost get an error.
+    pub fn committed(&mut self, at: LogPosition, data: &Bytes) -> Replies {
+        let sequence = sequence_of(self.member, data);
+        let mut found = sequence.and_then(|sequence| self.forwarded.remove(&sequence)).map(|it| it.replies);
+        while let Some(first) = self.appended.first_entry()
+            && *first.key() <= at.index.0
+        {
+            let (index, appended) = first.remove_entry();
+            if index == at.index.0 && appended.term == at.term.0 && Some(appended.sequence) == sequence {
+                found = Some(appended.replies);
+            } else {
+                appended.replies.fail(&ConsensusError::LeaderChanged);
+            }
+        }
+        // An entry of a newer term is committed. Entries forwarded in older terms, if not committed by now, are lost.
+        while let Some(first) = self.forwarded.first_entry()
+            && first.get().term < at.term.0
+        {
+            first.remove().replies.fail(&ConsensusError::LeaderChanged);
+        }
+        found.unwrap_or_default()
+    }
+
+    pub fn fail_all(&mut self, error: &ConsensusError) {
+        for (_, appended) in std::mem::take(&mut self.appended) {
+            appended.replies.fail(error);
+        }
+        for (_, forwarded) in std::mem::take(&mut self.forwarded) {
+            forwarded.replies.fail(error);
+        }
+    }
+
+    /// Forgets forwarded entries whose callers are all gone.
+    pub fn forget_closed(&mut self) {
+        self.forwarded.retain(|_, forwarded| !forwarded.replies.are_closed());
+    }
+}
+
+/// The sequence number that `member` gave to an entry. `None` for an entry of another proposer. An encoded batch begins
+/// with the proposer and the number.
+fn sequence_of(member: MemberId, data: &Bytes) -> Option<u64> {
+    let mut rest = data.as_ref();
+    let mut field = |number: u8| {
+        if !rest.has_remaining() || rest.get_u8() != number << 3 {
+            return None;
+        }
+        decode_varint(&mut rest).ok()
+    };
+    let (proposer, sequence) = (field(1)?, field(2)?);
+    (proposer == member.0).then_some(sequence)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::super::proposal::{Proposal, ProposalBatch};
+    use super::*;
+    use crate::base::ids::{LogIndex, Term};
+    use crate::base::reply_queue::{Outbox, ReplyQueue};
+    use crate::state::command::CommandResult;
+    use crate::state::command::Outcome;
+
+    type Answer = oneshot::Receiver<Result<Outcome, ConsensusError>>;
+
+    fn entry(pending: &mut PendingProposals) -> (u64, Bytes, Replies, Answer) {
+        let (reply, answer) = oneshot::channel();
+        let mut batch = ProposalBatch::default();
+        let command = Bytes::new();
+        batch.push(Proposal { command, allowed_when_full: false, reply, reply_queue: ReplyQueue::current() });
+        let sequence = pending.next_sequence();
+        let (data, replies) = batch.finish(MemberId(5), sequence);
+        (sequence, data, replies, answer)
+    }
+
+    fn at(index: u64, term: u64) -> LogPosition {
+        LogPosition { index: LogIndex(index), term: Term(term) }
+    }
+
+    fn done() -> Vec<CommandResult> {
+        vec![Ok(Outcome::LeaseCheckpoint)]
+    }
+
+    #[test]
+    fn local_and_forwarded_proposals_are_answered() {
+        let mut pending = PendingProposals::new(MemberId(5), 300);
+        let (sequence, here, replies, mut appended) = entry(&mut pending);
+        pending.appended(7, 2, sequence, replies);
+        let (sequence, there, replies, mut forwarded) = entry(&mut pending);
+        pending.forwarded(2, sequence, replies);
+        pending.committed(at(7, 2), &here).answer(done(), &mut Outbox::default());
+        pending.committed(at(8, 2), &there).answer(done(), &mut Outbox::default());
+        assert_eq!(appended.try_recv(), Ok(Ok(Outcome::LeaseCheckpoint)));
+        assert_eq!(forwarded.try_recv(), Ok(Ok(Outcome::LeaseCheckpoint)));
+    }
+
+    #[test]
+    fn proposals_lost_by_a_leader_change_fail() {
+        let mut pending = PendingProposals::new(MemberId(5), 300);
+        let (sequence, _, replies, mut appended) = entry(&mut pending);
+        pending.appended(7, 2, sequence, replies);
+        let (sequence, _, replies, mut forwarded) = entry(&mut pending);
+        pending.forwarded(2, sequence, replies);
+        pending.committed(at(6, 2), &Bytes::new());
+        assert!(appended.try_recv().is_err() && forwarded.try_recv().is_err());
+        pending.committed(at(7, 3), &Bytes::new());
+        assert_eq!(appended.try_recv(), Ok(Err(ConsensusError::LeaderChanged)));
+        assert_eq!(forwarded.try_recv(), Ok(Err(ConsensusError::LeaderChanged)));
+    }
+
+    #[test]
+    fn a_proposal_replaced_by_an_empty_entry_fails() {
+        let mut pending = PendingProposals::new(MemberId(5), 300);
+        let (sequence, _, replies, mut appended) = entry(&mut pending);
+        pending.appended(7, 2, sequence, replies);
+        pending.committed(at(7, 2), &Bytes::new());
+        assert_eq!(appended.try_recv(), Ok(Err(ConsensusError::LeaderChanged)));
+    }
+}

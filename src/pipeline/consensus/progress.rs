@@ -1,0 +1,247 @@
+//! The progress that the stages publish for each other and for the status. Owns these numbers, and the readers that
+//! wait for an entry to be applied.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::Status;
+use super::connections::Connections;
+use super::read_index::GrantedReads;
+use super::stall_detector::StallDetector;
+use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
+use crate::base::reply_queue::Outbox;
+
+/// Numbers that the loop, apply and the store publish for each other and for the status. Each has one writer, except
+/// for the counters of callers.
+#[derive(Debug, Default)]
+pub struct Progress {
+    pub(super) term: AtomicU64,
+    pub(super) leader: AtomicU64,
+    pub(super) is_leader: AtomicBool,
+    pub(super) is_learner: AtomicBool,
+    pub(super) committed_index: AtomicU64,
+    pub(super) committed_term: AtomicU64,
+    applied_index: AtomicU64,
+    applied_term: AtomicU64,
+    flushed_index: AtomicU64,
+    disk_full: AtomicBool,
+    log_full: AtomicBool,
+    /// This member is the leader and the only voter, and it has applied everything that was acknowledged. So a
+    /// linearizable read needs no ReadIndex round.
+    reads_need_no_round: AtomicBool,
+    /// Proposals that wait for their outcome.
+    pub(super) pending: CachePadded<AtomicU64>,
+    pub(super) failed: AtomicU64,
+    pub(super) failed_reads: AtomicU64,
+    pub(super) slow_reads: AtomicU64,
+    pub(super) leader_changes: AtomicU64,
+    pub(super) log_bytes: AtomicU64,
+    /// Heartbeats that were late or not sent.
+    failed_heartbeats: AtomicU64,
+    /// Bytes of proposals that wait for the loop.
+    pub(super) queued_proposals: CachePadded<QueuedBytes>,
+    /// Bytes of peers' messages that wait for the loop.
+    pub(super) queued_messages: QueuedBytes,
+    pub connections: Connections,
+    pub stall_detector: StallDetector,
+    /// When this member learned of the present leader.
+    leader_since: Mutex<Option<Instant>>,
+    /// Readers that wait for an entry to be applied. Behind a lock, because consensus adds them and apply takes them.
+    granted: Mutex<Vec<GrantedReads>>,
+}
+
+/// A value on its own cache lines. All callers write it, and each write invalidates the whole line for the other cores.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(super) struct CachePadded<T>(pub T);
+
+/// The bytes that wait in a queue.
+#[derive(Debug, Default)]
+pub(super) struct QueuedBytes(AtomicUsize);
+
+impl QueuedBytes {
+    /// Adds `bytes`, and returns `false` if the queue would then exceed `at_most`. An empty queue accepts any size.
+    pub fn add(&self, bytes: usize, at_most: usize) -> bool {
+        let waiting = self.0.fetch_add(bytes, Ordering::Relaxed);
+        let has_room = waiting == 0 || waiting + bytes <= at_most;
+        if !has_room {
+            self.remove(bytes);
+        }
+        has_room
+    }
+
+    pub fn remove(&self, bytes: usize) {
+        self.0.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
+
+impl Progress {
+    /// Called by apply: everything through `position` is visible.
+    pub fn set_applied(&self, position: LogPosition) {
+        self.applied_term.store(position.term.0, Ordering::Release);
+        self.applied_index.store(position.index.0, Ordering::Release);
+    }
+
+    /// Called by consensus: readers that may read when an entry is applied. If it already is, they get their reply at
+    /// once.
+    pub(super) fn grant(&self, granted: GrantedReads, outbox: &mut Outbox) {
+        let mut waiting = self.granted.lock();
+        if granted.index > self.applied().index {
+            waiting.push(granted);
+            return;
+        }
+        drop(waiting);
+        answer(granted, outbox);
+    }
+
+    /// Called by apply after `set_applied`: replies to the readers that waited for it.
+    pub fn answer_granted(&self, outbox: &mut Outbox) {
+        let mut waiting = self.granted.lock();
+        if waiting.is_empty() {
+            return;
+        }
+        let applied = self.applied().index;
+        let ready: Vec<_> = waiting.extract_if(.., |granted| granted.index <= applied).collect();
+        drop(waiting);
+        ready.into_iter().for_each(|granted| answer(granted, outbox));
+    }
+
+    /// Called by consensus: the present leader, or 0.
+    pub(super) fn set_leader(&self, leader: MemberId) {
+        let before = self.leader.swap(leader.0, Ordering::AcqRel);
+        if before == leader.0 {
+            return;
+        }
+        *self.leader_since.lock() = (leader != MemberId(0)).then(Instant::now);
+        if leader == MemberId(0) {
+            tracing::warn!(before = %format!("{before:x}"), "no leader");
+        } else {
+            tracing::info!(leader = %format!("{:x}", leader.0), "elected leader");
+            self.leader_changes.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether raft knows a leader. Unlike `status`, it ignores stalls of the loop.
+    pub(super) fn has_leader(&self) -> bool {
+        self.leader.load(Ordering::Acquire) != 0
+    }
+
+    /// Whether the present leader was elected within `before` after `start`. A request that began at `start` may have
+    /// been lost with the previous leader.
+    pub(super) fn elected_leader_within(&self, start: Instant, before: Duration) -> bool {
+        self.leader_since.lock().is_some_and(|elected| start < elected && start + before > elected)
+    }
+
+    pub fn applied(&self) -> LogPosition {
+        let index = LogIndex(self.applied_index.load(Ordering::Acquire));
+        LogPosition { index, term: Term(self.applied_term.load(Ordering::Acquire)) }
+    }
+
+    /// Called by the store: it holds everything through `index` durably, so the log may be cut there.
+    pub fn set_flushed(&self, index: LogIndex) {
+        self.flushed_index.store(index.0, Ordering::Release);
+    }
+
+    pub fn flushed(&self) -> LogIndex {
+        LogIndex(self.flushed_index.load(Ordering::Acquire))
+    }
+
+    /// Called by the store: its disk is full, so the log must not take more.
+    pub fn set_disk_full(&self, full: bool) {
+        self.disk_full.store(full, Ordering::Release);
+    }
+
+    pub fn disk_full(&self) -> bool {
+        self.disk_full.load(Ordering::Acquire)
+    }
+
+    /// Called by consensus: the log has recently refused entries for lack of space.
+    pub(super) fn set_log_full(&self, full: bool) {
+        if self.log_full.load(Ordering::Relaxed) == full {
+            return;
+        }
+        self.log_full.store(full, Ordering::Release);
+        if full {
+            tracing::error!("the disk of the log is full: entries that need a new segment are refused");
+        } else {
+            tracing::info!("the disk of the log has space again");
+        }
+    }
+
+    /// Whether this member refuses writes because the disk of the store or of the log is full.
+    pub fn is_out_of_space(&self) -> bool {
+        self.disk_full() || self.log_full.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_reads_need_no_round(&self, none: bool) {
+        self.reads_need_no_round.store(none, Ordering::Release);
+    }
+
+    pub(super) fn reads_need_no_round(&self) -> bool {
+        self.reads_need_no_round.load(Ordering::Acquire)
+    }
+
+    /// Proposals that wait for their outcome.
+    pub fn pending_proposals(&self) -> u64 {
+        self.pending.0.load(Ordering::Relaxed)
+    }
+
+    /// Proposals that failed without an outcome.
+    pub fn failed_proposals(&self) -> u64 {
+        self.failed.load(Ordering::Relaxed)
+    }
+
+    /// Linearizable reads whose barrier failed.
+    pub fn failed_reads(&self) -> u64 {
+        self.failed_reads.load(Ordering::Relaxed)
+    }
+
+    /// Linearizable reads whose barrier took long.
+    pub fn slow_reads(&self) -> u64 {
+        self.slow_reads.load(Ordering::Relaxed)
+    }
+
+    /// Leaders seen since the start.
+    pub fn leader_changes(&self) -> u64 {
+        self.leader_changes.load(Ordering::Relaxed)
+    }
+
+    /// Heartbeats that were late or not sent.
+    pub fn failed_heartbeats(&self) -> u64 {
+        self.failed_heartbeats.load(Ordering::Relaxed)
+    }
+
+    pub fn heartbeats_failed(&self, count: u64) {
+        self.failed_heartbeats.fetch_add(count, Ordering::Relaxed);
+    }
+
+    /// Bytes written to the raft log since the start.
+    pub fn log_bytes(&self) -> u64 {
+        self.log_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The status. While the loop stalls, it reports no leader, because the others have probably elected a new one.
+    pub fn status(&self) -> Status {
+        let stalls = self.stall_detector.stalled_for().is_some();
+        let leader = if stalls { 0 } else { self.leader.load(Ordering::Acquire) };
+        Status {
+            term: Term(self.term.load(Ordering::Acquire)),
+            leader: MemberId(leader),
+            is_leader: !stalls && self.is_leader.load(Ordering::Acquire),
+            is_learner: self.is_learner.load(Ordering::Acquire),
+            committed: LogPosition {
+                index: LogIndex(self.committed_index.load(Ordering::Acquire)),
+                term: Term(self.committed_term.load(Ordering::Acquire)),
+            },
+            applied: self.applied(),
+        }
+    }
+}
+
+fn answer(granted: GrantedReads, outbox: &mut Outbox) {
+    for reader in granted.readers {
+        reader.answer(Ok(()), outbox);
+    }
+}

@@ -1,0 +1,156 @@
+//! Proposals, the batches that they form, and the replies to their callers. Owns the encoding of a batch. The data of
+//! an entry is a `command::Batch`, made of commands that are already encoded.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::encoding::{WireType, encode_key, encode_varint};
+use tokio::sync::oneshot;
+
+use super::ConsensusError;
+use crate::base::ids::MemberId;
+use crate::base::reply_queue::{Outbox, ReplyQueue};
+use crate::state::command::{CommandResult, Outcome};
+
+/// An entry with this many bytes of commands is full, and the next one begins.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+
+/// The most bytes of an entry's data in addition to its commands.
+const ENTRY_BYTES: usize = 24;
+
+/// A command that waits for the log.
+#[derive(Debug)]
+pub struct Proposal {
+    /// The encoded `command::Command`.
+    pub command: Bytes,
+    /// See `command::allowed_when_full`.
+    pub allowed_when_full: bool,
+    pub reply: oneshot::Sender<Result<Outcome, ConsensusError>>,
+    /// The way to the thread on which the caller waits.
+    pub reply_queue: ReplyQueue,
+}
+
+impl Proposal {
+    pub(super) fn fail(self, error: &ConsensusError) {
+        drop(self.reply.send(Err(error.clone())));
+    }
+}
+
+/// The callers of one entry's commands, in the order of the commands.
+#[derive(Debug, Default)]
+pub struct Replies(Vec<(oneshot::Sender<Result<Outcome, ConsensusError>>, ReplyQueue)>);
+
+impl Replies {
+    /// Puts the replies to all callers into the outbox. Replies to callers that are gone have no effect.
+    pub fn answer(self, outcomes: Vec<CommandResult>, outbox: &mut Outbox) {
+        for ((reply, reply_queue), outcome) in self.0.into_iter().zip(outcomes) {
+            outbox.push(&reply_queue, move || drop(reply.send(outcome.map_err(ConsensusError::Rejected))));
+        }
+    }
+
+    /// Whether no caller waits any longer.
+    pub(crate) fn are_closed(&self) -> bool {
+        self.0.iter().all(|(reply, _)| reply.is_closed())
+    }
+
+    pub fn fail(self, error: &ConsensusError) {
+        for (reply, _) in self.0 {
+            drop(reply.send(Err(error.clone())));
+        }
+    }
+}
+
+/// The proposals for one entry.
+#[derive(Debug, Default)]
+pub(super) struct ProposalBatch {
+    proposals: Vec<Proposal>,
+    bytes: usize,
+}
+
+impl ProposalBatch {
+    pub fn is_empty(&self) -> bool {
+        self.proposals.is_empty()
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.bytes >= MAX_BATCH_BYTES
+    }
+
+    /// The most bytes that the entry's data can have.
+    pub fn bytes(&self) -> usize {
+        self.bytes + ENTRY_BYTES
+    }
+
+    pub fn push(&mut self, proposal: Proposal) {
+        self.bytes += proposal.command.len() + 8;
+        self.proposals.push(proposal);
+    }
+
+    /// Whether a proposal may join this entry. A leader with a full disk refuses whole entries, so commands that free
+    /// space get entries of their own.
+    pub fn may_join(&self, proposal: &Proposal) -> bool {
+        self.proposals.first().is_none_or(|first| first.allowed_when_full == proposal.allowed_when_full)
+    }
+
+    /// Keeps the proposals that free space, and fails the others.
+    pub fn keep_allowed_when_full(self, error: &ConsensusError) -> Self {
+        let (kept, others): (Vec<_>, Vec<_>) =
+            self.proposals.into_iter().partition(|proposal| proposal.allowed_when_full);
+        others.into_iter().for_each(|proposal| proposal.fail(error));
+        let mut batch = Self::default();
+        kept.into_iter().for_each(|proposal| batch.push(proposal));
+        batch
+    }
+
+    pub fn fail(self, error: &ConsensusError) {
+        self.proposals.into_iter().for_each(|proposal| proposal.fail(error));
+    }
+
+    /// Returns the data of the entry, and the replies to its callers.
+    pub fn finish(self, proposer: MemberId, sequence: u64) -> (Bytes, Replies) {
+        let mut data = BytesMut::with_capacity(self.bytes());
+        encode_key(1, WireType::Varint, &mut data);
+        encode_varint(proposer.0, &mut data);
+        encode_key(2, WireType::Varint, &mut data);
+        encode_varint(sequence, &mut data);
+        let mut replies = Replies::default();
+        for proposal in self.proposals {
+            encode_key(3, WireType::LengthDelimited, &mut data);
+            encode_varint(proposal.command.len() as u64, &mut data);
+            data.put(proposal.command);
+            replies.0.push((proposal.reply, proposal.reply_queue));
+        }
+        (data.freeze(), replies)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::state::command::{self, Command, Kind};
+    use crate::wire::etcdserverpb::PutRequest;
+
+    #[test]
+    fn a_batch_of_encoded_commands_is_a_valid_message() {
+        let commands: Vec<Command> = [b"a".as_slice(), b"", b"ccc"]
+            .iter()
+            .map(|key| {
+                Kind::Put(PutRequest { key: Bytes::copy_from_slice(key), ..PutRequest::default() }).into()
+            })
+            .collect();
+        let mut batch = ProposalBatch::default();
+        for command in &commands {
+            let (reply, _) = oneshot::channel();
+            let command = command.encode_to_vec().into();
+            batch.push(Proposal {
+                command,
+                allowed_when_full: false,
+                reply,
+                reply_queue: ReplyQueue::current(),
+            });
+        }
+        let (data, _) = batch.finish(MemberId(u64::MAX), 300);
+        let batch = command::decode(1, &data).expect("valid batch");
+        assert_eq!(batch, command::Batch { proposer: u64::MAX, sequence: 300, commands });
+    }
+}

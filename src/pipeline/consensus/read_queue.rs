@@ -1,0 +1,122 @@
+//! The queue of readers that wait for the loop.
+//!
+//! A running ReadIndex round cannot serve readers that arrive later. The loop checks this queue after each round. So
+//! the loop is woken only while no round is running, and only for the first reader.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::ConsensusError;
+use super::event_loop::MAX_QUEUED_REQUESTS;
+use super::read_index::ReadReply;
+
+/// The sending end. Cheap to clone. It has a lock, because readers come from every front thread.
+#[derive(Clone)]
+pub(super) struct ReadQueueSender(Arc<Mutex<WaitingReaders>>);
+
+/// The receiving end, for the loop.
+pub(super) struct ReadQueue(Arc<Mutex<WaitingReaders>>);
+
+struct WaitingReaders {
+    readers: Vec<ReadReply>,
+    /// The loop must be woken for the next reader.
+    must_wake_loop: bool,
+    is_closed: bool,
+}
+
+pub(super) fn read_queue() -> (ReadQueueSender, ReadQueue) {
+    let state = WaitingReaders { readers: Vec::new(), must_wake_loop: true, is_closed: false };
+    let shared = Arc::new(Mutex::new(state));
+    (ReadQueueSender(shared.clone()), ReadQueue(shared))
+}
+
+impl ReadQueueSender {
+    /// Adds a reader. Returns whether the caller must wake the loop.
+    ///
+    /// # Errors
+    /// `TooManyRequests`, `Stopped`.
+    pub fn push(&self, reader: ReadReply) -> Result<bool, ConsensusError> {
+        let mut state = self.0.lock();
+        if state.is_closed {
+            return Err(ConsensusError::Stopped);
+        }
+        if state.readers.len() >= MAX_QUEUED_REQUESTS {
+            return Err(ConsensusError::TooManyRequests);
+        }
+        state.readers.push(reader);
+        Ok(std::mem::take(&mut state.must_wake_loop))
+    }
+}
+
+impl ReadQueue {
+    /// Takes all readers. If there are none, the next reader must wake the loop. Otherwise the loop checks the queue
+    /// again by itself.
+    pub fn drain(&self) -> Vec<ReadReply> {
+        let mut state = self.0.lock();
+        state.must_wake_loop = state.readers.is_empty();
+        std::mem::take(&mut state.readers)
+    }
+
+    /// Leaves the readers in the queue. New ones need not wake the loop, because it checks the queue after the running
+    /// round.
+    pub fn disable_wakeup(&self) {
+        self.0.lock().must_wake_loop = false;
+    }
+}
+
+impl Drop for ReadQueue {
+    /// The loop has ended. The waiting readers get an error, because their channels close.
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.is_closed = true;
+        let left = std::mem::take(&mut state.readers);
+        drop(state);
+        drop(left);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::base::reply_queue::ReplyQueue;
+
+    fn reader() -> (ReadReply, oneshot::Receiver<Result<(), ConsensusError>>) {
+        let (reply, answer) = oneshot::channel();
+        (ReadReply { reply, reply_queue: ReplyQueue::current() }, answer)
+    }
+
+    #[test]
+    fn the_loop_is_woken_only_when_needed() {
+        let (read_sender, read_queue) = read_queue();
+        assert_eq!([read_sender.push(reader().0), read_sender.push(reader().0)], [Ok(true), Ok(false)]);
+        assert_eq!(read_queue.drain().len(), 2);
+        // After it took readers, the loop checks the queue once more.
+        assert_eq!(read_queue.drain().len(), 0);
+        assert_eq!(read_sender.push(reader().0), Ok(true));
+        read_queue.disable_wakeup();
+        assert_eq!(read_sender.push(reader().0), Ok(false));
+        assert_eq!(read_queue.drain().len(), 2);
+        read_queue.disable_wakeup();
+        assert_eq!(read_sender.push(reader().0), Ok(false));
+    }
+
+    #[test]
+    fn a_full_or_closed_queue_refuses_readers() {
+        let (read_sender, read_queue) = read_queue();
+        let mut answers: Vec<_> = (0..MAX_QUEUED_REQUESTS)
+            .map(|_| {
+                let (reader, answer) = reader();
+                read_sender.push(reader).expect("there is room");
+                answer
+            })
+            .collect();
+        assert_eq!(read_sender.push(reader().0), Err(ConsensusError::TooManyRequests));
+        drop(read_queue);
+        let closed = oneshot::error::TryRecvError::Closed;
+        assert!(answers.iter_mut().all(|answer| answer.try_recv() == Err(closed.clone())));
+        assert_eq!(read_sender.push(reader().0), Err(ConsensusError::Stopped));
+    }
+}

@@ -1,0 +1,194 @@
+//! Recovery of a log while raft is not running. It tells which snapshot can replace a lost store, and continues the log
+//! after that snapshot.
+//! Owns no state. Every change is one record of the log.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::log::{BEGINNING, check_fit};
+use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
+use crate::state::command::{self, Batch, Kind, MemberChange};
+use crate::state::members::Membership;
+use crate::storage::Error;
+use crate::storage::wal::{HardState, Wal, WalContent, WalEntry};
+use crate::wire::log::member_change::Kind as Change;
+
+/// The kind of an entry that changes members.
+pub(super) const CHANGE: u8 = 2;
+
+/// The snapshot that a log needs before its first entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NeededSnapshot {
+    /// The snapshot must contain this entry. The log has the entries after it.
+    pub at_least: LogIndex,
+    /// The log does not tell which entries it had. So the snapshot must contain everything that was ever acknowledged.
+    pub confirmed: bool,
+}
+
+/// Returns the snapshot that a log needs. `None` for the log of a member that has never had an entry.
+pub fn needed_snapshot(content: &WalContent) -> Option<NeededSnapshot> {
+    let exactly = |at_least| Some(NeededSnapshot { at_least, confirmed: false });
+    if let Some(first) = content.entries.first() {
+        return exactly(LogIndex(first.index - 1));
+    }
+    if let Some(after) = content.begins_after {
+        return exactly(after.index);
+    }
+    let commit = LogIndex(content.hard_state.commit);
+    (commit > BEGINNING.index).then_some(NeededSnapshot { at_least: commit, confirmed: true })
+}
+
+/// Continues the log after a snapshot of `position`. The log's later entries stay, because this member has acknowledged
+/// them. If the log ends earlier, or has another uncommitted entry at `position`, it begins anew after the snapshot.
+/// Then `decide` is called before the write, which is durable when the function returns.
+///
+/// # Errors
+/// `Damaged` when the snapshot contradicts an entry that this member knows to be committed. Faults of the disk.
+pub fn restart_after(
+    wal: &mut Wal,
+    content: &mut WalContent,
+    position: LogPosition,
+    decide: impl FnOnce(),
+) -> Result<(), Error> {
+    let known = term_of(content, position.index);
+    let is_before_first = content.entries.first().is_some_and(|first| first.index == position.index.0 + 1);
+    // The term of the entry before the first one may be unknown. But that entry was committed, so it matches.
+    if known == Some(position.term) || (known.is_none() && is_before_first) {
+        return Ok(());
+    }
+    if known.is_some() && position.index.0 <= content.hard_state.commit {
+        let detail = format!(
+            "its committed entry {} is not of term {}, unlike the one in the other member's snapshot",
+            position.index, position.term
+        );
+        return Err(Error::Damaged { place: "the raft log".to_owned(), detail });
+    }
+    let HardState { term, vote, .. } = content.hard_state;
+    // This member has not voted in a term that is new to it.
+    let vote = if position.term.0 > term { 0 } else { vote };
+    let hard_state = HardState { term: term.max(position.term.0), vote, commit: position.index.0 };
+    decide();
+    wal.begin_after(hard_state, position)?;
+    wal.flush()?;
+    content.hard_state = hard_state;
+    content.begins_after = Some(position);
+    content.entries.clear();
+    Ok(())
+}
+
+fn term_of(content: &WalContent, index: LogIndex) -> Option<Term> {
+    let Some(first) = content.entries.first().map(|first| first.index) else {
+        return content.begins_after.filter(|after| after.index == index).map(|after| after.term);
+    };
+    if index.0 + 1 == first {
+        return content.begins_after.filter(|after| after.index == index).map(|after| after.term);
+    }
+    let place = usize::try_from(index.0.checked_sub(first)?).ok()?;
+    content.entries.get(place).map(|entry| Term(entry.term))
+}
+
+/// Makes `own` the only member of its cluster. All entries in the log count as committed. Membership changes that
+/// remove the others are appended, in a new term that this member leads. They are one record, so a crash leaves all of
+/// them or none. Does nothing if `own` is already the only member.
+///
+/// # Errors
+/// `NotAMember` when `own` has no data or was removed. `Log` when log and store contradict each other, and for faults
+/// of the disk.
+pub fn force_new_cluster(
+    wal: &mut Wal,
+    content: &mut WalContent,
+    applied: LogPosition,
+    mut members: Membership,
+    own: MemberId,
+) -> Result<(), super::Error> {
+    check_fit(content, applied)?;
+    for change in changes_after(content, applied.index)? {
+        // As in consensus and apply, a refused change has no effect.
+        if let Err(rejection) = members.apply(&change) {
+            tracing::debug!(%rejection, "refused a membership change in the log");
+        }
+    }
+    let Some(member) = members.get(own) else {
+        return Err(super::Error::NotAMember(own));
+    };
+    let promotion = member.is_learner.then_some(Change::Promote(own.0));
+    let others = members.list().into_iter().filter(|member| member.id != own.0);
+    let changes: Vec<_> = promotion.into_iter().chain(others.map(|other| Change::Remove(other.id))).collect();
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let last = content.entries.last().map_or(applied.index.0, |last| last.index);
+    let newest = content.entries.last().map_or(0, |last| last.term);
+    let term = 1 + content.hard_state.term.max(applied.term.0).max(newest);
+    let entry = |(index, kind): (u64, Change)| WalEntry {
+        index,
+        term,
+        kind: CHANGE,
+        data: batch_of(own, MemberChange { kind: Some(kind), ..MemberChange::default() }),
+    };
+    let entries: Vec<_> = (last + 1..).zip(changes).map(entry).collect();
+    let commit = last + entries.len() as u64;
+    let hard_state = HardState { term, vote: own.0, commit };
+    tracing::warn!(dropped = entries.len(), term, "this member is now the only one of its cluster");
+    wal.append(Some(hard_state), &entries)?;
+    wal.flush()?;
+    content.hard_state = hard_state;
+    content.entries.extend(entries);
+    Ok(())
+}
+
+/// The members that committed entries after `applied` remove. `members` is the membership at `applied`. These members
+/// are gone, although the store still lists them.
+///
+/// # Errors
+/// `Damaged` for an entry that cannot be decoded.
+pub fn removed_after(
+    content: &WalContent,
+    applied: LogIndex,
+    members: &Membership,
+) -> Result<BTreeSet<MemberId>, Error> {
+    let mut after = members.clone();
+    for change in changes_between(content, applied, LogIndex(content.hard_state.commit))? {
+        if let Err(rejection) = after.apply(&change) {
+            tracing::debug!(%rejection, "refused a membership change in the log");
+        }
+    }
+    Ok(after.removed().filter(|id| !members.is_removed(*id)).collect())
+}
+
+fn batch_of(proposer: MemberId, change: MemberChange) -> Bytes {
+    let commands = vec![Kind::MemberChange(change).into()];
+    Batch { proposer: proposer.0, sequence: 0, commands }.encode_to_vec().into()
+}
+
+/// The membership changes in the log after `after`, in order.
+///
+/// # Errors
+/// `Damaged` for an entry that cannot be decoded.
+pub fn changes_after(content: &WalContent, after: LogIndex) -> Result<Vec<MemberChange>, Error> {
+    changes_between(content, after, LogIndex(u64::MAX))
+}
+
+fn changes_between(
+    content: &WalContent,
+    after: LogIndex,
+    through: LogIndex,
+) -> Result<Vec<MemberChange>, Error> {
+    let is_between = |entry: &&WalEntry| entry.index > after.0 && entry.index <= through.0;
+    let entries = content.entries.iter().filter(is_between).filter(|entry| entry.kind == CHANGE);
+    entries.map(change_of).collect()
+}
+
+fn change_of(entry: &WalEntry) -> Result<MemberChange, Error> {
+    let damaged = |detail: String| Error::Damaged { place: format!("log entry {}", entry.index), detail };
+    let batch = command::decode(entry.index, &entry.data).map_err(|error| damaged(error.to_string()))?;
+    match batch.commands.into_iter().next().and_then(|command| command.kind) {
+        Some(Kind::MemberChange(change)) => Ok(change),
+        _ => Err(damaged("it has no membership change".to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests;

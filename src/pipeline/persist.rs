@@ -1,0 +1,420 @@
+//! The stage after `apply`: it writes batches to the store and flushes them. Between batches, it runs compaction and
+//! defragmentation in slices. Only this stage writes to the store. It acknowledges nothing, because the log has
+//! already made the entries durable.
+
+mod mailbox;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use tokio::sync::{oneshot, watch};
+
+pub use mailbox::Mailbox;
+
+use crate::base::ids::{FullRevision, Revision};
+use crate::base::yielding;
+use crate::pipeline::consensus::Progress;
+use crate::state::mvcc::{self, Compaction, Reader, WriteBuffer};
+use crate::state::snapshot::StoreSwap;
+use crate::storage::{self, Store, StoreBatch};
+
+/// The size of a slice of a defragmentation, and the pause after it.
+struct Pace {
+    /// Bytes of rows that a slice copies.
+    bytes: u64,
+    /// The pause, as a multiple of the time that the slice took.
+    pause_factor: u32,
+}
+
+const PACE: Pace = Pace { bytes: 1 << 20, pause_factor: 1 };
+/// A slice takes 3 to 10 ms. With longer pauses, a defragmentation of 1 M keys exceeds etcdctl's timeout of 5 s on
+/// slow cores.
+const PACE_DURING_WRITES: Pace = Pace { bytes: 32 << 10, pause_factor: 2 };
+/// Clients count as writing for this time after a batch.
+const RECENT_WRITE_TIME: Duration = Duration::from_secs(1);
+/// The pause between two steps of the verification after a start. It is longer during writes, because both need the
+/// disk and the store's thread.
+const VERIFYING_PAUSE: Duration = Duration::from_millis(10);
+const VERIFYING_PAUSE_DURING_WRITES: Duration = Duration::from_millis(50);
+/// The interval at which a blocked compaction looks for its readers again.
+const READERS_PAUSE: Duration = Duration::from_millis(50);
+/// Cached data that is not read for this time is evicted, at the latest after twice the time.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// The pause between two steps of an eviction.
+const EVICTION_PAUSE: Duration = Duration::from_secs(1);
+/// A full disk counts as full until this much is free. The log frees and allocates segments of half this size.
+const FREE_BYTES_AFTER_FULL: u64 = 32 << 20;
+/// The pause before the next attempt on a full disk.
+const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
+
+/// Intervals and limits of this stage.
+#[derive(Clone, Copy, Debug)]
+pub struct PersistOptions {
+    /// Batches are merged for this time, unless they grow large.
+    pub batch_interval: Duration,
+    /// The same for small batches.
+    pub small_batch_interval: Duration,
+    /// Changes that one slice of a compaction examines, and the pause between slices.
+    pub compaction_batch: usize,
+    pub compaction_pause: Duration,
+}
+
+/// The metrics of this stage.
+#[derive(Clone)]
+pub struct PersistMetrics {
+    pub write_seconds: prometheus::Histogram,
+    /// Includes the write.
+    pub flush_seconds: prometheus::Histogram,
+    pub slice_milliseconds: prometheus::Histogram,
+    pub compaction_milliseconds: prometheus::Histogram,
+    pub compacted_keys: prometheus::IntCounter,
+    /// Unix time in seconds.
+    pub last_compaction: prometheus::IntGauge,
+    pub defragment_in_flight: prometheus::IntGauge,
+}
+
+/// An error that ends this stage. The process must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("store: {0}")]
+    Store(#[from] storage::Error),
+    #[error("compaction: {0}")]
+    Compaction(#[from] mvcc::Error),
+}
+
+/// The synchronous core of this stage. `run` drives it on the store's thread, and simulations call its steps
+/// directly.
+pub struct Persist {
+    store: Arc<dyn Store>,
+    reader: Reader,
+    write_buffer: WriteBuffer,
+    progress: Arc<Progress>,
+    /// The next data to verify, unless all data is verified.
+    unverified_from: Option<FullRevision>,
+    compaction: Option<Compaction>,
+    began_compaction: Instant,
+    removed_through: watch::Sender<Revision>,
+    defragmenting: Vec<oneshot::Sender<Result<(), String>>>,
+    /// The pause before the next slice of a defragmentation.
+    slice_pause: Duration,
+    last_write: Option<Instant>,
+    metrics: PersistMetrics,
+}
+
+/// The inputs of this stage.
+pub struct PersistParts {
+    pub store: Arc<dyn Store>,
+    pub reader: Reader,
+    pub write_buffer: WriteBuffer,
+    pub progress: Arc<Progress>,
+    pub metrics: PersistMetrics,
+}
+
+impl Persist {
+    /// With `compaction_is_open`, the stage resumes a compaction that a crash has interrupted.
+    pub fn new(parts: PersistParts, compaction_is_open: bool) -> (Self, watch::Receiver<Revision>) {
+        let PersistParts { store, reader, write_buffer, progress, metrics } = parts;
+        let compaction = compaction_is_open.then(|| Compaction::begin(&reader));
+        let removed = if compaction_is_open { Revision(-1) } else { reader.compacted() };
+        let (removed_through, removed) = watch::channel(removed);
+        progress.set_flushed(store.applied().index);
+        let this = Self {
+            store,
+            reader,
+            write_buffer,
+            progress,
+            unverified_from: Some(FullRevision::default()),
+            compaction,
+            began_compaction: Instant::now(),
+            removed_through,
+            defragmenting: Vec::new(),
+            slice_pause: Duration::ZERO,
+            last_write: None,
+            metrics,
+        };
+        (this, removed)
+    }
+
+    /// Writes and flushes one batch. After `Full`, the call can be repeated.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn write(&mut self, batch: &StoreBatch) -> Result<(), storage::Error> {
+        let timer = self.metrics.flush_seconds.start_timer();
+        let flushed = loop {
+            if batch.applied.index > self.store.applied().index {
+                let timer = self.metrics.write_seconds.start_timer();
+                self.store.write(batch)?;
+                timer.observe_duration();
+            }
+            // An earlier flush without space may have lost the batch.
+            let flushed = self.store.flush()?;
+            if flushed.index >= batch.applied.index {
+                break flushed;
+            }
+        };
+        // Only after the flush: without space, a flush can drop the batch from the store again.
+        if let Some(last) = batch.changes.last() {
+            self.write_buffer.remove_written(last.at);
+        }
+        timer.observe_duration();
+        self.progress.set_flushed(flushed.index);
+        Ok(())
+    }
+
+    /// Starts to remove the revisions that the compaction at `revision` dropped. The batch of that compaction is in
+    /// the store. If a newer compaction is already published, nothing is removed until its batch is written, too.
+    pub fn begin_compaction(&mut self, revision: Revision) {
+        if let Some(compaction) = Compaction::begin_at(&self.reader, &self.store, revision) {
+            self.compaction = Some(compaction);
+            self.began_compaction = Instant::now();
+        }
+    }
+
+    /// Switches to the store of a received snapshot, which every later start opens. A compaction of the old store
+    /// ends with it. A waiting defragmentation succeeds, because a new store has no space to free. After `Full`, the
+    /// call can be repeated.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn install(&mut self, store_swap: &StoreSwap) -> Result<(), storage::Error> {
+        let StoreSwap { write_buffer, position, compacted, staged_store, .. } = store_swap;
+        staged_store.activate()?;
+        (self.store, self.write_buffer, self.compaction) =
+            (staged_store.store.clone(), write_buffer.clone(), None);
+        // The data was just written.
+        self.unverified_from = None;
+        self.answer_defragment(&Ok(()));
+        if store_swap.compaction_is_open {
+            self.begin_compaction(*compacted);
+        } else {
+            self.removed_through.send_replace(*compacted);
+        }
+        self.progress.set_flushed(position.index);
+        tracing::info!(
+            index = position.index.0,
+            "the store of a received snapshot has replaced the old store"
+        );
+        Ok(())
+    }
+
+    pub fn is_compacting(&self) -> bool {
+        self.compaction.is_some()
+    }
+
+    /// Runs one slice of the current compaction.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn step_compaction(&mut self, limit: usize) -> Result<(), Error> {
+        let Some(compaction) = &mut self.compaction else {
+            return Ok(());
+        };
+        if compaction.waits() {
+            return Ok(());
+        }
+        let began = Instant::now();
+        let more = compaction.step(limit)?;
+        self.metrics.slice_milliseconds.observe(began.elapsed().as_secs_f64() * 1e3);
+        if more {
+            return Ok(());
+        }
+        let tables = compaction.finished()?;
+        let (revision, removed) = (compaction.revision(), compaction.removed());
+        self.store.write(&StoreBatch { applied: self.store.applied(), changes: Vec::new(), tables })?;
+        self.compaction = None;
+        let took = self.began_compaction.elapsed();
+        self.metrics.compaction_milliseconds.observe(took.as_secs_f64() * 1e3);
+        self.metrics.compacted_keys.inc_by(removed);
+        self.metrics.last_compaction.set(unix_seconds());
+        tracing::info!(%revision, removed, ?took, "finished compaction");
+        self.removed_through.send_replace(revision);
+        Ok(())
+    }
+
+    /// Runs one slice of a defragmentation, if a caller waits for one.
+    ///
+    /// # Errors
+    /// I/O errors, because it is unknown which database is active. Other errors go to the callers of Defragment.
+    fn step_defragment(&mut self) -> Result<(), storage::Error> {
+        self.slice_pause = Duration::ZERO;
+        if self.defragmenting.is_empty() {
+            return Ok(());
+        }
+        let pace = if self.has_recent_writes() { PACE_DURING_WRITES } else { PACE };
+        let began = Instant::now();
+        let done = match self.store.defragment(pace.bytes) {
+            Ok(true) => {
+                self.slice_pause = began.elapsed() * pace.pause_factor;
+                return Ok(());
+            }
+            Ok(false) => Ok(()),
+            Err(fault @ storage::Error::Io { .. }) => return Err(fault),
+            Err(error) => {
+                tracing::error!(%error, "defragmentation stopped");
+                Err(error.to_string())
+            }
+        };
+        self.answer_defragment(&done);
+        Ok(())
+    }
+
+    fn has_recent_writes(&self) -> bool {
+        self.last_write.is_some_and(|last| last.elapsed() < RECENT_WRITE_TIME)
+    }
+
+    /// Verifies a part of the data that the start did not read.
+    ///
+    /// # Errors
+    /// `Damaged`; I/O errors.
+    fn step_verifying(&mut self) -> Result<(), storage::Error> {
+        let Some(from) = self.unverified_from else {
+            return Ok(());
+        };
+        self.unverified_from = self.store.verify(from)?;
+        if self.unverified_from.is_none() {
+            tracing::info!("verified all data in the store");
+        }
+        Ok(())
+    }
+
+    fn answer_defragment(&mut self, done: &Result<(), String>) {
+        // Reset before the callers get the result.
+        self.metrics.defragment_in_flight.set(0);
+        for waiting in self.defragmenting.drain(..) {
+            // The caller may have gone away.
+            drop(waiting.send(done.clone()));
+        }
+    }
+
+    /// Runs until the mailbox is closed and empty.
+    ///
+    /// # Errors
+    /// I/O errors, except a full disk.
+    pub fn run(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
+        self.update_disk_full(0)?;
+        // The time of the next eviction of unread data.
+        let mut next_eviction = Instant::now() + EVICTION_INTERVAL;
+        loop {
+            mailbox.set_nearly_full(self.store.is_nearly_full());
+            let busy = self.is_compacting() || !self.defragmenting.is_empty();
+            let full_disk_pause = self.progress.disk_full().then_some(FULL_DISK_PAUSE);
+            let waits =
+                self.defragmenting.is_empty() && self.compaction.as_ref().is_some_and(Compaction::waits);
+            let slice_pause =
+                if waits { READERS_PAUSE } else { options.compaction_pause.max(self.slice_pause) };
+            let until_eviction = next_eviction.saturating_duration_since(Instant::now());
+            let verifying =
+                if self.has_recent_writes() { VERIFYING_PAUSE_DURING_WRITES } else { VERIFYING_PAUSE };
+            let verifies = self.unverified_from.map(|_| verifying);
+            let timeout =
+                busy.then_some(slice_pause).or(full_disk_pause).or(verifies).unwrap_or(until_eviction);
+            let Some(work) = mailbox.take(options, timeout) else {
+                return Ok(());
+            };
+            self.defragmenting.extend(work.defragment);
+            if let Some(store_swap) = work.install
+                && !self.retry_until_space(mailbox, options, |this| this.install(&store_swap))?
+            {
+                // The process stops before the received store is active. Later batches belong to that store, and the
+                // next start applies them to it.
+                return Ok(());
+            }
+            if let Some(batch) = work.batch {
+                self.last_write = Some(Instant::now());
+                self.update_disk_full(mailbox::bytes_of(&batch) as u64)?;
+                yielding::yield_cpu();
+                self.retry_until_space(mailbox, options, |this| this.write(&batch))?;
+            }
+            if self.progress.disk_full() {
+                self.update_disk_full(0)?;
+            }
+            if let Some(revision) = work.compact {
+                self.begin_compaction(revision);
+            }
+            if next_eviction <= Instant::now() {
+                let has_more = self.store.evict_unread();
+                next_eviction = Instant::now() + if has_more { EVICTION_PAUSE } else { EVICTION_INTERVAL };
+            }
+            self.run_background_slice(mailbox, options)?;
+        }
+    }
+
+    /// Runs one slice of the work between batches.
+    fn run_background_slice(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
+        match self.step_compaction(options.compaction_batch) {
+            Err(
+                Error::Store(storage::Error::Full { .. })
+                | Error::Compaction(mvcc::Error::Storage(storage::Error::Full { .. })),
+            ) => mailbox.pause(FULL_DISK_PAUSE),
+            stepped => stepped?,
+        }
+        self.metrics.defragment_in_flight.set(i64::from(!self.defragmenting.is_empty()));
+        self.step_defragment()?;
+        if !self.is_compacting() && self.defragmenting.is_empty() && !self.progress.disk_full() {
+            self.step_verifying()?;
+        }
+        Ok(())
+    }
+
+    /// Updates whether the disk counts as full: `bytes` more do not fit, not counting the reserve. It stays full
+    /// until `FREE_BYTES_AFTER_FULL` bytes are free.
+    fn update_disk_full(&mut self, bytes: u64) -> Result<(), Error> {
+        let was_full = self.progress.disk_full();
+        let bytes = if was_full { bytes.max(FREE_BYTES_AFTER_FULL) } else { bytes };
+        match (self.store.check_space(bytes), was_full) {
+            (Ok(()), true) => {
+                tracing::info!("there is space on the disk again");
+                self.progress.set_disk_full(false);
+            }
+            (Err(storage::Error::Full { path }), false) => {
+                self.progress.set_disk_full(true);
+                let needed_bytes = FREE_BYTES_AFTER_FULL;
+                tracing::error!(%path, needed_bytes, "the disk is full: only requests that free space are accepted");
+            }
+            (Ok(()), false) | (Err(storage::Error::Full { .. }), true) => {}
+            (Err(fault), _) => return Err(fault.into()),
+        }
+        Ok(())
+    }
+
+    /// Repeats a write until the disk has space. Meanwhile, the log keeps the entries, and accepts only new ones that
+    /// free space. Returns `false` if the process stops before that.
+    fn retry_until_space(
+        &mut self,
+        mailbox: &Mailbox,
+        options: &PersistOptions,
+        mut write: impl FnMut(&mut Self) -> Result<(), storage::Error>,
+    ) -> Result<bool, Error> {
+        loop {
+            match write(self) {
+                Ok(()) => return Ok(true),
+                Err(storage::Error::Full { path }) => {
+                    tracing::debug!(%path, "the store waits for disk space");
+                    self.progress.set_disk_full(true);
+                }
+                Err(fault) => return Err(fault.into()),
+            }
+            if mailbox.is_closed() {
+                return Ok(false);
+            }
+            if mailbox.has_store_swap() {
+                // The store of a received snapshot will replace this one. It already contains these changes.
+                return Ok(true);
+            }
+            // These requests may free space.
+            self.defragmenting.extend(mailbox.take_defragment());
+            if !self.defragmenting.is_empty() || self.is_compacting() {
+                self.run_background_slice(mailbox, options)?;
+            }
+            mailbox.pause(FULL_DISK_PAUSE);
+            // With new space, this first refills the reserve for accepted changes.
+            self.update_disk_full(0)?;
+        }
+    }
+}
+
+fn unix_seconds() -> i64 {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
+}

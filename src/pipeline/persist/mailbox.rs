@@ -1,0 +1,203 @@
+//! The queue from `apply` to the store. Batches merge while the store is busy. The queue is bounded by bytes: `apply`
+//! waits when the store is far behind.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::oneshot;
+
+use super::PersistOptions;
+use crate::base::ids::Revision;
+use crate::state::snapshot::StoreSwap;
+use crate::storage::StoreBatch;
+
+/// Size of the merged batch above which `apply` waits.
+const MAX_WAITING_BYTES: usize = 64 << 20;
+/// Size of the merged batch above which the store does not wait for the interval.
+const LARGE_BATCH_BYTES: usize = 8 << 20;
+/// Size of the merged batch up to which it waits longer. Each write costs as much as many small changes.
+const SMALL_BATCH_BYTES: usize = 1 << 20;
+/// Replaces `MAX_WAITING_BYTES` and `LARGE_BATCH_BYTES` when the disk is nearly full.
+const REDUCED_LIMIT_BYTES: usize = 512 << 10;
+
+pub(super) type DefragmentReply = oneshot::Sender<Result<(), String>>;
+
+/// See the module.
+#[derive(Default)]
+pub struct Mailbox {
+    waiting: Mutex<Queued>,
+    /// Signals new work, or that the mailbox was closed.
+    filled: Condvar,
+    /// Signals that the merged batch was taken.
+    emptied: Condvar,
+}
+
+#[derive(Default)]
+struct Queued {
+    /// Handled before the batch, which belongs to the new store.
+    install: Option<StoreSwap>,
+    batch: Option<StoreBatch>,
+    bytes: usize,
+    /// Arrival of the oldest waiting batch.
+    since: Option<Instant>,
+    compact: Option<Revision>,
+    defragment: Vec<DefragmentReply>,
+    /// The disk is nearly full.
+    is_nearly_full: bool,
+    closed: bool,
+}
+
+impl Queued {
+    fn is_large(&self) -> bool {
+        self.bytes > if self.is_nearly_full { REDUCED_LIMIT_BYTES } else { LARGE_BATCH_BYTES }
+    }
+
+    /// A batch with a compaction never counts as small: its removal can start only after the write.
+    fn is_small(&self) -> bool {
+        self.bytes <= SMALL_BATCH_BYTES && self.compact.is_none()
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes > if self.is_nearly_full { REDUCED_LIMIT_BYTES } else { MAX_WAITING_BYTES }
+    }
+}
+
+/// The next work for the store.
+#[derive(Default)]
+pub struct StoreWork {
+    pub install: Option<StoreSwap>,
+    pub batch: Option<StoreBatch>,
+    pub compact: Option<Revision>,
+    pub defragment: Vec<DefragmentReply>,
+}
+
+impl Mailbox {
+    /// Merges a batch into the waiting one. `compact` is the compaction that the batch contains.
+    pub fn put(&self, batch: StoreBatch, compact: Option<Revision>) {
+        let mut waiting = self.waiting.lock();
+        while waiting.is_full() && !waiting.closed {
+            self.emptied.wait(&mut waiting);
+        }
+        let was_small = waiting.is_small();
+        waiting.bytes += bytes_of(&batch);
+        waiting.compact = compact.or(waiting.compact);
+        match &mut waiting.batch {
+            Some(merged) => {
+                merged.applied = batch.applied;
+                merged.changes.extend(batch.changes);
+                merged.tables.extend(batch.tables);
+            }
+            None => {
+                waiting.batch = Some(batch);
+                waiting.since = Some(Instant::now());
+                self.filled.notify_one();
+            }
+        }
+        if waiting.is_large() || was_small && !waiting.is_small() {
+            self.filled.notify_one();
+        }
+    }
+
+    /// Replaces the current store by that of a received snapshot. The new store already contains the waiting batch,
+    /// which is dropped.
+    ///
+    /// # Panics
+    /// If another one is waiting. The next snapshot is received only after the previous one is installed.
+    pub fn install(&self, store_swap: StoreSwap) {
+        let mut waiting = self.waiting.lock();
+        (waiting.batch, waiting.bytes, waiting.since, waiting.compact) = (None, 0, None, None);
+        let before = waiting.install.replace(store_swap);
+        assert!(before.is_none(), "snapshots are installed one after the other");
+        self.emptied.notify_all();
+        self.filled.notify_one();
+    }
+
+    pub(super) fn has_store_swap(&self) -> bool {
+        self.waiting.lock().install.is_some()
+    }
+
+    /// Requests a defragmentation. The receiver gets its result.
+    pub fn defragment(&self) -> oneshot::Receiver<Result<(), String>> {
+        let (done, told) = oneshot::channel();
+        self.waiting.lock().defragment.push(done);
+        self.filled.notify_one();
+        told
+    }
+
+    /// On a nearly full disk, lower limits apply. Few accepted changes then wait for the store.
+    pub(super) fn set_nearly_full(&self, is_nearly_full: bool) {
+        self.waiting.lock().is_nearly_full = is_nearly_full;
+    }
+
+    /// Takes only the waiting requests for a defragmentation.
+    pub(super) fn take_defragment(&self) -> Vec<DefragmentReply> {
+        std::mem::take(&mut self.waiting.lock().defragment)
+    }
+
+    /// Closes the mailbox. The store still writes the waiting batch. All waiting threads wake up.
+    pub fn close(&self) {
+        self.waiting.lock().closed = true;
+        self.filled.notify_all();
+        self.emptied.notify_all();
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.waiting.lock().closed
+    }
+
+    /// Waits up to `timeout` for work: an old or large batch, a received snapshot, or a defragmentation. Returns
+    /// `None` when the mailbox is closed and empty.
+    pub(super) fn take(&self, options: &PersistOptions, timeout: Duration) -> Option<StoreWork> {
+        let deadline = Instant::now() + timeout;
+        let mut waiting = self.waiting.lock();
+        loop {
+            if waiting.closed {
+                let is_empty = waiting.batch.is_none() && waiting.install.is_none();
+                return (!is_empty).then(|| self.empty(&mut waiting));
+            }
+            let now = Instant::now();
+            let interval =
+                if waiting.is_small() { options.small_batch_interval } else { options.batch_interval };
+            let due = waiting.since.map(|since| since + interval);
+            let is_due = due.is_some_and(|due| due <= now) || waiting.is_large();
+            if is_due || waiting.install.is_some() || !waiting.defragment.is_empty() {
+                return Some(self.empty(&mut waiting));
+            }
+            if deadline <= now {
+                return Some(StoreWork::default());
+            }
+            let until = due.map_or(deadline, |due| due.min(deadline));
+            self.filled.wait_until(&mut waiting, until);
+        }
+    }
+
+    /// Takes all work without waiting, so that a simulation can drive the store.
+    pub fn take_now(&self) -> StoreWork {
+        self.empty(&mut self.waiting.lock())
+    }
+
+    /// Waits until the time is over or the mailbox is closed.
+    pub(super) fn pause(&self, time: Duration) {
+        let mut waiting = self.waiting.lock();
+        let until = Instant::now() + time;
+        while !waiting.closed && !self.filled.wait_until(&mut waiting, until).timed_out() {}
+    }
+
+    fn empty(&self, waiting: &mut Queued) -> StoreWork {
+        self.emptied.notify_all();
+        waiting.bytes = 0;
+        waiting.since = None;
+        StoreWork {
+            install: waiting.install.take(),
+            batch: waiting.batch.take(),
+            compact: waiting.compact.take(),
+            defragment: std::mem::take(&mut waiting.defragment),
+        }
+    }
+}
+
+pub(super) fn bytes_of(batch: &StoreBatch) -> usize {
+    let changes: usize = batch.changes.iter().map(|change| change.pair.len() + 64).sum();
+    let tables: usize = batch.tables.iter().map(|write| write.key.len() + 64).sum();
+    changes + tables
+}

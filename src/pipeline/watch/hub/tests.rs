@@ -1,0 +1,130 @@
+//! Tests that drive the hub by hand, for cases that cannot be caused from outside, such as a lost batch.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use super::*;
+use crate::base::ids::LeaseId;
+use crate::base::reply_queue::ReplyQueue;
+use crate::pipeline::watch::{HubLimits, WatchOptions};
+use crate::state::mvcc::{Keyspace, Publication};
+use crate::storage::MemoryStore;
+
+const OPTIONS: HubOptions =
+    HubOptions { progress_interval: Duration::from_secs(600), limits: HubLimits::DEFAULT };
+
+fn request(hub: &mut Hub, command: StreamCommand) {
+    hub.request(Request { stream: StreamId(1), command, slot: None, _inbox_permit: None });
+}
+
+fn put(keyspace: &mut Keyspace) -> Publication {
+    keyspace.write().put(Bytes::from_static(b"key"), Bytes::from_static(b"value"), LeaseId(0));
+    keyspace.publish()
+}
+
+fn batch(publication: Publication) -> WatchBatch {
+    let Publication { revision, changes, .. } = publication;
+    WatchBatch { after: Revision(revision.0 - 1), revision, changes }
+}
+
+fn revisions(hub: &mut Hub, answers: &mut mpsc::Receiver<Vec<QueuedResponse>>) -> Vec<i64> {
+    hub.send();
+    let mut revisions = Vec::new();
+    while let Ok(queued) = answers.try_recv() {
+        for queued in queued {
+            if let HubResponse::Events { events, .. } = queued.answer {
+                let pairs = events.iter().map(|event| event.decode().expect("an event").kv);
+                let pairs = pairs.map(|pair| pair.expect("each event has a pair").decode().expect("a pair"));
+                revisions.extend(pairs.map(|pair| pair.mod_revision));
+            }
+        }
+    }
+    revisions
+}
+
+/// A hub with one watcher of all keys, which starts at the next change.
+fn watched() -> (Keyspace, Hub, mpsc::Receiver<Vec<QueuedResponse>>) {
+    let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    let mut hub = Hub::new(keyspace.reader(), OPTIONS, Stats::default(), Instant::now());
+    let (sender, answers) = mpsc::channel(8);
+    let (queued_bytes, reply_queue) = (Arc::new(AtomicUsize::new(0)), ReplyQueue::current());
+    request(&mut hub, StreamCommand::Open { sender, queued_bytes, reply_queue });
+    let range = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
+    let create = WatchCreate {
+        key: range.0,
+        range_end: range.1,
+        start_revision: 0,
+        id: 0,
+        wants: WatchOptions::default(),
+    };
+    request(&mut hub, StreamCommand::Create(create));
+    (keyspace, hub, answers)
+}
+
+#[test]
+fn a_lost_batch_is_read_from_the_store() {
+    let (mut keyspace, mut hub, mut answers) = watched();
+    hub.batch(&batch(put(&mut keyspace))).expect("delivered");
+    drop(put(&mut keyspace));
+    hub.batch(&batch(put(&mut keyspace))).expect("handled");
+    while hub.can_catch_up() {
+        hub.catch_up().expect("read");
+    }
+    assert_eq!(revisions(&mut hub, &mut answers), [2, 3, 4]);
+}
+
+#[test]
+fn no_batch_is_delivered_twice() {
+    let (mut keyspace, mut hub, mut answers) = watched();
+    let late = batch(put(&mut keyspace));
+    hub.handle_missed_changes();
+    while hub.can_catch_up() {
+        hub.catch_up().expect("read");
+    }
+    hub.batch(&late).expect("handled");
+    hub.batch(&batch(put(&mut keyspace))).expect("delivered");
+    assert_eq!(revisions(&mut hub, &mut answers), [2, 3]);
+}
+
+/// This is etcd's behavior.
+#[test]
+fn a_compacted_watcher_keeps_its_id() {
+    let (mut keyspace, mut hub, mut answers) = watched();
+    (0..4).for_each(|_| drop(put(&mut keyspace)));
+    keyspace.compact(4).expect("compacted");
+    keyspace.publish();
+    hub.handle_missed_changes();
+    let create = |start_revision| {
+        let everything = Bytes::from_static(&[0]);
+        let (key, range_end) = (everything.clone(), everything);
+        StreamCommand::Create(WatchCreate {
+            key,
+            range_end,
+            start_revision,
+            id: 5,
+            wants: WatchOptions::default(),
+        })
+    };
+    request(&mut hub, create(2));
+    while hub.can_catch_up() {
+        hub.catch_up().expect("read");
+    }
+    for command in [create(0), StreamCommand::Cancel(5), create(0)] {
+        request(&mut hub, command);
+    }
+    hub.send();
+    let mut kinds = Vec::new();
+    while let Ok(queued) = answers.try_recv() {
+        kinds.extend(queued.iter().filter_map(|queued| match &queued.answer {
+            HubResponse::Created { id: 5, .. } => Some("created"),
+            HubResponse::Compacted { id: 5, .. } => Some("compacted"),
+            HubResponse::Refused { reason: WatchRefusal::DuplicateId, .. } => Some("taken"),
+            HubResponse::Canceled { id: 5, .. } => Some("canceled"),
+            _ => None,
+        }));
+    }
+    assert_eq!(kinds, ["created", "compacted", "taken", "canceled", "created"]);
+}

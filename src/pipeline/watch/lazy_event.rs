@@ -1,0 +1,40 @@
+//! A change with its encoded event. It is encoded at most twice for all watchers: with and without the previous pair.
+
+use crate::state::mvcc::{self, Change, ChangeKind, Snapshot};
+use crate::wire::{EncodedEvent, Event, EventType};
+
+pub(super) struct LazyEvent<'a> {
+    pub change: &'a Change,
+    plain: Option<EncodedEvent>,
+    with_previous: Option<EncodedEvent>,
+}
+
+impl<'a> LazyEvent<'a> {
+    pub fn new(change: &'a Change) -> Self {
+        Self { change, plain: None, with_previous: None }
+    }
+
+    /// The encoded event. All watchers share its bytes.
+    ///
+    /// # Errors
+    /// A disk error while the previous pair is read.
+    pub fn event(&mut self, previous: bool, snapshot: &Snapshot) -> Result<EncodedEvent, mvcc::Error> {
+        let change = self.change;
+        if !previous || change.created {
+            return Ok(self.plain.get_or_insert_with(|| encode(change, None)).clone());
+        }
+        if self.with_previous.is_none() {
+            let previous = snapshot.previous(&change.key, change.at.main)?;
+            self.with_previous = Some(encode(change, previous));
+        }
+        Ok(self.with_previous.clone().unwrap_or_default())
+    }
+}
+
+fn encode(change: &Change, prev_kv: Option<crate::wire::EncodedKeyValue>) -> EncodedEvent {
+    let kind = match change.kind {
+        ChangeKind::Put => EventType::Put,
+        ChangeKind::Delete => EventType::Delete,
+    };
+    (&Event { r#type: kind.into(), kv: Some(change.pair.clone()), prev_kv }).into()
+}

@@ -1,0 +1,165 @@
+//! A client's side of the hub: requests in and responses out, with a bounded queue each way.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::thread::{HubEvent, Request, StreamCommand};
+use super::watcher::StreamId;
+use super::{HubStats, QueuedResponse, Stats, WatchCreate, WatchRefusal};
+use crate::base::inbox::Sender;
+use crate::base::reply_queue::ReplyQueue;
+
+/// Requests of one stream whose responses the client has not taken yet.
+const MAX_OPEN_REQUESTS: usize = 64;
+/// Bytes that may leave the queue of a stream before the counter is updated.
+const UNCOUNTED_BYTES: usize = 64 << 10;
+
+/// The services' handle to the hub. Cheap to clone.
+#[derive(Clone)]
+pub struct HubHandle {
+    pub(super) events: Sender<HubEvent>,
+    /// One permit for each request that may wait for the hub.
+    pub(super) request_permits: Arc<Semaphore>,
+    pub(super) next_stream: Arc<AtomicU64>,
+    pub(super) queued_sends: usize,
+    pub(super) stats: Stats,
+}
+
+/// The hub has ended: the server is stopping.
+#[derive(Debug, thiserror::Error)]
+#[error("the server is stopping")]
+pub struct HubStopped;
+
+impl HubHandle {
+    /// # Errors
+    /// When the server is stopping.
+    pub async fn open(&self) -> Result<(StreamRequests, StreamResponses), HubStopped> {
+        let id = StreamId(self.next_stream.fetch_add(1, Ordering::Relaxed));
+        let (sender, receiver) = mpsc::channel(self.queued_sends);
+        let queued_bytes = Arc::new(AtomicUsize::new(0));
+        let open = Arc::new(Semaphore::new(MAX_OPEN_REQUESTS));
+        let requests = StreamRequests { hub: self.clone(), stream: id, open };
+        let command = StreamCommand::Open {
+            sender,
+            queued_bytes: queued_bytes.clone(),
+            reply_queue: ReplyQueue::current(),
+        };
+        self.send(id, command, None).await?;
+        let taken = Vec::new().into_iter();
+        Ok((requests, StreamResponses { receiver, taken, uncounted_bytes: 0, queued_bytes }))
+    }
+
+    pub fn stats(&self) -> &HubStats {
+        &self.stats
+    }
+
+    async fn send(
+        &self,
+        stream: StreamId,
+        command: StreamCommand,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> Result<(), HubStopped> {
+        let Ok(room) = self.request_permits.clone().acquire_owned().await else {
+            return Err(HubStopped);
+        };
+        let request = Request { stream, command, slot, _inbox_permit: Some(room) };
+        self.events.try_send(HubEvent::Request(request)).map_err(|refused| {
+            tracing::debug!(%refused, "the hub does not accept the request");
+            HubStopped
+        })
+    }
+}
+
+/// The requests of one stream. Dropping this closes the stream.
+pub struct StreamRequests {
+    hub: HubHandle,
+    stream: StreamId,
+    open: Arc<Semaphore>,
+}
+
+impl StreamRequests {
+    /// # Errors
+    /// When the server is stopping.
+    pub async fn create(&self, create: WatchCreate) -> Result<(), HubStopped> {
+        self.request(StreamCommand::Create(create)).await
+    }
+
+    /// Sends a refusal to the client, in order with the other responses.
+    ///
+    /// # Errors
+    /// When the server is stopping.
+    pub async fn refuse(&self, reason: WatchRefusal) -> Result<(), HubStopped> {
+        self.request(StreamCommand::Refuse(reason)).await
+    }
+
+    /// # Errors
+    /// When the server is stopping.
+    pub async fn cancel(&self, id: i64) -> Result<(), HubStopped> {
+        self.request(StreamCommand::Cancel(id)).await
+    }
+
+    /// # Errors
+    /// When the server is stopping.
+    pub async fn progress(&self) -> Result<(), HubStopped> {
+        self.request(StreamCommand::Progress).await
+    }
+
+    /// Waits while the stream has too many open requests.
+    async fn request(&self, command: StreamCommand) -> Result<(), HubStopped> {
+        let Ok(slot) = self.open.clone().acquire_owned().await else {
+            return Err(HubStopped);
+        };
+        self.hub.send(self.stream, command, Some(slot)).await
+    }
+}
+
+impl Drop for StreamRequests {
+    /// If the inbox is full, this close request is lost. The hub then closes the stream at a later tick.
+    fn drop(&mut self) {
+        let close =
+            Request { stream: self.stream, command: StreamCommand::Close, slot: None, _inbox_permit: None };
+        if let Err(refused) = self.hub.events.try_send(HubEvent::Request(close)) {
+            tracing::debug!(%refused, "cannot tell the hub that a watch stream has closed");
+        }
+    }
+}
+
+/// The responses of one stream, in order.
+pub struct StreamResponses {
+    receiver: mpsc::Receiver<Vec<QueuedResponse>>,
+    taken: std::vec::IntoIter<QueuedResponse>,
+    /// Bytes of taken responses that still count as queued. Updating the shared counter for each response would be
+    /// slow.
+    uncounted_bytes: usize,
+    queued_bytes: Arc<AtomicUsize>,
+}
+
+impl StreamResponses {
+    /// The number of responses that `poll_next` returns without polling the queue.
+    pub fn buffered(&self) -> usize {
+        self.taken.len()
+    }
+
+    /// The next response; `None` when the hub has closed the stream.
+    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
+        loop {
+            let next = self.taken.next();
+            self.uncounted_bytes += next.as_ref().map_or(0, QueuedResponse::bytes);
+            if self.uncounted_bytes >= UNCOUNTED_BYTES || (next.is_none() && self.uncounted_bytes > 0) {
+                self.queued_bytes.fetch_sub(std::mem::take(&mut self.uncounted_bytes), Ordering::Relaxed);
+            }
+            if next.is_some() {
+                return Poll::Ready(next);
+            }
+            match Pin::new(&mut self.receiver).poll_recv(context) {
+                Poll::Ready(Some(answers)) => self.taken = answers.into_iter(),
+                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Pending => return Poll::Pending,
+            }
+        }
+    }
+}

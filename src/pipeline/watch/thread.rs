@@ -1,0 +1,235 @@
+//! The thread of the hub, and its inbox.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::hub::Hub;
+use super::watcher::StreamId;
+use super::{HubHandle, HubOptions, HubStats, QueuedResponse, WatchCreate, WatchRefusal};
+use crate::base::ids::Revision;
+use crate::base::inbox::{Receiver, Sender, WaitResult, bounded};
+use crate::base::reply_queue::ReplyQueue;
+use crate::state::mvcc::{self, Change, Reader};
+
+/// Requests of all streams that wait for the hub.
+const MAX_QUEUED_REQUESTS: usize = 4096;
+/// Interval at which full streams are tried again.
+const RETRY: Duration = Duration::from_millis(10);
+const IDLE: Duration = Duration::from_secs(1);
+
+/// Changes that were published together.
+#[derive(Debug)]
+pub struct WatchBatch {
+    /// The revision of the previous batch. A gap means that a batch was lost.
+    pub after: Revision,
+    pub revision: Revision,
+    pub changes: Vec<Change>,
+}
+
+/// A request of a stream, with its permits.
+pub struct Request {
+    pub(super) stream: StreamId,
+    pub(super) command: StreamCommand,
+    /// One of the stream's open requests. Released when the client takes the response.
+    pub(super) slot: Option<OwnedSemaphorePermit>,
+    /// One of the queued requests of all streams. Released when the hub has handled the request.
+    pub(super) _inbox_permit: Option<OwnedSemaphorePermit>,
+}
+
+/// An input of the hub.
+pub(super) enum HubEvent {
+    Batch(WatchBatch),
+    Request(Request),
+    /// A received snapshot has replaced the state. The changes in between were never published.
+    SnapshotInstalled,
+    /// `apply` has delivered a batch, but some clients had no room for it.
+    WorkLeft,
+    /// `apply` has ended, so no more changes will come.
+    End,
+}
+
+pub(super) enum StreamCommand {
+    Open {
+        sender: mpsc::Sender<Vec<QueuedResponse>>,
+        queued_bytes: Arc<AtomicUsize>,
+        reply_queue: ReplyQueue,
+    },
+    Create(WatchCreate),
+    Refuse(WatchRefusal),
+    Cancel(i64),
+    Progress,
+    Close,
+}
+
+/// The handle of `apply` to the hub. It never waits.
+pub struct HubInput {
+    /// Locked by the thread of the hub during a turn.
+    hub: Arc<Mutex<Hub>>,
+    events: Sender<HubEvent>,
+    lagged: Arc<AtomicBool>,
+    stats: Arc<HubStats>,
+    queued_batches: usize,
+    last: Revision,
+}
+
+impl HubInput {
+    /// Sends changes that readers can already see. If the hub is far behind, it does not get them and reads them from
+    /// the store. Without any stream the hub is not woken.
+    pub fn publish(&mut self, revision: Revision, changes: Vec<Change>) {
+        let after = std::mem::replace(&mut self.last, revision);
+        // The hub counts a new stream before it reads the start revision of the stream's watchers. So either the stream
+        // is visible here, or its watchers start after these changes.
+        fence(Ordering::SeqCst);
+        if self.stats.streams.load(Ordering::Relaxed) == 0 {
+            return;
+        }
+        let batch = HubEvent::Batch(WatchBatch { after, revision, changes });
+        if self.events.try_send_quietly_below(self.queued_batches, batch).is_err() {
+            self.lagged.store(true, Ordering::Release);
+        }
+    }
+
+    /// Delivers changes that readers can already see. The work of an idle hub is done on this thread, which is cheaper
+    /// than a wake-up.
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn deliver(&mut self, revision: Revision, changes: Vec<Change>) -> Result<(), mvcc::Error> {
+        if self.stats.streams.load(Ordering::Relaxed) > 0
+            && let Some(mut hub) = self.hub.try_lock()
+            && self.events.is_empty()
+            && hub.is_idle()
+        {
+            let after = std::mem::replace(&mut self.last, revision);
+            hub.batch(&WatchBatch { after, revision, changes })?;
+            hub.send();
+            if hub.is_waiting_for_room() {
+                self.events.send_unbounded(HubEvent::WorkLeft);
+            }
+            return Ok(());
+        }
+        self.publish(revision, changes);
+        Ok(())
+    }
+
+    /// A received snapshot is visible. Every watcher continues from its next revision by reading the store.
+    pub fn installed(&mut self, revision: Revision) {
+        self.last = revision;
+        // This rare event must not be lost, so it ignores the limit of the inbox.
+        if let Err(refused) = self.events.try_send_below(usize::MAX, HubEvent::SnapshotInstalled) {
+            tracing::debug!(%refused, "the hub has ended before a received snapshot");
+        }
+    }
+}
+
+impl Drop for HubInput {
+    fn drop(&mut self) {
+        self.events.send_unbounded(HubEvent::End);
+    }
+}
+
+/// See the module.
+pub struct HubThread {
+    hub: Arc<Mutex<Hub>>,
+    events: Receiver<HubEvent>,
+    /// Events from the inbox that are not handled yet. Empty between two turns.
+    taken: VecDeque<HubEvent>,
+    has_ended: bool,
+    lagged: Arc<AtomicBool>,
+    stats: Arc<HubStats>,
+}
+
+/// Creates a hub at the reader's revision, with the handles for `apply` and the services.
+pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, HubHandle) {
+    let queued_batches = options.limits.queued_batches;
+    // Counts requests twice, because the request to close a stream needs no permit.
+    let (sender, events) = bounded(queued_batches + 2 * MAX_QUEUED_REQUESTS);
+    let lagged = Arc::new(AtomicBool::new(false));
+    let stats = Arc::new(HubStats::default());
+    let hub = Arc::new(Mutex::new(Hub::new(reader.clone(), options, stats.clone(), Instant::now())));
+    let input = HubInput {
+        hub: hub.clone(),
+        events: sender.clone(),
+        lagged: lagged.clone(),
+        stats: stats.clone(),
+        queued_batches,
+        last: reader.revision(),
+    };
+    let handle = HubHandle {
+        events: sender,
+        request_permits: Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS)),
+        next_stream: Arc::new(AtomicU64::new(1)),
+        queued_sends: options.limits.queued_sends,
+        stats: stats.clone(),
+    };
+    let thread = HubThread { hub, events, taken: VecDeque::new(), has_ended: false, lagged, stats };
+    (thread, input, handle)
+}
+
+impl HubThread {
+    /// Runs until `apply` has ended and all its changes are delivered or queued.
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn run(&mut self) -> Result<(), mvcc::Error> {
+        loop {
+            let (until, can_wait) = self.next_turn();
+            if self.events.wait_for_item(until, can_wait) == WaitResult::Closed {
+                return Ok(());
+            }
+            self.turn(Instant::now())?;
+            if self.has_ended {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The time of the next turn if no event comes, and whether changes can wait until then.
+    fn next_turn(&self) -> (Instant, bool) {
+        let hub = self.hub.lock();
+        let wait = if hub.can_catch_up() {
+            Duration::ZERO
+        } else if hub.is_waiting_for_room() {
+            RETRY
+        } else {
+            IDLE
+        };
+        let retry = Instant::now() + wait;
+        (hub.next_progress_time().map_or(retry, |due| due.min(retry)), hub.all_are_behind())
+    }
+
+    /// Handles all queued events in order, then the timers, then one slice for the watchers that are behind. It never
+    /// waits, so that a simulation can drive it.
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn turn(&mut self, now: Instant) -> Result<(), mvcc::Error> {
+        let mut hub = self.hub.lock();
+        self.events.take_now(&mut self.taken);
+        self.stats.waiting_batches.store(self.taken.len() as u64, Ordering::Relaxed);
+        for event in self.taken.drain(..) {
+            match event {
+                HubEvent::Batch(batch) => hub.batch(&batch)?,
+                HubEvent::Request(request) => hub.request(request),
+                HubEvent::SnapshotInstalled => hub.handle_missed_changes(),
+                HubEvent::WorkLeft => {}
+                HubEvent::End => self.has_ended = true,
+            }
+        }
+        self.stats.waiting_batches.store(0, Ordering::Relaxed);
+        if self.lagged.swap(false, Ordering::AcqRel) {
+            hub.handle_missed_changes();
+        }
+        hub.tick(now);
+        // Sent before the slice for watchers that are behind, because that slice may have to read from disk.
+        hub.send();
+        hub.catch_up()?;
+        hub.send();
+        Ok(())
+    }
+}

@@ -1,0 +1,114 @@
+//! One turn of the apply thread: applies entries, publishes the result once, then sends the replies. Owns the order of
+//! these steps. It has no thread and waits for no input, so that a simulation can drive it.
+
+use std::time::Instant;
+
+use crate::base::ids::Revision;
+use crate::base::reply_queue::Outbox;
+use crate::pipeline::apply::{self, Applier};
+use crate::pipeline::consensus::{CommittedEntry, Install, Progress, Replies};
+use crate::pipeline::persist::Mailbox;
+use crate::pipeline::watch::HubInput;
+use crate::state::command::CommandResult;
+use crate::state::mvcc::Change;
+use crate::storage::datadir::{self, Format};
+use crate::telemetry::metrics::Metrics;
+
+/// An idle apply thread delivers up to this many changes to watchers itself, which saves waking the watch thread.
+const MAX_DIRECT_CHANGES: usize = 8;
+
+/// The state machine, and everything that learns of its results.
+pub struct ApplyTurn<'a> {
+    pub applier: &'a mut Applier,
+    pub mailbox: &'a Mailbox,
+    pub hub: &'a mut HubInput,
+    pub outbox: &'a mut Outbox,
+    pub progress: &'a Progress,
+    pub metrics: &'a Metrics,
+    /// The format of the data directory, if the store is in one.
+    pub format: Option<&'a Format>,
+    /// Further work waits for the next turn.
+    pub more_is_queued: bool,
+}
+
+/// An error after which applying further entries would be unsafe: the process must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Apply(#[from] apply::Error),
+    #[error(transparent)]
+    DataDir(#[from] datadir::Error),
+}
+
+impl ApplyTurn<'_> {
+    /// Replaces the state with a received snapshot. All earlier entries are applied and published by now.
+    pub fn install(self, install: Install) {
+        assert_eq!(
+            install.snapshot.position(),
+            install.position,
+            "the snapshot and its raft message name the same entry"
+        );
+        self.metrics.installing_snapshots.set(1);
+        let store_swap = self.applier.install(*install.snapshot);
+        self.progress.set_applied(install.position);
+        self.hub.installed(self.applier.revision());
+        self.mailbox.install(store_swap);
+        self.progress.answer_granted(self.outbox);
+        self.outbox.send();
+        self.metrics.installing_snapshots.set(0);
+    }
+
+    /// Applies entries. `applied` is called for each command with its name and result.
+    ///
+    /// # Errors
+    /// See `Error`.
+    pub fn apply(
+        mut self,
+        entries: Vec<CommittedEntry>,
+        applied: &mut dyn FnMut(&'static str, &CommandResult),
+    ) -> Result<(), Error> {
+        let is_idle = entries.len() == 1 && !self.more_is_queued;
+        let mut answers: Vec<(Replies, Vec<CommandResult>)> = Vec::with_capacity(entries.len());
+        for entry in entries {
+            if entry.replies.are_closed() {
+                self.applier.apply_without_caller(entry.position, &entry.data, applied)?;
+                continue;
+            }
+            let outcomes = self.applier.apply(entry.position, &entry.data, applied)?;
+            answers.push((entry.replies, outcomes));
+        }
+        let (revision, changes) = self.publish()?;
+        let mut undelivered = Some(changes).filter(|changes| !changes.is_empty());
+        if let Some(changes) = undelivered.take_if(|changes| !is_idle || changes.len() > MAX_DIRECT_CHANGES) {
+            self.hub.publish(revision, changes);
+        }
+        for (replies, outcomes) in answers {
+            replies.answer(outcomes, self.outbox);
+        }
+        self.progress.answer_granted(self.outbox);
+        self.outbox.send();
+        if let Some(changes) = undelivered {
+            self.hub.deliver(revision, changes).map_err(apply::Error::from)?;
+        }
+        Ok(())
+    }
+
+    /// Shows the applied entries to readers, before clients and watchers hear of them. Returns the changes for
+    /// watchers.
+    fn publish(&mut self) -> Result<(Revision, Vec<Change>), Error> {
+        if self.applier.is_pruning() {
+            let began = Instant::now();
+            self.applier.prune();
+            let took = began.elapsed().as_secs_f64() * 1e3;
+            self.metrics.index_compaction_pause_milliseconds.observe(took);
+        }
+        let published = self.applier.publish_unpruned();
+        self.progress.set_applied(published.store_batch.applied);
+        self.metrics.count_operations(&published.operations);
+        if let Some(format) = self.format.filter(|_| self.applier.needed_release() > 0) {
+            format.raise()?;
+        }
+        self.mailbox.put(published.store_batch, published.compacted);
+        Ok((published.revision, published.changes))
+    }
+}

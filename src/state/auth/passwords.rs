@@ -1,0 +1,176 @@
+//! Hashing and checking of passwords, which is slow on purpose. It has its own threads and bounded queues. A login is a
+//! request like any other, until there is a flood of them. A flood runs at low priority, and so delays mostly itself.
+
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, OnceLock};
+use std::thread;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::base::yielding;
+
+/// Passwords that may wait in a queue.
+const MAX_QUEUED: usize = 256;
+/// More unfinished passwords than this are a flood.
+const FLOOD: usize = 32;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PasswordError {
+    #[error("too many passwords wait to be checked")]
+    QueueFull,
+    #[error("bcrypt: password length exceeds 72 bytes")]
+    TooLong,
+    #[error("bcrypt: the password cannot be hashed")]
+    Failed,
+}
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// See the module. Cheap to clone.
+#[derive(Clone)]
+pub struct Passwords {
+    cost: u32,
+    queues: Arc<Queues>,
+}
+
+/// Each queue and its threads are created for its first password.
+#[derive(Default)]
+struct Queues {
+    normal: OnceLock<SyncSender<Job>>,
+    flood: OnceLock<SyncSender<Job>>,
+    /// Each unfinished job has a clone.
+    unfinished: Arc<()>,
+}
+
+impl Queues {
+    fn next(&self) -> &SyncSender<Job> {
+        if Arc::strong_count(&self.unfinished) <= FLOOD {
+            self.normal.get_or_init(|| start_threads(|| ()))
+        } else {
+            self.flood.get_or_init(|| start_threads(yielding::lower_priority))
+        }
+    }
+}
+
+impl Passwords {
+    pub fn new(cost: u32) -> Self {
+        Self { cost, queues: Arc::default() }
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, PasswordError> {
+        let (reply, answer) = oneshot::channel();
+        let (queue, unfinished) = (self.queues.next(), self.queues.unfinished.clone());
+        let job: Job = Box::new(move || {
+            // Skips the work if the client has disconnected.
+            let done = (!reply.is_closed()).then(job);
+            drop(unfinished);
+            drop(done.map(|done| reply.send(done)));
+        });
+        queue.try_send(job).map_err(|refused| match refused {
+            TrySendError::Full(_) => PasswordError::QueueFull,
+            TrySendError::Disconnected(_) => PasswordError::Failed,
+        })?;
+        answer.await.map_err(|_gone| PasswordError::Failed)
+    }
+
+    /// # Errors
+    /// See `PasswordError`.
+    pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
+        let cost = self.cost;
+        if password.len() > 72 {
+            return Err(PasswordError::TooLong);
+        }
+        let hashed = self.run(move || bcrypt::hash(password, cost)).await?;
+        hashed.map_err(|error| {
+            tracing::error!(%error, "cannot hash a password");
+            PasswordError::Failed
+        })
+    }
+
+    /// # Errors
+    /// `QueueFull`.
+    pub async fn is_correct(&self, password: String, hashed: Vec<u8>) -> Result<bool, PasswordError> {
+        let check = move || {
+            let hashed = std::str::from_utf8(&hashed).ok()?;
+            bcrypt::verify(password, hashed).ok()
+        };
+        Ok(self.run(check).await? == Some(true))
+    }
+}
+
+/// Starts one thread for every four cores, but at least one. Each begins with `set_priority`.
+fn start_threads(set_priority: fn()) -> SyncSender<Job> {
+    let (queue, jobs) = sync_channel(MAX_QUEUED);
+    let jobs = Arc::new(Mutex::new(jobs));
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    for _ in 0..(cores / 4).max(1) {
+        let jobs = jobs.clone();
+        let started = thread::Builder::new().name("passwords".to_owned()).spawn(move || {
+            set_priority();
+            work(&jobs);
+        });
+        if let Err(error) = started {
+            tracing::error!(%error, "cannot start a thread for passwords");
+        }
+    }
+    queue
+}
+
+fn work(jobs: &Mutex<Receiver<Job>>) {
+    loop {
+        // The lock is released before the job starts.
+        let next = jobs.lock().recv();
+        match next {
+            Ok(job) => job(),
+            Err(_closed) => return,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_flood_runs_at_low_priority() {
+        let niceness = || rustix::process::getpriority_process(None).expect("priority is readable");
+        let (passwords, gate) = (Passwords::new(4), Arc::new(OnceLock::new()));
+        let wait = |gate: Arc<OnceLock<()>>| {
+            passwords.run(move || {
+                gate.wait();
+                niceness()
+            })
+        };
+        let mut flood: Vec<_> = (0..=FLOOD).map(|_| Box::pin(wait(gate.clone()))).collect();
+        assert!(flood.iter_mut().all(|job| futures_util::FutureExt::now_or_never(job).is_none()));
+        gate.get_or_init(|| ());
+        let found = futures_util::future::try_join_all(flood).await.expect("the queues have room");
+        assert_eq!(found[..FLOOD], [niceness(); FLOOD]);
+        assert_eq!(found[FLOOD], niceness().max(5));
+        assert_eq!(passwords.run(niceness).await, Ok(niceness()));
+    }
+
+    #[tokio::test]
+    async fn password_hashes_are_compatible_with_etcd() {
+        let passwords = Passwords::new(4);
+        let hashed = passwords.hash("secret".to_owned()).await.expect("hashed");
+        assert!(hashed.starts_with("$2b$04$"), "{hashed}");
+        // golang.org/x/crypto/bcrypt writes this prefix, so etcd's files have it.
+        let go_hash = hashed.replacen("$2b$", "$2a$", 1);
+        for (password, hashed, is_correct) in [
+            ("secret", &hashed, true),
+            ("secret", &go_hash, true),
+            ("other", &hashed, false),
+            ("", &hashed, false),
+            ("secret", &"größe".to_owned(), false),
+        ] {
+            let found = passwords.is_correct(password.to_owned(), hashed.clone().into_bytes()).await;
+            assert_eq!(found, Ok(is_correct), "{password} {hashed}");
+        }
+        assert_eq!(passwords.hash("a".repeat(73)).await, Err(PasswordError::TooLong));
+    }
+}

@@ -1,0 +1,220 @@
+//! The commands in the raft log, and their outcomes. Commands are encoded as protobuf messages.
+//! Owns the encoding of entries. `apply` decides about their effect.
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::state::mvcc::UnreadRanges;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::log;
+pub use crate::wire::log::command::Kind;
+
+/// Commands proposed together: the data of one log entry.
+pub type Batch = log::EntryBatch;
+
+/// One change to the replicated state.
+pub type Command = log::Command;
+
+/// A change of the cluster's membership.
+pub type MemberChange = log::MemberChange;
+
+/// A change of users or roles, or a switch of authentication on or off.
+pub type AuthChange = log::AuthChange;
+
+impl From<Kind> for Command {
+    fn from(kind: Kind) -> Self {
+        Self { kind: Some(kind), ..Self::default() }
+    }
+}
+
+/// Why a log entry cannot be decoded. The member must stop, because it would diverge without this entry.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot decode log entry {index}: {source}")]
+pub struct UndecodableEntry {
+    pub index: u64,
+    pub source: prost::DecodeError,
+}
+
+/// Decodes the data of an entry. `index` is for the error.
+///
+/// # Errors
+/// When the bytes are not a valid batch.
+pub fn decode(index: u64, data: &Bytes) -> Result<Batch, UndecodableEntry> {
+    Batch::decode(data.clone()).map_err(|source| UndecodableEntry { index, source })
+}
+
+/// The name of commands that raise or clear alarms.
+pub const ALARM: &str = "Alarm";
+
+/// A command's name, as in etcd's metrics.
+pub fn name(command: &Command) -> &'static str {
+    match &command.kind {
+        Some(Kind::Put(_)) => "Put",
+        Some(Kind::DeleteRange(_)) => "DeleteRange",
+        Some(Kind::Txn(_)) => "Txn",
+        Some(Kind::Compact(_)) => "Compaction",
+        Some(Kind::LeaseGrant(_)) => "LeaseGrant",
+        Some(Kind::LeaseRevoke(_)) => "LeaseRevoke",
+        Some(Kind::LeaseCheckpoint(_)) => "LeaseCheckpoint",
+        Some(Kind::Alarm(_)) => ALARM,
+        Some(Kind::MemberAttributes(_)) => "ClusterMemberAttrSet",
+        Some(Kind::ClusterVersion(_)) => "ClusterVersionSet",
+        Some(Kind::MemberChange(_)) => "MemberChange",
+        Some(Kind::Downgrade(_)) => "DowngradeInfoSet",
+        Some(Kind::Auth(change)) => name_of_auth(change),
+        None => "Unknown",
+    }
+}
+
+fn name_of_auth(change: &AuthChange) -> &'static str {
+    use log::auth_change::Kind;
+    match change.kind {
+        Some(Kind::Enable(_)) => "AuthEnable",
+        Some(Kind::Disable(_)) => "AuthDisable",
+        Some(Kind::UserAdd(_)) => "AuthUserAdd",
+        Some(Kind::UserDelete(_)) => "AuthUserDelete",
+        Some(Kind::ChangePassword(_)) => "AuthUserChangePassword",
+        Some(Kind::GrantRole(_)) => "AuthUserGrantRole",
+        Some(Kind::RevokeRole(_)) => "AuthUserRevokeRole",
+        Some(Kind::RoleAdd(_)) => "AuthRoleAdd",
+        Some(Kind::RoleDelete(_)) => "AuthRoleDelete",
+        Some(Kind::GrantPermission(_)) => "AuthRoleGrantPermission",
+        Some(Kind::RevokePermission(_)) => "AuthRoleRevokePermission",
+        Some(Kind::Login(_)) => "Authenticate",
+        None => "Unknown",
+    }
+}
+
+/// Whether a command is accepted on a full disk. It must only free space, or be needed by an operator who frees some.
+pub fn allowed_when_full(command: &Command) -> bool {
+    match &command.kind {
+        Some(
+            Kind::DeleteRange(_)
+            | Kind::Compact(_)
+            | Kind::LeaseRevoke(_)
+            | Kind::Alarm(_)
+            | Kind::MemberAttributes(_)
+            | Kind::MemberChange(_)
+            | Kind::Downgrade(_)
+            | Kind::Auth(_),
+        ) => true,
+        Some(Kind::Txn(txn)) => txn_allowed_when_full(txn),
+        Some(Kind::Put(_) | Kind::LeaseGrant(_) | Kind::LeaseCheckpoint(_) | Kind::ClusterVersion(_))
+        | None => false,
+    }
+}
+
+/// Whether all commands of an entry are accepted on a full disk.
+pub fn batch_allowed_when_full(data: &Bytes) -> bool {
+    decode(0, data).is_ok_and(|batch| batch.commands.iter().all(allowed_when_full))
+}
+
+fn txn_allowed_when_full(txn: &pb::TxnRequest) -> bool {
+    use pb::request_op::Request;
+    txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
+        Some(Request::RequestPut(_)) => false,
+        Some(Request::RequestTxn(inner)) => txn_allowed_when_full(inner),
+        Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => true,
+    })
+}
+
+/// The result of a command. Response headers have only the revision. `rpc` fills in the rest.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Outcome {
+    Put(pb::PutResponse),
+    DeleteRange(pb::DeleteRangeResponse),
+    Txn(pb::TxnResponse),
+    /// A transaction with large ranges, which its caller must still read.
+    TxnWithUnreadRanges(Box<(pb::TxnResponse, UnreadRanges)>),
+    Compact(pb::CompactionResponse),
+    LeaseGrant(pb::LeaseGrantResponse),
+    LeaseRevoke(pb::LeaseRevokeResponse),
+    LeaseCheckpoint,
+    Alarm(pb::AlarmResponse),
+    Member,
+    Auth,
+    /// The members after a membership change.
+    Members(Vec<pb::Member>),
+}
+
+/// Why apply refused a command. It is the same on every member, and nothing was changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    #[error("key not found")]
+    KeyNotFound,
+    #[error("required revision has been compacted")]
+    Compacted,
+    #[error("required revision is a future revision")]
+    FutureRevision,
+    #[error("requested lease not found")]
+    LeaseNotFound,
+    #[error("lease already exists")]
+    LeaseExists,
+    #[error("too large lease TTL")]
+    LeaseTtlTooLarge,
+    #[error("database space exceeded")]
+    NoSpace,
+    #[error("corrupt cluster")]
+    Corrupt,
+    #[error("unknown command")]
+    UnknownCommand,
+    #[error("member not found")]
+    MemberNotFound,
+    #[error("member ID already exist")]
+    MemberExists,
+    #[error("Peer URLs already exists")]
+    PeerUrlsExist,
+    #[error("can only promote a learner member")]
+    MemberNotLearner,
+    #[error("too many learner members in cluster")]
+    TooManyLearners,
+    #[error("the last voting member cannot be removed")]
+    LastVoter,
+    /// The command is valid only in the term of the leader that proposed it.
+    #[error("the leader that proposed the command has lost its leadership")]
+    OtherTerm,
+    #[error(transparent)]
+    Auth(#[from] AuthError),
+}
+
+/// The reply to the proposer of a command.
+pub type CommandResult = Result<Outcome, Rejection>;
+
+/// Why authentication refuses a call, or a change of users or roles.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AuthError {
+    #[error("root user does not exist")]
+    RootUserNotExist,
+    #[error("root user does not have root role")]
+    RootRoleNotExist,
+    #[error("user name already exists")]
+    UserAlreadyExist,
+    #[error("user name is empty")]
+    UserEmpty,
+    #[error("user name not found")]
+    UserNotFound,
+    #[error("role name already exists")]
+    RoleAlreadyExist,
+    #[error("role name not found")]
+    RoleNotFound,
+    #[error("role name is empty")]
+    RoleEmpty,
+    #[error("permission not given")]
+    PermissionNotGiven,
+    #[error("permission denied")]
+    PermissionDenied,
+    #[error("role is not granted to the user")]
+    RoleNotGranted,
+    #[error("permission is not granted to the role")]
+    PermissionNotGranted,
+    #[error("authentication is not enabled")]
+    NotEnabled,
+    #[error("authentication failed, invalid user ID or password")]
+    Failed,
+    #[error("invalid auth token")]
+    InvalidToken,
+    #[error("invalid auth management")]
+    InvalidManagement,
+    #[error("revision of auth store is old")]
+    OldRevision,
+}

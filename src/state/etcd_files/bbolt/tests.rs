@@ -1,0 +1,118 @@
+//! Files from the writer are read, and damaged ones are refused.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::*;
+
+type Pairs = Vec<(Bytes, Bytes)>;
+
+/// A file with two buckets: one has these pairs, the other is empty.
+fn file_of(pairs: &Pairs) -> Vec<u8> {
+    let mut pages = Vec::new();
+    let mut take = |number: u64, page: &Page| {
+        let bytes = page.encode(number);
+        assert_eq!(pages.len() as u64 + 8192, number * 4096, "pages follow each other");
+        pages.extend(bytes);
+        Ok::<_, std::convert::Infallible>(())
+    };
+    let mut writer = PageWriter::new(&mut take);
+    let Ok(empty) = BucketWriter::default().finish(&mut writer);
+    let mut bucket = BucketWriter::default();
+    for (key, value) in pairs {
+        let Ok(()) = bucket.add(key.clone(), value.clone(), &mut writer);
+    }
+    let Ok(full) = bucket.finish(&mut writer);
+    let Ok(layout) = writer.finish(&[("empty", empty), ("full", full)]);
+    let file = [layout.encode(), pages].concat();
+    assert_eq!(file.len() as u64, layout.bytes());
+    file
+}
+
+fn read(bytes: &[u8]) -> Result<(Pairs, Option<Bytes>), crate::state::etcd_files::Error> {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("db");
+    std::fs::write(&path, bytes).expect("written");
+    let file = File::open(&path)?;
+    let buckets = file.buckets()?;
+    let (mut pairs, mut last) = (Vec::new(), None);
+    for bucket in buckets.values() {
+        file.visit(bucket, &mut |key, value| {
+            pairs.push((key, value));
+            Ok(())
+        })?;
+        last = file.last_key(bucket)?;
+    }
+    Ok((pairs, last))
+}
+
+fn numbered(count: u32, value: &[u8]) -> Pairs {
+    (0..count).map(|number| (number.to_be_bytes().to_vec().into(), Bytes::copy_from_slice(value))).collect()
+}
+
+#[test]
+fn pairs_are_read_as_they_were_written() {
+    // Up to three levels of branches.
+    for count in [0, 1, 2, 100, 5000, 300_000] {
+        let pairs = numbered(count, b"value");
+        let (found, last) = read(&file_of(&pairs)).expect("the file is valid");
+        assert!(found == pairs, "{count} pairs");
+        assert_eq!(last, pairs.last().map(|(key, _)| key.clone()));
+    }
+    // A large value continues in the next pages.
+    let pairs = numbered(5, &[7; 100_000]);
+    assert!(read(&file_of(&pairs)).expect("the file is valid").0 == pairs);
+}
+
+/// bbolt panics at a write below a branch with one child.
+#[test]
+fn branches_have_two_children() {
+    let value = [0; 3000];
+    for leaves in 2..700 {
+        let file = file_of(&numbered(leaves, &value));
+        for page in file.chunks(4096).skip(2).filter(|page| page[8..10] == BRANCH.to_le_bytes()) {
+            let children = u16::from_le_bytes([page[10], page[11]]);
+            assert!(children >= 2, "{leaves} leaves: a branch with {children}");
+        }
+    }
+}
+
+/// All elements of a branch lead to the same page, and the leaf is empty. So no key can be out of order.
+#[test]
+fn repeated_pages_are_damage() {
+    let mut file = file_of(&numbered(300_000, &[]));
+    let numbers_of = |kind: u16| {
+        let pages = file.chunks(4096).enumerate().skip(2);
+        pages.filter(move |(_, page)| page[8..10] == kind.to_le_bytes()).map(|(number, _)| number)
+    };
+    let leaf = numbers_of(LEAF).next().expect("a leaf");
+    let branches: Vec<usize> = numbers_of(BRANCH).collect();
+    assert!(branches.len() > 5, "{branches:?}");
+    file[leaf * 4096 + 10..][..2].fill(0);
+    for (place, number) in branches.iter().enumerate() {
+        let below = if place == 0 { leaf } else { branches[place - 1] } as u64;
+        let page = &mut file[number * 4096..][..4096];
+        let elements = usize::from(u16::from_le_bytes([page[10], page[11]]));
+        for element in page[HEADER_BYTES..].chunks_mut(ELEMENT_BYTES).take(elements) {
+            element[8..].copy_from_slice(&below.to_le_bytes());
+        }
+    }
+    let error = read(&file).expect_err("pages repeat");
+    assert!(error.to_string().contains("a tree has a page twice"), "{error}");
+}
+
+proptest! {
+    /// Damage causes an error, or changes only keys and values. The reader never panics.
+    #[test]
+    fn any_bytes_are_pairs_or_an_error(flips in proptest::collection::vec((0.0..1.0, any::<u8>()), 1..8), length in 0.0..1.2) {
+        let whole = file_of(&numbered(600, &[1; 20]));
+        let mut damaged = whole.clone();
+        for (place, byte) in flips {
+            damaged[(whole.len() as f64 * place) as usize] = byte;
+        }
+        damaged.truncate((whole.len() as f64 * length) as usize);
+        if let Err(error) = read(&damaged) {
+            prop_assert!(error.to_string().contains("is not an etcd snapshot"), "{error}");
+        }
+    }
+}

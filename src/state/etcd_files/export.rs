@@ -1,0 +1,202 @@
+//! Exports a state as a database file of etcd, while writes continue. The meta pages at the start depend on the last
+//! pages, so the state is read twice. That costs less than a second copy on a busy disk.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message;
+use serde_json::{Map, Value, json};
+
+use super::bbolt::{BucketWriter, Layout, Page, PageWriter};
+use crate::base::ids::{FullRevision, Revision};
+use crate::state::alarm;
+use crate::state::auth::UserDirectory;
+use crate::state::lease::StoredLease;
+use crate::state::mvcc::etcd_pair;
+use crate::state::snapshot::{Error, SnapshotSource};
+use crate::storage::Table;
+use crate::wire::etcdserverpb::Member;
+
+/// The buckets of etcd 3.7, sorted. etcd needs all of them.
+const BUCKETS: [&str; 10] = [
+    "alarm",
+    "auth",
+    "authRoles",
+    "authUsers",
+    "cluster",
+    "key",
+    "lease",
+    "members",
+    "members_removed",
+    "meta",
+];
+const KEYS: &str = "key";
+/// The oldest version that etcd stores. etcd 3.5 ignores it, and etcd 3.6 would refuse a later one.
+pub(crate) const STORAGE_VERSION: &str = "3.6.0";
+
+/// etcd's `leasepb.Lease`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Lease {
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    #[prost(int64, tag = "2")]
+    pub ttl: i64,
+    #[prost(int64, tag = "3")]
+    pub remaining: i64,
+}
+
+/// See the module.
+pub struct Export(SnapshotSource);
+
+/// Called for each page with its number.
+type Take<'a> = dyn FnMut(u64, &Page) -> Result<(), Error> + 'a;
+
+impl Export {
+    pub fn new(capture: SnapshotSource) -> Self {
+        Self(capture)
+    }
+
+    /// Reads the whole state once to compute the meta pages.
+    ///
+    /// # Errors
+    /// `Expired`, and disk errors.
+    pub fn layout(&self) -> Result<Layout, Error> {
+        self.pages(&mut |_, _| Ok(()))
+    }
+
+    /// Passes all pages after the meta pages to `take`.
+    ///
+    /// # Errors
+    /// `Expired`, disk errors, and the errors of `take`.
+    pub fn write(&self, take: &mut dyn FnMut(Vec<u8>) -> Result<(), Error>) -> Result<Layout, Error> {
+        self.pages(&mut |number, page| take(page.encode(number)))
+    }
+
+    fn pages(&self, take: &mut Take<'_>) -> Result<Layout, Error> {
+        let mut writer = PageWriter::new(take);
+        let mut roots = Vec::with_capacity(BUCKETS.len());
+        for name in BUCKETS {
+            let mut bucket = BucketWriter::default();
+            if name == KEYS {
+                self.add_changes(&mut bucket, &mut writer)?;
+            }
+            for (key, value) in self.entries(name)? {
+                bucket.add(key, value, &mut writer)?;
+            }
+            roots.push((name, bucket.finish(&mut writer)?));
+        }
+        writer.finish(&roots)
+    }
+
+    fn add_changes(
+        &self,
+        bucket: &mut BucketWriter,
+        writer: &mut PageWriter<'_, Error>,
+    ) -> Result<(), Error> {
+        let mut from = Some(FullRevision::default());
+        while let Some(at) = from {
+            let slice = self.0.changes(at)?;
+            for change in slice.changes {
+                bucket.add(revision_key(change.at, change.tombstone), etcd_pair(&change).clone(), writer)?;
+            }
+            from = slice.next;
+        }
+        Ok(())
+    }
+
+    /// The sorted entries of a small bucket.
+    fn entries(&self, bucket: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        let members = self.0.members();
+        let mut entries: Vec<(Bytes, Bytes)> = match bucket {
+            "alarm" => {
+                let alarms = self.0.table(Table::Alarm).filter_map(|(key, _)| alarm::of_row(key));
+                alarms.map(|alarm| (alarm.encode_to_vec().into(), Bytes::new())).collect()
+            }
+            "lease" => {
+                let leases = self.0.table(Table::Lease);
+                let leases = leases.filter_map(|(key, value)| StoredLease::of_row(key, value));
+                leases.map(lease_entry).collect()
+            }
+            "members" => members.list().iter().map(member_entry).collect(),
+            "members_removed" => {
+                let removed = members.removed().map(|id| (format!("{:x}", id.0).into(), "removed".into()));
+                removed.collect()
+            }
+            "meta" => self.meta(),
+            "auth" | "authRoles" | "authUsers" => self.auth(bucket)?,
+            _ => Vec::new(),
+        };
+        entries.sort_unstable();
+        Ok(entries)
+    }
+
+    /// The entries of a bucket for authentication. There are no users or roles before the first change.
+    fn auth(&self, bucket: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        let rows = self.0.table(Table::Auth).map(|(key, value)| (key.clone(), value.clone()));
+        let users = UserDirectory::of_rows(rows)?;
+        Ok(match bucket {
+            "authUsers" => {
+                users.users().map(|user| (user.name.clone(), user.encode_to_vec().into())).collect()
+            }
+            "authRoles" => {
+                users.roles().map(|role| (role.name.clone(), role.encode_to_vec().into())).collect()
+            }
+            _ => vec![
+                ("authEnabled".into(), Bytes::copy_from_slice(&[users.is_enabled().into()])),
+                ("authRevision".into(), Bytes::copy_from_slice(&users.revision().to_be_bytes())),
+            ],
+        })
+    }
+
+    fn meta(&self) -> Vec<(Bytes, Bytes)> {
+        let (position, members) = (self.0.position(), self.0.members());
+        let mut conf_state = json!({ "voters": members.voters(), "auto_leave": false });
+        if !members.learners().is_empty() {
+            conf_state["learners"] = members.learners().into();
+        }
+        let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
+        let mut meta: Vec<(Bytes, Bytes)> = vec![
+            ("consistent_index".into(), number(position.index.0)),
+            ("term".into(), number(position.term.0)),
+            ("confState".into(), conf_state.to_string().into()),
+            ("storageVersion".into(), STORAGE_VERSION.into()),
+        ];
+        let (_, compacted) = self.0.revisions();
+        if compacted >= Revision(0) {
+            let compacted = revision_key(FullRevision::start_of(compacted), false);
+            meta.push(("scheduledCompactRev".into(), compacted.clone()));
+            meta.push(("finishedCompactRev".into(), compacted));
+        }
+        meta
+    }
+}
+
+/// The key of a change: the revision, the number within it, and `t` for a deletion.
+fn revision_key(at: FullRevision, is_tombstone: bool) -> Bytes {
+    let mut key = BytesMut::with_capacity(18);
+    key.put_i64(at.main.0);
+    key.put_u8(b'_');
+    key.put_i64(at.sub.into());
+    if is_tombstone {
+        key.put_u8(b't');
+    }
+    key.freeze()
+}
+
+fn lease_entry(StoredLease { id, ttl, remaining }: StoredLease) -> (Bytes, Bytes) {
+    let lease = Lease { id: id.0, ttl, remaining };
+    (Bytes::copy_from_slice(&id.0.to_be_bytes()), lease.encode_to_vec().into())
+}
+
+/// As in etcd, empty fields are left out.
+fn member_entry(member: &Member) -> (Bytes, Bytes) {
+    let mut fields = Map::new();
+    fields.insert("id".to_owned(), member.id.into());
+    fields.insert("peerURLs".to_owned(), member.peer_ur_ls.clone().into());
+    let optional: [(&str, Value, bool); 3] = [
+        ("isLearner", true.into(), member.is_learner),
+        ("name", member.name.clone().into(), !member.name.is_empty()),
+        ("clientURLs", member.client_ur_ls.clone().into(), !member.client_ur_ls.is_empty()),
+    ];
+    let optional = optional.into_iter().filter(|(.., is_there)| *is_there);
+    fields.extend(optional.map(|(name, value, _)| (name.to_owned(), value)));
+    (format!("{:x}", member.id).into(), Value::Object(fields).to_string().into())
+}

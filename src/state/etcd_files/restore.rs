@@ -1,0 +1,169 @@
+//! Restores the state in a snapshot for a new cluster. Only the members are new.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+
+use super::bbolt::{BucketRoot, File};
+use super::{Error, export};
+use crate::base::ids::{FullRevision, LeaseId, LogPosition, Revision};
+use crate::state::alarm;
+use crate::state::auth::UserDirectory;
+use crate::state::lease::{MAX_TTL, StoredLease};
+use crate::state::members::Membership;
+use crate::state::mvcc::{bump_mark, meta_rows};
+use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot};
+use crate::storage::{StoredChange, TableWrite};
+use crate::wire::KeyValue;
+
+/// The length of a revision, without the mark of a deletion.
+pub(super) const REVISION_BYTES: usize = 17;
+
+/// See the module.
+pub struct Restore {
+    file: File,
+    keys: BucketRoot,
+    rows: Vec<TableWrite>,
+    revision: Revision,
+    compacted: Revision,
+    is_bumped: bool,
+    missing_leases: BTreeSet<LeaseId>,
+}
+
+impl Restore {
+    /// Loads everything except the keys. `bump` raises the revision, and marks all earlier ones as compacted. Some
+    /// clients may have seen revisions after the snapshot. They then cannot mistake a new revision for one that they
+    /// know.
+    ///
+    /// # Errors
+    /// `Io`, `Damaged`.
+    pub fn open(path: &Path, bump: Option<i64>) -> Result<Self, Error> {
+        let file = File::open(path)?;
+        let mut buckets = file.buckets()?;
+        let keys = buckets.remove("key".as_bytes()).ok_or_else(|| file.damaged("it has no key bucket"))?;
+        let (mut rows, mut scheduled, mut finished) = (Vec::new(), None, None);
+        let (mut is_enabled, mut auth_revision, mut users, mut roles) = (false, 0, Vec::new(), Vec::new());
+        let mut leases = BTreeSet::new();
+        for (name, bucket) in &buckets {
+            file.visit(bucket, &mut |key, value| {
+                match (name.as_ref(), key.as_ref()) {
+                    (b"auth", b"authEnabled") => is_enabled = value.as_ref() == [1],
+                    (b"auth", b"authRevision") => {
+                        let revision = <[u8; 8]>::try_from(value.as_ref());
+                        auth_revision =
+                            u64::from_be_bytes(revision.map_err(|error| file.damaged(error.to_string()))?);
+                    }
+                    (b"authUsers", _) => users.push(decode(&file, value)?),
+                    (b"authRoles", _) => roles.push(decode(&file, value)?),
+                    (b"alarm", _) => rows.push(alarm::row(&decode(&file, key)?)),
+                    (b"lease", _) => {
+                        let export::Lease { id, ttl, remaining } = decode(&file, value)?;
+                        rows.push(StoredLease { id: LeaseId(id), ttl, remaining }.row());
+                        leases.insert(LeaseId(id));
+                    }
+                    (b"meta", b"scheduledCompactRev") => scheduled = Some(revision_of(&file, &value)?.0.main),
+                    (b"meta", b"finishedCompactRev") => finished = Some(revision_of(&file, &value)?.0.main),
+                    _ => {}
+                }
+                Ok(())
+            })?;
+        }
+        rows.extend(UserDirectory::new(is_enabled, auth_revision, users, roles).rows());
+        // In etcd, a key without its lease never expires. The longest lease has the same effect, and leaves the pair as
+        // it is.
+        let missing_leases = missing_leases(&file, &keys, &leases)?;
+        rows.extend(missing_leases.iter().map(|&id| StoredLease { id, ttl: MAX_TTL, remaining: 0 }.row()));
+        let last = file.last_key(&keys)?.map(|key| revision_of(&file, &key)).transpose()?;
+        let last = last.map_or(Revision(1), |(last, _)| last.main);
+        let mut revision = last.max(scheduled.unwrap_or_default()).max(finished.unwrap_or_default());
+        if let Some(bump) = bump {
+            let bumped = revision.0.checked_add(bump).filter(|bumped| *bumped < i64::MAX / 2);
+            revision = Revision(bumped.ok_or_else(|| file.damaged("its revision is too high to be raised"))?);
+            scheduled = Some(revision);
+        }
+        // The server finishes a compaction that was interrupted.
+        let scheduled = scheduled.max(finished);
+        rows.extend(meta_rows(revision, scheduled, finished));
+        let compacted = scheduled.unwrap_or(Revision(-1));
+        Ok(Self {
+            file,
+            keys,
+            rows,
+            revision,
+            compacted,
+            is_bumped: bump.is_some_and(|bump| bump > 0),
+            missing_leases,
+        })
+    }
+
+    /// The leases that keys refer to, but that the file lacks. The restored state has them, with the longest TTL.
+    pub(crate) fn missing_leases(&self) -> &BTreeSet<LeaseId> {
+        &self.missing_leases
+    }
+
+    /// Writes everything to a store, with the members of the new cluster.
+    ///
+    /// # Errors
+    /// `Io`, `Damaged`, and disk errors of the store.
+    pub fn fill(
+        self,
+        mut store: IncomingSnapshot,
+        position: LogPosition,
+        members: &Membership,
+    ) -> Result<ReceivedSnapshot, Error> {
+        let Self { file, keys, mut rows, revision, compacted, is_bumped, .. } = self;
+        rows.extend(members.rows());
+        store.begin_local(position, (revision, compacted), rows)?;
+        file.visit(&keys, &mut |key, pair| {
+            let (at, tombstone) = revision_of(&file, &key)?;
+            Ok(store.add(if pair.is_empty() {
+                bump_mark(at)
+            } else {
+                StoredChange { at, tombstone, pair }
+            })?)
+        })?;
+        if is_bumped {
+            store.add(bump_mark(FullRevision::start_of(revision)))?;
+        }
+        Ok(store.finish_local()?)
+    }
+}
+
+/// The leases of live keys that are not among `known`.
+fn missing_leases(
+    file: &File,
+    keys: &BucketRoot,
+    known: &BTreeSet<LeaseId>,
+) -> Result<BTreeSet<LeaseId>, Error> {
+    let mut missing: HashMap<Vec<u8>, LeaseId> = HashMap::new();
+    file.visit(keys, &mut |_, pair| {
+        // A deletion has no lease.
+        let KeyValue { key, lease, .. } = decode(file, pair)?;
+        if lease != 0 && !known.contains(&LeaseId(lease)) {
+            missing.insert(key.to_vec(), LeaseId(lease));
+        } else {
+            missing.remove(key.as_ref());
+        }
+        Ok(())
+    })?;
+    Ok(missing.into_values().collect())
+}
+
+fn decode<M: Message + Default>(file: &File, bytes: Bytes) -> Result<M, Error> {
+    M::decode(bytes).map_err(|error| file.damaged(error.to_string()))
+}
+
+/// Decodes a revision, and whether it is a deletion.
+fn revision_of(file: &File, mut key: &[u8]) -> Result<(FullRevision, bool), Error> {
+    let is_tombstone = match key.len() {
+        REVISION_BYTES => false,
+        length if length == REVISION_BYTES + 1 && key.ends_with(b"t") => true,
+        _ => return Err(file.damaged("a key is not a revision")),
+    };
+    let main = Revision(key.get_i64());
+    key.advance(1);
+    let sub = u32::try_from(key.get_i64()).map_err(|error| file.damaged(error.to_string()))?;
+    Ok((FullRevision { main, sub }, is_tombstone))
+}

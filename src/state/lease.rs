@@ -1,0 +1,484 @@
+//! Leases: the replicated state (id, TTL, keys), and the deadlines of the leader.
+//! `apply` changes the state, the lease service renews leases, and the expiry job asks for expired ones. Deadlines are
+//! not replicated. They start again after a restart and on a new leader, and never end earlier than promised.
+
+mod deadlines;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::base::ids::{LeaseId, Term};
+use crate::state::command::Rejection;
+use crate::state::mvcc::Attachment;
+use crate::storage::{Error, Store, Table, TableWrite};
+use deadlines::Deadlines;
+
+/// The longest TTL that a client may request, in seconds.
+pub const MAX_TTL: i64 = 9_000_000_000;
+
+/// All leases. Cheap to clone; all clones share one state. It needs a lock, because `apply` writes and services read.
+/// The lock is never held across an await.
+#[derive(Clone, Default)]
+pub struct Leases(Arc<Mutex<Inner>>);
+
+#[derive(Default)]
+struct Inner {
+    leases: HashMap<LeaseId, Lease>,
+    by_key: HashMap<Bytes, LeaseId>,
+    /// Changed rows that `take_rows` has not returned yet.
+    rows: Vec<TableWrite>,
+    deadlines: Deadlines,
+    /// The last term in which this member started the deadlines as the leader.
+    deadlines_term: Term,
+    /// The number of checkpoints per id that this member has proposed and not yet applied. They can outlive the lease,
+    /// and then apply to a new lease with the same id.
+    pending_checkpoints: HashMap<LeaseId, u32>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Lease {
+    /// Granted TTL in seconds.
+    ttl: i64,
+    /// Remaining seconds at the last checkpoint; 0 for no checkpoint.
+    remaining: i64,
+    keys: BTreeSet<Bytes>,
+}
+
+/// A lease as stored in its row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredLease {
+    pub id: LeaseId,
+    /// Granted TTL in seconds.
+    pub ttl: i64,
+    /// Remaining seconds at the last checkpoint; 0 for no checkpoint.
+    pub remaining: i64,
+}
+
+impl StoredLease {
+    /// `None` for an invalid row.
+    pub fn of_row(key: &[u8], value: &[u8]) -> Option<Self> {
+        let (id, Lease { ttl, remaining, .. }) = from_row(key, value)?;
+        Some(Self { id, ttl, remaining })
+    }
+
+    pub fn row(self) -> TableWrite {
+        let Self { id, ttl, remaining } = self;
+        row(id, Some(&Lease { ttl, remaining, keys: BTreeSet::new() }))
+    }
+}
+
+/// The data for a LeaseTimeToLive response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TimeToLive {
+    /// Seconds, rounded down.
+    pub remaining: i64,
+    pub granted: i64,
+    pub keys: Vec<Bytes>,
+}
+
+/// A renewed lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RenewedLease {
+    /// Seconds from now.
+    pub ttl: i64,
+    /// A checkpoint with less time exists or is in the log. It must be cleared before the client gets a response.
+    pub is_checkpointed: bool,
+}
+
+impl Leases {
+    /// # Errors
+    /// A disk error, an invalid row, or a key with an unknown lease.
+    pub fn recover(store: &dyn Store, attachments: &[Attachment]) -> Result<Self, Error> {
+        let mut inner = Inner::default();
+        for (key, value) in store.table(Table::Lease)? {
+            let (id, lease) = from_row(&key, &value).ok_or_else(|| Error::Damaged {
+                place: "the lease table".to_owned(),
+                detail: format!("the row {key:02x?} has {} bytes", value.len()),
+            })?;
+            inner.leases.insert(id, lease);
+            inner.deadlines.add(id);
+        }
+        for Attachment { key, lease: id } in attachments {
+            let lease = inner.leases.get_mut(id).ok_or_else(|| Error::Damaged {
+                place: "the lease table".to_owned(),
+                detail: format!("lease {id} of key {key:?} is missing"),
+            })?;
+            lease.keys.insert(key.clone());
+            inner.by_key.insert(key.clone(), *id);
+        }
+        Ok(Self(Arc::new(Mutex::new(inner))))
+    }
+
+    pub fn exists(&self, id: LeaseId) -> bool {
+        self.0.lock().leases.contains_key(&id)
+    }
+
+    pub(crate) fn granted_ttl(&self, id: LeaseId) -> Option<i64> {
+        self.0.lock().leases.get(&id).map(|lease| lease.ttl)
+    }
+
+    /// The sorted keys of a lease. Empty for an unknown lease.
+    pub fn keys(&self, id: LeaseId) -> Vec<Bytes> {
+        self.0.lock().leases.get(&id).map(|lease| lease.keys.iter().cloned().collect()).unwrap_or_default()
+    }
+
+    /// Grants `ttl` seconds and returns them.
+    ///
+    /// # Errors
+    /// `LeaseTtlTooLarge`, `LeaseExists`; `LeaseNotFound` for the id 0.
+    pub fn grant(&self, id: LeaseId, ttl: i64) -> Result<i64, Rejection> {
+        if id == LeaseId(0) {
+            return Err(Rejection::LeaseNotFound);
+        }
+        if ttl > MAX_TTL {
+            return Err(Rejection::LeaseTtlTooLarge);
+        }
+        let mut inner = self.0.lock();
+        if inner.leases.contains_key(&id) {
+            return Err(Rejection::LeaseExists);
+        }
+        let lease = Lease { ttl, ..Lease::default() };
+        inner.rows.push(row(id, Some(&lease)));
+        inner.leases.insert(id, lease);
+        inner.deadlines.add(id);
+        Ok(ttl)
+    }
+
+    /// Removes a lease and returns its sorted keys.
+    ///
+    /// # Errors
+    /// `LeaseNotFound`.
+    pub fn revoke(&self, id: LeaseId) -> Result<Vec<Bytes>, Rejection> {
+        let mut inner = self.0.lock();
+        let lease = inner.leases.remove(&id).ok_or(Rejection::LeaseNotFound)?;
+        for key in &lease.keys {
+            inner.by_key.remove(key);
+        }
+        inner.rows.push(row(id, None));
+        inner.deadlines.remove(id);
+        Ok(lease.keys.into_iter().collect())
+    }
+
+    /// Attaches a key to an existing lease, and detaches it from any other. The id 0 only detaches it.
+    pub fn attach(&self, key: &Bytes, id: LeaseId) {
+        let mut inner = self.0.lock();
+        if inner.by_key.get(key) == Some(&id) {
+            return;
+        }
+        inner.detach(key);
+        if id != LeaseId(0) {
+            // Copied, because a slice would keep the whole request in memory.
+            let key = Bytes::copy_from_slice(key);
+            inner.leases.get_mut(&id).expect("the lease was checked").keys.insert(key.clone());
+            inner.by_key.insert(key, id);
+        }
+    }
+
+    pub fn detach(&self, key: &Bytes) {
+        self.0.lock().detach(key);
+    }
+
+    /// Stores the remaining seconds of a lease for the next restart or leader. 0 means the full TTL.
+    pub fn checkpoint(&self, id: LeaseId, remaining: i64) {
+        let mut inner = self.0.lock();
+        if remaining != 0 {
+            inner.checkpoint_applied(id);
+        }
+        let Some(lease) = inner.leases.get_mut(&id) else {
+            return;
+        };
+        lease.remaining = remaining.min(lease.ttl);
+        let row = row(id, Some(lease));
+        inner.rows.push(row);
+    }
+
+    /// Every lease as a row of the lease table, sorted.
+    pub fn rows(&self) -> Vec<TableWrite> {
+        let inner = self.0.lock();
+        let mut rows: Vec<_> = inner.leases.iter().map(|(id, lease)| row(*id, Some(lease))).collect();
+        rows.sort_unstable_by(|left, right| left.key.cmp(&right.key));
+        rows
+    }
+
+    /// Replaces all leases by those of a received snapshot, which the store already has. All deadlines start again.
+    /// Proposed checkpoints are forgotten. The snapshot may include them, or they are of an old term and have no
+    /// effect.
+    pub fn replace(&self, other: &Self) {
+        let Inner { leases, by_key, deadlines, .. } = std::mem::take(&mut *other.0.lock());
+        let inner = &mut *self.0.lock();
+        (inner.leases, inner.by_key, inner.deadlines) = (leases, by_key, deadlines);
+        inner.rows.clear();
+        inner.pending_checkpoints.clear();
+    }
+
+    /// The rows that have changed since the last call.
+    pub fn take_rows(&self) -> Vec<TableWrite> {
+        std::mem::take(&mut self.0.lock().rows)
+    }
+
+    /// Starts the deadlines as the leader of `term`. `applied` is the term of the last applied entry. The first
+    /// successful call in a term starts the time of every lease again. It adds `extension`, because the previous leader
+    /// may have renewed leases until then. Checkpoints from earlier terms have no effect.
+    ///
+    /// Returns `false` until an entry of `term` is applied. Before that, this member may not know that the previous
+    /// leader has cleared a checkpoint and promised more time.
+    pub fn lead(&self, term: Term, applied: Term, now: Instant, extension: Duration) -> bool {
+        let inner = &mut *self.0.lock();
+        if applied != term || term < inner.deadlines_term {
+            return false;
+        }
+        if inner.deadlines_term == term {
+            return true;
+        }
+        inner.deadlines_term = term;
+        inner.pending_checkpoints.clear();
+        inner.deadlines.start(&inner.leases, now);
+        for (id, lease) in &inner.leases {
+            inner.deadlines.set(*id, now + lease.initial_time() + extension);
+        }
+        true
+    }
+
+    /// Restarts the time of a lease. `None` if the lease does not exist or has expired.
+    pub fn renew(&self, id: LeaseId, now: Instant) -> Option<RenewedLease> {
+        let inner = &mut *self.0.lock();
+        let lease = inner.leases.get(&id)?;
+        inner.deadlines.start(&inner.leases, now);
+        if inner.deadlines.of(id)? <= now {
+            return None;
+        }
+        inner.deadlines.set(id, now + seconds(lease.ttl));
+        let is_checkpointed = lease.remaining != 0 || inner.pending_checkpoints.contains_key(&id);
+        Some(RenewedLease { ttl: lease.ttl, is_checkpointed })
+    }
+
+    /// The TTL and the remaining time of a lease, with its keys if `keys` is set.
+    pub fn time_to_live(&self, id: LeaseId, keys: bool, now: Instant) -> Option<TimeToLive> {
+        let inner = &mut *self.0.lock();
+        let lease = inner.leases.get(&id)?;
+        inner.deadlines.start(&inner.leases, now);
+        let left = inner.deadlines.of(id)?.saturating_duration_since(now);
+        let keys = if keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
+        Some(TimeToLive { remaining: whole_seconds(left), granted: lease.ttl, keys })
+    }
+
+    /// Every lease, sorted by deadline.
+    pub fn list(&self, now: Instant) -> Vec<LeaseId> {
+        let inner = &mut *self.0.lock();
+        inner.deadlines.start(&inner.leases, now);
+        inner.deadlines.in_order().collect()
+    }
+
+    /// Up to `limit` expired leases.
+    pub fn due(&self, now: Instant, limit: usize) -> Vec<LeaseId> {
+        let inner = &mut *self.0.lock();
+        inner.deadlines.start(&inner.leases, now);
+        inner.deadlines.due(now).take(limit).collect()
+    }
+
+    /// Leases with a TTL above `interval` that have less time left than their last checkpoint says.
+    pub fn to_checkpoint(&self, now: Instant, interval: Duration) -> Vec<LeaseId> {
+        let inner = &mut *self.0.lock();
+        inner.deadlines.start(&inner.leases, now);
+        let long = inner.leases.iter().filter(|(_, lease)| seconds(lease.ttl) > interval);
+        long.filter(|(id, _)| inner.seconds_to_checkpoint(**id, now).is_some()).map(|(id, _)| *id).collect()
+    }
+
+    /// Passes the remaining seconds of some leases to `propose`, which proposes a checkpoint without waiting. The lock
+    /// keeps renewals out in the meantime. An earlier renewal is included, and a later one sees that it must clear the
+    /// checkpoint.
+    pub fn propose_checkpoint<T>(
+        &self,
+        ids: &[LeaseId],
+        now: Instant,
+        propose: impl FnOnce(&[(LeaseId, i64)]) -> T,
+    ) -> T {
+        let inner = &mut *self.0.lock();
+        let left: Vec<_> =
+            ids.iter().filter_map(|id| Some((*id, inner.seconds_to_checkpoint(*id, now)?))).collect();
+        for (id, _) in &left {
+            *inner.pending_checkpoints.entry(*id).or_default() += 1;
+        }
+        propose(&left)
+    }
+
+    /// Forgets a proposed checkpoint that was refused and will never be applied.
+    pub fn checkpoint_refused(&self, ids: &[LeaseId]) {
+        let inner = &mut *self.0.lock();
+        ids.iter().for_each(|id| inner.checkpoint_applied(*id));
+    }
+
+    /// The number of leases, and the number of keys attached to them.
+    pub fn counts(&self) -> (usize, usize) {
+        let inner = self.0.lock();
+        (inner.leases.len(), inner.by_key.len())
+    }
+}
+
+impl Inner {
+    /// The remaining seconds of a lease, if the last checkpoint says more. Rounded up, because a lease must not expire
+    /// early.
+    fn seconds_to_checkpoint(&self, id: LeaseId, now: Instant) -> Option<i64> {
+        let lease = self.leases.get(&id)?;
+        let left = self.deadlines.of(id)?.saturating_duration_since(now);
+        let left = whole_seconds(left).saturating_add(1).min(lease.ttl);
+        let checkpointed = if lease.remaining == 0 { lease.ttl } else { lease.remaining };
+        (left < checkpointed).then_some(left)
+    }
+
+    fn checkpoint_applied(&mut self, id: LeaseId) {
+        if let Some(pending_checkpoints) = self.pending_checkpoints.get_mut(&id) {
+            *pending_checkpoints -= 1;
+            if *pending_checkpoints == 0 {
+                self.pending_checkpoints.remove(&id);
+            }
+        }
+    }
+
+    fn detach(&mut self, key: &Bytes) {
+        if let Some(id) = self.by_key.remove(key)
+            && let Some(lease) = self.leases.get_mut(&id)
+        {
+            lease.keys.remove(key);
+        }
+    }
+}
+
+impl Lease {
+    /// Time to live after a restart or on a new leader.
+    fn initial_time(&self) -> Duration {
+        seconds(if self.remaining > 0 { self.remaining } else { self.ttl })
+    }
+}
+
+/// Limited to the longest TTL, so that it can be added to any `Instant`.
+fn seconds(seconds: i64) -> Duration {
+    Duration::from_secs(u64::try_from(seconds.min(MAX_TTL)).unwrap_or(0))
+}
+
+fn whole_seconds(time: Duration) -> i64 {
+    i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
+}
+
+/// The row of a lease. The key is the id. The value is the TTL and the remaining TTL. All are big endian. The pairs in
+/// the key space name their leases.
+fn row(id: LeaseId, lease: Option<&Lease>) -> TableWrite {
+    let value = lease.map(|lease| {
+        let mut value = lease.ttl.to_be_bytes().to_vec();
+        value.extend_from_slice(&lease.remaining.to_be_bytes());
+        value.into()
+    });
+    TableWrite { table: Table::Lease, key: Bytes::copy_from_slice(&id.0.to_be_bytes()), value }
+}
+
+fn from_row(key: &[u8], value: &[u8]) -> Option<(LeaseId, Lease)> {
+    let id = i64::from_be_bytes(key.try_into().ok()?);
+    let (ttl, remaining) = value.split_first_chunk::<8>()?;
+    let remaining = i64::from_be_bytes(remaining.try_into().ok()?);
+    Some((LeaseId(id), Lease { ttl: i64::from_be_bytes(*ttl), remaining, keys: BTreeSet::new() }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(text: &'static str) -> Bytes {
+        Bytes::from_static(text.as_bytes())
+    }
+
+    #[test]
+    fn a_key_is_deleted_with_its_latest_lease() {
+        let leases = Leases::default();
+        leases.grant(LeaseId(1), 10).expect("granted");
+        leases.grant(LeaseId(2), 10).expect("granted");
+        assert_eq!(leases.grant(LeaseId(2), 10), Err(Rejection::LeaseExists));
+        leases.attach(&key("b"), LeaseId(1));
+        leases.attach(&key("a"), LeaseId(1));
+        leases.attach(&key("c"), LeaseId(1));
+        leases.attach(&key("c"), LeaseId(2));
+        leases.attach(&key("b"), LeaseId(0));
+        assert_eq!(leases.revoke(LeaseId(1)), Ok(vec![key("a")]));
+        assert_eq!(leases.revoke(LeaseId(1)), Err(Rejection::LeaseNotFound));
+        assert_eq!(leases.revoke(LeaseId(2)), Ok(vec![key("c")]));
+        assert_eq!(leases.counts(), (0, 0));
+    }
+
+    #[test]
+    fn deadlines_start_at_first_use_and_at_each_renewal() {
+        let (leases, start) = (Leases::default(), Instant::now());
+        leases.grant(LeaseId(7), 10).expect("granted");
+        let at = |seconds| start + Duration::from_secs(seconds);
+        assert!(leases.due(at(0), 10).is_empty());
+        assert_eq!(leases.renew(LeaseId(7), at(9)), Some(RenewedLease { ttl: 10, is_checkpointed: false }));
+        assert!(leases.due(at(18), 10).is_empty());
+        assert_eq!(leases.time_to_live(LeaseId(7), false, at(18)).map(|t| t.remaining), Some(1));
+        assert_eq!(leases.due(at(19), 10), [LeaseId(7)]);
+        assert_eq!(leases.renew(LeaseId(7), at(19)), None);
+    }
+
+    /// A new leader must not start from a checkpoint that the previous leader has cleared.
+    #[test]
+    fn a_new_leader_waits_for_cleared_checkpoints() {
+        let (leases, now) = (Leases::default(), Instant::now());
+        leases.grant(LeaseId(7), 1000).expect("granted");
+        leases.checkpoint(LeaseId(7), 10);
+        let lead = |applied| leases.lead(Term(3), Term(applied), now, Duration::from_secs(1));
+        assert!(!lead(2));
+        leases.checkpoint(LeaseId(7), 0);
+        assert!(lead(3));
+        assert!(leases.due(now + Duration::from_secs(900), 1).is_empty());
+        assert!(!leases.lead(Term(2), Term(2), now, Duration::from_secs(1)), "an older term");
+    }
+
+    /// Listing leases on a follower starts deadlines there. Renewals at the leader do not move them.
+    #[test]
+    fn a_new_leader_restarts_all_deadlines() {
+        let (leases, now) = (Leases::default(), Instant::now());
+        leases.grant(LeaseId(7), 10).expect("granted");
+        assert_eq!(leases.list(now), [LeaseId(7)]);
+        let later = now + Duration::from_secs(60);
+        assert!(leases.lead(Term(3), Term(3), later, Duration::ZERO));
+        assert!(leases.due(later, 1).is_empty());
+        assert_eq!(leases.due(later + Duration::from_secs(10), 1), [LeaseId(7)]);
+    }
+
+    #[test]
+    fn a_restart_continues_from_the_last_checkpoint() {
+        let (leases, now) = (Leases::default(), Instant::now());
+        leases.grant(LeaseId(7), 1000).expect("granted");
+        assert!(leases.due(now, 1).is_empty());
+        let later = now + Duration::from_millis(400_500);
+        let interval = Duration::from_secs(300);
+        assert_eq!(leases.to_checkpoint(later, interval), [LeaseId(7)]);
+        let left = leases.propose_checkpoint(&[LeaseId(7)], later, <[_]>::to_vec);
+        assert_eq!(left, [(LeaseId(7), 600)]);
+        leases.checkpoint(LeaseId(7), 600);
+        let store = crate::storage::MemoryStore::new();
+        let tables = leases.take_rows();
+        store.write(&crate::storage::StoreBatch { tables, ..Default::default() }).expect("written");
+        let again = Leases::recover(&store, &[]).expect("recovered");
+        assert_eq!(
+            again.time_to_live(LeaseId(7), false, now).map(|t| (t.remaining, t.granted)),
+            Some((600, 1000))
+        );
+        assert!(again.renew(LeaseId(7), now).is_some_and(|renewed| renewed.is_checkpointed));
+    }
+
+    /// Otherwise every later renewal would write to the log.
+    #[test]
+    fn a_refused_checkpoint_needs_no_clearing() {
+        let (leases, now) = (Leases::default(), Instant::now());
+        leases.grant(LeaseId(7), 1000).expect("granted");
+        assert!(leases.due(now, 1).is_empty());
+        let later = now + Duration::from_secs(400);
+        let is_checkpointed = || leases.renew(LeaseId(7), later).expect("the lease exists").is_checkpointed;
+        leases.propose_checkpoint(&[LeaseId(7)], later, |_| ());
+        assert!(is_checkpointed());
+        leases.checkpoint_refused(&[LeaseId(7)]);
+        assert!(!is_checkpointed());
+    }
+}

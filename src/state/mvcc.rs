@@ -1,0 +1,100 @@
+//! The multi-version key space: an index in memory, and the pairs in the store. `Keyspace` writes, and belongs
+//! to `apply` alone. All other modules read through a `Reader`. Each batch of writes is published as one
+//! immutable view, so readers never lock the writer.
+
+mod bump;
+mod compact;
+mod compaction_hashes;
+mod compare;
+mod hash;
+mod history;
+mod keys;
+mod lazy_pairs;
+mod range;
+mod range_output;
+mod read;
+mod recover;
+mod source;
+mod transfer;
+mod tree;
+mod txn;
+mod unread_ranges;
+mod write;
+
+use bytes::Bytes;
+
+pub(crate) use bump::{bump_mark, etcd_pair};
+pub use compact::Compaction;
+pub use compare::{Readable, all_hold};
+pub use hash::HashKv;
+pub use lazy_pairs::LazyPairs;
+pub use range::{KeyRange, RangeCursor, RangeResult};
+pub use range_output::RangeOutput;
+pub use read::{Reader, Snapshot, WriteBuffer};
+pub use recover::{Attachment, RecoveredKeyspace, Recovery};
+pub use transfer::{ChangeSlice, CompactionPin, meta_rows};
+pub use txn::{TxnPath, range_response};
+pub use unread_ranges::UnreadRanges;
+pub use write::{Keyspace, Operations, Publication, TxnWrite};
+
+use crate::base::ids::FullRevision;
+use crate::storage;
+use crate::wire::{EncodedKeyValue, KeyValue, MessageTooLong};
+
+/// Why a read failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The revision is below the compacted one.
+    #[error("required revision has been compacted")]
+    Compacted,
+    #[error("required revision is a future revision")]
+    FutureRevision,
+    #[error(transparent)]
+    Storage(#[from] storage::Error),
+    #[error(transparent)]
+    TooLong(#[from] MessageTooLong),
+    /// A stored pair is not a valid `mvccpb.KeyValue`.
+    #[error("the pair of revision {}.{} is damaged: {source}", at.main, at.sub)]
+    DamagedPair { at: FullRevision, source: prost::DecodeError },
+    /// The index refers to a change that the store does not have.
+    #[error("the pair of revision {}.{} is missing from the store", at.main, at.sub)]
+    MissingPair { at: FullRevision },
+}
+
+/// The kind of a change to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeKind {
+    Put,
+    Delete,
+}
+
+/// One change as watchers see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    pub at: FullRevision,
+    pub kind: ChangeKind,
+    pub key: Bytes,
+    /// The new pair. For a deletion, only the key and the mod revision are set.
+    pub pair: EncodedKeyValue,
+    /// Whether the put created the key. Then there is no previous pair.
+    pub created: bool,
+}
+
+impl Change {
+    /// Converts a stored change for watchers.
+    fn of(stored: &storage::StoredChange) -> Result<Self, Error> {
+        let pair = decode(stored)?;
+        if !stored.tombstone {
+            let created = pair.version == 1;
+            let encoded = EncodedKeyValue::from_encoded(stored.pair.clone());
+            return Ok(Self { at: stored.at, kind: ChangeKind::Put, key: pair.key, pair: encoded, created });
+        }
+        let key = pair.key.clone();
+        let deleted = KeyValue { key: pair.key, mod_revision: stored.at.main.0, ..KeyValue::default() };
+        Ok(Self { at: stored.at, kind: ChangeKind::Delete, key, pair: (&deleted).into(), created: false })
+    }
+}
+
+fn decode(stored: &storage::StoredChange) -> Result<KeyValue, Error> {
+    prost::Message::decode(stored.pair.clone()).map_err(|source| Error::DamagedPair { at: stored.at, source })
+}

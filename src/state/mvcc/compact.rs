@@ -1,0 +1,141 @@
+//! Compaction. The compacted revision takes effect at once. The index is then pruned leaf by leaf, and the
+//! store slice by slice. Owns which revisions are scheduled and finished. Both survive a crash, so that a
+//! restart continues the removal.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::compaction_hashes::IncompleteHash;
+use super::read::{Reader, Snapshot};
+use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, meta};
+use super::{Error, decode};
+use crate::base::ids::{FullRevision, Revision};
+use crate::storage::{Store, TableWrite};
+
+impl Keyspace {
+    /// Compacts the key space at `revision`. Reads at older revisions fail from now on.
+    ///
+    /// # Errors
+    /// `Compacted` when `revision` is compacted already, `FutureRevision` when it is above the current one.
+    pub fn compact(&mut self, revision: i64) -> Result<(), Error> {
+        if revision <= self.view.compacted.0 {
+            return Err(Error::Compacted);
+        }
+        if revision > self.view.revision.0 {
+            return Err(Error::FutureRevision);
+        }
+        let previous = std::mem::replace(&mut self.view.compacted, Revision(revision));
+        // HashKV at 0 means the current revision, so a compaction at 0 needs no hash.
+        if revision != 0 {
+            self.hashes.push(IncompleteHash::new(self.view.clone(), previous));
+        }
+        self.tables.push(meta(COMPACT_SCHEDULED, self.view.compacted));
+        self.prune_from = Some(Vec::new());
+        Ok(())
+    }
+
+    /// Prunes up to `leaves` leaves of the index for the newest compaction. Returns `true` while there are
+    /// more.
+    pub fn prune(&mut self, leaves: usize) -> bool {
+        for _ in 0..leaves {
+            let Some(from) = self.prune_from.take() else {
+                return false;
+            };
+            self.prune_from = self.view.tree.compact_leaf(&from, self.view.compacted);
+        }
+        self.prune_from.is_some()
+    }
+
+    pub fn is_pruning(&self) -> bool {
+        self.prune_from.is_some()
+    }
+}
+
+/// Removes from the store the changes that one compaction dropped. Belongs to the only thread that writes the
+/// store.
+pub struct Compaction {
+    snapshot: Snapshot,
+    next: Option<FullRevision>,
+    removed: u64,
+}
+
+impl Compaction {
+    /// Begins to remove the changes that the newest published compaction dropped.
+    pub fn begin(reader: &Reader) -> Self {
+        Self { snapshot: reader.snapshot(), next: Some(FullRevision::default()), removed: 0 }
+    }
+
+    /// Begins to remove from `store` the changes that the compaction at `revision` dropped. Returns `None` when
+    /// a newer compaction is already published. The removal would then take versions whose replacements may not
+    /// be in the store yet. Also returns `None` when the published view uses another store.
+    pub fn begin_at(reader: &Reader, store: &Arc<dyn Store>, revision: Revision) -> Option<Self> {
+        let compaction = Self::begin(reader);
+        let is_of_store = Arc::ptr_eq(&compaction.snapshot.view.pairs.store, store);
+        (is_of_store && compaction.revision() == revision).then_some(compaction)
+    }
+
+    pub fn revision(&self) -> Revision {
+        self.snapshot.compacted()
+    }
+
+    /// Changes removed so far.
+    pub fn removed(&self) -> u64 {
+        self.removed
+    }
+
+    /// Whether the removal is blocked, because a pinned snapshot still needs the changes.
+    pub fn waits(&self) -> bool {
+        self.snapshot.view.pairs.pins.blocks_compaction(self.revision(), Instant::now())
+    }
+
+    /// Examines about `limit` more changes. Returns `true` while there are more. Does nothing while it `waits`.
+    ///
+    /// # Errors
+    /// A storage error. The removal can then be started again.
+    pub fn step(&mut self, limit: usize) -> Result<bool, Error> {
+        let Some(from) = self.next else {
+            return Ok(false);
+        };
+        if self.waits() {
+            return Ok(true);
+        }
+        let through = self.revision();
+        let hashes = self.snapshot.shared.hashes.incomplete(through);
+        let Some(mut hashing) = hashes.iter().map(|hash| hash.try_hashing()).collect::<Option<Vec<_>>>()
+        else {
+            // A reader is completing a hash, and needs all changes until it is done.
+            return Ok(true);
+        };
+        let mut failed = None;
+        let mut removed = 0;
+        let view = &self.snapshot.view;
+        self.next = view.pairs.store.retain(from, through, limit, &mut |stored| match decode(stored) {
+            Ok(pair) => {
+                let kept = view.keeps(stored.at, &pair.key);
+                for hash in &mut hashing {
+                    hash.add(stored, |index| match index.compacted == through {
+                        true => kept,
+                        false => index.keeps(stored.at, &pair.key),
+                    });
+                }
+                removed += u64::from(!kept);
+                kept
+            }
+            Err(error) => {
+                failed = Some(error);
+                true
+            }
+        })?;
+        self.removed += removed;
+        failed.map_or(Ok(self.next.is_some()), Err)
+    }
+
+    /// The meta rows that mark the compaction as finished. The caller writes them with the next store batch.
+    ///
+    /// # Errors
+    /// A storage error.
+    pub fn finished(&self) -> Result<Vec<TableWrite>, Error> {
+        let hashes = self.snapshot.shared.hashes.row(self.revision())?;
+        Ok(hashes.into_iter().chain([meta(COMPACT_FINISHED, self.revision())]).collect())
+    }
+}

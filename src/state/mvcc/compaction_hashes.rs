@@ -1,0 +1,223 @@
+//! HashKV at the revisions of compactions. As in etcd, a compaction hashes the changes that it finds. The hash
+//! is therefore the same before and after the removal, and on members that have not finished it. Owns the
+//! newest of these hashes. A compaction completes its own hash while it removes changes. A reader may complete
+//! it sooner.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::hash::{self, HashKv};
+use super::read::View;
+use super::{Error, decode};
+use crate::base::ids::{FullRevision, Revision};
+use crate::storage::{self, StoredChange, Table, TableWrite};
+
+/// The number of hashes that are kept, as in etcd.
+const MAX_KEPT: usize = 10;
+/// The meta row with the complete hashes. Each takes 24 bytes: its revision, the previously compacted revision,
+/// and the hash.
+pub(super) const ROW: &[u8] = b"compact-hashes";
+
+/// The kept hashes, in ascending order of revision. They need a lock, because `apply` adds hashes, while the
+/// store's thread and readers complete them. It is held only to look at these ten entries.
+#[derive(Default)]
+pub(super) struct CompactionHashes(Mutex<VecDeque<Entry>>);
+
+#[derive(Clone)]
+enum Entry {
+    Complete(HashKv),
+    Incomplete(Arc<IncompleteHash>),
+}
+
+impl Entry {
+    fn revision(&self) -> Revision {
+        match self {
+            Self::Complete(hash) => hash.revision,
+            Self::Incomplete(hash) => hash.index.compacted,
+        }
+    }
+}
+
+impl CompactionHashes {
+    /// Adds the hash of the newest compaction.
+    pub fn begin(&self, hash: IncompleteHash) {
+        let mut entries = self.0.lock();
+        let oldest = if entries.len() == MAX_KEPT { entries.pop_front() } else { None };
+        entries.push_back(Entry::Incomplete(Arc::new(hash)));
+        // Dropping an index may take long, so it happens without the lock.
+        drop(entries);
+        drop(oldest);
+    }
+
+    /// The hash of the compaction at `revision`, if it is kept. Reads the store if the hash is incomplete.
+    ///
+    /// # Errors
+    /// A storage error.
+    pub fn at(&self, revision: Revision) -> Result<Option<HashKv>, Error> {
+        let found = self.0.lock().iter().find(|entry| entry.revision() == revision).cloned();
+        match found {
+            Some(Entry::Complete(hash)) => Ok(Some(hash)),
+            Some(Entry::Incomplete(hash)) => self.complete(&hash),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns `None` when the hash was discarded in the meantime. A compaction may then have removed changes
+    /// that it needs.
+    fn complete(&self, incomplete: &IncompleteHash) -> Result<Option<HashKv>, Error> {
+        let hash = incomplete.complete()?;
+        let mut entries = self.0.lock();
+        let entry = entries.iter_mut().find(|entry| entry.revision() == hash.revision);
+        let replaced = entry.map(|entry| std::mem::replace(entry, Entry::Complete(hash)));
+        // Dropping an index may take long, so it happens without the lock.
+        drop(entries);
+        Ok(replaced.is_some().then_some(hash))
+    }
+
+    /// The incomplete hashes of compactions up to `revision`.
+    pub fn incomplete(&self, revision: Revision) -> Vec<Arc<IncompleteHash>> {
+        let entries = self.0.lock();
+        let older = entries.iter().take_while(|entry| entry.revision() <= revision);
+        let incomplete = older.filter_map(|entry| match entry {
+            Entry::Complete(_) => None,
+            Entry::Incomplete(hash) => Some(hash.clone()),
+        });
+        incomplete.collect()
+    }
+
+    /// Completes all hashes up to `revision` and returns their meta row, or `None` without any.
+    ///
+    /// # Errors
+    /// A storage error.
+    pub fn row(&self, revision: Revision) -> Result<Option<TableWrite>, Error> {
+        for hash in self.incomplete(revision) {
+            self.complete(&hash)?;
+        }
+        let mut value = Vec::new();
+        for entry in self.0.lock().iter() {
+            if let Entry::Complete(hash) = entry
+                && hash.revision <= revision
+            {
+                value.put_i64(hash.revision.0);
+                value.put_i64(hash.compacted.0);
+                value.put_u64(hash.hash.into());
+            }
+        }
+        let value = Some(Bytes::from(value)).filter(|value| !value.is_empty());
+        Ok(value.map(|value| TableWrite {
+            table: Table::Meta,
+            key: Bytes::from_static(ROW),
+            value: Some(value),
+        }))
+    }
+
+    /// Restores the hashes from their meta row, for a key space that is compacted at `compacted`.
+    ///
+    /// # Errors
+    /// `Damaged` when the row does not fit this key space.
+    pub fn of_row(row: Option<&Bytes>, compacted: Revision) -> Result<Self, storage::Error> {
+        let damaged = |detail: &str| {
+            let place = "the meta row compact-hashes".to_owned();
+            storage::Error::Damaged { place, detail: detail.to_owned() }
+        };
+        let (mut rest, mut entries) = (row.map(Bytes::as_ref).unwrap_or_default(), VecDeque::new());
+        let mut last = Revision(0);
+        while !rest.is_empty() {
+            let numbers = (rest.try_get_i64(), rest.try_get_i64(), rest.try_get_u64().map(u32::try_from));
+            let (Ok(revision), Ok(compacted_before), Ok(Ok(hash))) = numbers else {
+                return Err(damaged("its last entry is not a valid hash"));
+            };
+            let revision = Revision(revision);
+            if revision <= last || revision > compacted {
+                return Err(damaged("its revisions are out of order or not compacted"));
+            }
+            last = revision;
+            let compacted = Revision(compacted_before);
+            entries.push_back(Entry::Complete(HashKv { hash, compacted, revision }));
+        }
+        let too_many = entries.len().saturating_sub(MAX_KEPT);
+        entries.drain(..too_many);
+        Ok(Self(entries.into()))
+    }
+
+    /// Replaces all hashes by those of a received key space.
+    pub fn replace(&self, other: &Self) {
+        let new = std::mem::take(&mut *other.0.lock());
+        let old = std::mem::replace(&mut *self.0.lock(), new);
+        drop(old);
+    }
+}
+
+/// The hash of the changes that a compaction finds, while some of them are not added yet.
+pub(super) struct IncompleteHash {
+    /// The index at the time of the compaction.
+    index: View,
+    /// The revision of the previous compaction.
+    previous: Revision,
+    /// Readers hold this lock while they complete the hash. No compaction removes changes in that time.
+    progress: Mutex<Progress>,
+}
+
+struct Progress {
+    hash: u32,
+    /// The first change that is not in the hash yet.
+    next: FullRevision,
+}
+
+/// The exclusive right to add changes to an incomplete hash.
+pub(super) struct HashGuard<'a> {
+    of: &'a IncompleteHash,
+    progress: MutexGuard<'a, Progress>,
+}
+
+impl IncompleteHash {
+    pub fn new(index: View, previous: Revision) -> Self {
+        let progress = Progress { hash: hash::begin(), next: FullRevision::default() };
+        Self { index, previous, progress: Mutex::new(progress) }
+    }
+
+    /// Returns `None` while a reader completes the hash.
+    pub fn try_hashing(&self) -> Option<HashGuard<'_>> {
+        Some(HashGuard { of: self, progress: self.progress.try_lock()? })
+    }
+
+    /// Adds all missing changes.
+    fn complete(&self) -> Result<HashKv, Error> {
+        let mut hashing = HashGuard { of: self, progress: self.progress.lock() };
+        let (from, revision) = (hashing.progress.next, self.index.compacted);
+        let mut failed = None;
+        let end = FullRevision::start_of(Revision(revision.0 + 1));
+        self.index.pairs.changes(from, end, &mut |stored| match decode(stored) {
+            Ok(pair) => {
+                hashing.add(stored, |index| index.keeps(stored.at, &pair.key));
+                ControlFlow::Continue(())
+            }
+            Err(error) => {
+                failed = Some(error);
+                ControlFlow::Break(())
+            }
+        })?;
+        let hash = HashKv { hash: hashing.progress.hash, compacted: self.previous, revision };
+        failed.map_or(Ok(hash), Err)
+    }
+}
+
+impl HashGuard<'_> {
+    /// Adds the next change of the store, if it counts. `keeps` tells whether the compaction of the given index
+    /// keeps the change.
+    pub fn add(&mut self, stored: &StoredChange, keeps: impl FnOnce(&View) -> bool) {
+        let IncompleteHash { index, previous, .. } = self.of;
+        if stored.at < self.progress.next || stored.at.main > index.compacted {
+            return;
+        }
+        // Changes up to the previous compaction count only if this compaction keeps them, too.
+        if stored.at.main > *previous || keeps(index) {
+            self.progress.hash = hash::append(self.progress.hash, stored);
+        }
+        self.progress.next = stored.at.successor();
+    }
+}

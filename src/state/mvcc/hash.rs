@@ -1,0 +1,134 @@
+//! HashKV: etcd's checksum of the key space, identical bit for bit. Owns the rule for which changes are hashed
+//! (etcd's `hashByRev`). The hashed bytes are those of etcd's storage format. The hashes of compactions are in
+//! `compaction_hashes`.
+
+use std::ops::ControlFlow;
+
+use super::history::History;
+use super::read::{Reader, Snapshot};
+use super::{Error, decode, etcd_pair};
+use crate::base::ids::{FullRevision, Revision};
+use crate::storage::StoredChange;
+
+/// The name of etcd's bucket of revisions. Every hash begins with it.
+const BUCKET: &[u8] = b"key";
+
+/// The result of `Maintenance.HashKV`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HashKv {
+    pub hash: u32,
+    /// -1 before the first compaction.
+    pub compacted: Revision,
+    /// The revision that was hashed.
+    pub revision: Revision,
+}
+
+impl Reader {
+    /// The hash of all changes up to `revision`. 0 means the current revision, and below 0 there are no
+    /// changes. At the revision of a compaction, this is the hash that the compaction took, while that is kept.
+    ///
+    /// # Errors
+    /// `Compacted`, `FutureRevision`, a storage error.
+    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+        loop {
+            // The snapshot is taken first. The hashes of its compactions were added before it was published.
+            let snapshot = self.snapshot();
+            if let Some(kept) = self.shared.hashes.at(Revision(revision))? {
+                return Ok(kept);
+            }
+            let hashed = snapshot.hash_kv(revision);
+            // A newer compaction may have removed changes in the meantime. Then they are missing from the hash.
+            if self.compacted() == snapshot.compacted() {
+                return hashed;
+            }
+        }
+    }
+}
+
+impl Snapshot {
+    /// Like `Reader::hash_kv`, for this snapshot and without the hashes of compactions.
+    ///
+    /// # Errors
+    /// `Compacted`, also when a newer compaction was published in the meantime; `FutureRevision`; a storage
+    /// error.
+    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+        let compacted = self.view.compacted;
+        if revision < 0 {
+            return Ok(HashKv { hash: begin(), compacted, revision: Revision(revision) });
+        }
+        let at = self.source().resolve(revision)?;
+        let rule = Rule { at, compacted, any_live: self.any_live(at) };
+        let mut hash = begin();
+        let mut failed = None;
+        let end = FullRevision::start_of(Revision(at.0 + 1));
+        self.view.pairs.changes(FullRevision::default(), end, &mut |stored| match self
+            .is_hashed(stored, &rule)
+        {
+            Ok(hashed) => {
+                if hashed {
+                    hash = append(hash, stored);
+                }
+                ControlFlow::Continue(())
+            }
+            Err(error) => {
+                failed = Some(error);
+                ControlFlow::Break(())
+            }
+        })?;
+        match failed {
+            Some(error) => Err(error),
+            // A newer compaction removed changes in the meantime. The hash would depend on its progress.
+            None if self.shared.view.load().compacted != compacted => Err(Error::Compacted),
+            None => Ok(HashKv { hash, compacted, revision: at }),
+        }
+    }
+
+    fn any_live(&self, at: Revision) -> bool {
+        let exists = |history: &History<'_>| history.at(at).is_some_and(|version| !version.is_tombstone());
+        self.view.tree.range(&[], None).any(|entry| exists(&entry.history()))
+    }
+
+    fn is_hashed(&self, stored: &StoredChange, rule: &Rule) -> Result<bool, Error> {
+        if stored.at.main > rule.compacted {
+            return Ok(true);
+        }
+        if stored.tombstone && stored.at.main == rule.compacted {
+            return Ok(false);
+        }
+        let key = decode(stored)?.key;
+        let Some(history) = self.view.tree.get(&key) else {
+            return Ok(false);
+        };
+        Ok(if rule.any_live {
+            // Up to the compacted revision, only pairs that are visible at the hashed revision count.
+            history
+                .at(rule.at)
+                .is_some_and(|visible| visible.modified() == stored.at && !visible.is_tombstone())
+        } else {
+            history.survives(stored.at, rule.compacted)
+        })
+    }
+}
+
+struct Rule {
+    at: Revision,
+    compacted: Revision,
+    any_live: bool,
+}
+
+/// The hash without any changes.
+pub(super) fn begin() -> u32 {
+    crc32c::crc32c(BUCKET)
+}
+
+/// The hash with one more change: etcd's key for its revision, then its pair. The key has 8 bytes for the main
+/// revision, `_`, 8 bytes for the sub-revision, and `t` for a deletion.
+pub(super) fn append(hash: u32, stored: &StoredChange) -> u32 {
+    let FullRevision { main, sub } = stored.at;
+    let mut key = [b't'; 18];
+    key[..8].copy_from_slice(&main.0.to_be_bytes());
+    key[8] = b'_';
+    key[9..17].copy_from_slice(&i64::from(sub).to_be_bytes());
+    let key = if stored.tombstone { &key[..] } else { &key[..17] };
+    crc32c::crc32c_append(crc32c::crc32c_append(hash, key), etcd_pair(stored))
+}

@@ -1,0 +1,319 @@
+//! The versions of one key, as far as the index knows them without the store. Owns which version is visible at
+//! a revision, and which versions survive a compaction.
+
+use std::sync::Arc;
+
+use crate::base::ids::{FullRevision, Revision};
+
+/// The location of a pair in the store, and its size. Locations sort in the store's order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PairLocation {
+    main: Revision,
+    sub: u32,
+    /// Bytes of the encoded pair; 0 when unknown.
+    bytes: u32,
+}
+
+impl PairLocation {
+    pub fn revision(&self) -> FullRevision {
+        FullRevision { main: self.main, sub: self.sub }
+    }
+
+    /// Whether the length is known. It is not for some old versions of 16 MiB or more.
+    pub fn has_length(&self) -> bool {
+        self.bytes > 0
+    }
+
+    /// Bytes of the encoded pair.
+    pub fn length(&self) -> usize {
+        self.bytes as usize
+    }
+}
+
+/// A location, and the position of its pair in the answer, packed into one integer. Integers sort faster. They
+/// keep the store's order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NumberedLocation(u128);
+
+impl NumberedLocation {
+    pub fn new(location: &PairLocation, number: usize) -> Self {
+        let number = u32::try_from(number).expect("an index has fewer than 2^32 keys");
+        Self(
+            u128::from(location.main.0.cast_unsigned()) << 64
+                | u128::from(location.sub) << 32
+                | u128::from(number),
+        )
+    }
+
+    pub fn revision(&self) -> FullRevision {
+        let (main, sub) = ((self.0 >> 64) as u64, (self.0 >> 32) as u32);
+        FullRevision { main: Revision(main.cast_signed()), sub }
+    }
+
+    pub fn number(&self) -> usize {
+        self.0 as u32 as usize
+    }
+}
+
+/// One version of a key: a put or a deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Version {
+    pub location: PairLocation,
+    /// Revision of the put that created the key; 0 for a deletion.
+    pub created: Revision,
+    /// Puts since the creation, including this one; 0 for a deletion.
+    pub version: i64,
+}
+
+impl Version {
+    /// `bytes` is the size of the encoded pair.
+    pub fn put(modified: FullRevision, bytes: usize, created: Revision, version: i64) -> Self {
+        let bytes = u32::try_from(bytes).unwrap_or(0);
+        Self { location: PairLocation { main: modified.main, sub: modified.sub, bytes }, created, version }
+    }
+
+    pub fn tombstone(modified: FullRevision) -> Self {
+        Self::put(modified, 0, Revision(0), 0)
+    }
+
+    pub fn modified(&self) -> FullRevision {
+        self.location.revision()
+    }
+
+    /// The revision since which the key has existed, or has been deleted.
+    pub fn since(&self) -> Revision {
+        if self.is_tombstone() { self.location.main } else { self.created }
+    }
+
+    pub fn is_tombstone(&self) -> bool {
+        self.version == 0
+    }
+}
+
+/// Runs of this length are not merged any more, because the put would wait for the copy.
+const LONG_RUN: usize = 4096;
+
+/// The number of a key within its leaf, below 256. It does not change when other keys are inserted.
+pub type KeyNumber = u8;
+
+/// A version with the number of its key. It takes no more memory than a `Version`.
+#[derive(Clone, Copy, Debug)]
+struct OldVersion {
+    main: Revision,
+    sub: u32,
+    key: KeyNumber,
+    /// The lower three bytes of `PairLocation::bytes`; 0 for a pair of 16 MiB or more.
+    bytes: [u8; 3],
+    created: Revision,
+    version: i64,
+}
+
+impl OldVersion {
+    fn new(key: KeyNumber, Version { location, created, version }: Version) -> Self {
+        let bytes = match location.bytes.to_le_bytes() {
+            [bytes @ .., 0] => bytes,
+            _ => [0; 3],
+        };
+        Self { main: location.main, sub: location.sub, key, bytes, created, version }
+    }
+
+    fn version(&self) -> Version {
+        let [low, middle, high] = self.bytes;
+        let bytes = u32::from_le_bytes([low, middle, high, 0]);
+        let location = PairLocation { main: self.main, sub: self.sub, bytes };
+        Version { location, created: self.created, version: self.version }
+    }
+}
+
+/// All versions of a leaf's keys, except the newest of each. They are kept in runs, and each run is sorted by
+/// key. Later runs have the newer versions of a key. A new version is merged only with short runs, so it copies
+/// few others, even while clones are in use. A clone costs one reference count for each run, not for each key.
+#[derive(Clone, Debug, Default)]
+pub struct OlderVersions {
+    runs: Vec<Arc<[OldVersion]>>,
+}
+
+impl OlderVersions {
+    pub fn push(&mut self, key: KeyNumber, version: Version) {
+        let (mut from, mut length) = (self.runs.len(), 1);
+        while from > 0 && length < LONG_RUN && self.runs[from - 1].len() < 2 * length {
+            from -= 1;
+            length += self.runs[from].len();
+        }
+        let mut run = Vec::with_capacity(length);
+        self.runs.drain(from..).for_each(|shorter| run.extend_from_slice(&shorter));
+        run.push(OldVersion::new(key, version));
+        run.sort_by_key(|old| old.key);
+        self.runs.push(run.into());
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    /// The versions of one key in each run, oldest first.
+    fn of(&self, key: KeyNumber) -> impl DoubleEndedIterator<Item = &[OldVersion]> {
+        self.runs.iter().filter_map(move |run| {
+            let behind = &run[run.partition_point(|old| old.key < key)..];
+            let own = &behind[..behind.partition_point(|old| old.key == key)];
+            (!own.is_empty()).then_some(own)
+        })
+    }
+
+    /// The newest version of a key at or below `revision`.
+    fn at(&self, key: KeyNumber, revision: Revision) -> Option<Version> {
+        let own = self.of(key).rev().find(|own| own[0].main <= revision)?;
+        let after = own.partition_point(|old| old.main <= revision);
+        Some(own[after - 1].version())
+    }
+
+    /// The same versions with new key numbers. Versions are dropped when `number` returns `None`.
+    pub fn renumbered(&self, number: impl Fn(KeyNumber, FullRevision) -> Option<KeyNumber>) -> Self {
+        let renumber = |old: &OldVersion| {
+            number(old.key, old.version().modified()).map(|key| OldVersion { key, ..*old })
+        };
+        let runs = self.runs.iter().filter_map(|run| {
+            let mut run: Vec<_> = run.iter().filter_map(renumber).collect();
+            run.sort_by_key(|old| old.key);
+            (!run.is_empty()).then(|| run.into())
+        });
+        Self { runs: runs.collect() }
+    }
+
+    /// Adds the older versions of other keys.
+    pub fn append(&mut self, others: Self) {
+        self.runs.extend(others.runs);
+    }
+}
+
+/// The versions of one key in the index.
+#[derive(Clone, Copy, Debug)]
+pub struct History<'a> {
+    pub newest: Version,
+    key: KeyNumber,
+    /// The older versions of all keys of the leaf.
+    older: &'a OlderVersions,
+}
+
+/// The effect of a compaction on a key.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Compacted {
+    /// This version and all newer ones are kept.
+    From(FullRevision),
+    /// The key is removed from the index.
+    Gone,
+}
+
+impl<'a> History<'a> {
+    pub fn new(newest: Version, key: KeyNumber, older: &'a OlderVersions) -> Self {
+        Self { newest, key, older }
+    }
+
+    /// All versions, oldest first.
+    pub fn versions(&self) -> impl Iterator<Item = Version> {
+        self.older.of(self.key).flatten().map(OldVersion::version).chain([self.newest])
+    }
+
+    /// The version visible at `revision`: the newest one at or below it, which may be a deletion.
+    #[inline]
+    pub fn at(&self, revision: Revision) -> Option<Version> {
+        if self.newest.location.main <= revision {
+            return Some(self.newest);
+        }
+        self.older.at(self.key, revision)
+    }
+
+    /// Whether a compaction at `revision` keeps the version changed at `modified`. It keeps all newer versions,
+    /// and the one visible at `revision`. A visible deletion is kept only if it happened exactly at `revision`.
+    /// A watch that starts there has to see it.
+    pub fn survives(&self, modified: FullRevision, revision: Revision) -> bool {
+        if modified.main > revision {
+            return true;
+        }
+        match self.at(revision) {
+            Some(visible) => visible.modified() == modified && !is_dropped(&visible, revision),
+            None => false,
+        }
+    }
+
+    /// The effect of a compaction at `revision`, or `None` when it changes nothing. The rule is that of
+    /// `survives`.
+    pub fn compact(&self, revision: Revision) -> Option<Compacted> {
+        let visible = self.at(revision)?;
+        let is_dropped = is_dropped(&visible, revision);
+        if is_dropped && visible == self.newest {
+            return Some(Compacted::Gone);
+        }
+        let oldest = if is_dropped { visible.modified().successor() } else { visible.modified() };
+        let first = self.versions().next()?;
+        (first.modified() < oldest).then_some(Compacted::From(oldest))
+    }
+}
+
+fn is_dropped(visible: &Version, revision: Revision) -> bool {
+    visible.is_tombstone() && visible.location.main < revision
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(main: i64, created: i64, version: i64) -> Version {
+        Version::put(FullRevision::new(main, 0), 100, Revision(created), version)
+    }
+
+    #[test]
+    fn older_versions_are_found_and_cut() {
+        let mut older = OlderVersions::default();
+        for main in 1..=100 {
+            (0..3).for_each(|key| older.push(key, put(main * 6 + i64::from(key), 6, main)));
+        }
+        assert!(older.runs.len() <= 9, "{} runs", older.runs.len());
+        let key = 1;
+        for revision in 7..=606 {
+            let found = older.at(key, Revision(revision)).expect("a version exists");
+            assert_eq!(found.modified().main.0, (revision - 1) / 6 * 6 + 1);
+        }
+        assert!(older.at(key, Revision(6)).is_none());
+        let history = History::new(put(1000, 6, 101), key, &older);
+        let all: Vec<_> = history.versions().map(|version| version.version).collect();
+        assert_eq!(all, (1..=101).collect::<Vec<_>>());
+        assert_eq!(history.compact(Revision(456)), Some(Compacted::From(FullRevision::new(451, 0))));
+        let cut = older.renumbered(|other, at| (other == key && at.main.0 >= 451).then_some(7));
+        let left: Vec<_> = History::new(put(1000, 6, 101), 7, &cut).versions().collect();
+        assert_eq!(
+            left.iter().map(|version| version.version).collect::<Vec<_>>(),
+            (75..=101).collect::<Vec<_>>()
+        );
+        assert!(cut.at(key, Revision(606)).is_none());
+    }
+
+    /// A put never waits for a copy of the whole history, however long it is.
+    #[test]
+    fn long_runs_are_not_copied() {
+        let mut older = OlderVersions::default();
+        for main in 1..=100_000 {
+            let before = older.clone();
+            older.push(0, put(main, 1, main));
+            let kept =
+                older.runs.iter().zip(&before.runs).take_while(|(run, before)| Arc::ptr_eq(run, before));
+            let copied: usize = older.runs[kept.count()..].iter().map(|run| run.len()).sum();
+            assert!(copied <= 4 * LONG_RUN, "{copied} copied for version {main}");
+        }
+        assert!(older.runs.len() < 40, "{} runs", older.runs.len());
+        assert_eq!(older.at(0, Revision(77_777)), Some(put(77_777, 1, 77_777)));
+    }
+
+    #[test]
+    fn a_deletion_at_the_compacted_revision_survives() {
+        let mut older = OlderVersions::default();
+        older.push(0, put(2, 2, 1));
+        let history = History::new(Version::tombstone(FullRevision::new(5, 0)), 0, &older);
+        assert_eq!(history.compact(Revision(5)), Some(Compacted::From(FullRevision::new(5, 0))));
+        assert_eq!(history.compact(Revision(6)), Some(Compacted::Gone));
+        assert!(history.survives(FullRevision::new(5, 0), Revision(5)));
+        assert!(!history.survives(FullRevision::new(5, 0), Revision(6)));
+        assert!(!history.survives(FullRevision::new(2, 0), Revision(5)));
+        assert!(history.survives(FullRevision::new(2, 0), Revision(4)));
+    }
+}

@@ -1,0 +1,234 @@
+//! Large answers: their pairs, their memory, and the effect of compactions.
+
+use std::pin::Pin;
+use std::task::{Context, Waker};
+
+use prost::Message;
+
+use super::*;
+use crate::base::ids::{FullRevision, LeaseId, LogPosition, Revision};
+use crate::state::mvcc::history::Version;
+use crate::state::mvcc::{Compaction, Keyspace, RangeOutput, TxnPath, range_response};
+use crate::storage::{MemoryStore, Store, StoreBatch};
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::etcdserverpb::response_op::Response;
+use crate::wire::etcdserverpb::{
+    RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+};
+use crate::wire::{EncodedKeyValue, PREFIX_BYTES, Reply};
+
+/// With this many keys, an answer is read while it is sent.
+const KEYS: usize = MAX_LOADED_BYTES / VALUE_BYTES;
+const VALUE_BYTES: usize = 4096;
+
+/// A key space with these keys, each written at its own revision, and its store.
+fn key_space(keys: impl Iterator<Item = usize>) -> (Arc<MemoryStore>, Keyspace) {
+    let store = Arc::new(MemoryStore::new());
+    let mut keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
+    for key in keys {
+        // The lengths differ.
+        let value = vec![b'v'; VALUE_BYTES + key % 200];
+        keyspace.write().put(format!("{key:06}").into(), value.into(), LeaseId(0));
+    }
+    publish(&store, &mut keyspace);
+    (store, keyspace)
+}
+
+fn publish(store: &MemoryStore, keyspace: &mut Keyspace) {
+    let batch = keyspace.publish();
+    let last = batch.stored.last().map(|change| change.at);
+    let round = StoreBatch { applied: LogPosition::default(), changes: batch.stored, tables: batch.tables };
+    store.write(&round).expect("written");
+    last.into_iter().for_each(|last| keyspace.write_buffer().remove_written(last));
+}
+
+fn everything(revision: i64) -> RangeRequest {
+    let all = Bytes::from_static(b"\0");
+    RangeRequest { key: all.clone(), range_end: all, revision, ..RangeRequest::default() }
+}
+
+fn lazy(snapshot: &Snapshot, request: &RangeRequest) -> LazyPairs {
+    match snapshot.answer(request, &ResponseHeader::default()) {
+        Ok(RangeOutput::Lazy(_, lazy)) => *lazy,
+        _ => panic!("the answer is not read in parts"),
+    }
+}
+
+fn parts(mut lazy: LazyPairs) -> Vec<Vec<EncodedKeyValue>> {
+    std::iter::from_fn(|| Some(part(&mut lazy)).filter(|part| !part.is_empty())).collect()
+}
+
+/// The next pairs, decoded.
+fn part(lazy: &mut LazyPairs) -> Vec<EncodedKeyValue> {
+    let encoded = lazy.read().expect("read").concat();
+    RangeResponse::decode(&encoded[..]).expect("fields of a range response").kvs
+}
+
+fn bytes(pairs: &[EncodedKeyValue]) -> usize {
+    pairs.iter().map(|pair| pair.as_bytes().len()).sum()
+}
+
+/// The response as a client receives it.
+async fn received<M: Message + Default>(output: RangeOutput) -> M {
+    let reply = match output {
+        RangeOutput::Complete(reply) => reply,
+        RangeOutput::Lazy(mut message, mut lazy) => {
+            let mut read = move || lazy.read().expect("read");
+            message.resume(read(), Box::new(move || Ok(read())));
+            Reply::Streamed(message)
+        }
+    };
+    reply.into_message().await.expect("a whole message")
+}
+
+fn answer_txn(snapshot: &Snapshot, ranges: &[RangeRequest]) -> Result<RangeOutput, Error> {
+    let operation = |range| RequestOp { request: Some(Request::RequestRange(range)) };
+    let txn =
+        TxnRequest { success: ranges.iter().cloned().map(operation).collect(), ..TxnRequest::default() };
+    snapshot.answer_txn(&TxnPath::choose(snapshot, &txn)?, &ResponseHeader::default())
+}
+
+#[tokio::test]
+async fn a_lazy_answer_has_all_pairs() {
+    let (store, mut keyspace) = key_space(0..KEYS);
+    let before = keyspace.revision().0;
+    keyspace.write().put("000007".into(), "short".into(), LeaseId(0));
+    publish(&store, &mut keyspace);
+    let snapshot = keyspace.reader().snapshot();
+    for request in [everything(0), everything(before), RangeRequest { sort_order: 2, ..everything(0) }] {
+        let expected = snapshot.range(&request).expect("found").pairs;
+        let output = snapshot.answer(&request, &ResponseHeader::default()).expect("found");
+        assert!(received::<RangeResponse>(output).await.kvs == expected);
+        let parts = parts(lazy(&snapshot, &request));
+        assert!(parts.iter().all(|part| bytes(part) < PART_BYTES + 2 * VALUE_BYTES));
+        assert!(parts.concat() == expected);
+    }
+    let few = RangeRequest { limit: 10, ..everything(0) };
+    let header = ResponseHeader { cluster_id: 7, ..ResponseHeader::default() };
+    let Ok(RangeOutput::Complete(Reply::Whole(message))) = snapshot.answer(&few, &header) else {
+        panic!("it is not encoded")
+    };
+    let answer = RangeResponse::decode(&message[PREFIX_BYTES..]).expect("a range response");
+    let expected = snapshot.range(&few).expect("found");
+    assert_eq!((answer.kvs, answer.more, answer.count), (expected.pairs, expected.more, expected.count));
+    let header = ResponseHeader { revision: expected.revision.0, ..header };
+    assert_eq!(answer.header, Some(header));
+}
+
+/// Between a message and a lazy answer: the pairs are read at once, and sent in pieces.
+#[tokio::test]
+async fn a_long_answer_has_all_pairs() {
+    let (_store, keyspace) = key_space(0..200);
+    let snapshot = keyspace.reader().snapshot();
+    let keys_only = RangeRequest { keys_only: true, ..everything(0) };
+    for request in [everything(0), RangeRequest { sort_order: 2, ..everything(0) }] {
+        let output = snapshot.answer(&request, &ResponseHeader::default()).expect("found");
+        assert!(matches!(output, RangeOutput::Complete(Reply::Streamed(_))));
+        let answer: RangeResponse = received(output).await;
+        let expected = snapshot.range(&request).expect("found");
+        assert_eq!((answer.kvs, answer.count), (expected.pairs, 200));
+    }
+    let output = snapshot.answer(&keys_only, &ResponseHeader::default());
+    assert!(matches!(output, Ok(RangeOutput::Complete(Reply::Whole(_)))));
+}
+
+/// Each range alone would be read at once. The ranges overlap, and some have no gap.
+#[tokio::test]
+async fn ranges_of_a_transaction_share_one_stream() {
+    let (_store, keyspace) = key_space(0..KEYS / 2);
+    let snapshot = keyspace.reader().snapshot();
+    let ranges = [
+        everything(0),
+        RangeRequest { keys_only: true, ..everything(0) },
+        RangeRequest { limit: 1, ..everything(0) },
+        everything(9),
+        RangeRequest { sort_order: 2, ..everything(0) },
+        RangeRequest { count_only: true, ..everything(0) },
+    ];
+    for (ranges, is_lazy) in [(&ranges[..], true), (&ranges[1..], false)] {
+        let output = answer_txn(&snapshot, ranges).expect("found");
+        assert_eq!(matches!(output, RangeOutput::Lazy(..)), is_lazy);
+        let expected = ranges.iter().map(|range| range_response(&snapshot, range).expect("found"));
+        let found = received::<TxnResponse>(output).await.responses.into_iter().map(|found| found.response);
+        assert!(found.eq(expected.map(|range| Some(Response::ResponseRange(range)))));
+    }
+}
+
+#[test]
+fn repeated_ranges_are_read_in_parts() {
+    let (_store, keyspace) = key_space(0..KEYS);
+    let Ok(RangeOutput::Lazy(_, lazy)) = answer_txn(&keyspace.reader().snapshot(), &vec![everything(0); 20])
+    else {
+        panic!("the answer is not read in parts");
+    };
+    assert_eq!(lazy.needed_memory(), None);
+}
+
+#[test]
+fn only_small_scattered_pairs_need_memory() {
+    const PAIRS: i64 = 100_000;
+    let needs_memory = |bytes, main: fn(i64) -> i64| {
+        let location =
+            |number| Version::put(FullRevision::new(main(number), 0), bytes, Revision(2), 1).location;
+        needed_memory(&(0..PAIRS).map(location).collect::<Vec<_>>()).is_some()
+    };
+    assert!(!needs_memory(300, |number| number));
+    assert!(!needs_memory(300, |number| number ^ 127), "by many clients at once");
+    assert!(!needs_memory(300, |number| number / 100), "many in each transaction");
+    let anywhere = |number| number * 5003 % PAIRS;
+    assert!(needs_memory(300, anywhere));
+    assert!(needs_memory(300, |number| number * 5003 % PAIRS / 100), "many in each transaction");
+    assert!(needs_memory(300, |number| number % 1000 * 100 + number / 1000), "each client in its own order");
+    assert!(!needs_memory(BLOCK_BYTES, anywhere));
+}
+
+fn waits(memory_permit: Pin<&mut impl Future<Output = MemoryPermit>>) -> bool {
+    memory_permit.poll(&mut Context::from_waker(Waker::noop())).is_pending()
+}
+
+/// Without permits, many clients could each have a whole answer in memory.
+#[tokio::test(start_paused = true)]
+async fn answers_wait_in_order_for_memory_permits() {
+    let (_store, keyspace) = key_space(0..KEYS);
+    let reader = keyspace.reader();
+    let all = (MEMORY_BUDGET_MIB as usize) << 20;
+    let mut first = lazy(&reader.snapshot(), &everything(0));
+    first.set_permit(reader.memory_permit(all + 1).await);
+    assert_eq!(part(&mut first).len(), KEYS);
+    let mut large = std::pin::pin!(reader.memory_permit(all));
+    let mut small = std::pin::pin!(reader.memory_permit(1));
+    assert!(waits(large.as_mut()));
+    assert!(waits(small.as_mut()));
+    drop(first);
+    let large = large.await;
+    assert_eq!(large.bytes, all);
+    assert!(waits(small.as_mut()), "it waits for the permit before it");
+    // The large answer is never sent. After the longest wait, the small one is read in parts.
+    assert_eq!(small.await.bytes, PART_BYTES_WITHOUT_PERMIT);
+}
+
+#[test]
+fn a_compaction_waits_for_active_readers_only() {
+    let (store, mut keyspace) = key_space(0..KEYS);
+    let reader = keyspace.reader();
+    let old = reader.snapshot();
+    let mut reading = lazy(&old, &everything(0));
+    let first = part(&mut reading).len();
+    keyspace.write().delete_range(&crate::state::mvcc::KeyRange::Span(Bytes::new(), None));
+    publish(&store, &mut keyspace);
+    keyspace.write().put("new".into(), "value".into(), LeaseId(0));
+    keyspace.compact(keyspace.revision().0).expect("compacted");
+    while keyspace.prune(100) {}
+    publish(&store, &mut keyspace);
+    // The old snapshot cannot be pinned after the compaction.
+    assert!(matches!(old.answer(&everything(0), &ResponseHeader::default()), Err(Error::Compacted)));
+    let mut compaction = Compaction::begin(&reader);
+    assert!(compaction.step(usize::MAX).expect("no storage error"), "the removal waits");
+    let second = part(&mut reading).len();
+    // Simulates a client that took too long.
+    reading.pin = Some(old.view.pairs.pins.pin(old.view.compacted, Instant::now()));
+    while compaction.step(usize::MAX).expect("no storage error") {}
+    assert!(compaction.removed() as usize >= KEYS);
+    assert!(first + second < KEYS);
+    assert!(matches!(reading.read(), Err(Error::Compacted)));
+}

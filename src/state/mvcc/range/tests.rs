@@ -1,0 +1,69 @@
+//! The estimated length of reads. Short reads run on the threads that serve connections.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::base::ids::LeaseId;
+use crate::state::mvcc::Keyspace;
+use crate::storage::MemoryStore;
+
+const KEYS: u16 = 1000;
+
+/// A thousand keys, all deleted except the first, and one more key after them. Also returns the revision before
+/// the deletion.
+fn deleted_keys() -> (Keyspace, i64) {
+    let mut keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    let mut write = keyspace.write();
+    for key in (0..KEYS).map(|key| key.to_be_bytes()).chain([[0xff; 2]]) {
+        write.put(Bytes::copy_from_slice(&key), Bytes::new(), LeaseId(0));
+    }
+    drop(write);
+    let before = keyspace.revision().0;
+    keyspace
+        .write()
+        .delete_range(&KeyRange::Span(Bytes::from_static(&[0, 1]), Some(Bytes::from_static(&[0xff]))));
+    keyspace.publish();
+    (keyspace, before)
+}
+
+fn everything() -> RangeRequest {
+    RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() }
+}
+
+/// The estimate must include deleted keys. They make a read long in spite of a small limit.
+#[test]
+fn reads_that_pass_deleted_keys_are_long() {
+    let (mut keyspace, before) = deleted_keys();
+    let snapshot = keyspace.reader().snapshot();
+    let is_long = |request: &RangeRequest| snapshot.estimate(request) >= u64::from(KEYS);
+    assert_eq!(snapshot.range(&everything()).expect("read").count, 2);
+    assert!(is_long(&everything()));
+    assert!(
+        is_long(&RangeRequest { limit: 1, ..everything() }),
+        "the next live key comes after all deleted ones"
+    );
+    assert!(is_long(&RangeRequest { revision: before, ..everything() }));
+    assert!(
+        !is_long(&RangeRequest { revision: before, limit: 10, ..everything() }),
+        "counting the other keys is quick"
+    );
+    let last = RangeRequest { key: vec![0xff].into(), ..everything() };
+    assert_eq!(snapshot.estimate(&last), 1);
+    // The next live key did not exist at the requested revision.
+    let revision = keyspace.revision().0;
+    keyspace.write().put(Bytes::from_static(&[0, 0, 0]), Bytes::new(), LeaseId(0));
+    keyspace.publish();
+    let page = RangeRequest { revision, limit: 1, ..everything() };
+    assert!(keyspace.reader().snapshot().estimate(&page) >= u64::from(KEYS));
+}
+
+/// The estimate must include compares, also when the transaction has no operations.
+#[test]
+fn compares_over_many_keys_are_long() {
+    let snapshot = deleted_keys().0.reader().snapshot();
+    let compare = Compare { key: vec![0].into(), range_end: vec![0].into(), ..Compare::default() };
+    let one = TxnRequest { compare: vec![compare.clone()], ..TxnRequest::default() };
+    assert!(snapshot.estimate_txn(&one) >= u64::from(KEYS));
+    let compare = vec![Compare { range_end: Bytes::new(), ..compare }; 3];
+    assert_eq!(snapshot.estimate_txn(&TxnRequest { compare, ..TxnRequest::default() }), 3);
+}

@@ -1,0 +1,361 @@
+//! Reads of the key space: views, snapshots, and the write buffer. That buffer has the changes that the store
+//! has not written yet. The only mutable state here is the pointer to the newest view, and the buffer.
+
+use std::collections::VecDeque;
+use std::ops::{ControlFlow, Deref};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use parking_lot::RwLock;
+use tokio::sync::Semaphore;
+
+use super::compaction_hashes::CompactionHashes;
+use super::source::{ReadOptions, Source};
+use super::transfer::Pins;
+use super::tree::Tree;
+use super::{Change, Error};
+use crate::base::ids::{FullRevision, Revision};
+use crate::storage::{Sizes, Store, StoredChange};
+use crate::wire::EncodedKeyValue;
+
+/// The number of changes that are read from the write buffer under one lock. Answers with no more pairs may
+/// keep one block in memory for each, together 8 MiB.
+pub(super) const LOOKUP_BATCH: usize = 512;
+
+/// The index as of one revision, and access to its pairs. Immutable.
+#[derive(Clone)]
+pub(super) struct View {
+    pub revision: Revision,
+    pub compacted: Revision,
+    pub tree: Tree,
+    pub pairs: Arc<Pairs>,
+}
+
+impl View {
+    /// Whether a change is newer than the compaction, or kept by it.
+    pub fn keeps(&self, at: FullRevision, key: &[u8]) -> bool {
+        at.main > self.compacted
+            || self.tree.get(key).is_some_and(|history| history.survives(at, self.compacted))
+    }
+}
+
+/// The write buffer and the store with the pairs of a view. A received snapshot brings others. Older views
+/// continue to read from theirs.
+pub(super) struct Pairs {
+    pub write_buffer: WriteBuffer,
+    pub store: Arc<dyn Store>,
+    pub pins: Arc<Pins>,
+}
+
+impl Pairs {
+    /// Visits the changes in `from..end` in store and write buffer, in order, until `visit` stops it.
+    pub fn changes(
+        &self,
+        from: FullRevision,
+        end: FullRevision,
+        visit: &mut dyn FnMut(&StoredChange) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        let mut next = from;
+        while next < end {
+            // Each turn asks the write buffer first. Changes that have left it by then are in the store.
+            match self.write_buffer.piece(next, end) {
+                Piece::InStore(begin) => {
+                    let mut flow = ControlFlow::Continue(());
+                    self.store.scan(next, begin, &mut |stored| {
+                        flow = visit(stored);
+                        flow
+                    })?;
+                    if flow.is_break() {
+                        return Ok(());
+                    }
+                    next = begin;
+                }
+                Piece::Unwritten(changes) => {
+                    let is_stopped = changes.iter().any(|stored| visit(stored).is_break());
+                    match changes.last() {
+                        Some(last) if !is_stopped && changes.len() == LOOKUP_BATCH => {
+                            next = last.at.successor();
+                        }
+                        _ => return Ok(()),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct SharedKeyspace {
+    pub view: ArcSwap<View>,
+    pub memory_budget: Arc<Semaphore>,
+    pub hashes: CompactionHashes,
+}
+
+/// The handle to `SharedKeyspace` for the writer and the readers. Only snapshots clone the inner `Arc`, so its count
+/// tells how many are open.
+pub(super) struct SharedOwner(Arc<SharedKeyspace>);
+
+impl SharedOwner {
+    pub fn new(shared: SharedKeyspace) -> Self {
+        Self(Arc::new(shared))
+    }
+
+    pub fn snapshot(&self, view: Arc<View>) -> Snapshot {
+        Snapshot { view, shared: Arc::clone(&self.0) }
+    }
+}
+
+impl Deref for SharedOwner {
+    type Target = SharedKeyspace;
+
+    fn deref(&self) -> &SharedKeyspace {
+        &self.0
+    }
+}
+
+/// The write buffer: the changes that the store has not written yet, in order. It needs a lock, because the
+/// writer, the store's thread and readers use it. The lock is held for one search or one append. Reads of
+/// changes that were written long ago do not take it. A thread with long work could be suspended while it
+/// holds the lock, and `apply` would wait.
+#[derive(Clone, Default)]
+pub struct WriteBuffer(Arc<Unwritten>);
+
+#[derive(Default)]
+struct Unwritten {
+    changes: RwLock<VecDeque<StoredChange>>,
+    /// The store has all changes of lower revisions. It never decreases.
+    first_unwritten: AtomicI64,
+}
+
+impl WriteBuffer {
+    pub(super) fn append(&self, changes: &[StoredChange]) {
+        self.0.changes.write().extend(changes.iter().cloned());
+    }
+
+    /// Removes the changes through `last`, which the store has written.
+    pub fn remove_written(&self, last: FullRevision) {
+        let mut write_buffer = self.0.changes.write();
+        let written = write_buffer.partition_point(|change| change.at <= last);
+        let rest = write_buffer.split_off(written);
+        let gone = std::mem::replace(&mut *write_buffer, rest);
+        self.0
+            .first_unwritten
+            .fetch_max(write_buffer.front().map_or(last, |first| first.at).main.0, Ordering::Release);
+        // Freeing the changes of a store batch takes long. `apply` would wait for the lock.
+        drop(write_buffer);
+        drop(gone);
+    }
+
+    pub(super) fn get(&self, at: FullRevision) -> Option<StoredChange> {
+        if at.main.0 < self.0.first_unwritten.load(Ordering::Acquire) {
+            return None;
+        }
+        let write_buffer = self.0.changes.read();
+        let place = write_buffer.binary_search_by(|change| change.at.cmp(&at)).ok()?;
+        Some(write_buffer[place].clone())
+    }
+
+    /// Splits `wanted`, which is in ascending order, at the oldest change of the buffer. Returns the index of
+    /// the split, and the pairs after it.
+    pub(super) fn find_buffered(&self, wanted: &[FullRevision]) -> (usize, Vec<Option<Bytes>>) {
+        let first_unwritten = self.0.first_unwritten.load(Ordering::Acquire);
+        if wanted.last().is_none_or(|last| last.main.0 < first_unwritten) {
+            return (wanted.len(), Vec::new());
+        }
+        let write_buffer = self.0.changes.read();
+        let Some(first) = write_buffer.front() else {
+            return (wanted.len(), Vec::new());
+        };
+        let begin = wanted.partition_point(|at| *at < first.at);
+        let find = |at: &FullRevision| write_buffer.binary_search_by(|change| change.at.cmp(at)).ok();
+        let pairs = wanted[begin..].iter().map(|at| find(at).map(|place| write_buffer[place].pair.clone()));
+        (begin, pairs.collect())
+    }
+
+    /// The next source for the changes in `from..end`.
+    fn piece(&self, from: FullRevision, end: FullRevision) -> Piece {
+        let write_buffer = self.0.changes.read();
+        let begin = write_buffer.front().map_or(end, |first| first.at.min(end));
+        if from < begin {
+            return Piece::InStore(begin);
+        }
+        let place = write_buffer.partition_point(|change| change.at < from);
+        let changes = write_buffer.range(place..).take_while(|change| change.at < end).take(LOOKUP_BATCH);
+        Piece::Unwritten(changes.cloned().collect())
+    }
+}
+
+enum Piece {
+    /// The store has all changes before this one.
+    InStore(FullRevision),
+    /// The next changes of the write buffer. Fewer than `LOOKUP_BATCH` means that there are no more.
+    Unwritten(Vec<StoredChange>),
+}
+
+/// Read access for all modules except `apply`. Cheap to clone.
+#[derive(Clone)]
+pub struct Reader {
+    pub(super) shared: Arc<SharedOwner>,
+}
+
+impl Reader {
+    /// A snapshot of everything published so far.
+    pub fn snapshot(&self) -> Snapshot {
+        self.shared.snapshot(self.shared.view.load_full())
+    }
+
+    /// Runs `read` on `snapshot`. If a newer compaction has removed what it needs, runs it again on a new
+    /// snapshot. Such a read succeeds in etcd, too, because it uses a database transaction. A request for a
+    /// revision below the compacted one fails, as in etcd.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn read<T>(
+        &self,
+        mut snapshot: Snapshot,
+        read: impl Fn(&Snapshot) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        loop {
+            match read(&snapshot) {
+                Err(Error::Compacted) if self.compacted() > snapshot.compacted() => {
+                    snapshot = self.snapshot()
+                }
+                done => return done,
+            }
+        }
+    }
+
+    pub fn revision(&self) -> Revision {
+        self.shared.view.load().revision
+    }
+
+    pub fn compacted(&self) -> Revision {
+        self.shared.view.load().compacted
+    }
+
+    /// The number of open snapshots.
+    pub fn open_snapshots(&self) -> usize {
+        Arc::strong_count(&self.shared.0) - 1
+    }
+
+    pub fn sizes(&self) -> Sizes {
+        self.shared.view.load().pairs.store.sizes()
+    }
+
+    /// The number of keys that exist at the newest revision.
+    pub fn live_keys(&self) -> u64 {
+        self.shared.view.load().tree.live()
+    }
+}
+
+/// A consistent view of the key space at one revision.
+#[derive(Clone)]
+pub struct Snapshot {
+    pub(super) view: Arc<View>,
+    pub(super) shared: Arc<SharedKeyspace>,
+}
+
+impl Snapshot {
+    pub fn revision(&self) -> Revision {
+        self.view.revision
+    }
+
+    pub fn compacted(&self) -> Revision {
+        self.view.compacted
+    }
+
+    pub(super) fn source(&self) -> Source<'_> {
+        Source { view: &self.view, pending: &[], shared: &self.shared, options: ReadOptions::CLIENT }
+    }
+
+    /// The pair that `key` had before any change of `revision`. `None` when the key did not exist, or when its
+    /// pair is compacted.
+    ///
+    /// # Errors
+    /// A storage error.
+    pub fn previous(&self, key: &[u8], revision: Revision) -> Result<Option<EncodedKeyValue>, Error> {
+        let before = Revision(revision.0 - 1);
+        let Some(version) = self.view.tree.get(key).and_then(|history| history.at(before)) else {
+            return Ok(None);
+        };
+        if version.is_tombstone() {
+            return Ok(None);
+        }
+        match self.source().pair(version.modified()) {
+            Ok(pair) => Ok(Some(EncodedKeyValue::from_encoded(pair))),
+            // A compaction after this snapshot has removed the pair.
+            Err(Error::Compacted) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The length of that pair as far as the index knows it, or 0.
+    pub(crate) fn previous_length(&self, key: &[u8], revision: Revision) -> usize {
+        let version = self.view.tree.get(key).and_then(|history| history.at(Revision(revision.0 - 1)));
+        version.map_or(0, |version| version.location.length())
+    }
+
+    /// Visits the changes in `from..=through`, in order. Returns the last revision that was visited completely.
+    /// When `visit` stops it, the other changes of that revision still follow. The progress of a compaction in
+    /// the store makes no difference.
+    ///
+    /// # Errors
+    /// `Compacted` when `from` is below the compacted revision; a storage error.
+    pub fn changes(
+        &self,
+        from: Revision,
+        through: Revision,
+        visit: &mut dyn FnMut(Change) -> ControlFlow<()>,
+    ) -> Result<Revision, Error> {
+        if from < self.view.compacted {
+            return Err(Error::Compacted);
+        }
+        let through = through.min(self.view.revision);
+        let mut walk = Walk { view: &self.view, visit, stop_after: None, failed: None };
+        let end = FullRevision::start_of(Revision(through.0 + 1));
+        self.view.pairs.changes(FullRevision::start_of(from), end, &mut |stored| walk.step(stored))?;
+        if let Some(error) = walk.failed {
+            return Err(error);
+        }
+        let done = walk.stop_after.unwrap_or(through);
+        // A compaction may have removed changes during the read. The caller must not mistake the gap for a time
+        // without changes.
+        if from < self.shared.view.load().compacted {
+            return Err(Error::Compacted);
+        }
+        Ok(done)
+    }
+}
+
+/// Passes changes on until the end of the revision in which `visit` stops it.
+struct Walk<'a> {
+    view: &'a View,
+    visit: &'a mut dyn FnMut(Change) -> ControlFlow<()>,
+    stop_after: Option<Revision>,
+    failed: Option<Error>,
+}
+
+impl Walk<'_> {
+    fn step(&mut self, stored: &StoredChange) -> ControlFlow<()> {
+        if self.stop_after.is_some_and(|last| stored.at.main > last) {
+            return ControlFlow::Break(());
+        }
+        match Change::of(stored) {
+            Ok(change) => {
+                if self.view.keeps(stored.at, &change.key) && (self.visit)(change).is_break() {
+                    self.stop_after = Some(stored.at.main);
+                }
+                ControlFlow::Continue(())
+            }
+            Err(error) => {
+                self.failed = Some(error);
+                ControlFlow::Break(())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,240 @@
+//! The store accesses of a read, and the threads that it may block.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+use super::*;
+use crate::base::ids::{LeaseId, LogPosition};
+use crate::state::mvcc::{ChangeKind, Compaction, KeyRange, Keyspace, Publication};
+use crate::storage::VisitPair;
+use crate::storage::{self, MemoryStore, StoreBatch, Table};
+use crate::wire::etcdserverpb::RangeRequest;
+
+/// A store that counts reads of single changes, and scans.
+#[derive(Default)]
+struct CountingStore {
+    store: MemoryStore,
+    reads: AtomicUsize,
+    scans: AtomicUsize,
+}
+
+impl Store for CountingStore {
+    fn applied(&self) -> LogPosition {
+        self.store.applied()
+    }
+
+    fn write(&self, round: &StoreBatch) -> Result<(), storage::Error> {
+        self.store.write(round)
+    }
+
+    fn flush(&self) -> Result<LogPosition, storage::Error> {
+        self.store.flush()
+    }
+
+    fn read(&self, at: FullRevision) -> Result<Option<StoredChange>, storage::Error> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.store.read(at)
+    }
+
+    fn visit_ascending(
+        &self,
+        wanted: &[FullRevision],
+        fills_cache: bool,
+        found: &mut VisitPair<'_>,
+    ) -> Result<(), storage::Error> {
+        self.store.visit_ascending(wanted, fills_cache, found)
+    }
+
+    fn scan(
+        &self,
+        from: FullRevision,
+        to: FullRevision,
+        visit: &mut dyn FnMut(&StoredChange) -> ControlFlow<()>,
+    ) -> Result<(), storage::Error> {
+        self.scans.fetch_add(1, Ordering::Relaxed);
+        self.store.scan(from, to, visit)
+    }
+
+    fn table(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
+        self.store.table(table)
+    }
+
+    fn retain(
+        &self,
+        from: FullRevision,
+        through: Revision,
+        limit: usize,
+        keep: &mut dyn FnMut(&StoredChange) -> bool,
+    ) -> Result<Option<FullRevision>, storage::Error> {
+        self.store.retain(from, through, limit, keep)
+    }
+
+    fn sizes(&self) -> Sizes {
+        self.store.sizes()
+    }
+
+    fn check_space(&self, bytes: u64) -> Result<(), storage::Error> {
+        self.store.check_space(bytes)
+    }
+
+    fn activate(&self) -> Result<(), storage::Error> {
+        self.store.activate()
+    }
+
+    fn discard(&self) {
+        self.store.discard();
+    }
+
+    fn defragment(&self, bytes: u64) -> Result<bool, storage::Error> {
+        self.store.defragment(bytes)
+    }
+}
+
+fn key_space() -> (Arc<CountingStore>, Keyspace) {
+    let store = Arc::new(CountingStore::default());
+    let keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
+    store.scans.store(0, Ordering::Relaxed);
+    (store, keyspace)
+}
+
+/// Puts `keys` keys, each at its own revision.
+fn put(keyspace: &mut Keyspace, keys: usize) {
+    for number in 0..keys {
+        let key = format!("key-{number:05}").into();
+        keyspace.write().put(key, "value".into(), LeaseId(0));
+    }
+}
+
+/// Writes a batch as the store's thread does.
+fn persist(store: &dyn Store, write_buffer: &WriteBuffer, batch: &Publication) {
+    let (changes, tables) = (batch.stored.clone(), batch.tables.clone());
+    store.write(&StoreBatch { applied: LogPosition::default(), changes, tables }).expect("written");
+    write_buffer.remove_written(batch.stored.last().expect("the batch has changes").at);
+}
+
+fn all() -> RangeRequest {
+    RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }
+}
+
+/// Reading each pair separately would be slow, and all writes wait for this range.
+#[test]
+fn a_range_over_unpublished_puts_batches_its_reads() {
+    let (store, mut keyspace) = key_space();
+    put(&mut keyspace, 1000);
+    let batch = keyspace.publish();
+    persist(&*store, &keyspace.write_buffer(), &batch);
+    // Two keys in the write buffer, and two unpublished ones. Each time, one key exists and one is new.
+    for keys in [["key-00001", "new-1"], ["key-00500", "new-2"]] {
+        keyspace.publish();
+        for key in keys {
+            keyspace.write().put(key.into(), "newer".into(), LeaseId(0));
+        }
+    }
+    let sorted = RangeRequest { sort_target: 4, sort_order: 1, ..all() };
+    for request in [all(), sorted] {
+        let answer = keyspace.write().range(&request).expect("answered");
+        let pairs: Vec<_> = answer.pairs.iter().map(|pair| pair.decode().expect("a pair")).collect();
+        assert_eq!(pairs.len(), 1002);
+        let newer: Vec<_> =
+            pairs.iter().filter(|pair| pair.value == "newer").map(|pair| &pair.key[..]).collect();
+        assert_eq!(newer, [&b"key-00001"[..], b"key-00500", b"new-1", b"new-2"]);
+    }
+    assert_eq!(store.reads.load(Ordering::Relaxed), 0);
+}
+
+/// Copying the whole write buffer under its lock would block `apply`.
+#[test]
+fn the_write_buffer_is_read_in_parts() {
+    let (store, mut keyspace) = key_space();
+    let batches = [(); 3].map(|()| {
+        put(&mut keyspace, LOOKUP_BATCH + 100);
+        keyspace.publish()
+    });
+    let (snapshot, write_buffer) = (keyspace.reader().snapshot(), keyspace.write_buffer());
+    let mut moving = batches.iter().zip([0, 700, 1300]).peekable();
+    let mut seen = Vec::new();
+    let mut visit = |change: Change| {
+        if let Some((batch, _)) = moving.next_if(|(_, place)| *place == seen.len()) {
+            persist(&*store, &write_buffer, batch);
+        }
+        seen.push(change.at);
+        ControlFlow::Continue(())
+    };
+    let last = snapshot.changes(Revision(2), Revision(i64::MAX), &mut visit).expect("read");
+    assert_eq!(last, keyspace.revision());
+    assert!(seen.iter().eq(batches.iter().flat_map(|batch| &batch.stored).map(|change| &change.at)));
+    assert!(store.scans.load(Ordering::Relaxed) > 0, "the write buffer was copied at once");
+}
+
+/// Records whether the write buffer is unlocked when this is dropped.
+struct LockProbe {
+    write_buffer: WriteBuffer,
+    is_free: Arc<AtomicBool>,
+}
+
+impl AsRef<[u8]> for LockProbe {
+    fn as_ref(&self) -> &[u8] {
+        b"pair"
+    }
+}
+
+impl Drop for LockProbe {
+    fn drop(&mut self) {
+        self.is_free.store(self.write_buffer.0.changes.try_read().is_some(), Ordering::Relaxed);
+    }
+}
+
+/// Freeing a store batch of 64 MiB takes long. `apply` must not wait for it.
+#[test]
+fn written_changes_are_freed_without_the_lock() {
+    let (write_buffer, is_free) = (WriteBuffer::default(), Arc::new(AtomicBool::new(false)));
+    let pair = Bytes::from_owner(LockProbe { write_buffer: write_buffer.clone(), is_free: is_free.clone() });
+    let at = FullRevision::new(2, 0);
+    write_buffer.append(&[StoredChange { at, tombstone: false, pair }]);
+    write_buffer.remove_written(at);
+    assert!(is_free.load(Ordering::Relaxed));
+}
+
+/// A range that names no revision must not fail with `Compacted`.
+#[test]
+fn a_range_that_a_compaction_overtakes_is_answered() {
+    let (store, mut keyspace) = key_space();
+    let reader = keyspace.reader();
+    put(&mut keyspace, 10);
+    persist(&*store, &keyspace.write_buffer(), &keyspace.publish());
+    let (snapshot, before) = (reader.snapshot(), keyspace.revision());
+    put(&mut keyspace, 10);
+    keyspace.compact(keyspace.revision().0).expect("compacted");
+    persist(&*store, &keyspace.write_buffer(), &keyspace.publish());
+    let mut compaction = Compaction::begin(&reader);
+    while compaction.step(100).expect("removed") {}
+    assert!(matches!(snapshot.range(&all()), Err(Error::Compacted)));
+    let range = |revision| {
+        let request = RangeRequest { revision, ..all() };
+        reader.read(snapshot.clone(), |snapshot| snapshot.range(&request))
+    };
+    let answer = range(0).expect("answered");
+    assert_eq!((answer.revision, answer.pairs.len()), (keyspace.revision(), 10));
+    assert!(matches!(range(before.0), Err(Error::Compacted)));
+}
+
+/// The compacted revision also puts the key that it deletes. A watch from there must not see the put.
+#[test]
+fn changes_removed_by_a_compaction_are_not_visited() {
+    let (store, mut keyspace) = key_space();
+    put(&mut keyspace, 1);
+    let mut command = keyspace.write();
+    command.put("gone".into(), "new".into(), LeaseId(0));
+    command.delete_range(&KeyRange::One("gone".into()));
+    drop(command);
+    persist(&*store, &keyspace.write_buffer(), &keyspace.publish());
+    let compacted = keyspace.revision();
+    keyspace.compact(compacted.0).expect("compacted");
+    keyspace.publish();
+    let mut seen = Vec::new();
+    let mut visit = |change: Change| {
+        seen.push((change.key, change.kind));
+        ControlFlow::Continue(())
+    };
+    keyspace.reader().snapshot().changes(compacted, Revision(i64::MAX), &mut visit).expect("read");
+    assert_eq!(seen, [("gone".into(), ChangeKind::Delete)]);
+}

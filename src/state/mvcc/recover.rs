@@ -1,0 +1,245 @@
+//! Recovery of the key space at start. It builds the index in one sequential scan of the store. Owns nothing
+//! afterwards.
+
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use prost::Message;
+
+use super::Error;
+use super::compaction_hashes::{self, CompactionHashes};
+use super::history::Version;
+use super::lazy_pairs::memory_budget;
+use super::read::{Pairs, SharedKeyspace, SharedOwner, View, WriteBuffer};
+use super::tree::Tree;
+use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, Operations, REVISION};
+use crate::base::ids::{FullRevision, LeaseId, Revision};
+use crate::storage::{self, OutlinedChange, Store, Table};
+use crate::wire::PairBuffer;
+
+/// No store reaches this revision, so the next revisions cannot overflow.
+const MAX_REVISION: i64 = 1 << 62;
+
+/// A key that is attached to a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Attachment {
+    pub key: Bytes,
+    pub lease: LeaseId,
+}
+
+/// The key space of a store.
+pub struct RecoveredKeyspace {
+    pub keyspace: Keyspace,
+    /// Every live key that has a lease.
+    pub attachments: Vec<Attachment>,
+    /// Whether a compaction was scheduled but not finished.
+    pub compaction_is_open: bool,
+}
+
+impl Keyspace {
+    /// Opens the key space of a store. An empty store is at revision 1.
+    ///
+    /// # Errors
+    /// Storage errors, damaged pairs.
+    pub fn recover(store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
+        let mut recovery = Recovery::default();
+        let end = FullRevision::start_of(Revision(revision_of(&meta_of(&*store)?)?.0 + 1));
+        store.scan(FullRevision::default(), end, &mut |stored| {
+            recovery.add(stored.into());
+            if recovery.failed.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        recovery.finish(store)
+    }
+}
+
+/// The index of a key space, while it is built from the changes of a store.
+#[derive(Default)]
+pub struct Recovery {
+    /// The pair of the change that is being added.
+    pair: PairBuffer,
+    tree: Tree,
+    leases: HashMap<Bytes, LeaseId>,
+    last: FullRevision,
+    failed: Option<Error>,
+}
+
+impl Recovery {
+    /// Adds the next change, in order. `finish` returns the first error.
+    pub fn add(&mut self, stored: OutlinedChange<'_>) {
+        if self.failed.is_none() {
+            self.failed = self.try_add(stored).err();
+        }
+    }
+
+    fn try_add(&mut self, stored: OutlinedChange<'_>) -> Result<(), Error> {
+        let pair = &mut self.pair;
+        pair.clear();
+        pair.merge(stored.pair).map_err(|source| Error::DamagedPair { at: stored.at, source })?;
+        check(stored, pair)?;
+        self.last = stored.at;
+        // Without leases, hashing every key would waste 5 % of the start.
+        if !self.leases.is_empty() {
+            self.leases.remove(pair.key.as_slice());
+        }
+        if stored.tombstone {
+            self.tree.push(&pair.key, |_| Version::tombstone(stored.at));
+            return Ok(());
+        }
+        let created = Revision(pair.create_revision);
+        let version = Version::put(stored.at, stored.pair_bytes, created, pair.version);
+        self.tree.push(&pair.key, |_| version);
+        if pair.lease != 0 {
+            self.leases.insert(Bytes::copy_from_slice(&pair.key), LeaseId(pair.lease));
+        }
+        Ok(())
+    }
+
+    /// The key space, after all changes of the store were added.
+    ///
+    /// # Errors
+    /// Storage errors, damaged pairs.
+    pub fn finish(self, store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
+        if let Some(error) = self.failed {
+            return Err(error);
+        }
+        let meta = meta_of(&*store)?;
+        let scheduled = revision_row(&meta, COMPACT_SCHEDULED)?;
+        let finished = revision_row(&meta, COMPACT_FINISHED)?;
+        let revision = revision_of(&meta)?;
+        let compacted = scheduled.unwrap_or(Revision(-1));
+        let last = self.last.main;
+        for (named, what) in [(compacted, "compacted"), (last, "changed")] {
+            if named > revision {
+                let detail = format!("{what} at {named}, but the current revision is {revision}");
+                return Err(storage::Error::Damaged { place: "the meta table".to_owned(), detail }.into());
+            }
+        }
+        let pairs = Arc::new(Pairs { write_buffer: WriteBuffer::default(), store, pins: Arc::default() });
+        let view = View { revision, compacted, tree: self.tree, pairs };
+        let hashes = CompactionHashes::of_row(meta.get(compaction_hashes::ROW), compacted)?;
+        let shared = SharedKeyspace {
+            view: ArcSwap::from_pointee(view.clone()),
+            memory_budget: memory_budget(),
+            hashes,
+        };
+        let keyspace = Keyspace {
+            prune_from: scheduled.map(|_| Vec::new()),
+            view,
+            shared: Arc::new(SharedOwner::new(shared)),
+            pending: Vec::new(),
+            changes: Vec::new(),
+            tables: Vec::new(),
+            hashes: Vec::new(),
+            operations: Operations::default(),
+        };
+        let leases = self.leases.into_iter();
+        let mut attachments: Vec<_> = leases.map(|(key, lease)| Attachment { key, lease }).collect();
+        attachments.sort_by(|left, right| left.key.cmp(&right.key));
+        Ok(RecoveredKeyspace { keyspace, attachments, compaction_is_open: scheduled > finished })
+    }
+}
+
+/// Checks that a pair belongs to its revision. Its create revision and version must be possible there, too.
+fn check(stored: OutlinedChange<'_>, pair: &PairBuffer) -> Result<(), Error> {
+    let main = stored.at.main.0;
+    let fits = stored.tombstone
+        || (pair.mod_revision == main
+            && (1..=main).contains(&pair.create_revision)
+            && (1..=main).contains(&pair.version));
+    if fits {
+        return Ok(());
+    }
+    let detail = "its revisions or its version are wrong".to_owned();
+    let place = format!("the pair of revision {main}.{}", stored.at.sub);
+    Err(storage::Error::Damaged { place, detail }.into())
+}
+
+fn meta_of(store: &dyn Store) -> Result<HashMap<Bytes, Bytes>, Error> {
+    Ok(store.table(Table::Meta)?.into_iter().collect())
+}
+
+/// The current revision of the store.
+fn revision_of(meta: &HashMap<Bytes, Bytes>) -> Result<Revision, Error> {
+    Ok(revision_row(meta, REVISION)?.unwrap_or(Revision(1)))
+}
+
+fn revision_row(meta: &HashMap<Bytes, Bytes>, row: &'static [u8]) -> Result<Option<Revision>, Error> {
+    let Some(value) = meta.get(row) else {
+        return Ok(None);
+    };
+    let bytes: [u8; 8] = value.as_ref().try_into().map_err(|source: std::array::TryFromSliceError| {
+        storage::Error::Damaged {
+            place: format!("meta row {}", String::from_utf8_lossy(row)),
+            detail: source.to_string(),
+        }
+    })?;
+    let revision = i64::from_be_bytes(bytes);
+    if !(0..MAX_REVISION).contains(&revision) {
+        let place = format!("meta row {}", String::from_utf8_lossy(row));
+        return Err(storage::Error::Damaged { place, detail: format!("{revision} is out of range") }.into());
+    }
+    Ok(Some(Revision(revision)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::{LogIndex, LogPosition, Term};
+    use crate::storage::{MemoryStore, StoreBatch, StoredChange, TableWrite};
+    use crate::wire::KeyValue;
+
+    /// Another member may send such a pair. The index does not need the value, but it has to be valid, too.
+    #[test]
+    fn a_pair_with_an_invalid_value_is_damaged() {
+        let pair = KeyValue {
+            key: "key".into(),
+            create_revision: 2,
+            mod_revision: 2,
+            version: 1,
+            ..KeyValue::default()
+        };
+        let refuses = |value: &[u8]| {
+            let pair = [&pair.encode_to_vec(), value].concat().into();
+            let change = StoredChange { at: FullRevision::new(2, 0), tombstone: false, pair };
+            let mut recovery = Recovery::default();
+            recovery.add((&change).into());
+            recovery.failed.is_some()
+        };
+        // Field 5 as bytes, and as an integer.
+        assert!(!refuses(&[5 << 3 | 2, 1, b'v']));
+        assert!(refuses(&[5 << 3, 1]));
+    }
+
+    /// A damaged store may keep the changes of a store batch without its meta row.
+    #[test]
+    fn changes_beyond_the_revision_of_the_store_are_damage() {
+        let change = |revision: i64| {
+            let pair = KeyValue {
+                key: "key".into(),
+                create_revision: 2,
+                mod_revision: revision,
+                version: revision - 1,
+                ..KeyValue::default()
+            };
+            let at = FullRevision::new(revision, 0);
+            StoredChange { at, tombstone: false, pair: pair.encode_to_vec().into() }
+        };
+        let write = |changes: Vec<StoredChange>, revision: i64| {
+            let value = Some(Bytes::copy_from_slice(&revision.to_be_bytes()));
+            let tables = vec![TableWrite { table: Table::Meta, key: Bytes::from_static(REVISION), value }];
+            let store = Arc::new(MemoryStore::new());
+            let applied = LogPosition { index: LogIndex(1), term: Term(1) };
+            store.write(&StoreBatch { applied, changes: changes.clone(), tables }).expect("written");
+            let mut recovery = Recovery::default();
+            changes.iter().for_each(|change| recovery.add(change.into()));
+            recovery.finish(store)
+        };
+        let right = write(vec![change(2), change(3)], 3).expect("recovered");
+        assert_eq!(right.keyspace.revision(), Revision(3));
+        let wrong = write(vec![change(2), change(3)], 2).err().expect("refused");
+        assert!(wrong.to_string().contains("changed at 3, but the current revision is 2"), "{wrong}");
+    }
+}

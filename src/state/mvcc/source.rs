@@ -1,0 +1,177 @@
+//! The sources of pairs: unpublished changes of `apply`, the write buffer, and the store. Owns the order in which pairs
+//! are read.
+
+use bytes::Bytes;
+
+use super::Error;
+use super::history::{NumberedLocation, PairLocation};
+use super::read::{LOOKUP_BATCH, SharedKeyspace, View};
+use crate::base::ids::{FullRevision, Revision};
+use crate::base::yielding::{self, YieldCounter};
+use crate::storage::{self, PairSlice, StoredChange, VisitPair};
+use crate::wire::{EncodedKeyValue, PairFields};
+
+/// A pair of this size is a large part of its block, and is not copied.
+const LARGE_PAIR_BYTES: usize = 16 << 10;
+/// Sorting more locations than this takes long.
+const MANY_PAIRS: usize = 64 << 10;
+
+/// The sources of a read: an index, unpublished changes (only for `apply`), the write buffer and the store.
+pub(super) struct Source<'a> {
+    pub view: &'a View,
+    pub pending: &'a [StoredChange],
+    pub shared: &'a SharedKeyspace,
+    pub options: ReadOptions,
+}
+
+/// How a read treats other threads and the cache.
+#[derive(Clone, Copy)]
+pub(super) struct ReadOptions {
+    /// Whether a long read yields the CPU to other threads.
+    yields: bool,
+    /// Whether blocks that are read repeatedly stay in the cache.
+    fills_cache: bool,
+}
+
+impl ReadOptions {
+    /// For `apply`. All writes wait for it, so it does not yield.
+    pub const APPLY: Self = Self { yields: false, fills_cache: true };
+    pub const CLIENT: Self = Self { yields: true, fills_cache: true };
+    /// For large answers. They must not evict the blocks that others read, however often they are requested.
+    pub const BULK: Self = Self { yields: true, fills_cache: false };
+
+    /// Counts the steps of a long read.
+    pub fn steps(self) -> YieldCounter {
+        YieldCounter::new(self.yields)
+    }
+}
+
+impl Source<'_> {
+    /// The encoded pair of a change in the index.
+    pub fn pair(&self, at: FullRevision) -> Result<Bytes, Error> {
+        if let Some(pair) = self.pending_pair(at) {
+            return Ok(pair);
+        }
+        if let Some(change) = self.view.pairs.write_buffer.get(at) {
+            return Ok(change.pair);
+        }
+        let stored = self.view.pairs.store.read(at)?;
+        stored.map(|change| change.pair).ok_or_else(|| self.missing(at))
+    }
+
+    fn pending_pair(&self, at: FullRevision) -> Option<Bytes> {
+        let place = self.pending.binary_search_by(|change| change.at.cmp(&at)).ok()?;
+        Some(self.pending[place].pair.clone())
+    }
+
+    /// The encoded pairs at the locations in `wanted`, in the same order.
+    pub fn encoded(&self, wanted: &[PairLocation]) -> Result<Vec<EncodedKeyValue>, Error> {
+        let read = |location: &PairLocation| {
+            let pair = self.pair(location.revision())?;
+            Ok(EncodedKeyValue::from_encoded(pair))
+        };
+        if let [location] = wanted {
+            return Ok(vec![read(location)?]);
+        }
+        // Small pairs are copied, because each would keep its whole block in memory.
+        let is_copied =
+            |location: &PairLocation| location.has_length() && location.length() < LARGE_PAIR_BYTES;
+        let small: Vec<_> = wanted.iter().copied().filter(is_copied).collect();
+        let mut small = self.fields(&small)?.into_pairs().into_iter();
+        let mut copied = |location: &PairLocation| if is_copied(location) { small.next() } else { None };
+        wanted.iter().map(|location| copied(location).map_or_else(|| read(location), Ok)).collect()
+    }
+
+    /// Reads pairs as the encoded fields of a response. Their order is that of `locations`, which must have lengths.
+    pub fn fields(&self, locations: &[PairLocation]) -> Result<PairFields, Error> {
+        let mut fields = PairFields::new(locations.iter().map(PairLocation::length));
+        self.fill(locations, &mut fields)?;
+        Ok(fields)
+    }
+
+    /// Copies pairs into their gaps. They are read in the store's order. Each block is thus loaded once, even if the
+    /// keys were written in another order.
+    pub fn fill(&self, locations: &[PairLocation], fields: &mut PairFields) -> Result<(), Error> {
+        for (number, sorted) in self.in_store_order(locations).chunks(LOOKUP_BATCH).enumerate() {
+            if self.options.yields && number > 0 {
+                yielding::yield_cpu();
+            }
+            self.fill_some(sorted, fields)?;
+        }
+        Ok(())
+    }
+
+    fn fill_some(&self, sorted: &[NumberedLocation], fields: &mut PairFields) -> Result<(), Error> {
+        let ascending: Vec<_> = sorted.iter().map(NumberedLocation::revision).collect();
+        let (mut left, mut wrong) = (sorted.iter(), None);
+        self.visit_ascending(&ascending, &mut |found: Option<PairSlice<'_>>| {
+            let Some(location) = left.next() else { return };
+            let gap = fields.gap(location.number());
+            match found {
+                Some(found) if found.pair.len() == gap.len() => gap.copy_from_slice(found.pair),
+                found => {
+                    wrong.get_or_insert((location.revision(), found.is_some()));
+                }
+            }
+        })?;
+        match wrong {
+            None => Ok(()),
+            Some((at, false)) => Err(self.missing(at)),
+            Some((at, true)) => Err(length_mismatch(at)),
+        }
+    }
+
+    /// Sorts locations into the store's order.
+    fn in_store_order(&self, locations: &[PairLocation]) -> Vec<NumberedLocation> {
+        let steps = self.options.steps();
+        let numbered = locations.iter().enumerate().inspect(|_| steps.step());
+        let mut sorted: Vec<_> =
+            numbered.map(|(number, location)| NumberedLocation::new(location, number)).collect();
+        if sorted.len() > MANY_PAIRS {
+            sorted.sort_unstable_by(|left, right| {
+                steps.step();
+                left.cmp(right)
+            });
+        } else {
+            // This takes a few ms at most. Counting the steps of the sort would make a page of keys 10 %
+            // slower.
+            sorted.sort_unstable();
+        }
+        sorted
+    }
+
+    /// Calls `found` for the pair of each change in `wanted`, in ascending order; see `Store::visit_ascending`.
+    pub fn visit_ascending(&self, wanted: &[FullRevision], found: &mut VisitPair<'_>) -> Result<(), Error> {
+        // Unpublished changes are newer than all published ones.
+        let published =
+            self.pending.first().map_or(wanted.len(), |first| wanted.partition_point(|at| *at < first.at));
+        let (published, pending) = wanted.split_at(published);
+        // The write buffer comes first. Changes that leave it in the meantime are in the store.
+        let (begin, newest) = self.view.pairs.write_buffer.find_buffered(published);
+        self.view.pairs.store.visit_ascending(&published[..begin], self.options.fills_cache, found)?;
+        let pending = pending.iter().map(|at| self.pending_pair(*at));
+        newest.into_iter().chain(pending).for_each(|pair| found(pair.as_ref().map(PairSlice::alone)));
+        Ok(())
+    }
+
+    /// The reason why a change of the index is not in the store.
+    pub fn missing(&self, at: FullRevision) -> Error {
+        if at.main < self.shared.view.load().compacted { Error::Compacted } else { Error::MissingPair { at } }
+    }
+
+    /// The revision that a request means. 0 and below mean the current one.
+    pub fn resolve(&self, revision: i64) -> Result<Revision, Error> {
+        match revision {
+            ..=0 => Ok(self.view.revision),
+            _ if revision > self.view.revision.0 => Err(Error::FutureRevision),
+            _ if revision < self.view.compacted.0 => Err(Error::Compacted),
+            _ => Ok(Revision(revision)),
+        }
+    }
+}
+
+/// The error for a pair whose length differs from that in the index.
+fn length_mismatch(at: FullRevision) -> Error {
+    let place = format!("the pair of revision {}.{}", at.main, at.sub);
+    storage::Error::Damaged { place, detail: "its length differs from that in the index".to_owned() }.into()
+}

@@ -1,0 +1,226 @@
+//! The key space as a whole: it is read out as a snapshot, or replaced by a received one. Owns the pins that
+//! protect the changes in the store from compactions.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use super::read::Snapshot;
+use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, REVISION, meta};
+use super::{Error, decode};
+use crate::base::ids::{FullRevision, Revision};
+use crate::base::yielding::YieldCounter;
+use crate::storage::{StoredChange, TableWrite};
+
+/// The pins of all readers. They need a lock, because `apply`, the readers and the store's thread use them.
+#[derive(Default)]
+pub(super) struct Pins(Mutex<PinTable>);
+
+#[derive(Default)]
+struct PinTable {
+    pins: BTreeMap<u64, (Revision, Instant)>,
+    next: u64,
+}
+
+impl Pins {
+    /// Protects the changes of a view that is compacted at `revision`.
+    pub fn pin(self: &Arc<Self>, revision: Revision, until: Instant) -> CompactionPin {
+        let mut held = self.0.lock();
+        let id = held.next;
+        held.next += 1;
+        held.pins.insert(id, (revision, until));
+        CompactionPin { pins: self.clone(), id, until }
+    }
+
+    /// Whether the removal for a compaction at `revision` would take changes that a reader needs. That is so
+    /// while there is a valid pin whose view is older than the compaction.
+    pub fn blocks_compaction(&self, revision: Revision, now: Instant) -> bool {
+        self.0.lock().pins.values().any(|(compacted, until)| *compacted < revision && now < *until)
+    }
+}
+
+/// Protects the changes of a snapshot in the store until it is dropped, or until its time is over.
+pub struct CompactionPin {
+    pins: Arc<Pins>,
+    id: u64,
+    until: Instant,
+}
+
+impl CompactionPin {
+    /// Whether everything that was read before `now` was still protected.
+    pub fn holds(&self, now: Instant) -> bool {
+        now < self.until
+    }
+
+    /// Extends the protection, unless its time is over.
+    pub fn renew(&mut self, until: Instant) {
+        if self.holds(Instant::now())
+            && let Some((_, old)) = self.pins.0.lock().pins.get_mut(&self.id)
+        {
+            (*old, self.until) = (until, until);
+        }
+    }
+}
+
+impl Drop for CompactionPin {
+    fn drop(&mut self) {
+        self.pins.0.lock().pins.remove(&self.id);
+    }
+}
+
+/// A part of the changes, and the start of the next part.
+#[derive(Debug, Default)]
+pub struct ChangeSlice {
+    pub changes: Vec<StoredChange>,
+    pub next: Option<FullRevision>,
+}
+
+/// The rows of the meta table: the current revision, and the last scheduled and finished compactions.
+pub fn meta_rows(
+    revision: Revision,
+    scheduled: Option<Revision>,
+    finished: Option<Revision>,
+) -> Vec<TableWrite> {
+    let compactions = [(COMPACT_SCHEDULED, scheduled), (COMPACT_FINISHED, finished)];
+    let compactions = compactions.into_iter().filter_map(|(row, revision)| Some(meta(row, revision?)));
+    std::iter::once(meta(REVISION, revision)).chain(compactions).collect()
+}
+
+impl Snapshot {
+    /// Protects the changes of this snapshot in the store.
+    ///
+    /// # Errors
+    /// `Compacted` when a newer compaction was published. It may have removed some of the changes.
+    pub(super) fn pin(&self, until: Instant) -> Result<CompactionPin, Error> {
+        let pin = self.pin_unchecked(until);
+        // The pin exists before this check, so that all later compactions find it.
+        let is_newest = self.shared.view.load().compacted == self.view.compacted;
+        if is_newest { Ok(pin) } else { Err(Error::Compacted) }
+    }
+
+    /// The same for a caller that knows that nothing was removed: `apply`, or the holder of another pin.
+    pub(super) fn pin_unchecked(&self, until: Instant) -> CompactionPin {
+        self.view.pairs.pins.pin(self.view.compacted, until)
+    }
+
+    /// The meta row with the hashes of compactions. Reads the store if one of them is incomplete.
+    ///
+    /// # Errors
+    /// A storage error.
+    pub fn hashes_row(&self) -> Result<Option<TableWrite>, Error> {
+        self.shared.hashes.row(self.view.compacted)
+    }
+
+    /// The rows of the meta table for this snapshot, as if the removal for its compaction were finished.
+    pub fn meta_rows(&self) -> Vec<TableWrite> {
+        let compacted = Some(self.view.compacted).filter(|compacted| *compacted >= Revision(0));
+        meta_rows(self.view.revision, compacted, compacted)
+    }
+
+    /// The changes from `from` on, without those that the compaction dropped. Stops after about `bytes` of
+    /// pairs. The progress of the removal in the store makes no difference.
+    ///
+    /// # Errors
+    /// A storage error.
+    pub fn slice(&self, from: FullRevision, bytes: usize) -> Result<ChangeSlice, Error> {
+        let mut slice = self.stored_slice(from, bytes)?;
+        let mut failed = None;
+        slice.changes.retain(|stored| {
+            self.keeps(stored).unwrap_or_else(|error| {
+                failed = Some(error);
+                false
+            })
+        });
+        failed.map_or(Ok(slice), Err)
+    }
+
+    fn keeps(&self, stored: &StoredChange) -> Result<bool, Error> {
+        // Most changes are newer than the compaction, and need not be decoded.
+        Ok(stored.at.main > self.view.compacted || self.view.keeps(stored.at, &decode(stored)?.key))
+    }
+
+    /// The number of changes in the index. All slices together have as many.
+    pub fn count_changes(&self) -> u64 {
+        let compacted = self.view.compacted;
+        let (mut named, steps) = (0, YieldCounter::new(true));
+        for entry in self.view.tree.range(&[], None) {
+            steps.step();
+            let history = entry.history();
+            let versions = history.versions();
+            let kept = versions.filter(|version| history.survives(version.modified(), compacted)).count();
+            named += kept as u64;
+        }
+        named
+    }
+
+    /// The changes in store and write buffer from `from` on.
+    fn stored_slice(&self, from: FullRevision, bytes: usize) -> Result<ChangeSlice, Error> {
+        let end = FullRevision::start_of(Revision(self.view.revision.0 + 1));
+        let mut budget = Budget { changes: Vec::new(), left: bytes };
+        self.view.pairs.changes(from, end, &mut |stored| budget.take(stored))?;
+        let next = (budget.left == 0).then(|| budget.next()).filter(|next| *next < end);
+        Ok(ChangeSlice { changes: budget.changes, next })
+    }
+}
+
+/// Collects changes until they have enough bytes.
+struct Budget {
+    changes: Vec<StoredChange>,
+    left: usize,
+}
+
+impl Budget {
+    fn take(&mut self, stored: &StoredChange) -> ControlFlow<()> {
+        self.changes.push(stored.clone());
+        self.left = self.left.saturating_sub(stored.pair.len() + 32);
+        if self.left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    /// The revision after the last change.
+    fn next(&self) -> FullRevision {
+        self.changes.last().map(|last| last.at.successor()).unwrap_or_default()
+    }
+}
+
+impl Keyspace {
+    /// A snapshot of everything so far, with a pin on it. A newer compaction can only be published after this
+    /// call.
+    ///
+    /// # Panics
+    /// In the middle of a batch.
+    pub fn pinned_snapshot(&self, until: Instant) -> (Snapshot, CompactionPin) {
+        self.assert_no_open_batch();
+        let snapshot = self.reader().snapshot();
+        let pin = snapshot.pin_unchecked(until);
+        (snapshot, pin)
+    }
+
+    /// Replaces this key space by another, for all readers at once. Open snapshots keep their state, and
+    /// continue to read the old store.
+    ///
+    /// # Panics
+    /// In the middle of a batch, or when the other key space is older.
+    pub fn replace(&mut self, other: Self) {
+        self.assert_no_open_batch();
+        let (old, new) = (&self.view, &other.view);
+        assert!(new.revision >= old.revision, "revision {} cannot follow {}", new.revision, old.revision);
+        assert!(
+            new.compacted >= old.compacted,
+            "compaction {} cannot follow {}",
+            new.compacted,
+            old.compacted
+        );
+        self.view = other.view;
+        self.prune_from = other.prune_from;
+        self.shared.hashes.replace(&other.shared.hashes);
+        self.shared.view.store(Arc::new(self.view.clone()));
+    }
+
+    fn assert_no_open_batch(&self) {
+        let has_no_open_batch = self.pending.is_empty() && self.changes.is_empty() && self.tables.is_empty();
+        assert!(has_no_open_batch, "a batch is not published yet");
+    }
+}

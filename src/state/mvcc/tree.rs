@@ -1,0 +1,460 @@
+//! A persistent, order-statistic B-tree from keys to their versions. Owns the order of keys. For each subtree,
+//! it knows how many keys exist, and when one was last created or deleted. A clone costs one reference count,
+//! and is a snapshot that later writes never change. They copy the nodes on their path, if these are shared.
+//!
+//! A node has its keys in one byte string, and the versions in one array. Copying a node thus copies two blocks
+//! of memory. A key takes its own bytes and about 40 more.
+
+mod count;
+mod leaf;
+
+use std::sync::Arc;
+
+use leaf::Leaf;
+
+use super::history::{History, Version};
+use super::keys::{Keys, prefetch};
+use crate::base::ids::Revision;
+
+/// The most keys in a leaf, and the most children of an inner node. A put copies one of each, and every node
+/// costs some memory. With 48 keys in a leaf, a put takes 3 % more CPU time. With 24, a store of 1 M keys takes
+/// 5 MiB more.
+const LEAF_KEYS: usize = 24;
+const INNER_CHILDREN: usize = 32;
+/// A node below a quarter of its maximum size is merged with a neighbour.
+const LEAF_SMALL: usize = LEAF_KEYS / 4;
+const INNER_SMALL: usize = INNER_CHILDREN / 4;
+
+#[derive(Clone, Default)]
+pub struct Tree {
+    root: Option<Arc<Node>>,
+}
+
+#[derive(Clone)]
+enum Node {
+    Leaf(Leaf),
+    Inner(Inner),
+}
+
+#[derive(Clone, Default)]
+struct Inner {
+    /// A lower bound of the keys of each child. The first one is never read.
+    lower_bounds: Keys,
+    below: Vec<SubtreeStats>,
+    children: Vec<Arc<Node>>,
+}
+
+/// Statistics about the keys below a node, for counts.
+#[derive(Clone, Copy, Default)]
+struct SubtreeStats {
+    /// The number of keys whose newest version is not a deletion.
+    live: u64,
+    /// No key was created or deleted after this revision.
+    since: Revision,
+}
+
+/// The effect of a put below a node.
+struct Pushed {
+    version: Version,
+    /// The change in the number of live keys.
+    live: i64,
+    split: Option<Split>,
+}
+
+/// The right half of a node that was too large.
+struct Split {
+    low: Vec<u8>,
+    node: Arc<Node>,
+}
+
+impl Tree {
+    /// The versions of `key`.
+    pub fn get(&self, key: &[u8]) -> Option<History<'_>> {
+        self.entry(key).map(|entry| entry.history())
+    }
+
+    pub fn entry(&self, key: &[u8]) -> Option<Entry<'_>> {
+        let mut node = self.root.as_deref()?;
+        loop {
+            node.prefetch();
+            match node {
+                Node::Inner(inner) => node = &inner.children[inner.child_of(key)],
+                Node::Leaf(leaf) => return leaf.keys.find(key).ok().map(|slot| Entry { leaf, slot }),
+            }
+        }
+    }
+
+    /// Adds a version of `key` and returns it. `next` makes it from the newest version, if there is one.
+    pub fn push(&mut self, key: &[u8], next: impl FnOnce(Option<Version>) -> Version) -> Version {
+        let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Leaf::default())));
+        let Pushed { version, split, .. } = push_below(root, key, next);
+        if let Some(right) = split {
+            let left = root.clone();
+            let mut inner = Inner::default();
+            inner.insert(0, &[], left);
+            inner.insert(1, &right.low, right.node);
+            self.root = Some(Arc::new(Node::Inner(inner)));
+        }
+        version
+    }
+
+    /// Applies a compaction at `revision` to the leaf that holds `from`. Returns the start of the next leaf, or
+    /// `None` after the last.
+    pub fn compact_leaf(&mut self, from: &[u8], revision: Revision) -> Option<Vec<u8>> {
+        let mut root = self.root.take()?;
+        let mut next = None;
+        compact_below(&mut root, from, revision, &mut next);
+        while let Node::Inner(inner) = &*root
+            && inner.children.len() == 1
+        {
+            root = inner.children[0].clone();
+        }
+        self.root = (!root.is_empty()).then_some(root);
+        next
+    }
+
+    /// All keys from `from` up to `to`, in order and with their versions. Without `to`, the range has no end.
+    pub fn range<'a>(&'a self, from: &[u8], to: Option<&'a [u8]>) -> Range<'a> {
+        let mut range = Range { path: Vec::new(), below: None, leaf: None, to };
+        if let Some(root) = self.root.as_deref() {
+            range.descend_to(root, from);
+        }
+        range
+    }
+}
+
+/// A key with its versions. Reading the versions alone does not load the memory of the key.
+#[derive(Clone, Copy)]
+pub struct Entry<'a> {
+    leaf: &'a Leaf,
+    slot: usize,
+}
+
+impl<'a> Entry<'a> {
+    pub fn key(&self) -> &'a [u8] {
+        self.leaf.keys.get(self.slot)
+    }
+
+    pub fn history(&self) -> History<'a> {
+        self.leaf.history(self.slot)
+    }
+}
+
+/// An iterator over keys and their versions, in order.
+pub struct Range<'a> {
+    /// The inner nodes above the leaf, each with the index of the next child.
+    path: Vec<(&'a Inner, usize)>,
+    /// The number of children, in the last node of `path`, whose keys are all known to be below `to`.
+    below: Option<usize>,
+    /// The current leaf, and its remaining slots.
+    leaf: Option<(&'a Leaf, std::ops::Range<usize>)>,
+    to: Option<&'a [u8]>,
+}
+
+impl<'a> Range<'a> {
+    fn descend_to(&mut self, mut node: &'a Node, from: &[u8]) {
+        loop {
+            node.prefetch();
+            match node {
+                Node::Inner(inner) => {
+                    let child = inner.child_of(from);
+                    self.path.push((inner, child + 1));
+                    node = &inner.children[child];
+                }
+                Node::Leaf(leaf) => {
+                    self.enter(leaf, leaf.keys.find(from).unwrap_or_else(|slot| slot));
+                    return;
+                }
+            }
+        }
+    }
+
+    fn next_leaf(&mut self) {
+        while let Some((inner, next)) = self.path.last_mut() {
+            let Some(mut node) = inner.children.get(*next) else {
+                self.path.pop();
+                continue;
+            };
+            *next += 1;
+            loop {
+                match &**node {
+                    Node::Inner(inner) => {
+                        self.path.push((inner, 1));
+                        self.below = None;
+                        node = &inner.children[0];
+                    }
+                    Node::Leaf(leaf) => {
+                        self.enter(leaf, 0);
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Continues with a leaf. Its keys are compared with `to` only when they may reach it.
+    fn enter(&mut self, leaf: &'a Leaf, first: usize) {
+        let mut end = leaf.newest.len();
+        if let Some(to) = self.to
+            && !self.is_below(to)
+            && end > first
+            && leaf.keys.get(end - 1) >= to
+        {
+            // This is the last leaf.
+            end = leaf.keys.find_from(first, to).unwrap_or_else(|slot| slot);
+            self.path.clear();
+        }
+        self.leaf = Some((leaf, first..end));
+    }
+
+    /// Whether all keys of the current child are known to be below `to`.
+    fn is_below(&mut self, to: &[u8]) -> bool {
+        let Some((inner, next)) = self.path.last() else { return false };
+        *next <= *self.below.get_or_insert_with(|| inner.child_of(to))
+    }
+
+    /// Counts the keys that the iterator visits until it has found `live` existing ones. With `at`, they must
+    /// exist at that older revision. If some keys of a leaf do not exist, the whole leaf counts. Stops at about
+    /// `at_most` keys.
+    pub fn passed(mut self, live: usize, at: Option<Revision>, at_most: usize) -> usize {
+        let (mut passed, mut found) = (0, 0);
+        while found < live
+            && passed < at_most
+            && let Some((leaf, slots)) = self.leaf.take()
+        {
+            let length = slots.len();
+            let live_here =
+                at.map_or_else(|| leaf.live_in(slots.clone()), |at| leaf.live_at(slots.clone(), at));
+            let live_here = usize::try_from(live_here).unwrap_or(usize::MAX);
+            passed += if live_here == length { length.min(live - found) } else { length };
+            found += live_here;
+            self.next_leaf();
+        }
+        passed
+    }
+}
+
+impl<'a> Iterator for Range<'a> {
+    type Item = Entry<'a>;
+
+    fn next(&mut self) -> Option<Entry<'a>> {
+        loop {
+            let (leaf, slots) = self.leaf.as_mut()?;
+            if let Some(slot) = slots.next() {
+                return Some(Entry { leaf, slot });
+            }
+            self.leaf = None;
+            self.next_leaf();
+        }
+    }
+}
+
+impl Node {
+    fn below(&self) -> SubtreeStats {
+        match self {
+            Self::Leaf(leaf) => SubtreeStats {
+                live: leaf.live_in(0..leaf.newest.len()),
+                since: leaf.newest.iter().map(Version::since).max().unwrap_or_default(),
+            },
+            Self::Inner(inner) => SubtreeStats {
+                live: inner.below.iter().map(|below| below.live).sum(),
+                since: inner.below.iter().map(|below| below.since).max().unwrap_or_default(),
+            },
+        }
+    }
+
+    /// Loads the memory that a reader needs into the processor's cache. Writers copy the node anyway.
+    fn prefetch(&self) {
+        match self {
+            Self::Leaf(leaf) => {
+                leaf.keys.prefetch();
+                prefetch(&leaf.newest, |version| version.since().0 as usize);
+            }
+            Self::Inner(inner) => {
+                inner.lower_bounds.prefetch();
+                prefetch(&inner.children, |child| Arc::as_ptr(child).addr());
+            }
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        match self {
+            Self::Leaf(leaf) => leaf.newest.is_empty(),
+            Self::Inner(inner) => inner.children.is_empty(),
+        }
+    }
+
+    fn is_small(&self) -> bool {
+        match self {
+            Self::Leaf(leaf) => leaf.newest.len() < LEAF_SMALL,
+            Self::Inner(inner) => inner.children.len() < INNER_SMALL,
+        }
+    }
+
+    /// Whether `right` can be appended to `self` without making a node that is too large.
+    fn can_merge(&self, right: &Self) -> bool {
+        match (self, right) {
+            (Self::Leaf(left), Self::Leaf(right)) => left.newest.len() + right.newest.len() <= LEAF_KEYS,
+            (Self::Inner(left), Self::Inner(right)) => {
+                left.children.len() + right.children.len() <= INNER_CHILDREN
+            }
+            _ => false,
+        }
+    }
+}
+
+impl Inner {
+    fn child_of(&self, key: &[u8]) -> usize {
+        match self.lower_bounds.find_from(1, key) {
+            Ok(child) => child,
+            Err(after) => after - 1,
+        }
+    }
+
+    /// Like `child_of`, for writes. New keys often belong after all others.
+    fn child_for(&self, key: &[u8]) -> usize {
+        let last = self.children.len() - 1;
+        if last > 0 && self.lower_bounds.get(last) <= key { last } else { self.child_of(key) }
+    }
+
+    fn insert(&mut self, at: usize, low: &[u8], child: Arc<Node>) {
+        self.lower_bounds.insert(at, low);
+        self.below.insert(at, child.below());
+        self.children.insert(at, child);
+    }
+
+    fn remove(&mut self, at: usize) -> Arc<Node> {
+        self.lower_bounds.remove(at);
+        self.below.remove(at);
+        self.children.remove(at)
+    }
+
+    fn split_off(&mut self, at: usize) -> Self {
+        Self {
+            lower_bounds: self.lower_bounds.split_off(at),
+            below: self.below.split_off(at),
+            children: self.children.split_off(at),
+        }
+    }
+
+    /// Merges the small child at `at` with a neighbour, if both fit into one node.
+    fn merge(&mut self, at: usize) {
+        let left = if at + 1 < self.children.len() { at } else { at.saturating_sub(1) };
+        let Some(right) = self.children.get(left + 1) else {
+            return;
+        };
+        if !self.children[left].can_merge(right) {
+            return;
+        }
+        let low = self.lower_bounds.get(left + 1).to_vec();
+        let right = self.remove(left + 1);
+        match (Arc::make_mut(&mut self.children[left]), &*right) {
+            (Node::Leaf(left), Node::Leaf(right)) => left.append(right),
+            (Node::Inner(left), Node::Inner(right)) => {
+                for (at, child) in right.children.iter().enumerate() {
+                    let low = if at == 0 { &low } else { right.lower_bounds.get(at) };
+                    left.insert(left.children.len(), low, child.clone());
+                }
+            }
+            _ => unreachable!("the children of a node are all leaves or all inner nodes"),
+        }
+        self.below[left] = self.children[left].below();
+    }
+}
+
+/// See `Tree::push`.
+fn push_below(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version>) -> Version) -> Pushed {
+    match Arc::make_mut(node) {
+        Node::Leaf(leaf) => {
+            let found = leaf.keys.find(key);
+            let before = found.ok().map(|slot| leaf.newest[slot]);
+            let version = next(before);
+            let is_live = |version: Version| i64::from(!version.is_tombstone());
+            let live = is_live(version) - before.map_or(0, is_live);
+            let split = match found {
+                Ok(slot) => {
+                    leaf.replace(slot, version);
+                    None
+                }
+                Err(slot) => {
+                    leaf.insert(slot, key, version);
+                    split_leaf(leaf, slot)
+                }
+            };
+            Pushed { version, live, split }
+        }
+        Node::Inner(inner) => {
+            let child = inner.child_for(key);
+            let mut pushed = push_below(&mut inner.children[child], key, next);
+            if let Some(right) = pushed.split.take() {
+                inner.below[child] = inner.children[child].below();
+                inner.insert(child + 1, &right.low, right.node);
+                pushed.split = split_inner(inner);
+            } else {
+                let below = &mut inner.below[child];
+                below.live = below.live.wrapping_add_signed(pushed.live);
+                below.since = below.since.max(pushed.version.since());
+            }
+            pushed
+        }
+    }
+}
+
+/// Splits a leaf that is too large. Keys often arrive in ascending order, or nearly so from many clients. The
+/// split is then at the insertion near the end, so that the left leaf stays full.
+fn split_leaf(leaf: &mut Leaf, inserted: usize) -> Option<Split> {
+    let length = leaf.newest.len();
+    if length <= LEAF_KEYS {
+        return None;
+    }
+    let at = if inserted >= length - length / 8 { inserted } else { length / 2 };
+    let right = leaf.split_off(at);
+    Some(Split { low: right.keys.get(0).to_vec(), node: Arc::new(Node::Leaf(right)) })
+}
+
+fn split_inner(inner: &mut Inner) -> Option<Split> {
+    if inner.children.len() <= INNER_CHILDREN {
+        return None;
+    }
+    let right = inner.split_off(INNER_CHILDREN / 2);
+    Some(Split { low: right.lower_bounds.get(0).to_vec(), node: Arc::new(Node::Inner(right)) })
+}
+
+/// Compacts one leaf. Nodes without changes are not copied.
+fn compact_below(node: &mut Arc<Node>, from: &[u8], revision: Revision, next: &mut Option<Vec<u8>>) -> bool {
+    match &**node {
+        Node::Leaf(leaf) => {
+            let changes = leaf.compaction(revision);
+            if changes.is_empty() {
+                return false;
+            }
+            if let Node::Leaf(leaf) = Arc::make_mut(node) {
+                leaf.apply_compaction(&changes);
+            }
+            true
+        }
+        Node::Inner(inner) => {
+            let at = inner.child_of(from);
+            if at + 1 < inner.children.len() {
+                *next = Some(inner.lower_bounds.get(at + 1).to_vec());
+            }
+            let mut child = inner.children[at].clone();
+            if !compact_below(&mut child, from, revision, next) {
+                return false;
+            }
+            if let Node::Inner(inner) = Arc::make_mut(node) {
+                inner.below[at] = child.below();
+                inner.children[at] = child;
+                if inner.children[at].is_empty() {
+                    inner.remove(at);
+                } else if inner.children[at].is_small() {
+                    inner.merge(at);
+                }
+            }
+            true
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

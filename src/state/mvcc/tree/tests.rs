@@ -1,0 +1,163 @@
+//! Comparison of the tree with a plain map, over random histories.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::base::ids::FullRevision;
+use crate::base::yielding::YieldCounter;
+
+/// Every version of every key.
+type Model = BTreeMap<Vec<u8>, Vec<Version>>;
+
+fn next_version(model: &Model, key: &[u8], main: i64, delete: bool) -> Version {
+    let modified = FullRevision::new(main, 0);
+    let before = model.get(key).and_then(|versions| versions.last());
+    match before {
+        _ if delete => Version::tombstone(modified),
+        Some(before) if !before.is_tombstone() => {
+            Version::put(modified, 9, before.created, before.version + 1)
+        }
+        _ => Version::put(modified, 9, Revision(main), 1),
+    }
+}
+
+fn compact_model(model: &mut Model, at: i64) {
+    for versions in model.values_mut() {
+        if let Some(visible) = versions.iter().rposition(|version| version.modified().main.0 <= at) {
+            let dropped = versions[visible].is_tombstone() && versions[visible].modified().main.0 < at;
+            versions.drain(..visible + usize::from(dropped));
+        }
+    }
+    model.retain(|_, versions| !versions.is_empty());
+}
+
+fn check(tree: &Tree, model: &Model) {
+    let all: Model = tree
+        .range(&[], None)
+        .map(|entry| (entry.key().to_vec(), entry.history().versions().collect()))
+        .collect();
+    assert_eq!(&all, model);
+    let live = model.values().filter(|versions| !versions.last().unwrap().is_tombstone()).count();
+    assert_eq!(tree.live(), live as u64);
+}
+
+fn check_ranges(tree: &Tree, model: &Model, from: &[u8], to: &[u8]) {
+    let expected: Vec<_> = model.iter().filter(|(key, _)| from <= &key[..] && &key[..] < to).collect();
+    let found: Vec<_> = tree.range(from, Some(to)).map(|entry| entry.key().to_vec()).collect();
+    assert_eq!(found, expected.iter().map(|(key, _)| (*key).clone()).collect::<Vec<_>>());
+    let live = expected.iter().filter(|(_, versions)| !versions.last().unwrap().is_tombstone()).count();
+    assert_eq!(tree.count_live(from, Some(to)), live as u64);
+    let passed = |live, at_most| tree.range(from, Some(to)).passed(live, None, at_most);
+    assert_eq!(passed(usize::MAX, usize::MAX), expected.len());
+    if live == expected.len() {
+        assert_eq!(passed(3, usize::MAX), live.min(3));
+    }
+    let through_first = expected.iter().position(|(_, versions)| !versions.last().unwrap().is_tombstone());
+    let through_first = through_first.map_or(expected.len(), |place| place + 1);
+    assert!((through_first..through_first + LEAF_KEYS).contains(&passed(1, usize::MAX)));
+    assert!(passed(usize::MAX, 1) <= LEAF_KEYS);
+}
+
+/// Compares counts at an older revision, after some keys were created or deleted.
+fn check_count(tree: &Tree, model: &Model, (from, to): (&[u8], &[u8]), at: i64) {
+    let among: Vec<_> = model.iter().filter(|(key, _)| from <= &key[..] && &key[..] < to).collect();
+    let visible = |versions: &[Version]| {
+        versions.iter().rfind(|version| version.modified().main.0 <= at).is_some_and(|it| !it.is_tombstone())
+    };
+    let exist = among.iter().filter(|(_, versions)| visible(versions)).count();
+    assert_eq!(tree.count(from, Some(to), Revision(at), &YieldCounter::new(false)), exist as u64, "at {at}");
+    let others = among.iter().filter(|(_, versions)| versions.last().unwrap().since().0 > at).count();
+    let examined = tree.count_examined(from, Some(to), Revision(at), usize::MAX);
+    // Each such key is examined with its whole leaf. The leaves at both ends of the range are examined, too.
+    let leaves = others + 2;
+    assert!((others..=leaves * LEAF_KEYS).contains(&examined), "{examined} examined for {others} changes");
+    assert!(tree.count_examined(from, Some(to), Revision(at), 1) <= LEAF_KEYS);
+    let first = among.iter().position(|(_, versions)| visible(versions)).map_or(among.len(), |it| it + 1);
+    let passed = tree.range(from, Some(to)).passed(1, Some(Revision(at)), usize::MAX);
+    assert!((first..first + LEAF_KEYS).contains(&passed), "{passed} passed to find {first}");
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Put(u16),
+    Delete(u16),
+    Compact(u8),
+    Snapshot,
+    Range(u16, u16),
+    Count(u16, u16, u8),
+}
+
+fn key(number: u16) -> Vec<u8> {
+    // Keys differ in length, so that some are prefixes of others.
+    format!("k{number}").into_bytes()
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        12 => (0u16..2000).prop_map(Step::Put),
+        4 => (0u16..2000).prop_map(Step::Delete),
+        1 => any::<u8>().prop_map(Step::Compact),
+        1 => Just(Step::Snapshot),
+        2 => (0u16..2000, 0u16..2000).prop_map(|(from, to)| Step::Range(from, to)),
+        2 => (0u16..2000, 0u16..2000, any::<u8>()).prop_map(|(from, to, at)| Step::Count(from, to, at)),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+    #[test]
+    fn trees_and_their_clones_match_a_map(steps in proptest::collection::vec(step(), 1..1500)) {
+        let (mut tree, mut model) = (Tree::default(), Model::new());
+        let (mut main, mut compacted) = (1, 0);
+        let mut snapshots = Vec::new();
+        for step in steps {
+            match step {
+                Step::Put(number) | Step::Delete(number) => {
+                    let delete = matches!(step, Step::Delete(_));
+                    let key = key(number);
+                    if delete && tree.get(&key).is_none_or(|history| history.newest.is_tombstone()) {
+                        continue;
+                    }
+                    main += 1;
+                    let version = next_version(&model, &key, main, delete);
+                    assert_eq!(tree.push(&key, |_| version), version);
+                    model.entry(key).or_default().push(version);
+                }
+                Step::Compact(part) => {
+                    compacted = compacted.max(main * i64::from(part) / 255);
+                    compact_model(&mut model, compacted);
+                    let mut from = Some(Vec::new());
+                    while let Some(key) = from {
+                        from = tree.compact_leaf(&key, Revision(compacted));
+                    }
+                    check(&tree, &model);
+                }
+                Step::Snapshot => snapshots.push((tree.clone(), model.clone())),
+                Step::Range(from, to) => check_ranges(&tree, &model, &key(from), &key(to)),
+                Step::Count(from, to, part) => {
+                    let at = compacted + (main - compacted) * i64::from(part) / 255;
+                    check_count(&tree, &model, (&key(from), &key(to)), at);
+                }
+            }
+        }
+        check(&tree, &model);
+        for (tree, model) in &snapshots {
+            check(tree, model);
+        }
+    }
+}
+
+#[test]
+fn keys_in_order_fill_the_leaves() {
+    let mut tree = Tree::default();
+    for number in 0..100_000u32 {
+        let version = Version::put(FullRevision::new(2, number), 9, Revision(2), 1);
+        tree.push(format!("key{number:08}").as_bytes(), |_| version);
+    }
+    assert_eq!(tree.live(), 100_000);
+    assert_eq!(tree.count_live(b"key00000010", Some(b"key00000020")), 10);
+    assert_eq!(tree.count_live(b"key00099990", None), 10);
+    assert_eq!(tree.range(b"key00050000", None).count(), 50_000);
+}

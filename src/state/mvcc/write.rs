@@ -1,0 +1,278 @@
+//! Writes to the key space: one `TxnWrite` per command, and one publication per batch. Owns the next revision.
+//! Only `apply` calls this, in log order.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::compaction_hashes::IncompleteHash;
+use super::history::Version;
+use super::range::KeyRange;
+use super::read::{Reader, SharedOwner, Snapshot, View};
+use super::source::{ReadOptions, Source};
+use super::{Change, ChangeKind, Error, RangeResult, WriteBuffer};
+use crate::base::ids::{FullRevision, LeaseId, Revision};
+use crate::storage::{StoredChange, Table, TableWrite};
+use crate::wire::etcdserverpb::RangeRequest;
+use crate::wire::{EncodedKeyValue, KeyValue};
+
+/// Rows of the meta table.
+pub(super) const REVISION: &[u8] = b"revision";
+pub(super) const COMPACT_SCHEDULED: &[u8] = b"compact-scheduled";
+pub(super) const COMPACT_FINISHED: &[u8] = b"compact-finished";
+
+/// The writable key space.
+pub struct Keyspace {
+    pub(super) view: View,
+    pub(super) shared: Arc<SharedOwner>,
+    /// Changes since the last publication.
+    pub(super) pending: Vec<StoredChange>,
+    pub(super) changes: Vec<Change>,
+    pub(super) tables: Vec<TableWrite>,
+    /// The hashes of the compactions since the last publication.
+    pub(super) hashes: Vec<IncompleteHash>,
+    /// The key from which the index must still be pruned for the newest compaction.
+    pub(super) prune_from: Option<Vec<u8>>,
+    /// Since the last publication.
+    pub(super) operations: Operations,
+}
+
+/// The operations that commands requested, counted as in etcd.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Operations {
+    /// Ranges, compares, and requests for previous pairs.
+    pub ranges: u64,
+    pub puts: u64,
+    /// Bytes of the keys and values put.
+    pub put_bytes: u64,
+    /// Requests to delete, regardless of the number of deleted keys.
+    pub deletes: u64,
+    /// Commands that requested more than one of these operations.
+    pub txns: u64,
+}
+
+/// The changes of a batch of commands.
+#[derive(Debug, Default)]
+pub struct Publication {
+    pub revision: Revision,
+    /// For the store.
+    pub stored: Vec<StoredChange>,
+    pub tables: Vec<TableWrite>,
+    /// For watchers.
+    pub changes: Vec<Change>,
+    pub operations: Operations,
+}
+
+impl Keyspace {
+    pub fn reader(&self) -> Reader {
+        Reader { shared: self.shared.clone() }
+    }
+
+    pub fn write_buffer(&self) -> WriteBuffer {
+        self.view.pairs.write_buffer.clone()
+    }
+
+    pub fn revision(&self) -> Revision {
+        self.view.revision
+    }
+
+    pub fn compacted(&self) -> Revision {
+        self.view.compacted
+    }
+
+    fn source(&self) -> Source<'_> {
+        let options = ReadOptions::APPLY;
+        Source { view: &self.view, pending: &self.pending, shared: &self.shared, options }
+    }
+
+    /// Begins a command that may change data.
+    pub fn write(&mut self) -> TxnWrite<'_> {
+        let main = Revision(self.view.revision.0 + 1);
+        TxnWrite { keyspace: self, main, next_sub: 0, asked: Operations::default(), ranges: Cell::new(0) }
+    }
+
+    /// Publishes everything since the last call to all readers at once.
+    pub fn publish(&mut self) -> Publication {
+        self.view.pairs.write_buffer.append(&self.pending);
+        // The hashes must be there before a reader sees the compaction.
+        self.hashes.drain(..).for_each(|hash| self.shared.hashes.begin(hash));
+        self.shared.view.store(Arc::new(self.view.clone()));
+        let mut tables = std::mem::take(&mut self.tables);
+        if !self.pending.is_empty() {
+            tables.push(meta(REVISION, self.view.revision));
+        }
+        Publication {
+            revision: self.view.revision,
+            stored: std::mem::take(&mut self.pending),
+            tables,
+            changes: std::mem::take(&mut self.changes),
+            operations: std::mem::take(&mut self.operations),
+        }
+    }
+}
+
+/// A command that is being applied. All its changes share one main revision. Its reads see its own changes.
+pub struct TxnWrite<'a> {
+    keyspace: &'a mut Keyspace,
+    main: Revision,
+    next_sub: u32,
+    /// The operations of this command so far. Ranges have their own counter, because reads have no `&mut self`.
+    asked: Operations,
+    ranges: Cell<u64>,
+}
+
+impl TxnWrite<'_> {
+    /// Counts the operations so far as a separate command. The reads that choose the branch of a transaction
+    /// count like this in etcd.
+    pub fn count_as_command(&mut self) {
+        let Operations { puts, put_bytes, deletes, .. } = std::mem::take(&mut self.asked);
+        let ranges = self.ranges.take();
+        let total = &mut self.keyspace.operations;
+        total.ranges += ranges;
+        total.puts += puts;
+        total.put_bytes += put_bytes;
+        total.deletes += deletes;
+        total.txns += u64::from(ranges + puts + deletes > 1);
+    }
+
+    /// The source for a read that counts as one range.
+    pub(super) fn source_for_range(&self) -> Source<'_> {
+        self.count_range();
+        self.keyspace.source()
+    }
+
+    /// The state so far. The pairs of unpublished changes cannot be read from it before their publication.
+    pub(super) fn snapshot(&self) -> Snapshot {
+        self.keyspace.shared.snapshot(Arc::new(self.keyspace.view.clone()))
+    }
+
+    pub(crate) fn count_range(&self) {
+        self.ranges.set(self.ranges.get() + 1);
+    }
+
+    /// The revision that reads of this command see, and that its response carries.
+    pub fn revision(&self) -> Revision {
+        self.keyspace.view.revision
+    }
+
+    pub fn compacted(&self) -> Revision {
+        self.keyspace.view.compacted
+    }
+
+    /// # Errors
+    /// `Compacted`, `FutureRevision`, a storage error.
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResult, Error> {
+        self.source_for_range().range(request)
+    }
+
+    /// The newest pair of `key`, if it exists.
+    ///
+    /// # Errors
+    /// A storage error.
+    pub fn get(&self, key: &[u8]) -> Result<Option<EncodedKeyValue>, Error> {
+        self.count_range();
+        let Some(version) = self.version(key) else {
+            return Ok(None);
+        };
+        Ok(Some(EncodedKeyValue::from_encoded(self.keyspace.source().pair(version.modified())?)))
+    }
+
+    /// Every existing key of the range, decoded and in order. Without `values`, only the fields that the index
+    /// knows are set. These do not include value and lease.
+    ///
+    /// # Errors
+    /// A storage error.
+    pub fn pairs(&self, range: &KeyRange, values: bool) -> Result<Vec<KeyValue>, Error> {
+        self.source_for_range().key_values(range, values)
+    }
+
+    /// # Errors
+    /// When the stored bytes are not a valid pair.
+    pub fn decode(&self, pair: &EncodedKeyValue) -> Result<KeyValue, Error> {
+        pair.decode()
+            .map_err(|source| Error::DamagedPair { at: FullRevision::start_of(self.revision()), source })
+    }
+
+    pub fn exists(&self, key: &[u8]) -> bool {
+        self.version(key).is_some()
+    }
+
+    fn version(&self, key: &[u8]) -> Option<Version> {
+        let history = self.keyspace.view.tree.get(key)?;
+        (!history.newest.is_tombstone()).then_some(history.newest)
+    }
+
+    pub fn put(&mut self, key: Bytes, value: Bytes, lease: LeaseId) {
+        self.asked.puts += 1;
+        self.asked.put_bytes += (key.len() + value.len()) as u64;
+        let modified = self.next_change();
+        let mut pair = KeyValue {
+            key: key.clone(),
+            create_revision: self.main.0,
+            mod_revision: self.main.0,
+            version: 1,
+            value,
+            lease: lease.0,
+        };
+        self.keyspace.view.tree.push(&key, |before| {
+            if let Some(before) = before.filter(|before| !before.is_tombstone()) {
+                (pair.create_revision, pair.version) = (before.created.0, before.version + 1);
+            }
+            Version::put(modified, pair.encoded_len(), Revision(pair.create_revision), pair.version)
+        });
+        let encoded: Bytes = pair.encode_to_vec().into();
+        self.keyspace.pending.push(StoredChange { at: modified, tombstone: false, pair: encoded.clone() });
+        self.keyspace.changes.push(Change {
+            at: modified,
+            kind: ChangeKind::Put,
+            key,
+            pair: EncodedKeyValue::from_encoded(encoded),
+            created: pair.version == 1,
+        });
+    }
+
+    /// Deletes all existing keys of the range. Returns them in order.
+    pub fn delete_range(&mut self, range: &KeyRange) -> Vec<Bytes> {
+        self.asked.deletes += 1;
+        let source = self.keyspace.source();
+        let rows = source.rows(range, self.revision(), usize::MAX);
+        let keys: Vec<_> = rows.into_iter().map(|(key, _)| Bytes::copy_from_slice(key)).collect();
+        for key in &keys {
+            self.delete(key.clone());
+        }
+        keys
+    }
+
+    /// Deletes an existing key.
+    fn delete(&mut self, key: Bytes) {
+        let at = self.next_change();
+        let stored = KeyValue { key: key.clone(), ..KeyValue::default() };
+        let seen = KeyValue { key: key.clone(), mod_revision: at.main.0, ..KeyValue::default() };
+        self.keyspace.view.tree.push(&key, |_| Version::tombstone(at));
+        let pair = stored.encode_to_vec().into();
+        self.keyspace.pending.push(StoredChange { at, tombstone: true, pair });
+        let pair = (&seen).into();
+        self.keyspace.changes.push(Change { at, kind: ChangeKind::Delete, key, pair, created: false });
+    }
+
+    /// The first change advances the revision. Each change gets the next sub-revision.
+    fn next_change(&mut self) -> FullRevision {
+        self.keyspace.view.revision = self.main;
+        let at = FullRevision { main: self.main, sub: self.next_sub };
+        self.next_sub = self.next_sub.checked_add(1).expect("a command changes fewer than 2^32 keys");
+        at
+    }
+}
+
+impl Drop for TxnWrite<'_> {
+    fn drop(&mut self) {
+        self.count_as_command();
+    }
+}
+
+pub(super) fn meta(row: &'static [u8], revision: Revision) -> TableWrite {
+    let value = Bytes::copy_from_slice(&revision.0.to_be_bytes());
+    TableWrite { table: Table::Meta, key: Bytes::from_static(row), value: Some(value) }
+}

@@ -1,0 +1,173 @@
+//! Sending a snapshot. Its pieces are read while writes continue. Only a few pieces are in memory at once.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use super::Error;
+use super::format::{Encoder, Header, Record, Row};
+use crate::base::ids::{FullRevision, LogPosition, Revision};
+use crate::state::members::Membership;
+use crate::state::mvcc::{ChangeSlice, CompactionPin, Snapshot};
+use crate::storage::{Table, TableWrite};
+
+/// Bytes of pairs in one read of the store.
+const SLICE_BYTES: usize = 256 << 10;
+
+/// The state after one log entry. Compactions keep its data until it is dropped or its pin expires.
+pub struct SnapshotSource {
+    pub(super) position: LogPosition,
+    pub(super) snapshot: Snapshot,
+    pub(super) pin: CompactionPin,
+    members: Membership,
+    /// Rows of all tables, sorted by table and key.
+    pub(super) rows: Vec<Row>,
+    /// Approximate size of all pairs.
+    bytes: u64,
+}
+
+impl std::fmt::Debug for SnapshotSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SnapshotSource").field("position", &self.position).finish_non_exhaustive()
+    }
+}
+
+impl SnapshotSource {
+    /// `rows` has the rows of all tables, except those of the key space and the members. Each row has a value, as of
+    /// `position`.
+    pub fn new(
+        position: LogPosition,
+        (snapshot, pin): (Snapshot, CompactionPin),
+        members: Membership,
+        rows: Vec<TableWrite>,
+        bytes: u64,
+    ) -> Self {
+        let rows = snapshot.meta_rows().into_iter().chain(members.rows()).chain(rows);
+        let mut capture = Self { position, snapshot, pin, members, rows: Vec::new(), bytes };
+        capture.add_rows(rows);
+        capture
+    }
+
+    fn add_rows(&mut self, rows: impl IntoIterator<Item = TableWrite>) {
+        let row = |TableWrite { table, key, value }| Some(Row { table, key, value: value? });
+        self.rows.extend(rows.into_iter().filter_map(row));
+        self.rows.sort_unstable_by(|left, right| (left.table, &left.key).cmp(&(right.table, &right.key)));
+    }
+
+    /// The members of the cluster after that entry.
+    pub fn members(&self) -> &Membership {
+        &self.members
+    }
+
+    pub fn position(&self) -> LogPosition {
+        self.position
+    }
+
+    /// The current revision, and that of the last compaction.
+    pub fn revisions(&self) -> (Revision, Revision) {
+        (self.snapshot.revision(), self.snapshot.compacted())
+    }
+
+    /// The rows of a table, in order.
+    pub fn table(&self, table: Table) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        self.rows.iter().filter(move |row| row.table == table).map(|row| (&row.key, &row.value))
+    }
+
+    /// The next changes from `from` on, in order. Reads the store, so it needs a thread that may block.
+    ///
+    /// # Errors
+    /// `Expired`; I/O errors.
+    pub fn changes(&self, from: FullRevision) -> Result<ChangeSlice, Error> {
+        let slice = self.snapshot.slice(from, SLICE_BYTES)?;
+        // Checked after the read: data that was read before the pin expired is complete.
+        if self.pin.holds(Instant::now()) { Ok(slice) } else { Err(Error::Expired) }
+    }
+
+    /// The whole snapshot in pieces. Reads the store, so it needs a thread that may block.
+    pub fn pieces(self) -> Pieces {
+        Pieces { capture: self, part: Part::Header, encoder: Encoder::default(), rows: 0, changes: 0 }
+    }
+
+    fn header(&self) -> Header {
+        let (revision, compacted) = (self.snapshot.revision(), self.snapshot.compacted());
+        Header { position: self.position, revision, compacted, bytes: self.bytes }
+    }
+}
+
+/// The next part of the snapshot.
+enum Part {
+    Header,
+    /// The number of the next row.
+    Rows(usize),
+    Changes(FullRevision),
+    Trailer,
+    Done,
+}
+
+/// The pieces of a snapshot. The iterator ends after the last piece, or after an error.
+pub struct Pieces {
+    capture: SnapshotSource,
+    part: Part,
+    encoder: Encoder,
+    /// Numbers of the rows and changes that the encoder has.
+    rows: u64,
+    changes: u64,
+}
+
+impl Pieces {
+    /// Passes the next records to the encoder.
+    fn read(&mut self) -> Result<(), Error> {
+        self.part = match self.part {
+            Part::Header => {
+                self.encoder.push(&Record::Header(self.capture.header()))?;
+                // Read here, because `apply` must not wait for an incomplete hash.
+                let hashes = self.capture.snapshot.hashes_row()?;
+                self.capture.add_rows(hashes);
+                Part::Rows(0)
+            }
+            Part::Rows(number) => match self.capture.rows.get(number).cloned() {
+                Some(row) => {
+                    self.encoder.push(&Record::Row(row))?;
+                    self.rows += 1;
+                    Part::Rows(number + 1)
+                }
+                None => Part::Changes(FullRevision::default()),
+            },
+            Part::Changes(from) => self.read_changes(from)?.map_or(Part::Trailer, Part::Changes),
+            Part::Trailer => {
+                let (named, found) = (self.capture.snapshot.count_changes(), self.changes);
+                if named != found {
+                    return Err(Error::Incomplete { named, found });
+                }
+                self.encoder.push_trailer(self.rows, self.changes);
+                Part::Done
+            }
+            Part::Done => Part::Done,
+        };
+        Ok(())
+    }
+
+    fn read_changes(&mut self, from: FullRevision) -> Result<Option<FullRevision>, Error> {
+        let slice = self.capture.changes(from)?;
+        for change in slice.changes {
+            self.encoder.push(&Record::Change(change))?;
+            self.changes += 1;
+        }
+        Ok(slice.next)
+    }
+}
+
+impl Iterator for Pieces {
+    type Item = Result<Bytes, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while !self.encoder.has_enough() && !matches!(self.part, Part::Done) {
+            if let Err(error) = self.read() {
+                self.part = Part::Done;
+                self.encoder = Encoder::default();
+                return Some(Err(error));
+            }
+        }
+        self.encoder.next_piece().map(Ok)
+    }
+}

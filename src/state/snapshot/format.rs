@@ -1,0 +1,462 @@
+//! The format of a snapshot. Records continue across pieces. Each piece has its number and a checksum. The last
+//! record has a checksum of all records. Numbers are little endian. Decoding never allocates memory by a received
+//! length.
+//!
+//! ```text
+//! piece     number u64 | length u32 | CRC32C u32 of number, length and payload | payload
+//! record    kind u8 | length u32 | body
+//! header    "decklog state" | format u32 | index u64 | term u64 | revision i64 | compacted i64 | bytes u64
+//! row       table u8 | length of the key u32 | key | value
+//! change    main i64 | sub u32 | flags u8 (1: deletion) | pair
+//! trailer   rows u64 | changes u64 | bytes before it u64 | CRC32C u32 of these bytes
+//! ```
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::Error;
+use crate::base::ids::{FullRevision, LogIndex, LogPosition, Revision, Term};
+use crate::storage::{StoredChange, Table};
+
+/// Maximum size of a piece. With 128 KiB, a new member needs a third more time.
+pub const MAX_PIECE_BYTES: usize = 1 << 20;
+const PIECE_HEADER_BYTES: usize = 16;
+/// A piece is sent when it has this size. The next record then rarely needs two pieces.
+const ENOUGH_BYTES: usize = MAX_PIECE_BYTES * 3 / 4;
+/// Maximum size of a record's body. It is far above the limit of a request.
+pub(super) const MAX_RECORD_BYTES: usize = 1 << 30;
+const RECORD_HEADER_BYTES: usize = 5;
+const MAGIC: &[u8] = b"decklog state";
+const FORMAT: u32 = 1;
+
+const HEADER: u8 = 1;
+const ROW: u8 = 2;
+const CHANGE: u8 = 3;
+const TRAILER: u8 = 4;
+
+/// All tables, in the order in which their rows are sent.
+pub(super) const TABLES: [Table; 5] = [Table::Meta, Table::Lease, Table::Alarm, Table::Member, Table::Auth];
+
+/// The first record of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    pub position: LogPosition,
+    pub revision: Revision,
+    pub compacted: Revision,
+    /// Approximate size of all pairs.
+    pub bytes: u64,
+}
+
+/// A row of a table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Row {
+    pub table: Table,
+    pub key: Bytes,
+    pub value: Bytes,
+}
+
+/// The last record of a snapshot: counts and a checksum of all earlier records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Trailer {
+    pub rows: u64,
+    pub changes: u64,
+    pub bytes: u64,
+    pub checksum: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Record {
+    Header(Header),
+    Row(Row),
+    Change(StoredChange),
+    Trailer(Trailer),
+}
+
+fn damaged<T>(what: &str) -> Result<T, Error> {
+    Err(Error::Damaged(what.to_owned()))
+}
+
+/// Length and checksum of processed bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Sum {
+    bytes: u64,
+    checksum: u32,
+}
+
+impl Sum {
+    /// Callers pass long runs, because each call costs as much as the checksum of some hundred bytes.
+    fn with(self, bytes: &[u8]) -> Self {
+        Self { bytes: self.bytes + bytes.len() as u64, checksum: crc32c::crc32c_append(self.checksum, bytes) }
+    }
+}
+
+/// Packs records into pieces.
+pub(super) struct Encoder {
+    /// Begins with space for the header of the next piece. Can contain data of further pieces.
+    buffer: BytesMut,
+    number: u64,
+    /// Covers the records in all earlier pieces.
+    sent: Sum,
+}
+
+impl Default for Encoder {
+    fn default() -> Self {
+        Self { buffer: Self::begin(), number: 0, sent: Sum::default() }
+    }
+}
+
+impl Encoder {
+    fn begin() -> BytesMut {
+        let mut buffer = BytesMut::with_capacity(MAX_PIECE_BYTES);
+        buffer.put_bytes(0, PIECE_HEADER_BYTES);
+        buffer
+    }
+
+    /// # Errors
+    /// `TooLarge`.
+    pub fn push(&mut self, record: &Record) -> Result<(), Error> {
+        record.encode(&mut self.buffer)
+    }
+
+    /// Appends the trailer after all other records. `rows` and `changes` are their numbers.
+    pub fn push_trailer(&mut self, rows: u64, changes: u64) {
+        let Sum { bytes, checksum } = self.sent.with(&self.buffer[PIECE_HEADER_BYTES..]);
+        let trailer = Record::Trailer(Trailer { rows, changes, bytes, checksum });
+        self.push(&trailer).expect("a trailer is small");
+    }
+
+    pub fn has_enough(&self) -> bool {
+        self.buffer.len() >= ENOUGH_BYTES
+    }
+
+    /// The next piece, if any data is left.
+    pub fn next_piece(&mut self) -> Option<Bytes> {
+        if self.buffer.len() == PIECE_HEADER_BYTES {
+            return None;
+        }
+        let mut piece = if self.buffer.len() <= MAX_PIECE_BYTES {
+            std::mem::replace(&mut self.buffer, Self::begin())
+        } else {
+            let piece = BytesMut::from(&self.buffer[..MAX_PIECE_BYTES]);
+            // The end of the copied part becomes the space for the next header.
+            self.buffer.advance(MAX_PIECE_BYTES - PIECE_HEADER_BYTES);
+            if self.buffer.len() <= MAX_PIECE_BYTES {
+                // Copied, because the last part of a long record would keep the memory of the whole record.
+                let rest = std::mem::replace(&mut self.buffer, Self::begin());
+                self.buffer.put_slice(&rest[PIECE_HEADER_BYTES..]);
+            }
+            piece
+        };
+        let (mut header, payload) = piece.split_at_mut(PIECE_HEADER_BYTES);
+        self.sent = self.sent.with(payload);
+        let length = u32::try_from(payload.len()).expect("a payload has at most 1 MiB");
+        header.put_u64_le(self.number);
+        header.put_u32_le(length);
+        header.put_u32_le(piece_checksum(self.number, length, payload));
+        self.number += 1;
+        Some(piece.freeze())
+    }
+}
+
+/// Checks that a piece is intact and has the awaited number. Returns its payload.
+///
+/// # Errors
+/// `Damaged` for any other piece.
+pub(super) fn decode_piece(awaited: u64, piece: &Bytes) -> Result<Bytes, Error> {
+    if piece.len() < PIECE_HEADER_BYTES || piece.len() > MAX_PIECE_BYTES {
+        return damaged("a piece has a wrong length");
+    }
+    let mut payload = piece.clone();
+    let (number, length, checksum) = (payload.get_u64_le(), payload.get_u32_le(), payload.get_u32_le());
+    if length as usize != payload.len() || checksum != piece_checksum(number, length, &payload) {
+        return damaged("a piece fails its checksum");
+    }
+    if number != awaited {
+        return Err(Error::Damaged(format!("piece {number} arrived instead of piece {awaited}")));
+    }
+    Ok(payload)
+}
+
+fn piece_checksum(number: u64, length: u32, payload: &[u8]) -> u32 {
+    let place = crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), &length.to_le_bytes());
+    crc32c::crc32c_append(place, payload)
+}
+
+impl Record {
+    /// Appends the record.
+    ///
+    /// # Errors
+    /// `TooLarge`.
+    pub fn encode(&self, into: &mut BytesMut) -> Result<(), Error> {
+        let start = into.len();
+        into.put_bytes(0, RECORD_HEADER_BYTES);
+        let kind = match self {
+            Self::Header(header) => {
+                header.encode(into);
+                HEADER
+            }
+            Self::Row(row) => {
+                row.encode(into)?;
+                ROW
+            }
+            Self::Change(change) => {
+                into.put_i64_le(change.at.main.0);
+                into.put_u32_le(change.at.sub);
+                into.put_u8(change.tombstone.into());
+                into.put_slice(&change.pair);
+                CHANGE
+            }
+            Self::Trailer(trailer) => {
+                into.put_u64_le(trailer.rows);
+                into.put_u64_le(trailer.changes);
+                into.put_u64_le(trailer.bytes);
+                into.put_u32_le(trailer.checksum);
+                TRAILER
+            }
+        };
+        let bytes = into.len() - start - RECORD_HEADER_BYTES;
+        let length = u32::try_from(bytes).ok().filter(|_| bytes <= MAX_RECORD_BYTES);
+        let length = length.ok_or(Error::TooLarge { bytes })?;
+        into[start] = kind;
+        into[start + 1..start + RECORD_HEADER_BYTES].copy_from_slice(&length.to_le_bytes());
+        Ok(())
+    }
+}
+
+impl Header {
+    fn encode(&self, into: &mut BytesMut) {
+        into.put_slice(MAGIC);
+        into.put_u32_le(FORMAT);
+        into.put_u64_le(self.position.index.0);
+        into.put_u64_le(self.position.term.0);
+        into.put_i64_le(self.revision.0);
+        into.put_i64_le(self.compacted.0);
+        into.put_u64_le(self.bytes);
+    }
+
+    fn decode(mut body: Bytes) -> Result<Self, Error> {
+        if body.len() < MAGIC.len() + 4 || !body.starts_with(MAGIC) {
+            return damaged("it is not a snapshot");
+        }
+        body.advance(MAGIC.len());
+        let format = body.get_u32_le();
+        if format != FORMAT {
+            return Err(Error::Damaged(format!(
+                "it has format {format}, but this version reads only format {FORMAT}"
+            )));
+        }
+        if body.len() != 40 {
+            return damaged("its header has a wrong length");
+        }
+        let position = LogPosition { index: LogIndex(body.get_u64_le()), term: Term(body.get_u64_le()) };
+        let (revision, compacted) = (Revision(body.get_i64_le()), Revision(body.get_i64_le()));
+        if position.index.0 == 0 || position.index.0.max(position.term.0) > i64::MAX as u64 {
+            return damaged("its log position is invalid");
+        }
+        if !(1..i64::MAX).contains(&revision.0) || !(-1..=revision.0).contains(&compacted.0) {
+            return damaged("its revisions are invalid");
+        }
+        Ok(Self { position, revision, compacted, bytes: body.get_u64_le() })
+    }
+}
+
+impl Row {
+    fn encode(&self, into: &mut BytesMut) -> Result<(), Error> {
+        let bytes = self.key.len();
+        let number = TABLES.iter().position(|table| *table == self.table).expect("every table is listed");
+        into.put_u8(u8::try_from(number).expect("there are five"));
+        into.put_u32_le(u32::try_from(bytes).map_err(|_too_long| Error::TooLarge { bytes })?);
+        into.put_slice(&self.key);
+        into.put_slice(&self.value);
+        Ok(())
+    }
+
+    fn decode(mut body: Bytes) -> Result<Self, Error> {
+        if body.len() < 5 {
+            return damaged("a row has a wrong length");
+        }
+        let Some(table) = TABLES.get(usize::from(body.get_u8())).copied() else {
+            return damaged("a row is of an unknown table");
+        };
+        let length = body.get_u32_le() as usize;
+        if length > body.len() {
+            return damaged("a row has a wrong length");
+        }
+        let key = body.split_to(length);
+        Ok(Self { table, key, value: body })
+    }
+}
+
+fn decode_change(mut body: Bytes) -> Result<StoredChange, Error> {
+    if body.len() < 13 {
+        return damaged("a change has a wrong length");
+    }
+    let at = FullRevision { main: Revision(body.get_i64_le()), sub: body.get_u32_le() };
+    let tombstone = match body.get_u8() {
+        0 => false,
+        1 => true,
+        _ => return damaged("a change has unknown flags"),
+    };
+    Ok(StoredChange { at, tombstone, pair: body })
+}
+
+fn decode_trailer(mut body: Bytes) -> Result<Trailer, Error> {
+    if body.len() != 28 {
+        return damaged("its trailer has a wrong length");
+    }
+    Ok(Trailer {
+        rows: body.get_u64_le(),
+        changes: body.get_u64_le(),
+        bytes: body.get_u64_le(),
+        checksum: body.get_u32_le(),
+    })
+}
+
+/// Decodes records from the payloads of pieces. Records share the memory of their piece, except those that began in
+/// an earlier piece.
+#[derive(Default)]
+pub(super) struct Decoder {
+    payload: Bytes,
+    /// The end of the decoded part of the payload, and the end of the part that `taken` covers.
+    at: usize,
+    summed: usize,
+    /// The first part of a record that continues in the payload.
+    begun: BytesMut,
+    taken: Sum,
+}
+
+impl Decoder {
+    /// Adds the next payload, after `next` has returned `None`.
+    pub fn push(&mut self, payload: Bytes) {
+        debug_assert!(self.at == self.payload.len(), "the previous payload was decoded");
+        (self.payload, self.at, self.summed) = (payload, 0, 0);
+    }
+
+    /// Whether all data was decoded.
+    pub fn is_empty(&self) -> bool {
+        self.begun.is_empty() && self.at == self.payload.len()
+    }
+
+    /// Length and checksum of the records before the trailer. Complete after `next` has returned the trailer.
+    pub fn taken(&self) -> (u64, u32) {
+        (self.taken.bytes, self.taken.checksum)
+    }
+
+    /// The next complete record, or `None` until the next payload is added.
+    ///
+    /// # Errors
+    /// `Damaged`.
+    pub fn next(&mut self) -> Result<Option<Record>, Error> {
+        let record = if self.begun.is_empty() { self.next_of_payload()? } else { self.next_begun()? };
+        let Some(mut record) = record else {
+            return Ok(None);
+        };
+        let kind = record[0];
+        record.advance(RECORD_HEADER_BYTES);
+        Ok(Some(match kind {
+            HEADER => Record::Header(Header::decode(record)?),
+            ROW => Record::Row(Row::decode(record)?),
+            CHANGE => Record::Change(decode_change(record)?),
+            _ => Record::Trailer(decode_trailer(record)?),
+        }))
+    }
+
+    fn next_of_payload(&mut self) -> Result<Option<Bytes>, Error> {
+        let rest = &self.payload[self.at..];
+        let whole = record_bytes(rest)?.filter(|bytes| *bytes <= rest.len());
+        if whole.is_none() || rest[0] == TRAILER {
+            self.taken = self.taken.with(&self.payload[self.summed..self.at]);
+            self.summed = self.at + whole.unwrap_or(rest.len());
+        }
+        let Some(bytes) = whole else {
+            self.begun.extend_from_slice(rest);
+            self.at = self.payload.len();
+            return Ok(None);
+        };
+        self.at += bytes;
+        Ok(Some(self.payload.slice(self.at - bytes..self.at)))
+    }
+
+    fn next_begun(&mut self) -> Result<Option<Bytes>, Error> {
+        self.extend_begun(RECORD_HEADER_BYTES);
+        if !record_bytes(&self.begun)?.is_some_and(|bytes| self.extend_begun(bytes)) {
+            return Ok(None);
+        }
+        let record = std::mem::take(&mut self.begun).freeze();
+        if record[0] != TRAILER {
+            self.taken = self.taken.with(&record);
+        }
+        Ok(Some(record))
+    }
+
+    /// Extends the begun record to the given length. Returns whether the payload has enough data.
+    fn extend_begun(&mut self, bytes: usize) -> bool {
+        let more = bytes.saturating_sub(self.begun.len()).min(self.payload.len() - self.at);
+        self.begun.extend_from_slice(&self.payload[self.at..self.at + more]);
+        self.at += more;
+        self.summed = self.at;
+        self.begun.len() >= bytes
+    }
+}
+
+/// The length of a record with its header. `None` if the header is incomplete.
+///
+/// # Errors
+/// `Damaged`.
+fn record_bytes(begun: &[u8]) -> Result<Option<usize>, Error> {
+    let Some([kind, length @ ..]) = begun.first_chunk::<RECORD_HEADER_BYTES>() else {
+        return Ok(None);
+    };
+    let length = u32::from_le_bytes(*length) as usize;
+    if !(HEADER..=TRAILER).contains(kind) || length > MAX_RECORD_BYTES {
+        return damaged("it contains an invalid record");
+    }
+    Ok(Some(RECORD_HEADER_BYTES + length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(main: i64, bytes: usize) -> Record {
+        let at = FullRevision { main: Revision(main), sub: 0 };
+        Record::Change(StoredChange { at, tombstone: false, pair: vec![main as u8; bytes].into() })
+    }
+
+    /// Encodes changes with pairs of these lengths, and decodes them again.
+    fn check_round_trip(lengths: impl IntoIterator<Item = usize>, is_read_meanwhile: bool) {
+        let sent: Vec<_> = (1..).zip(lengths).map(|(main, bytes)| change(main, bytes)).collect();
+        let (mut encoder, mut pieces) = (Encoder::default(), Vec::new());
+        for record in &sent {
+            encoder.push(record).expect("not too large");
+            while is_read_meanwhile && encoder.has_enough() {
+                pieces.extend(encoder.next_piece());
+            }
+        }
+        encoder.push_trailer(0, sent.len() as u64);
+        pieces.extend(std::iter::from_fn(|| encoder.next_piece()));
+
+        let (mut decoder, mut decoded) = (Decoder::default(), Vec::new());
+        for (number, piece) in (0..).zip(&pieces) {
+            assert!(piece.len() <= MAX_PIECE_BYTES);
+            decoder.push(decode_piece(number, piece).expect("a valid piece"));
+            decoded.extend(std::iter::from_fn(|| decoder.next().expect("nothing is damaged")));
+        }
+        assert!(decoder.is_empty());
+        let Some(Record::Trailer(trailer)) = decoded.pop() else { panic!("the trailer is last") };
+        assert_eq!((trailer.bytes, trailer.checksum), decoder.taken());
+        assert!(decoded == sent, "the decoded records differ");
+    }
+
+    #[test]
+    fn records_survive_any_piece_boundary() {
+        let full = MAX_PIECE_BYTES - PIECE_HEADER_BYTES;
+        // The first record ends with a piece. The next ones begin 0, 1, 3, 6... bytes before the end of a piece.
+        let lengths = || (0..8).map(|less| full - 18 - less).chain([0, 1, 3 * full, 500, 0]);
+        check_round_trip(lengths(), false);
+        check_round_trip(lengths(), true);
+        // The trailer begins `left` bytes before the end of a piece.
+        for left in 0..40 {
+            check_round_trip([full - 18 - left], false);
+        }
+    }
+}

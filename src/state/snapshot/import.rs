@@ -1,0 +1,315 @@
+//! Receiving a snapshot. Its pieces are written into a staged store. Another thread builds the index meanwhile,
+//! because each task takes about half of the time. At the end, the state is recovered as at a start, but without
+//! reading the changes again. Until then, the staged store has no log position, so it never counts as a snapshot.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::JoinHandle;
+
+use bytes::Bytes;
+
+use super::format::{Decoder, Header, Record, Row, Trailer, decode_piece};
+use super::{Error, StagedStore, StoreSwap};
+use crate::base::ids::{FullRevision, LogPosition, Revision};
+use crate::state::ReplicatedState;
+use crate::state::members::Membership;
+use crate::state::mvcc::Recovery;
+use crate::storage::datadir::Format;
+use crate::storage::{self, Store, StoreBatch, StoredChange, Table, TableWrite};
+
+/// Size of a batch for the store. Larger writes delay flushes of the log.
+const BATCH_BYTES: usize = 512 << 10;
+
+/// Estimated overhead of a row or change in memory.
+const ITEM_BYTES: usize = 64;
+
+type Begin = dyn Fn() -> Result<Arc<dyn Store>, storage::Error> + Send + Sync;
+
+/// Receives snapshots, one at a time. Clones are cheap and share this limit.
+#[derive(Clone)]
+pub struct Importer {
+    begin: Arc<Begin>,
+    is_busy: Arc<AtomicBool>,
+    /// The format of the target directory, if that already belongs to a member.
+    format: Option<Format>,
+}
+
+impl Importer {
+    /// `begin` creates an empty staged store.
+    pub fn new(begin: impl Fn() -> Result<Arc<dyn Store>, storage::Error> + Send + Sync + 'static) -> Self {
+        Self { begin: Arc::new(begin), is_busy: Arc::default(), format: None }
+    }
+
+    /// Raises the format of this directory when a snapshot has data that earlier releases do not know.
+    pub fn for_directory(self, format: &Format) -> Self {
+        Self { format: Some(format.clone()), ..self }
+    }
+
+    /// # Errors
+    /// `Busy`; I/O errors.
+    pub fn begin(&self) -> Result<IncomingSnapshot, Error> {
+        Ok(IncomingSnapshot {
+            staged_store: StagedStore::begin(&self.is_busy, || (self.begin)())?,
+            format: self.format.clone(),
+            indexing: Indexing::begin()?,
+            decoder: Decoder::default(),
+            pieces: 0,
+            header: None,
+            last: Last::Nothing,
+            batch: StoreBatch::default(),
+            batch_bytes: 0,
+            counted: Trailer::default(),
+            is_whole: false,
+            has_failed: false,
+        })
+    }
+}
+
+/// A snapshot that is being received. If it is dropped before its end, nothing of it is kept.
+pub struct IncomingSnapshot {
+    staged_store: StagedStore,
+    format: Option<Format>,
+    decoder: Decoder,
+    pieces: u64,
+    header: Option<Header>,
+    last: Last,
+    batch: StoreBatch,
+    batch_bytes: usize,
+    indexing: Indexing,
+    counted: Trailer,
+    is_whole: bool,
+    has_failed: bool,
+}
+
+/// The last record. All rows come first, then all changes, each in ascending order.
+#[derive(Clone, PartialEq, Eq)]
+enum Last {
+    Nothing,
+    Row(Table, Bytes),
+    Change(FullRevision),
+}
+
+impl IncomingSnapshot {
+    /// Adds the next piece. After an error, the snapshot is useless.
+    ///
+    /// # Errors
+    /// `Damaged`; `Full` and other I/O errors.
+    pub fn write(&mut self, piece: &Bytes) -> Result<(), Error> {
+        if self.has_failed || self.is_whole {
+            return Err(Error::Damaged("a piece arrived after its end".to_owned()));
+        }
+        self.has_failed = true;
+        let payload = decode_piece(self.pieces, piece)?;
+        self.pieces += 1;
+        self.decoder.push(payload);
+        while let Some(record) = self.decoder.next()? {
+            self.record(record)?;
+            if self.batch_bytes >= BATCH_BYTES {
+                self.write_batch()?;
+            }
+        }
+        self.has_failed = false;
+        Ok(())
+    }
+
+    /// Makes the snapshot durable after its last piece, and recovers the state. Its data is checked as at a start.
+    ///
+    /// # Errors
+    /// `Damaged` if data is missing or invalid; I/O errors.
+    pub fn finish(mut self) -> Result<ReceivedSnapshot, Error> {
+        let Some(header) = self.header.filter(|_| self.is_whole && !self.has_failed) else {
+            return Err(Error::Damaged("it is incomplete".to_owned()));
+        };
+        self.batch.applied = header.position;
+        self.write_batch()?;
+        let flushed = self.staged_store.store.flush()?;
+        assert_eq!(flushed, header.position, "the last batch was written");
+        let received = recover(self.staged_store, self.indexing.finish(), header)?;
+        if let Some(format) = self.format
+            && received.state.tables.needed_release() > 0
+        {
+            format.raise()?;
+        }
+        Ok(received)
+    }
+
+    /// Begins a snapshot that is not received but built from local data. It takes the log position, the current and
+    /// the compacted revision, and the rows of all tables.
+    ///
+    /// # Errors
+    /// `Damaged`; I/O errors.
+    pub fn begin_local(
+        &mut self,
+        position: LogPosition,
+        (revision, compacted): (Revision, Revision),
+        mut rows: Vec<TableWrite>,
+    ) -> Result<(), Error> {
+        self.record(Record::Header(Header { position, revision, compacted, bytes: 0 }))?;
+        rows.sort_unstable_by(|left, right| (left.table, &left.key).cmp(&(right.table, &right.key)));
+        for TableWrite { table, key, value } in rows {
+            self.record(Record::Row(Row { table, key, value: value.unwrap_or_default() }))?;
+        }
+        Ok(())
+    }
+
+    /// Adds the next change of a snapshot from local data.
+    ///
+    /// # Errors
+    /// `Damaged`; I/O errors.
+    pub fn add(&mut self, change: StoredChange) -> Result<(), Error> {
+        self.record(Record::Change(change))?;
+        if self.batch_bytes >= BATCH_BYTES { self.write_batch() } else { Ok(()) }
+    }
+
+    /// Completes a snapshot from local data.
+    ///
+    /// # Errors
+    /// As `finish`.
+    pub fn finish_local(mut self) -> Result<ReceivedSnapshot, Error> {
+        self.is_whole = true;
+        self.finish()
+    }
+
+    fn write_batch(&mut self) -> Result<(), Error> {
+        let batch = Arc::new(std::mem::take(&mut self.batch));
+        self.batch_bytes = 0;
+        self.indexing.add(batch.clone());
+        Ok(self.staged_store.store.write(&batch)?)
+    }
+
+    fn record(&mut self, record: Record) -> Result<(), Error> {
+        let out_of_place = |what: &str| Error::Damaged(format!("{what} is in the wrong place"));
+        if self.is_whole {
+            return Err(out_of_place("a record after the trailer"));
+        }
+        match (record, self.header) {
+            (Record::Header(header), None) => {
+                self.staged_store.store.check_space(header.bytes)?;
+                self.header = Some(header);
+                Ok(())
+            }
+            (Record::Row(row), Some(_)) => self.row(row).ok_or_else(|| out_of_place("a row")),
+            (Record::Change(change), Some(header)) => {
+                self.change(change, header.revision).ok_or_else(|| out_of_place("a change"))
+            }
+            (Record::Trailer(trailer), Some(_)) => self.trailer(trailer),
+            (Record::Header(_), Some(_)) => Err(out_of_place("a header")),
+            (_, None) => Err(out_of_place("a record before the header")),
+        }
+    }
+
+    fn row(&mut self, row: Row) -> Option<()> {
+        let Row { table, key, value } = row;
+        let here = Last::Row(table, key.clone());
+        match &self.last {
+            Last::Nothing => {}
+            Last::Row(last, last_key) if (*last, last_key) < (table, &key) => {}
+            _ => return None,
+        }
+        self.last = here;
+        self.batch_bytes += key.len() + value.len() + ITEM_BYTES;
+        self.counted.rows += 1;
+        self.batch.tables.push(TableWrite { table, key, value: Some(value) });
+        Some(())
+    }
+
+    fn change(&mut self, change: StoredChange, newest: Revision) -> Option<()> {
+        let at = change.at;
+        let rises = !matches!(self.last, Last::Change(last) if at <= last);
+        if !rises || !(1..=newest.0).contains(&at.main.0) {
+            return None;
+        }
+        self.last = Last::Change(at);
+        self.batch_bytes += change.pair.len() + ITEM_BYTES;
+        self.counted.changes += 1;
+        self.batch.changes.push(change);
+        Some(())
+    }
+
+    fn trailer(&mut self, trailer: Trailer) -> Result<(), Error> {
+        let (bytes, checksum) = self.decoder.taken();
+        if trailer != (Trailer { bytes, checksum, ..self.counted }) || !self.decoder.is_empty() {
+            return Err(Error::Damaged("its trailer does not match".to_owned()));
+        }
+        self.is_whole = true;
+        Ok(())
+    }
+}
+
+/// Builds the index of the written changes on its own thread, which ends when this value is dropped. The queue has no
+/// capacity, because a batch can have a record of [`MAX_RECORD_BYTES`](super::format::MAX_RECORD_BYTES). So at most
+/// two batches are in memory.
+struct Indexing {
+    batches: SyncSender<Arc<StoreBatch>>,
+    thread: JoinHandle<Recovery>,
+}
+
+impl Indexing {
+    fn begin() -> Result<Self, Error> {
+        let (batches, waiting) = sync_channel::<Arc<StoreBatch>>(0);
+        let index = move || {
+            let mut recovery = Recovery::default();
+            for batch in waiting {
+                batch.changes.iter().for_each(|change| recovery.add(change.into()));
+            }
+            recovery
+        };
+        let thread = std::thread::Builder::new().name("snapshot-index".to_owned()).spawn(index);
+        Ok(Self { batches, thread: thread.map_err(Error::Thread)? })
+    }
+
+    fn add(&self, batch: Arc<StoreBatch>) {
+        self.batches.send(batch).expect("the index thread is running");
+    }
+
+    fn finish(self) -> Recovery {
+        drop(self.batches);
+        self.thread.join().expect("the index thread has not panicked")
+    }
+}
+
+/// Recovers the state as at a start. The index already has all changes.
+fn recover(staged_store: StagedStore, recovery: Recovery, header: Header) -> Result<ReceivedSnapshot, Error> {
+    let store = &staged_store.store;
+    let recovered = recovery.finish(store.clone())?;
+    let (state, compaction_is_open) = ReplicatedState::with_tables(recovered, &**store)?;
+    let keyspace = &state.keyspace;
+    if (keyspace.revision(), keyspace.compacted()) != (header.revision, header.compacted) {
+        return Err(Error::Damaged("its rows and its header have different revisions".to_owned()));
+    }
+    let (write_buffer, position) = (keyspace.write_buffer(), header.position);
+    let store_swap =
+        StoreSwap { write_buffer, position, compacted: header.compacted, compaction_is_open, staged_store };
+    Ok(ReceivedSnapshot { state, store_swap })
+}
+
+/// A complete and durable snapshot that is not installed yet. Dropping it discards the data, unless the log relies on
+/// it.
+pub struct ReceivedSnapshot {
+    pub state: ReplicatedState,
+    pub store_swap: StoreSwap,
+}
+
+impl std::fmt::Debug for ReceivedSnapshot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReceivedSnapshot").field("position", &self.position()).finish_non_exhaustive()
+    }
+}
+
+impl ReceivedSnapshot {
+    /// The last log entry that the snapshot includes.
+    pub fn position(&self) -> LogPosition {
+        self.store_swap.position
+    }
+
+    /// The members of the cluster after that entry.
+    pub fn members(&self) -> Arc<Membership> {
+        self.state.tables.members.now()
+    }
+
+    /// Keeps the data from now on. Callers do this before the log relies on the snapshot.
+    pub fn keep_files(&self) {
+        self.store_swap.staged_store.keep_files();
+    }
+}

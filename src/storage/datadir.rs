@@ -1,0 +1,438 @@
+//! The data directory. Only its owner has access, and a lock keeps a second process out. This module owns the layout
+//! and the format number. `storage` owns the files of log and store.
+
+mod known;
+mod layout;
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::base::ids::{ClusterId, MemberId};
+use crate::config::{Config, InitialMember};
+use crate::storage::checksum;
+use crate::storage::disk::{name_closed_folder, private_file};
+
+pub use known::KnownMembers;
+pub(crate) use layout::Places;
+
+/// The format of a new directory.
+const FORMAT: u32 = 5;
+/// The format of a directory with data that only releases from 1 on know (`src/base/version.rs`).
+const NEWEST_FORMAT: u32 = 6;
+/// The oldest format that this version reads. Format 3 has no salts in the log. Formats below 5 have no outlines of
+/// blocks.
+const OLDEST_FORMAT: u32 = 3;
+const IDENTITY: &str = "decklog.json";
+const LOCK: &str = "lock";
+/// The raft log, unless `--wal-dir` names another directory.
+pub const LOG: &str = "wal";
+pub const STORE: &str = "store";
+/// The file that becomes the identity file once it is complete.
+const IDENTITY_NEW: &str = "lock.new";
+
+/// Why the directory cannot be used. Nothing in it was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("cannot use the data directory {path}: {source}")]
+    Io { path: String, source: io::Error },
+    #[error(
+        "the data directory {path} is in use by another process; stop that process or choose another --data-dir"
+    )]
+    Locked { path: String },
+    #[error(
+        "the data directory {path} holds data of etcd, which Decklog cannot read; choose another --data-dir"
+    )]
+    Etcd { path: String },
+    #[error(
+        "{path} is data of Decklog, but its {IDENTITY} is missing; put that file back, or delete the data to start a new \
+         member"
+    )]
+    Foreign { path: String },
+    #[error("{path} is damaged: {detail}")]
+    Damaged { path: String, detail: String },
+    #[error(
+        "{path} has format {found}, but this version reads only formats {OLDEST_FORMAT} to {NEWEST_FORMAT}: use the \
+         version of Decklog that wrote it"
+    )]
+    Format { path: String, found: u64 },
+    #[error(
+        "user {user} may not write {path}, which belongs to user {owner}: {source}. The user that runs the server must \
+         own the whole directory: chown -R, chmod -R u+rwX"
+    )]
+    NotWritable { path: String, owner: u32, user: u32, source: io::Error },
+    #[error(
+        "the raft log in {path} is gone, and with it this member's votes and latest acknowledged writes. Check that \
+         its disk is mounted and --wal-dir is correct. If the log is lost, replace the member. A lone member can \
+         continue with the data of its store: start it once with --force-new-cluster"
+    )]
+    LogGone { path: String },
+    #[error("the data directory {path} was emptied while it was opened; start again")]
+    Vanished { path: String },
+    #[error(
+        "the log directory {path} holds a raft log, but the data directory is new. Check that its disk is mounted and \
+         --data-dir is correct. To reset this member, empty the log directory, too"
+    )]
+    ForeignLog { path: String },
+    #[error(
+        "the data directory {path} holds two members, one at its top and one in member/; move the files of one away"
+    )]
+    TwoMembers { path: String },
+}
+
+/// The incarnation of a member: a random number, drawn when the member starts with an empty directory. The same
+/// member id with another number means that the member has lost its votes. Directories without this number have 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Incarnation(pub u64);
+
+/// The identity of a member at its first start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberIdentity {
+    pub member: MemberId,
+    pub cluster: ClusterId,
+    /// The first members of the cluster. A joining member stores the members that it found, to reach them until it
+    /// knows more.
+    pub members: Vec<InitialMember>,
+    pub joins: bool,
+    /// The log was created and may contain a vote. If it is missing later, that vote is lost.
+    pub has_log: bool,
+    pub incarnation: Incarnation,
+}
+
+/// An open data directory. It stays locked until this value is dropped.
+#[derive(Debug)]
+pub struct DataDir {
+    places: Places,
+    /// The log was created but is missing now.
+    log_is_missing: bool,
+    first: MemberIdentity,
+    known: Arc<KnownMembers>,
+    format: Format,
+    /// Holds the lock.
+    _lock: File,
+}
+
+/// The format number of a directory. Clones are cheap and share the number.
+#[derive(Clone, Debug)]
+pub struct Format {
+    root: PathBuf,
+    /// Locked while the identity is written, because two threads may raise the format.
+    current: Arc<Mutex<u32>>,
+}
+
+impl Format {
+    /// Raises the format, so that earlier releases refuse the directory. Callers do this before the store gets data
+    /// that those releases do not know.
+    ///
+    /// # Errors
+    /// `Io`, `Damaged`.
+    pub fn raise(&self) -> Result<(), Error> {
+        let current = &mut *self.current.lock();
+        if *current != NEWEST_FORMAT {
+            let (first, _) = read_identity(&self.root.join(IDENTITY))?;
+            self.write_as(NEWEST_FORMAT, &first)?;
+            *current = NEWEST_FORMAT;
+        }
+        Ok(())
+    }
+
+    fn write(&self, first: &MemberIdentity) -> Result<(), Error> {
+        self.write_as(*self.current.lock(), first)
+    }
+
+    fn write_as(&self, format: u32, first: &MemberIdentity) -> Result<(), Error> {
+        let written = write_identity(&self.root, first, format);
+        written.map_err(|source| Error::Io { path: self.root.display().to_string(), source })
+    }
+}
+
+impl DataDir {
+    /// Creates or opens the data directory of a configuration. Only a new directory uses `first`. Later starts read
+    /// the identity from the directory.
+    ///
+    /// # Errors
+    /// See `Error`.
+    pub fn open(config: &Config, first: Option<MemberIdentity>) -> Result<Self, Error> {
+        let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
+        let (home, identity) = (&places.home, places.identity());
+        places.check()?;
+        if !identity.exists() {
+            places.create()?;
+        }
+        let lock = lock(&places)?;
+        places.keep_etcd_out()?;
+        let (first, format) = if identity.exists() {
+            read_identity(&identity)?
+        } else {
+            let first = first.ok_or(Error::Vanished { path: places.root.display().to_string() })?;
+            write_identity(home, &first, FORMAT).map_err(|source| io_error(home, source))?;
+            (first, FORMAT)
+        };
+        warn_about_access(&places.root);
+        places.warn_about_unused_log();
+        places.make_private();
+        let log_is_missing = first.has_log && !places.has_segments();
+        if log_is_missing && !config.member.force_new_cluster {
+            return Err(Error::LogGone { path: places.log.display().to_string() });
+        }
+        let current = Arc::new(Mutex::new(format.max(FORMAT)));
+        let known_format = Format { root: home.clone(), current };
+        if format < FORMAT {
+            // Raised before new data is written, so that earlier versions refuse the directory.
+            known_format.write(&first)?;
+        }
+        let known = Arc::new(KnownMembers::of(home)?);
+        Ok(Self { places, log_is_missing, first, known, format: known_format, _lock: lock })
+    }
+
+    /// Records that the log was created. From now on, it must exist.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn mark_log_created(&mut self) -> Result<(), Error> {
+        if self.first.has_log {
+            return Ok(());
+        }
+        self.first.has_log = true;
+        self.write_identity()
+    }
+
+    /// Whether the log is missing. The directory opens without it only with `--force-new-cluster`.
+    pub fn log_is_missing(&self) -> bool {
+        self.log_is_missing
+    }
+
+    /// Stores a new incarnation, because this member has lost its votes. Other members then recognise the loss.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn set_incarnation(&mut self, incarnation: Incarnation) -> Result<(), Error> {
+        self.first.incarnation = incarnation;
+        self.write_identity()
+    }
+
+    fn write_identity(&self) -> Result<(), Error> {
+        self.format.write(&self.first)
+    }
+
+    pub fn member(&self) -> MemberId {
+        self.first.member
+    }
+
+    pub fn cluster(&self) -> ClusterId {
+        self.first.cluster
+    }
+
+    /// The first members of the cluster, or `None` for a member that joined later.
+    pub fn initial(&self) -> Option<&[InitialMember]> {
+        (!self.first.joins).then_some(&*self.first.members)
+    }
+
+    /// The members that a joining member found. Empty for a first member.
+    pub fn found(&self) -> &[InitialMember] {
+        if self.first.joins { &self.first.members } else { &[] }
+    }
+
+    /// Stored information about the other members.
+    pub fn known(&self) -> &Arc<KnownMembers> {
+        &self.known
+    }
+
+    /// The last stored members of the cluster.
+    pub fn remembered(&self) -> Vec<InitialMember> {
+        self.known.members().unwrap_or_else(|| self.first.members.clone())
+    }
+
+    pub fn format(&self) -> &Format {
+        &self.format
+    }
+
+    pub fn incarnation(&self) -> Incarnation {
+        self.first.incarnation
+    }
+
+    pub fn root(&self) -> &Path {
+        &self.places.root
+    }
+
+    /// Renames what is left of a store, and returns its new path. `None` without a store.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn set_store_aside(&self) -> Result<Option<PathBuf>, Error> {
+        let store = self.store();
+        if !store.exists() {
+            return Ok(None);
+        }
+        let home = &self.places.home;
+        let free = (1..u64::MAX).map(|number| home.join(format!("store.lost-{number}")));
+        let aside = free.into_iter().find(|path| !path.exists()).expect("some number is free");
+        let renamed = fs::rename(&store, &aside).and_then(|()| File::open(home)?.sync_all());
+        renamed.map_err(|source| Error::Io { path: aside.display().to_string(), source })?;
+        Ok(Some(aside))
+    }
+
+    /// The directory of the raft log.
+    pub fn log(&self) -> &Path {
+        &self.places.log
+    }
+
+    /// The directory of the store.
+    pub fn store(&self) -> PathBuf {
+        self.places.store()
+    }
+}
+
+/// Completes a data directory whose log and store exist. `root` is the folder that holds the store. With `is_newest`,
+/// they contain data that earlier releases do not know.
+///
+/// # Errors
+/// `Io`.
+pub fn complete(root: &Path, first: &MemberIdentity, is_newest: bool) -> Result<(), Error> {
+    let format = if is_newest { NEWEST_FORMAT } else { FORMAT };
+    write_identity(root, first, format)
+        .map_err(|source| Error::Io { path: root.display().to_string(), source })
+}
+
+/// Whether a directory already belongs to a member. Changes nothing.
+pub fn is_initialised(root: &Path) -> bool {
+    Places::of(root, None).identity().exists()
+}
+
+/// Reads the identity from a directory without opening it.
+///
+/// # Errors
+/// `Io`, `Damaged`, `Format`.
+pub fn identity(root: &Path) -> Result<MemberIdentity, Error> {
+    Ok(read_identity(&Places::of(root, None).identity())?.0)
+}
+
+fn io_error(path: &Path, source: io::Error) -> Error {
+    Error::Io { path: path.display().to_string(), source: name_closed_folder(path, source) }
+}
+
+fn lock(Places { root, home, .. }: &Places) -> Result<File, Error> {
+    let path = home.join(LOCK);
+    let fault = |source| Error::Io { path: path.display().to_string(), source };
+    let file = private_file().open(&path).map_err(fault)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(fs::TryLockError::WouldBlock) => Err(Error::Locked { path: root.display().to_string() }),
+        Err(fs::TryLockError::Error(source)) => Err(fault(source)),
+    }
+}
+
+/// Returns the identity and the format of the directory.
+fn read_identity(path: &Path) -> Result<(MemberIdentity, u32), Error> {
+    let name = path.display().to_string();
+    let text = fs::read(path).map_err(|source| Error::Io { path: name.clone(), source })?;
+    let damaged = |detail: String| Error::Damaged { path: name.clone(), detail };
+    let value: serde_json::Value =
+        serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
+    let found = value["format"].as_u64().ok_or_else(|| damaged("it names no format".to_owned()))?;
+    let Some(format) = (OLDEST_FORMAT..=NEWEST_FORMAT).find(|known| u64::from(*known) == found) else {
+        return Err(Error::Format { path: name, found });
+    };
+    let id = |field: &str| {
+        let text = value[field].as_str();
+        text.and_then(|text| u64::from_str_radix(text, 16).ok())
+            .ok_or_else(|| damaged(format!("its {field} is not an id")))
+    };
+    let (member, cluster) = (MemberId(id("member")?), ClusterId(id("cluster")?));
+    let (members, joined, log) = (&value["members"], &value["joined"], &value["log"]);
+    let incarnation =
+        if value["birth"].is_null() { Incarnation::default() } else { Incarnation(id("birth")?) };
+    if id("checksum")? != u64::from(checksum((member, cluster), members, joined, log, incarnation)) {
+        return Err(damaged("its checksum is wrong".to_owned()));
+    }
+    let fields = (initial_members(members), joined.as_bool(), log.as_bool());
+    let (Some(members), Some(joins), Some(has_log)) = fields else {
+        return Err(damaged("its members are invalid".to_owned()));
+    };
+    Ok((MemberIdentity { member, cluster, members, joins, has_log, incarnation }, format))
+}
+
+/// Covers all fields. Otherwise, a changed id could be that of another member.
+fn checksum(
+    (member, cluster): (MemberId, ClusterId),
+    members: &serde_json::Value,
+    joined: &serde_json::Value,
+    log: &serde_json::Value,
+    incarnation: Incarnation,
+) -> u32 {
+    let (member, cluster) = (member.0.to_be_bytes(), cluster.0.to_be_bytes());
+    let fields = format!("{members}{joined}{log}");
+    let number = if incarnation == Incarnation::default() { &[][..] } else { &incarnation.0.to_be_bytes() };
+    checksum::of(&[&member, &cluster, fields.as_bytes(), number])
+}
+
+fn initial_members(value: &serde_json::Value) -> Option<Vec<InitialMember>> {
+    let member = |value: &serde_json::Value| {
+        let urls = value["peer_urls"].as_array()?.iter().map(|url| Some(url.as_str()?.to_owned()));
+        Some(InitialMember {
+            id: MemberId(u64::from_str_radix(value["id"].as_str()?, 16).ok()?),
+            name: value["name"].as_str()?.to_owned(),
+            peer_urls: urls.collect::<Option<_>>()?,
+        })
+    };
+    value.as_array()?.iter().map(member).collect()
+}
+
+fn initial_json(members: &[InitialMember]) -> serde_json::Value {
+    let member = |member: &InitialMember| {
+        let InitialMember { id, name, peer_urls } = member;
+        serde_json::json!({ "id": format!("{:016x}", id.0), "name": name, "peer_urls": peer_urls })
+    };
+    members.iter().map(member).collect()
+}
+
+fn write_identity(root: &Path, first: &MemberIdentity, format: u32) -> io::Result<()> {
+    let MemberIdentity { member, cluster, members, joins, has_log, incarnation } = first;
+    let (members, joined, log) = (initial_json(members), (*joins).into(), (*has_log).into());
+    let mut text = serde_json::json!({
+        "format": format,
+        "member": format!("{:016x}", member.0),
+        "cluster": format!("{:016x}", cluster.0),
+        "checksum": format!("{:08x}", checksum((*member, *cluster), &members, &joined, &log, *incarnation)),
+        "members": members,
+        "joined": joined,
+        "log": log,
+    });
+    if *incarnation != Incarnation::default() {
+        text["birth"] = format!("{:016x}", incarnation.0).into();
+    }
+    replace_file(root, IDENTITY_NEW, IDENTITY, &text.to_string())
+}
+
+/// Replaces a file atomically. The new contents are durable when this returns.
+fn replace_file(root: &Path, new: &str, name: &str, text: &str) -> io::Result<()> {
+    let temporary = root.join(new);
+    let mut file = private_file().truncate(true).open(&temporary)?;
+    writeln!(file, "{text}")?;
+    file.sync_all()?;
+    fs::rename(&temporary, root.join(name))?;
+    File::open(root)?.sync_all()
+}
+
+/// Warns if other users can access or own the directory. The mode and the owner may be intended, so they stay.
+fn warn_about_access(root: &Path) {
+    let Ok(found) = fs::metadata(root) else { return };
+    let (path, owner) = (root.display(), found.uid());
+    let mode = found.permissions().mode() & 0o777;
+    if mode & 0o077 != 0 {
+        let mode = format!("{mode:o}");
+        tracing::warn!(%path, mode, "other users can access the data directory; set its mode to 0700");
+    }
+    if rustix::process::geteuid().as_raw() != owner {
+        tracing::warn!(
+            %path,
+            owner,
+            "the data directory belongs to another user, who cannot start the server after this run; restore the owner \
+             with chown -R"
+        );
+    }
+}

@@ -1,0 +1,210 @@
+//! Metrics under etcd's names, for its dashboards and alerts. Counters are updated where things happen. Gauges are set
+//! from the state of the stages when the metrics are read.
+
+mod rpc;
+mod sample;
+mod table;
+mod text;
+mod total;
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use prometheus::{Histogram, IntCounter, Registry};
+
+use crate::pipeline::consensus::LogTimers;
+use crate::state::mvcc::Operations;
+
+pub use rpc::{Rpc, RpcKind, RpcMetrics};
+pub use sample::GaugeSources;
+pub use table::MetricTable;
+pub use text::CONTENT_TYPE;
+
+/// How many client versions a thread counts separately, and how long their names may be. Clients must not add labels
+/// without a limit.
+const MAX_CLIENT_VERSIONS: usize = 32;
+const MAX_VERSION_BYTES: usize = 64;
+
+/// All metrics. Cheap to clone, and all clones share their counts. `text` includes the counts of `for_one_thread`.
+#[derive(Clone)]
+pub struct Metrics(Arc<Inner>);
+
+struct Inner {
+    registry: Registry,
+    table: MetricTable,
+    rpcs: RpcMetrics,
+    /// Looked up once, because every range needs them.
+    range_success: Histogram,
+    range_request_success: Histogram,
+    extensive: bool,
+    /// The counters of unary calls and of streams, by the client's version.
+    client_versions: RwLock<BTreeMap<String, [IntCounter; 2]>>,
+    /// The separate metrics of single threads.
+    per_thread: Mutex<Vec<Metrics>>,
+}
+
+impl Metrics {
+    /// `extensive`: also measure how long each RPC and each answer to a watcher takes.
+    pub fn new(extensive: bool) -> Self {
+        let metrics = Self::new_empty(extensive);
+        metrics.0.rpcs.show_all();
+        metrics
+    }
+
+    fn new_empty(extensive: bool) -> Self {
+        let registry = Registry::new();
+        let table = MetricTable::new(&registry);
+        table::register_unused(&registry);
+        let rpcs = RpcMetrics::new(&registry, extensive);
+        let range_success = table.range_seconds.with_label_values(&["true"]);
+        let range_request_success = table.request_seconds.with_label_values(&["Range", "true"]);
+        Self(Arc::new(Inner {
+            registry,
+            table,
+            rpcs,
+            range_success,
+            range_request_success,
+            extensive,
+            client_versions: RwLock::default(),
+            per_thread: Mutex::default(),
+        }))
+    }
+
+    /// The same metrics, counted separately for one busy thread. A counter that two cores change in turn costs each of
+    /// them as much as a hundred other operations. Only for counters: gauges are set in the original metrics.
+    pub fn for_one_thread(&self) -> Self {
+        let own = Self::new_empty(self.0.extensive);
+        self.0.per_thread.lock().push(own.clone());
+        own
+    }
+
+    /// Whether the more expensive measurements are on.
+    pub fn are_extensive(&self) -> bool {
+        self.0.extensive
+    }
+
+    pub fn rpcs(&self) -> &RpcMetrics {
+        &self.0.rpcs
+    }
+
+    /// Records a range that was read. `took` is the time since its arrival, and `reading` the time since its read
+    /// barrier.
+    pub fn range_ended(&self, success: bool, took: Duration, reading: Duration) {
+        if success {
+            self.0.range_success.observe(reading.as_secs_f64());
+            self.0.range_request_success.observe(took.as_secs_f64());
+        } else {
+            self.range_seconds.with_label_values(&["false"]).observe(reading.as_secs_f64());
+            self.request_seconds.with_label_values(&["Range", "false"]).observe(took.as_secs_f64());
+        }
+    }
+
+    /// The histograms of the raft log.
+    pub fn log_timers(&self) -> LogTimers {
+        LogTimers { write: self.log_write_seconds.clone(), flush: self.log_flush_seconds.clone() }
+    }
+
+    /// Drops every series of a peer, as one member sees another.
+    pub fn forget_peer(&self, local: &str, remote: &str) {
+        // It does no harm when a series does not exist.
+        drop(self.active_peers.remove_label_values(&[local, remote]));
+        drop(self.disconnected_peers.remove_label_values(&[local, remote]));
+        let counters = [
+            &self.peer_received_bytes,
+            &self.peer_received_failures,
+            &self.peer_sent_bytes,
+            &self.peer_sent_failures,
+            &self.snapshot_receive_failures,
+            &self.snapshots_received,
+            &self.snapshot_send_failures,
+            &self.snapshots_sent,
+        ];
+        counters.into_iter().for_each(|counter| drop(counter.remove_label_values(&[remote])));
+        let gauges = [&self.snapshots_receiving, &self.snapshots_sending];
+        gauges.into_iter().for_each(|gauge| drop(gauge.remove_label_values(&[remote])));
+        let histograms =
+            [&self.peer_round_trip_seconds, &self.snapshot_receive_seconds, &self.snapshot_send_seconds];
+        histograms.into_iter().for_each(|histogram| drop(histogram.remove_label_values(&[remote])));
+    }
+
+    pub fn count_operations(&self, operations: &Operations) {
+        self.ranges.inc_by(operations.ranges);
+        self.puts.inc_by(operations.puts);
+        self.put_size_bytes.add(i64::try_from(operations.put_bytes).unwrap_or(i64::MAX));
+        self.deletes.inc_by(operations.deletes);
+        self.txns.inc_by(operations.txns);
+    }
+
+    /// Counts a call by the version that its client states. Versions above the limits share one label.
+    pub fn count_client(&self, kind: RpcKind, version: &str) {
+        let place = usize::from(kind != RpcKind::Unary);
+        if let Some(counters) = self.0.client_versions.read().get(version) {
+            counters[place].inc();
+            return;
+        }
+        let mut known = self.0.client_versions.write();
+        let is_kept = known.len() < MAX_CLIENT_VERSIONS && version.len() <= MAX_VERSION_BYTES;
+        let label = if is_kept { version } else { "other" };
+        let counters = ["unary", "stream"].map(|kind| self.client_requests.with_label_values(&[kind, label]));
+        counters[place].inc();
+        if is_kept {
+            known.insert(version.to_owned(), counters);
+        }
+    }
+
+    /// All metrics in Prometheus' text format. `sample` sets the gauges first. One call at a time: two samples at once
+    /// could add the same number to a counter twice.
+    pub fn text(&self, sample: impl FnOnce(&Self)) -> String {
+        let per_thread = self.0.per_thread.lock();
+        sample(self);
+        let all = std::iter::once(self).chain(per_thread.iter());
+        let total = total::total(all.flat_map(|metrics| metrics.0.registry.gather()));
+        drop(per_thread);
+        text::Text(&total).to_string()
+    }
+}
+
+impl Deref for Metrics {
+    type Target = MetricTable;
+
+    fn deref(&self) -> &MetricTable {
+        &self.0.table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_of_all_threads_are_added_up() {
+        let metrics = Metrics::new(false);
+        let threads = [metrics.for_one_thread(), metrics.for_one_thread()];
+        metrics.watchers.set(7);
+        metrics.count_client(RpcKind::Unary, &"3".repeat(MAX_VERSION_BYTES + 1));
+        for (counting, version) in [(&metrics, "3.5"), (&threads[0], "3.6"), (&threads[1], "3.5")] {
+            counting.puts.inc();
+            counting.count_client(RpcKind::Unary, version);
+            counting.range_ended(true, Duration::from_millis(3), Duration::from_secs(100));
+        }
+        let is_alone = |metrics: &Metrics| assert!(metrics.0.per_thread.is_locked());
+        let text = metrics.text(is_alone);
+        let expected = [
+            "etcd_mvcc_put_total 3",
+            "etcd_debugging_mvcc_watcher_total 7",
+            r#"etcd_server_client_requests_total{client_api_version="3.5",type="unary"} 2"#,
+            r#"etcd_server_client_requests_total{client_api_version="3.6",type="unary"} 1"#,
+            r#"etcd_server_client_requests_total{client_api_version="other",type="unary"} 1"#,
+            r#"etcd_server_request_duration_seconds_bucket{success="true",type="Range",le="0.002"} 0"#,
+            r#"etcd_server_request_duration_seconds_bucket{success="true",type="Range",le="0.004"} 3"#,
+            r#"etcd_server_range_duration_seconds_sum{success="true"} 300"#,
+            r#"etcd_server_range_duration_seconds_count{success="true"} 3"#,
+        ];
+        for line in expected {
+            assert_eq!(text.lines().filter(|found| *found == line).count(), 1, "{line} in {text}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Connections to the servers under load.
+
+use std::future::poll_fn;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use http::uri::PathAndQuery;
+use http_body_util::{BodyExt, Full};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::client::Grpc;
+use tonic::transport::{Channel, Endpoint};
+use tower_service::Service;
+
+use super::BenchOptions;
+use super::codec::RawCodec;
+use crate::net::login::{Token, with_token};
+use crate::net::tls::{self, TlsArguments};
+use crate::net::{Dialer, Target};
+use crate::wire::{PREFIX_BYTES, put_prefix};
+
+/// Flow control: bytes that a server may send before the client has read them. A large range must not wait for the
+/// client.
+const WINDOW_BYTES: u32 = 8 << 20;
+
+/// Why no connection could be made.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{0:?} is not the URL of a server")]
+    Url(String),
+    #[error(transparent)]
+    Tls(#[from] tls::Error),
+    #[error("cannot connect: {}", cause(.0))]
+    Connect(#[from] tonic::transport::Error),
+    #[error("cannot log in: {0}")]
+    LogIn(#[from] Status),
+}
+
+/// The innermost cause. tonic's own text is just "transport error".
+fn cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a dyn std::error::Error {
+    std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error)
+}
+
+/// A client on one of the connections.
+#[derive(Clone)]
+pub struct Client {
+    channel: Channel,
+    /// Only after a login.
+    token: Option<Token>,
+}
+
+impl Client {
+    /// Calls a method and drops the answer as it arrives. Keeping an answer of 300 MB would load the machine, and the
+    /// measured server may run on the same one.
+    ///
+    /// # Errors
+    /// The status of a failed call.
+    pub async fn call_and_discard(&mut self, path: &'static str, message: &[u8]) -> Result<(), Status> {
+        let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
+        put_prefix(u32::try_from(message.len()).expect("requests are small"), &mut framed);
+        framed.put_slice(message);
+        let mut request = http::Request::post(path)
+            .version(http::Version::HTTP_2)
+            .header("te", "trailers")
+            .header("content-type", "application/grpc")
+            .body(Body::new(Full::new(framed.freeze())))
+            .expect("constant headers");
+        if let Some(token) = self.token.as_ref().and_then(|token| token.to_str().ok()?.parse().ok()) {
+            request.headers_mut().insert("token", token);
+        }
+        poll_fn(|context| self.channel.poll_ready(context)).await.map_err(unavailable)?;
+        let (head, mut body) = self.channel.call(request).await.map_err(unavailable)?.into_parts();
+        // An answer without a body has its status in the headers.
+        let mut status = Status::from_header_map(&head.headers);
+        let (mut prefix, mut bytes) = (Vec::new(), 0);
+        while let Some(frame) = body.frame().await {
+            let frame = frame?;
+            if let Some(data) = frame.data_ref() {
+                prefix.extend(data.iter().take(PREFIX_BYTES - prefix.len()));
+                bytes += data.len();
+            } else if let Some(trailers) = frame.trailers_ref() {
+                status = Status::from_header_map(trailers);
+            }
+        }
+        match status {
+            Some(status) if status.code() == tonic::Code::Ok => {
+                let error = || Status::internal("the answer is not one whole message");
+                is_one_message(&prefix, bytes).then_some(()).ok_or_else(error)
+            }
+            Some(status) => Err(status),
+            None => Err(Status::unknown("the answer has no status")),
+        }
+    }
+
+    /// # Errors
+    /// The status of a failed call.
+    pub async fn unary(&mut self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
+        let path = PathAndQuery::from_static(path);
+        Ok(self
+            .calls()
+            .await?
+            .unary(with_token(message, self.token.as_ref()), path, RawCodec)
+            .await?
+            .into_inner())
+    }
+
+    /// # Errors
+    /// The status of a failed call.
+    pub async fn stream(
+        &mut self,
+        path: &'static str,
+        messages: impl tokio_stream::Stream<Item = Bytes> + Send + 'static,
+    ) -> Result<tonic::Streaming<Bytes>, Status> {
+        let path = PathAndQuery::from_static(path);
+        Ok(self
+            .calls()
+            .await?
+            .streaming(with_token(messages, self.token.as_ref()), path, RawCodec)
+            .await?
+            .into_inner())
+    }
+
+    /// Tonic's client, ready for one call.
+    async fn calls(&self) -> Result<Grpc<Channel>, Status> {
+        let mut calls = Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        calls.ready().await.map_err(unavailable)?;
+        Ok(calls)
+    }
+}
+
+/// Whether an answer is exactly one uncompressed message. `prefix` is its beginning, and `bytes` its length.
+fn is_one_message(prefix: &[u8], bytes: usize) -> bool {
+    match prefix.first_chunk::<PREFIX_BYTES>() {
+        Some([0, length @ ..]) => u32::from_be_bytes(*length) as usize + PREFIX_BYTES == bytes,
+        _ => false,
+    }
+}
+
+fn unavailable(error: tonic::transport::Error) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+/// Opens the connections and shares them among `count` clients.
+///
+/// # Errors
+/// When a server cannot be reached.
+pub async fn clients(options: &BenchOptions, count: usize) -> Result<Vec<Client>, Error> {
+    let mut connected = connect(&options.endpoints, &options.tls, options.connections.max(1)).await?;
+    if let Some(first) = connected.first()
+        && let Some(token) = options.user.log_in(&first.channel).await?
+    {
+        connected.iter_mut().for_each(|client| client.token = Some(token.clone()));
+    }
+    Ok(connected.into_iter().cycle().take(count).collect())
+}
+
+/// Opens a connection for each of `count` clients. The servers are used in turn.
+///
+/// # Errors
+/// When a server cannot be reached.
+pub async fn connect(endpoints: &[String], tls: &TlsArguments, count: usize) -> Result<Vec<Client>, Error> {
+    let (asks_for_tls, tls) = (tls.asks_for_tls(), tls.load()?);
+    let mut clients = Vec::new();
+    for url in endpoints.iter().cycle().take(count) {
+        let target = Target::of_endpoint(url, asks_for_tls).ok_or_else(|| Error::Url(url.clone()))?;
+        // The URL is always plain: the dialer adds TLS.
+        let endpoint = Endpoint::from_shared(format!("http://{}", target.authority()))?
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES);
+        let dialer = Dialer { target, tls: tls.clone() };
+        clients.push(Client { channel: endpoint.connect_with_connector(dialer).await?, token: None });
+    }
+    Ok(clients)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_is_one_whole_message() {
+        for (prefix, bytes, is_whole) in [
+            (&[0, 0, 0, 1, 2][..], 5 + 258, true),
+            (&[0, 0, 0, 0, 0], 5, true),
+            (&[0, 0, 0, 1, 2], 5 + 257, false),
+            (&[0, 0, 0, 0, 0], 10, false),
+            (&[1, 0, 0, 0, 7], 5 + 7, false),
+            (&[0, 0], 2, false),
+            (&[], 0, false),
+        ] {
+            assert_eq!(is_one_message(prefix, bytes), is_whole, "{prefix:?} {bytes}");
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The watch cache of an API server. Lists each resource in pages, then watches it on its own stream.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::mpsc::{self, Sender};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::caller::{KubeCaller, sent, undecodable};
+use super::phase::LatencySample;
+use super::requests::{self, Pages};
+use crate::tools::bench::cases::{RANGE, WATCH};
+
+/// Resources that the cluster writes.
+const BUSY: [&str; 4] = ["events", "leases", "minions", "pods"];
+/// Resources that an API server also watches.
+const QUIET: [&str; 54] = [
+    "apiextensions.k8s.io/customresourcedefinitions",
+    "apiregistration.k8s.io/apiservices",
+    "certificatesigningrequests",
+    "clusterrolebindings",
+    "clusterroles",
+    "clustertrustbundles",
+    "configmaps",
+    "controllerrevisions",
+    "controllers",
+    "cronjobs",
+    "csidrivers",
+    "csinodes",
+    "csistoragecapacities",
+    "daemonsets",
+    "deployments",
+    "deviceclasses",
+    "devicetaintrules",
+    "endpointslices",
+    "flowschemas",
+    "horizontalpodautoscalers",
+    "ingress",
+    "ingressclasses",
+    "ipaddresses",
+    "jobs",
+    "leasecandidates",
+    "limitranges",
+    "masterleases",
+    "mutatingadmissionpolicies",
+    "mutatingadmissionpolicybindings",
+    "mutatingwebhookconfigurations",
+    "namespaces",
+    "networkpolicies",
+    "persistentvolumeclaims",
+    "persistentvolumes",
+    "poddisruptionbudgets",
+    "podtemplates",
+    "priorityclasses",
+    "prioritylevelconfigurations",
+    "replicasets",
+    "resourceclaims",
+    "resourceclaimtemplates",
+    "resourcequotas",
+    "resourceslices",
+    "rolebindings",
+    "roles",
+    "runtimeclasses",
+    "secrets",
+    "serviceaccounts",
+    "servicecidrs",
+    "services/endpoints",
+    "services/specs",
+    "statefulsets",
+    "storageclasses",
+    "validatingwebhookconfigurations",
+];
+/// How often progress is requested. An API server does so for consistent lists from its cache.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The resource of each watch. Busy resources have a watch for each informer.
+pub fn watched(informers: usize) -> Vec<&'static str> {
+    let busy = BUSY.into_iter().cycle().take(BUSY.len() * informers);
+    busy.chain(QUIET).collect()
+}
+
+/// The resource to count in this turn.
+pub fn counted(turn: usize) -> &'static str {
+    QUIET[turn % QUIET.len()]
+}
+
+/// An open watch.
+pub struct Informer {
+    answers: tonic::Streaming<Bytes>,
+    requests: Sender<Bytes>,
+    is_busy: bool,
+}
+
+/// Reads all pages at one revision, and watches from the next revision.
+///
+/// # Errors
+/// When a page cannot be read, or the watch fails.
+pub async fn list_and_watch(
+    mut caller: KubeCaller,
+    resource: &'static str,
+    page: i64,
+) -> Result<Informer, Status> {
+    let mut pages = Pages::new(resource, page);
+    while let Some(request) = pages.next() {
+        let read = |answer| pages.received(answer).map_err(undecodable);
+        caller.try_call("list page", (RANGE, request), read).await?;
+    }
+    let begun = Instant::now();
+    let (requests, messages) = mpsc::channel(1);
+    let ended = || Status::unknown("the watch ended at once");
+    requests.try_send(requests::watch(resource, pages.revision + 1)).map_err(|_full| ended())?;
+    let mut answers = caller.client.stream(WATCH, ReceiverStream::new(messages)).await?;
+    answers.message().await?.ok_or_else(ended)?;
+    caller.report(LatencySample { request: "watch", items: 0, outcome: Ok(begun.elapsed()) }).await;
+    Ok(Informer { answers, requests, is_busy: BUSY.contains(&resource) })
+}
+
+impl Informer {
+    /// Reports each event with the time since its write was requested.
+    pub async fn run(mut self, samples: Sender<LatencySample>, clock: Instant) {
+        let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
+        loop {
+            let answer = tokio::select! {
+                answer = self.answers.message() => answer,
+                _ = progress.tick(), if self.is_busy => {
+                    // A full queue already holds a progress request.
+                    drop(self.requests.try_send(requests::progress()));
+                    continue;
+                }
+            };
+            let ended = || Status::unknown("the watch ended");
+            let answer = answer.and_then(|answer| answer.ok_or_else(ended));
+            let values = answer.and_then(|answer| requests::new_values(answer).map_err(undecodable));
+            let now = clock.elapsed();
+            let values = match values {
+                Ok(values) => values,
+                Err(status) => {
+                    drop(
+                        samples
+                            .send(LatencySample { request: "event", items: 0, outcome: Err(status) })
+                            .await,
+                    );
+                    return;
+                }
+            };
+            for sent in values.iter().filter_map(|value| sent(value)) {
+                let outcome = Ok(now.saturating_sub(sent));
+                drop(samples.send(LatencySample { request: "event", items: 1, outcome }).await);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_api_server_watches_each_resource_once() {
+        let mut resources = watched(1);
+        assert_eq!(resources.len(), 58);
+        resources.sort_unstable();
+        resources.dedup();
+        assert_eq!(resources.len(), 58);
+        assert_eq!(watched(3).iter().filter(|resource| **resource == "pods").count(), 3);
+    }
+}

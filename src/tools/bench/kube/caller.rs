@@ -1,0 +1,163 @@
+//! A client that reports every request, and the objects that it writes. Each value begins with the send time of its
+//! request. So the event for the value shows its own latency.
+
+use std::time::{Duration, Instant};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::{DecodeError, Message};
+use tokio::sync::mpsc::Sender;
+use tonic::Status;
+
+use super::phase::LatencySample;
+use super::requests::{self, TxnOutcome};
+use crate::tools::bench::cases::{LEASE_GRANT, TXN};
+use crate::tools::bench::connections::Client;
+use crate::wire::etcdserverpb as pb;
+
+/// The byte that fills a value after the send time.
+const FILLER: u8 = b'.';
+
+/// See the module.
+#[derive(Clone)]
+pub struct KubeCaller {
+    pub client: Client,
+    pub samples: Sender<LatencySample>,
+    clock: Instant,
+}
+
+/// A stored object, as its last writer knows it.
+pub struct Object {
+    key: Bytes,
+    revision: i64,
+}
+
+impl KubeCaller {
+    pub fn new(client: Client, samples: Sender<LatencySample>, clock: Instant) -> Self {
+        Self { client, samples, clock }
+    }
+
+    /// Like `try_call`, for requests whose failures only count.
+    pub async fn call(
+        &mut self,
+        request: &'static str,
+        message: (&'static str, Bytes),
+        read: impl FnOnce(Bytes) -> Result<u64, Status>,
+    ) {
+        drop(self.try_call(request, message, read).await);
+    }
+
+    /// Sends a request and reports it. `read` takes the answer and returns its number of objects.
+    ///
+    /// # Errors
+    /// Those of the request and of `read`, which are reported, too.
+    pub async fn try_call(
+        &mut self,
+        request: &'static str,
+        (path, message): (&'static str, Bytes),
+        read: impl FnOnce(Bytes) -> Result<u64, Status>,
+    ) -> Result<(), Status> {
+        let sent = Instant::now();
+        let answer = self.client.unary(path, message).await;
+        let took = sent.elapsed();
+        let items = answer.and_then(read);
+        let count = *items.as_ref().unwrap_or(&0);
+        let outcome = items.map(|_| took);
+        self.report(LatencySample { request, items: count, outcome: outcome.clone() }).await;
+        outcome.map(drop)
+    }
+
+    /// Reports a sample. It is dropped if the phase is over.
+    pub async fn report(&self, sample: LatencySample) {
+        drop(self.samples.send(sample).await);
+    }
+
+    /// Creates an object. An existing one stays as it is.
+    pub async fn create(&mut self, request: &'static str, key: String, bytes: usize, lease: i64) -> Object {
+        let mut object = Object { key: key.into(), revision: 0 };
+        let message = requests::put(&object.key, 0, self.value(bytes), lease);
+        let read = |answer| {
+            let (TxnOutcome::Done(revision) | TxnOutcome::Conflict(revision)) = written(answer)?;
+            object.revision = revision;
+            Ok(1)
+        };
+        self.call(request, (TXN, message), read).await;
+        object
+    }
+
+    /// Changes an object that no other client changes.
+    pub async fn update(&mut self, request: &'static str, object: &mut Object, bytes: usize, lease: i64) {
+        let message = requests::put(&object.key, object.revision, self.value(bytes), lease);
+        self.write(request, object, message).await;
+    }
+
+    pub async fn delete(&mut self, request: &'static str, mut object: Object) {
+        let message = requests::delete(&object.key, object.revision);
+        self.write(request, &mut object, message).await;
+    }
+
+    async fn write(&mut self, request: &'static str, object: &mut Object, message: Bytes) {
+        let read = |answer| match written(answer)? {
+            TxnOutcome::Done(revision) => {
+                object.revision = revision;
+                Ok(1)
+            }
+            TxnOutcome::Conflict(revision) => {
+                object.revision = revision;
+                Err(Status::aborted("the object has another revision"))
+            }
+        };
+        self.call(request, (TXN, message), read).await;
+    }
+
+    /// Grants a lease and returns its id, or 0 after an error.
+    pub async fn grant(&mut self, ttl: Duration) -> i64 {
+        let grant = pb::LeaseGrantRequest { ttl: i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX), id: 0 };
+        let mut id = 0;
+        let read = |answer| {
+            id = pb::LeaseGrantResponse::decode(answer).map_err(undecodable)?.id;
+            Ok(1)
+        };
+        self.call("grant", (LEASE_GRANT, grant.encode_to_vec().into()), read).await;
+        id
+    }
+
+    fn value(&self, bytes: usize) -> Bytes {
+        value(self.clock.elapsed(), bytes)
+    }
+}
+
+fn written(answer: Bytes) -> Result<TxnOutcome, Status> {
+    requests::written(answer).map_err(undecodable)
+}
+
+pub fn undecodable(error: DecodeError) -> Status {
+    Status::internal(error.to_string())
+}
+
+fn value(now: Duration, bytes: usize) -> Bytes {
+    let mut value = BytesMut::with_capacity(bytes.max(size_of::<u64>()));
+    value.put_u64_le(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
+    value.resize(bytes.max(size_of::<u64>()), FILLER);
+    value.freeze()
+}
+
+/// The send time of a value. `None` if another program wrote it.
+pub fn sent(value: &[u8]) -> Option<Duration> {
+    let (time, filler) = value.split_first_chunk()?;
+    let is_ours = filler.first().is_none_or(|byte| *byte == FILLER);
+    is_ours.then(|| Duration::from_nanos(u64::from_le_bytes(*time)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_contains_its_send_time() {
+        let now = Duration::from_nanos(123_456_789_012);
+        let stamped = value(now, 300);
+        assert_eq!((stamped.len(), sent(&stamped)), (300, Some(now)));
+        assert_eq!((value(now, 0).len(), sent(&value(now, 0))), (8, Some(now)));
+        assert_eq!((sent(b"short"), sent(b"a longer value")), (None, None));
+    }
+}

@@ -1,0 +1,186 @@
+//! A phase of the run: the results of its requests, and the resource usage of the servers.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use serde_json::{Map, Value, json};
+use tokio::sync::mpsc::Receiver;
+use tonic::Status;
+
+use crate::tools::bench::cpu::{self, Usage, UsageCounters};
+use crate::tools::bench::report::Tally;
+
+/// The most samples taken from the queue at once.
+const BATCH: usize = 1024;
+
+/// A finished request, or a delivered event.
+pub struct LatencySample {
+    pub request: &'static str,
+    /// Objects or events in the answer.
+    pub items: u64,
+    pub outcome: Result<Duration, Status>,
+}
+
+pub type Tallies = BTreeMap<&'static str, Tally>;
+
+/// See the module.
+pub struct Phase {
+    pub name: &'static str,
+    took: Duration,
+    tallies: Tallies,
+    used: Option<Usage>,
+    written_bytes: Option<u64>,
+    resident_bytes: Option<u64>,
+}
+
+/// Measures until the time is over, or until all senders are gone.
+pub async fn measure(
+    name: &'static str,
+    pids: &[u32],
+    mut samples: Receiver<LatencySample>,
+    time: Option<Duration>,
+) -> Phase {
+    let before = (UsageCounters::of(pids), cpu::written_bytes(pids));
+    let began = Instant::now();
+    let tallies = collect(&mut samples, time).await;
+    let took = began.elapsed();
+    let after = (UsageCounters::of(pids), cpu::written_bytes(pids));
+    Phase {
+        name,
+        took,
+        tallies,
+        used: after.0.zip(before.0).map(|(after, before)| after.since(&before)),
+        written_bytes: after.1.zip(before.1).map(|(after, before)| after - before),
+        resident_bytes: cpu::resident_bytes(pids),
+    }
+}
+
+/// Counts samples until the time is over, or until all senders are gone.
+pub async fn collect(samples: &mut Receiver<LatencySample>, time: Option<Duration>) -> Tallies {
+    let mut tallies = Tallies::new();
+    let mut batch = Vec::with_capacity(BATCH);
+    let over = async {
+        match time {
+            Some(time) => tokio::time::sleep(time).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::pin!(over);
+    loop {
+        let received = tokio::select! {
+            biased;
+            () = &mut over => return tallies,
+            received = samples.recv_many(&mut batch, BATCH) => received,
+        };
+        if received == 0 {
+            return tallies;
+        }
+        for sample in batch.drain(..) {
+            let tally = tallies.entry(sample.request).or_default();
+            tally.events += sample.items;
+            match sample.outcome {
+                Ok(took) => tally.done(took),
+                Err(status) => tally.failed(&status),
+            }
+        }
+    }
+}
+
+impl Phase {
+    /// Answered requests. Events do not count.
+    pub fn operations(&self) -> u64 {
+        let requests = self.tallies.iter().filter(|(request, _)| **request != "event");
+        requests.map(|(_, tally)| tally.operations).sum()
+    }
+
+    fn per_second(&self) -> f64 {
+        self.operations() as f64 / self.took.as_secs_f64().max(1e-9)
+    }
+
+    pub fn json(&self) -> Value {
+        let requests = self.tallies.iter().map(|(request, tally)| {
+            let figures = json!({
+                "count": tally.operations,
+                "items": tally.events,
+                "latency_us": {
+                    "p50": micros(tally, 50.0), "p99": micros(tally, 99.0), "max": micros(tally, 100.0),
+                },
+                "errors": tally.errors,
+            });
+            ((*request).to_owned(), figures)
+        });
+        json!({
+            "seconds": self.took.as_secs_f64(),
+            "operations": self.operations(),
+            "operations_per_second": self.per_second(),
+            "requests": requests.collect::<Map<_, _>>(),
+            "server_cpu_seconds": self.used.map(|used| used.cpu.as_secs_f64()),
+            "server_context_switches": self.used.map(|used| used.context_switches),
+            "server_written_bytes": self.written_bytes,
+            "server_resident_bytes": self.resident_bytes,
+        })
+    }
+
+    pub fn text(&self) -> String {
+        let seconds = self.took.as_secs_f64();
+        let mut text = format!("{}: {seconds:.2} s, {:.0} requests per second", self.name, self.per_second());
+        for (request, tally) in &self.tallies {
+            let [p50, p99, max] = [50.0, 99.0, 100.0].map(|percentile| micros(tally, percentile));
+            let count = tally.operations;
+            text +=
+                &format!("\n  {request:<14} {count:>9}  p50 {p50:.0} us, p99 {p99:.0} us, max {max:.0} us");
+            for (error, count) in &tally.errors {
+                text += &format!("\n    error: {count} x {error}");
+            }
+        }
+        if let Some(used) = self.used {
+            let (cpu, switches) = (used.cpu.as_secs_f64(), used.context_switches);
+            text += &format!("\n  server: {cpu:.2} s of CPU, {switches} context switches");
+        }
+        for (bytes, what) in [(self.resident_bytes, "resident"), (self.written_bytes, "written")] {
+            if let Some(bytes) = bytes {
+                text += &format!(", {:.1} MB {what}", bytes as f64 / 1e6);
+            }
+        }
+        text
+    }
+}
+
+fn micros(tally: &Tally, percentile: f64) -> f64 {
+    tally.latencies.value_at_percentile(percentile) as f64 / 1e3
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn samples_are_counted_by_request() {
+        let (sender, received) = tokio::sync::mpsc::channel(10);
+        let sample = |request, outcome| LatencySample { request, items: 2, outcome };
+        for sample in [
+            sample("get", Ok(Duration::from_millis(3))),
+            sample("get", Err(Status::unavailable("gone"))),
+            sample("event", Ok(Duration::from_millis(5))),
+        ] {
+            sender.try_send(sample).expect("there is room");
+        }
+        drop(sender);
+        let phase = measure("steady", &[std::process::id()], received, None).await;
+        assert_eq!(phase.operations(), 1);
+        let json = phase.json();
+        assert_eq!(json["requests"]["get"]["items"], 4);
+        assert_eq!(json["requests"]["get"]["errors"]["Unavailable: gone"], 1);
+        assert_eq!(json["requests"]["event"]["count"], 1);
+        assert!(json["server_written_bytes"].is_u64() && json["server_resident_bytes"].is_u64(), "{json}");
+        assert!(phase.text().contains("error: 1 x Unavailable: gone"), "{}", phase.text());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_phase_ends_with_its_time() {
+        let (_sender, received) = tokio::sync::mpsc::channel(1);
+        let phase = measure("steady", &[], received, Some(Duration::from_secs(5))).await;
+        assert_eq!(phase.operations(), 0);
+        assert!(phase.json()["server_cpu_seconds"].is_null());
+    }
+}

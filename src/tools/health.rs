@@ -1,0 +1,151 @@
+//! `decklog health`: asks a server's /health, and prints the result in one line. Works with any server that has etcd's
+//! endpoint. It is for probes of containers without a shell and other programs.
+
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Parser;
+use serde::Deserialize;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::runtime::Builder;
+use tokio::time::timeout;
+
+use crate::config::{Url, UrlError};
+use crate::net::tls::{self, TlsArguments};
+use crate::net::{Target, Tls, WireProtocol};
+use crate::tools::console;
+
+/// More than any server answers at /health.
+const MAX_ANSWER_BYTES: u64 = 64 << 10;
+
+/// Checks the health of a server. Prints one line, and exits with 0 if it is healthy, else with 1.
+#[derive(Debug, Parser)]
+#[command(name = "decklog health")]
+struct Options {
+    /// URL of the server: http://host:port, https://host:port or unix:///path.
+    #[arg(long, default_value = "http://127.0.0.1:2379")]
+    endpoint: String,
+    /// Time limit in seconds, including the time to connect.
+    #[arg(long, default_value_t = 10.0)]
+    timeout: f64,
+    #[command(flatten)]
+    tls: TlsArguments,
+}
+
+/// Why a server does not count as healthy.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    #[error(transparent)]
+    Tls(#[from] tls::Error),
+    #[error("--timeout {0} is not valid: it must be above 0, in seconds")]
+    Timeout(f64),
+    #[error("{0} did not answer in time")]
+    TooLate(String),
+    #[error("{url} cannot be reached: {source}")]
+    Io { url: String, source: std::io::Error },
+    #[error("{url} is unhealthy: {reason}")]
+    Unhealthy { url: String, reason: String },
+    #[error("{url} does not answer like an etcd server: {answer:?}")]
+    UnexpectedAnswer { url: String, answer: String },
+}
+
+/// The body of an answer of /health.
+#[derive(Deserialize)]
+struct Answer {
+    health: String,
+    #[serde(default)]
+    reason: String,
+}
+
+/// Runs the tool with the arguments after `health`.
+pub fn run(args: Vec<OsString>) -> ExitCode {
+    let args = std::iter::once(OsString::from("decklog health")).chain(args);
+    let options = match Options::try_parse_from(args) {
+        Ok(options) => options,
+        Err(error) => {
+            let printed = error.print().is_ok();
+            return if printed && !error.use_stderr() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+        }
+    };
+    match check(&options) {
+        Ok(url) => console::print(&format!("{url} is healthy\n")),
+        Err(error) => console::print_error(&format!("decklog health: {error}")),
+    }
+}
+
+fn check(options: &Options) -> Result<Url, Error> {
+    let url = Url::parse(&options.endpoint)?;
+    let target = Target::of(url.as_str()).ok_or_else(|| UrlError::Scheme(options.endpoint.clone()))?;
+    let time = Duration::try_from_secs_f64(options.timeout).ok().filter(|time| !time.is_zero());
+    let time = time.ok_or(Error::Timeout(options.timeout))?;
+    // A container may have etcdctl's variables for another port, with files that this user cannot read.
+    let tls = if url.is_secure() { options.tls.load() } else { TlsArguments::default().load() }?;
+    let failed = |source| Error::Io { url: url.to_string(), source };
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
+    let asked = runtime.block_on(async { timeout(time, ask(&target, &tls)).await });
+    // Does not wait for a name that is still being resolved.
+    runtime.shutdown_background();
+    let Ok(answer) = asked else { return Err(Error::TooLate(url.to_string())) };
+    let answer = answer.map_err(failed)?;
+    check_answer(&url, &answer)?;
+    Ok(url)
+}
+
+/// The bytes of the answer.
+async fn ask(target: &Target, tls: &Tls) -> std::io::Result<Vec<u8>> {
+    let mut stream = target.connect(tls, WireProtocol::Http1).await?;
+    let request =
+        format!("GET /health HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", target.authority());
+    stream.write_all(request.as_bytes()).await?;
+    let mut answer = Vec::new();
+    match stream.take(MAX_ANSWER_BYTES).read_to_end(&mut answer).await {
+        // Some servers close the connection without TLS's `close_notify`.
+        Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error),
+        _ => Ok(answer),
+    }
+}
+
+fn check_answer(url: &Url, answer: &[u8]) -> Result<(), Error> {
+    let url = url.to_string();
+    let text = String::from_utf8_lossy(answer);
+    let body = text.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+    let Ok(Answer { health, reason }) = serde_json::from_str(body) else {
+        let answer = text.chars().take(100).collect();
+        return Err(Error::UnexpectedAnswer { url, answer });
+    };
+    let is_ok = text.split_whitespace().nth(1) == Some("200");
+    if is_ok && health == "true" { Ok(()) } else { Err(Error::Unhealthy { url, reason }) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn outcome(answer: &str) -> String {
+        let url = Url::parse("http://127.0.0.1:2379").expect("a URL");
+        check_answer(&url, answer.as_bytes())
+            .map_or_else(|error| error.to_string(), |()| format!("{url} is healthy"))
+    }
+
+    #[test]
+    fn a_healthy_response_needs_status_and_body() {
+        let good = r#"{"health":"true","reason":""}"#;
+        let bad = r#"{"health":"false","reason":"RAFT NO LEADER"}"#;
+        assert_eq!(
+            outcome(&format!("HTTP/1.1 200 OK\r\na: b\r\n\r\n{good}")),
+            "http://127.0.0.1:2379 is healthy"
+        );
+        let unhealthy = "http://127.0.0.1:2379 is unhealthy: RAFT NO LEADER";
+        assert_eq!(outcome(&format!("HTTP/1.1 503 Service Unavailable\r\n\r\n{bad}\n")), unhealthy);
+        assert_eq!(outcome(&format!("HTTP/1.1 200 OK\r\n\r\n{bad}")), unhealthy);
+        assert!(outcome(&format!("HTTP/1.1 503 No\r\n\r\n{good}")).contains("is unhealthy"));
+        // etcd before 3.4 sends no reason.
+        assert!(outcome("HTTP/1.1 200 OK\r\n\r\n{\"health\":\"true\"}").contains("is healthy"));
+        assert!(outcome("SSH-2.0-x\r\n").contains("does not answer like"));
+        assert!(outcome("").contains("does not answer like"));
+    }
+}

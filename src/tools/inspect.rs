@@ -1,0 +1,343 @@
+//! `decklog inspect DIR` prints the contents of a data directory, and changes nothing in it. It reads a copy of the
+//! store, because the engine writes when it opens.
+
+mod summary;
+
+use std::ffi::OsString;
+use std::fmt::Write;
+use std::fs;
+use std::io::Read;
+use std::ops::ControlFlow;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use clap::Parser;
+
+use crate::base::ids::FullRevision;
+use crate::state::command;
+use crate::state::mvcc::Keyspace;
+use crate::storage::datadir::{self, MemberIdentity, Places};
+use crate::storage::disk::{Disk, RealDisk, private_file};
+use crate::storage::wal::{self, InspectedRecord, Owner, WalEntry};
+use crate::storage::{DiskStore, DiskStoreOptions, Store, Table};
+use crate::tools::console;
+use crate::wire::etcdserverpb::Member;
+use summary::{OmittedRecords, Summary};
+
+/// Size of the pieces in which files are copied.
+const COPIED_BYTES: usize = 64 << 10;
+
+/// Prints the contents of a data directory: ids, log, store, tables, checksums. Changes nothing.
+#[derive(Debug, Parser)]
+#[command(name = "decklog inspect")]
+struct Options {
+    /// The data directory.
+    directory: PathBuf,
+    /// The directory of the log, if it is not in the data directory.
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+    /// Also print every record of the log and every lease.
+    #[arg(long)]
+    records: bool,
+    /// Also print the commands of every log entry.
+    #[arg(long)]
+    entries: bool,
+}
+
+/// Why a directory cannot be inspected.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    DataDir(#[from] datadir::Error),
+    #[error(transparent)]
+    Store(#[from] crate::storage::Error),
+    #[error(transparent)]
+    Keyspace(#[from] crate::state::mvcc::Error),
+    #[error("{path}: {source}")]
+    Io { path: String, source: std::io::Error },
+    #[error("cannot print: {0}")]
+    Print(#[from] std::fmt::Error),
+}
+
+/// Runs the tool with the arguments after `inspect`. If data is damaged, it still prints everything, and then fails.
+pub fn run(args: Vec<OsString>) -> ExitCode {
+    let args = std::iter::once(OsString::from("decklog inspect")).chain(args);
+    let options = match Options::try_parse_from(args) {
+        Ok(options) => options,
+        Err(error) => {
+            let printed = error.print().is_ok();
+            return if printed && !error.use_stderr() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+        }
+    };
+    let (entries, records) = (options.entries, options.records || options.entries);
+    let mut report = Report { entries, records, ..Report::default() };
+    let result = report.directory(&options);
+    let printed = console::print(&format!("{}{}", report.head, report.text));
+    match result {
+        Ok(()) if !report.damaged => printed,
+        Ok(()) => ExitCode::FAILURE,
+        Err(error) => console::print_error(&format!("decklog inspect: {error}")),
+    }
+}
+
+#[derive(Default)]
+struct Report {
+    /// The first lines of the output.
+    head: String,
+    text: String,
+    /// Whether to print every record of the log, and the commands of its entries.
+    records: bool,
+    entries: bool,
+    omitted: OmittedRecords,
+    /// The expected owner of the log.
+    owner: Option<Owner>,
+    damaged: bool,
+}
+
+impl Report {
+    fn directory(&mut self, options: &Options) -> Result<(), Error> {
+        let MemberIdentity { member, cluster, members, joins, .. } = datadir::identity(&options.directory)?;
+        let how = if joins { "joined" } else { "began with" };
+        for first in members {
+            let urls: Vec<_> = first.peer_urls.iter().map(ToString::to_string).collect();
+            writeln!(self.text, "  {how} {:016x}: {:?}, peers {urls:?}", first.id.0, first.name)?;
+        }
+        self.owner = Some(Owner { member, cluster });
+        let places = Places::of(&options.directory, options.wal_dir.as_deref());
+        let mut summary = Summary::default();
+        // One of them may be lost. The other one is then even more important.
+        let log = self.log(&places.log, &mut summary);
+        let store = self.store(&places.store(), &mut summary);
+        write!(self.head, "member {:016x}, cluster {:016x}\n{summary}", member.0, cluster.0)?;
+        log.and(store)
+    }
+
+    fn log(&mut self, directory: &Path, summary: &mut Summary) -> Result<(), Error> {
+        let disk = RealDisk::existing(directory);
+        writeln!(self.text, "log {}", disk.place())?;
+        let mut printed = Ok(());
+        wal::inspect(&disk, &mut |record| {
+            summary.read(&record);
+            if printed.is_ok() {
+                printed = self.record(record);
+            }
+        })?;
+        Ok(printed?)
+    }
+
+    fn record(&mut self, record: InspectedRecord) -> std::fmt::Result {
+        if !self.records && self.omitted.try_add(&record) {
+            return Ok(());
+        }
+        write!(self.text, "{}", std::mem::take(&mut self.omitted))?;
+        match record {
+            InspectedRecord::Head { segment, owner, hard_state } => {
+                let wal::HardState { term, vote, commit } = hard_state;
+                let foreign = self.owner.is_some_and(|expected| expected != owner);
+                self.damaged |= foreign;
+                let foreign = if foreign { ", NOT THIS MEMBER'S" } else { "" };
+                writeln!(
+                    self.text,
+                    "  {segment} at 0: of {owner}{foreign}; term {term}, vote {vote:x}, commit {commit}"
+                )
+            }
+            InspectedRecord::Batch { segment, offset, hard_state, entries: found } => {
+                let span = match (found.first(), found.last()) {
+                    (Some(mark), _) if mark.is_mark() => {
+                        format!("the log begins after entry {} of term {}", mark.index, mark.term)
+                    }
+                    (Some(first), Some(last)) => format!("entries {} to {}", first.index, last.index),
+                    _ => "no entries".to_owned(),
+                };
+                let bytes: usize = found.iter().map(|entry| entry.data.len()).sum();
+                let wal::HardState { term, vote, commit } = hard_state;
+                writeln!(
+                    self.text,
+                    "  {segment} at {offset}: term {term}, vote {vote:x}, commit {commit}; {span}, {bytes} bytes"
+                )?;
+                if self.entries {
+                    found.iter().filter(|entry| !entry.is_mark()).try_for_each(|entry| self.entry(entry))?;
+                }
+                Ok(())
+            }
+            InspectedRecord::End { segment, offset } => {
+                writeln!(self.text, "  {segment} at {offset}: continues in the next segment")
+            }
+            InspectedRecord::Closed { segment, offset } => {
+                writeln!(self.text, "  {segment} at {offset}: closed by an orderly stop")
+            }
+            InspectedRecord::Tail { segment, offset } => writeln!(self.text, "  {segment} at {offset}: ends"),
+            InspectedRecord::Damaged { segment, offset } => {
+                self.damaged = true;
+                writeln!(self.text, "  {segment} at {offset}: DAMAGED")
+            }
+        }
+    }
+
+    fn entry(&mut self, entry: &WalEntry) -> std::fmt::Result {
+        write!(self.text, "    entry {} of term {}:", entry.index, entry.term)?;
+        match command::decode(entry.index, &entry.data) {
+            Ok(batch) => {
+                for command in &batch.commands {
+                    write!(self.text, " {}", command::name(command))?;
+                }
+                writeln!(self.text)
+            }
+            Err(error) => {
+                self.damaged = true;
+                writeln!(self.text, " DAMAGED: {error}")
+            }
+        }
+    }
+
+    fn store(&mut self, directory: &Path, summary: &mut Summary) -> Result<(), Error> {
+        let copy = Copy::of(directory)?;
+        let store = Arc::new(DiskStore::open(&copy.0, &DiskStoreOptions::default())?);
+        let (applied, sizes) = (store.applied(), store.sizes());
+        writeln!(
+            self.text,
+            "store {}: the state after entry {} of term {}; {} bytes on disk, {} in use",
+            directory.display(),
+            applied.index,
+            applied.term,
+            sizes.on_disk,
+            sizes.in_use
+        )?;
+        let (mut changes, mut first, mut last) = (0_u64, None, None);
+        store.scan(FullRevision::default(), FullRevision::new(i64::MAX, 0), &mut |change| {
+            changes += 1;
+            first.get_or_insert(change.at.main);
+            last = Some(change.at.main);
+            ControlFlow::Continue(())
+        })?;
+        if let (Some(first), Some(last)) = (first, last) {
+            writeln!(self.text, "  {changes} changes of revisions {first} to {last}, all checksums right")?;
+        }
+        for table in [Table::Meta, Table::Lease, Table::Alarm, Table::Member, Table::Auth] {
+            self.table(&*store, table)?;
+        }
+        let reader = Keyspace::recover(store)?.keyspace.reader();
+        summary.add_store(applied, reader.revision());
+        let hash = reader.hash_kv(0)?;
+        writeln!(
+            self.text,
+            "  revision {}, compacted at {}, {} keys, HashKV {}",
+            hash.revision,
+            hash.compacted,
+            reader.live_keys(),
+            hash.hash
+        )?;
+        Ok(())
+    }
+
+    fn table(&mut self, store: &dyn Store, table: Table) -> Result<(), Error> {
+        let rows = store.table(table)?;
+        if table == Table::Lease && !self.records && !rows.is_empty() {
+            writeln!(self.text, "  {} leases", rows.len())?;
+            return Ok(());
+        }
+        for (key, value) in rows {
+            write!(self.text, "  {table:?} ")?;
+            match table {
+                Table::Meta => {
+                    writeln!(self.text, "{}: {}", String::from_utf8_lossy(&key), numbers(&value))?;
+                }
+                Table::Member if key.len() == 9 => {
+                    writeln!(self.text, "{}: permanently removed", hex(&key[1..]))?
+                }
+                Table::Member => match <Member as prost::Message>::decode(value) {
+                    Ok(member) => writeln!(
+                        self.text,
+                        "{:016x}: {:?}{}, peers {:?}, clients {:?}",
+                        member.id,
+                        member.name,
+                        if member.is_learner { ", learner" } else { "" },
+                        member.peer_ur_ls,
+                        member.client_ur_ls
+                    )?,
+                    Err(error) => {
+                        self.damaged = true;
+                        writeln!(self.text, "{}: DAMAGED: {error}", hex(&key))?;
+                    }
+                },
+                Table::Lease => writeln!(self.text, "{}: ttl and remaining {}", hex(&key), numbers(&value))?,
+                Table::Alarm | Table::Auth => writeln!(self.text, "{}: {}", hex(&key), hex(&value))?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The big-endian numbers in the value of a table row.
+fn numbers(value: &[u8]) -> String {
+    let numbers = value.chunks_exact(8).map(|bytes| {
+        let bytes: [u8; 8] = bytes.try_into().expect("chunks of eight bytes");
+        i64::from_be_bytes(bytes).to_string()
+    });
+    numbers.collect::<Vec<_>>().join(", ")
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A temporary copy of a directory. Only its owner has access. It is removed on drop.
+struct Copy(PathBuf);
+
+impl Copy {
+    fn of(directory: &Path) -> Result<Self, Error> {
+        let name = format!("decklog-inspect-{}-{:016x}", std::process::id(), rand::random::<u64>());
+        let copy = Self(std::env::temp_dir().join(name));
+        copy_tree(directory, &copy.0)
+            .map_err(|source| Error::Io { path: directory.display().to_string(), source })?;
+        Ok(copy)
+    }
+}
+
+impl Drop for Copy {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_dir_all(&self.0) {
+            console::print_error(&format!("decklog inspect: cannot remove {}: {error}", self.0.display()));
+        }
+    }
+}
+
+fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
+    fs::DirBuilder::new().mode(0o700).create(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        let kind = entry.file_type()?;
+        if entry.file_name() == "ballast" {
+            // This file only reserves disk space.
+            continue;
+        }
+        if kind.is_dir() {
+            copy_tree(&entry.path(), &target)?;
+        } else if kind.is_file() {
+            // Other kinds of files are not Decklog's. Reading from a pipe could block.
+            copy_file(&entry.path(), &target)?;
+        }
+    }
+    Ok(())
+}
+
+/// Copies a file, with holes instead of zeros. Most of the zeros are space that log and store keep for later or have
+/// freed.
+fn copy_file(from: &Path, to: &Path) -> std::io::Result<()> {
+    let (mut from, to) = (fs::File::open(from)?, private_file().open(to)?);
+    let mut piece = vec![0; COPIED_BYTES];
+    let mut length = 0;
+    loop {
+        let bytes = from.read(&mut piece)?;
+        if bytes == 0 {
+            return to.set_len(length);
+        }
+        if piece[..bytes].iter().any(|byte| *byte != 0) {
+            to.write_all_at(&piece[..bytes], length)?;
+        }
+        length += bytes as u64;
+    }
+}
