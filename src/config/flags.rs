@@ -1,6 +1,7 @@
 //! Every flag of etcd, and our own: its form, its default, and its effect. docs/flags.md is generated from this table.
 
 mod old;
+mod own;
 
 pub use old::FLAGS as OLD;
 
@@ -61,6 +62,13 @@ pub struct Group {
     pub flags: &'static [Flag],
 }
 
+impl Group {
+    /// Whether these flags are Decklog's own.
+    pub fn is_own(&self) -> bool {
+        self.name.ends_with("(not in etcd)")
+    }
+}
+
 /// The flag with this name, also a deprecated one.
 pub fn find(name: &str) -> Option<&'static Flag> {
     all().chain(OLD).find(|flag| flag.name == name)
@@ -89,9 +97,9 @@ const OLD_DISCOVERY: &str =
 const LINK_TIMEOUT: &str = "connections between members always time out after 5 s";
 const NO_HASH_CHECK: &str = "members do not compare their data; use etcdctl endpoint hashkv --cluster";
 
-/// Flags that etcd does not have.
 pub const HEALING_GROUP: &str = "Healing (not in etcd)";
 
+/// etcd's groups, then our own. The names of ours end with "(not in etcd)".
 pub const GROUPS: &[Group] = &[
     Group { name: "Member", flags: MEMBER },
     Group { name: "Clustering", flags: CLUSTERING },
@@ -102,7 +110,7 @@ pub const GROUPS: &[Group] = &[
     Group { name: "Distributed tracing", flags: DISTRIBUTED_TRACING },
     Group { name: "Features", flags: FEATURES },
     Group { name: "Unsafe feature", flags: UNSAFE_FEATURE },
-    Group { name: HEALING_GROUP, flags: HEALING },
+    Group { name: HEALING_GROUP, flags: own::HEALING },
 ];
 
 const MEMBER: &[Flag] = &[
@@ -338,14 +346,4 @@ const UNSAFE_FEATURE: &[Flag] = &[
         "Remove all other members and continue alone with this member's data, if the quorum is lost for good",
     ),
     ignored("unsafe-no-fsync", Bool, "false", "Decklog always flushes writes before it confirms them"),
-];
-
-const HEALING: &[Flag] = &[
-    honoured("promote-when-ready", Bool, "false", "Promote this learner to a voter as soon as it is in sync"),
-    honoured(
-        "rejoin",
-        Bool,
-        "false",
-        "Replace the member that has the same peer URLs and lost its data; needs an empty data directory",
-    ),
 ];

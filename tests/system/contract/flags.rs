@@ -20,7 +20,7 @@ use sample::Sample;
 const OUR_DEFAULTS: [(&str, &str); 1] = [("data-dir", "${name}.decklog")];
 
 /// Flags that etcd does not have.
-const OUR_FLAGS: [(&str, &str); 2] = [("promote-when-ready", "false"), ("rejoin", "false")];
+const OUR_FLAGS: &[(&str, &str)] = &[("promote-when-ready", "false"), ("rejoin", "false")];
 
 /// Defaults that etcd's help omits. They come from its source code.
 const UNDOCUMENTED_DEFAULTS: [(&str, &str); 7] = [
@@ -50,18 +50,17 @@ fn flags_groups_and_defaults_match_etcd() {
         line(text(row, "group"), name, other.map_or(text(row, "default"), |(_, default)| default))
     };
     let mut ours = BTreeSet::new();
-    for group in flags::GROUPS.iter().filter(|group| group.name != flags::HEALING_GROUP) {
+    for group in flags::GROUPS.iter().filter(|group| !group.is_own()) {
         ours.extend(group.flags.iter().map(|flag| line(group.name, flag.name, flag.default)));
     }
     assert_same("flags", &rows.iter().map(theirs).collect(), &ours);
 }
 
-/// Additional flags form their own group and reuse no name of etcd's.
+/// Additional flags form their own groups and reuse no name of etcd's.
 #[test]
 fn additional_flags_are_off_by_default() {
-    let group =
-        flags::GROUPS.iter().find(|group| group.name == flags::HEALING_GROUP).expect("the group exists");
-    let ours: Vec<_> = group.flags.iter().map(|flag| (flag.name, flag.default)).collect();
+    let ours = flags::GROUPS.iter().filter(|group| group.is_own()).flat_map(|group| group.flags);
+    let ours: Vec<_> = ours.map(|flag| (flag.name, flag.default)).collect();
     assert_eq!(ours, OUR_FLAGS);
     let table = table("flags.json");
     let theirs: Vec<_> =

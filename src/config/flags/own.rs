@@ -1,0 +1,14 @@
+//! The flags that etcd 3.7 does not have, with one group for each subject. `GROUPS` lists the groups.
+
+use super::Kind::Bool;
+use super::{Flag, honoured};
+
+pub(super) const HEALING: &[Flag] = &[
+    honoured("promote-when-ready", Bool, "false", "Promote this learner to a voter as soon as it is in sync"),
+    honoured(
+        "rejoin",
+        Bool,
+        "false",
+        "Replace the member that has the same peer URLs and lost its data; needs an empty data directory",
+    ),
+];
