@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the recipes of docs/operations.md: every command of its console blocks. The output must match the page, where
-# `...` matches any text.
+# Runs the recipes of the manual: every command in the console blocks of `pages`. The output must match the page,
+# where `...` matches any text.
 #
 #   tests/recipes.sh BINARY      needs root, and etcdctl in PATH or $DECKLOG_PEERS
 #
@@ -9,10 +9,12 @@
 # in namespaces that end with the script.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
+# Each page continues the example of the one before it.
+pages=("$root"/docs/{cluster,tls,users,backup,troubleshooting}.md)
 if [[ ${1:-} != inside ]]; then
   binary=$(realpath "${1:?usage: tests/recipes.sh BINARY}")
   if ! unshare --mount --net --pid --fork --mount-proc true 2>/dev/null; then
-    echo "SKIPPED the recipes of docs/operations.md: namespaces require root"
+    echo "SKIPPED the recipes of the manual: namespaces require root"
     exit 0
   fi
   exec unshare --mount --net --pid --fork --mount-proc --kill-child "$0" inside "$binary"
@@ -94,12 +96,12 @@ on() { # on HOST COMMAND: `admin` is a machine that has only etcdctl
     host "$work/$1" "$2" </dev/null 2>&1 | { grep -v '^{"level":"warn"' || true; }
 }
 
-# The `ini` block of the page is the file member.env of host a. The other hosts have their own name and address.
+# The `ini` block of the first page is the file member.env of host a. The other hosts have their own name and address.
 write_files() {
   local number host
   for host in a b c d; do
     number=$(($(printf '%d' "'$host") - 96))
-    sed -n '/^```ini$/,/^```$/p' "$root/docs/operations.md" | sed '1d;$d' |
+    sed -n '/^```ini$/,/^```$/p' "${pages[0]}" | sed '1d;$d' |
       sed -E "/INITIAL_CLUSTER/!s/10\.0\.0\.1/10.0.0.$number/g; s/^ETCD_NAME=a$/ETCD_NAME=$host/" \
         >"$work/$host/etc/decklog/member.env"
     [[ -s $work/$host/etc/decklog/member.env ]] || { echo "recipes: the page has no ini block" >&2; exit 1; }
@@ -156,6 +158,6 @@ while IFS= read -r line <&5; do
     expected+=$line$'\n'
   fi
   if [[ $command == export\ * ]]; then eval "$command"; command=''; count=$((count + 1)); fi
-done 5< <(sed -n '/^```console$/,/^```$/p' "$root/docs/operations.md")
+done 5< <(sed -n '/^```console$/,/^```$/p' "${pages[@]}")
 ((count > 20)) || { echo "recipes: only $count commands were found" >&2; exit 1; }
-echo "the recipes of docs/operations.md: $count commands, all with the expected output"
+echo "the recipes of the manual: $count commands, all with the expected output"

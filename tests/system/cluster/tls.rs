@@ -114,7 +114,7 @@ async fn a_certificate_for_another_address_is_refused() {
     );
 }
 
-/// The steps are those of docs/operations.md. A client writes during each restart.
+/// The steps are those of docs/tls.md. A client writes during each restart.
 #[tokio::test]
 async fn a_running_cluster_can_change_to_tls() {
     let (_folder, authority) = authority();
