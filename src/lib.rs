@@ -46,4 +46,4 @@ pub use server::{process, turn};
 pub use state::{alarm, auth, command, etcd_files, lease, members, mvcc, snapshot};
 pub use storage::datadir;
 pub use telemetry::{logging, metrics};
-pub use tools::{backup, bench, console, health, inspect};
+pub use tools::{backup, bench, console, health, inspect, run_tool};

@@ -1,22 +1,21 @@
-//! The program: the server, and the tools `snapshot`, `bench`, `health` and `inspect`.
+//! The program: one of the tools, or else the server.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use decklog::config::{self, Invocation};
-use decklog::{backup, bench, console, datadir, health, inspect, logging, process, server};
+use decklog::{console, datadir, logging, process, run_tool, server};
 use tokio::sync::oneshot;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let args: Vec<_> = std::env::args_os().skip(1).collect();
-    match args.first().and_then(|first| first.to_str()) {
-        Some("snapshot") => return backup::run(args[1..].to_vec()),
-        Some("bench") => return bench::run(args[1..].to_vec()),
-        Some("health") => return health::run(args[1..].to_vec()),
-        Some("inspect") => return inspect::run(args[1..].to_vec()),
-        _ => {}
+    let mut args = std::env::args_os();
+    let program = PathBuf::from(args.next().unwrap_or_default());
+    let args: Vec<_> = args.collect();
+    if let Some(code) = run_tool(&program, &args) {
+        return code;
     }
     let env: Vec<_> = std::env::vars_os().collect();
     match config::load(args, &env, &datadir::is_initialised) {

@@ -1,7 +1,42 @@
-//! The commands of the program other than the server.
+//! The commands of the program other than the server, and the choice among them.
 
 pub mod backup;
 pub mod bench;
 pub mod console;
 pub mod health;
 pub mod inspect;
+mod table;
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Parser;
+
+/// Each tool parses its own arguments.
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+enum Tool {
+    Bench,
+    Health,
+    Inspect,
+    Snapshot,
+}
+
+/// Runs the tool that the name of the program or its first argument chooses. Returns `None` for the server.
+pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
+    // A name may end with a version, as in `etcdctl-3.7`.
+    let name = program.file_name().unwrap_or_default().as_encoded_bytes();
+    let (word, args) = match name.first_chunk() {
+        Some(b"etcdctl") => ("ctl".as_ref(), args),
+        Some(b"etcdutl") => ("utl".as_ref(), args),
+        _ => args.split_first().map(|(first, rest)| (first.as_os_str(), rest))?,
+    };
+    let args = args.to_vec();
+    Some(match Tool::try_parse_from([word]).ok()? {
+        Tool::Bench => bench::run(args),
+        Tool::Health => health::run(args),
+        Tool::Inspect => inspect::run(args),
+        Tool::Snapshot => backup::run(args),
+    })
+}

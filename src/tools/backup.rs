@@ -22,7 +22,7 @@ use crate::net::{Dialer, Target};
 use crate::server;
 use crate::state::etcd_files::{self, Restore, SnapshotStatus, check_digest};
 use crate::storage::disk::{private_file, sync_name};
-use crate::tools::console;
+use crate::tools::{console, table};
 use crate::wire::etcdserverpb::SnapshotRequest;
 use crate::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
@@ -335,38 +335,16 @@ fn status(options: &StatusOptions) -> Result<String, Error> {
         "fields" => format!(
             "\"Hash\" : {hash}\n\"Revision\" : {revision}\n\"Keys\" : {keys}\n\"Size\" : {bytes}\n\"Version\" : {version:?}\n"
         ),
-        "table" => table(&status),
+        "table" => table::render(
+            &["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"],
+            &[row(&status).to_vec()],
+        ),
         _ => row(&status).join(", ") + "\n",
     })
 }
 
 fn row(SnapshotStatus { hash, revision, keys, bytes, version }: &SnapshotStatus) -> [String; 5] {
-    [format!("{hash:x}"), revision.to_string(), keys.to_string(), size(*bytes), version.clone()]
-}
-
-fn table(status: &SnapshotStatus) -> String {
-    let (heads, row) = (["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"], row(status));
-    let widths = [0, 1, 2, 3, 4].map(|column| heads[column].len().max(row[column].len()));
-    let line = |left: &str, middle: &str, right: &str| {
-        format!("{left}{}{right}\n", widths.map(|width| "─".repeat(width + 2)).join(middle))
-    };
-    let cells = |cells: [String; 5]| format!("│ {} │\n", cells.join(" │ "));
-    let heads = cells([0, 1, 2, 3, 4].map(|column| format!("{:^1$}", heads[column], widths[column])));
-    let values = cells([0, 1, 2, 3, 4].map(|column| format!("{:>1$}", row[column], widths[column])));
-    [line("┌", "┬", "┐"), heads, line("├", "┼", "┤"), values, line("└", "┴", "┘")].concat()
-}
-
-/// Formats a size like etcd's tools: in powers of 1000, with one decimal below 10.
-fn size(bytes: u64) -> String {
-    let (mut amount, mut units) = (bytes as f64, ["B", "kB", "MB", "GB", "TB"].into_iter());
-    let mut unit = units.next().unwrap_or_default();
-    for next in units.take_while(|_| bytes >= 1000) {
-        if amount < 1000.0 {
-            break;
-        }
-        (amount, unit) = (amount / 1000.0, next);
-    }
-    if bytes >= 1000 && amount < 10.0 { format!("{amount:.1} {unit}") } else { format!("{amount:.0} {unit}") }
+    [format!("{hash:x}"), revision.to_string(), keys.to_string(), table::size(*bytes), version.clone()]
 }
 
 fn restore(options: &RestoreOptions) -> Result<String, Error> {
