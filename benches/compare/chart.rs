@@ -1,6 +1,7 @@
-//! Draws the chart: a group of bars for each case, on a logarithmic scale.
+//! Draws the chart: a group of bars for each case, on a logarithmic scale. A bar to the left is a lower cost
+//! than etcd's.
 
-use crate::report::MEASURES;
+use crate::report::{MEASURES, ratio_text};
 use crate::table::Row;
 
 const COLOURS: [&str; 4] = ["#2f81c7", "#3fa66a", "#c77b2f", "#8a63c7"];
@@ -10,8 +11,8 @@ const BAR: f64 = 9.0;
 const GROUP: f64 = 42.0;
 const TOP: f64 = 64.0;
 /// The range of the scale, in doublings relative to a ratio of 1.
-const LOWEST: f64 = -1.0;
-const HIGHEST: f64 = 4.5;
+const LOWEST: f64 = -5.0;
+const HIGHEST: f64 = 1.0;
 
 /// Draws the chart as SVG. The colours are readable on light and dark backgrounds.
 pub fn draw(rows: &[Row]) -> String {
@@ -21,8 +22,12 @@ pub fn draw(rows: &[Row]) -> String {
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
          viewBox=\"0 0 {width} {height}\" font-family=\"sans-serif\" font-size=\"12\" fill=\"#7d8590\">\n"
     );
-    let is_drawn = |place: usize| rows.iter().any(|row| row.better[place].median.is_finite());
-    for (place, (name, _, _)) in MEASURES.iter().enumerate().filter(|(place, _)| is_drawn(*place)) {
+    svg += &format!(
+        "<text x=\"{}\" y=\"20\" text-anchor=\"end\">Decklog / etcd: lower is better</text>\n",
+        LEFT - 20.0
+    );
+    let is_drawn = |place: usize| rows.iter().any(|row| row.ratios[place].median.is_finite());
+    for (place, (name, _)) in MEASURES.iter().enumerate().filter(|(place, _)| is_drawn(*place)) {
         let at = LEFT + 150.0 * place as f64;
         svg += &format!(
             "<rect x=\"{at}\" y=\"10\" width=\"12\" height=\"12\" fill=\"{}\"/><text x=\"{}\" y=\"20\">{name}</text>\n",
@@ -36,10 +41,11 @@ pub fn draw(rows: &[Row]) -> String {
         let weight = if doubling == 0.0 { 2.0 } else { 0.5 };
         svg += &format!(
             "<line x1=\"{at}\" y1=\"{}\" x2=\"{at}\" y2=\"{}\" stroke=\"#7d8590\" stroke-width=\"{weight}\"/>\
-             <text x=\"{at}\" y=\"{}\" text-anchor=\"middle\">{ratio}x</text>\n",
+             <text x=\"{at}\" y=\"{}\" text-anchor=\"middle\">{}</text>\n",
             TOP - 12.0,
             height - 10.0,
-            TOP - 18.0
+            TOP - 18.0,
+            ratio_text(ratio)
         );
         doubling += 1.0;
     }
@@ -51,7 +57,7 @@ pub fn draw(rows: &[Row]) -> String {
             top + GROUP / 2.0 - 2.0,
             row.name
         );
-        for (number, spread) in row.better.iter().enumerate().filter(|(_, spread)| spread.median.is_finite())
+        for (number, spread) in row.ratios.iter().enumerate().filter(|(_, spread)| spread.median.is_finite())
         {
             // A case that happens once has a single bar, at the position of the first.
             let y = top + (BAR + 2.0) * (number % 3) as f64;
@@ -60,14 +66,14 @@ pub fn draw(rows: &[Row]) -> String {
             svg += &format!(
                 "<rect x=\"{from:.1}\" y=\"{y:.1}\" width=\"{:.1}\" height=\"{BAR}\" fill=\"{}\"/>\
                  <line x1=\"{:.1}\" y1=\"{middle:.1}\" x2=\"{:.1}\" y2=\"{middle:.1}\" stroke=\"#7d8590\"/>\
-                 <text x=\"{:.1}\" y=\"{:.1}\" font-size=\"10\">{:.1}x</text>\n",
+                 <text x=\"{:.1}\" y=\"{:.1}\" font-size=\"10\">{}</text>\n",
                 (to - from).max(1.0),
                 COLOURS[number],
                 x(spread.low),
                 x(spread.high),
                 x(spread.high).max(to) + 5.0,
                 middle + 3.5,
-                spread.median
+                ratio_text(spread.median)
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Measures Decklog against fixed limits, independent of etcd.
+//! Measures the limits of Decklog alone, such as the longest put during other work.
 
 use std::time::{Duration, Instant};
 
@@ -43,13 +43,6 @@ const READ_TURNS: usize = 7;
 const SAMPLE: Duration = Duration::from_millis(50);
 const LOG_AND_STORE: [&str; 2] =
     ["etcd_disk_wal_fsync_duration_seconds_count", "etcd_disk_backend_commit_duration_seconds_count"];
-
-/// The limit of the p99 during an activity, relative to puts alone.
-const MAX_P99_RATIO: f64 = 2.0;
-/// The limit of the longest put during any activity.
-const PUT_LIMIT: (&str, f64) = ("ms", 50.0);
-/// A figure without a limit, reported as an explanation of others.
-const NO_LIMIT: (&str, f64) = ("ms", f64::NAN);
 
 /// The largest valid CPU steal. Above it, the result would show the other load of the host.
 const MAX_STEAL: f64 = 0.003;
@@ -127,13 +120,10 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
 }
 
 impl Limits<'_> {
-    /// Adds a value to a row. A row without a limit has an `at_most` that is not finite. Prints the value at once,
-    /// because a whole run takes long.
-    fn add(&mut self, name: &str, (unit, at_most): (&str, f64), value: f64) {
+    /// Adds a value to a row. Prints the value at once, because a whole run takes long.
+    fn add(&mut self, name: &str, unit: &str, value: f64) {
         eprintln!("    {name}: {value:.3} {unit}");
-        let case = Case::named(&mut self.cases, name, unit);
-        case.at_most = at_most.is_finite().then_some(at_most);
-        case.add(Kind::Decklog, json!({"once": value}));
+        Case::named(&mut self.cases, name, unit).add(Kind::Decklog, json!({"once": value}));
     }
 
     fn puts(&self, cluster: &Cluster) -> Load {
@@ -196,23 +186,23 @@ impl Limits<'_> {
     }
 
     /// Adds the rows of puts during an activity, and of the same puts alone. `alone_name` is the name of the latter.
-    fn add_comparison(&mut self, (activity, alone_name): (&str, &str), at_most: f64, found: &Comparison) {
+    fn add_comparison(&mut self, (activity, alone_name): (&str, &str), found: &Comparison) {
         let Comparison { alone, during, took } = found;
         let longest = |puts: &Puts| puts.result["latency_us"]["max"].as_f64().unwrap_or(f64::NAN) / 1e3;
-        self.add(&format!("duration of {activity}, with puts"), NO_LIMIT, took.as_secs_f64() * 1e3);
+        self.add(&format!("duration of {activity}, with puts"), "ms", took.as_secs_f64() * 1e3);
         let ratio = p99(&during.result) / p99(&alone.result);
-        self.add(&format!("put p99 during {activity}, ratio to puts alone"), ("", at_most), ratio);
-        self.add(&format!("longest put during {activity}"), PUT_LIMIT, longest(during));
+        self.add(&format!("put p99 during {activity}, ratio to puts alone"), "", ratio);
+        self.add(&format!("longest put during {activity}"), "ms", longest(during));
         let flush = "longest flush of the disk probe";
-        self.add(&format!("{flush} during {activity}"), NO_LIMIT, during.longest_flush);
+        self.add(&format!("{flush} during {activity}"), "ms", during.longest_flush);
         // The rest is roughly the server's part. Puts and probe may meet different stalls.
         let beyond = (longest(during) - during.longest_flush).max(0.0);
-        self.add(&format!("longest put minus that flush, during {activity}"), PUT_LIMIT, beyond);
+        self.add(&format!("longest put minus that flush, during {activity}"), "ms", beyond);
         let name = format!("CPU steal during {activity}");
-        self.add(&name, ("%", f64::NAN), found.steal() * 100.0);
-        self.add(&format!("put p99 {alone_name}"), NO_LIMIT, p99(&alone.result) / 1e3);
-        self.add(&format!("longest put {alone_name}"), PUT_LIMIT, longest(alone));
-        self.add(&format!("{flush} during puts {alone_name}"), NO_LIMIT, alone.longest_flush);
+        self.add(&name, "%", found.steal() * 100.0);
+        self.add(&format!("put p99 {alone_name}"), "ms", p99(&alone.result) / 1e3);
+        self.add(&format!("longest put {alone_name}"), "ms", longest(alone));
+        self.add(&format!("{flush} during puts {alone_name}"), "ms", alone.longest_flush);
     }
 
     async fn busy(&mut self, cluster: &Cluster) -> Result<(), String> {
@@ -231,9 +221,7 @@ impl Limits<'_> {
                     Ok(Comparison { alone: self.alone(cluster, took).await?, during, took })
                 });
                 let found = found.await?;
-                // The server is not responsible for the effect of another program.
-                let at_most = if activity == Activity::CpuBound { f64::NAN } else { MAX_P99_RATIO };
-                self.add_comparison((&name, "alone"), at_most, &found);
+                self.add_comparison((&name, "alone"), &found);
             }
         }
         Ok(())
@@ -252,7 +240,7 @@ impl Limits<'_> {
         let pages = (self.options.keys / 500).to_string();
         let unread = ["--keys", &keys, "--limit", "500", "--warm-up", "0", "--total", &pages];
         let unread = cpu(self.tool, cluster, &unread, self.options.seconds)?;
-        self.add(&format!("page of 500 out of {keys} keys, not read lately, CPU"), ("us", f64::NAN), unread);
+        self.add(&format!("page of 500 out of {keys} keys, not read lately, CPU"), "us", unread);
         let reads: [(&Cluster, &[&str]); 6] = [
             (cluster, &["--keys", &keys, "--count-only"]),
             (&small, &["--keys", "1000", "--limit", "500"]),
@@ -275,20 +263,19 @@ impl Limits<'_> {
                 Spread::of(turns.iter().zip(others).map(|(turn, other)| turn / other)).median
             };
             let [count, of_small, page, of_few, older, cached] = &found;
-            self.add(&format!("count of {keys} keys, CPU"), ("us", 1000.0), median(count));
-            self.add("page of 500 out of a store of 1000 keys, CPU", ("us", f64::NAN), median(of_small));
-            // The limit of 1.1 allows for the difference between two equal measurements.
+            self.add(&format!("count of {keys} keys, CPU"), "us", median(count));
+            self.add("page of 500 out of a store of 1000 keys, CPU", "us", median(of_small));
             let name =
                 format!("random page of 500 out of a range of {keys} keys, CPU, ratio to a range of 1000");
-            self.add(&name, ("", 1.1), ratio(page, of_few));
+            self.add(&name, "", ratio(page, of_few));
             let name = format!(
                 "random page of 500 out of {keys} keys at an older revision, CPU, ratio to the newest"
             );
-            self.add(&name, ("", 1.1), ratio(older, page));
+            self.add(&name, "", ratio(older, page));
             let name = format!("cached page of 500 out of {keys} keys, CPU, ratio to a store of 1000");
-            self.add(&name, ("", 1.1), ratio(cached, of_small));
+            self.add(&name, "", ratio(cached, of_small));
             let name = format!("random page of 500 out of {keys} keys, CPU, ratio to a store of 1000");
-            self.add(&name, ("", 1.1), ratio(page, of_small));
+            self.add(&name, "", ratio(page, of_small));
         }
         Ok(())
     }
@@ -320,12 +307,12 @@ impl Limits<'_> {
             }
             let (after, _) = self.puts(&cluster).during(highest_memory(member, time)).await?;
             let ratio = p99(&during) / f64::midpoint(p99(&first), p99(&after));
-            self.add(&format!("put p99 with {name}, ratio to puts without"), ("", 1.2), ratio);
+            self.add(&format!("put p99 with {name}, ratio to puts without"), "", ratio);
             let memory = (highest - between - (highest_alone - before)).max(0.0);
-            self.add(&format!("memory for {name}"), ("MiB", 64.0), memory);
+            self.add(&format!("memory for {name}"), "MiB", memory);
             let gaps = f64::from(u8::from(read.is_err()));
-            self.add(&format!("gaps for {name} after they resume"), ("", 0.0), gaps);
-            self.add(&format!("catch-up time of {name}"), NO_LIMIT, took);
+            self.add(&format!("gaps for {name} after they resume"), "", gaps);
+            self.add(&format!("catch-up time of {name}"), "ms", took);
         }
         Ok(())
     }
@@ -338,19 +325,19 @@ impl Limits<'_> {
         for _ in 0..self.options.rounds {
             let longest = disk::longest_flush_in(DISK_TIME).map_err(describe)?;
             let name = format!("longest flush of the disk probe, in {DISK_TIME:?}");
-            self.add(&name, NO_LIMIT, longest.as_secs_f64() * 1e3);
+            self.add(&name, "ms", longest.as_secs_f64() * 1e3);
 
             let name = format!("CPU steal from {COMPUTING} CPU-bound programs");
             let before = usage::cpu_times()?;
             compute(COMPUTING, seconds).await?;
-            self.add(&name, ("%", f64::NAN), usage::steal_since(before)? * 100.0);
+            self.add(&name, "%", usage::steal_since(before)? * 100.0);
             let before = usage::cpu_times()?;
             let flushes =
                 std::thread::spawn(move || disk::longest_flush_in(Duration::from_secs_f64(seconds)));
             compute(COMPUTING, seconds).await?;
             let steal = usage::steal_since(before)?;
             flushes.join().map_err(|_panic| "the disk probe has panicked")?.map_err(describe)?;
-            self.add(&format!("{name} and the disk probe"), ("%", f64::NAN), steal * 100.0);
+            self.add(&format!("{name} and the disk probe"), "%", steal * 100.0);
         }
         Ok(())
     }
@@ -372,15 +359,15 @@ impl Limits<'_> {
             }
             let syncs = (at[1].0 - at[0].0) / (at[1].1 - at[0].1);
             let switches = result["server_context_switches_per_operation"].as_f64().unwrap_or(f64::NAN);
-            self.add("flushes of log and store per put, 1000 clients", ("", 0.05), syncs);
-            self.add("context switches per put, 1000 clients", ("", 2.0), switches);
-            self.add("put, 1000 clients, CPU", ("us", f64::NAN), cpu_per_operation(&result)?);
+            self.add("flushes of log and store per put, 1000 clients", "", syncs);
+            self.add("context switches per put, 1000 clients", "", switches);
+            self.add("put, 1000 clients, CPU", "us", cpu_per_operation(&result)?);
             drop(cluster);
             let server = EmptyServer::start()?;
             let load = Load::of(self.tool, &PUTS, std::slice::from_ref(&server.endpoint), &[server.pid()]);
             let result = load.seconds(self.options.seconds).run()?;
             let name = "the same put with an empty response of tonic alone, CPU";
-            self.add(name, ("us", f64::NAN), cpu_per_operation(&result)?);
+            self.add(name, "us", cpu_per_operation(&result)?);
         }
         Ok(())
     }
@@ -399,7 +386,7 @@ impl Limits<'_> {
             let took = Duration::from_secs_f64(self.options.seconds);
             let found = Comparison { alone: self.alone(&cluster, took).await?, during, took };
             let name = format!("{COMPUTING} CPU-bound programs");
-            self.add_comparison((&name, ALONE), f64::NAN, &found);
+            self.add_comparison((&name, ALONE), &found);
             let found = Self::repeat_while_disturbed(async || {
                 // The new member runs on a separate machine, because only the work of the others counts.
                 let joining =
@@ -408,7 +395,7 @@ impl Limits<'_> {
                 drop(new_member);
                 Ok(Comparison { alone: self.alone(&cluster, took).await?, during, took })
             });
-            self.add_comparison(("a snapshot to a new member", ALONE), MAX_P99_RATIO, &found.await?);
+            self.add_comparison(("a snapshot to a new member", ALONE), &found.await?);
         }
         Ok(())
     }
@@ -417,16 +404,16 @@ impl Limits<'_> {
         let mut cluster = self.start_member().await?;
         let [resident, highest, _, _, cpu, _] =
             store::measure_full(&mut cluster, self.tool, &LARGE_FILL).await?;
-        self.add("4 Mi keys x 1 KiB: resident memory after the load", ("MiB", 1536.0), resident);
-        self.add("4 Mi keys x 1 KiB: highest resident memory", ("MiB", 1536.0), highest);
-        self.add("4 Mi keys x 1 KiB: restart, CPU", ("ms", 10_000.0), cpu);
+        self.add("4 Mi keys x 1 KiB: resident memory after the load", "MiB", resident);
+        self.add("4 Mi keys x 1 KiB: highest resident memory", "MiB", highest);
+        self.add("4 Mi keys x 1 KiB: restart, CPU", "ms", cpu);
         Load::new(&cluster, self.tool, &[&["fill", "--clients", "100"], &MORE_FILL[..]].concat()).run()?;
         let member = cluster.first()?.running()?;
         usage::wait_until_idle(member).await?;
         let (with_more, highest) = usage::memory_mib(member)?;
-        self.add("2 Mi keys x 1 KiB more: highest resident memory", ("MiB", 1536.0), highest);
+        self.add("2 Mi keys x 1 KiB more: highest resident memory", "MiB", highest);
         let per_key = (with_more - resident) * MIB / MORE_KEYS - MORE_KEY_BYTES;
-        self.add("resident memory per additional key, without the key itself", ("bytes", f64::NAN), per_key);
+        self.add("resident memory per additional key, without the key itself", "bytes", per_key);
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Compares Decklog with etcd. Each round starts both in turn on fresh directories, and drives them with the same load.
 //! Prints a table of ratios with their spread, and writes figures, table and chart into `benches/results`. `--write`
-//! also updates the goals in README.md and docs/performance.md.
+//! also updates the tables in README.md and docs/performance.md.
 //!
 //! ```sh
 //! cargo bench --bench compare -- --rounds 5 --seconds 4   # one member
@@ -20,7 +20,6 @@ mod chart;
 mod client;
 mod disk;
 mod empty_server;
-mod goals;
 mod kubernetes;
 mod limits;
 mod load;
@@ -30,6 +29,7 @@ mod report;
 mod servers;
 mod stopped_watchers;
 mod store;
+mod summary;
 mod table;
 mod three_members;
 mod usage;
@@ -89,5 +89,5 @@ async fn run(options: Options) -> Result<(), String> {
         return Ok(());
     }
     report.write()?;
-    if options.write { report::write_goals() } else { Ok(()) }
+    if options.write { report::write_summary() } else { Ok(()) }
 }

@@ -23,7 +23,7 @@ pub struct Options {
     pub decklog: String,
     /// Measure nothing. Write all tables and charts again from the figures in benches/results.
     pub redraw: bool,
-    /// Write the goals into README.md and docs/performance.md.
+    /// Write the ratios into README.md and docs/performance.md.
     pub write: bool,
 }
 

@@ -4,17 +4,16 @@
 use serde_json::{Value, json};
 
 use crate::servers::Kind;
-use crate::{chart, goals, table};
+use crate::{chart, summary, table};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-/// The compared measures: the name, the JSON pointer in a result, and whether more is better.
-pub const MEASURES: [(&str, &str, bool); 4] = [
-    ("throughput", "/operations_per_second", true),
-    ("p99", "/latency_us/p99", false),
-    ("CPU per operation", "/server_cpu_us_per_operation", false),
-    ("once", ONCE, false),
-];
+/// The compared measures: the name, and the JSON pointer in a result.
+pub const MEASURES: [(&str, &str); 4] =
+    [("time per operation", RATE), ("p99", P99), ("CPU per operation", CPU), ("once", ONCE)];
+const RATE: &str = "/operations_per_second";
+pub const P99: &str = "/latency_us/p99";
+pub const CPU: &str = "/server_cpu_us_per_operation";
 /// The measure of a case that happens once. It has no throughput, and its samples form no pairs.
 pub const ONCE: &str = "/once";
 
@@ -42,8 +41,9 @@ impl Mode {
         Self::LimitsInMemory,
     ];
 
-    fn path(self, extension: &str) -> String {
-        let name = match self {
+    /// The name of its files in benches/results.
+    pub fn name(self) -> &'static str {
+        match self {
             Self::OneMember => "one-member",
             Self::ThreeMembers => "three-members",
             Self::Store => "full-store",
@@ -51,8 +51,11 @@ impl Mode {
             Self::BusyHost => "busy-host",
             Self::Limits => "limits",
             Self::LimitsInMemory => "limits-in-memory",
-        };
-        format!("{ROOT}/benches/results/{name}.{extension}")
+        }
+    }
+
+    fn path(self, extension: &str) -> String {
+        format!("{ROOT}/benches/results/{}.{extension}", self.name())
     }
 
     pub fn title(self) -> &'static str {
@@ -75,8 +78,6 @@ pub struct Case {
     pub arguments: Vec<String>,
     /// The unit of a case that happens once. Empty for a load.
     pub unit: String,
-    /// The limit for Decklog, independent of etcd.
-    pub at_most: Option<f64>,
     pub etcd: Vec<Value>,
     pub decklog: Vec<Value>,
 }
@@ -115,14 +116,14 @@ impl Case {
         (side(&self.etcd), side(&self.decklog))
     }
 
-    /// The ratios between etcd and Decklog by round.
-    pub fn ratios(&self, pointer: &str, ratio: fn(f64, f64) -> f64) -> Spread {
+    /// Decklog's cost divided by etcd's, by round. Samples that form no pairs are divided by etcd's median.
+    pub fn ratios(&self, pointer: &str) -> Spread {
+        let cost = |value| if pointer == RATE { number(value, RATE).recip() } else { number(value, pointer) };
         if pointer == ONCE {
-            let (etcd, decklog) = self.sides(pointer);
-            return Spread::of(std::iter::once(ratio(etcd.median, decklog.median)));
+            let (etcd, _) = self.sides(ONCE);
+            return Spread::of(self.decklog.iter().map(|decklog| cost(decklog) / etcd.median));
         }
-        let pairs = self.etcd.iter().zip(&self.decklog);
-        Spread::of(pairs.map(|(etcd, decklog)| ratio(number(etcd, pointer), number(decklog, pointer))))
+        Spread::of(self.etcd.iter().zip(&self.decklog).map(|(etcd, decklog)| cost(decklog) / cost(etcd)))
     }
 }
 
@@ -149,6 +150,11 @@ impl Spread {
         let (median, low, high) = (figure(self.median), figure(self.low), figure(self.high));
         if low == high { median } else { format!("{median} ({low} to {high})") }
     }
+}
+
+/// Formats a ratio with at least one digit that is not 0.
+pub fn ratio_text(ratio: f64) -> String {
+    if ratio < 0.01 { format!("{ratio:.3}") } else { format!("{ratio:.2}") }
 }
 
 fn number(value: &Value, pointer: &str) -> f64 {
@@ -183,7 +189,6 @@ impl Report {
             name: word(&case["case"]),
             arguments: list(&case["arguments"]).iter().map(word).collect(),
             unit: word(&case["unit"]),
-            at_most: case["at_most"].as_f64(),
             etcd: list(&case["etcd"]),
             decklog: list(&case["decklog"]),
         });
@@ -205,7 +210,7 @@ impl Report {
     pub fn write(&self) -> Result<(), String> {
         let cases = self.cases.iter().map(|case| {
             json!({
-                "case": case.name, "arguments": case.arguments, "unit": case.unit, "at_most": case.at_most,
+                "case": case.name, "arguments": case.arguments, "unit": case.unit,
                 "etcd": case.etcd, "decklog": case.decklog,
             })
         });
@@ -238,17 +243,17 @@ impl Report {
 /// A file cannot be read or written.
 pub fn redraw() -> Result<(), String> {
     last_reports()?.iter().try_for_each(Report::draw)?;
-    write_goals()
+    write_summary()
 }
 
 /// Writes the tables in README.md and docs/performance.md again from the last results.
 ///
 /// # Errors
 /// A document lacks the place for its table, or a file cannot be read or written.
-pub fn write_goals() -> Result<(), String> {
+pub fn write_summary() -> Result<(), String> {
     let reports = last_reports()?;
-    write_into(("docs/performance.md", "goals"), &goals::table(&reports))?;
-    write_into(("README.md", "ratios"), &goals::headlines(&reports))
+    write_into(("docs/performance.md", "ratios"), &summary::table(&reports))?;
+    write_into(("README.md", "ratios"), &summary::headlines(&reports))
 }
 
 fn last_reports() -> Result<Vec<Report>, String> {

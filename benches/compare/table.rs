@@ -1,7 +1,8 @@
 //! Formats results as Markdown tables.
 
-use crate::report::{Case, MEASURES, Mode, ONCE, Report, Spread};
+use crate::report::{Case, MEASURES, Mode, ONCE, Report, Spread, ratio_text};
 
+const RATIOS: &str = "Each ratio is Decklog's cost divided by etcd's: lower is better.";
 const STORE_METHOD: &str = "100 clients put each key once. Memory is the resident memory of the idle server. For etcd \
                             it includes the mapped part of the database file. Each of the ten reading clients has its own connection.";
 const BUSY_METHOD: &str = "100 000 keys of 500 bytes are written twice. Then two busy loops run on each core, and \
@@ -9,27 +10,22 @@ const BUSY_METHOD: &str = "100 000 keys of 500 bytes are written twice. Then two
 const LIMITS_METHOD: &str = "- Each put has a scheduled start, and its latency counts from then. So a stall counts for all puts that it delays.
 - Puts \"during\" an activity are compared with the same puts alone, right after it and for the same time.
 - The disk probe writes and syncs a page of 4 KiB every 5 ms on the same disk.
-- CPU steal is the share of the cores that the host takes from the virtual machine. Puts are measured again for up to two minutes until it is below 0.3 %.
-- Times are judged by the longest round, other figures by the median.";
+- CPU steal is the share of the cores that the host takes from the virtual machine. Puts are measured again for up to two minutes until it is below 0.3 %.";
 
 /// A case in table and chart, with the ratio and both sides of each measure.
 pub struct Row {
     pub name: String,
     unit: String,
-    /// Above 1, Decklog is better. Not finite if not measured.
-    pub better: Vec<Spread>,
+    /// Decklog's cost divided by etcd's. Not finite if not measured.
+    pub ratios: Vec<Spread>,
     sides: Vec<(Spread, Spread)>,
 }
 
 impl Row {
     pub fn of(case: &Case) -> Self {
-        let better = MEASURES.map(|(_, pointer, more_is_better)| {
-            let better: fn(f64, f64) -> f64 =
-                if more_is_better { |etcd, decklog| decklog / etcd } else { |etcd, decklog| etcd / decklog };
-            case.ratios(pointer, better)
-        });
-        let sides = MEASURES.map(|(_, pointer, _)| case.sides(pointer));
-        Self { name: case.name.clone(), unit: case.unit.clone(), better: better.into(), sides: sides.into() }
+        let ratios = MEASURES.map(|(_, pointer)| case.ratios(pointer));
+        let sides = MEASURES.map(|(_, pointer)| case.sides(pointer));
+        Self { name: case.name.clone(), unit: case.unit.clone(), ratios: ratios.into(), sides: sides.into() }
     }
 
     fn is_once(&self) -> bool {
@@ -43,14 +39,12 @@ pub fn of(report: &Report) -> String {
         Mode::Limits | Mode::LimitsInMemory => limits(report),
         Mode::Store | Mode::BusyHost => {
             let method = if report.mode == Mode::Store { STORE_METHOD } else { BUSY_METHOD };
-            format!(
-                "Median of {} rounds (smallest to largest); above 1, Decklog is better.\n\n{method}\n",
-                report.rounds
-            ) + &once(&rows)
+            format!("Median of {} rounds (smallest to largest). {RATIOS}\n\n{method}\n", report.rounds)
+                + &once(&rows)
         }
         Mode::Kubernetes => {
             format!(
-                "Median of {} rounds (smallest to largest), each on fresh servers; above 1, Decklog is better.\n",
+                "Median of {} rounds (smallest to largest), each on fresh servers. {RATIOS}\n",
                 report.rounds
             ) + &once(&rows)
         }
@@ -61,14 +55,14 @@ pub fn of(report: &Report) -> String {
 
 fn loads(report: &Report, rows: &[Row]) -> String {
     let mut text = format!(
-        "Median of {} rounds of {} s (smallest to largest); above 1, Decklog is better.\n\n\
-         | case | throughput | etcd, Decklog per s | p99 | etcd, Decklog us | CPU per operation | etcd, Decklog us |\n\
+        "Median of {} rounds of {} s (smallest to largest). {RATIOS}\n\n\
+         | case | time per operation | etcd, Decklog per s | p99 | etcd, Decklog us | CPU per operation | etcd, Decklog us |\n\
          | --- | --- | --- | --- | --- | --- | --- |\n",
         report.rounds, report.seconds
     );
     for row in rows.iter().filter(|row| !row.is_once()) {
         text += &format!("| {} ", row.name);
-        for (spread, (etcd, decklog)) in row.better.iter().zip(&row.sides).take(3) {
+        for (spread, (etcd, decklog)) in row.ratios.iter().zip(&row.sides).take(3) {
             // Some cases have no latency.
             if spread.median.is_finite() {
                 let Spread { median, low, high } = spread;
@@ -90,12 +84,12 @@ fn once(rows: &[Row]) -> String {
         return String::new();
     }
     let mut text =
-        String::from("\n| once | better by | | etcd | Decklog |\n| --- | --- | --- | --- | --- |\n");
+        String::from("\n| once | Decklog / etcd | | etcd | Decklog |\n| --- | --- | --- | --- | --- |\n");
     for row in rows {
-        if let (Some(better), Some((etcd, decklog))) = (row.better.last(), row.sides.last()) {
+        if let (Some(ratio), Some((etcd, decklog))) = (row.ratios.last(), row.sides.last()) {
             let (etcd, decklog) = (etcd.text(figure), decklog.text(figure));
-            text +=
-                &format!("| {} | **{:.2}** | {} | {etcd} | {decklog} |\n", row.name, better.median, row.unit);
+            let ratio = ratio_text(ratio.median);
+            text += &format!("| {} | **{ratio}** | {} | {etcd} | {decklog} |\n", row.name, row.unit);
         }
     }
     text
@@ -105,21 +99,14 @@ fn once(rows: &[Row]) -> String {
 fn limits(report: &Report) -> String {
     let mut text = format!(
         "Median of {} rounds (smallest to largest); an open loop has {} puts per second.\n\n{LIMITS_METHOD}\n\n\
-         | | | measured | at most | |\n| --- | --- | --- | --- | --- |\n",
+         | | | measured |\n| --- | --- | --- |\n",
         report.rounds, report.rate
     );
     for case in &report.cases {
         let (_, measured) = case.sides(ONCE);
-        // Times are judged by the longest round, ratios and sums by the median.
-        let judged = if case.unit == "ms" { measured.high } else { measured.median };
-        let (at_most, verdict) = match case.at_most {
-            None => (String::new(), ""),
-            Some(limit) if judged <= limit => (limit.to_string(), "reached"),
-            Some(limit) => (limit.to_string(), "**not done**"),
-        };
         let measured =
             measured.text(|number| if number < 10.0 { format!("{number:.3}") } else { figure(number) });
-        text += &format!("| {} | {} | {measured} | {at_most} | {verdict} |\n", case.name, case.unit);
+        text += &format!("| {} | {} | {measured} |\n", case.name, case.unit);
     }
     text
 }

@@ -1,0 +1,95 @@
+//! The ratios that README.md and docs/performance.md show.
+
+use crate::report::{CPU, Case, MEASURES, Mode, ONCE, P99, Report, ratio_text};
+
+const HEAD: &str = "| | Decklog / etcd |\n| --- | --- |\n";
+const P50: &str = "/latency_us/p50";
+
+/// The name of a row, its report, the beginning of its case's name, and the JSON pointer to its figure.
+const ROWS: &[(&str, Mode, &str, &str)] = &[
+    ("put, 1000 clients, CPU", Mode::OneMember, "put, 1000 clients", CPU),
+    ("txn-put, 1000 clients, CPU", Mode::OneMember, "txn-put, 1000 clients", CPU),
+    ("linearizable get, 1000 clients, CPU", Mode::OneMember, "range, linearizable, 1000 clients", CPU),
+    ("serializable get, 1000 clients, CPU", Mode::OneMember, "range, serializable, 1000 clients", CPU),
+    ("lease keep-alive, 1000 clients, CPU", Mode::OneMember, "lease keep-alive, 1000", CPU),
+    ("range of 10 000 keys, CPU", Mode::OneMember, "range of 10 000 keys", CPU),
+    (
+        "watch fan-out, 1000 watchers on 10 streams, CPU per event",
+        Mode::OneMember,
+        "watch fan-out, 1000",
+        CPU,
+    ),
+    ("10 000 watchers on distinct keys, CPU per put", Mode::OneMember, "put to 10 000 watched keys", CPU),
+    ("put p99, 1000 clients", Mode::OneMember, "put, 1000 clients", P99),
+    ("put p50, one client", Mode::OneMember, "put, 1 client", P50),
+    ("three members, put, 1000 clients, CPU of all", Mode::ThreeMembers, "put, 1000 clients, to all", CPU),
+    ("three members, linearizable get, CPU of all", Mode::ThreeMembers, "range, linearizable", CPU),
+    ("leader killed, next accepted write", Mode::ThreeMembers, "leader killed", ONCE),
+    ("resident memory, full store", Mode::Store, "resident memory", ONCE),
+    (
+        "restart to the first linearizable read, CPU",
+        Mode::Store,
+        "restart to the first linearizable read, CPU",
+        ONCE,
+    ),
+    ("data folder on disk, full store", Mode::Store, "data folder", ONCE),
+    ("Kubernetes, 1000 nodes, CPU", Mode::Kubernetes, "1000 nodes in steady state, CPU", ONCE),
+    ("Kubernetes, 1000 nodes, memory", Mode::Kubernetes, "1000 nodes in steady state, resident", ONCE),
+    ("Kubernetes, 100 puts a second, bytes written", Mode::Kubernetes, "100 puts", ONCE),
+    ("Kubernetes, list of 200 000 pods, CPU", Mode::Kubernetes, "list of", ONCE),
+    ("Kubernetes, write to event, p99", Mode::Kubernetes, "write to event", ONCE),
+    ("Kubernetes, event for 1000 watchers, 64 puts in flight, CPU", Mode::Kubernetes, "event for 1000", ONCE),
+    ("new member in sync, time", Mode::ThreeMembers, "new member", ONCE),
+];
+
+/// The rows in the README.
+const HEADLINES: [&str; 6] = [
+    "put, 1000 clients, CPU",
+    "linearizable get, 1000 clients, CPU",
+    "put p99, 1000 clients",
+    "leader killed, next accepted write",
+    "resident memory, full store",
+    "Kubernetes, 1000 nodes, CPU",
+];
+
+/// The table for the README. Its last row is the highest ratio of all reports.
+pub fn headlines(reports: &[Report]) -> String {
+    let cases = reports.iter().flat_map(|report| report.cases.iter().map(move |case| (report, case)));
+    let measured = cases
+        .flat_map(|(report, case)| {
+            MEASURES.map(|measure| (case.ratios(measure.1).median, report, case, measure))
+        })
+        .filter(|(ratio, ..)| ratio.is_finite());
+    let weakest = measured.max_by(|left, right| left.0.total_cmp(&right.0));
+    let weakest = weakest.map_or(String::new(), |(_, report, case, (measure, pointer))| {
+        let measure = if pointer == ONCE { String::new() } else { format!(", {measure}") };
+        let (name, page) = (&case.name, report.mode.name());
+        let figure = figure(case, pointer);
+        format!("| the weakest of all: {name}{measure} ([{page}](benches/results/{page}.md)) | {figure} |\n")
+    });
+    format!("{HEAD}{}{weakest}", rows(reports, |name| HEADLINES.contains(&name)))
+}
+
+/// The table for docs/performance.md, below the dates and machines of its figures.
+pub fn table(reports: &[Report]) -> String {
+    let used = reports.iter().filter(|report| ROWS.iter().any(|(_, mode, ..)| *mode == report.mode));
+    let sources: String =
+        used.map(|report| format!("- {}: {}.\n", report.mode.title(), report.measured)).collect();
+    format!("{sources}\n{HEAD}{}", rows(reports, |_| true))
+}
+
+fn rows(reports: &[Report], is_wanted: impl Fn(&str) -> bool) -> String {
+    let mut text = String::new();
+    for (name, mode, case, pointer) in ROWS.iter().filter(|(name, ..)| is_wanted(name)) {
+        let mut cases = reports.iter().filter(|report| report.mode == *mode).flat_map(|report| &report.cases);
+        let found = cases.find(|found| found.name.starts_with(case));
+        let figure = found.map_or("not measured".to_owned(), |case| figure(case, pointer));
+        text += &format!("| {name} | {figure} |\n");
+    }
+    text
+}
+
+fn figure(case: &Case, pointer: &str) -> String {
+    let text = case.ratios(pointer).text(ratio_text);
+    if case.decklog.len() == 1 { text + " (one round)" } else { text }
+}
