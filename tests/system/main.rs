@@ -30,6 +30,7 @@ mod manifests;
 mod operating;
 mod peer_calls;
 mod range_stream;
+mod released;
 mod snapshots;
 mod startup;
 mod tls;

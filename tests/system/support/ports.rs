@@ -4,7 +4,8 @@ use std::net::TcpListener;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 /// These ports are below those of outgoing connections. No such connection takes one between two starts of a server.
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
+/// They are above the fixed ports in the data of released versions.
+const PORTS: std::ops::Range<u16> = 24_000..32_000;
 
 /// Returns an unused port. The same port comes again only after all others, because its server may be down for a while.
 pub fn free_port() -> u16 {

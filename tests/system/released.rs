@@ -1,0 +1,187 @@
+//! The data and flags of released versions still work. `released/` has a folder for each, named after its commit:
+//!
+//! - `one-killed`, `one-stopped`, `three-stopped`: data directories that the release wrote
+//! - `one.json`: the revision and the pairs of the single member
+//! - `snapshot.db`: the same data as a snapshot, if the release could save one
+//! - `flags.txt`: each flag with its default
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use decklog::wire::KeyValue;
+use decklog::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::wire::etcdserverpb::{
+    AuthDisableRequest, AuthenticateRequest, HashKvRequest, PutRequest, RangeRequest,
+};
+use serde_json::{Value, json};
+use tonic::{Code, Request};
+
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::until;
+
+struct Release {
+    commit: &'static str,
+    /// HashKV of the single member.
+    hash_of_one: u32,
+    hash_of_three: u32,
+    /// The single member has the users `root` and `reader`, and there is a snapshot.
+    has_users: bool,
+}
+
+const RELEASES: [Release; 2] = [
+    Release { commit: "f862fe8", hash_of_one: 3_824_729_120, hash_of_three: 1_006_109_146, has_users: false },
+    Release { commit: "2b39058", hash_of_one: 1_934_867_822, hash_of_three: 3_973_858_040, has_users: true },
+];
+
+/// The three members, with the peer ports that their data has.
+const MEMBERS: [(&str, u16); 3] = [("a", 23_961), ("b", 23_971), ("c", 23_981)];
+
+impl Release {
+    fn file(&self, name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/released").join(self.commit).join(name)
+    }
+
+    fn unpack(&self, name: &str, folder: &Path) {
+        fs::create_dir_all(folder).expect("the folder is created");
+        let archive = self.file(&format!("{name}.tar.xz"));
+        output(Command::new("tar").args(["--no-same-owner", "-xJf"]).arg(archive).arg("-C").arg(folder));
+    }
+
+    fn read(&self, name: &str) -> Vec<u8> {
+        output(Command::new("xz").arg("-dc").arg(self.file(&format!("{name}.xz"))))
+    }
+
+    async fn check_single_member(&self, server: &Server) {
+        let mut kv = KvClient::new(server.channel.clone());
+        let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() };
+        let answer = kv.range(all).await.expect("the server answers").into_inner();
+        let pairs = answer.kvs.iter().map(|pair| {
+            let pair: KeyValue = pair.decode().expect("a pair");
+            let (key, value) = (BASE64_STANDARD.encode(pair.key), BASE64_STANDARD.encode(pair.value));
+            json!([key, value, pair.create_revision, pair.mod_revision, pair.version, pair.lease])
+        });
+        let revision = answer.header.expect("a header").revision;
+        let found = json!({"revision": revision, "count": answer.count, "kvs": pairs.collect::<Value>()});
+        let expected: Value = serde_json::from_slice(&self.read("one.json")).expect("JSON");
+        assert!(found == expected, "the pairs of {} differ", self.commit);
+        assert_eq!(hash(server).await, self.hash_of_one, "{}", self.commit);
+        let old = RangeRequest { key: "/registry/pods/p3".into(), revision: 210, ..RangeRequest::default() };
+        let old = kv.range(old).await.expect("the revision is kept").into_inner();
+        assert_eq!(old.kvs[0].decode().expect("a pair").value, "second 53");
+        kv.put(put()).await.expect("written");
+    }
+}
+
+fn output(command: &mut Command) -> Vec<u8> {
+    let output = command.output().expect("the program starts");
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
+}
+
+fn put() -> PutRequest {
+    PutRequest { key: "new".into(), value: "value".into(), ..PutRequest::default() }
+}
+
+async fn hash(server: &Server) -> u32 {
+    let answer = MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest::default()).await;
+    answer.expect("a hash").into_inner().hash
+}
+
+async fn as_user<T>(server: &Server, (name, password): (&str, &str), message: T) -> Request<T> {
+    let login = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+    let answer = AuthClient::new(server.channel.clone()).authenticate(login).await.expect("logged in");
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("token", answer.into_inner().token.parse().expect("a plain token"));
+    request
+}
+
+/// Checks the rights of the reader, and turns authentication off.
+async fn check_users(server: &Server) {
+    let (mut kv, reader) = (KvClient::new(server.channel.clone()), ("reader", "sesame"));
+    let get = RangeRequest { key: "/registry/pods/p3".into(), ..RangeRequest::default() };
+    assert_eq!(kv.range(as_user(server, reader, get).await).await.expect("allowed").into_inner().count, 1);
+    let refused = kv.put(as_user(server, reader, put()).await).await.expect_err("the user only reads");
+    assert_eq!(refused.code(), Code::PermissionDenied);
+    let disable = as_user(server, ("root", "secret"), AuthDisableRequest {}).await;
+    AuthClient::new(server.channel.clone()).auth_disable(disable).await.expect("root may");
+}
+
+#[tokio::test]
+async fn directories_of_single_members_open() {
+    for release in &RELEASES {
+        for directory in ["one-killed", "one-stopped"] {
+            let launch = Launch::new(decklog_program(), &[]);
+            release.unpack(directory, &launch.data_dir());
+            let server = Server::launch(launch).await;
+            if release.has_users {
+                check_users(&server).await;
+            }
+            release.check_single_member(&server).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn snapshots_are_restored() {
+    for release in RELEASES.iter().filter(|release| release.has_users) {
+        let launch = Launch::new(decklog_program(), &[]);
+        let (file, peer) = (launch.folder.path().join("snapshot.db"), launch.peer_url());
+        fs::write(&file, release.read("snapshot.db")).expect("written");
+        let mut restore = Command::new(decklog_program());
+        restore
+            .args(["snapshot", "restore", "--name=one"])
+            .arg(file)
+            .arg("--data-dir")
+            .arg(launch.data_dir());
+        restore
+            .arg(format!("--initial-cluster=one={peer}"))
+            .arg(format!("--initial-advertise-peer-urls={peer}"));
+        output(&mut restore);
+        release.check_single_member(&Server::launch(launch).await).await;
+    }
+}
+
+#[tokio::test]
+async fn directories_of_three_members_form_their_cluster() {
+    for release in &RELEASES {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        release.unpack("three-stopped", folder.path());
+        let mut servers = MEMBERS.map(|(name, peer_port)| {
+            let flags =
+                [format!("--name={name}"), format!("--data-dir={}", folder.path().join(name).display())];
+            Server::begin(Launch {
+                peer_port,
+                more_flags: flags.into(),
+                ..Launch::new(decklog_program(), &[])
+            })
+        });
+        for server in &mut servers {
+            server.wait_until_it_serves().await;
+            assert_eq!(hash(server).await, release.hash_of_three, "{}", release.commit);
+        }
+        let mut kv = KvClient::new(servers[2].channel.clone());
+        until("the cluster accepts a put", async || kv.put(put()).await.is_ok()).await;
+    }
+}
+
+#[tokio::test]
+async fn flags_are_accepted_with_their_defaults() {
+    for release in &RELEASES {
+        let mut launch = Launch::new(decklog_program(), &[]);
+        let usual = launch.args();
+        let flags = fs::read_to_string(release.file("flags.txt")).expect("the flags are readable");
+        let flags =
+            flags.lines().filter_map(|line| line.split_once(' ')).filter(|(_, value)| !value.is_empty());
+        launch.more_flags = flags.map(|(flag, value)| format!("{flag}={value}")).collect();
+        assert!(launch.more_flags.len() > 20, "{:?}", launch.more_flags);
+        // The ports and the folder of the test override the defaults.
+        launch.more_flags.extend(usual);
+        let server = Server::launch(launch).await;
+        KvClient::new(server.channel.clone()).put(put()).await.expect("written");
+    }
+}
