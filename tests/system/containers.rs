@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::support::captured::{CapturedProcess, Output};
-use crate::support::peers::peer_or_skip;
+use crate::support::peers::{peer_or_skip, skip_on_this_machine};
 use crate::support::server::decklog_program;
 use crate::support::until::until_within;
 
@@ -45,7 +45,7 @@ fn has_engine() -> bool {
     let version = Command::new("docker").args(["version", "--format", "{{.Server.Version}}"]).output();
     let answers = version.is_ok_and(|output| output.status.success());
     if !answers {
-        println!("SKIPPED {TEST}: no Docker engine answers");
+        skip_on_this_machine(TEST, "no Docker engine answers");
     }
     answers
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::support::captured::CapturedProcess;
-use crate::support::peers::peer_or_skip;
+use crate::support::peers::{peer_or_skip, skip_on_this_machine};
 use crate::support::server::decklog_program;
 use crate::support::until::LIMIT;
 
@@ -23,7 +23,7 @@ fn run_script(script: &str, program: &Path, case: &str) -> Option<String> {
         .output()
         .is_ok_and(|output| output.status.success());
     if !is_allowed {
-        println!("SKIPPED {test}: namespaces need root");
+        skip_on_this_machine(test, "namespaces need root");
         return None;
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system").join(script);

@@ -9,6 +9,7 @@ use std::process::Command;
 use decklog::config::{self, Config, Invocation};
 use serde_json::Value;
 
+use crate::support::peers::skip_on_this_machine;
 use crate::support::server::decklog_program;
 
 fn text_of(name: &str) -> String {
@@ -85,7 +86,7 @@ fn systemd_accepts_the_unit() {
     fs::write(&path, unit).expect("the file can be written");
     let output = match Command::new("systemd-analyze").arg("verify").arg(&path).output() {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            println!("SKIPPED systemd_accepts_the_unit: there is no systemd-analyze");
+            skip_on_this_machine("systemd_accepts_the_unit", "there is no systemd-analyze");
             return;
         }
         output => output.expect("systemd-analyze runs"),

@@ -5,6 +5,7 @@ mod modules;
 mod names;
 
 use std::fs;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -72,7 +73,9 @@ fn the_project_is_one_package() {
     let listed = String::from_utf8(listed.expect("git starts").stdout).expect("file names are UTF-8");
     let packages: Vec<&str> = listed.lines().filter(|name| name.ends_with("Cargo.toml")).collect();
     if listed.is_empty() {
-        println!("SKIPPED the_project_is_one_package: not a git checkout");
+        // The harness would hide the output of `eprintln!`.
+        let line = b"SKIPPED the_project_is_one_package: not a git checkout\n";
+        io::stderr().write_all(line).expect("stderr is open");
         return;
     }
     assert_eq!(packages, ["Cargo.toml"]);

@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use crate::cluster::leases::{Renewals, grant};
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership;
+use crate::support::peers::skip_on_this_machine;
 
 /// The program of the first release, if released programs are kept next to the project.
 fn first_release(directory: &Path) -> Option<PathBuf> {
@@ -21,7 +22,7 @@ fn first_release(directory: &Path) -> Option<PathBuf> {
         .map_or_else(|| project.join("../shared/released"), PathBuf::from);
     let archive = releases.join("f862fe8/decklog.xz");
     if !archive.exists() {
-        println!("SKIPPED members of the first release: there is no {}", archive.display());
+        skip_on_this_machine("members of the first release", &format!("there is no {}", archive.display()));
         return None;
     }
     let program = directory.join("decklog");

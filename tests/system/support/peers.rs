@@ -1,6 +1,7 @@
 //! Finds programs that tests need, such as etcdctl. `tests/peers.sh` and `tests/kubernetes.sh` install them.
 
 use std::env;
+use std::io::{self, Write};
 use std::path::PathBuf;
 
 /// Finds the program `name` in `$DECKLOG_PEERS`, in its folder `bin`, or in `PATH`. Without it, `test` is skipped.
@@ -18,7 +19,13 @@ pub fn peer_or_skip(test: &str, name: &str) -> Option<PathBuf> {
 /// Prints that a test is skipped. Panics when `DECKLOG_REQUIRE_PEERS=1` forbids that.
 pub fn skip(test: &str, reason: &str) {
     assert!(env::var("DECKLOG_REQUIRE_PEERS").as_deref() != Ok("1"), "{test} must not be skipped: {reason}");
-    println!("SKIPPED {test}: {reason}");
+    skip_on_this_machine(test, reason);
+}
+
+/// Prints that a test is skipped for something that the gate cannot fetch, such as root. The harness hides the output
+/// of `eprintln!` when a test passes, so this writes to stderr itself.
+pub fn skip_on_this_machine(test: &str, reason: &str) {
+    io::stderr().write_all(format!("SKIPPED {test}: {reason}\n").as_bytes()).expect("stderr is open");
 }
 
 fn folders() -> Vec<PathBuf> {

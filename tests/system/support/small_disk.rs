@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::peers::skip;
+use crate::support::peers::{skip, skip_on_this_machine};
 
 /// A mounted file system. Dropping this unmounts it.
 pub struct SmallDisk {
@@ -15,6 +15,10 @@ pub struct SmallDisk {
 impl SmallDisk {
     /// Mounts the file system. Returns `None` where this process may not mount; then `test` is skipped.
     pub fn mount(test: &str, path: &Path, mebibytes: u32) -> Option<Self> {
+        if !rustix::process::geteuid().is_root() {
+            skip_on_this_machine(test, "a mount needs root");
+            return None;
+        }
         fs::create_dir(path).expect("the folder can be created");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={mebibytes}m,mode=700"), "tmpfs"])
