@@ -47,3 +47,19 @@ pub use state::{alarm, auth, command, etcd_files, lease, members, mvcc, snapshot
 pub use storage::datadir;
 pub use telemetry::{logging, metrics};
 pub use tools::{backup, bench, console, health, inspect, run_tool};
+
+#[deprecated(since = "0.2.0", note = "use `reply_queue`")]
+pub mod courier {
+    pub use crate::base::reply_queue::Outbox;
+
+    pub type Courier = crate::base::reply_queue::ReplyQueue;
+}
+
+#[deprecated(since = "0.2.0", note = "use `yielding`")]
+pub mod give_way {
+    pub use crate::base::yielding::{
+        lower_priority as from_here_on, yield_cpu as for_a_moment, yield_cpu_after as after,
+    };
+
+    pub type Steps = crate::base::yielding::YieldCounter;
+}

@@ -24,10 +24,16 @@ pub use access::{LOST_AND_FOUND, check_writable};
 #[doc(hidden)]
 pub use blocks::fuzzing;
 pub use engine::panics_are_caught_here;
+#[doc(hidden)]
 pub use memory::MemoryStore;
 pub use store::{DiskStore, DiskStoreOptions};
 
 use crate::base::ids::{FullRevision, LogPosition, Revision};
+
+#[deprecated(since = "0.2.0", note = "use `DiskStore`")]
+pub type SledStore = DiskStore;
+#[deprecated(since = "0.2.0", note = "use `DiskStoreOptions`")]
+pub type SledOptions = DiskStoreOptions;
 
 /// An I/O error or damaged data. Missing data is no error: methods return an `Option`.
 #[derive(Debug, thiserror::Error)]

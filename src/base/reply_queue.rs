@@ -36,6 +36,11 @@ impl ReplyQueue {
         Self(HERE.with_borrow(Clone::clone))
     }
 
+    #[deprecated(since = "0.2.0", note = "use `current`")]
+    pub fn here() -> Self {
+        Self::current()
+    }
+
     /// Creates the queue of the calling thread, and delivers replies until it is dropped.
     pub async fn run() {
         let shared = Arc::new(Queue::default());

@@ -6,7 +6,11 @@ use crate::base::version::{DECKLOG_VERSION, ETCD_VERSION};
 /// Four lines, as `etcd --version` prints them. Scripts read the first.
 pub fn version() -> String {
     let (os, arch) = (std::env::consts::OS, std::env::consts::ARCH);
-    let arch = if arch == "x86_64" { "amd64" } else { arch };
+    let arch = match arch {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: decklog {DECKLOG_VERSION}\nGo Version: none (Rust)\nGo OS/Arch: {os}/{arch}\n"
     )
@@ -15,7 +19,7 @@ pub fn version() -> String {
 /// Every flag that does something, by group.
 pub fn text() -> String {
     let mut text = String::from(
-        "Decklog: a key-value server with the etcd v3 API.\n\n  decklog [flags]         start a server\n  decklog bench           measure the performance of a server\n  decklog health          check the health of a server\n  decklog inspect DIR     print the contents of a data directory\n  decklog snapshot        save, check and restore snapshots in etcd's file format\n\nEach flag can be set by an environment variable: --data-dir by ETCD_DATA_DIR.\nWith --config-file FILE, all flags come from a YAML or JSON file.\ndocs/flags.md also lists the flags of etcd that have no effect in Decklog.\n",
+        "Decklog: a key-value server with the etcd v3 API.\n\n  decklog [flags]         start a server\n  decklog ctl             etcdctl: keys, leases, members and users of a server\n  decklog utl             etcdutl: snapshots and data directories\n  decklog bench           measure the performance of a server\n  decklog health          check the health of a server\n  decklog inspect DIR     print the contents of a data directory\n  decklog snapshot        save, check and restore snapshots in etcd's file format\n\nEach flag can be set by an environment variable: --data-dir by ETCD_DATA_DIR.\nWith --config-file FILE, all flags come from a YAML or JSON file.\ndocs/flags.md also lists the flags of etcd that have no effect in Decklog.\n",
     );
     for group in GROUPS {
         let honoured = group.flags.iter().filter_map(|flag| match flag.action {

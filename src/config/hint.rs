@@ -31,7 +31,7 @@ fn similar(name: &str, more: &[&'static str]) -> Option<&'static str> {
     let plain = plain(name);
     let names = flags::all().map(|flag| flag.name).chain(more.iter().copied());
     let begins = |known: &str| known.strip_prefix(&plain).is_some_and(|rest| rest.starts_with('-'));
-    let letters = |known| if begins(known) { 1 } else { distance(&plain, known) };
+    let letters = |known| if begins(known) { 1 } else { strsim::levenshtein(&plain, known) };
     let (letters, known) = names.map(|known| (letters(known), known)).min()?;
     (letters <= 3.min(plain.len() / 2)).then_some(known)
 }
@@ -40,19 +40,4 @@ fn similar(name: &str, more: &[&'static str]) -> Option<&'static str> {
 pub fn plain(name: &str) -> String {
     let plain = name.trim().trim_start_matches('-').to_ascii_lowercase().replace('_', "-");
     plain.strip_prefix("etcd-").map_or(plain.clone(), str::to_owned)
-}
-
-/// The edit distance: how many letters to change, add or remove to turn one name into the other.
-fn distance(left: &str, right: &str) -> usize {
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (i, a) in left.bytes().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, b) in right.bytes().enumerate() {
-            let replaced = diagonal + usize::from(a != b);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[right.len()]
 }

@@ -16,6 +16,7 @@ use rustix::fs::{Advice, FallocateFlags, StatVfs};
 
 use super::Error;
 
+#[doc(hidden)]
 pub use memory::{Fault, MemoryDisk};
 
 /// The size of one write of zeros.

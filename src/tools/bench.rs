@@ -2,6 +2,7 @@
 //! nothing special about Decklog. Requests are encoded in advance, and answers are not decoded. So the results show
 //! the server, not this tool.
 
+#[doc(hidden)]
 pub mod baseline;
 mod cases;
 pub mod codec;

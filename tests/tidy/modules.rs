@@ -153,3 +153,11 @@ mod released_paths {
         storage, turn, version, watch, wire, yielding,
     };
 }
+
+/// The names that 0.1.0 had for things that still exist.
+#[expect(deprecated, unused_imports, reason = "the import is the check")]
+mod renamed_paths {
+    use decklog::courier::{Courier, Outbox};
+    use decklog::give_way::{Steps, after, for_a_moment, from_here_on};
+    use decklog::storage::{SledOptions, SledStore};
+}

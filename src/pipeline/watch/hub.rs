@@ -32,7 +32,8 @@ pub struct HubOptions {
 pub struct HubLimits {
     /// Batches that may wait for the hub. If there are more, the hub reads the changes from the store.
     pub queued_batches: usize,
-    /// Sends that may wait for the client of a stream. Each can have responses for many watchers.
+    /// Sends that may wait for the client of a stream. Each can have responses for many watchers. A stream
+    /// also gets no more events while 16 MiB of them wait.
     pub queued_sends: usize,
     /// Watchers that read a slice together.
     pub watchers_per_slice: usize,
