@@ -11,6 +11,7 @@ pub mod snapshot;
 
 use std::sync::Arc;
 
+use crate::base::version::{RELEASE_OF_MIXING, RELEASE_OF_USERS};
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
 use crate::state::lease::Leases;
@@ -60,7 +61,11 @@ impl Tables {
 
     /// The earliest release that supports everything in the tables.
     pub fn needed_release(&self) -> u32 {
-        u32::from(self.auth.now().is_used() || self.members.now().downgrade().is_some())
+        let members = self.members.now();
+        if members.mixed().is_some() {
+            return RELEASE_OF_MIXING;
+        }
+        if self.auth.now().is_used() || members.downgrade().is_some() { RELEASE_OF_USERS } else { 0 }
     }
 
     /// Replaces all tables by those of a received snapshot, which the store already has.

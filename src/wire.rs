@@ -2,6 +2,7 @@
 //! of everything on the wire. Makes no decisions about the content.
 
 mod codec;
+pub(crate) mod etcd_raft;
 mod mapping;
 mod outgoing_message;
 mod pair_fields;

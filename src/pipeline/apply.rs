@@ -260,7 +260,11 @@ impl Applier {
                 self.tables.members.set_attributes(&request);
                 Ok(Outcome::Member)
             }
-            Kind::MemberChange(change) => Ok(Outcome::Members(self.tables.members.apply(&change)?)),
+            Kind::MemberChange(change) => {
+                let members = self.tables.members.apply(&change)?;
+                self.needed_release = self.tables.needed_release();
+                Ok(Outcome::Members(members))
+            }
             Kind::Downgrade(request) => {
                 self.tables.members.set_downgrade(Some(request.ver).filter(|_| request.enabled));
                 self.needed_release = self.tables.needed_release();
@@ -271,8 +275,10 @@ impl Applier {
                 self.needed_release = self.tables.needed_release();
                 Ok(Outcome::Auth)
             }
-            // Ignored, because the state does not have the cluster version.
-            Kind::ClusterVersion(_) => Ok(Outcome::Member),
+            Kind::ClusterVersion(request) => {
+                self.tables.members.set_etcd_version(request.ver);
+                Ok(Outcome::Member)
+            }
         }
     }
 

@@ -58,7 +58,7 @@ fn make<E: From<Error>>(
     consensus::restart_after(&mut wal, &mut content, RESTORED, || received.keep_files())
         .map_err(Error::Log)?;
     wal.close().map_err(Error::Log)?;
-    let is_newest = received.state.tables.needed_release() > 0;
+    let release = received.state.tables.needed_release();
     received.store_swap.staged_store.activate().map_err(Error::Store)?;
     let first = MemberIdentity {
         member,
@@ -68,6 +68,6 @@ fn make<E: From<Error>>(
         has_log: true,
         incarnation: new_incarnation(),
     };
-    datadir::complete(&places.home, &first, is_newest).map_err(Error::DataDir)?;
+    datadir::complete_for(&places.home, &first, release).map_err(Error::DataDir)?;
     Ok(())
 }

@@ -106,7 +106,7 @@ impl ApplyTurn<'_> {
         self.progress.set_applied(published.store_batch.applied);
         self.metrics.count_operations(&published.operations);
         if let Some(format) = self.format.filter(|_| self.applier.needed_release() > 0) {
-            format.raise()?;
+            format.raise_for(self.applier.needed_release())?;
         }
         self.mailbox.put(published.store_batch, published.compacted);
         Ok((published.revision, published.changes))

@@ -1,6 +1,8 @@
 //! The commands in the raft log, and their outcomes. Commands are encoded as protobuf messages.
 //! Owns the encoding of entries. `apply` decides about their effect.
 
+pub(crate) mod etcd;
+
 use bytes::Bytes;
 use prost::Message;
 
@@ -40,7 +42,15 @@ pub struct UndecodableEntry {
 /// # Errors
 /// When the bytes are not a valid batch.
 pub fn decode(index: u64, data: &Bytes) -> Result<Batch, UndecodableEntry> {
-    Batch::decode(data.clone()).map_err(|source| UndecodableEntry { index, source })
+    let batch = match etcd::unwrap(data) {
+        None => Batch::decode(data.clone()),
+        Some((kind, data)) => match etcd::commands(kind, data) {
+            Ok(commands) => Ok(Batch { commands, ..Batch::default() }),
+            #[expect(deprecated, reason = "prost has no other error with a text")]
+            Err(why) => Err(prost::DecodeError::new(format!("etcd wrote it, and {why}"))),
+        },
+    };
+    batch.map_err(|source| UndecodableEntry { index, source })
 }
 
 /// The name of commands that raise or clear alarms.

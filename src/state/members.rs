@@ -25,6 +25,10 @@ const NO_MEMBER: u64 = 0;
 const REMOVED: u8 = b'r';
 /// The key of the row of a downgrade. Releases without downgrades treat this row as damaged.
 const DOWNGRADE: &[u8] = b"d";
+/// The key of the row of a mixed cluster.
+const MIXED: &[u8] = b"m";
+/// The version of an etcd cluster until its first leader has determined it.
+const FIRST_ETCD_VERSION: &str = "3.0.0";
 
 /// The members by id, and the ids of removed members, which may never return.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,6 +37,8 @@ pub struct Membership {
     removed: BTreeSet<MemberId>,
     /// The version that the cluster is to be downgraded to.
     downgrade: Option<String>,
+    /// See `mixed`.
+    mixed: Option<String>,
 }
 
 impl Membership {
@@ -52,10 +58,10 @@ impl Membership {
                 let place = format!("the member table, row {key:02x?}");
                 Error::Damaged { place, detail }
             };
-            if key == DOWNGRADE {
+            if key == DOWNGRADE || key == MIXED {
                 let version =
                     String::from_utf8(value.to_vec()).map_err(|error| damaged(error.to_string()))?;
-                found.downgrade = Some(version);
+                *(if key == MIXED { &mut found.mixed } else { &mut found.downgrade }) = Some(version);
                 continue;
             }
             if let [REMOVED, id @ ..] = key.as_ref()
@@ -80,8 +86,8 @@ impl Membership {
     pub fn rows(&self) -> Vec<TableWrite> {
         let members = self.members.iter().map(|(id, member)| row(*id, Some(member)));
         let removed = self.removed.iter().map(|id| removed_row(*id));
-        let downgrade = self.downgrade.iter().map(|version| downgrade_row(Some(version)));
-        members.chain(removed).chain(downgrade).collect()
+        let versions = [version_row(DOWNGRADE, self.downgrade()), version_row(MIXED, self.mixed())];
+        members.chain(removed).chain(versions.into_iter().filter(|row| row.value.is_some())).collect()
     }
 
     /// The ids of the voters, for raft.
@@ -114,6 +120,16 @@ impl Membership {
     /// The version that the cluster is to be downgraded to.
     pub fn downgrade(&self) -> Option<&str> {
         self.downgrade.as_deref()
+    }
+
+    /// etcd's cluster version, such as "3.6.0", while the cluster is mixed. Then any member may run etcd, and new
+    /// entries have etcd's form.
+    pub(crate) fn mixed(&self) -> Option<&str> {
+        self.mixed.as_deref()
+    }
+
+    pub(crate) fn with_mixed(self, mixed: Option<String>) -> Self {
+        Self { mixed, ..self }
     }
 
     /// The ids of all removed members.
@@ -154,7 +170,7 @@ impl Membership {
             Some(Change::Remove(id)) if !known(*id)?.is_learner && self.voters().len() == 1 => {
                 Err(Rejection::LastVoter)
             }
-            Some(Change::Remove(_)) => Ok(()),
+            Some(Change::Remove(_) | Change::Mixed(_)) => Ok(()),
             Some(Change::Promote(id)) if known(*id)?.is_learner => Ok(()),
             Some(Change::Promote(_)) => Err(Rejection::MemberNotLearner),
             Some(Change::Update(member)) => known(member.id).and_then(|_| urls_are_free(member)),
@@ -170,6 +186,10 @@ impl Membership {
         self.check(change)?;
         match &change.kind {
             Some(Change::Add(member)) => {
+                // Only a log of etcd begins without members. A member that joins such a cluster may replay all of it.
+                if self.members.is_empty() {
+                    self.mixed = Some(FIRST_ETCD_VERSION.to_owned());
+                }
                 self.members.insert(MemberId(member.id), member.clone());
             }
             Some(Change::Remove(id)) => {
@@ -185,6 +205,9 @@ impl Membership {
                 if let Some(member) = self.members.get_mut(&MemberId(update.id)) {
                     member.peer_ur_ls.clone_from(&update.peer_ur_ls);
                 }
+            }
+            Some(Change::Mixed(version)) => {
+                self.mixed = Some(version.clone()).filter(|text| !text.is_empty())
             }
             None => {}
         }
@@ -213,9 +236,9 @@ fn removed_row(id: MemberId) -> TableWrite {
     TableWrite { table: Table::Member, key, value: Some(Bytes::new()) }
 }
 
-fn downgrade_row(version: Option<&String>) -> TableWrite {
+fn version_row(key: &'static [u8], version: Option<&str>) -> TableWrite {
     let value = version.map(|version| Bytes::copy_from_slice(version.as_bytes()));
-    TableWrite { table: Table::Member, key: Bytes::from_static(DOWNGRADE), value }
+    TableWrite { table: Table::Member, key: Bytes::from_static(key), value }
 }
 
 /// The applied membership. Cheap to clone. All clones share it.
@@ -260,8 +283,11 @@ impl Members {
         let changed = match &change.kind {
             Some(Change::Add(member) | Change::Update(member)) => membership.get(MemberId(member.id)),
             Some(Change::Promote(id)) => membership.get(MemberId(*id)),
-            Some(Change::Remove(_)) | None => None,
+            Some(Change::Remove(_) | Change::Mixed(_)) | None => None,
         };
+        if membership.mixed != self.membership.load().mixed {
+            rows.push(version_row(MIXED, membership.mixed()));
+        }
         rows.extend(changed.map(|member| row(MemberId(member.id), Some(member))));
         drop(rows);
         let list = membership.list();
@@ -281,9 +307,18 @@ impl Members {
 
     /// Begins a downgrade to a version. `None` ends it.
     pub fn set_downgrade(&self, version: Option<String>) {
-        self.rows.lock().push(downgrade_row(version.as_ref()));
+        self.rows.lock().push(version_row(DOWNGRADE, version.as_deref()));
         let membership = Membership { downgrade: version, ..Membership::clone(&self.membership.load()) };
         self.membership.store(Arc::new(membership));
+    }
+
+    /// Notes the cluster version that a leader of etcd has determined. Does nothing unless the cluster is mixed.
+    pub(crate) fn set_etcd_version(&self, version: String) {
+        let membership = self.now();
+        if membership.mixed.is_some() {
+            self.rows.lock().push(version_row(MIXED, Some(&version)));
+            self.membership.store(Arc::new(Membership::clone(&membership).with_mixed(Some(version))));
+        }
     }
 
     /// Replaces the membership by that of a snapshot. The store has its rows already.

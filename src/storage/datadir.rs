@@ -13,6 +13,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::base::ids::{ClusterId, MemberId};
+use crate::base::version::{RELEASE, RELEASE_OF_USERS};
 use crate::config::{Config, InitialMember};
 use crate::storage::checksum;
 use crate::storage::disk::{name_closed_folder, private_file};
@@ -20,10 +21,9 @@ use crate::storage::disk::{name_closed_folder, private_file};
 pub use known::KnownMembers;
 pub(crate) use layout::Places;
 
-/// The format of a new directory.
+/// The format of a new directory. Data that needs release N (`src/base/version.rs`) raises it by N.
 const FORMAT: u32 = 5;
-/// The format of a directory with data that only releases from 1 on know (`src/base/version.rs`).
-const NEWEST_FORMAT: u32 = 6;
+const NEWEST_FORMAT: u32 = FORMAT + RELEASE;
 /// The oldest format that this version reads. Format 3 has no salts in the log. Formats below 5 have no outlines of
 /// blocks.
 const OLDEST_FORMAT: u32 = 3;
@@ -125,17 +125,22 @@ pub struct Format {
 }
 
 impl Format {
-    /// Raises the format, so that earlier releases refuse the directory. Callers do this before the store gets data
-    /// that those releases do not know.
+    /// Raises the format, so that releases without users refuse the directory.
     ///
     /// # Errors
     /// `Io`, `Damaged`.
     pub fn raise(&self) -> Result<(), Error> {
+        self.raise_for(RELEASE_OF_USERS)
+    }
+
+    /// Raises the format, so that releases before this one refuse the directory. Callers do this before the store gets
+    /// data that those releases do not know.
+    pub(crate) fn raise_for(&self, release: u32) -> Result<(), Error> {
         let current = &mut *self.current.lock();
-        if *current != NEWEST_FORMAT {
+        if *current < FORMAT + release {
             let (first, _) = read_identity(&self.root.join(IDENTITY))?;
-            self.write_as(NEWEST_FORMAT, &first)?;
-            *current = NEWEST_FORMAT;
+            self.write_as(FORMAT + release, &first)?;
+            *current = FORMAT + release;
         }
         Ok(())
     }
@@ -288,13 +293,17 @@ impl DataDir {
 }
 
 /// Completes a data directory whose log and store exist. `root` is the folder that holds the store. With `is_newest`,
-/// they contain data that earlier releases do not know.
+/// they contain users or a downgrade.
 ///
 /// # Errors
 /// `Io`.
 pub fn complete(root: &Path, first: &MemberIdentity, is_newest: bool) -> Result<(), Error> {
-    let format = if is_newest { NEWEST_FORMAT } else { FORMAT };
-    write_identity(root, first, format)
+    complete_for(root, first, if is_newest { RELEASE_OF_USERS } else { 0 })
+}
+
+/// The same for a log and a store that need this release.
+pub(crate) fn complete_for(root: &Path, first: &MemberIdentity, release: u32) -> Result<(), Error> {
+    write_identity(root, first, FORMAT + release)
         .map_err(|source| Error::Io { path: root.display().to_string(), source })
 }
 

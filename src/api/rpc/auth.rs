@@ -7,6 +7,7 @@ use tonic::{Code, Request, Response, Status};
 use super::context::client;
 use super::guard::{Guard, Rule};
 use super::header::Headers;
+use crate::base::version::RELEASE_OF_USERS;
 use crate::client_error::{ClientError, wrong_outcome};
 use crate::cluster::peers::Peers;
 use crate::state::auth::{Identity, PasswordError, Passwords, ROOT};
@@ -70,7 +71,7 @@ impl AuthService {
         let by = self.guard.identify(request.extensions()).await.map(|caller| caller.user).ok();
         let by = by.filter(|name| !name.is_empty());
         tracing::info!(rpc, by, user, role, client = client(request.extensions()), "administrative request");
-        self.peers.all_know_this_release()?;
+        self.peers.all_know(RELEASE_OF_USERS)?;
         self.guard.confirm(Rule::Admin, request.extensions()).await?;
         let kind = Kind::Auth(AuthChange { kind: Some(change) });
         let command = self.guard.command(request.extensions(), kind).await?;

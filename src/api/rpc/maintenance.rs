@@ -13,7 +13,7 @@ use super::header::Headers;
 use super::move_leader::move_leader;
 use super::snapshot;
 use crate::base::ids::{MemberId, Revision};
-use crate::base::version::{CLUSTER_VERSION, DOWNGRADE_VERSION, ETCD_VERSION};
+use crate::base::version::{CLUSTER_VERSION, DOWNGRADE_VERSION, ETCD_VERSION, RELEASE_OF_USERS};
 use crate::client_error::{ClientError, UNKNOWN_METHOD, read_error_status, wrong_outcome};
 use crate::cluster::peers::Peers;
 use crate::pipeline::consensus::Handle;
@@ -198,7 +198,7 @@ impl Maintenance for MaintenanceService {
             _ => {}
         }
         if action != DowngradeAction::Validate {
-            self.peers.all_know_this_release()?;
+            self.peers.all_know(RELEASE_OF_USERS)?;
             let (enabled, ver) = (target.is_some(), target.unwrap_or_default());
             let change = Kind::Downgrade(DowngradeInfoSetRequest { enabled, ver });
             self.consensus.propose(change.into()).await.map_err(ClientError::from)?;

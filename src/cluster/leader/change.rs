@@ -39,7 +39,7 @@ pub fn validated(change: Change) -> Result<Change, Status> {
             let peer_ur_ls = peer_urls(peer_ur_ls)?;
             Change::Update(pb::Member { id, peer_ur_ls, ..pb::Member::default() })
         }
-        Change::Remove(_) | Change::Promote(_) => change,
+        Change::Remove(_) | Change::Promote(_) | Change::Mixed(_) => change,
     })
 }
 

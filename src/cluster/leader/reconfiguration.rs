@@ -70,7 +70,7 @@ pub fn check(
                 return Err(ClientError::Unhealthy);
             }
         }
-        Some(Change::Update(_)) | None => {}
+        Some(Change::Update(_) | Change::Mixed(_)) | None => {}
     }
     Ok(())
 }

@@ -30,14 +30,19 @@ impl Peers {
     /// # Errors
     /// `FailedPrecondition`, `Unavailable`: which member prevents it, and what to do.
     pub fn all_know_this_release(&self) -> Result<(), Status> {
-        if self.0.tables.needed_release() >= RELEASE {
+        self.all_know(RELEASE)
+    }
+
+    /// The same for the data of any release.
+    pub(crate) fn all_know(&self, needed: u32) -> Result<(), Status> {
+        if self.0.tables.needed_release() >= needed {
             return Ok(());
         }
         let releases = self.0.releases.lock();
         for member in self.0.tables.members.list().iter().filter(|member| member.id != self.0.member.0) {
             let (id, name) = (member.id, &member.name);
             match releases.get(&MemberId(id)) {
-                Some(release) if *release >= RELEASE => {}
+                Some(release) if *release >= needed => {}
                 Some(_older) => {
                     let text = format!(
                         "decklog: the release of member {id:x} ({name}) does not support this request: upgrade it"

@@ -197,6 +197,7 @@ fn describe(change: &MemberChange) -> Option<String> {
         Change::Update(member) => format!("update {:x} to {}", member.id, member.peer_ur_ls.join(",")),
         Change::Remove(id) => format!("remove {id:x}"),
         Change::Promote(id) => format!("promote {id:x}"),
+        Change::Mixed(version) => format!("mix with etcd {version:?}"),
     })
 }
 

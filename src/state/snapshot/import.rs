@@ -126,10 +126,8 @@ impl IncomingSnapshot {
         let flushed = self.staged_store.store.flush()?;
         assert_eq!(flushed, header.position, "the last batch was written");
         let received = recover(self.staged_store, self.indexing.finish(), header)?;
-        if let Some(format) = self.format
-            && received.state.tables.needed_release() > 0
-        {
-            format.raise()?;
+        if let Some(format) = self.format {
+            format.raise_for(received.state.tables.needed_release())?;
         }
         Ok(received)
     }

@@ -147,6 +147,8 @@ impl Node {
                 let known = self.members.get(MemberId(member.id));
                 (role(known.is_some_and(|known| known.is_learner)), member.id)
             }
+            // Raft skips a change of the id 0.
+            Some(Change::Mixed(_)) => (ConfChangeType::AddNode, raft::INVALID_ID),
             None => (ConfChangeType::AddNode, self.id.0),
         };
         let mut single = ConfChangeSingle::default();

@@ -140,6 +140,7 @@ impl CommittedLog {
                 let member = self.members.get_mut(&update.id).ok_or(Rejection::MemberNotFound)?;
                 member.peer_ur_ls.clone_from(&update.peer_ur_ls);
             }
+            Change::Mixed(_) => {}
         }
         Ok(())
     }

@@ -95,6 +95,7 @@ impl Simulation {
             Change::Remove(_) => self.coverage.count("removed"),
             Change::Promote(_) => self.coverage.count("promoted"),
             Change::Update(_) => self.coverage.count("updated"),
+            Change::Mixed(_) => self.coverage.count("mixed or unmixed"),
         }
     }
 }

@@ -1,0 +1,113 @@
+//! Entries in etcd's form. They reach the log by an import, and while the cluster is mixed.
+//! Such an entry keeps its bytes, so that etcd's members can get it back. A wrapper tells it from an `EntryBatch`.
+
+mod decode;
+mod encode;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message;
+use prost::encoding::{decode_varint, encode_varint};
+use serde::{Deserialize, Serialize};
+
+use crate::wire::etcd_raft::{ConfChange, HeaderOnly};
+use crate::wire::etcdserverpb::Member;
+
+pub(super) use decode::commands;
+pub(crate) use encode::entry_of;
+
+/// The keys of the protobuf fields 4 and 5, which `EntryBatch` reserves for the wrapper.
+const NORMAL_KEY: u8 = 4 << 3 | 2;
+const CONF_CHANGE_KEY: u8 = 5 << 3 | 2;
+
+/// The kinds of a `ConfChange`.
+const ADD_VOTER: u32 = 0;
+const REMOVE: u32 = 1;
+const UPDATE: u32 = 2;
+const ADD_LEARNER: u32 = 3;
+
+/// The kinds of entries that etcd writes, with its numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EtcdEntryKind {
+    Normal = 0,
+    ConfChange = 1,
+}
+
+impl EtcdEntryKind {
+    pub(crate) fn of(number: u32) -> Option<Self> {
+        [Self::Normal, Self::ConfChange].into_iter().find(|kind| *kind as u32 == number)
+    }
+}
+
+/// A member in etcd's JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct EtcdMember {
+    pub id: u64,
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Option<Vec<String>>,
+    #[serde(rename = "isLearner", skip_serializing_if = "std::ops::Not::not")]
+    pub is_learner: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
+    pub client_urls: Vec<String>,
+    /// Only in a `ConfChange`.
+    #[serde(rename = "isPromote", skip_serializing_if = "std::ops::Not::not")]
+    pub is_promotion: bool,
+}
+
+impl From<Member> for EtcdMember {
+    fn from(Member { id, name, peer_ur_ls, client_ur_ls, is_learner }: Member) -> Self {
+        Self {
+            id,
+            peer_urls: Some(peer_ur_ls),
+            is_learner,
+            name,
+            client_urls: client_ur_ls,
+            is_promotion: false,
+        }
+    }
+}
+
+impl From<EtcdMember> for Member {
+    fn from(EtcdMember { id, peer_urls, is_learner, name, client_urls, .. }: EtcdMember) -> Self {
+        Self { id, name, peer_ur_ls: peer_urls.unwrap_or_default(), client_ur_ls: client_urls, is_learner }
+    }
+}
+
+/// The data of Decklog's entry for an entry of etcd. The empty entry of a new leader is the same in both.
+pub(crate) fn wrap(kind: EtcdEntryKind, data: Bytes) -> Bytes {
+    let key = match kind {
+        EtcdEntryKind::Normal if data.is_empty() => return data,
+        EtcdEntryKind::Normal => NORMAL_KEY,
+        EtcdEntryKind::ConfChange => CONF_CHANGE_KEY,
+    };
+    let mut wrapped = BytesMut::with_capacity(data.len() + 11);
+    wrapped.put_u8(key);
+    encode_varint(data.len() as u64, &mut wrapped);
+    wrapped.put(data);
+    wrapped.freeze()
+}
+
+/// Reverses `wrap`. `None` for an entry that only Decklog can read.
+pub(crate) fn unwrap(data: &Bytes) -> Option<(EtcdEntryKind, Bytes)> {
+    let kind = match data.first() {
+        None => return Some((EtcdEntryKind::Normal, Bytes::new())),
+        Some(&NORMAL_KEY) => EtcdEntryKind::Normal,
+        Some(&CONF_CHANGE_KEY) => EtcdEntryKind::ConfChange,
+        Some(_) => return None,
+    };
+    let mut rest = data.slice(1..);
+    (decode_varint(&mut rest).ok()? == rest.len() as u64).then_some((kind, rest))
+}
+
+/// The number by which the proposer of a wrapped entry finds its caller.
+pub(crate) fn request_id(data: &Bytes) -> Option<u64> {
+    match unwrap(data)? {
+        (EtcdEntryKind::Normal, data) => Some(HeaderOnly::decode(data).ok()?.header?.id),
+        (EtcdEntryKind::ConfChange, data) => Some(ConfChange::decode(data).ok()?.id),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,152 @@
+//! Translates an entry of etcd into the command with the same effect. Pure.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use prost::Message;
+use sha2::{Digest, Sha256};
+
+use super::{ADD_LEARNER, ADD_VOTER, EtcdEntryKind, EtcdMember, REMOVE, UPDATE};
+use crate::state::command::{AuthChange, Command, Kind, MemberChange};
+use crate::wire::etcd_raft::{ConfChange, InternalRaftRequest, LoggedRequest, LoggedV2Request};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::log::Requester;
+use crate::wire::log::auth_change::Kind as Auth;
+use crate::wire::log::member_change::Kind as Change;
+use crate::wire::membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest};
+
+/// etcd's members take these from their flags when they apply an entry. The values are those of the default flags.
+const MAX_LEARNERS: u64 = 1;
+const MIN_LEASE_TTL: i64 = 2;
+const BCRYPT_COST: u32 = 10;
+
+/// The commands of an entry: one, or none if it changes nothing.
+///
+/// # Errors
+/// Why Decklog cannot apply the entry.
+pub(in crate::state::command) fn commands(kind: EtcdEntryKind, data: Bytes) -> Result<Vec<Command>, String> {
+    let command = match kind {
+        EtcdEntryKind::Normal if data.is_empty() => None,
+        EtcdEntryKind::Normal => normal(data)?,
+        EtcdEntryKind::ConfChange => Some(Kind::MemberChange(member_change(data)?).into()),
+    };
+    Ok(command.into_iter().collect())
+}
+
+fn normal(data: Bytes) -> Result<Option<Command>, String> {
+    // As in etcd, an entry that is no `InternalRaftRequest` is a bare v2 request.
+    let InternalRaftRequest { header, request, login } = match InternalRaftRequest::decode(data.clone()) {
+        Ok(request) => request,
+        Err(error) => match LoggedV2Request::decode(data) {
+            Ok(request) if !request.method.is_empty() => return Ok(v2(request)?.map(Command::from)),
+            _ => return Err(error.to_string()),
+        },
+    };
+    let kind = match login {
+        Some(login) => Some(auth(Auth::Login(login))),
+        None => kind(request.ok_or("it has a request that this version of Decklog does not know")?, &data)?,
+    };
+    let requester = header
+        .filter(|header| !header.username.is_empty())
+        .map(|header| Box::new(Requester { user: header.username, auth_revision: header.auth_revision }));
+    Ok(kind.map(|kind| Command { requester, ..kind.into() }))
+}
+
+fn kind(request: LoggedRequest, entry: &[u8]) -> Result<Option<Kind>, String> {
+    use LoggedRequest as Logged;
+    Ok(Some(match request {
+        Logged::V2(request) => return v2(request),
+        Logged::Range(_)
+        | Logged::Authenticate(_)
+        | Logged::AuthStatus(_)
+        | Logged::UserGet(_)
+        | Logged::UserList(_)
+        | Logged::RoleGet(_)
+        | Logged::RoleList(_) => return Ok(None),
+        Logged::Put(request) => Kind::Put(request),
+        Logged::DeleteRange(request) => Kind::DeleteRange(request),
+        Logged::Txn(request) => Kind::Txn(request),
+        Logged::Compact(request) => Kind::Compact(request),
+        Logged::LeaseGrant(pb::LeaseGrantRequest { id, ttl }) => {
+            Kind::LeaseGrant(pb::LeaseGrantRequest { id, ttl: ttl.max(MIN_LEASE_TTL) })
+        }
+        Logged::LeaseRevoke(request) => Kind::LeaseRevoke(request),
+        Logged::LeaseCheckpoint(request) => Kind::LeaseCheckpoint(request),
+        Logged::Alarm(request) => Kind::Alarm(request),
+        Logged::ClusterVersion(request) => Kind::ClusterVersion(request),
+        Logged::MemberAttributes(request) => Kind::MemberAttributes(request),
+        Logged::Downgrade(request) => Kind::Downgrade(request),
+        Logged::AuthEnable(request) => auth(Auth::Enable(request)),
+        Logged::AuthDisable(request) => auth(Auth::Disable(request)),
+        Logged::UserAdd(mut request) => {
+            let password = std::mem::take(&mut request.password);
+            request.hashed_password = match request.options.is_some_and(|options| options.no_password) {
+                true => String::new(),
+                false => hash(&password, &request.hashed_password, entry),
+            };
+            auth(Auth::UserAdd(request))
+        }
+        Logged::ChangePassword(mut request) => {
+            let password = std::mem::take(&mut request.password);
+            request.hashed_password = hash(&password, &request.hashed_password, entry);
+            auth(Auth::ChangePassword(request))
+        }
+        Logged::UserDelete(request) => auth(Auth::UserDelete(request)),
+        Logged::GrantRole(request) => auth(Auth::GrantRole(request)),
+        Logged::RevokeRole(request) => auth(Auth::RevokeRole(request)),
+        Logged::RoleAdd(request) => auth(Auth::RoleAdd(request)),
+        Logged::RoleDelete(request) => auth(Auth::RoleDelete(request)),
+        Logged::GrantPermission(request) => auth(Auth::GrantPermission(request)),
+        Logged::RevokePermission(request) => auth(Auth::RevokePermission(request)),
+    }))
+}
+
+fn auth(change: Auth) -> Kind {
+    Kind::Auth(AuthChange { kind: Some(change) })
+}
+
+/// The bcrypt text of a password. etcd 3.5 logs it in base64, and 3.4 logs the password itself. Then the salt comes from
+/// the entry, so that all members store the same. A text that is no hash matches no password.
+fn hash(password: &str, base64: &str, entry: &[u8]) -> String {
+    if password.is_empty() {
+        return String::from_utf8_lossy(&BASE64_STANDARD.decode(base64).unwrap_or_default()).into_owned();
+    }
+    let digest = Sha256::digest(entry);
+    let hash = bcrypt::hash_with_salt(password, BCRYPT_COST, std::array::from_fn(|place| digest[place]));
+    hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default()
+}
+
+fn v2(LoggedV2Request { method, path, value }: LoggedV2Request) -> Result<Option<Kind>, String> {
+    let member = path.strip_prefix("/0/members/").and_then(|rest| rest.strip_suffix("/attributes"));
+    match (method.as_str(), member.and_then(|id| u64::from_str_radix(id, 16).ok())) {
+        ("QGET" | "SYNC", _) => Ok(None),
+        ("PUT", Some(member_id)) => {
+            let EtcdMember { name, client_urls, .. } = member_of(value.as_bytes())?;
+            let member_attributes = Some(Attributes { name, client_urls });
+            Ok(Some(Kind::MemberAttributes(ClusterMemberAttrSetRequest { member_id, member_attributes })))
+        }
+        ("PUT", None) if path == "/0/version" => {
+            Ok(Some(Kind::ClusterVersion(ClusterVersionSetRequest { ver: value })))
+        }
+        _ => Err(format!("it changes the v2 key {:?}", path.strip_prefix("/1").unwrap_or(&path))),
+    }
+}
+
+fn member_change(data: Bytes) -> Result<MemberChange, String> {
+    let ConfChange { kind, member: id, context, .. } =
+        ConfChange::decode(data).map_err(|error| error.to_string())?;
+    let kind = match kind {
+        REMOVE => Change::Remove(id),
+        UPDATE => Change::Update(pb::Member { id, ..member_of(&context)?.into() }),
+        ADD_VOTER | ADD_LEARNER => match member_of(&context)? {
+            member if member.is_promotion => Change::Promote(id),
+            member => Change::Add(pb::Member { id, is_learner: kind == ADD_LEARNER, ..member.into() }),
+        },
+        _ => return Err(format!("it has a membership change of the unknown kind {kind}")),
+    };
+    Ok(MemberChange { kind: Some(kind), max_learners: Some(MAX_LEARNERS) })
+}
+
+fn member_of(json: &[u8]) -> Result<EtcdMember, String> {
+    serde_json::from_slice(json).map_err(|error| format!("its member is invalid: {error}"))
+}

@@ -1,0 +1,70 @@
+//! Commands survive the way through etcd's form, and foreign entries are translated or refused.
+
+use super::*;
+use crate::state::command::{self, AuthChange, Command, Kind, MemberChange};
+use crate::wire::etcd_raft::{InternalRaftRequest, LoggedRequest, LoggedV2Request};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::log::auth_change::Kind as Auth;
+use crate::wire::log::member_change::Kind as Change;
+use crate::wire::log::{Login, Requester};
+
+fn decoded(data: Vec<u8>) -> Result<Vec<Command>, String> {
+    let batch = command::decode(1, &wrap(EtcdEntryKind::Normal, data.into()));
+    batch.map(|batch| batch.commands).map_err(|error| error.to_string())
+}
+
+#[test]
+fn commands_survive_etcds_form() {
+    let auth = |kind| Kind::Auth(AuthChange { kind: Some(kind) });
+    let change = |kind| Kind::MemberChange(MemberChange { kind: Some(kind), max_learners: Some(1) }).into();
+    let member =
+        |is_learner| Member { id: u64::MAX, peer_ur_ls: vec!["u".into()], is_learner, ..Member::default() };
+    let requester = Some(Box::new(Requester { user: "ann".into(), auth_revision: 7 }));
+    let user =
+        pb::AuthUserAddRequest { name: "ann".into(), hashed_password: "$2a$".into(), ..Default::default() };
+    let commands = [
+        Command { requester, ..Kind::Put(pb::PutRequest { key: "k".into(), ..Default::default() }).into() },
+        auth(Auth::UserAdd(user)).into(),
+        auth(Auth::Login(Login { token: "t".into(), user: "ann".into() })).into(),
+        change(Change::Add(member(true))),
+        change(Change::Add(member(false))),
+        change(Change::Update(member(false))),
+        change(Change::Promote(3)),
+        change(Change::Remove(3)),
+    ];
+    for command in commands {
+        let entry = entry_of(command.clone(), 99).expect("etcd has this command");
+        assert_eq!(request_id(&entry), Some(99));
+        assert_eq!(command::decode(1, &entry).expect("the entry is valid").commands, [command]);
+    }
+}
+
+#[test]
+fn v2_requests_are_translated_or_named() {
+    let put = |path: &str, value: &str| {
+        decoded(
+            LoggedV2Request { method: "PUT".into(), path: path.into(), value: value.into() }.encode_to_vec(),
+        )
+    };
+    let commands = put("/0/members/1f/attributes", r#"{"name":"a","clientURLs":["u"]}"#).expect("valid");
+    assert!(matches!(&commands[0].kind, Some(Kind::MemberAttributes(set)) if set.member_id == 0x1f));
+    assert!(put("/1/leader", "a").is_err_and(|error| error.contains("the v2 key \"/leader\"")));
+}
+
+#[test]
+fn an_unknown_request_is_refused() {
+    // The field 12, with an empty message.
+    assert!(decoded(vec![12 << 3 | 2, 0]).is_err_and(|error| error.contains("does not know")));
+}
+
+#[test]
+fn a_plain_password_gets_the_same_hash_everywhere() {
+    let user = pb::AuthUserAddRequest { name: "ann".into(), password: "secret".into(), ..Default::default() };
+    let entry = InternalRaftRequest { request: Some(LoggedRequest::UserAdd(user)), ..Default::default() };
+    let commands = decoded(entry.encode_to_vec()).expect("valid");
+    assert_eq!(decoded(entry.encode_to_vec()).as_ref(), Ok(&commands));
+    let Some(Kind::Auth(AuthChange { kind: Some(Auth::UserAdd(added)) })) = &commands[0].kind else {
+        panic!("another command: {commands:?}")
+    };
+    assert!(added.password.is_empty() && bcrypt::verify("secret", &added.hashed_password).expect("a hash"));
+}

@@ -1,0 +1,212 @@
+//! The messages in etcd's raft log and between its members. Only the fields that Decklog reads or writes are declared.
+//! Fields marked `required` are always written, as etcd 3.5 does.
+
+use bytes::Bytes;
+
+use super::{etcdserverpb as pb, log, membershippb};
+
+/// One of raft's messages. `kind` has the same numbers as in Decklog.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Message {
+    #[prost(uint32, required, tag = "1")]
+    pub kind: u32,
+    #[prost(uint64, required, tag = "2")]
+    pub to: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub from: u64,
+    #[prost(uint64, required, tag = "4")]
+    pub term: u64,
+    #[prost(uint64, required, tag = "5")]
+    pub log_term: u64,
+    #[prost(uint64, required, tag = "6")]
+    pub index: u64,
+    #[prost(message, repeated, tag = "7")]
+    pub entries: Vec<Entry>,
+    #[prost(uint64, required, tag = "8")]
+    pub commit: u64,
+    #[prost(message, optional, tag = "9")]
+    pub snapshot: Option<Snapshot>,
+    #[prost(bool, required, tag = "10")]
+    pub reject: bool,
+    #[prost(uint64, required, tag = "11")]
+    pub reject_hint: u64,
+    #[prost(bytes = "bytes", tag = "12")]
+    pub context: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Entry {
+    /// 0: an `InternalRaftRequest`, or nothing. 1: a `ConfChange`.
+    #[prost(uint32, required, tag = "1")]
+    pub kind: u32,
+    #[prost(uint64, required, tag = "2")]
+    pub term: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub index: u64,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub data: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Snapshot {
+    /// The v2 store as JSON.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub data: Bytes,
+    #[prost(message, required, tag = "2")]
+    pub metadata: SnapshotMetadata,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct SnapshotMetadata {
+    #[prost(message, required, tag = "1")]
+    pub conf_state: ConfState,
+    #[prost(uint64, required, tag = "2")]
+    pub index: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub term: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct ConfState {
+    #[prost(uint64, repeated, packed = "false", tag = "1")]
+    pub voters: Vec<u64>,
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub learners: Vec<u64>,
+    #[prost(uint64, repeated, packed = "false", tag = "3")]
+    pub voters_outgoing: Vec<u64>,
+    #[prost(bool, required, tag = "5")]
+    pub auto_leave: bool,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct HardState {
+    #[prost(uint64, required, tag = "1")]
+    pub term: u64,
+    #[prost(uint64, required, tag = "2")]
+    pub vote: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub commit: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct ConfChange {
+    /// The proposer finds its caller by this number.
+    #[prost(uint64, required, tag = "1")]
+    pub id: u64,
+    /// 0 adds or promotes, 1 removes, 2 updates, 3 adds a learner.
+    #[prost(uint32, required, tag = "2")]
+    pub kind: u32,
+    #[prost(uint64, required, tag = "3")]
+    pub member: u64,
+    /// The member as JSON.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub context: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct RequestHeader {
+    /// The proposer finds its caller by this number.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub username: String,
+    #[prost(uint64, tag = "3")]
+    pub auth_revision: u64,
+}
+
+/// The header of an `InternalRaftRequest`, without its request.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct HeaderOnly {
+    #[prost(message, optional, tag = "100")]
+    pub header: Option<RequestHeader>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct InternalRaftRequest {
+    #[prost(message, optional, tag = "100")]
+    pub header: Option<RequestHeader>,
+    #[prost(
+        oneof = "LoggedRequest",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 1000, 1011, 1012, 1013, 1100, 1101, 1102, 1103, 1104, 1105, 1106, 1107, 1200, 1201, 1202, 1203, 1204, 1300, 1301, 1302"
+    )]
+    pub request: Option<LoggedRequest>,
+    /// Decklog's own field, which etcd ignores. It comes with a request that has no effect.
+    #[prost(message, optional, tag = "20000")]
+    pub login: Option<log::Login>,
+}
+
+/// The requests that change nothing stay encoded.
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(crate) enum LoggedRequest {
+    #[prost(message, tag = "2")]
+    V2(LoggedV2Request),
+    #[prost(bytes = "bytes", tag = "3")]
+    Range(Bytes),
+    #[prost(message, tag = "4")]
+    Put(pb::PutRequest),
+    #[prost(message, tag = "5")]
+    DeleteRange(pb::DeleteRangeRequest),
+    #[prost(message, tag = "6")]
+    Txn(pb::TxnRequest),
+    #[prost(message, tag = "7")]
+    Compact(pb::CompactionRequest),
+    #[prost(message, tag = "8")]
+    LeaseGrant(pb::LeaseGrantRequest),
+    #[prost(message, tag = "9")]
+    LeaseRevoke(pb::LeaseRevokeRequest),
+    #[prost(message, tag = "10")]
+    Alarm(pb::AlarmRequest),
+    #[prost(message, tag = "11")]
+    LeaseCheckpoint(pb::LeaseCheckpointRequest),
+    #[prost(message, tag = "1000")]
+    AuthEnable(pb::AuthEnableRequest),
+    #[prost(message, tag = "1011")]
+    AuthDisable(pb::AuthDisableRequest),
+    #[prost(bytes = "bytes", tag = "1012")]
+    Authenticate(Bytes),
+    #[prost(bytes = "bytes", tag = "1013")]
+    AuthStatus(Bytes),
+    #[prost(message, tag = "1100")]
+    UserAdd(pb::AuthUserAddRequest),
+    #[prost(message, tag = "1101")]
+    UserDelete(pb::AuthUserDeleteRequest),
+    #[prost(bytes = "bytes", tag = "1102")]
+    UserGet(Bytes),
+    #[prost(message, tag = "1103")]
+    ChangePassword(pb::AuthUserChangePasswordRequest),
+    #[prost(message, tag = "1104")]
+    GrantRole(pb::AuthUserGrantRoleRequest),
+    #[prost(message, tag = "1105")]
+    RevokeRole(pb::AuthUserRevokeRoleRequest),
+    #[prost(bytes = "bytes", tag = "1106")]
+    UserList(Bytes),
+    #[prost(bytes = "bytes", tag = "1107")]
+    RoleList(Bytes),
+    #[prost(message, tag = "1200")]
+    RoleAdd(pb::AuthRoleAddRequest),
+    #[prost(message, tag = "1201")]
+    RoleDelete(pb::AuthRoleDeleteRequest),
+    #[prost(bytes = "bytes", tag = "1202")]
+    RoleGet(Bytes),
+    #[prost(message, tag = "1203")]
+    GrantPermission(pb::AuthRoleGrantPermissionRequest),
+    #[prost(message, tag = "1204")]
+    RevokePermission(pb::AuthRoleRevokePermissionRequest),
+    #[prost(message, tag = "1300")]
+    ClusterVersion(membershippb::ClusterVersionSetRequest),
+    #[prost(message, tag = "1301")]
+    MemberAttributes(membershippb::ClusterMemberAttrSetRequest),
+    #[prost(message, tag = "1302")]
+    Downgrade(membershippb::DowngradeInfoSetRequest),
+}
+
+/// A request to the v2 store. Up to 3.5, etcd publishes the cluster's version and a member's name this way.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct LoggedV2Request {
+    #[prost(string, tag = "2")]
+    pub method: String,
+    #[prost(string, tag = "3")]
+    pub path: String,
+    #[prost(string, tag = "4")]
+    pub value: String,
+}
