@@ -14,7 +14,7 @@
 # All patches are applied together to a copy of HEAD in target/bugs, which is built once. DECKLOG_BUG enables one of
 # them by its number. Without it every test must pass, and with it the test of that bug must fail.
 set -uo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../.." || exit 1
 root=$PWD tree=$PWD/target/bugs/tree logs=$PWD/target/bugs/logs
 # A separate profile: the build shares the dependencies of the main folder, but never overwrites its results.
 own=(--config profile.dev.package.decklog.debug=false)
@@ -31,11 +31,11 @@ row() {
 
 # run LOG TEST ENV [BUG]: runs a test. TEST has cargo's arguments and ENV the variables, separated by spaces.
 run() {
-  local -a test env
-  read -ra test <<<"$2"
-  read -ra env <<<"$3"
-  (cd "$tree" && env -u DECKLOG_BUG "${env[@]}" ${4:+DECKLOG_BUG=$4} RUST_BACKTRACE=0 CARGO_TARGET_DIR="$root/target" \
-    nice timeout 1800 cargo test --quiet "${own[@]}" "${test[@]}") >"$1" 2>&1
+  local -a arguments variables
+  read -ra arguments <<<"$2"
+  read -ra variables <<<"$3"
+  (cd "$tree" && env -u DECKLOG_BUG "${variables[@]}" ${4:+DECKLOG_BUG=$4} RUST_BACKTRACE=0 CARGO_TARGET_DIR="$root/target" \
+    nice timeout 1800 cargo test --quiet "${own[@]}" "${arguments[@]}") >"$1" 2>&1
 }
 
 # seeds LOG ENV: prints the number of seeds from the first one to the last one in the log.
