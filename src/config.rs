@@ -8,6 +8,7 @@ use std::time::Duration;
 mod auth;
 mod build;
 mod command_line;
+mod corruption;
 mod diagnosis;
 mod discovery;
 mod document;
@@ -29,6 +30,7 @@ mod values;
 use crate::base::ids::{ClusterId, MemberId};
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
 use command_line::ParsedCommandLine;
+pub use corruption::CorruptionConfig;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
 pub use ids::new_member as new_member_id;
 pub use setting::Setting;
@@ -54,6 +56,7 @@ pub struct Config {
     pub limits: LimitConfig,
     pub storage: StorageConfig,
     pub auto_compaction: Option<AutoCompaction>,
+    pub corruption: CorruptionConfig,
     pub progress_notify_interval: Duration,
     pub warn: WarnConfig,
     /// Also measure how long each RPC takes.

@@ -1,6 +1,7 @@
 //! Connections: how they are accepted and made, with TLS and without. All network code builds on this module.
 
 mod dial;
+mod http_call;
 mod listen;
 pub mod login;
 mod shared;
@@ -11,6 +12,7 @@ pub mod testing;
 pub mod tls;
 
 pub use dial::{Dialer, Target};
+pub(crate) use http_call::{HttpCallError, HttpLimits, call_http};
 pub use listen::{Acceptor, BindOptions, Listener, bind};
 pub use shared::{DetachedStream, SharedStream};
 pub use socket::{DetachedSocket, Socket};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::values::Values;
 use super::{
     AutoCompaction, Config, Discovery, Error, LimitConfig, ListenConfig, LogConfig, RaftConfig,
-    StorageConfig, Url, WarnConfig, auth, duration, member, tls,
+    StorageConfig, Url, WarnConfig, auth, corruption, duration, member, tls,
 };
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -66,6 +66,7 @@ pub fn build(
         limits,
         storage: storage(&values),
         auto_compaction: auto_compaction(&values)?,
+        corruption: corruption::build(&mut values)?,
         progress_notify_interval: match values.duration("watch-progress-notify-interval") {
             Duration::ZERO => DEFAULT_PROGRESS_INTERVAL,
             interval => interval.max(MIN_PROGRESS_INTERVAL),

@@ -95,7 +95,6 @@ const NO_CALLS: &str = "this server never connects to itself as a client";
 const OLD_DISCOVERY: &str =
     "v2 discovery was removed, also from etcd; use --discovery-token and --discovery-endpoints";
 const LINK_TIMEOUT: &str = "connections between members always time out after 5 s";
-const NO_HASH_CHECK: &str = "members do not compare their data; use etcdctl endpoint hashkv --cluster";
 
 pub const HEALING_GROUP: &str = "Healing (not in etcd)";
 
@@ -167,7 +166,12 @@ const MEMBER: &[Flag] = &[
     honoured("enable-grpc-gateway", Bool, "true", "Serve the API also as JSON over HTTP"),
     ignored("raft-read-timeout", Duration, "5s", LINK_TIMEOUT),
     ignored("raft-write-timeout", Duration, "5s", LINK_TIMEOUT),
-    ignored("feature-gates", Text, "", "Decklog has no feature gates"),
+    honoured(
+        "feature-gates",
+        Text,
+        "",
+        "InitialCorruptCheck=true compares the data at a start; CompactHashCheck=false omits that after compactions",
+    ),
 ];
 
 const CLUSTERING: &[Flag] = &[
@@ -310,8 +314,18 @@ const DISTRIBUTED_TRACING: &[Flag] = &[
 ];
 
 const FEATURES: &[Flag] = &[
-    ignored("corrupt-check-time", Duration, "0s", NO_HASH_CHECK),
-    ignored("compact-hash-check-time", Duration, "1m", NO_HASH_CHECK),
+    honoured(
+        "corrupt-check-time",
+        Duration,
+        "0s",
+        "Time between comparisons of all members' data; 0 is never",
+    ),
+    honoured(
+        "compact-hash-check-time",
+        Duration,
+        "1m",
+        "Time between checks for a new compaction, whose hashes the members compare",
+    ),
     honoured("compaction-batch-limit", Unsigned, "1000", "Revisions per step of a compaction; 0 is 1000"),
     honoured(
         "peer-skip-client-san-verification",

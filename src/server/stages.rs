@@ -1,5 +1,6 @@
 //! Starts the stages and connects them: a thread each for consensus, apply, watch and store, and the front-end threads.
 
+mod corruption;
 mod missing_members;
 mod readiness;
 
@@ -260,6 +261,7 @@ impl Stages {
         jobs.spawn(MissingMembers::of(&self).run());
         jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
         self.become_ready(config).await?;
+        let differs = self.begin_corruption_checks(config, &mut jobs).await?;
         for_clients.into_iter().for_each(accept);
         self.begin_jobs(&mut jobs, config, tell_leaderless);
         let front = FrontEnd { stop, in_flight, threads, addresses, jobs };
@@ -269,6 +271,7 @@ impl Stages {
             consensus: self.consensus,
             removed: self.peers.removed(),
             lost_data: self.peers.lost_data(),
+            differs,
             stop_peers,
             peer_thread,
             stopper: self.stopper,

@@ -67,6 +67,8 @@ pub struct RunningServer {
     pub(super) removed: watch::Receiver<bool>,
     /// Becomes true when another member reports that this one has lost its data.
     pub(super) lost_data: watch::Receiver<bool>,
+    /// Gets the error if the data of this member differs from that of the others.
+    pub(super) differs: mpsc::Receiver<Error>,
     pub(super) stop_peers: watch::Sender<bool>,
     pub(super) peer_thread: JoinHandle<()>,
     pub(super) stopper: Stopper,
@@ -87,13 +89,14 @@ impl RunningServer {
         self.data_dir.member()
     }
 
-    /// Waits until a stage fails, or another member reports that this one has lost its data. The server must not answer
+    /// Waits until a stage fails, or other members show that this one has lost or wrong data. The server must not answer
     /// any more then, and the process must end.
     pub async fn failed(&mut self) -> Error {
         let own = self.data_dir.member().0;
         tokio::select! {
             biased;
             end = self.ended.recv() => StageEnd::why(end),
+            Some(error) = self.differs.recv() => error,
             Ok(_) = self.lost_data.wait_for(|reborn| *reborn) => Error::FirstStart(already_bootstrapped(own)),
         }
     }

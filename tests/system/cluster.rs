@@ -28,6 +28,7 @@ mod members;
 mod membership;
 mod metrics;
 mod network;
+mod no_false_alarm;
 mod peer_urls;
 mod recorder;
 mod recovery;

@@ -25,7 +25,7 @@ use super::gateway;
 use super::handlers::{self, Services};
 use super::http::HttpEndpoints;
 use super::in_flight::InFlight;
-use super::peer_http::PeerEndpoints;
+use super::peer_http::{self, PeerEndpoints};
 use super::unary_calls;
 use crate::api::rpc::{CallContext, Caller};
 use crate::base::ids::MemberId;
@@ -165,6 +165,9 @@ impl Dispatcher {
         request: Request<Incoming>,
         serves: ListenerServices,
     ) -> Response<ResponseBody> {
+        if serves.peer && peer_http::asks_for_hash(&request) {
+            return ResponseBody::of_http(peer_http::hash_kv(request, &self.services.maintenance).await);
+        }
         if serves.peer
             && let Some(answer) = self.peer_http.answer(&request)
         {

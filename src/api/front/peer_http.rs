@@ -1,13 +1,17 @@
-//! The HTTP endpoints of the peer URLs, as in etcd: `/members` and `/version`.
+//! The HTTP endpoints of the peer URLs, as in etcd: `/members`, `/members/hashkv` and `/version`.
 
-use http::header::{ALLOW, CONTENT_TYPE, HeaderName, HeaderValue};
+mod hashes;
+
+use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
 use super::http::{HttpResponse, path, plain, text, version};
 use crate::base::ids::ClusterId;
+use crate::cluster::corruption::route::{CLUSTER_HEADER, id_header};
 use crate::state::members::Members;
 use crate::wire::etcdserverpb::Member;
+pub(super) use hashes::{asks_for_hash, hash_kv};
 
 /// The data that the endpoints report. Cheap to clone.
 #[derive(Clone)]
@@ -27,22 +31,28 @@ impl PeerEndpoints {
             return None;
         }
         if request.method() != Method::GET {
-            let mut answer = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-            answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-            return Some(answer);
+            return Some(only_get());
         }
         Some(if path == "/version" { version() } else { self.list() })
     }
 
     fn list(&self) -> HttpResponse {
         let members: Vec<Value> = self.members.list().into_iter().map(to_json).collect();
-        let mut answer = text(StatusCode::OK, &format!("{}\n", Value::Array(members)));
-        let cluster = format!("{:x}", self.cluster.0);
-        let cluster = HeaderValue::from_str(&cluster).expect("hexadecimal digits are a valid header value");
-        answer.headers_mut().insert(HeaderName::from_static("x-etcd-cluster-id"), cluster);
-        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        answer
+        json_answer(self.cluster, &format!("{}\n", Value::Array(members)))
     }
+}
+
+fn only_get() -> HttpResponse {
+    let mut answer = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+    answer
+}
+
+fn json_answer(cluster: ClusterId, body: &str) -> HttpResponse {
+    let mut answer = text(StatusCode::OK, body);
+    answer.headers_mut().insert(CLUSTER_HEADER, id_header(cluster.0));
+    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    answer
 }
 
 /// Leaves out empty fields.

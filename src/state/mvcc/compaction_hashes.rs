@@ -78,6 +78,13 @@ impl CompactionHashes {
         Ok(replaced.is_some().then_some(hash))
     }
 
+    pub fn newest_complete(&self) -> Option<HashKv> {
+        self.0.lock().iter().rev().find_map(|entry| match entry {
+            Entry::Complete(hash) => Some(*hash),
+            Entry::Incomplete(_) => None,
+        })
+    }
+
     /// The incomplete hashes of compactions up to `revision`.
     pub fn incomplete(&self, revision: Revision) -> Vec<Arc<IncompleteHash>> {
         let entries = self.0.lock();

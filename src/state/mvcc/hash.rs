@@ -43,6 +43,11 @@ impl Reader {
             }
         }
     }
+
+    /// The hash of the newest compaction that has completed it. Reads no data.
+    pub(crate) fn newest_compaction_hash(&self) -> Option<HashKv> {
+        self.shared.hashes.newest_complete()
+    }
 }
 
 impl Snapshot {
@@ -81,6 +86,11 @@ impl Snapshot {
             None if self.shared.view.load().compacted != compacted => Err(Error::Compacted),
             None => Ok(HashKv { hash, compacted, revision: at }),
         }
+    }
+
+    /// Whether any key exists. Without one, the hash follows another rule.
+    pub(crate) fn has_keys(&self) -> bool {
+        self.any_live(self.view.revision)
     }
 
     fn any_live(&self, at: Revision) -> bool {

@@ -15,13 +15,11 @@ use crate::state::mvcc::Reader;
 use crate::telemetry::logging;
 use crate::wire::etcdserverpb::AlarmType;
 
-/// etcd's feature gates with their stages, and whether the server behaves as with the gate.
-const FEATURES: [(&str, &str, bool); 11] = [
+/// etcd's feature gates with their stages, and whether the server behaves as with the gate. `corruption` sets its two.
+const FEATURES: [(&str, &str, bool); 9] = [
     ("AllAlpha", "ALPHA", false),
     ("AllBeta", "BETA", false),
-    ("CompactHashCheck", "ALPHA", false),
     ("FastLeaseKeepAlive", "BETA", true),
-    ("InitialCorruptCheck", "ALPHA", false),
     ("LeaseCheckpoint", "ALPHA", true),
     ("LeaseCheckpointPersist", "ALPHA", true),
     ("PriorityRequest", "ALPHA", false),

@@ -77,6 +77,7 @@ table! {
     process_start: FloatGauge = "process_start_time_seconds", "Unix time of the start", [], ();
     process_open_files: Gauge = "process_open_fds", "File descriptors open", [], ();
     process_max_files: Gauge = "process_max_fds", "File descriptors allowed", [], ();
+    corruption_checks: CounterVec = "decklog_corruption_checks_total", "Comparisons of the members' data; the result is equal, incomplete or different", ["check", "result"], ();
     dropped_log_lines: Counter = "decklog_log_lines_dropped_total", "Log lines lost because an output was too slow or failed", [], ();
     certificate_end: GaugeVec = "decklog_certificate_not_after_timestamp_seconds", "Unix time at which a certificate of this server expires", ["certificate"], ();
     build_info: GaugeVec = "decklog_build_info", "Always 1; the label is the version of Decklog", ["version"], ();

@@ -16,7 +16,7 @@ use crate::cluster::membership;
 use crate::support::peers::skip_on_this_machine;
 
 /// The program of the first release, if released programs are kept next to the project.
-fn first_release(directory: &Path) -> Option<PathBuf> {
+pub fn first_release(directory: &Path) -> Option<PathBuf> {
     let project = Path::new(env!("CARGO_MANIFEST_DIR"));
     let releases = std::env::var_os("DECKLOG_RELEASED")
         .map_or_else(|| project.join("../shared/released"), PathBuf::from);
@@ -34,7 +34,7 @@ fn first_release(directory: &Path) -> Option<PathBuf> {
 }
 
 /// Restarts a member with the old program, as the manual says. Returns the new program.
-async fn go_back(cluster: &mut Cluster, member: usize, old_program: &Path) -> PathBuf {
+pub async fn go_back(cluster: &mut Cluster, member: usize, old_program: &Path) -> PathBuf {
     let flag = format!("--data-dir={}", cluster.data_dir(member).join("member").display());
     cluster.kill(member);
     cluster.add_flags(member, &[&flag]);

@@ -29,6 +29,7 @@ impl Sample {
             "auto-compaction-retention" => ("90m", &[]),
             "auto-compaction-mode" => ("revision", &[("auto-compaction-retention", "1000")]),
             "max-concurrent-streams" => ("100", &[]),
+            "feature-gates" => ("InitialCorruptCheck=true", &[]),
             "metrics" => ("extensive", &[]),
             "log-level" => ("debug", &[]),
             "log-format" => ("console", &[]),

@@ -1,0 +1,191 @@
+//! Members compare their data by HashKV: at a start, periodically, and after compactions. A difference raises the
+//! CORRUPT alarm, or stops the member that has it. Owns the times of the checks and their consequences.
+//!
+//! Only one kind of comparison has consequences: fresh hashes of present data, at equal revision and compaction. A
+//! member that cannot give such a hash has no vote. So no delay, restart or older release causes an alarm.
+
+mod compactions;
+mod comparison;
+pub(crate) mod route;
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use crate::base::ids::{ClusterId, MemberId};
+use crate::config::CorruptionConfig;
+use crate::net::Tls;
+use crate::pipeline::consensus::Handle;
+use crate::state::alarm::Alarms;
+use crate::state::command::Kind;
+use crate::state::members::Members;
+use crate::state::mvcc::Reader;
+use crate::telemetry::metrics::Metrics;
+use crate::wire::etcdserverpb::alarm_request::AlarmAction;
+use crate::wire::etcdserverpb::{AlarmRequest, AlarmType, Member};
+use comparison::{Comparison, Verdict};
+
+/// The time between the checks of each member, while etcd's members may be present.
+const MIXED_INTERVAL: Duration = Duration::from_secs(60);
+/// An alarm names this member if no majority shows which one is wrong, as in etcd.
+const WHOLE_CLUSTER: MemberId = MemberId(0);
+
+/// The reason why this member must stop.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "found data inconsistency with peers: {0}; compare the members with etcdctl endpoint hashkv --cluster, and \
+     replace the one that differs"
+)]
+pub(crate) struct DataDiffers(String);
+
+/// The occasion of a comparison.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    Start,
+    Periodic,
+    Compaction,
+}
+
+impl Occasion {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Start => "start",
+            Self::Periodic => "periodic",
+            Self::Compaction => "compaction",
+        }
+    }
+}
+
+/// The checks of one member.
+pub(crate) struct CorruptionChecks {
+    pub config: CorruptionConfig,
+    pub cluster: ClusterId,
+    pub own: MemberId,
+    pub consensus: Handle,
+    pub reader: Reader,
+    pub members: Members,
+    pub alarms: Alarms,
+    pub tls: Tls,
+    pub metrics: Metrics,
+}
+
+impl CorruptionChecks {
+    /// Runs until this member must stop. It must have caught up before. `may_serve` is notified as soon as the check at
+    /// the start cannot stop it any more.
+    pub async fn run(&self, may_serve: &Notify) -> DataDiffers {
+        let CorruptionConfig { at_start, after_compactions, .. } = self.config;
+        for (gate, is_on) in [("InitialCorruptCheck", at_start), ("CompactHashCheck", after_compactions)] {
+            self.metrics.features.with_label_values(&[gate, "ALPHA"]).set(is_on.into());
+        }
+        if (at_start || self.is_mixed())
+            && let Err(differs) = self.check(Occasion::Start, || may_serve.notify_one()).await
+        {
+            return differs;
+        }
+        may_serve.notify_one();
+        let is_responsible = || self.is_mixed() || self.consensus.status().is_leader;
+        tokio::select! {
+            differs = self.repeat(MIXED_INTERVAL, || self.is_mixed()) => differs,
+            differs = self.repeat(self.config.interval, is_responsible) => differs,
+            differs = self.check_compactions() => differs,
+        }
+    }
+
+    /// Checks after each pause of `interval`, if `is_due`. Never for an interval of zero.
+    async fn repeat(&self, interval: Duration, is_due: impl Fn() -> bool) -> DataDiffers {
+        if interval.is_zero() {
+            return pending().await;
+        }
+        loop {
+            sleep(interval).await;
+            if is_due()
+                && let Err(differs) = self.check(Occasion::Periodic, || ()).await
+            {
+                return differs;
+            }
+        }
+    }
+
+    /// Compares the present data, and acts on the result. `confirmed` is called once a majority has this member's hash.
+    /// Returns whether all members have the same data.
+    async fn check(&self, occasion: Occasion, confirmed: impl Fn()) -> Result<bool, DataDiffers> {
+        if self.others().is_empty() {
+            return Ok(false);
+        }
+        let comparison = match self.compare(confirmed).await {
+            Ok(comparison) => comparison,
+            Err(error) => {
+                tracing::warn!(check = occasion.name(), %error, "cannot compare the data of the members");
+                self.count(occasion, "incomplete");
+                return Ok(false);
+            }
+        };
+        let suspects = match comparison.verdict() {
+            Verdict::Equal => {
+                self.report_equal(occasion, &comparison);
+                return Ok(comparison.skipped.is_empty());
+            }
+            Verdict::Outvoted(members) => members,
+            Verdict::NoMajority => vec![WHOLE_CLUSTER],
+        };
+        self.count(occasion, "different");
+        let (check, hashes) = (occasion.name(), comparison.to_string());
+        tracing::error!(check, hashes, "the members have different data");
+        let is_outvoted = suspects.contains(&self.own);
+        let must_stop = match self.is_mixed() {
+            true => is_outvoted,
+            // As in etcd, a member that may be the wrong one does not start.
+            false => occasion == Occasion::Start && (is_outvoted || suspects == [WHOLE_CLUSTER]),
+        };
+        if must_stop {
+            return Err(DataDiffers(hashes));
+        }
+        for member in suspects {
+            self.raise_alarm(member).await;
+        }
+        Ok(false)
+    }
+
+    fn report_equal(&self, occasion: Occasion, comparison: &Comparison) {
+        let (check, revision, members) = (occasion.name(), comparison.own.revision.0, comparison.votes.len());
+        if comparison.skipped.is_empty() {
+            self.count(occasion, "equal");
+            tracing::info!(check, revision, members, "all members have the same data");
+        } else {
+            self.count(occasion, "incomplete");
+            let skipped = comparison.skipped.join("; ");
+            tracing::info!(
+                check,
+                revision,
+                members,
+                skipped,
+                "the data of some members could not be compared"
+            );
+        }
+    }
+
+    async fn raise_alarm(&self, member: MemberId) {
+        if self.alarms.list(AlarmType::Corrupt).iter().any(|alarm| alarm.member_id == member.0) {
+            return;
+        }
+        let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
+        let request = AlarmRequest { action, member_id: member.0, alarm };
+        if let Err(error) = self.consensus.propose(Kind::Alarm(request).into()).await {
+            tracing::warn!(%error, "cannot raise the CORRUPT alarm");
+        }
+    }
+
+    fn count(&self, occasion: Occasion, result: &str) {
+        self.metrics.corruption_checks.with_label_values(&[occasion.name(), result]).inc();
+    }
+
+    fn others(&self) -> Vec<Member> {
+        self.members.list().into_iter().filter(|member| member.id != self.own.0).collect()
+    }
+
+    fn is_mixed(&self) -> bool {
+        self.members.now().mixed().is_some()
+    }
+}

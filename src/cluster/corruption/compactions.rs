@@ -1,0 +1,83 @@
+//! The check after compactions. Each compaction hashes the data that it passes anyway, so the leader only exchanges
+//! these numbers. Where they differ, a comparison of the present data decides.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::route::HashCallError;
+use super::{CorruptionChecks, DataDiffers, Occasion};
+use crate::state::mvcc::HashKv;
+
+/// The state of the check for one compaction.
+struct CompactionCheck {
+    own: HashKv,
+    /// These members are not asked again. One that has not kept the hash reads all its data for each answer.
+    done: BTreeSet<u64>,
+}
+
+impl CorruptionChecks {
+    pub(super) async fn check_compactions(&self) -> DataDiffers {
+        if !self.config.after_compactions {
+            return pending().await;
+        }
+        let mut newest: Option<CompactionCheck> = None;
+        loop {
+            sleep(self.config.compaction_interval).await;
+            let own = self.reader.newest_compaction_hash().filter(|_| self.consensus.status().is_leader);
+            let Some(own) = own else { continue };
+            newest.take_if(|check| check.own != own);
+            let check = newest.get_or_insert(CompactionCheck { own, done: BTreeSet::new() });
+            if let Err(differs) = self.check_compaction(check).await {
+                return differs;
+            }
+        }
+    }
+
+    async fn check_compaction(&self, check: &mut CompactionCheck) -> Result<(), DataDiffers> {
+        let (own, time, mut others) = (check.own, self.consensus.request_timeout(), self.others());
+        others.retain(|member| !check.done.contains(&member.id));
+        if others.is_empty() {
+            return Ok(());
+        }
+        let answers = join_all(others.iter().map(|member| self.ask(member, own.revision, time))).await;
+        let (mut different, mut skipped) = (Vec::new(), Vec::new());
+        for (member, answer) in others.iter().zip(answers) {
+            let (is_done, skip) = match answer.map(|answer| answer.hash) {
+                Ok(hash) if hash == own => (true, None),
+                Ok(hash) if hash.compacted == own.compacted => {
+                    different.push(member.id);
+                    continue;
+                }
+                Ok(_) => (true, Some("it has not kept the hash of this compaction".to_owned())),
+                Err(error) => (matches!(error, HashCallError::Unsupported), Some(error.to_string())),
+            };
+            check.done.extend(is_done.then_some(member.id));
+            skipped.extend(skip.map(|reason| format!("member {:x}: {reason}", member.id)));
+        }
+        let (name, revision) = (Occasion::Compaction.name(), own.revision.0);
+        if !different.is_empty() {
+            let members: Vec<_> = different.iter().map(|member| format!("{member:x}")).collect();
+            let members = members.join(",");
+            tracing::warn!(
+                revision,
+                members,
+                "the hashes of a compaction differ: comparing the present data"
+            );
+            // A difference that is still there raises the alarm again after a disarm.
+            if self.check(Occasion::Compaction, || ()).await? {
+                check.done.extend(different);
+            }
+        } else if skipped.is_empty() {
+            self.count(Occasion::Compaction, "equal");
+            tracing::info!(check = name, revision, "no member has a different hash of the compaction");
+        } else {
+            self.count(Occasion::Compaction, "incomplete");
+            let skipped = skipped.join("; ");
+            tracing::info!(check = name, revision, skipped, "the data of some members could not be compared");
+        }
+        Ok(())
+    }
+}

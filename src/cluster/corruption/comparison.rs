@@ -1,0 +1,155 @@
+//! One comparison of the present data. This member hashes its key space, asks the others for the same hash, and counts
+//! the answers as votes.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use super::CorruptionChecks;
+use super::route::{self, HashCallError, PeerHash};
+use crate::base::ids::{MemberId, Revision};
+use crate::pipeline::consensus::ConsensusError;
+use crate::state::mvcc::{self, HashKv};
+use crate::wire::etcdserverpb::Member;
+
+/// A compaction spoils a comparison that is under way. It is then repeated, up to this number of attempts.
+const ATTEMPTS: u32 = 3;
+
+/// Why there is no comparison.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("cannot hash this member's data: {0}")]
+    Hash(#[from] mvcc::Error),
+    #[error("hashing ended early: {0}")]
+    Thread(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Barrier(#[from] ConsensusError),
+    #[error("there are no keys, so etcd's hash depends on the progress of its compaction")]
+    NoKeys,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Vote {
+    Hash(u32),
+    /// The member has a revision or a compaction that the log has not given this one.
+    Ahead,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// All votes are the same.
+    Equal,
+    /// These members differ from a majority of all members.
+    Outvoted(Vec<MemberId>),
+    NoMajority,
+}
+
+pub(super) struct Comparison {
+    pub own: HashKv,
+    /// With that of this member.
+    pub votes: BTreeMap<MemberId, Vote>,
+    /// For each member without a vote, its id and the reason.
+    pub skipped: Vec<String>,
+}
+
+impl Comparison {
+    /// As in etcd, learners count, and so do members without a vote.
+    pub fn verdict(&self) -> Verdict {
+        if self.votes.values().min() == self.votes.values().max() {
+            return Verdict::Equal;
+        }
+        let all = self.votes.len() + self.skipped.len();
+        let is_majority = |vote: &&Vote| 2 * self.votes.values().filter(|other| other == vote).count() > all;
+        let Some(majority) = self.votes.values().find(is_majority) else { return Verdict::NoMajority };
+        let others = self.votes.iter().filter(|(_, vote)| *vote != majority);
+        Verdict::Outvoted(others.map(|(member, _)| *member).collect())
+    }
+}
+
+impl fmt::Display for Comparison {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "at revision {}, compacted at {}", self.own.revision, self.own.compacted)?;
+        for (member, vote) in &self.votes {
+            match vote {
+                Vote::Hash(hash) => write!(f, ", member {:x} has hash {hash}", member.0)?,
+                Vote::Ahead => write!(f, ", member {:x} is ahead of the log", member.0)?,
+            }
+        }
+        self.skipped.iter().try_for_each(|skipped| write!(f, "; {skipped}"))
+    }
+}
+
+impl CorruptionChecks {
+    /// `confirmed` is called once a majority has this member's hash, without waiting for the other answers.
+    pub(super) async fn compare(&self, confirmed: impl Fn()) -> Result<Comparison, Error> {
+        for _ in 1..ATTEMPTS {
+            let compacted = self.reader.compacted();
+            let outcome = self.compare_once(&confirmed).await;
+            let is_decided = outcome.as_ref().is_ok_and(|comparison| {
+                comparison.votes.len() > comparison.skipped.len() || comparison.verdict() != Verdict::Equal
+            });
+            if is_decided || self.reader.compacted() == compacted {
+                return outcome;
+            }
+        }
+        self.compare_once(&confirmed).await
+    }
+
+    async fn compare_once(&self, confirmed: &impl Fn()) -> Result<Comparison, Error> {
+        let (snapshot, began) = (self.reader.snapshot(), Instant::now());
+        let hashing = move || snapshot.hash_kv(0).map(|own| (own, snapshot.has_keys()));
+        let (own, has_keys) = tokio::task::spawn_blocking(hashing).await??;
+        if !has_keys && own.compacted > Revision(0) && self.is_mixed() {
+            return Err(Error::NoKeys);
+        }
+        // At the revision of a compaction, a member answers with the hash that it took then. That says nothing about
+        // its present data, and follows another rule if there are no keys. At revision 0 it always reads its data.
+        let asked = if has_keys && own.revision > own.compacted { own.revision } else { Revision(0) };
+        let others = self.others();
+        // A member hashes for one caller at a time, and all may ask at once.
+        let time = self.consensus.request_timeout() + began.elapsed().mul_f64(2.0 * others.len() as f64);
+        let ask = async |member| (member, self.ask(member, asked, time).await);
+        let mut calls: FuturesUnordered<_> = others.iter().map(ask).collect();
+        let (mut answers, mut equal) = (Vec::new(), 1);
+        while let Some((member, answer)) = calls.next().await {
+            equal += usize::from(answer.as_ref().is_ok_and(|answer| answer.hash == own));
+            if 2 * equal > others.len() + 1 {
+                confirmed();
+            }
+            answers.push((MemberId(member.id), answer));
+        }
+        // After the barrier, this member has applied all entries that any answer includes.
+        self.consensus.read_barrier().await?;
+        let votes = BTreeMap::from([(self.own, Vote::Hash(own.hash))]);
+        let mut comparison = Comparison { own, votes, skipped: Vec::new() };
+        for (member, answer) in answers {
+            match answer.map_err(|error| error.to_string()).and_then(|answer| self.vote(answer, own)) {
+                Ok(vote) => drop(comparison.votes.insert(member, vote)),
+                Err(reason) => comparison.skipped.push(format!("member {:x}: {reason}", member.0)),
+            }
+        }
+        Ok(comparison)
+    }
+
+    fn vote(&self, PeerHash { hash, current }: PeerHash, own: HashKv) -> Result<Vote, String> {
+        if current > self.reader.revision() || hash.compacted > self.reader.compacted() {
+            Ok(Vote::Ahead)
+        } else if (hash.revision, hash.compacted) == (own.revision, own.compacted) {
+            Ok(Vote::Hash(hash.hash))
+        } else {
+            Err(format!("its hash is of revision {}, compacted at {}", hash.revision, hash.compacted))
+        }
+    }
+
+    pub(super) async fn ask(
+        &self,
+        member: &Member,
+        revision: Revision,
+        time: Duration,
+    ) -> Result<PeerHash, HashCallError> {
+        route::ask(self.cluster, member, revision, &self.tls, time).await
+    }
+}

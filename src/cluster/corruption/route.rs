@@ -1,0 +1,151 @@
+//! etcd's peer route `/members/hashkv`: its messages, and the call to another member, which may run etcd or Decklog.
+//! `front` serves the route.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Uri};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::base::ids::{ClusterId, Revision};
+use crate::net::{HttpCallError, HttpLimits, Tls, call_http};
+use crate::state::mvcc::HashKv;
+use crate::wire::etcdserverpb::Member;
+
+pub(crate) const PATH: &str = "/members/hashkv";
+pub(crate) const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+/// The member that answers. etcd does not send this.
+pub(crate) const MEMBER_HEADER: HeaderName = HeaderName::from_static("decklog-member");
+/// Requests and answers have about a hundred bytes.
+pub(crate) const MAX_BODY_BYTES: usize = 16 << 10;
+pub(crate) const FUTURE_REVISION: &str = "mvcc: required revision is a future revision";
+
+/// A member that has not reached the revision is asked again, because it is usually only a moment behind.
+const RETRIES: u32 = 5;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The most characters of a refusal that a log line shows.
+const MAX_SHOWN: usize = 200;
+
+/// The answer of a member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeerHash {
+    pub hash: HashKv,
+    /// The member's newest revision.
+    pub current: Revision,
+}
+
+/// Why a member has given no hash.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HashCallError {
+    #[error("it has not started yet")]
+    NotStarted,
+    #[error(transparent)]
+    Call(#[from] HttpCallError),
+    #[error("its release does not answer such requests")]
+    Unsupported,
+    #[error("it has not reached this revision")]
+    Behind,
+    #[error("it answered {0}: {1:?}")]
+    Refused(StatusCode, String),
+    #[error("another server answers at its peer URL")]
+    OtherServer,
+    #[error("its answer is invalid: {0}")]
+    Invalid(#[from] serde_json::Error),
+}
+
+/// The JSON of an answer. Go leaves out fields that are zero.
+#[derive(Deserialize, Serialize)]
+struct Answer {
+    header: Header,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    hash: u32,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    compact_revision: i64,
+    /// Since etcd 3.6.
+    hash_revision: Option<i64>,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Header {
+    revision: i64,
+}
+
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
+}
+
+impl PeerHash {
+    pub fn to_json(self) -> String {
+        let Self { hash: HashKv { hash, compacted, revision }, current } = self;
+        let header = Header { revision: current.0 };
+        let answer = Answer { header, hash, compact_revision: compacted.0, hash_revision: Some(revision.0) };
+        serde_json::to_string(&answer).expect("numbers can be written as JSON")
+    }
+
+    fn of_json(body: &[u8], asked: Revision) -> Result<Self, serde_json::Error> {
+        let Answer { header, hash, compact_revision, hash_revision } = serde_json::from_slice(body)?;
+        let current = Revision(header.revision);
+        let revision = hash_revision.map_or(if asked == Revision(0) { current } else { asked }, Revision);
+        Ok(Self { hash: HashKv { hash, compacted: Revision(compact_revision), revision }, current })
+    }
+}
+
+/// An id as etcd writes it in headers.
+pub(crate) fn id_header(id: u64) -> HeaderValue {
+    HeaderValue::try_from(format!("{id:x}")).expect("hexadecimal digits are a valid header value")
+}
+
+/// Asks a member for its hash at `revision`, where 0 is its newest. `time` limits each call.
+pub(super) async fn ask(
+    cluster: ClusterId,
+    member: &Member,
+    revision: Revision,
+    tls: &Tls,
+    time: Duration,
+) -> Result<PeerHash, HashCallError> {
+    // Until a new member has a name, its predecessor may still run at the same URL.
+    let urls = if member.name.is_empty() { &[] } else { member.peer_ur_ls.as_slice() };
+    let (limits, mut retries) = (HttpLimits { answer_bytes: MAX_BODY_BYTES, time }, 0..RETRIES);
+    let mut outcome = Err(HashCallError::NotStarted);
+    for url in urls {
+        loop {
+            let answer = call_http(url, tls, request(cluster, revision), limits).await;
+            outcome =
+                answer.map_err(Into::into).and_then(|answer| read(&answer, (cluster, member), revision));
+            match outcome {
+                Err(HashCallError::Behind) if retries.next().is_some() => sleep(RETRY_PAUSE).await,
+                Err(HashCallError::Call(_)) => break,
+                _ => return outcome,
+            }
+        }
+    }
+    outcome
+}
+
+fn request(cluster: ClusterId, revision: Revision) -> Request<Bytes> {
+    let mut request = Request::new(json!({"revision": revision.0}).to_string().into());
+    *request.uri_mut() = Uri::from_static(PATH);
+    request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    request.headers_mut().insert(CLUSTER_HEADER, id_header(cluster.0));
+    request
+}
+
+fn read(
+    answer: &Response<Bytes>,
+    (cluster, member): (ClusterId, &Member),
+    asked: Revision,
+) -> Result<PeerHash, HashCallError> {
+    let (headers, text) = (answer.headers(), String::from_utf8_lossy(answer.body()));
+    let is_from_member = headers.get(CLUSTER_HEADER) == Some(&id_header(cluster.0))
+        && headers.get(MEMBER_HEADER).is_none_or(|id| *id == id_header(member.id));
+    match answer.status() {
+        StatusCode::OK if is_from_member => Ok(PeerHash::of_json(answer.body(), asked)?),
+        StatusCode::OK | StatusCode::PRECONDITION_FAILED => Err(HashCallError::OtherServer),
+        StatusCode::NOT_FOUND => Err(HashCallError::Unsupported),
+        StatusCode::BAD_REQUEST if text.contains(FUTURE_REVISION) => Err(HashCallError::Behind),
+        status => Err(HashCallError::Refused(status, text.trim().chars().take(MAX_SHOWN).collect())),
+    }
+}

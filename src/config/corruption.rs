@@ -1,0 +1,53 @@
+//! The flags and feature gates of the checks by which members compare their data.
+
+use std::time::Duration;
+
+use super::values::Values;
+use super::{Error, form};
+
+const GATES: &str = "feature-gates";
+
+/// When members compare their data.
+#[derive(Clone, Copy, Debug)]
+pub struct CorruptionConfig {
+    pub at_start: bool,
+    /// The pause between the leader's comparisons of all data. Zero for none.
+    pub interval: Duration,
+    pub after_compactions: bool,
+    /// How often the leader looks for a new compaction.
+    pub compaction_interval: Duration,
+}
+
+pub(super) fn build(values: &mut Values) -> Result<CorruptionConfig, Error> {
+    let (mut at_start, mut after_compactions, mut all_alpha) = (None, None, None);
+    let gates = values.text(GATES).to_owned();
+    for gate in gates.split(',').filter(|gate| !gate.trim().is_empty()) {
+        let (name, value) = gate.split_once('=').unwrap_or((gate, ""));
+        let name = name.trim();
+        let is_on = match name {
+            "InitialCorruptCheck" => &mut at_start,
+            "CompactHashCheck" => &mut after_compactions,
+            "AllAlpha" => &mut all_alpha,
+            _ => {
+                values.warnings.push(format!(
+                    "the feature gate {name:?} has no effect: Decklog has only InitialCorruptCheck and CompactHashCheck"
+                ));
+                continue;
+            }
+        };
+        let wrong = || values.wrong(GATES, format!("write {name}=true or {name}=false"));
+        *is_on = Some(form::boolean(value.trim()).ok_or_else(wrong)?);
+    }
+    let flag = "compact-hash-check-time";
+    let compaction_interval = values.duration(flag);
+    if compaction_interval.is_zero() {
+        return Err(Error::NotPositive { setting: values.setting(flag), value: "0s".to_owned() });
+    }
+    Ok(CorruptionConfig {
+        at_start: at_start.or(all_alpha).unwrap_or(false),
+        interval: values.duration("corrupt-check-time"),
+        // etcd's default is off.
+        after_compactions: after_compactions.or(all_alpha).unwrap_or(true),
+        compaction_interval,
+    })
+}

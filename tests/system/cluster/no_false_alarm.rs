@@ -1,0 +1,76 @@
+//! Members with the same data never raise the CORRUPT alarm, however far apart they are.
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+
+use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::membership;
+use crate::cluster::releases::{first_release, go_back};
+use crate::support::until::until;
+
+const ALL_CHECKS: [&str; 5] = [
+    "--corrupt-check-time=30ms",
+    "--compact-hash-check-time=30ms",
+    "--feature-gates=AllAlpha=true",
+    "--snapshot-catchup-entries=1",
+    "--strict-reconfig-check=false",
+];
+
+/// Compacts at puts, at deletions, and when no key is left.
+async fn churn(cluster: &Cluster) {
+    let mut client = KvClient::new(channel(&cluster.urls()[0]));
+    for round in 0..6 {
+        for key in ["a", "b", "a", "c"] {
+            cluster.put_at(0, key, format!("{round}")).await;
+        }
+        let range_end = ["a", "b", "z"][round % 3].into();
+        let delete = pb::DeleteRangeRequest { key: "a".into(), range_end, prev_kv: false };
+        let deleted = retry_until_answered(async || client.delete_range(delete.clone()).await).await;
+        let revision = deleted.into_inner().header.expect("a header").revision - i64::from(round % 4 == 0);
+        // An election may fail this. The next round compacts again.
+        drop(client.compact(pb::CompactionRequest { revision, physical: round % 2 == 0 }).await);
+    }
+}
+
+fn assert_no_difference(cluster: &Cluster) {
+    for log in (0..cluster.urls().len()).map(|member| cluster.log(member)) {
+        assert!(!log.contains("different data"), "{log}");
+    }
+}
+
+#[tokio::test]
+async fn restarts_and_new_members_raise_no_alarm() {
+    let mut cluster = Cluster::start_with(3, Options::with_flags(&ALL_CHECKS)).await;
+    cluster.transfer_leadership_to(0).await;
+    churn(&cluster).await;
+    cluster.kill(1);
+    churn(&cluster).await;
+    assert_no_difference(&cluster);
+    // This member never finishes a compaction.
+    cluster.add_flags(1, &["--compaction-batch-limit=1", "--compaction-sleep-interval=1h"]);
+    cluster.launch(1).await;
+    let (new, url) = cluster.prepare_member().await;
+    membership::add_member(&cluster, 0, &url, true).await.expect("the learner is added");
+    churn(&cluster).await;
+    cluster.launch(new).await;
+    churn(&cluster).await;
+    cluster.transfer_leadership_to(1).await;
+    churn(&cluster).await;
+    let has_compared_all = |line: &str| line.contains("have the same data") && line.contains("\"members\":4");
+    until("all four are compared", async || cluster.log(1).lines().any(has_compared_all)).await;
+    assert_no_difference(&cluster);
+}
+
+#[tokio::test]
+async fn a_released_member_is_not_compared() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let Some(old_program) = first_release(directory.path()) else { return };
+    let mut cluster = Cluster::start_with(3, Options::with_flags(&ALL_CHECKS)).await;
+    go_back(&mut cluster, 2, &old_program).await;
+    cluster.transfer_leadership_to(0).await;
+    churn(&cluster).await;
+    cluster.wait_for_log(0, "its release does not answer such requests").await;
+    cluster.kill(1);
+    cluster.launch(1).await;
+    assert_no_difference(&cluster);
+}

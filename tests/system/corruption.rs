@@ -1,0 +1,231 @@
+//! Members compare their data. A difference is planted by restoring one member from a snapshot with another value.
+//! The members use peer TLS. `cluster/no_false_alarm.rs` has the clusters without a difference.
+
+mod with_etcd;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use tempfile::TempDir;
+use tonic::Status;
+
+use crate::support::captured::CapturedProcess;
+use crate::support::certificates::{Authority, CertificateOptions};
+use crate::support::http_client;
+use crate::support::scrape::Scrape;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::{LIMIT, until, wait_for};
+
+const PERIODIC: &str = "--experimental-corrupt-check-time=100ms";
+const AT_START: &str = "--feature-gates=InitialCorruptCheck=true";
+const DIFFERS: &str = "found data inconsistency with peers";
+/// The flags that a restore shares with its server.
+const RESTORE_FLAGS: [&str; 4] =
+    ["--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls="];
+
+/// Two snapshots that differ in one value, and the certificates of the members.
+struct Planted {
+    folder: TempDir,
+    authority: Authority,
+}
+
+impl Planted {
+    async fn new() -> Self {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let authority = Authority::new(folder.path());
+        authority.sign("peer", &CertificateOptions::default());
+        let planted = Self { folder, authority };
+        for value in ["right", "wrong"] {
+            let server = Server::start(decklog_program(), &[]).await;
+            for (key, value) in [("a", "same"), ("b", value), ("c", "same")] {
+                put(&server, key, value).await.expect("the key is put");
+            }
+            let endpoints = format!("--endpoints={}", server.launch.client_url());
+            run(Command::new(decklog_program())
+                .args(["snapshot", "save", &endpoints])
+                .arg(planted.file(value)));
+        }
+        planted
+    }
+
+    fn file(&self, value: &str) -> PathBuf {
+        self.folder.path().join(value)
+    }
+
+    /// Restores a cluster. Each member has its program and its value. etcd's `etcdutl` must be next to it.
+    fn restore(&self, members: &[(&Path, &str)], flags: &[&str]) -> Vec<Launch> {
+        let mut launches: Vec<_> = members.iter().map(|(program, _)| Launch::new(program, flags)).collect();
+        let url = |launch: &Launch| format!("https://127.0.0.1:{}", launch.peer_port);
+        let all: Vec<_> = (0..).zip(&launches).map(|(index, one)| format!("m{index}={}", url(one))).collect();
+        for (index, (launch, (program, value))) in launches.iter_mut().zip(members).enumerate() {
+            launch.more_flags.extend([
+                format!("--name=m{index}"),
+                format!("--initial-cluster={}", all.join(",")),
+                format!("--listen-peer-urls={}", url(launch)),
+                format!("--initial-advertise-peer-urls={}", url(launch)),
+                format!("--peer-cert-file={}", self.authority.file("peer.crt")),
+                format!("--peer-key-file={}", self.authority.file("peer.key")),
+                format!("--peer-trusted-ca-file={}", self.authority.file("ca.crt")),
+                "--peer-client-cert-auth=true".to_owned(),
+            ]);
+            let args = launch.args();
+            let shared =
+                RESTORE_FLAGS.iter().filter_map(|flag| args.iter().rfind(|arg| arg.starts_with(flag)));
+            let is_etcd = *program != decklog_program();
+            let tool = if is_etcd { program.with_file_name("etcdutl") } else { program.to_path_buf() };
+            run(Command::new(tool).args(["snapshot", "restore"]).arg(self.file(value)).args(shared));
+        }
+        launches
+    }
+
+    /// Three members of Decklog. The last one has the wrong value.
+    fn three(&self, flags: &[&str]) -> Vec<Launch> {
+        self.restore(&["right", "right", "wrong"].map(|value| (decklog_program(), value)), flags)
+    }
+}
+
+fn run(command: &mut Command) {
+    let output = CapturedProcess::run(command, "", LIMIT).expect("the command ends");
+    assert_eq!(output.code, Some(0), "{command:?}: {}", output.stderr_text());
+}
+
+async fn start_all(launches: &[Launch]) -> Vec<Server> {
+    let mut servers: Vec<_> = launches.iter().cloned().map(Server::begin).collect();
+    for server in &mut servers {
+        server.wait_until_it_serves().await;
+    }
+    servers
+}
+
+fn with_flag(launch: &Launch, flag: &str) -> Launch {
+    let mut launch = launch.clone();
+    launch.more_flags.push(flag.to_owned());
+    launch
+}
+
+async fn put(server: &Server, key: &'static str, value: &'static str) -> Result<i64, Status> {
+    let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+    let answer = KvClient::new(server.channel.clone()).put(request).await?;
+    Ok(answer.into_inner().header.expect("a header").revision)
+}
+
+async fn compact(server: &Server, revision: i64) {
+    let request = pb::CompactionRequest { revision, physical: true };
+    KvClient::new(server.channel.clone()).compact(request).await.expect("the compaction succeeds");
+}
+
+async fn id(server: &Server) -> u64 {
+    let status = MaintenanceClient::new(server.channel.clone()).status(pb::StatusRequest {}).await;
+    status.expect("the member answers").into_inner().header.expect("a header").member_id
+}
+
+/// The members that have the CORRUPT alarm.
+async fn alarms(server: &Server) -> Vec<u64> {
+    let request = pb::AlarmRequest { alarm: pb::AlarmType::Corrupt.into(), ..Default::default() };
+    let mut client = MaintenanceClient::new(server.channel.clone());
+    let answer = wait_for(async || client.alarm(request).await.ok()).await.expect("the alarms are listed");
+    answer.into_inner().alarms.iter().map(|alarm| alarm.member_id).collect()
+}
+
+async fn first_alarms(server: &Server) -> Vec<u64> {
+    let raised = wait_for(async || Some(alarms(server).await).filter(|alarms| !alarms.is_empty())).await;
+    raised.unwrap_or_else(|| panic!("there is no alarm:\n{}", server.launch.log()))
+}
+
+/// The number of checks of one kind with this result, on all these servers.
+fn checks(servers: &[Server], check: &str, result: &str) -> f64 {
+    let count = |server: &Server| {
+        let scrape = Scrape::parse(&http_client::get(server.launch.client_port, "/metrics").body);
+        scrape.find("decklog_corruption_checks_total", &[("check", check), ("result", result)])
+    };
+    servers.iter().filter_map(count).sum()
+}
+
+/// Waits until the server fails because of its data.
+async fn assert_stops(server: Server) {
+    let (status, launch) = server.ended().await;
+    let log = launch.log();
+    assert!(status.code() == Some(1) && log.contains(DIFFERS), "{status}: {log}");
+}
+
+#[tokio::test]
+async fn the_periodic_check_names_the_member_that_differs() {
+    let planted = Planted::new().await;
+    let launches = planted.three(&[PERIODIC]);
+    // The leader is one of the first two.
+    let mut servers = start_all(&launches[..2]).await;
+    until("a check finds a member missing", async || checks(&servers, "periodic", "incomplete") > 0.0).await;
+    assert_eq!(alarms(&servers[0]).await, [0; 0]);
+    servers.push(Server::launch(launches[2].clone()).await);
+    assert_eq!(first_alarms(&servers[0]).await, [id(&servers[2]).await]);
+    let refused = put(&servers[0], "d", "new").await.expect_err("the alarm stops writes");
+    assert_eq!(refused.message(), "etcdserver: corrupt cluster");
+    assert!(checks(&servers, "periodic", "different") > 0.0);
+}
+
+#[tokio::test]
+async fn only_a_majority_names_a_member() {
+    let planted = Planted::new().await;
+    let launches = planted.three(&[]);
+    let mut servers = start_all(&[launches[1].clone(), with_flag(&launches[2], PERIODIC)]).await;
+    let request = pb::MoveLeaderRequest { target_id: id(&servers[1]).await };
+    let mut leader = MaintenanceClient::new(servers[0].channel.clone());
+    until("the wrong member leads", async || {
+        drop(leader.move_leader(request).await);
+        servers[1].metric("etcd_server_is_leader") > 0.0
+    })
+    .await;
+    assert_eq!(first_alarms(&servers[0]).await, [0]);
+    servers.push(Server::launch(launches[0].clone()).await);
+    until("the leader names itself", async || alarms(&servers[0]).await == [0, request.target_id]).await;
+}
+
+#[tokio::test]
+async fn a_compaction_reveals_the_member_that_differs() {
+    let planted = Planted::new().await;
+    let servers = start_all(&planted.three(&["--experimental-compact-hash-check-time=100ms"])).await;
+    let revision = put(&servers[0], "d", "new").await.expect("the key is put");
+    assert_eq!(alarms(&servers[0]).await, [0; 0]);
+    // No write follows, so the present data is also that of the compaction.
+    compact(&servers[0], revision).await;
+    assert_eq!(first_alarms(&servers[0]).await, [id(&servers[2]).await]);
+}
+
+#[tokio::test]
+async fn an_overwritten_difference_raises_no_alarm() {
+    let planted = Planted::new().await;
+    let servers = start_all(&planted.three(&["--compact-hash-check-time=100ms"])).await;
+    compact(&servers[0], put(&servers[0], "b", "new").await.expect("the key is put")).await;
+    until("the present data is compared", async || checks(&servers, "compaction", "equal") > 0.0).await;
+    assert!(servers.iter().any(|server| server.launch.log().contains("the hashes of a compaction differ")));
+    let calls = || -> f64 {
+        let hashes = servers.iter().map(|server| server.metric("etcd_mvcc_hash_rev_duration_seconds_count"));
+        hashes.sum()
+    };
+    let before = calls();
+    compact(&servers[0], put(&servers[0], "d", "new").await.expect("the key is put")).await;
+    until("the next compaction is checked", async || checks(&servers, "compaction", "equal") > 1.0).await;
+    assert_eq!((calls() - before, alarms(&servers[0]).await), (2.0, vec![]), "one call to each follower");
+}
+
+#[tokio::test]
+async fn a_member_that_differs_does_not_start() {
+    let planted = Planted::new().await;
+    let launches = planted.three(&[]);
+    let mut servers = start_all(&[with_flag(&launches[0], AT_START), launches[1].clone()]).await;
+    assert_stops(Server::begin(with_flag(&launches[2], "--experimental-initial-corrupt-check"))).await;
+    assert_eq!(alarms(&servers[0]).await, [0; 0]);
+    // Without a majority, neither of two members is known to be right.
+    drop(servers.remove(0));
+    let wrong = Server::launch(launches[2].clone()).await;
+    drop(servers);
+    assert_stops(Server::begin(with_flag(&launches[1], AT_START))).await;
+    // A member that hangs does not delay a start that a majority confirms.
+    let _second = Server::launch(launches[1].clone()).await;
+    wrong.signal("STOP");
+    let patient = with_flag(&with_flag(&launches[0], AT_START), "--election-timeout=50000");
+    Server::launch(patient).await;
+}

@@ -1,0 +1,78 @@
+//! The route `/members/hashkv` between Decklog and real etcd, in both directions.
+
+use std::io::Write;
+use std::net::Shutdown;
+
+use super::*;
+use crate::support::peers::peer_or_skip;
+
+/// The answer to a request with these header lines and this body, without what differs between servers.
+fn ask(server: &Server, method: &str, headers: &str, body: &str) -> String {
+    let head =
+        format!("{method} /members/hashkv HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n{headers}");
+    let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
+    let mut stream = http_client::connect(server.launch.peer_port);
+    stream.write_all(request.as_bytes()).expect("the request is sent");
+    // etcd would keep the connection for seconds after some answers.
+    stream.shutdown(Shutdown::Write).expect("the connection is open");
+    let answer = http_client::read(&mut stream).expect("the member answers");
+    let headers = ["content-type", "allow", "x-content-type-options"].map(|name| answer.header(name));
+    let has_cluster = answer.header("x-etcd-cluster-id").is_some();
+    // etcd 3.5 lacks the last field.
+    let text = answer.body.split(",\"hash_revision\"").next().unwrap_or_default().trim_end_matches('}');
+    format!("{method} {body}: {} {headers:?} {has_cluster} {text}", answer.status)
+}
+
+async fn answers(program: &Path) -> Vec<String> {
+    let server = Server::start(program, &[]).await;
+    let mut answers = vec![ask(&server, "GET", "", "{}")];
+    for key in ["a", "b", "a", "c", "a"] {
+        put(&server, key, "value").await.expect("the key is put");
+    }
+    compact(&server, 4).await;
+    let revisions = ["-1", "0", "3", "4", "5", "6", "7", "null", "1.5", "\"5\"", "9223372036854775808"];
+    let bodies = revisions.map(|revision| format!("{{\"revision\":{revision}}}"));
+    let others = ["", "null", "[]", "{", "5", "{\"Revision\":5,\"other\":[]}"];
+    let bodies = bodies.iter().map(String::as_str).chain(others);
+    answers.extend(bodies.map(|body| ask(&server, "GET", "", body)));
+    let members = http_client::get(server.launch.peer_port, "/members");
+    for cluster in [members.header("x-etcd-cluster-id").expect("the id of the cluster"), "", "1234", "x"] {
+        answers.push(ask(&server, "GET", &format!("X-Etcd-Cluster-ID: {cluster}\r\n"), "{}"));
+    }
+    answers.push(ask(&server, "POST", "", "{}"));
+    answers.push(http_client::get(server.launch.client_port, "/members/hashkv").status.to_string());
+    answers
+}
+
+#[tokio::test]
+async fn the_route_answers_as_in_etcd() {
+    let Some(etcd) = peer_or_skip("the_route_answers_as_in_etcd", "etcd") else { return };
+    assert_eq!(answers(decklog_program()).await, answers(&etcd).await);
+}
+
+/// etcd cannot join these members, but it has the ids of their third one.
+#[tokio::test]
+async fn etcd_and_decklog_check_each_other() {
+    let Some(etcd) = peer_or_skip("etcd_and_decklog_check_each_other", "etcd") else { return };
+    let version = CapturedProcess::run(Command::new(&etcd).arg("--version"), "", LIMIT).expect("etcd ends");
+    let is_old = version.stdout_text().contains("etcd Version: 3.5");
+    let at_start = if is_old { "--experimental-initial-corrupt-check=true" } else { AT_START };
+    let planted = Planted::new().await;
+    for value in ["right", "wrong"] {
+        let members = [(decklog_program(), "right"), (decklog_program(), "right"), (&etcd, value)];
+        let launches = planted.restore(&members, &[]);
+        let servers = start_all(&[0, 1].map(|member| with_flag(&launches[member], PERIODIC))).await;
+        let checking = Server::begin(with_flag(&launches[2], at_start));
+        if value == "right" {
+            until("etcd has the same hash", async || checks(&servers, "periodic", "equal") > 0.0).await;
+            let log = checking.launch.log();
+            assert!(log.contains("checking passed") && !log.contains("failed hash kv request"), "{log}");
+        } else {
+            assert_stops(checking).await;
+            let _unchecked = Server::begin(launches[2].clone());
+            let named = first_alarms(&servers[0]).await;
+            let others = [0, id(&servers[0]).await, id(&servers[1]).await];
+            assert!(named.len() == 1 && !others.contains(&named[0]), "{named:?}");
+        }
+    }
+}
