@@ -45,6 +45,8 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Where the raft log is, when it is not in the data directory.
     pub wal_dir: Option<PathBuf>,
+    /// Convert the data directory if it holds data of etcd.
+    pub take_over: bool,
     pub member: MemberConfig,
     /// Only for a first start with discovery. The other members are unknown then, and `member` lists this one alone.
     pub discovery: Option<Discovery>,

@@ -5,6 +5,7 @@ mod apply_stage;
 mod bootstrap;
 mod certificates;
 mod consensus_thread;
+pub(crate) mod convert;
 mod front_threads;
 mod open;
 mod peer_thread;
@@ -142,6 +143,8 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
     let listeners = open::listeners(&config.listen, &server_tls)?;
     let metrics = Metrics::new(config.extensive_metrics);
     let early = StartupProbes::begin(&listeners, &metrics)?;
+    convert::take_over(&config)
+        .map_err(|error| Error::Stage { stage: "the take-over", reason: error.to_string() })?;
     if let Some(discovery) = &config.discovery {
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;

@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod bench;
 pub mod console;
+mod convert;
 pub mod health;
 pub mod inspect;
 mod table;
@@ -18,7 +19,9 @@ use clap::Parser;
 #[command(no_binary_name = true)]
 enum Tool {
     Bench,
+    Export,
     Health,
+    Import,
     Inspect,
     Snapshot,
 }
@@ -35,7 +38,9 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
     let args = args.to_vec();
     Some(match Tool::try_parse_from([word]).ok()? {
         Tool::Bench => bench::run(args),
+        Tool::Export => convert::export(args),
         Tool::Health => health::run(args),
+        Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),
         Tool::Snapshot => backup::run(args),
     })

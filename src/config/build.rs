@@ -33,7 +33,7 @@ pub fn build(
     let name = values.text("name").to_owned();
     let data_dir = match values.is_given("data-dir") {
         true => PathBuf::from(values.text("data-dir")),
-        false => PathBuf::from(format!("{name}.decklog")),
+        false => default_data_dir(&name, is_initialised),
     };
     if is_initialised(&data_dir) {
         values.forget_first_start();
@@ -56,6 +56,7 @@ pub fn build(
     let raft = raft(&values)?;
     let limits = limits(&mut values)?;
     Ok(Config {
+        take_over: values.bool("take-over"),
         member,
         discovery,
         listen,
@@ -80,6 +81,12 @@ pub fn build(
         data_dir,
         wal_dir,
     })
+}
+
+/// A member of etcd that ran without `--data-dir` keeps its directory.
+fn default_data_dir(name: &str, is_initialised: &dyn Fn(&Path) -> bool) -> PathBuf {
+    let [own, of_etcd] = ["decklog", "etcd"].map(|program| PathBuf::from(format!("{name}.{program}")));
+    if !is_initialised(&own) && is_initialised(&of_etcd) { of_etcd } else { own }
 }
 
 /// One of several words, in upper or lower case.

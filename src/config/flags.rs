@@ -110,6 +110,7 @@ pub const GROUPS: &[Group] = &[
     Group { name: "Features", flags: FEATURES },
     Group { name: "Unsafe feature", flags: UNSAFE_FEATURE },
     Group { name: HEALING_GROUP, flags: own::HEALING },
+    Group { name: "Moving from etcd (not in etcd)", flags: own::MOVING },
 ];
 
 const MEMBER: &[Flag] = &[

@@ -30,6 +30,7 @@ pub use connections::{ConnectionGuard, Connections};
 pub(crate) use event_loop::tests::idle_loop;
 pub use event_loop::{Committed, Loop, LoopOptions, LoopParts, Stopper, Transport};
 pub use handle::{Handle, SubmittedCommand};
+pub(crate) use log::check_fit;
 pub use log::{BEGINNING, LogTimers, RaftLog};
 pub use message::{BadMessage, from_wire, to_wire};
 pub use node::{CommittedEntry, Error, Network, Node, NodeOptions, Step};

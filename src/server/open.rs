@@ -133,8 +133,8 @@ pub struct OpenedLog {
 
 /// The store, and the state that was recovered from it.
 pub struct OpenedStore {
-    store: Arc<dyn Store>,
-    state: ReplicatedState,
+    pub store: Arc<dyn Store>,
+    pub state: ReplicatedState,
     compaction_is_open: bool,
 }
 

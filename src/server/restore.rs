@@ -17,7 +17,8 @@ use crate::storage::wal::{Owner, Wal, WalOptions};
 
 /// The log entry of a restored snapshot. It comes after the first entry of a new cluster. Otherwise a member that later
 /// loses its store would start with an empty state.
-const RESTORED: LogPosition = LogPosition { index: LogIndex(BEGINNING.index.0 + 1), term: BEGINNING.term };
+pub(super) const RESTORED: LogPosition =
+    LogPosition { index: LogIndex(BEGINNING.index.0 + 1), term: BEGINNING.term };
 
 /// Creates the data directory of a configuration. `fill` writes the state into a store. The member's identity is
 /// written last, so no server accepts an incomplete directory.

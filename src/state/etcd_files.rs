@@ -1,17 +1,30 @@
-//! etcd's database file, which is also the format of a snapshot. bbolt, the storage engine of etcd, defines it.
+//! etcd's files: its raft log, and its database, which is also the format of a snapshot. The database is a file of
+//! bbolt, the storage engine of etcd.
 //! This module knows neither the network nor Decklog's data directories.
 
 mod bbolt;
+mod cluster;
+mod directory;
 mod export;
+#[doc(hidden)]
+pub mod fuzzing;
+mod hash;
 mod restore;
 mod status;
+mod v2_store;
+mod wal;
 
 use std::io;
+use std::path::Path;
 
+pub(crate) use cluster::minor_version;
+pub(crate) use directory::{DirectoryError, StoppedEtcd, unwrapped, write_member};
 pub use export::Export;
 pub(crate) use export::STORAGE_VERSION;
+pub(crate) use hash::hash_kv;
 pub use restore::Restore;
 pub use status::{SnapshotStatus, check_digest};
+pub(crate) use wal::EtcdLog;
 
 /// An error in a file of etcd.
 #[derive(Debug, thiserror::Error)]
@@ -26,4 +39,10 @@ pub enum Error {
     WrongDigest { expected: [u8; 32], found: [u8; 32] },
     #[error(transparent)]
     Snapshot(#[from] crate::state::snapshot::Error),
+}
+
+impl Error {
+    fn io(path: &Path, source: io::Error) -> Self {
+        Self::Io { path: path.display().to_string(), source }
+    }
 }

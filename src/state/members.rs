@@ -132,6 +132,10 @@ impl Membership {
         Self { mixed, ..self }
     }
 
+    pub(crate) fn with_removed(self, removed: BTreeSet<MemberId>) -> Self {
+        Self { removed, ..self }
+    }
+
     /// The ids of all removed members.
     pub fn removed(&self) -> impl Iterator<Item = MemberId> + '_ {
         self.removed.iter().copied()

@@ -1,6 +1,7 @@
 //! The data directory. Only its owner has access, and a lock keeps a second process out. This module owns the layout
 //! and the format number. `storage` owns the files of log and store.
 
+mod exchange;
 mod known;
 mod layout;
 
@@ -18,6 +19,7 @@ use crate::config::{Config, InitialMember};
 use crate::storage::checksum;
 use crate::storage::disk::{name_closed_folder, private_file};
 
+pub(crate) use exchange::{Exchange, Program};
 pub use known::KnownMembers;
 pub(crate) use layout::Places;
 
@@ -45,7 +47,7 @@ pub enum Error {
     )]
     Locked { path: String },
     #[error(
-        "the data directory {path} holds data of etcd, which Decklog cannot read; choose another --data-dir"
+        "the data directory {path} holds data of etcd; start with --take-over to convert it, or choose another --data-dir"
     )]
     Etcd { path: String },
     #[error(
@@ -307,9 +309,14 @@ pub(crate) fn complete_for(root: &Path, first: &MemberIdentity, release: u32) ->
         .map_err(|source| Error::Io { path: root.display().to_string(), source })
 }
 
-/// Whether a directory already belongs to a member. Changes nothing.
+/// Whether a directory already belongs to a member, of Decklog or of etcd. Changes nothing.
 pub fn is_initialised(root: &Path) -> bool {
-    Places::of(root, None).identity().exists()
+    Places::of(root, None).identity().exists() || matches!(Program::of(root), Ok(Some(_)))
+}
+
+/// The user who owns the files of the member in a directory.
+pub(crate) fn owner(root: &Path) -> Option<u32> {
+    fs::metadata(Places::of(root, None).home).ok().map(|found| found.uid())
 }
 
 /// Reads the identity from a directory without opening it.

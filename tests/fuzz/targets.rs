@@ -4,6 +4,7 @@
 mod bbolt;
 mod blocks;
 mod certificate_chains;
+mod etcd_log;
 mod header_blocks;
 mod json_requests;
 mod jwt;
@@ -40,6 +41,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "bbolt", seeds: bbolt::seeds, run: bbolt::run },
     Target { name: "blocks", seeds: blocks::seeds, run: blocks::run },
     Target { name: "certificate_chains", seeds: certificate_chains::seeds, run: certificate_chains::run },
+    Target { name: "etcd_log", seeds: etcd_log::seeds, run: etcd_log::run },
     Target { name: "header_blocks", seeds: header_blocks::seeds, run: header_blocks::run },
     Target { name: "json_requests", seeds: json_requests::seeds, run: json_requests::run },
     Target { name: "jwt", seeds: jwt::seeds, run: jwt::run },

@@ -1,6 +1,7 @@
 //! Crash tests with real processes. Every acknowledged write survives a crash or damaged files, or the next start is
 //! refused. Seeds are printed, and taken from `DECKLOG_CRASH_SEED`.
 
+mod conversion;
 mod damaged_files;
 mod disk_model;
 mod failing_syncs;

@@ -16,6 +16,7 @@ mod compat;
 mod connections;
 mod containers;
 mod contract;
+mod conversion;
 mod corruption;
 mod crash;
 mod discovery;

@@ -12,3 +12,10 @@ pub(super) const HEALING: &[Flag] = &[
         "Replace the member that has the same peer URLs and lost its data; needs an empty data directory",
     ),
 ];
+
+pub(super) const MOVING: &[Flag] = &[honoured(
+    "take-over",
+    Bool,
+    "false",
+    "Convert the data directory at the start, if it holds data of etcd; the old data is kept",
+)];

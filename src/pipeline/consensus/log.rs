@@ -306,7 +306,7 @@ impl RaftLog {
 
 /// Checks that log and store match. The store may be behind the log, but not ahead of it, and no entry may be missing
 /// between them.
-pub(super) fn check_fit(content: &WalContent, applied: LogPosition) -> Result<(), Error> {
+pub(crate) fn check_fit(content: &WalContent, applied: LogPosition) -> Result<(), Error> {
     let damaged = |detail: String| Err(Error::Damaged { place: "the raft log".to_owned(), detail });
     let LogPosition { index: LogIndex(applied), term: Term(applied_term) } = applied;
     if applied > 0 && content.hard_state.term == 0 {

@@ -1,18 +1,24 @@
 //! Exports a state as a database file of etcd, while writes continue. The meta pages at the start depend on the last
 //! pages, so the state is read twice. That costs less than a second copy on a busy disk.
 
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use serde_json::{Map, Value, json};
 
 use super::bbolt::{BucketWriter, Layout, Page, PageWriter};
+use super::minor_version;
 use crate::base::ids::{FullRevision, Revision};
 use crate::state::alarm;
 use crate::state::auth::UserDirectory;
 use crate::state::lease::StoredLease;
 use crate::state::mvcc::etcd_pair;
 use crate::state::snapshot::{Error, SnapshotSource};
-use crate::storage::Table;
+use crate::storage::{self, Table};
 use crate::wire::etcdserverpb::Member;
 
 /// The buckets of etcd 3.7, sorted. etcd needs all of them.
@@ -29,6 +35,7 @@ const BUCKETS: [&str; 10] = [
     "meta",
 ];
 const KEYS: &str = "key";
+const BUFFER_BYTES: usize = 1 << 20;
 /// The oldest version that etcd stores. etcd 3.5 ignores it, and etcd 3.6 would refuse a later one.
 pub(crate) const STORAGE_VERSION: &str = "3.6.0";
 
@@ -44,14 +51,59 @@ pub(super) struct Lease {
 }
 
 /// See the module.
-pub struct Export(SnapshotSource);
+pub struct Export {
+    state: SnapshotSource,
+    cluster_version: Option<String>,
+    storage_version: Option<String>,
+    /// A member of etcd without lease checkpoints would never clear a remaining time.
+    has_checkpoints: bool,
+}
 
 /// Called for each page with its number.
 type Take<'a> = dyn FnMut(u64, &Page) -> Result<(), Error> + 'a;
 
 impl Export {
     pub fn new(capture: SnapshotSource) -> Self {
-        Self(capture)
+        Self {
+            state: capture,
+            cluster_version: None,
+            storage_version: Some(STORAGE_VERSION.to_owned()),
+            has_checkpoints: true,
+        }
+    }
+
+    /// The database of a member of etcd, instead of a snapshot for any version. Its cluster version is `mixed`.
+    pub(crate) fn of_member(state: SnapshotSource) -> Self {
+        let cluster_version = state.members().mixed().map(str::to_owned);
+        let is_stored = |version: &String| minor_version(version) >= minor_version(STORAGE_VERSION);
+        Self {
+            state,
+            storage_version: cluster_version.clone().filter(is_stored),
+            cluster_version,
+            has_checkpoints: false,
+        }
+    }
+
+    /// Writes and syncs an empty file, and reads the state only once. `written` gets the bytes so far.
+    ///
+    /// # Errors
+    /// `Io`, `Snapshot`.
+    pub(crate) fn save(
+        &self,
+        (file, path): (&File, &Path),
+        written: &mut dyn FnMut(u64),
+    ) -> Result<(), super::Error> {
+        let io_error = |source| super::Error::io(path, source);
+        let (mut out, mut bytes) = (BufWriter::with_capacity(BUFFER_BYTES, file), 0);
+        out.write_all(&[0; Layout::ENCODED_BYTES]).map_err(io_error)?;
+        let layout = self.write(&mut |page| {
+            bytes += page.len() as u64;
+            written(bytes);
+            let path = || path.display().to_string();
+            Ok(out.write_all(&page).map_err(|source| storage::Error::Io { path: path(), source })?)
+        })?;
+        let finished = out.flush().and_then(|()| file.write_all_at(&layout.encode(), 0));
+        finished.and_then(|()| file.sync_all()).map_err(io_error)
     }
 
     /// Reads the whole state once to compute the meta pages.
@@ -93,7 +145,7 @@ impl Export {
     ) -> Result<(), Error> {
         let mut from = Some(FullRevision::default());
         while let Some(at) = from {
-            let slice = self.0.changes(at)?;
+            let slice = self.state.changes(at)?;
             for change in slice.changes {
                 bucket.add(revision_key(change.at, change.tombstone), etcd_pair(&change).clone(), writer)?;
             }
@@ -104,17 +156,21 @@ impl Export {
 
     /// The sorted entries of a small bucket.
     fn entries(&self, bucket: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let members = self.0.members();
+        let members = self.state.members();
         let mut entries: Vec<(Bytes, Bytes)> = match bucket {
             "alarm" => {
-                let alarms = self.0.table(Table::Alarm).filter_map(|(key, _)| alarm::of_row(key));
+                let alarms = self.state.table(Table::Alarm).filter_map(|(key, _)| alarm::of_row(key));
                 alarms.map(|alarm| (alarm.encode_to_vec().into(), Bytes::new())).collect()
             }
             "lease" => {
-                let leases = self.0.table(Table::Lease);
+                let leases = self.state.table(Table::Lease);
                 let leases = leases.filter_map(|(key, value)| StoredLease::of_row(key, value));
-                leases.map(lease_entry).collect()
+                let remaining = |lease: &StoredLease| if self.has_checkpoints { lease.remaining } else { 0 };
+                leases
+                    .map(|lease| lease_entry(StoredLease { remaining: remaining(&lease), ..lease }))
+                    .collect()
             }
+            "cluster" => version_entry("clusterVersion", self.cluster_version.as_ref()),
             "members" => members.list().iter().map(member_entry).collect(),
             "members_removed" => {
                 let removed = members.removed().map(|id| (format!("{:x}", id.0).into(), "removed".into()));
@@ -130,7 +186,7 @@ impl Export {
 
     /// The entries of a bucket for authentication. There are no users or roles before the first change.
     fn auth(&self, bucket: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let rows = self.0.table(Table::Auth).map(|(key, value)| (key.clone(), value.clone()));
+        let rows = self.state.table(Table::Auth).map(|(key, value)| (key.clone(), value.clone()));
         let users = UserDirectory::of_rows(rows)?;
         Ok(match bucket {
             "authUsers" => {
@@ -147,7 +203,7 @@ impl Export {
     }
 
     fn meta(&self) -> Vec<(Bytes, Bytes)> {
-        let (position, members) = (self.0.position(), self.0.members());
+        let (position, members) = (self.state.position(), self.state.members());
         let mut conf_state = json!({ "voters": members.voters(), "auto_leave": false });
         if !members.learners().is_empty() {
             conf_state["learners"] = members.learners().into();
@@ -157,9 +213,9 @@ impl Export {
             ("consistent_index".into(), number(position.index.0)),
             ("term".into(), number(position.term.0)),
             ("confState".into(), conf_state.to_string().into()),
-            ("storageVersion".into(), STORAGE_VERSION.into()),
         ];
-        let (_, compacted) = self.0.revisions();
+        meta.extend(version_entry("storageVersion", self.storage_version.as_ref()));
+        let (_, compacted) = self.state.revisions();
         if compacted >= Revision(0) {
             let compacted = revision_key(FullRevision::start_of(compacted), false);
             meta.push(("scheduledCompactRev".into(), compacted.clone()));
@@ -179,6 +235,10 @@ fn revision_key(at: FullRevision, is_tombstone: bool) -> Bytes {
         key.put_u8(b't');
     }
     key.freeze()
+}
+
+fn version_entry(key: &'static str, version: Option<&String>) -> Vec<(Bytes, Bytes)> {
+    version.map(|version| (key.into(), version.clone().into())).into_iter().collect()
 }
 
 fn lease_entry(StoredLease { id, ttl, remaining }: StoredLease) -> (Bytes, Bytes) {

@@ -7,6 +7,7 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 
 use super::bbolt::{BucketRoot, File};
+use super::cluster::StoredCluster;
 use super::{Error, export};
 use crate::base::ids::{FullRevision, LeaseId, LogPosition, Revision};
 use crate::state::alarm;
@@ -30,6 +31,7 @@ pub struct Restore {
     compacted: Revision,
     is_bumped: bool,
     missing_leases: BTreeSet<LeaseId>,
+    pair_bytes: u64,
 }
 
 impl Restore {
@@ -73,7 +75,7 @@ impl Restore {
         rows.extend(UserDirectory::new(is_enabled, auth_revision, users, roles).rows());
         // In etcd, a key without its lease never expires. The longest lease has the same effect, and leaves the pair as
         // it is.
-        let missing_leases = missing_leases(&file, &keys, &leases)?;
+        let (missing_leases, pair_bytes) = survey(&file, &keys, &leases)?;
         rows.extend(missing_leases.iter().map(|&id| StoredLease { id, ttl: MAX_TTL, remaining: 0 }.row()));
         let last = file.last_key(&keys)?.map(|key| revision_of(&file, &key)).transpose()?;
         let last = last.map_or(Revision(1), |(last, _)| last.main);
@@ -87,15 +89,21 @@ impl Restore {
         let scheduled = scheduled.max(finished);
         rows.extend(meta_rows(revision, scheduled, finished));
         let compacted = scheduled.unwrap_or(Revision(-1));
-        Ok(Self {
-            file,
-            keys,
-            rows,
-            revision,
-            compacted,
-            is_bumped: bump.is_some_and(|bump| bump > 0),
-            missing_leases,
-        })
+        let is_bumped = bump.is_some_and(|bump| bump > 0);
+        Ok(Self { file, keys, rows, revision, compacted, is_bumped, missing_leases, pair_bytes })
+    }
+
+    /// The cluster that the file is from.
+    ///
+    /// # Errors
+    /// `Io`, `Damaged`.
+    pub(crate) fn cluster(&self) -> Result<StoredCluster, Error> {
+        StoredCluster::read(&self.file, &self.file.buckets()?)
+    }
+
+    /// The size of all pairs with their revisions.
+    pub(crate) fn pair_bytes(&self) -> u64 {
+        self.pair_bytes
     }
 
     /// The leases that keys refer to, but that the file lacks. The restored state has them, with the longest TTL.
@@ -109,14 +117,27 @@ impl Restore {
     /// `Io`, `Damaged`, and disk errors of the store.
     pub fn fill(
         self,
-        mut store: IncomingSnapshot,
+        store: IncomingSnapshot,
         position: LogPosition,
         members: &Membership,
+    ) -> Result<ReceivedSnapshot, Error> {
+        self.fill_with_progress(store, (position, members), &mut |_| {})
+    }
+
+    /// The same as `fill`. After each pair, `copied` gets the part of `pair_bytes` that is done.
+    pub(crate) fn fill_with_progress(
+        self,
+        mut store: IncomingSnapshot,
+        (position, members): (LogPosition, &Membership),
+        copied: &mut dyn FnMut(u64),
     ) -> Result<ReceivedSnapshot, Error> {
         let Self { file, keys, mut rows, revision, compacted, is_bumped, .. } = self;
         rows.extend(members.rows());
         store.begin_local(position, (revision, compacted), rows)?;
+        let mut bytes = 0;
         file.visit(&keys, &mut |key, pair| {
+            bytes += (key.len() + pair.len()) as u64;
+            copied(bytes);
             let (at, tombstone) = revision_of(&file, &key)?;
             Ok(store.add(if pair.is_empty() {
                 bump_mark(at)
@@ -131,14 +152,16 @@ impl Restore {
     }
 }
 
-/// The leases of live keys that are not among `known`.
-fn missing_leases(
+/// The leases of live keys that are not among `known`, and the size of all pairs.
+fn survey(
     file: &File,
     keys: &BucketRoot,
     known: &BTreeSet<LeaseId>,
-) -> Result<BTreeSet<LeaseId>, Error> {
+) -> Result<(BTreeSet<LeaseId>, u64), Error> {
     let mut missing: HashMap<Vec<u8>, LeaseId> = HashMap::new();
-    file.visit(keys, &mut |_, pair| {
+    let mut bytes = 0;
+    file.visit(keys, &mut |revision, pair| {
+        bytes += (revision.len() + pair.len()) as u64;
         // A deletion has no lease.
         let KeyValue { key, lease, .. } = decode(file, pair)?;
         if lease != 0 && !known.contains(&LeaseId(lease)) {
@@ -148,15 +171,15 @@ fn missing_leases(
         }
         Ok(())
     })?;
-    Ok(missing.into_values().collect())
+    Ok((missing.into_values().collect(), bytes))
 }
 
-fn decode<M: Message + Default>(file: &File, bytes: Bytes) -> Result<M, Error> {
+pub(super) fn decode<M: Message + Default>(file: &File, bytes: Bytes) -> Result<M, Error> {
     M::decode(bytes).map_err(|error| file.damaged(error.to_string()))
 }
 
 /// Decodes a revision, and whether it is a deletion.
-fn revision_of(file: &File, mut key: &[u8]) -> Result<(FullRevision, bool), Error> {
+pub(super) fn revision_of(file: &File, mut key: &[u8]) -> Result<(FullRevision, bool), Error> {
     let is_tombstone = match key.len() {
         REVISION_BYTES => false,
         length if length == REVISION_BYTES + 1 && key.ends_with(b"t") => true,

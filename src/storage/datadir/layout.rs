@@ -11,13 +11,13 @@ use super::{Error, IDENTITY, IDENTITY_NEW, LOCK, LOG, STORE, io_error, known, re
 use crate::storage::check_writable;
 use crate::storage::disk::{make_directory, make_private};
 
-const MEMBER: &str = "member";
+pub(super) const MEMBER: &str = "member";
 /// The folder of etcd's database below `member/`, and the name of that file.
-const ETCD_FOLDER: &str = "snap";
-const ETCD_DATABASE: &str = "db";
+pub(super) const ETCD_FOLDER: &str = "snap";
+pub(super) const ETCD_DATABASE: &str = "db";
 /// The text in place of etcd's database. etcd refuses to start on it. Without it, etcd could serve an empty store.
 const NOTE: &str = "This directory holds data of Decklog. etcd cannot read it, and this file keeps etcd from starting \
-                    here.\nTo move to etcd, save a snapshot and restore it with etcdutl into an empty directory.";
+                    here.\nTo move to etcd, stop Decklog and run: decklog export DATA-DIR";
 /// Every wording of the note begins with this.
 const NOTE_START: &[u8] = b"This directory holds data of Decklog.";
 
@@ -143,7 +143,7 @@ impl Places {
     }
 }
 
-fn is_of_member(name: &str) -> bool {
+pub(super) fn is_of_member(name: &str) -> bool {
     [IDENTITY, LOCK, IDENTITY_NEW, STORE].contains(&name) || known::is_file(name)
 }
 
@@ -158,7 +158,7 @@ fn holds(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> bool {
 }
 
 /// Whether `member/` has a database, a snapshot or a log of etcd. The names of its segments have two numbers.
-fn holds_etcd_data(member: &Path) -> Result<bool, Error> {
+pub(super) fn holds_etcd_data(member: &Path) -> Result<bool, Error> {
     let folder = member.join(ETCD_FOLDER);
     let (database, mut start) = (folder.join(ETCD_DATABASE), Vec::new());
     let read =

@@ -3,7 +3,7 @@
 //!
 //! The model assumes only what POSIX guarantees. A sync of a file makes its bytes durable. A sync of a directory makes
 //! the names in it durable, also those of directories. Other changes can survive sector by sector and name by name, in
-//! any order. A rename survives as a whole or not at all.
+//! any order. A rename within a directory survives as a whole or not at all.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -67,17 +67,17 @@ enum Change {
 #[derive(Clone)]
 struct NameChange {
     remove: Option<String>,
-    set: Option<(String, FileId)>,
+    set: Vec<(String, FileId)>,
 }
 
 impl Change {
     fn apply(&self, bytes: &mut Vec<u8>) {
         match self {
-            Self::Length(length) => bytes.resize(usize::try_from(*length).expect("it fits in usize"), 0),
+            Self::Length(length) => set_length(bytes, usize::try_from(*length).expect("it fits in usize")),
             Self::Write(offset, written) => {
                 let start = usize::try_from(*offset).expect("it fits in usize");
                 let end = start + written.len();
-                bytes.resize(bytes.len().max(end), 0);
+                set_length(bytes, bytes.len().max(end));
                 written.copy(0, &mut bytes[start..end]);
             }
         }
@@ -99,9 +99,7 @@ impl NameChange {
         if let Some(name) = &self.remove {
             names.remove(name);
         }
-        if let Some((name, file)) = &self.set {
-            names.insert(name.clone(), *file);
-        }
+        names.extend(self.set.iter().cloned());
     }
 }
 
@@ -155,17 +153,24 @@ impl DiskModel {
             }
             Action::Truncate { file, length } => self.change(*file, Change::Length(*length)),
             Action::Rename { from, to } => {
-                assert_eq!(
-                    from.parent(),
-                    to.parent(),
-                    "the model does not support a rename to another directory"
-                );
-                let file = self.paths.remove(from).expect("the path is known");
-                self.set(to, file, Some(name_of(from)));
+                let (file, moved) = (self.paths[from], self.take_paths(from, to));
+                self.paths.extend(moved);
+                if from.parent() == to.parent() {
+                    return self.set(to, file, Some(name_of(from)));
+                }
+                self.set(to, file, None);
+                self.rename(from, NameChange { remove: Some(name_of(from)), set: Vec::new() });
+            }
+            Action::Exchange { from, to } => {
+                assert_eq!(from.parent(), to.parent(), "the model exchanges names only within a directory");
+                let set = vec![(name_of(to), self.paths[from]), (name_of(from), self.paths[to])];
+                let moved = [self.take_paths(from, to), self.take_paths(to, from)].concat();
+                self.paths.extend(moved);
+                self.rename(to, NameChange { remove: None, set });
             }
             Action::Remove { path } => {
                 self.paths.remove(path).expect("the path is known");
-                self.rename(path, NameChange { remove: Some(name_of(path)), set: None });
+                self.rename(path, NameChange { remove: Some(name_of(path)), set: Vec::new() });
             }
             Action::SyncBegin { file, number } => {
                 self.sync_starts.insert((*file, *number), self.time);
@@ -212,7 +217,15 @@ impl DiskModel {
 
     fn set(&mut self, path: &Path, file: FileId, remove: Option<String>) {
         self.paths.insert(path.to_owned(), file);
-        self.rename(path, NameChange { remove, set: Some((name_of(path), file)) });
+        self.rename(path, NameChange { remove, set: vec![(name_of(path), file)] });
+    }
+
+    /// Removes a path and all below it. Returns them as they are after a rename.
+    fn take_paths(&mut self, from: &Path, to: &Path) -> Vec<(PathBuf, FileId)> {
+        let taken = self.paths.extract_if(|path, _| path.starts_with(from));
+        taken
+            .map(|(path, file)| (to.iter().chain(path.iter().skip(from.iter().count())).collect(), file))
+            .collect()
     }
 
     fn rename(&mut self, path: &Path, change: NameChange) {
@@ -274,6 +287,12 @@ impl Node {
     }
 }
 
+/// Like `resize`, which is slow without optimization.
+fn set_length(bytes: &mut Vec<u8>, length: usize) {
+    bytes.truncate(length);
+    bytes.extend_from_slice(&vec![0; length - bytes.len()]);
+}
+
 fn keeps_change(kept_changes: KeptChanges, random: &mut StdRng) -> bool {
     match kept_changes {
         KeptChanges::None => false,
@@ -306,7 +325,7 @@ fn bytes_after_cut<'a>(
     });
     let mut lengths: Vec<usize> = lengths.collect();
     lengths.insert(0, durable.len());
-    bytes.resize(longest, 0);
+    set_length(&mut bytes, longest);
     // Each piece has only its first few changes, because a disk may hold an older state of a page.
     let mut first_lost: HashMap<usize, Option<usize>> = HashMap::new();
     for (number, (_, change)) in pending.iter().enumerate() {
@@ -356,11 +375,12 @@ fn assert_same_files(model: &Path, real: &Path) {
             assert_same_files(&model, &real);
         } else {
             let [expected, found] = [&model, &real].map(|path| fs::read(path).expect("the file can be read"));
-            let difference = expected.iter().zip(&found).position(|(expected, found)| expected != found);
+            let difference = || expected.iter().zip(&found).position(|(expected, found)| expected != found);
             assert!(
-                difference.is_none() && expected.len() == found.len(),
-                "the trace is incomplete for {}: difference at {difference:?}, {} real bytes, {} in the model",
+                expected == found,
+                "the trace is incomplete for {}: difference at {:?}, {} real bytes, {} in the model",
                 real.display(),
+                difference(),
                 found.len(),
                 expected.len()
             );

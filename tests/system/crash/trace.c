@@ -39,7 +39,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-enum op { CREATE = 1, MKDIR, WRITE, TRUNCATE, RENAME, REMOVE, SYNC_BEGIN, SYNC_END };
+enum op { CREATE = 1, MKDIR, WRITE, TRUNCATE, RENAME, REMOVE, SYNC_BEGIN, SYNC_END, EXCHANGE };
 
 struct __attribute__((packed)) record {
     uint32_t length;
@@ -297,6 +297,17 @@ int rename(const char *from, const char *to) {
     if (kill_replacing && ends_with(other, kill_replacing) && stat(other, &before) == 0) kill_at = records + 1;
     int result = REAL(rename)(from, to);
     if (result == 0) record_names(RENAME, absolute, other, identity_of_path(other));
+    pthread_mutex_unlock(&lock);
+    return result;
+}
+
+int renameat2(int from_directory, const char *from, int to_directory, const char *to, unsigned flags) {
+    char absolute[PATH_MAX], other[PATH_MAX];
+    if (!resolve(from_directory, from, absolute) || !resolve(to_directory, to, other))
+        return REAL(renameat2)(from_directory, from, to_directory, to, flags);
+    pthread_mutex_lock(&lock);
+    int result = REAL(renameat2)(from_directory, from, to_directory, to, flags);
+    if (result == 0) record_names(flags & RENAME_EXCHANGE ? EXCHANGE : RENAME, absolute, other, 0);
     pthread_mutex_unlock(&lock);
     return result;
 }

@@ -23,6 +23,7 @@ pub enum Action {
     Write { file: FileId, offset: u64, bytes: WrittenBytes },
     Truncate { file: FileId, length: u64 },
     Rename { from: PathBuf, to: PathBuf },
+    Exchange { from: PathBuf, to: PathBuf },
     Remove { path: PathBuf },
     SyncBegin { file: FileId, number: u64 },
     SyncEnd { path: PathBuf, file: FileId, number: u64 },
@@ -45,7 +46,7 @@ impl WrittenBytes {
     /// Fills `out` with the bytes from `start`.
     pub fn copy(&self, start: usize, out: &mut [u8]) {
         match self {
-            Self::Zeros(_) => out.fill(0),
+            Self::Zeros(_) => out.copy_from_slice(&vec![0; out.len()]),
             Self::Bytes { trace, from, .. } => {
                 out.copy_from_slice(&trace[from + start..from + start + out.len()]);
             }
@@ -105,6 +106,7 @@ fn parse_action(trace: &Arc<Vec<u8>>, position: usize) -> Action {
         6 => Action::Remove { path },
         7 => Action::SyncBegin { file, number: argument },
         8 => Action::SyncEnd { path, file, number: argument },
+        9 => Action::Exchange { from: path, to: text(HEAD_BYTES + path_length, other_length) },
         unknown => panic!("the trace has a record of unknown kind {unknown} at {position}"),
     }
 }

@@ -110,7 +110,7 @@ async fn data_of_etcd_is_refused() {
     let launch = Server::start(&etcd, &["--unsafe-no-fsync"]).await.stop().await;
     let data = launch.data_dir();
     let line = format!(
-        "the data directory {} holds data of etcd, which Decklog cannot read; choose another --data-dir",
+        "the data directory {} holds data of etcd; start with --take-over to convert it, or choose another --data-dir",
         data.display()
     );
     assert_refused_unchanged(&data, &line);

@@ -19,6 +19,9 @@ pub struct Layout {
 }
 
 impl Layout {
+    /// The size of the meta pages.
+    pub(crate) const ENCODED_BYTES: usize = META_PAGES as usize * PAGE_BYTES;
+
     /// The size of the file.
     pub fn bytes(self) -> u64 {
         self.pages * PAGE_BYTES as u64
@@ -26,7 +29,7 @@ impl Layout {
 
     /// The encoded meta pages.
     pub fn encode(self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(META_PAGES as usize * PAGE_BYTES);
+        let mut out = Vec::with_capacity(Self::ENCODED_BYTES);
         for number in 0..META_PAGES {
             put_header(&mut out, (number, META), 0, 1);
             let begin = out.len();

@@ -128,7 +128,7 @@ fn remains_of_a_member_are_refused() {
         fs::write(file, "data").expect("the file is written");
         let line = match named {
             "" => format!(
-                "the data directory {} holds data of etcd, which Decklog cannot read; choose another --data-dir",
+                "the data directory {} holds data of etcd; start with --take-over to convert it, or choose another --data-dir",
                 data.display()
             ),
             _ => format!(

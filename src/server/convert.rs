@@ -1,0 +1,172 @@
+//! Converts the directory of a stopped member from etcd to Decklog, and back. To raft, either is a restart: ids, term,
+//! vote and log stay. This module owns the order of the steps. `etcd_files` knows the formats, and `Exchange` replaces
+//! the files.
+
+mod export;
+mod import;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+pub(crate) use export::export;
+pub(crate) use import::import;
+
+use crate::config::Config;
+use crate::pipeline::apply;
+use crate::state::etcd_files::{self, DirectoryError, EtcdLog};
+use crate::state::mvcc::{self, HashKv};
+use crate::state::snapshot;
+use crate::storage;
+use crate::storage::datadir::{self, Exchange, Program};
+
+/// The time between two lines about the progress of a step.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const MEBIBYTE: u64 = 1 << 20;
+
+/// Why a directory is not converted. The program that could start on it before still can.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("{0} holds no data of etcd or Decklog; name the data directory, which has the folder member/")]
+    NoMember(PathBuf),
+    #[error(
+        "the new data has HashKV {} at revision {}, but the old data has {} at revision {}; please report this bug",
+        new.hash, new.revision, old.hash, old.revision
+    )]
+    Hash { old: HashKv, new: HashKv },
+    #[error(
+        "the log of this cluster has entries that etcd cannot read; start the member, run `decklog move back`, and \
+         stop it again"
+    )]
+    Native,
+    #[error("this member has not received its data yet, or was removed from its cluster")]
+    NotAMember,
+    #[error("the cluster runs with the version {cluster} of etcd; leave out --to")]
+    OtherVersion { cluster: String },
+    #[error("the cluster is in the middle of a downgrade; start the member, and cancel the downgrade")]
+    Downgrade,
+    #[error(transparent)]
+    Etcd(#[from] DirectoryError),
+    #[error(transparent)]
+    File(#[from] etcd_files::Error),
+    #[error(transparent)]
+    DataDir(#[from] datadir::Error),
+    #[error(transparent)]
+    Server(#[from] super::Error),
+    #[error(transparent)]
+    Storage(#[from] storage::Error),
+    #[error(transparent)]
+    Snapshot(#[from] snapshot::Error),
+    #[error(transparent)]
+    Keyspace(#[from] mvcc::Error),
+    #[error(transparent)]
+    Apply(#[from] apply::Error),
+}
+
+/// A directory to convert.
+pub(crate) struct Conversion<'a> {
+    /// Only its data directory and its log directory count.
+    pub config: &'a Config,
+    /// Only check that the conversion is possible.
+    pub is_dry_run: bool,
+    /// Gets a line for each step, and some during long steps.
+    pub report: &'a dyn Fn(&str),
+}
+
+/// The result of a conversion.
+pub(crate) enum Converted {
+    /// The directory has the wanted form. These folders hold the old data, if this run has put it there.
+    Done(Vec<PathBuf>),
+    /// A dry run found nothing against the conversion.
+    Possible,
+}
+
+/// Imports the data of etcd at a start, if the flag allows that or no election followed a restore. Also
+/// finishes an interrupted import. Other data of etcd is left for the start to refuse.
+///
+/// # Errors
+/// See `Error`.
+pub(super) fn take_over(config: &Config) -> Result<(), Error> {
+    let root = &config.data_dir;
+    let is_wanted = match Program::of(root) {
+        Ok(Some(Program::Etcd)) => config.take_over || is_fresh_from_restore(config),
+        Ok(Some(Program::Decklog)) => Exchange::import_has_begun(root),
+        // The start reports the error, with more details.
+        Ok(None) | Err(_) => false,
+    };
+    if !is_wanted {
+        return Ok(());
+    }
+    let report = |step: &str| tracing::info!(step, "taking over the data of etcd");
+    if let Converted::Done(kept) = import(&Conversion { config, is_dry_run: false, report: &report })?
+        && !kept.is_empty()
+    {
+        tracing::info!(
+            ?kept,
+            "took over the data of etcd; delete the kept folders when you no longer need them"
+        );
+    }
+    Ok(())
+}
+
+fn is_fresh_from_restore(config: &Config) -> bool {
+    let folder = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member/wal"));
+    EtcdLog::read(&folder).is_ok_and(|log| log.is_fresh_from_restore())
+}
+
+impl Conversion<'_> {
+    /// Locks the directory, and runs `convert` if it holds data of `from`.
+    fn run(
+        &self,
+        from: Program,
+        convert: impl FnOnce(&mut Exchange) -> Result<(), Error>,
+    ) -> Result<Converted, Error> {
+        let root: &Path = &self.config.data_dir;
+        let mut exchange = Exchange::lock(root, self.config.wal_dir.as_deref(), from)?;
+        let is_needed = Program::of(root)?.ok_or_else(|| Error::NoMember(root.to_owned()))? == from;
+        if is_needed {
+            convert(&mut exchange)?;
+        }
+        Ok(match self.is_dry_run {
+            true if is_needed => Converted::Possible,
+            true => Converted::Done(Vec::new()),
+            false => Converted::Done(exchange.finish()?),
+        })
+    }
+
+    /// Runs `write` on new folders, and makes them the data of the directory. After an error, they are deleted.
+    fn replace(
+        &self,
+        exchange: &Exchange,
+        write: impl FnOnce(&datadir::Places) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let written = exchange.begin().map_err(Error::from).and_then(|places| write(&places));
+        let replaced = written.and_then(|()| Ok(exchange.commit()?));
+        if replaced.is_err()
+            && let Err(error) = exchange.discard()
+        {
+            (self.report)(&format!("cannot delete the unfinished files: {error}"));
+        }
+        replaced
+    }
+
+    /// Reports the begin of the copy. The returned function takes the bytes so far.
+    fn copying(&self, bytes: u64) -> impl FnMut(u64) + '_ {
+        let total = bytes.div_ceil(MEBIBYTE);
+        (self.report)(&format!("copying {total} MiB"));
+        let mut reported = Instant::now();
+        move |done| {
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                reported = Instant::now();
+                (self.report)(&format!("copied {} of {total} MiB", (done / MEBIBYTE).min(total)));
+            }
+        }
+    }
+
+    fn compare(&self, old: HashKv, new: HashKv) -> Result<(), Error> {
+        if old != new {
+            return Err(Error::Hash { old, new });
+        }
+        (self.report)(&format!("old and new data have HashKV {} at revision {}", new.hash, new.revision));
+        Ok(())
+    }
+}

@@ -1,0 +1,193 @@
+//! From etcd to Decklog. The database becomes the store, and the committed entries after it are applied. Later entries
+//! are only copied, because the next election decides about them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{Conversion, Converted, Error, MEBIBYTE};
+use crate::base::ids::{LogIndex, LogPosition, Term};
+use crate::pipeline::apply::Applier;
+use crate::server::bootstrap::{new_incarnation, to_initial_member};
+use crate::server::open::importer_at;
+use crate::server::restore::RESTORED;
+use crate::state::Tables;
+use crate::state::command::MemberChange;
+use crate::state::etcd_files::{self, EtcdLog, StoppedEtcd};
+use crate::state::snapshot::{ReceivedSnapshot, StoreSwap};
+use crate::storage::datadir::{self, MemberIdentity, Places, Program};
+use crate::storage::disk::RealDisk;
+use crate::storage::wal::{HardState, Wal, WalOptions};
+use crate::wire::log::member_change::Kind as Change;
+
+/// The most entries and bytes that are kept before the state, so that a lagging member needs no snapshot.
+const CATCH_UP_ENTRIES: u64 = 5000;
+const CATCH_UP_BYTES: u64 = 32 * MEBIBYTE;
+/// Bytes of entries in one write to the store or the log.
+const BATCH_BYTES: usize = 1 << 20;
+/// The space of an empty store with its ballast, and of an empty log with its spare segments.
+const EMPTY_STORE_BYTES: u64 = 64 * MEBIBYTE;
+const EMPTY_LOG_BYTES: u64 = 48 * MEBIBYTE;
+/// The version of a cluster of etcd before its members have agreed on one.
+const FIRST_VERSION: &str = "3.0.0";
+
+/// Converts a directory of etcd, or finishes an interrupted conversion.
+///
+/// # Errors
+/// See `Error`.
+pub(crate) fn import(conversion: &Conversion<'_>) -> Result<Converted, Error> {
+    conversion.run(Program::Etcd, |exchange| {
+        exchange.lock_etcd()?;
+        (conversion.report)("reading the log and the database of etcd");
+        let (member, log) = exchange.folders();
+        let etcd = StoppedEtcd::read(member, EtcdLog::read(log)?)?;
+        let import = Import::of(conversion, &etcd);
+        import.describe(&etcd);
+        let bytes_after =
+            |after: LogIndex| (after.0 + 1..=etcd.log.last()).map(|index| etcd.log.bytes_of(index));
+        let pair_bytes = etcd.database.pair_bytes() + bytes_after(etcd.applied.index).sum::<u64>();
+        let log_bytes: u64 = bytes_after(import.log_after.index).sum();
+        exchange.check(pair_bytes + pair_bytes / 4 + EMPTY_STORE_BYTES, log_bytes + EMPTY_LOG_BYTES)?;
+        if conversion.is_dry_run {
+            let found = etcd_files::hash_kv(&etcd.database_path, 0)?;
+            (conversion.report)(&format!(
+                "the data has HashKV {} at revision {}",
+                found.hash, found.revision
+            ));
+            return Ok(());
+        }
+        conversion.replace(exchange, |places| import.write(etcd, places))
+    })
+}
+
+/// The decisions about a member.
+struct Import<'a> {
+    conversion: &'a Conversion<'a>,
+    /// etcd's cluster version, if other members may still run etcd.
+    mixed: Option<String>,
+    /// The last entry in the new store.
+    state: LogPosition,
+    /// The new log continues this entry.
+    log_after: LogPosition,
+}
+
+impl<'a> Import<'a> {
+    fn of(conversion: &'a Conversion<'a>, etcd: &StoppedEtcd) -> Self {
+        let StoppedEtcd { log, committed, committed_members, .. } = etcd;
+        if etcd.is_alone || log.is_fresh_from_restore() {
+            let state = LogPosition { index: committed.index.max(RESTORED.index), ..*committed };
+            return Self { conversion, mixed: None, state, log_after: state };
+        }
+        let mut bytes = 0;
+        let earlier = (RESTORED.index.0..committed.index.0).rev().take(CATCH_UP_ENTRIES as usize);
+        let earlier = earlier.map_while(|index| {
+            bytes += log.bytes_of(index + 1);
+            log.position(index).filter(|_| bytes <= CATCH_UP_BYTES)
+        });
+        let mixed = Some(committed_members.mixed().unwrap_or(FIRST_VERSION).to_owned());
+        Self { conversion, mixed, state: *committed, log_after: earlier.last().unwrap_or(*committed) }
+    }
+
+    fn describe(&self, etcd: &StoppedEtcd) {
+        let (report, log) = (self.conversion.report, &etcd.log);
+        let (members, term) = (etcd.committed_members.list().len(), log.hard_state.term);
+        report(&format!("found {} in term {term}; members: {members}", log.owner));
+        let (applied, committed, last) = (etcd.applied.index, etcd.committed.index, log.last());
+        report(&format!("entries: {applied} in the database, {committed} committed, {last} in the log"));
+        if log.is_torn {
+            report("the log ends with an unfinished write, which is dropped");
+        }
+        for lease in etcd.database.missing_leases() {
+            report(&format!(
+                "keys refer to the missing lease {:016x}; they stay until you revoke it",
+                lease.0
+            ));
+        }
+    }
+
+    fn write(&self, etcd: StoppedEtcd, places: &Places) -> Result<(), Error> {
+        let StoppedEtcd { log, database, database_path, applied, members, committed, .. } = etcd;
+        places.keep_etcd_out()?;
+        let (incoming, members) =
+            (importer_at(&places.store())?.begin()?, members.with_mixed(self.mixed.clone()));
+        let mut copied = self.conversion.copying(database.pair_bytes());
+        let (received, old) = std::thread::scope(|threads| {
+            let hashing = threads.spawn(|| etcd_files::hash_kv(&database_path, 0));
+            let received = database.fill_with_progress(incoming, (applied, &members), &mut copied);
+            (received, hashing.join().expect("hashing does not panic"))
+        });
+        let received = received?;
+        self.conversion.compare(old?, received.state.keyspace.reader().hash_kv(0)?)?;
+        let tables = self.apply_committed(received, &log, committed.index)?;
+        self.write_log(&log, places)?;
+        let identity = MemberIdentity {
+            member: log.owner.member,
+            cluster: log.owner.cluster,
+            members: tables.members.list().iter().map(to_initial_member).collect(),
+            joins: false,
+            has_log: true,
+            incarnation: new_incarnation(),
+        };
+        Ok(datadir::complete_for(&places.home, &identity, tables.needed_release())?)
+    }
+
+    /// Brings the store up to date, and makes it durable. The next start finishes a compaction among the entries.
+    fn apply_committed(
+        &self,
+        received: ReceivedSnapshot,
+        log: &EtcdLog,
+        last: LogIndex,
+    ) -> Result<Tables, Error> {
+        let ReceivedSnapshot { state, store_swap: StoreSwap { staged_store, write_buffer, position, .. } } =
+            received;
+        staged_store.activate()?;
+        let tables = state.tables.clone();
+        let write = |applier: &mut Applier| {
+            let batch = applier.publish().store_batch;
+            staged_store.store.write(&batch)?;
+            staged_store.store.flush()?;
+            batch.changes.last().inspect(|last| write_buffer.remove_written(last.at));
+            Ok::<_, Error>(())
+        };
+        let (mut applier, mut bytes) = (Applier::new(state, position), 0);
+        for index in position.index.0 + 1..=last.0 {
+            let entry = log.wrapped(index)?;
+            let position = LogPosition { index: LogIndex(index), term: Term(entry.term) };
+            applier.apply_without_caller(position, &entry.data, &mut |_, _| {})?;
+            bytes += entry.data.len();
+            if bytes >= BATCH_BYTES {
+                bytes = 0;
+                write(&mut applier)?;
+            }
+        }
+        applier.apply_without_caller(self.state, &Bytes::new(), &mut |_, _| {})?;
+        if self.mixed.is_none() {
+            // The first entries of etcd's log turn the mixed mode on.
+            let native = MemberChange { kind: Some(Change::Mixed(String::new())), ..MemberChange::default() };
+            tables.members.apply(&native).expect("the mode can always change");
+        }
+        write(&mut applier)?;
+        Ok(tables)
+    }
+
+    fn write_log(&self, log: &EtcdLog, places: &Places) -> Result<(), Error> {
+        let (mut wal, _) =
+            Wal::open(Arc::new(RealDisk::new(&places.log)?), log.owner, WalOptions::default())?;
+        // A crash may have cut off the record with the term of the last entries. The member has not voted in that term.
+        let last_term = log.position(log.last()).map_or(0, |last| last.term.0);
+        let HardState { term, vote, .. } = log.hard_state;
+        let (term, vote) = if last_term > term { (last_term, 0) } else { (term, vote) };
+        wal.begin_after(HardState { term, vote, commit: self.state.index.0 }, self.log_after)?;
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for index in self.log_after.index.0 + 1..=log.last() {
+            let entry = log.wrapped(index)?;
+            bytes += entry.data.len();
+            batch.push(entry);
+            if bytes >= BATCH_BYTES || index == log.last() {
+                wal.append(None, &batch)?;
+                (batch, bytes) = (Vec::new(), 0);
+            }
+        }
+        Ok(wal.close()?)
+    }
+}

@@ -1,0 +1,71 @@
+//! The rows of etcd's database that describe its cluster: members, versions, and the last applied entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Error;
+use super::bbolt::{BucketRoot, File};
+use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
+use crate::state::command::etcd::EtcdMember;
+use crate::state::members::Membership;
+use crate::wire::etcdserverpb::Member;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct StoredCluster {
+    /// The last entry whose effect is in the database. etcd 3.4 stores no term, so that is 0.
+    pub position: LogPosition,
+    /// With the cluster version as `mixed`.
+    pub members: Membership,
+    /// From etcd 3.6 on.
+    pub storage_version: Option<String>,
+    pub is_downgrading: bool,
+}
+
+impl StoredCluster {
+    pub(super) fn read(file: &File, buckets: &BTreeMap<Bytes, BucketRoot>) -> Result<Self, Error> {
+        let (mut found, mut members, mut removed, mut version) =
+            (Self::default(), Vec::new(), BTreeSet::new(), None);
+        for name in ["cluster", "members", "members_removed", "meta"] {
+            let Some(bucket) = buckets.get(name.as_bytes()) else { continue };
+            file.visit(bucket, &mut |key, value| {
+                let invalid = || file.damaged(format!("the row {key:?} of its bucket {name} is invalid"));
+                let number = || value.as_ref().try_into().ok().map(u64::from_be_bytes).ok_or_else(invalid);
+                let json = || serde_json::from_slice::<Value>(&value).ok().ok_or_else(invalid);
+                let text = || Some(String::from_utf8_lossy(&value).into_owned());
+                match (name, key.as_ref()) {
+                    ("cluster", b"clusterVersion") => version = text(),
+                    ("cluster", b"downgrade") => found.is_downgrading = json()?["enabled"] == true,
+                    ("members", _) => members.push(member_of_json(&json()?).ok_or_else(invalid)?),
+                    ("members_removed", id) => drop(removed.insert(parse_id(id).ok_or_else(invalid)?)),
+                    ("meta", b"consistent_index") => found.position.index = LogIndex(number()?),
+                    ("meta", b"term") => found.position.term = Term(number()?),
+                    ("meta", b"storageVersion") => found.storage_version = text(),
+                    _ => {}
+                }
+                Ok(())
+            })?;
+        }
+        found.members = Membership::new(members).with_removed(removed).with_mixed(version);
+        Ok(found)
+    }
+}
+
+/// The major and minor number of a version such as `3.5.0` or `3.5`.
+pub(crate) fn minor_version(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(|number| number.parse().ok());
+    Some((numbers.next()??, numbers.next()??))
+}
+
+/// An id in hexadecimal digits.
+pub(super) fn parse_id(digits: &[u8]) -> Option<MemberId> {
+    u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok().map(MemberId)
+}
+
+pub(super) fn member_of_json(json: &Value) -> Option<Member> {
+    let member = EtcdMember::deserialize(json).ok()?;
+    Some(Member::from(member)).filter(|member| member.id != 0)
+}

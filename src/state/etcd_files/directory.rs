@@ -1,0 +1,240 @@
+//! The folder `member/` of a stopped member of etcd. Reading finds the database that belongs to the log, and the
+//! members. It refuses whatever a conversion would lose. Writing makes a folder from which etcd starts.
+
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+
+use super::v2_store::{V2Store, snap_path, snapshot_metadata, write_snap_file};
+use super::wal::{EtcdLog, write_log};
+use super::{Error, Export, Restore, minor_version};
+use crate::base::ids::{LogPosition, MemberId};
+use crate::state::command::etcd::{self, EtcdEntryKind};
+use crate::state::command::{self, Kind};
+use crate::state::members::{Members, Membership};
+use crate::state::snapshot::SnapshotSource;
+use crate::storage::disk::{make_directory, private_file};
+use crate::storage::wal::{HardState, Owner, WalEntry};
+use crate::wire::etcd_raft::Entry;
+
+/// The newest version of etcd whose files are known.
+const NEWEST_VERSION: (u32, u32) = (3, 7);
+/// From this version on, etcd believes the members in its database.
+const MEMBERS_IN_DATABASE: (u32, u32) = (3, 6);
+const SNAP: &str = "snap";
+const DATABASE: &str = "db";
+/// The kinds of entries in Decklog's log.
+const COMMANDS: u8 = 0;
+const CHANGE: u8 = 2;
+/// An error names this many v2 keys.
+const NAMED_KEYS: usize = 3;
+
+/// Why a directory of etcd cannot be converted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DirectoryError {
+    #[error(transparent)]
+    File(#[from] Error),
+    #[error("{path} is damaged: {detail}")]
+    Damaged { path: PathBuf, detail: String },
+    #[error(
+        "{0} holds no log of etcd; if etcd ran with --wal-dir, give the same flag. Without a log, restore \
+         member/snap/db as a snapshot, with --skip-hash-check"
+    )]
+    NoLog(PathBuf),
+    #[error(
+        "etcd's database ends with entry {applied}, but its log continues entry {after} and ends with entry {last}; \
+         they are of different times or members. Check --wal-dir, or replace this member"
+    )]
+    Mismatch { applied: u64, after: u64, last: u64 },
+    #[error(
+        "etcd holds {count} keys of the v2 API, such as {named}; they cannot be converted. To move without them, \
+         restore a snapshot"
+    )]
+    V2Keys { count: usize, named: String },
+    #[error("{0}; this cannot be converted. To move without it, restore a snapshot")]
+    Entry(#[from] command::UndecodableEntry),
+    #[error("entry {index} of etcd's log has the unknown type {kind}")]
+    EntryType { index: u64, kind: u32 },
+    #[error("the data is of etcd {0:?}, which this release does not know; use a newer release of Decklog")]
+    Version(String),
+    #[error("etcd is in the middle of a downgrade; start it, and finish or cancel the downgrade")]
+    Downgrade,
+    #[error(
+        "member {:x} is not in its own list of members: it was removed, or has not received its data yet", .0.0
+    )]
+    NotAMember(MemberId),
+}
+
+/// A stopped member of etcd.
+pub(crate) struct StoppedEtcd {
+    pub log: EtcdLog,
+    pub database_path: PathBuf,
+    pub database: Restore,
+    /// The last entry in the database, and the members after it.
+    pub applied: LogPosition,
+    pub members: Membership,
+    /// The last entry that is certain to stay. For a lone member, that is the last one of the log.
+    pub committed: LogPosition,
+    /// The members after `committed`, with the cluster version as `mixed`.
+    pub committed_members: Membership,
+    /// No entry of the log needs or names another member.
+    pub is_alone: bool,
+}
+
+impl DirectoryError {
+    pub(super) fn damaged(path: &Path, detail: impl Into<String>) -> Self {
+        Self::Damaged { path: path.to_owned(), detail: detail.into() }
+    }
+}
+
+impl StoppedEtcd {
+    /// Reads the folder `member` that belongs to a log. Changes nothing.
+    ///
+    /// # Errors
+    /// See `DirectoryError`.
+    pub fn read(member: &Path, log: EtcdLog) -> Result<Self, DirectoryError> {
+        let (folder, snapshot) = (member.join(SNAP), log.snapshot.index);
+        let mut database_path = folder.join(DATABASE);
+        let mut database = Restore::open(&database_path, None)?;
+        // etcd may have stopped before it replaced its database by the one that the leader had sent.
+        let received = folder.join(format!("{:016x}.snap.db", snapshot.0));
+        if database.cluster()?.position.index < snapshot && received.exists() {
+            (database, database_path) = (Restore::open(&received, None)?, received);
+        }
+        let stored = database.cluster()?;
+        let mut versions = stored.members.mixed().into_iter().chain(stored.storage_version.as_deref());
+        if let Some(new) =
+            versions.find(|version| minor_version(version).is_none_or(|found| found > NEWEST_VERSION))
+        {
+            return Err(DirectoryError::Version(new.to_owned()));
+        }
+        let index = stored.position.index.0;
+        let applied = log.position(index).filter(|applied| applied.index >= snapshot);
+        let mismatch = DirectoryError::Mismatch { applied: index, after: snapshot.0, last: log.last() };
+        let applied = applied.ok_or(mismatch)?;
+        let members = members_at(index, &log, &folder, stored.members)?;
+
+        let committed = index.max(log.hard_state.commit);
+        let committed_members = replay(&log, index + 1..=committed, members.clone())?;
+        let own = log.owner.member;
+        if !committed_members.contains(own) {
+            return Err(DirectoryError::NotAMember(own));
+        }
+        let last_members = replay(&log, committed + 1..=log.last(), committed_members.clone())?;
+        if stored.is_downgrading || last_members.downgrade().is_some() {
+            return Err(DirectoryError::Downgrade);
+        }
+        let is_alone = committed_members.list().len() == 1
+            && last_members.list().len() == 1
+            && last_members.removed().eq(committed_members.removed());
+        let (committed, committed_members) =
+            if is_alone { (log.last(), last_members) } else { (committed, committed_members) };
+        let committed = log.position(committed).expect("the log has all entries after its snapshot");
+        Ok(Self { log, database_path, database, applied, members, committed, committed_members, is_alone })
+    }
+}
+
+impl EtcdLog {
+    /// An entry in the form of Decklog's log.
+    ///
+    /// # Errors
+    /// `EntryType`, and those of `entry`.
+    pub fn wrapped(&self, index: u64) -> Result<WalEntry, DirectoryError> {
+        let Entry { term, kind, data, .. } = self.entry(index)?;
+        let of_etcd = EtcdEntryKind::of(kind).ok_or(DirectoryError::EntryType { index, kind })?;
+        let kind = if of_etcd == EtcdEntryKind::Normal { COMMANDS } else { CHANGE };
+        Ok(WalEntry { index, term, kind, data: etcd::wrap(of_etcd, data) })
+    }
+
+    /// Whether `etcdutl snapshot restore` wrote this log, and no election has followed. It then has an entry for each
+    /// member, and a snapshot after them.
+    pub fn is_fresh_from_restore(&self) -> bool {
+        let adds_member =
+            |index| self.entry(index).is_ok_and(|entry| entry.kind == EtcdEntryKind::ConfChange as u32);
+        (self.hard_state.term, self.first(), self.snapshot.term.0) == (1, 1, 1)
+            && self.snapshot.index.0 == self.last()
+            && (1..=self.last()).all(adds_member)
+    }
+}
+
+/// An entry of Decklog's log in etcd's form. `None` for an entry that only Decklog can read.
+pub(crate) fn unwrapped(entry: &WalEntry) -> Option<Entry> {
+    let (kind, data) = etcd::unwrap(&entry.data)?;
+    Some(Entry { index: entry.index, term: entry.term, kind: kind as u32, data })
+}
+
+/// Writes the files of a member into two existing folders. `tail` has the entries after the state. Returns the path of
+/// the database. All is durable when this returns.
+///
+/// # Errors
+/// `Io`, `Snapshot`.
+pub(crate) fn write_member(
+    (member, log): (&Path, &Path),
+    (owner, hard_state): (Owner, HardState),
+    (state, tail): (SnapshotSource, &[Entry]),
+    written: &mut dyn FnMut(u64),
+) -> Result<PathBuf, Error> {
+    let (folder, position, members) = (member.join(SNAP), state.position(), state.members().clone());
+    make_directory(&folder).map_err(|source| Error::io(&folder, source))?;
+    let path = folder.join(DATABASE);
+    let file = private_file().create_new(true).open(&path).map_err(|source| Error::io(&path, source))?;
+    Export::of_member(state).save((&file, &path), written)?;
+    write_snap_file(&folder, position, &members)?;
+    write_log(log, (owner, hard_state), &snapshot_metadata(position, &members), tail)?;
+    Ok(path)
+}
+
+/// The members after an entry, from the source that etcd believes. `stored` are those of the database.
+fn members_at(
+    index: u64,
+    log: &EtcdLog,
+    folder: &Path,
+    stored: Membership,
+) -> Result<Membership, DirectoryError> {
+    let (path, snapshot) = (snap_path(folder, log.snapshot), log.snapshot.index.0);
+    let version = stored.mixed().and_then(minor_version);
+    let is_needed =
+        version.is_some_and(|version| version < MEMBERS_IN_DATABASE) && !log.is_fresh_from_restore();
+    let store = if snapshot > 0 && (is_needed || path.exists()) { V2Store::read(&path)? } else { None };
+    let before = match store {
+        Some(store) => {
+            let keys = store.user_keys();
+            if !keys.is_empty() {
+                let named: Vec<_> = keys.iter().take(NAMED_KEYS).map(|key| format!("{key:?}")).collect();
+                return Err(DirectoryError::V2Keys { count: keys.len(), named: named.join(", ") });
+            }
+            Some(store.members().ok_or_else(|| DirectoryError::damaged(&path, "its members are invalid"))?)
+        }
+        None => (snapshot == 0).then(Membership::default),
+    };
+    // This also finds v2 keys that are newer than the snapshot.
+    let replayed = replay(log, snapshot + 1..=index, before.clone().unwrap_or_default())?;
+    Ok(if before.is_none() || version >= Some(MEMBERS_IN_DATABASE) { stored } else { replayed })
+}
+
+/// Applies the entries to the members and the cluster version. Fails for any entry that `apply` could not decode.
+fn replay(
+    log: &EtcdLog,
+    entries: RangeInclusive<u64>,
+    before: Membership,
+) -> Result<Membership, DirectoryError> {
+    let mut version = before.mixed().map(str::to_owned);
+    let members = Members::new(before);
+    for index in entries {
+        for command in command::decode(index, &log.wrapped(index)?.data)?.commands {
+            match command.kind {
+                Some(Kind::MemberChange(change)) => {
+                    if let Err(rejection) = members.apply(&change) {
+                        tracing::debug!(%rejection, "refused a membership change in the log");
+                    }
+                }
+                Some(Kind::MemberAttributes(request)) => members.set_attributes(&request),
+                Some(Kind::ClusterVersion(request)) => version = Some(request.ver),
+                Some(Kind::Downgrade(request)) => {
+                    members.set_downgrade(request.enabled.then_some(request.ver))
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(Membership::clone(&members.now()).with_mixed(version))
+}

@@ -1,0 +1,36 @@
+//! Entry points for the fuzz targets of etcd's log and v2 store. They are no part of the API.
+
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::v2_store::{V2Store, snapshot_metadata, v2_store};
+use super::wal::{EtcdLog, write_log};
+use crate::base::ids::{ClusterId, LogPosition, MemberId};
+use crate::state::members::Membership;
+use crate::storage::wal::{HardState, Owner};
+use crate::wire::etcd_raft::Entry;
+
+/// Writes a log with a snapshot and an entry into a folder. Returns the v2 store of the snapshot.
+pub fn write(folder: &Path, position: LogPosition, members: &Membership) -> Bytes {
+    let (index, term) = (position.index.0, position.term.0);
+    let owner = Owner { member: MemberId(1), cluster: ClusterId(2) };
+    let entry = Entry { index: index + 1, term, kind: 0, data: "data".into() };
+    let state = (owner, HardState { term, vote: 1, commit: index });
+    write_log(folder, state, &snapshot_metadata(position, members), &[entry]).expect("the log is written");
+    v2_store(members)
+}
+
+/// Whether the log in a folder and all its entries can be read.
+pub fn read_log(folder: &Path) -> bool {
+    EtcdLog::read(folder).is_ok_and(|log| {
+        assert!(log.first() <= log.snapshot.index.0 + 1 && log.position(log.last()).is_some());
+        !log.is_fresh_from_restore() && (log.first()..=log.last()).all(|index| log.wrapped(index).is_ok())
+    })
+}
+
+/// Whether a v2 store has valid members and nothing else.
+pub fn read_v2_store(json: &[u8]) -> bool {
+    let store = serde_json::from_slice::<V2Store>(json);
+    store.is_ok_and(|store| store.user_keys().is_empty() && store.members().is_some())
+}

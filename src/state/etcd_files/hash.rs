@@ -1,0 +1,87 @@
+//! HashKV of a database file, computed from the file alone. It shares no code with the key space, so that each of the
+//! two can check the other. Memory grows with the keys, not with their values.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use super::Error;
+use super::bbolt::{BucketRoot, File};
+use super::restore::{decode, revision_of};
+use crate::base::ids::{FullRevision, Revision};
+use crate::state::mvcc::HashKv;
+use crate::wire::KeyValue;
+
+/// The history of a key up to the hashed revision.
+#[derive(Default)]
+struct KeyHistory {
+    /// The pair that is visible at the compacted revision.
+    at_compaction: Option<FullRevision>,
+    /// The pair that is visible at the hashed revision.
+    visible: Option<FullRevision>,
+}
+
+/// The hash that a server on this file gives for `revision`, after it has finished an open compaction. Zero means
+/// the newest revision, and so does any later one.
+///
+/// # Errors
+/// `Io`, `Damaged`.
+pub(crate) fn hash_kv(path: &Path, revision: i64) -> Result<HashKv, Error> {
+    let file = File::open(path)?;
+    let mut buckets = file.buckets()?;
+    let keys = buckets.remove("key".as_bytes()).ok_or_else(|| file.damaged("it has no key bucket"))?;
+    let mut compacted = Revision(-1);
+    if let Some(meta) = buckets.get("meta".as_bytes()) {
+        file.visit(meta, &mut |key, value| {
+            if key == "scheduledCompactRev" || key == "finishedCompactRev" {
+                compacted = compacted.max(revision_of(&file, &value)?.0.main);
+            }
+            Ok(())
+        })?;
+    }
+    let last = file.last_key(&keys)?.map(|key| revision_of(&file, &key)).transpose()?;
+    let newest = last.map_or(Revision(1), |(last, _)| last.main).max(compacted);
+    let revision = if revision == 0 { newest } else { Revision(revision).min(newest) };
+    let old = hashed_old_pairs(&file, &keys, compacted, revision)?;
+    let mut hash = crc32c::crc32c(b"key");
+    file.visit(&keys, &mut |key, pair| {
+        let (at, _) = revision_of(&file, &key)?;
+        if at.main <= revision && (at.main > compacted || old.binary_search(&at).is_ok()) {
+            hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &key), &pair);
+        }
+        Ok(())
+    })?;
+    Ok(HashKv { hash, compacted, revision })
+}
+
+/// The pairs up to the compacted revision that count, sorted. They are those that are still visible. If no key is
+/// visible at all, they are those that the compaction has left.
+fn hashed_old_pairs(
+    file: &File,
+    keys: &BucketRoot,
+    compacted: Revision,
+    revision: Revision,
+) -> Result<Vec<FullRevision>, Error> {
+    if compacted <= Revision(0) {
+        return Ok(Vec::new());
+    }
+    // The keys are copied. A slice would keep its whole page in memory.
+    let mut histories: HashMap<Box<[u8]>, KeyHistory> = HashMap::new();
+    file.visit(keys, &mut |key, pair| {
+        let (at, is_tombstone) = revision_of(file, &key)?;
+        if at.main <= revision {
+            let KeyValue { key, .. } = decode(file, pair)?;
+            let history = histories.entry(key.as_ref().into()).or_default();
+            history.visible = (!is_tombstone).then_some(at);
+            if at.main <= compacted {
+                history.at_compaction = history.visible;
+            }
+        }
+        Ok(())
+    })?;
+    let any_is_visible = histories.values().any(|history| history.visible.is_some());
+    let counts = |history: &KeyHistory| !any_is_visible || history.visible == history.at_compaction;
+    let mut old: Vec<_> =
+        histories.into_values().filter(counts).filter_map(|key| key.at_compaction).collect();
+    old.sort_unstable();
+    Ok(old)
+}

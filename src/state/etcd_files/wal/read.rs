@@ -1,0 +1,307 @@
+//! Reads a log, and changes nothing. It checks all records, and keeps only the places of the entries. So memory does
+//! not grow with their size. As in etcd, an unfinished last write is dropped, and any other damage is refused.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use prost::encoding::decode_varint;
+
+use super::{CHECKSUM, ENTRY, HAS_PADDING, LENGTH_BYTES, METADATA, Metadata, Record, SIZE_BITS, SNAPSHOT};
+use super::{STATE, SnapshotMark, segment_name};
+use crate::base::ids::{ClusterId, LogIndex, LogPosition, MemberId, Term};
+use crate::state::etcd_files::{DirectoryError, Error};
+use crate::storage::wal::{HardState, Owner};
+use crate::wire::etcd_raft::{self, Entry};
+
+/// A disk writes a sector completely or not at all.
+const SECTOR_BYTES: u64 = 512;
+const BUFFER_BYTES: usize = 256 << 10;
+/// The keys of the fields of a record. Each is followed by a number; the last of these is the length of the data.
+const RECORD_KEYS: [u8; 3] = [1 << 3, 2 << 3, 3 << 3 | 2];
+const MAX_HEADER_BYTES: u64 = 24;
+/// Leaves room for counting on.
+const MAX_NUMBER: u64 = i64::MAX as u64;
+
+/// See the module.
+pub(crate) struct EtcdLog {
+    pub owner: Owner,
+    pub hard_state: HardState,
+    /// The newest committed snapshot. The log has all entries after it.
+    pub snapshot: LogPosition,
+    /// The log ends with an unfinished write, which does not count.
+    pub is_torn: bool,
+    segments: Vec<(PathBuf, File)>,
+    entries: Entries,
+}
+
+/// The last entries that have no gap.
+#[derive(Default)]
+struct Entries {
+    /// The index of the entry before the first one.
+    after: u64,
+    places: Vec<Place>,
+}
+
+/// The record of an entry.
+#[derive(Clone, Copy)]
+struct Place {
+    term: u64,
+    segment: usize,
+    offset: u64,
+    bytes: usize,
+}
+
+/// The results of the records so far.
+#[derive(Default)]
+struct Scan {
+    checksum: Option<u32>,
+    owner: Option<Owner>,
+    hard_state: HardState,
+    /// Each with the segment and the offset of its record.
+    snapshots: Vec<(LogPosition, (usize, u64))>,
+    entries: Entries,
+    is_torn: bool,
+}
+
+impl EtcdLog {
+    /// Reads all segments in a folder.
+    ///
+    /// # Errors
+    /// `NoLog`, `Damaged`, `File`.
+    pub fn read(folder: &Path) -> Result<Self, DirectoryError> {
+        let damaged = |detail: String| DirectoryError::damaged(folder, detail);
+        let (paths, mut scan, mut segments) = (segments_in(folder)?, Scan::default(), Vec::new());
+        for (number, path) in paths.iter().enumerate() {
+            let file = File::open(path).map_err(|source| Error::io(path, source))?;
+            scan.segment((number, path, &file), number + 1 == paths.len())?;
+            segments.push((path.clone(), file));
+        }
+        let Scan { owner, hard_state, snapshots, mut entries, is_torn, .. } = scan;
+        let owner = owner.ok_or_else(|| damaged("it names no member".to_owned()))?;
+        let committed = snapshots.into_iter().filter(|(snapshot, _)| snapshot.index.0 <= hard_state.commit);
+        let (snapshot, record) = committed.max().unwrap_or_default();
+        let LogPosition { index: LogIndex(index), term: Term(term) } = snapshot;
+        if entries.after > index {
+            return Err(damaged(format!("entry {} is missing", entries.after)));
+        }
+        // A snapshot from the leader replaces a log that does not lead up to it. Entries written later follow it.
+        if index > entries.after && entries.place(index).is_none_or(|place| place.term != term) {
+            entries.places.retain(|place| (place.segment, place.offset) > record);
+            entries.after = index;
+        }
+        if hard_state.commit > entries.last() {
+            return Err(damaged(format!("the committed entry {} is missing", hard_state.commit)));
+        }
+        Ok(Self { owner, hard_state, snapshot, is_torn, segments, entries })
+    }
+
+    /// The index of the first entry. It is above `last` if there are none.
+    pub fn first(&self) -> u64 {
+        self.entries.after + 1
+    }
+
+    pub fn last(&self) -> u64 {
+        self.entries.last()
+    }
+
+    /// The position of an entry or of the snapshot.
+    pub fn position(&self, index: u64) -> Option<LogPosition> {
+        let of_snapshot = Some(self.snapshot).filter(|snapshot| snapshot.index.0 == index);
+        let of_entry = |place: &Place| LogPosition { index: LogIndex(index), term: Term(place.term) };
+        self.entries.place(index).map(of_entry).or(of_snapshot)
+    }
+
+    /// The approximate size of an entry. 0 if the log does not have it.
+    pub fn bytes_of(&self, index: u64) -> u64 {
+        self.entries.place(index).map_or(0, |place| place.bytes as u64)
+    }
+
+    /// Reads an entry.
+    ///
+    /// # Errors
+    /// `Damaged`, `File`.
+    ///
+    /// # Panics
+    /// If the index is outside `first..=last`.
+    pub fn entry(&self, index: u64) -> Result<Entry, DirectoryError> {
+        let place = self.entries.place(index).expect("the log has the entry");
+        let ((path, file), mut bytes) = (&self.segments[place.segment], vec![0; place.bytes]);
+        file.read_exact_at(&mut bytes, place.offset).map_err(|source| Error::io(path, source))?;
+        let entry = Record::decode(Bytes::from(bytes)).and_then(|record| Entry::decode(record.data));
+        entry.map_err(|error| DirectoryError::damaged(path, error.to_string()))
+    }
+}
+
+impl Entries {
+    fn last(&self) -> u64 {
+        self.after + self.places.len() as u64
+    }
+
+    fn place(&self, index: u64) -> Option<&Place> {
+        self.places.get(usize::try_from(index.checked_sub(self.after + 1)?).ok()?)
+    }
+
+    /// An entry replaces the one with its index, and all later ones. A gap is normal before a received snapshot.
+    fn add(&mut self, index: u64, place: Place) {
+        if (self.after + 1..=self.last() + 1).contains(&index) {
+            self.places.truncate(usize::try_from(index - self.after - 1).expect("it is within the list"));
+        } else {
+            *self = Self { after: index - 1, places: Vec::new() };
+        }
+        self.places.push(place);
+    }
+}
+
+impl Scan {
+    fn segment(
+        &mut self,
+        (segment, path, file): (usize, &Path, &File),
+        is_last: bool,
+    ) -> Result<(), DirectoryError> {
+        let io_error = |source| Error::io(path, source);
+        let length = file.metadata().map_err(io_error)?.len();
+        let (mut reader, mut start) = (BufReader::with_capacity(BUFFER_BYTES, file), 0);
+        while start + LENGTH_BYTES <= length {
+            let damaged =
+                |detail: &str| DirectoryError::damaged(path, format!("the record at byte {start} {detail}"));
+            let mut field = [0; LENGTH_BYTES as usize];
+            reader.read_exact(&mut field).map_err(io_error)?;
+            let Some((size, padding)) = sizes(u64::from_le_bytes(field)) else { break };
+            let offset = start + LENGTH_BYTES;
+            let end = offset + size + padding;
+            let check_length = || {
+                let mut header = vec![0; (length - offset).min(MAX_HEADER_BYTES) as usize];
+                file.read_exact_at(&mut header, offset).map_err(io_error)?;
+                let differs = size_in_record(&header).is_some_and(|found| found != size);
+                if differs { Err(damaged("has a wrong length")) } else { Ok(()) }
+            };
+            if end > length {
+                self.is_torn = true;
+                return if is_last { check_length() } else { Err(damaged("is truncated")) };
+            }
+            let mut padded = vec![0; usize::try_from(size + padding).expect("it is within a file")];
+            reader.read_exact(&mut padded).map_err(io_error)?;
+            let (padded, bytes) = (Bytes::from(padded), usize::try_from(size).expect("it is within a file"));
+            match Record::decode(padded.slice(..bytes)).ok().filter(|record| self.accept_checksum(record)) {
+                Some(record) => {
+                    self.record(record, Place { term: 0, segment, offset, bytes })
+                        .map_err(|detail| damaged(&detail))?;
+                }
+                None if is_last && has_unwritten_sector(offset, &padded) => {
+                    self.is_torn = true;
+                    return check_length();
+                }
+                None => return Err(damaged("has a wrong checksum")),
+            }
+            start = end;
+        }
+        Ok(())
+    }
+
+    /// Whether a record continues the chain of checksums. Then the chain includes it.
+    fn accept_checksum(&mut self, record: &Record) -> bool {
+        let expected = match self.checksum {
+            // The segments before the first one were deleted.
+            None if record.kind == CHECKSUM => record.checksum,
+            before => crc32c::crc32c_append(before.unwrap_or_default(), &record.data),
+        };
+        if record.checksum == expected {
+            self.checksum = Some(expected);
+        }
+        record.checksum == expected
+    }
+
+    fn record(&mut self, Record { kind, data, .. }: Record, place: Place) -> Result<(), String> {
+        let invalid = |error: prost::DecodeError| format!("is invalid: {error}");
+        let in_range = |numbers: &[u64]| match numbers.iter().all(|number| *number <= MAX_NUMBER) {
+            true => Ok(()),
+            false => Err("has an invalid index or term".to_owned()),
+        };
+        match kind {
+            METADATA => {
+                let Metadata { member, cluster } = Metadata::decode(data).map_err(invalid)?;
+                let owner = Owner { member: MemberId(member), cluster: ClusterId(cluster) };
+                if *self.owner.get_or_insert(owner) != owner {
+                    return Err(format!("belongs to {owner}, unlike the records before it"));
+                }
+            }
+            ENTRY => {
+                let Entry { index, term, .. } = Entry::decode(data).map_err(invalid)?;
+                in_range(&[index.wrapping_sub(1), term])?;
+                self.entries.add(index, Place { term, ..place });
+            }
+            STATE => {
+                let etcd_raft::HardState { term, vote, commit } = Message::decode(data).map_err(invalid)?;
+                in_range(&[term, commit])?;
+                self.hard_state = HardState { term, vote, commit };
+            }
+            SNAPSHOT => {
+                let SnapshotMark { index, term, .. } = SnapshotMark::decode(data).map_err(invalid)?;
+                in_range(&[index, term])?;
+                let position = LogPosition { index: LogIndex(index), term: Term(term) };
+                self.snapshots.push((position, (place.segment, place.offset)));
+            }
+            CHECKSUM => {}
+            _ => return Err(format!("is of the unknown kind {kind}")),
+        }
+        Ok(())
+    }
+}
+
+/// The size of a record and of its padding. `None` at the end of a segment.
+fn sizes(field: u64) -> Option<(u64, u64)> {
+    let (size, high_bits) = (field & ((1 << SIZE_BITS) - 1), field >> SIZE_BITS);
+    (field != 0).then_some((size, if high_bits & HAS_PADDING == 0 { 0 } else { high_bits & 7 }))
+}
+
+/// The size of a record according to its first bytes, if they were written. The length field has no checksum. Without
+/// this second opinion, damage to it would look like an unfinished write.
+fn size_in_record(start: &[u8]) -> Option<u64> {
+    let (mut rest, mut number) = (start, 0);
+    for key in RECORD_KEYS {
+        (rest.try_get_u8().ok()? == key).then_some(())?;
+        number = decode_varint(&mut rest).ok()?;
+    }
+    let header = &start[..start.len() - rest.len()];
+    header.last().filter(|last| **last != 0).and(number.checked_add(header.len() as u64))
+}
+
+/// Whether the part of a record in some sector is all zeros. That is the trace of an unfinished write.
+fn has_unwritten_sector(offset: u64, record: &[u8]) -> bool {
+    let in_first = usize::try_from(SECTOR_BYTES - offset % SECTOR_BYTES).expect("a sector is small");
+    let (first, rest) = record.split_at(in_first.min(record.len()));
+    std::iter::once(first)
+        .chain(rest.chunks(SECTOR_BYTES as usize))
+        .any(|part| part.iter().all(|byte| *byte == 0))
+}
+
+/// The segments in order. Other files do not matter, as in etcd.
+fn segments_in(folder: &Path) -> Result<Vec<PathBuf>, DirectoryError> {
+    let listed = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let listed = match listed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        listed => listed.map_err(|source| Error::io(folder, source))?,
+    };
+    let mut segments: Vec<_> = listed
+        .iter()
+        .filter_map(|entry| Some((number_of(entry.file_name().to_str()?)?, entry.path())))
+        .collect();
+    segments.sort_unstable();
+    if segments.is_empty() {
+        return Err(DirectoryError::NoLog(folder.to_owned()));
+    }
+    if let Some(pair) = segments.windows(2).find(|pair| pair[1].0 - pair[0].0 != 1) {
+        return Err(DirectoryError::damaged(&pair[1].1, "the segment before it is missing"));
+    }
+    Ok(segments.into_iter().map(|(_, path)| path).collect())
+}
+
+fn number_of(name: &str) -> Option<u64> {
+    let (number, index) = name.strip_suffix(".wal")?.split_once('-')?;
+    let (number, index) = (u64::from_str_radix(number, 16).ok()?, u64::from_str_radix(index, 16).ok()?);
+    (segment_name(number, index) == name).then_some(number)
+}

@@ -1,0 +1,110 @@
+//! `decklog import` and `decklog export`: convert the data directory of a stopped member from etcd, and back.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, Parser};
+
+use crate::config::{self, Config, Invocation};
+use crate::server::convert::{self, Conversion, Converted};
+use crate::storage::datadir;
+use crate::tools::console;
+
+/// Convert the data directory of a stopped member of etcd 3.4 to 3.7 for Decklog. The old data is kept.
+#[derive(Debug, Parser)]
+#[command(name = "decklog import", bin_name = "decklog import")]
+struct ImportOptions {
+    #[command(flatten)]
+    directory: Directory,
+}
+
+/// Convert the data directory of a stopped member for etcd, which then starts as the same member. The old data is kept.
+#[derive(Debug, Parser)]
+#[command(name = "decklog export", bin_name = "decklog export")]
+struct ExportOptions {
+    #[command(flatten)]
+    directory: Directory,
+    /// Cluster version to store for a lone member. Older versions of etcd then refuse the data. Default: etcd chooses
+    /// its own.
+    #[arg(long, value_name = "VERSION", value_parser = ["3.4", "3.5", "3.6", "3.7"])]
+    to: Option<String>,
+}
+
+#[derive(Args, Debug)]
+struct Directory {
+    /// Data directory, which has the folder member/.
+    #[arg(value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Directory of the raft log, if the member runs with this flag.
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    /// Check that the conversion is possible, but do not convert.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Config(#[from] config::Error),
+    #[error(transparent)]
+    Convert(#[from] convert::Error),
+    #[error(
+        "the data belongs to user {0}, who could not use files of root; run this command as that user, as in sudo -u \
+         '#{0}'"
+    )]
+    OtherOwner(u32),
+}
+
+/// Runs `decklog import` with the arguments after its name.
+pub(crate) fn import(args: Vec<OsString>) -> ExitCode {
+    let ImportOptions { directory } = Parser::parse_from(std::iter::once("import".into()).chain(args));
+    directory.run("Decklog", convert::import)
+}
+
+/// Runs `decklog export` with the arguments after its name.
+pub(crate) fn export(args: Vec<OsString>) -> ExitCode {
+    let ExportOptions { directory, to } = Parser::parse_from(std::iter::once("export".into()).chain(args));
+    let version = to.map(|minor| format!("{minor}.0"));
+    directory.run("etcd", |conversion| convert::export(conversion, version.as_deref()))
+}
+
+impl Directory {
+    fn run(
+        &self,
+        program: &str,
+        convert: impl FnOnce(&Conversion<'_>) -> Result<Converted, convert::Error>,
+    ) -> ExitCode {
+        let report = |line: &str| {
+            console::print_error(line);
+        };
+        let converted = self.check_owner().and_then(|()| self.config()).and_then(|config| {
+            Ok(convert(&Conversion { config: &config, is_dry_run: self.dry_run, report: &report })?)
+        });
+        let path = self.data_dir.display();
+        match converted {
+            Ok(Converted::Possible) => console::print(&format!("{path} can be converted for {program}\n")),
+            Ok(Converted::Done(kept)) => {
+                let kept = kept.iter().map(|folder| format!("the old data is in {}\n", folder.display()));
+                console::print(&format!("{path} is ready for {program}\n{}", kept.collect::<String>()))
+            }
+            Err(error) => console::print_error(&format!("decklog: {error}")),
+        }
+    }
+
+    fn check_owner(&self) -> Result<(), Error> {
+        match datadir::owner(&self.data_dir) {
+            Some(owner @ 1..) if rustix::process::geteuid().is_root() => Err(Error::OtherOwner(owner)),
+            _ => Ok(()),
+        }
+    }
+
+    /// The default configuration of a server, with these directories.
+    fn config(&self) -> Result<Config, Error> {
+        let Invocation::Serve(config) = config::load(Vec::new(), &[], &|_| false)? else {
+            unreachable!("only flags ask for a text");
+        };
+        Ok(Config { data_dir: self.data_dir.clone(), wal_dir: self.wal_dir.clone(), ..*config })
+    }
+}

@@ -1,0 +1,183 @@
+//! `decklog import`, `decklog export` and `--take-over`, on directories that real etcd has written. The judge is etcd, on
+//! a copy of the directory. `crash::conversion` cuts the power during a conversion.
+
+mod cluster;
+mod lone;
+mod refused;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use decklog::wire::etcdserverpb::PutRequest;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use tokio::task::JoinSet;
+
+use crate::support::captured::{CapturedProcess, Output};
+use crate::support::peers::peer_or_skip;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::{LIMIT, until};
+
+/// A lone member of etcd waits for an election timeout at each start.
+const QUICK: [&str; 3] = ["--heartbeat-interval=20", "--election-timeout=200", "--bcrypt-cost=4"];
+const WRITERS: usize = 8;
+
+/// The programs of real etcd.
+pub struct Etcd {
+    pub server: PathBuf,
+    etcdctl: PathBuf,
+    /// Flags for each call of etcdctl.
+    login: Vec<&'static str>,
+}
+
+/// Clients that put new keys until their server ends.
+struct Load {
+    writers: JoinSet<Vec<String>>,
+    acknowledged: Arc<AtomicU64>,
+}
+
+impl Etcd {
+    pub fn or_skip(test: &str) -> Option<Self> {
+        Some(Self {
+            server: peer_or_skip(test, "etcd")?,
+            etcdctl: peer_or_skip(test, "etcdctl")?,
+            login: Vec::new(),
+        })
+    }
+
+    pub fn launch(&self, flags: &[&str]) -> Launch {
+        Launch::new(&self.server, &[&QUICK, flags].concat())
+    }
+
+    /// The same member, run by etcd.
+    pub fn as_etcd(&self, launch: &Launch) -> Launch {
+        Launch { program: self.server.clone(), ..launch.clone() }
+    }
+
+    fn try_ctl(&self, launch: &Launch, words: &str) -> Output {
+        let mut command = Command::new(&self.etcdctl);
+        command.args(["--endpoints", &launch.client_url(), "--command-timeout=30s", "--dial-timeout=30s"]);
+        run(command.args(&self.login).args(words.split(' ')))
+    }
+
+    pub fn ctl(&self, launch: &Launch, words: &str) -> String {
+        let output = self.try_ctl(launch, words);
+        assert_eq!(output.code, Some(0), "etcdctl {words}: {}", output.stderr_text());
+        output.stdout_text()
+    }
+
+    /// All that clients can learn about the data and the members of a server.
+    fn contents(&self, launch: &Launch) -> Vec<String> {
+        // The first read waits until the member has applied all entries.
+        let keys = self.ctl(launch, "get --from-key --keys-only /");
+        let hash = self.ctl(launch, "endpoint hashkv --write-out=fields");
+        let fields = ["ClusterID", "MemberID", "Revision", "Hash"].map(|name| format!("\"{name}\""));
+        let hash = hash.lines().filter(|line| fields.iter().any(|name| line.starts_with(name)));
+        let lists = ["lease list", "alarm list", "user list", "role list", "member list"]
+            .map(|words| self.ctl(launch, words));
+        let lists = lists.iter().flat_map(|list| list.lines());
+        let mut lines: Vec<_> = hash.chain(lists).chain(keys.split_whitespace()).map(str::to_owned).collect();
+        lines.sort_unstable();
+        assert!(lines.iter().any(|line| line.starts_with("\"Hash\"")), "{lines:?}");
+        lines
+    }
+
+    /// Starts a member, and stops it after reading its contents.
+    async fn contents_after_start(&self, launch: &Launch) -> Vec<String> {
+        let server = Server::launch(launch.clone()).await;
+        let contents = self.contents(launch);
+        server.stop().await;
+        contents
+    }
+}
+
+impl Load {
+    fn begin(servers: &[&Server], value_bytes: usize) -> Self {
+        let (mut writers, acknowledged) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
+        for server in servers.iter().cycle().take(WRITERS) {
+            let (mut client, acknowledged) = (KvClient::new(server.channel.clone()), acknowledged.clone());
+            writers.spawn(async move {
+                let mut keys = Vec::new();
+                loop {
+                    let key = format!("load/{:016x}", rand::random::<u64>());
+                    let put = PutRequest {
+                        key: key.clone().into(),
+                        value: vec![7; value_bytes].into(),
+                        ..PutRequest::default()
+                    };
+                    if client.put(put).await.is_err() {
+                        return keys;
+                    }
+                    keys.push(key);
+                    acknowledged.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+        Self { writers, acknowledged }
+    }
+
+    async fn wait_for_more(&self, puts: u64) {
+        let wanted = self.acknowledged.load(Ordering::Relaxed) + puts;
+        until("puts are acknowledged", async || self.acknowledged.load(Ordering::Relaxed) >= wanted).await;
+    }
+
+    /// Waits until each writer has got an error. Returns the keys of the acknowledged puts.
+    async fn end(self) -> Vec<String> {
+        self.writers.join_all().await.concat()
+    }
+}
+
+/// The same member, run by Decklog.
+pub fn as_decklog(launch: &Launch, flags: &[&str]) -> Launch {
+    let more_flags = launch.more_flags.iter().cloned().chain(flags.iter().map(ToString::to_string)).collect();
+    Launch { program: decklog_program().to_owned(), more_flags, ..launch.clone() }
+}
+
+/// The same member, on a copy of its files.
+fn copy_of(launch: &Launch) -> Launch {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    // Most of etcd's files are holes.
+    let copied = run(Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .arg(launch.folder.path().join("."))
+        .arg(folder.path()));
+    assert_eq!(copied.code, Some(0), "{copied:?}");
+    Launch { folder: Arc::new(folder), ..launch.clone() }
+}
+
+pub fn run(command: &mut Command) -> Output {
+    CapturedProcess::run(command, "", LIMIT).expect("the program ends")
+}
+
+/// `decklog import` or `decklog export` for the directories of a member.
+pub fn tool(words: &str, launch: &Launch) -> Command {
+    let mut command = Command::new(decklog_program());
+    command.args(words.split(' ')).arg("data").current_dir(launch.folder.path());
+    command.args(launch.more_flags.iter().filter(|flag| flag.starts_with("--wal-dir")));
+    command
+}
+
+/// Runs a conversion that must succeed. Returns all that it prints.
+pub fn convert(words: &str, launch: &Launch) -> String {
+    let output = run(&mut tool(words, launch));
+    assert_eq!(output.code, Some(0), "{words}: {}", output.stderr_text());
+    output.stderr_text() + &output.stdout_text()
+}
+
+fn assert_has_keys(contents: &[String], keys: &[String]) {
+    let lost: Vec<_> = keys.iter().filter(|key| contents.binary_search(key).is_err()).collect();
+    assert!(
+        lost.is_empty() && !keys.is_empty(),
+        "of {} acknowledged puts, these are lost: {lost:?}",
+        keys.len()
+    );
+}
+
+/// The sorted names in a folder.
+pub fn names_in(folder: &Path) -> Vec<String> {
+    let entries = folder.read_dir().expect("the folder can be listed").flatten();
+    let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    names.sort_unstable();
+    names
+}

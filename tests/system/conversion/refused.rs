@@ -1,0 +1,135 @@
+//! Directories that cannot be converted stay as they are. An unfinished last write is no damage.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use super::{Etcd, as_decklog, convert, copy_of, names_in, run, tool};
+use crate::support::folders::copy_tree;
+use crate::support::http_client;
+use crate::support::server::{Launch, Server};
+use crate::support::small_disk::SmallDisk;
+
+const SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
+const DATABASE: &str = "member/snap/db";
+/// The records of these tests are within this part of a segment.
+const USED_BYTES: usize = 64 << 10;
+const SECOND_RECORD: u64 = 16;
+
+fn assert_refused(words: &str, launch: &Launch, text: &str) {
+    let before = names_in(&launch.data_dir());
+    let output = run(&mut tool(words, launch));
+    let last = output.stderr_text().lines().last().unwrap_or_default().to_owned();
+    assert!(
+        output.code == Some(1) && last.starts_with("decklog: ") && last.contains(text),
+        "{text:?}: {last}"
+    );
+    assert_eq!(names_in(&launch.data_dir()), before);
+}
+
+fn open(path: &Path) -> File {
+    File::options().read(true).write(true).open(path).expect("the file exists")
+}
+
+/// The offset of a text in the first segment.
+fn offset_of(launch: &Launch, text: &str) -> u64 {
+    let mut bytes = vec![0; USED_BYTES];
+    open(&launch.data_dir().join(SEGMENT)).read_exact_at(&mut bytes, 0).expect("the segment is long");
+    bytes.windows(text.len()).position(|part| part == text.as_bytes()).expect("the log has the text") as u64
+}
+
+fn snap_file(data: &Path) -> PathBuf {
+    let names = names_in(&data.join("member/snap"));
+    data.join("member/snap").join(names.iter().rfind(|name| name.ends_with(".snap")).expect("a snapshot"))
+}
+
+#[tokio::test]
+async fn running_members_are_refused() {
+    let Some(etcd) = Etcd::or_skip("running_members_are_refused") else { return };
+    let server = Server::launch(etcd.launch(&[])).await;
+    assert_refused("import", &server.launch, "is in use by another process");
+    let server = Server::launch(as_decklog(&server.kill(), &["--take-over"])).await;
+    assert_refused("export", &server.launch, "is in use by another process");
+    let launch = server.kill();
+    fs::remove_dir_all(launch.data_dir().join("member")).expect("the folder exists");
+    assert_refused("import", &launch, "holds no data of etcd or Decklog");
+}
+
+#[tokio::test]
+async fn damaged_files_are_refused() {
+    let Some(etcd) = Etcd::or_skip("damaged_files_are_refused") else { return };
+    let launch = Server::launch(etcd.launch(&["--snapshot-count=4"])).await.stop().await;
+    let early = copy_of(&launch);
+    let server = Server::launch(launch.clone()).await;
+    (0..12).for_each(|number| drop(etcd.ctl(&launch, &format!("put key-{number} 1"))));
+    server.stop().await;
+    let middle = offset_of(&launch, "key-5");
+    let copy = |from: &Path, to: &Path| fs::copy(from, to).map(drop);
+    type Damage<'a> = &'a dyn Fn(&Path) -> std::io::Result<()>;
+    let cases: [(Damage, &str); 10] = [
+        (&|data| open(&data.join(SEGMENT)).write_all_at(b"K", middle), "has a wrong checksum"),
+        (&|data| open(&data.join(SEGMENT)).write_all_at(&[1], SECOND_RECORD + 2), "has a wrong length"),
+        (&|data| open(&data.join(SEGMENT)).set_len(middle), "they are of different times"),
+        (&|data| copy(&early.data_dir().join(SEGMENT), &data.join(SEGMENT)), "they are of different times"),
+        (&|data| copy(&early.data_dir().join(DATABASE), &data.join(DATABASE)), "they are of different times"),
+        (
+            &|data| fs::write(data.join("member/wal/0000000000000002-0000000000000063.wal"), ""),
+            "before it is missing",
+        ),
+        (&|data| fs::remove_file(data.join(SEGMENT)), "if etcd ran with --wal-dir"),
+        (&|data| open(&data.join(DATABASE)).set_len(9000), "the file is truncated"),
+        (&|data| fs::remove_file(data.join(DATABASE)), "member/snap/db"),
+        (&|data| open(&snap_file(data)).write_all_at(b"#", 99), "its checksum is wrong"),
+    ];
+    for (damage, text) in cases {
+        let damaged = copy_of(&launch);
+        damage(&damaged.data_dir()).expect("the file can be changed");
+        assert_refused("import", &damaged, text);
+    }
+}
+
+#[tokio::test]
+async fn unfinished_last_write_is_dropped() {
+    let Some(etcd) = Etcd::or_skip("unfinished_last_write_is_dropped") else { return };
+    let server = Server::launch(etcd.launch(&["--backend-batch-interval=1h"])).await;
+    etcd.ctl(&server.launch, "put whole 1");
+    etcd.ctl(&server.launch, &format!("put torn {}", "x".repeat(3000)));
+    let launch = server.kill();
+    let sector = offset_of(&launch, "torn").next_multiple_of(512);
+    open(&launch.data_dir().join(SEGMENT)).write_all_at(&[0; 512], sector).expect("the file can be changed");
+    let expected = etcd.contents_after_start(&copy_of(&launch)).await;
+    assert!(expected.contains(&"whole".to_owned()) && !expected.contains(&"torn".to_owned()));
+    assert!(convert("import", &launch).contains("ends with an unfinished write"));
+    assert_eq!(etcd.contents_after_start(&as_decklog(&launch, &[])).await, expected);
+}
+
+#[tokio::test]
+async fn keys_of_v2_are_named() {
+    let Some(etcd) = Etcd::or_skip("keys_of_v2_are_named") else { return };
+    // The key is in the log first, and later in a snapshot.
+    let server = Server::launch(etcd.launch(&["--enable-v2", "--snapshot-count=10"])).await;
+    let request = "PUT /v2/keys/old/key?value=1 HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    assert_eq!(
+        http_client::raw(server.launch.client_port, request.as_bytes()).expect("an answer").status,
+        201
+    );
+    let launch = server.stop().await;
+    assert_refused("import", &launch, "it changes the v2 key \"/old/key\"");
+    let server = Server::launch(launch.clone()).await;
+    (0..12).for_each(|_| drop(etcd.ctl(&launch, "put a 1")));
+    server.stop().await;
+    assert_refused("import --dry-run", &launch, "keys of the v2 API, such as \"/old/key\"");
+}
+
+#[tokio::test]
+async fn small_disk_is_refused_before_the_work() {
+    let Some(etcd) = Etcd::or_skip("small_disk_is_refused_before_the_work") else { return };
+    let (source, launch) = (Server::launch(etcd.launch(&[])).await.stop().await, etcd.launch(&[]));
+    let Some(disk) = SmallDisk::mount("small_disk_is_refused_before_the_work", &launch.data_dir(), 120)
+    else {
+        return;
+    };
+    copy_tree(&source.data_dir(), &disk.path);
+    assert_refused("import --dry-run", &launch, "MiB of free space");
+    assert_refused("import", &launch, "MiB of free space");
+}

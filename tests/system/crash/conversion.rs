@@ -1,0 +1,116 @@
+//! Power cuts during `decklog import` and `decklog export`. After each, exactly one of the two programs starts, and it
+//! has all data. The same command then finishes the conversion.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use decklog::wire::etcdserverpb::RangeRequest;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+
+use super::disk_model::{DiskModel, KeptChanges};
+use super::trace::{self, Action};
+use super::{number_variable, seed};
+use crate::conversion::{Etcd, as_decklog, convert, names_in, run, tool};
+use crate::support::libraries::library_or_skip;
+use crate::support::server::{Launch, Server};
+use crate::support::turns;
+use crate::support::until::wait_for;
+
+/// Random cuts in each conversion, in addition to those around the exchange.
+const CUTS: u64 = 2;
+const KEPT: [KeptChanges; 3] =
+    [KeptChanges::None, KeptChanges::All, KeptChanges::Some { piece_bytes: 512, probability: 0.5 }];
+
+/// `DECKLOG_CONVERSION_CUTS=1000` cuts at every step.
+#[tokio::test]
+async fn cut_conversion_leaves_exactly_one_program() {
+    const TEST: &str = "cut_conversion_leaves_exactly_one_program";
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (Some(etcd), Some(library)) = (Etcd::or_skip(TEST), library_or_skip(TEST, "trace", folder.path()))
+    else {
+        return;
+    };
+    let (_turn, mut random) = (turns::busy().await, StdRng::seed_from_u64(seed(TEST)));
+    // A log outside the data directory needs more steps than one inside.
+    let server = Server::launch(etcd.launch(&["--wal-dir=log-disk"])).await;
+    etcd.ctl(&server.launch, "put key kept");
+    let launch = server.kill();
+    for words in ["import", "export"] {
+        let (root, to) = (launch.folder.path(), folder.path().join(words));
+        let mut model = DiskModel::new(root);
+        let mut traced = tool(words, &launch);
+        traced.env("LD_PRELOAD", &library).env("DECKLOG_TRACE_OF", root).env("DECKLOG_TRACE_TO", &to);
+        assert_eq!(run(&mut traced).code, Some(0));
+        let actions: Vec<_> = trace::read(&to).into_iter().map(|record| record.action).collect();
+        let cuts = choose_cuts(&actions, &mut random);
+        for (number, action) in actions.iter().enumerate() {
+            model.apply(action);
+            for (_, kept) in cuts.iter().filter(|(after, _)| *after == number) {
+                println!("{words}: cut after step {number} of {}, keeping {kept:?}", actions.len());
+                let cut =
+                    Launch { folder: Arc::new(tempfile::tempdir().expect("a folder")), ..launch.clone() };
+                fs::remove_dir(cut.folder.path()).expect("the folder is empty");
+                model.write_files_after_cut(cut.folder.path(), *kept, &mut random);
+                check_after_cut(words, &cut).await;
+            }
+        }
+        model.check_against_files(root);
+    }
+}
+
+/// The numbers of the actions after which the power fails.
+fn choose_cuts(actions: &[Action], random: &mut StdRng) -> Vec<(usize, KeptChanges)> {
+    let is_exchange =
+        |action: &Action| matches!(action, Action::Exchange { to, .. } if to.ends_with("member"));
+    let exchange = actions.iter().position(is_exchange).expect("the folders were exchanged");
+    let is_step =
+        |number: &usize| !matches!(actions[*number], Action::Write { .. } | Action::SyncBegin { .. });
+    let mut cuts: Vec<_> =
+        (0..actions.len()).filter(is_step).map(|number| (number, KEPT[number % KEPT.len()])).collect();
+    cuts.shuffle(random);
+    cuts.truncate(
+        usize::try_from(number_variable("DECKLOG_CONVERSION_CUTS").unwrap_or(CUTS)).expect("few cuts"),
+    );
+    // The first sync after the exchange makes it durable, with nothing that was not synced before.
+    cuts.extend([(exchange, KeptChanges::None), (exchange + 2, KeptChanges::None)]);
+    cuts
+}
+
+async fn check_after_cut(words: &str, etcd: &Launch) {
+    let decklog = as_decklog(etcd, &[]);
+    let serving = [serves(etcd).await, serves(&decklog).await];
+    assert!(serving[0] != serving[1], "etcd and Decklog serve: {serving:?}\n{}", etcd.log());
+    convert(words, etcd);
+    let (new, old) = if words == "import" { (&decklog, "etcd") } else { (etcd, "decklog") };
+    assert!(serves(new).await, "{}", new.log());
+    let names = names_in(&etcd.data_dir());
+    let is_unfinished = |name: &String| name.starts_with("member.to-");
+    assert!(names.contains(&format!("member.{old}-1")) && !names.iter().any(is_unfinished), "{names:?}");
+    assert_eq!(kinds_of_segments(&etcd.folder.path().join("log-disk")), 1);
+}
+
+/// Whether a program starts. If it does, it must have the data.
+async fn serves(launch: &Launch) -> bool {
+    let mut server = Server::begin(launch.clone());
+    let mut client = KvClient::new(server.channel.clone());
+    let found = wait_for(async || {
+        if server.end().is_some() {
+            return Some(false);
+        }
+        let answer =
+            client.range(RangeRequest { key: "key".into(), ..RangeRequest::default() }).await.ok()?;
+        assert_eq!(answer.get_ref().count, 1, "{} has started without the data", launch.program.display());
+        Some(true)
+    });
+    found.await.unwrap_or_else(|| panic!("the server neither serves nor ends:\n{}", launch.log()))
+}
+
+/// The names of etcd's segments are longer than those of Decklog's.
+fn kinds_of_segments(log: &Path) -> usize {
+    let segments = names_in(log).into_iter().filter(|name| name.ends_with(".wal"));
+    segments.map(|name| name.len()).collect::<std::collections::BTreeSet<_>>().len()
+}
