@@ -25,7 +25,7 @@ use crate::state::mvcc::Reader;
 use crate::telemetry::metrics::Metrics;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::{AlarmRequest, AlarmType, Member};
-use comparison::{Comparison, Verdict};
+use comparison::{Comparison, VoteResult};
 
 /// The time between the checks of each member, while etcd's members may be present.
 const MIXED_INTERVAL: Duration = Duration::from_secs(60);
@@ -122,13 +122,13 @@ impl CorruptionChecks {
                 return Ok(false);
             }
         };
-        let suspects = match comparison.verdict() {
-            Verdict::Equal => {
+        let suspects = match comparison.result() {
+            VoteResult::Equal => {
                 self.report_equal(occasion, &comparison);
                 return Ok(comparison.skipped.is_empty());
             }
-            Verdict::Outvoted(members) => members,
-            Verdict::NoMajority => vec![WHOLE_CLUSTER],
+            VoteResult::Outvoted(members) => members,
+            VoteResult::NoMajority => vec![WHOLE_CLUSTER],
         };
         self.count(occasion, "different");
         let (check, hashes) = (occasion.name(), comparison.to_string());

@@ -1,5 +1,6 @@
 //! The check after compactions. Each compaction hashes the data that it passes anyway, so the leader only exchanges
-//! these numbers. Where they differ, a comparison of the present data decides.
+//! these numbers. Where they differ, a comparison of the present data decides. They may differ without any fault, if
+//! the compaction left no key and a member has not applied it yet.
 
 use std::collections::BTreeSet;
 use std::future::pending;

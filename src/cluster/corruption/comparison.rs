@@ -39,7 +39,7 @@ pub(super) enum Vote {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum VoteResult {
     /// All votes are the same.
     Equal,
     /// These members differ from a majority of all members.
@@ -57,15 +57,15 @@ pub(super) struct Comparison {
 
 impl Comparison {
     /// As in etcd, learners count, and so do members without a vote.
-    pub fn verdict(&self) -> Verdict {
+    pub fn result(&self) -> VoteResult {
         if self.votes.values().min() == self.votes.values().max() {
-            return Verdict::Equal;
+            return VoteResult::Equal;
         }
         let all = self.votes.len() + self.skipped.len();
         let is_majority = |vote: &&Vote| 2 * self.votes.values().filter(|other| other == vote).count() > all;
-        let Some(majority) = self.votes.values().find(is_majority) else { return Verdict::NoMajority };
+        let Some(majority) = self.votes.values().find(is_majority) else { return VoteResult::NoMajority };
         let others = self.votes.iter().filter(|(_, vote)| *vote != majority);
-        Verdict::Outvoted(others.map(|(member, _)| *member).collect())
+        VoteResult::Outvoted(others.map(|(member, _)| *member).collect())
     }
 }
 
@@ -89,7 +89,7 @@ impl CorruptionChecks {
             let compacted = self.reader.compacted();
             let outcome = self.compare_once(&confirmed).await;
             let is_decided = outcome.as_ref().is_ok_and(|comparison| {
-                comparison.votes.len() > comparison.skipped.len() || comparison.verdict() != Verdict::Equal
+                comparison.votes.len() > comparison.skipped.len() || comparison.result() != VoteResult::Equal
             });
             if is_decided || self.reader.compacted() == compacted {
                 return outcome;

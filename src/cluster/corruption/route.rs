@@ -17,7 +17,7 @@ use crate::wire::etcdserverpb::Member;
 
 pub(crate) const PATH: &str = "/members/hashkv";
 pub(crate) const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-/// The member that answers. etcd does not send this.
+/// The member that answers, because its predecessor may still run at the same URL. etcd does not send this.
 pub(crate) const MEMBER_HEADER: HeaderName = HeaderName::from_static("decklog-member");
 /// Requests and answers have about a hundred bytes.
 pub(crate) const MAX_BODY_BYTES: usize = 16 << 10;
@@ -40,8 +40,8 @@ pub(crate) struct PeerHash {
 /// Why a member has given no hash.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HashCallError {
-    #[error("it has not started yet")]
-    NotStarted,
+    #[error("it has no peer URL")]
+    NoUrl,
     #[error(transparent)]
     Call(#[from] HttpCallError),
     #[error("its release does not answer such requests")]
@@ -106,11 +106,9 @@ pub(super) async fn ask(
     tls: &Tls,
     time: Duration,
 ) -> Result<PeerHash, HashCallError> {
-    // Until a new member has a name, its predecessor may still run at the same URL.
-    let urls = if member.name.is_empty() { &[] } else { member.peer_ur_ls.as_slice() };
     let (limits, mut retries) = (HttpLimits { answer_bytes: MAX_BODY_BYTES, time }, 0..RETRIES);
-    let mut outcome = Err(HashCallError::NotStarted);
-    for url in urls {
+    let mut outcome = Err(HashCallError::NoUrl);
+    for url in &member.peer_ur_ls {
         loop {
             let answer = call_http(url, tls, request(cluster, revision), limits).await;
             outcome =
