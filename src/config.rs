@@ -32,6 +32,7 @@ pub use auth::{AuthConfig, JwtConfig, TokenConfig};
 use command_line::ParsedCommandLine;
 pub use corruption::CorruptionConfig;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
+pub(crate) use duration::parse as parse_duration;
 pub use ids::new_member as new_member_id;
 pub use setting::Setting;
 pub use signing::{SIGNING_METHODS, SigningKind, SigningMethod};

@@ -1,11 +1,13 @@
 //! Connections: how they are accepted and made, with TLS and without. All network code builds on this module.
 
+pub(crate) mod client;
 mod dial;
 mod http_call;
 mod listen;
 pub mod login;
 mod shared;
 mod socket;
+pub(crate) mod srv;
 mod stream;
 #[cfg(test)]
 pub mod testing;

@@ -4,8 +4,11 @@ pub mod backup;
 pub mod bench;
 pub mod console;
 mod convert;
+mod ctl;
+mod go;
 pub mod health;
 pub mod inspect;
+mod pflag;
 mod table;
 
 use std::ffi::OsString;
@@ -20,6 +23,7 @@ use clap::Parser;
 enum Tool {
     Bench,
     Export,
+    Ctl,
     Health,
     Import,
     Inspect,
@@ -39,6 +43,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
     Some(match Tool::try_parse_from([word]).ok()? {
         Tool::Bench => bench::run(args),
         Tool::Export => convert::export(args),
+        Tool::Ctl => ctl::run(args),
         Tool::Health => health::run(args),
         Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),

@@ -6,6 +6,7 @@ pub(crate) mod etcd_raft;
 mod mapping;
 mod outgoing_message;
 mod pair_fields;
+mod raw_codec;
 mod reply;
 mod watch_piece;
 
@@ -16,6 +17,7 @@ use prost::encoding::{self, DecodeContext, WireType};
 pub use codec::{MessageCodec, MessageDecoder, MessageEncoder};
 pub use outgoing_message::{LONG_BYTES, MessageTooLong, OutgoingMessage, PairReader, checked_len};
 pub use pair_fields::{PairFields, field_len};
+pub use raw_codec::RawCodec;
 pub use reply::Reply;
 pub use watch_piece::WatchPiece;
 

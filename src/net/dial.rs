@@ -25,6 +25,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Target {
     location: Location,
     is_secure: bool,
+    /// The name that the certificate must have, if that is not the host.
+    server_name: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,14 +43,26 @@ impl Target {
         let is_secure = matches!(scheme, "https" | "unixs");
         if matches!(scheme, "unix" | "unixs") {
             let path = rest.strip_prefix("//").unwrap_or(rest);
-            return (!path.is_empty()).then(|| Self { location: Location::Unix(path.into()), is_secure });
+            return (!path.is_empty()).then(|| Self {
+                location: Location::Unix(path.into()),
+                is_secure,
+                server_name: None,
+            });
         }
         let url: Uri = url.parse().ok()?;
         let host = url.host()?.trim_start_matches('[').trim_end_matches(']');
         // A URL escapes the `%` before the zone of an IPv6 address.
         let host = host.replacen("%25", "%", 1);
         let port = url.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
-        Some(Self { location: Location::Host(host, port), is_secure })
+        Some(Self { location: Location::Host(host, port), is_secure, server_name: None })
+    }
+
+    pub(crate) fn with_server_name(self, server_name: Option<String>) -> Self {
+        Self { server_name, ..self }
+    }
+
+    pub(crate) fn is_secure(&self) -> bool {
+        self.is_secure
     }
 
     /// The `Host` of HTTP requests.
@@ -75,7 +89,7 @@ impl Target {
         };
         socket.set_nodelay()?;
         if self.is_secure {
-            tls.connect(socket, host, wire_protocol).await
+            tls.connect(socket, self.server_name.as_deref().unwrap_or(host), wire_protocol).await
         } else {
             Ok(Stream::Plain(socket))
         }

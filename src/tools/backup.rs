@@ -1,9 +1,11 @@
 //! `decklog snapshot`: saves, checks and restores snapshots. The file format is etcd's. Flags, output and exit codes
 //! are those of etcdctl and etcdutl.
 
+mod save;
+
 use std::ffi::OsString;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,26 +14,19 @@ use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Parser, Subcommand};
 use tokio::runtime::Builder;
-use tokio::time::timeout;
-use tonic::transport::Endpoint;
 
 use crate::config::{self, Config, Invocation};
-use crate::net::login::{UserArguments, with_token};
-use crate::net::tls::{self, TlsArguments};
-use crate::net::{Dialer, Target};
+use crate::net::client::{self, ChannelOptions, ClientIdentity, ClientSettings, EtcdClient};
+use crate::net::login::UserArguments;
+use crate::net::tls::TlsArguments;
 use crate::server;
 use crate::state::etcd_files::{self, Restore, SnapshotStatus, check_digest};
-use crate::storage::disk::{private_file, sync_name};
 use crate::tools::{console, table};
-use crate::wire::etcdserverpb::SnapshotRequest;
-use crate::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+pub(super) use save::{SaveError, save_to};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pings find a dead server. A server may read for a long time before it sends the first bytes, so a timeout would not
 /// do.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// Bytes between two syncs. One sync at the end would block a server on the same disk for too long.
-const SYNC_BYTES: usize = 8 << 20;
 /// Leaves room for all revisions that a cluster can ever write.
 const MAX_BUMP: i64 = 1 << 61;
 /// Exit codes of etcdutl.
@@ -164,15 +159,13 @@ enum Error {
     #[error(transparent)]
     Server(#[from] server::Error),
     #[error(transparent)]
-    Tls(#[from] tls::Error),
-    #[error("{path}: {source}")]
-    Io { path: String, source: io::Error },
+    Client(#[from] client::Error),
+    #[error(transparent)]
+    Save(#[from] SaveError),
+    #[error("cannot start: {0}")]
+    Runtime(io::Error),
     #[error("snapshot must be requested to one selected node, not multiple {0:?}")]
     Endpoints(String),
-    #[error("{endpoint} cannot be reached: {why}")]
-    Unreachable { endpoint: String, why: String },
-    #[error("cannot get a snapshot from the server: {}", .0.message())]
-    Refused(#[from] tonic::Status),
     #[error("unknown output format {0:?}: use fields, json, simple or table")]
     Output(String),
     #[error("protobuf not supported as output format")]
@@ -229,85 +222,26 @@ fn warn(text: &str) {
     console::print_error(&format!("Warning: {text}"));
 }
 
-/// Creates a file that only its owner can read. An earlier file of this name would keep its mode and its readers.
-fn create_anew(path: &Path) -> io::Result<File> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => private_file().create_new(true).open(path),
-    }
-}
-
 fn save(options: &SaveOptions) -> Result<String, Error> {
     if options.endpoints.contains(',') {
         return Err(Error::Endpoints(options.endpoints.clone()));
     }
-    let part = PathBuf::from(format!("{}.part", options.file.display()));
-    let at = |path: &Path| {
-        let path = path.display().to_string();
-        move |source| Error::Io { path, source }
-    };
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(at(&part))?;
-    let (mut file, mut unsynced) = (create_anew(&part).map_err(at(&part))?, 0);
-    let take = |blob: &[u8]| {
-        unsynced += blob.len();
-        let written = file.write_all(blob);
-        if unsynced < SYNC_BYTES {
-            return written.map_err(at(&part));
-        }
-        unsynced = 0;
-        written.and_then(|()| file.sync_data()).map_err(at(&part))
-    };
-    let saved = runtime.block_on(fetch(options, take)).and_then(|version| {
-        file.sync_all().map_err(at(&part))?;
-        check_digest(&part)?;
-        fs::rename(&part, &options.file).map_err(at(&options.file))?;
-        sync_name(&options.file).map_err(at(&options.file))?;
-        Ok(version)
-    });
-    if saved.is_err()
-        && let Err(error) = fs::remove_file(&part)
-    {
-        tracing::debug!(%error, "cannot remove the partial file");
-    }
-    let version = saved?;
-    let version = if version.is_empty() { version } else { format!("Server version {version}\n") };
-    Ok(format!("Snapshot saved at {}\n{version}", options.file.display()))
-}
-
-/// Passes every blob to `take`. Returns the version that the server sends.
-async fn fetch(
-    options: &SaveOptions,
-    mut take: impl FnMut(&[u8]) -> Result<(), Error>,
-) -> Result<String, Error> {
     let endpoint = options.endpoints.trim();
-    let asks_for_tls = options.tls.asks_for_tls() || !options.insecure_transport;
-    if asks_for_tls && endpoint.to_ascii_lowercase().starts_with("http://") {
+    let mut channel = ChannelOptions::of_flags(&options.tls)?;
+    channel.asks_for_tls |= !options.insecure_transport;
+    channel.keepalive = Some((PING_INTERVAL, PING_INTERVAL));
+    if channel.asks_for_tls && endpoint.to_ascii_lowercase().starts_with("http://") {
         warn("the TLS flags have no effect, because the endpoint begins with http://");
     }
-    let unreachable = |why: String| Error::Unreachable { endpoint: endpoint.to_owned(), why };
-    let target = Target::of_endpoint(endpoint, asks_for_tls);
-    let target =
-        target.ok_or_else(|| unreachable("it is not a URL with http, https, unix or unixs".to_owned()))?;
-    let dialer = Dialer { target: target.clone(), tls: options.tls.load()? };
-    // The scheme does not matter, because the dialer decides about TLS.
-    let server = Endpoint::from_shared(format!("http://{}", target.authority()));
-    let server = server.map_err(|error| unreachable(error.to_string()))?;
-    let server = server.http2_keep_alive_interval(PING_INTERVAL).keep_alive_while_idle(true);
-    let connected = timeout(CONNECT_TIMEOUT, server.connect_with_connector(dialer)).await;
-    let connected = connected.map_err(|elapsed| unreachable(elapsed.to_string()))?;
-    let channel = connected.map_err(|error| {
-        let why = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
-        unreachable(why)
-    })?;
-    let token = options.user.log_in(&channel).await?;
-    let request = with_token(SnapshotRequest {}, token.as_ref());
-    let mut blobs = MaintenanceClient::new(channel).snapshot(request).await?.into_inner();
-    let mut version = String::new();
-    while let Some(answer) = blobs.message().await? {
-        take(&answer.blob)?;
-        version = answer.version;
-    }
-    Ok(version)
+    let identity = options.user.split().map_or(ClientIdentity::Anonymous, |(name, password)| {
+        ClientIdentity::User { name: name.to_owned(), password: password.to_owned() }
+    });
+    let client = EtcdClient::new(ClientSettings::new(channel, identity), &[endpoint.to_owned()])?;
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
+    runtime.block_on(async {
+        client.connect().await?;
+        Ok(save_to(&client, &options.file).await?)
+    })
 }
 
 fn status(options: &StatusOptions) -> Result<String, Error> {

@@ -1,7 +1,10 @@
 //! Output of the command-line tools. An output that is closed or full causes no panic.
 
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
 
 /// Prints a result. A failed write is a failure, unless the reader has closed its pipe early, as `head` does.
 pub fn print(text: &str) -> ExitCode {
@@ -19,4 +22,28 @@ pub fn print_error(line: &str) -> ExitCode {
     // There is no other place to report an error.
     io::stderr().write_all(format!("{line}\n").as_bytes()).unwrap_or_default();
     ExitCode::FAILURE
+}
+
+/// Prints a prompt and reads a line. A terminal does not show it.
+pub(crate) fn ask_password(prompt: &str) -> io::Result<String> {
+    print(prompt);
+    if io::stdin().is_terminal() {
+        return rpassword::read_password();
+    }
+    let line = io::stdin().lines().next().transpose()?;
+    print("\n");
+    Ok(line.unwrap_or_default())
+}
+
+/// A bar on standard error, if that is a terminal. Dropping it removes it. `counts` is a template of indicatif.
+pub(crate) fn progress(total: u64, counts: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(&format!("{{wide_bar}} {counts}, {{eta}} left"));
+    ProgressBar::new(total).with_style(style.expect("the templates are constants"))
+}
+
+/// Like `progress`, for work of an unknown length.
+pub(crate) fn spinner(message: String) -> ProgressBar {
+    let spinner = ProgressBar::new_spinner().with_message(message);
+    spinner.enable_steady_tick(Duration::from_millis(100));
+    spinner
 }

@@ -2,23 +2,24 @@
 //! endpoint. It is for probes of containers without a shell and other programs.
 
 use std::ffi::OsString;
-use std::io::ErrorKind;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Parser;
+use http::{Response, StatusCode};
 use serde::Deserialize;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use crate::config::{Url, UrlError};
+use crate::net::client::http::connect;
 use crate::net::tls::{self, TlsArguments};
-use crate::net::{Target, Tls, WireProtocol};
+use crate::net::{Target, Tls};
 use crate::tools::console;
 
 /// More than any server answers at /health.
-const MAX_ANSWER_BYTES: u64 = 64 << 10;
+const MAX_ANSWER_BYTES: usize = 64 << 10;
 
 /// Checks the health of a server. Prints one line, and exits with 0 if it is healthy, else with 1.
 #[derive(Debug, Parser)]
@@ -95,57 +96,42 @@ fn check(options: &Options) -> Result<Url, Error> {
     Ok(url)
 }
 
-/// The bytes of the answer.
-async fn ask(target: &Target, tls: &Tls) -> std::io::Result<Vec<u8>> {
-    let mut stream = target.connect(tls, WireProtocol::Http1).await?;
-    let request =
-        format!("GET /health HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", target.authority());
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    match stream.take(MAX_ANSWER_BYTES).read_to_end(&mut answer).await {
-        // Some servers close the connection without TLS's `close_notify`.
-        Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error),
-        _ => Ok(answer),
-    }
+async fn ask(target: &Target, tls: &Tls) -> std::io::Result<Response<Bytes>> {
+    connect(target, tls).await?.get("/health", MAX_ANSWER_BYTES).await
 }
 
-fn check_answer(url: &Url, answer: &[u8]) -> Result<(), Error> {
-    let url = url.to_string();
-    let text = String::from_utf8_lossy(answer);
-    let body = text.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-    let Ok(Answer { health, reason }) = serde_json::from_str(body) else {
-        let answer = text.chars().take(100).collect();
+fn check_answer(url: &Url, answer: &Response<Bytes>) -> Result<(), Error> {
+    let (url, status) = (url.to_string(), answer.status());
+    let Ok(Answer { health, reason }) = serde_json::from_slice(answer.body()) else {
+        let answer =
+            format!("{status}: {}", String::from_utf8_lossy(answer.body())).chars().take(100).collect();
         return Err(Error::UnexpectedAnswer { url, answer });
     };
-    let is_ok = text.split_whitespace().nth(1) == Some("200");
-    if is_ok && health == "true" { Ok(()) } else { Err(Error::Unhealthy { url, reason }) }
+    if status == StatusCode::OK && health == "true" { Ok(()) } else { Err(Error::Unhealthy { url, reason }) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn outcome(answer: &str) -> String {
+    fn outcome(status: u16, body: &'static str) -> String {
         let url = Url::parse("http://127.0.0.1:2379").expect("a URL");
-        check_answer(&url, answer.as_bytes())
-            .map_or_else(|error| error.to_string(), |()| format!("{url} is healthy"))
+        let answer = Response::builder().status(status).body(body.into()).expect("a valid status");
+        check_answer(&url, &answer).map_or_else(|error| error.to_string(), |()| format!("{url} is healthy"))
     }
 
     #[test]
     fn a_healthy_response_needs_status_and_body() {
         let good = r#"{"health":"true","reason":""}"#;
         let bad = r#"{"health":"false","reason":"RAFT NO LEADER"}"#;
-        assert_eq!(
-            outcome(&format!("HTTP/1.1 200 OK\r\na: b\r\n\r\n{good}")),
-            "http://127.0.0.1:2379 is healthy"
-        );
+        assert_eq!(outcome(200, good), "http://127.0.0.1:2379 is healthy");
         let unhealthy = "http://127.0.0.1:2379 is unhealthy: RAFT NO LEADER";
-        assert_eq!(outcome(&format!("HTTP/1.1 503 Service Unavailable\r\n\r\n{bad}\n")), unhealthy);
-        assert_eq!(outcome(&format!("HTTP/1.1 200 OK\r\n\r\n{bad}")), unhealthy);
-        assert!(outcome(&format!("HTTP/1.1 503 No\r\n\r\n{good}")).contains("is unhealthy"));
+        assert_eq!(outcome(503, bad), unhealthy);
+        assert_eq!(outcome(200, bad), unhealthy);
+        assert!(outcome(503, good).contains("is unhealthy"));
         // etcd before 3.4 sends no reason.
-        assert!(outcome("HTTP/1.1 200 OK\r\n\r\n{\"health\":\"true\"}").contains("is healthy"));
-        assert!(outcome("SSH-2.0-x\r\n").contains("does not answer like"));
-        assert!(outcome("").contains("does not answer like"));
+        assert!(outcome(200, r#"{"health":"true"}"#).contains("is healthy"));
+        assert!(outcome(404, "not found").contains("does not answer like"));
+        assert!(outcome(200, "").contains("does not answer like"));
     }
 }

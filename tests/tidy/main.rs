@@ -44,6 +44,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/telemetry/logging/output.rs",
             "src/tools/inspect.rs",
             "src/tools/backup.rs",
+            "src/tools/backup/",
             "src/state/etcd_files/",
             "src/server/restore.rs",
             "src/telemetry/metrics/sample/process.rs",

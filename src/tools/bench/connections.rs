@@ -8,36 +8,25 @@ use http_body_util::{BodyExt, Full};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::Grpc;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tower_service::Service;
 
 use super::BenchOptions;
 use super::codec::RawCodec;
+use crate::net::client::{self, ChannelOptions};
 use crate::net::login::{Token, with_token};
-use crate::net::tls::{self, TlsArguments};
-use crate::net::{Dialer, Target};
+use crate::net::tls::TlsArguments;
 use crate::wire::{PREFIX_BYTES, put_prefix};
-
-/// Flow control: bytes that a server may send before the client has read them. A large range must not wait for the
-/// client.
-const WINDOW_BYTES: u32 = 8 << 20;
 
 /// Why no connection could be made.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{0:?} is not the URL of a server")]
-    Url(String),
     #[error(transparent)]
-    Tls(#[from] tls::Error),
-    #[error("cannot connect: {}", cause(.0))]
-    Connect(#[from] tonic::transport::Error),
+    Settings(#[from] client::Error),
+    #[error("cannot connect: {0}")]
+    Connect(#[from] std::io::Error),
     #[error("cannot log in: {0}")]
     LogIn(#[from] Status),
-}
-
-/// The innermost cause. tonic's own text is just "transport error".
-fn cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a dyn std::error::Error {
-    std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error)
 }
 
 /// A client on one of the connections.
@@ -158,16 +147,9 @@ pub async fn clients(options: &BenchOptions, count: usize) -> Result<Vec<Client>
 /// # Errors
 /// When a server cannot be reached.
 pub async fn connect(endpoints: &[String], tls: &TlsArguments, count: usize) -> Result<Vec<Client>, Error> {
-    let (asks_for_tls, tls) = (tls.asks_for_tls(), tls.load()?);
-    let mut clients = Vec::new();
-    for url in endpoints.iter().cycle().take(count) {
-        let target = Target::of_endpoint(url, asks_for_tls).ok_or_else(|| Error::Url(url.clone()))?;
-        // The URL is always plain: the dialer adds TLS.
-        let endpoint = Endpoint::from_shared(format!("http://{}", target.authority()))?
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES);
-        let dialer = Dialer { target, tls: tls.clone() };
-        clients.push(Client { channel: endpoint.connect_with_connector(dialer).await?, token: None });
+    let (options, mut clients) = (ChannelOptions::of_flags(tls)?, Vec::new());
+    for endpoint in endpoints.iter().cycle().take(count) {
+        clients.push(Client { channel: options.connect(&options.target(endpoint)?).await?, token: None });
     }
     Ok(clients)
 }

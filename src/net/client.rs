@@ -1,0 +1,366 @@
+//! The client of the command-line tools, for any server with the etcd v3 API. It finds an endpoint that answers, logs
+//! in, and renews its token. It repeats a read at the next endpoint. It repeats a write only if that had no effect.
+
+mod arguments;
+mod calls;
+mod channel;
+mod error;
+pub(crate) mod http;
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::http::uri::PathAndQuery;
+use bytes::Bytes;
+use futures_util::future::select_ok;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::{sleep, timeout};
+use tonic::client::Grpc;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+
+use crate::net::Target;
+use crate::net::login::{self, Token, with_token};
+use crate::wire::RawCodec;
+pub(crate) use arguments::ConnectionArguments;
+pub(crate) use calls::{NamedMessage, StreamedCall, UnaryCall};
+pub(crate) use channel::ChannelOptions;
+pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_old_token};
+use error::{Fate, cause};
+
+/// How long an endpoint is tried alone, before the next one is tried, too.
+const HEAD_START: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_millis(100);
+/// How often a server may ask for another attempt.
+const MAX_ATTEMPTS: usize = 100;
+const MAX_LOGINS: usize = 3;
+
+/// See the module. Clones share the connection.
+#[derive(Clone)]
+pub(crate) struct EtcdClient {
+    settings: Arc<ClientSettings>,
+    endpoints: Arc<[(String, Target)]>,
+    /// A lock, held only to read or replace a field.
+    state: Arc<Mutex<State>>,
+    /// For a whole call, with all attempts to connect.
+    limit: Option<Duration>,
+}
+
+pub(crate) struct ClientSettings {
+    pub(crate) channel: ChannelOptions,
+    pub(crate) identity: ClientIdentity,
+    pub(crate) max_request_bytes: usize,
+    pub(crate) max_response_bytes: usize,
+}
+
+/// How a client proves who it is, apart from its certificate.
+pub(crate) enum ClientIdentity {
+    Anonymous,
+    User { name: String, password: String },
+    Token(Token),
+}
+
+/// A connection to one endpoint, after the login.
+#[derive(Clone)]
+pub(crate) struct ClientSession {
+    pub(crate) channel: Channel,
+    pub(crate) token: Option<Token>,
+    /// Its place among the endpoints.
+    place: usize,
+}
+
+/// The responses of a stream.
+pub(crate) struct ResponseStream<T> {
+    first: Option<T>,
+    rest: Streaming<Bytes>,
+}
+
+#[derive(Default)]
+struct State {
+    session: Option<ClientSession>,
+    /// The endpoint that the next connection tries first.
+    first: usize,
+    /// The latest failure of each endpoint that has not answered since.
+    failures: BTreeMap<usize, String>,
+}
+
+impl ClientSettings {
+    /// With the limits of etcd's client.
+    pub(crate) fn new(channel: ChannelOptions, identity: ClientIdentity) -> Self {
+        Self { channel, identity, max_request_bytes: 2 << 20, max_response_bytes: i32::MAX as usize }
+    }
+}
+
+impl EtcdClient {
+    /// Does not connect yet. Calls have no time limit.
+    pub(crate) fn new(settings: impl Into<Arc<ClientSettings>>, endpoints: &[String]) -> Result<Self, Error> {
+        let settings = settings.into();
+        let with_target = |endpoint: &String| Ok((endpoint.clone(), settings.channel.target(endpoint)?));
+        let endpoints: Arc<[_]> = endpoints.iter().map(with_target).collect::<Result<_, Error>>()?;
+        if endpoints.is_empty() {
+            return Err(Error::NoEndpoints);
+        }
+        Ok(Self { settings, endpoints, state: Arc::default(), limit: None })
+    }
+
+    /// A client with the same settings for one endpoint, which need not be among those of this one.
+    pub(crate) fn only(&self, endpoint: &str) -> Result<Self, Error> {
+        Ok(Self::new(self.settings.clone(), &[endpoint.to_owned()])?.with_limit(self.limit))
+    }
+
+    pub(crate) fn with_limit(&self, limit: Option<Duration>) -> Self {
+        Self { limit, ..self.clone() }
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.endpoints.iter().map(|(endpoint, _)| endpoint.clone()).collect()
+    }
+
+    pub(crate) fn settings(&self) -> &ClientSettings {
+        &self.settings
+    }
+
+    /// Tries each endpoint once, unless there is a connection. Unlike a call, it does not wait for a server to start.
+    pub(crate) async fn connect(&self) -> Result<ClientSession, Error> {
+        if let Some(session) = self.state.lock().session.clone() {
+            return Ok(session);
+        }
+        let found = self.first_answer(|place| self.dial(place)).await;
+        let (place, channel) = found.ok_or_else(|| Error::Unreachable(self.failures()))?;
+        Ok(self.log_in(place, channel).await?)
+    }
+
+    /// Waits for an endpoint, and logs in there.
+    pub(crate) async fn wait_for_login(&self) -> Result<(), Error> {
+        self.attempts(true, async |_session| Ok(())).await
+    }
+
+    /// Leaves the connection. The next call prefers the next endpoint, and logs in again.
+    pub(crate) fn move_on(&self) {
+        let mut state = self.state.lock();
+        if let Some(session) = state.session.take() {
+            state.first = session.place + 1;
+        }
+    }
+
+    pub(crate) async fn call<C: UnaryCall>(&self, request: C) -> Result<C::Response, Error> {
+        decode(self.unary(C::PATH, request.encode_to_vec().into(), C::IS_REPEATABLE).await?)
+    }
+
+    /// Begins a stream, and waits for its first response. `more` makes the later requests of each attempt.
+    pub(crate) async fn open<C: StreamedCall>(
+        &self,
+        request: C,
+        more: impl Fn() -> BoxStream<'static, C>,
+    ) -> Result<ResponseStream<C::Response>, Error> {
+        let first = Bytes::from(request.encode_to_vec());
+        let attempt = async |session: ClientSession| {
+            let more = more().map(|request| Bytes::from(request.encode_to_vec()));
+            let mut request = with_token(stream::iter([first.clone()]).chain(more), session.token.as_ref());
+            if C::NEEDS_LEADER {
+                request.metadata_mut().insert("hasleader", Token::from_static("true"));
+            }
+            let path = PathAndQuery::from_static(C::PATH);
+            let mut rest = self.ready(session).await?.streaming(request, path, RawCodec).await?.into_inner();
+            Ok((rest.message().await?, rest))
+        };
+        let (first, rest) = self.attempts(true, attempt).await?;
+        Ok(ResponseStream { first: first.map(decode).transpose()?, rest })
+    }
+
+    /// Gives other work, such as reading a stream, the time limit of a call.
+    pub(crate) async fn within_limit<T, E: From<Error>>(
+        &self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let Some(limit) = self.limit else { return work.await };
+        timeout(limit, work).await.unwrap_or_else(|_elapsed| Err(self.give_up(None).into()))
+    }
+
+    async fn unary(&self, path: &'static str, message: Bytes, is_repeatable: bool) -> Result<Bytes, Error> {
+        let (bytes, max) = (message.len(), self.settings.max_request_bytes);
+        if bytes > max {
+            let text = format!("trying to send message larger than max ({bytes} vs. {max})");
+            return Err(Error::Refused(Status::resource_exhausted(text)));
+        }
+        let attempt = async |session: ClientSession| {
+            tracing::debug!(path, bytes, "sending a request");
+            let request = with_token(message.clone(), session.token.as_ref());
+            let path = PathAndQuery::from_static(path);
+            Ok(self.ready(session).await?.unary(request, path, RawCodec).await?.into_inner())
+        };
+        self.attempts(is_repeatable, attempt).await
+    }
+
+    async fn ready(&self, session: ClientSession) -> Result<Grpc<Channel>, Status> {
+        let mut calls =
+            Grpc::new(session.channel).max_decoding_message_size(self.settings.max_response_bytes);
+        calls.ready().await.map_err(|error| Status::from_error(error.into()))?;
+        Ok(calls)
+    }
+
+    /// Makes attempts until one has a result, or the time is over.
+    async fn attempts<T>(
+        &self,
+        is_repeatable: bool,
+        attempt: impl AsyncFn(ClientSession) -> Result<T, Status>,
+    ) -> Result<T, Error> {
+        // The endpoint that has the request, if it is a write.
+        let mut writes_at = None;
+        let attempts = async {
+            let (mut failed, mut logins) = (0, 0);
+            loop {
+                let (place, status, is_repeatable) = match self.wait_for_session().await {
+                    Ok(session) => {
+                        let place = session.place;
+                        writes_at = (!is_repeatable).then_some(place);
+                        match attempt(session).await {
+                            Ok(result) => return Ok(result),
+                            Err(status) => (place, status, is_repeatable),
+                        }
+                    }
+                    Err((place, status)) => (place, status, true),
+                };
+                (writes_at, failed) = (None, failed + 1);
+                let has_password = matches!(self.settings.identity, ClientIdentity::User { .. });
+                match Fate::of(&status) {
+                    Fate::OldToken if has_password && logins < MAX_LOGINS => logins += 1,
+                    Fate::NotSent => {}
+                    // Each endpoint has one chance to serve a stream that needs a leader.
+                    Fate::NoLeader if is_repeatable && failed < self.endpoints.len() => {}
+                    Fate::Learner if self.endpoints.len() > 1 && failed < MAX_ATTEMPTS => {}
+                    Fate::Lost | Fate::Unavailable if is_repeatable && failed < MAX_ATTEMPTS => {}
+                    Fate::Lost if !is_repeatable => {
+                        self.move_on();
+                        return Err(Error::Lost { endpoint: self.name(place), cause: cause(&status) });
+                    }
+                    _ => return Err(Error::from(status)),
+                }
+                self.note_failure(place, format!("has failed: {}", cause(&status)));
+                self.move_on();
+                sleep(PAUSE).await;
+            }
+        };
+        let Some(limit) = self.limit else { return attempts.await };
+        let result = timeout(limit, attempts).await;
+        result.unwrap_or_else(|_elapsed| Err(self.give_up(writes_at)))
+    }
+
+    fn give_up(&self, writes_at: Option<usize>) -> Error {
+        let place = self.state.lock().session.as_ref().map(|session| session.place);
+        self.move_on();
+        Error::TooLate(match (writes_at, place) {
+            (Some(place), _) => format!("{} has not answered: {}", self.name(place), error::UNKNOWN_FATE),
+            (None, Some(place)) => format!("{} has not answered", self.name(place)),
+            (None, None) => self.failures(),
+        })
+    }
+
+    /// Waits until an endpoint answers. Fails with the endpoint and the error of a login.
+    async fn wait_for_session(&self) -> Result<ClientSession, (usize, Status)> {
+        if let Some(session) = self.state.lock().session.clone() {
+            return Ok(session);
+        }
+        let mut found = pin!(self.first_answer(|place| async move {
+            loop {
+                if let Some(channel) = self.dial(place).await {
+                    return Some(channel);
+                }
+                sleep(PAUSE).await;
+            }
+        }));
+        let found = match timeout(self.settings.channel.dial_timeout, &mut found).await {
+            Ok(found) => found,
+            Err(_elapsed) => {
+                // Without a time limit, nothing else would tell why the command hangs.
+                if self.limit.is_none() {
+                    tracing::warn!("{}; still trying", self.failures());
+                }
+                found.await
+            }
+        };
+        let (place, channel) = found.expect("the attempts end only with a channel");
+        self.log_in(place, channel).await.map_err(|status| (place, status))
+    }
+
+    /// Tries the endpoints in turn, without waiting for the failure of one.
+    async fn first_answer<F>(&self, dial: impl Fn(usize) -> F) -> Option<(usize, Channel)>
+    where
+        F: Future<Output = Option<Channel>>,
+    {
+        let (first, count) = (self.state.lock().first, self.endpoints.len());
+        let attempts = (0..count).map(|turn| {
+            let place = (first + turn) % count;
+            let dialed = dial(place);
+            Box::pin(async move {
+                if turn > 0 {
+                    sleep(HEAD_START * turn as u32).await;
+                }
+                dialed.await.map(|channel| (place, channel)).ok_or(())
+            })
+        });
+        select_ok(attempts).await.ok().map(|(found, _others)| found)
+    }
+
+    async fn dial(&self, place: usize) -> Option<Channel> {
+        let (endpoint, target) = &self.endpoints[place];
+        tracing::debug!(endpoint, "connecting");
+        let dialed = self.settings.channel.connect(target).await;
+        dialed.map_err(|error| self.note_failure(place, format!("cannot be reached: {error}"))).ok()
+    }
+
+    async fn log_in(&self, place: usize, channel: Channel) -> Result<ClientSession, Status> {
+        // If the login fails, the next endpoint has its turn.
+        self.state.lock().first = place + 1;
+        self.state.lock().failures.insert(place, "has not answered the login".to_owned());
+        let token = match &self.settings.identity {
+            ClientIdentity::Anonymous => None,
+            ClientIdentity::User { name, password } => login::log_in(&channel, name, password).await?,
+            ClientIdentity::Token(token) => Some(token.clone()),
+        };
+        let session = ClientSession { channel, token, place };
+        let mut state = self.state.lock();
+        state.failures.remove(&place);
+        state.session = Some(session.clone());
+        Ok(session)
+    }
+
+    fn name(&self, place: usize) -> String {
+        self.endpoints[place].0.clone()
+    }
+
+    fn note_failure(&self, place: usize, failure: String) {
+        tracing::debug!("{} {failure}", self.name(place));
+        self.state.lock().failures.insert(place, failure);
+    }
+
+    fn failures(&self) -> String {
+        let failures = self.state.lock().failures.clone();
+        let describe = |place| {
+            format!(
+                "{} {}",
+                self.name(place),
+                failures.get(&place).map_or("has not answered", String::as_str)
+            )
+        };
+        (0..self.endpoints.len()).map(describe).collect::<Vec<_>>().join("; ")
+    }
+}
+
+impl<T: Message + Default> ResponseStream<T> {
+    /// `None` at the end of the stream. Safe to cancel.
+    pub(crate) async fn next(&mut self) -> Result<Option<T>, Error> {
+        match self.first.take() {
+            Some(first) => Ok(Some(first)),
+            None => self.rest.message().await?.map(decode).transpose(),
+        }
+    }
+}
+
+fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Error> {
+    T::decode(bytes).map_err(|error| Error::Refused(Status::internal(error.to_string())))
+}

@@ -1,0 +1,110 @@
+//! The calls that the tools make: path, response, and whether a second attempt can do harm.
+
+use prost::Message;
+
+use crate::wire::etcdserverpb as pb;
+
+/// A request with one response.
+pub(crate) trait UnaryCall: Message {
+    type Response: Message + Default;
+    const PATH: &str;
+    /// Whether the request may be sent again when its fate is unknown.
+    const IS_REPEATABLE: bool;
+}
+
+/// The first request of a stream. No stream changes data.
+pub(crate) trait StreamedCall: Message + 'static {
+    type Response: Message + Default;
+    const PATH: &str;
+    /// A member without a leader refuses the stream, because it would stay silent.
+    const NEEDS_LEADER: bool = false;
+}
+
+/// A message whose descriptor can be found.
+pub(crate) trait NamedMessage: Message {
+    /// Capitals may differ from those in `proto/`.
+    const NAME: &str;
+}
+
+const READ: bool = true;
+const WRITE: bool = false;
+
+macro_rules! calls {
+    ($($kind:ident $path:literal $request:ident $response:ident;)*) => {$(
+        impl UnaryCall for pb::$request {
+            type Response = pb::$response;
+            const PATH: &str = concat!("/etcdserverpb.", $path);
+            const IS_REPEATABLE: bool = $kind;
+        }
+
+        impl NamedMessage for pb::$response {
+            const NAME: &str = stringify!($response);
+        }
+    )*};
+}
+
+calls! {
+    READ "KV/Range" RangeRequest RangeResponse;
+    WRITE "KV/Put" PutRequest PutResponse;
+    WRITE "KV/DeleteRange" DeleteRangeRequest DeleteRangeResponse;
+    WRITE "KV/Txn" TxnRequest TxnResponse;
+    WRITE "KV/Compact" CompactionRequest CompactionResponse;
+    WRITE "Lease/LeaseGrant" LeaseGrantRequest LeaseGrantResponse;
+    WRITE "Lease/LeaseRevoke" LeaseRevokeRequest LeaseRevokeResponse;
+    // A stream of one renewal is a unary call on the wire.
+    READ "Lease/LeaseKeepAlive" LeaseKeepAliveRequest LeaseKeepAliveResponse;
+    READ "Lease/LeaseTimeToLive" LeaseTimeToLiveRequest LeaseTimeToLiveResponse;
+    READ "Lease/LeaseLeases" LeaseLeasesRequest LeaseLeasesResponse;
+    WRITE "Cluster/MemberAdd" MemberAddRequest MemberAddResponse;
+    WRITE "Cluster/MemberRemove" MemberRemoveRequest MemberRemoveResponse;
+    WRITE "Cluster/MemberUpdate" MemberUpdateRequest MemberUpdateResponse;
+    WRITE "Cluster/MemberPromote" MemberPromoteRequest MemberPromoteResponse;
+    READ "Cluster/MemberList" MemberListRequest MemberListResponse;
+    // Setting or clearing an alarm twice does no harm.
+    READ "Maintenance/Alarm" AlarmRequest AlarmResponse;
+    READ "Maintenance/Status" StatusRequest StatusResponse;
+    READ "Maintenance/HashKV" HashKvRequest HashKvResponse;
+    WRITE "Maintenance/Defragment" DefragmentRequest DefragmentResponse;
+    WRITE "Maintenance/MoveLeader" MoveLeaderRequest MoveLeaderResponse;
+    WRITE "Maintenance/Downgrade" DowngradeRequest DowngradeResponse;
+    WRITE "Auth/AuthEnable" AuthEnableRequest AuthEnableResponse;
+    WRITE "Auth/AuthDisable" AuthDisableRequest AuthDisableResponse;
+    READ "Auth/AuthStatus" AuthStatusRequest AuthStatusResponse;
+    WRITE "Auth/UserAdd" AuthUserAddRequest AuthUserAddResponse;
+    READ "Auth/UserGet" AuthUserGetRequest AuthUserGetResponse;
+    READ "Auth/UserList" AuthUserListRequest AuthUserListResponse;
+    WRITE "Auth/UserDelete" AuthUserDeleteRequest AuthUserDeleteResponse;
+    WRITE "Auth/UserChangePassword" AuthUserChangePasswordRequest AuthUserChangePasswordResponse;
+    WRITE "Auth/UserGrantRole" AuthUserGrantRoleRequest AuthUserGrantRoleResponse;
+    WRITE "Auth/UserRevokeRole" AuthUserRevokeRoleRequest AuthUserRevokeRoleResponse;
+    WRITE "Auth/RoleAdd" AuthRoleAddRequest AuthRoleAddResponse;
+    READ "Auth/RoleGet" AuthRoleGetRequest AuthRoleGetResponse;
+    READ "Auth/RoleList" AuthRoleListRequest AuthRoleListResponse;
+    WRITE "Auth/RoleDelete" AuthRoleDeleteRequest AuthRoleDeleteResponse;
+    WRITE "Auth/RoleGrantPermission" AuthRoleGrantPermissionRequest AuthRoleGrantPermissionResponse;
+    WRITE "Auth/RoleRevokePermission" AuthRoleRevokePermissionRequest AuthRoleRevokePermissionResponse;
+}
+
+impl StreamedCall for pb::RangeRequest {
+    type Response = pb::RangeStreamResponse;
+    const PATH: &str = "/etcdserverpb.KV/RangeStream";
+}
+
+impl StreamedCall for pb::SnapshotRequest {
+    type Response = pb::SnapshotResponse;
+    const PATH: &str = "/etcdserverpb.Maintenance/Snapshot";
+}
+
+impl StreamedCall for pb::WatchRequest {
+    type Response = pb::WatchResponse;
+    const PATH: &str = "/etcdserverpb.Watch/Watch";
+    const NEEDS_LEADER: bool = true;
+}
+
+impl NamedMessage for pb::WatchResponse {
+    const NAME: &str = "WatchResponse";
+}
+
+impl NamedMessage for pb::ResponseHeader {
+    const NAME: &str = "ResponseHeader";
+}

@@ -1,0 +1,194 @@
+//! Makes a gRPC channel to one server. A channel counts as connected only when the server has spoken HTTP/2. So a
+//! write never goes to a stopped process, to a proxy without a server, or to a port that expects TLS.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use http::Uri;
+use hyper_util::rt::TokioIo;
+use rustls::{AlertDescription, Error as TlsError};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint};
+use tower_service::Service;
+
+use super::error::{Error, innermost};
+use crate::net::tls::TlsArguments;
+use crate::net::{Stream, Target, Tls, WireProtocol};
+
+/// Flow control: bytes that a server may send before the client has read them. A large range must not wait for the
+/// client.
+const WINDOW_BYTES: u32 = 8 << 20;
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first byte of a TLS alert.
+const ALERT: u8 = 0x15;
+const USE_TLS: &str = "use https:// or --cacert";
+
+#[derive(Clone)]
+pub(crate) struct ChannelOptions {
+    pub(crate) tls: Tls,
+    /// For endpoints whose scheme does not decide.
+    pub(crate) asks_for_tls: bool,
+    /// The name that certificates must have instead of the endpoint's host.
+    pub(crate) server_name: Option<String>,
+    /// For one attempt.
+    pub(crate) dial_timeout: Duration,
+    /// The silence after which a call pings its server, and the time limit for the answer.
+    pub(crate) keepalive: Option<(Duration, Duration)>,
+}
+
+impl ChannelOptions {
+    pub(crate) fn new(tls: Tls) -> Self {
+        Self { tls, asks_for_tls: false, server_name: None, dial_timeout: DIAL_TIMEOUT, keepalive: None }
+    }
+
+    pub(crate) fn of_flags(flags: &TlsArguments) -> Result<Self, Error> {
+        Ok(Self { asks_for_tls: flags.asks_for_tls(), ..Self::new(flags.load()?) })
+    }
+
+    pub(crate) fn target(&self, endpoint: &str) -> Result<Target, Error> {
+        let target = Target::of_endpoint(endpoint, self.asks_for_tls);
+        let target = target.ok_or_else(|| Error::Endpoint(endpoint.to_owned()))?;
+        Ok(target.with_server_name(self.server_name.clone()))
+    }
+
+    /// One attempt. The channel connects again by itself when its connection has ended.
+    ///
+    /// # Errors
+    /// The cause, with a remedy where one is known.
+    pub(crate) async fn connect(&self, target: &Target) -> io::Result<Channel> {
+        // The scheme does not matter, because the target decides about TLS.
+        let endpoint = Endpoint::from_shared(format!("http://{}", target.authority()));
+        let mut endpoint = endpoint
+            .map_err(io::Error::other)?
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES);
+        if let Some((silence, limit)) = self.keepalive {
+            endpoint = endpoint.http2_keep_alive_interval(silence).keep_alive_timeout(limit);
+        }
+        let connected = async {
+            let stream = target.connect(&self.tls, WireProtocol::Http2).await;
+            let stream = stream.map_err(|error| explain(error, target))?;
+            let (report, greeting) = oneshot::channel();
+            let first = Some(Observed { stream, report: Some(report) });
+            let connector = Connector { first, target: target.clone(), tls: self.tls.clone() };
+            let channel = endpoint.connect_with_connector(connector).await;
+            let greeting = greeting.await.unwrap_or_else(|_dropped| Err(ErrorKind::UnexpectedEof.into()));
+            greeting.map_err(|error| explain(error, target))?;
+            channel.map_err(|error| io::Error::other(innermost(&error)))
+        };
+        timeout(self.dial_timeout, connected).await.unwrap_or_else(|_elapsed| {
+            Err(io::Error::new(ErrorKind::TimedOut, format!("no answer within {:?}", self.dial_timeout)))
+        })
+    }
+}
+
+fn explain(error: io::Error, target: &Target) -> io::Error {
+    let is_closed =
+        matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
+    io::Error::other(match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(TlsError::InvalidMessage(_)) => "the server does not speak TLS: use http://".to_owned(),
+        Some(TlsError::AlertReceived(
+            alert @ (AlertDescription::CertificateRequired
+            | AlertDescription::BadCertificate
+            | AlertDescription::UnknownCA
+            | AlertDescription::CertificateExpired
+            | AlertDescription::CertificateRevoked),
+        )) => format!("the server requires a client certificate that it trusts ({alert:?}): check --cert"),
+        None if is_closed && target.is_secure() => {
+            "the server closed the connection: check --cert, or use http:// if it has no TLS".to_owned()
+        }
+        None if is_closed => format!("the server closed the connection: if it expects TLS, {USE_TLS}"),
+        _ => return error,
+    })
+}
+
+/// Gives tonic the first connection, and makes the later ones.
+struct Connector {
+    first: Option<Observed>,
+    target: Target,
+    tls: Tls,
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Observed>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _url: Uri) -> Self::Future {
+        let (first, target, tls) = (self.first.take(), self.target.clone(), self.tls.clone());
+        Box::pin(async move {
+            Ok(TokioIo::new(match first {
+                Some(first) => first,
+                None => Observed { stream: target.connect(&tls, WireProtocol::Http2).await?, report: None },
+            }))
+        })
+    }
+}
+
+/// A connection that reports the result of its first read.
+struct Observed {
+    stream: Stream,
+    report: Option<oneshot::Sender<io::Result<()>>>,
+}
+
+impl AsyncRead for Observed {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        let Some(report) = self.report.take() else { return Poll::Ready(read) };
+        let greeting = read.and_then(|()| match buffer.filled().get(before) {
+            // The first frame has the settings. It is short, and begins with its length.
+            Some(0) => Ok(()),
+            Some(&ALERT) => Err(io::Error::other(format!("the server expects TLS: {USE_TLS}"))),
+            Some(_) => Err(io::Error::other("the server does not speak gRPC: check the port")),
+            None => Err(ErrorKind::UnexpectedEof.into()),
+        });
+        let read = greeting.as_ref().copied().map_err(|error| error.kind().into());
+        // The attempt may have ended already.
+        drop(report.send(greeting));
+        Poll::Ready(read)
+    }
+}
+
+impl AsyncWrite for Observed {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

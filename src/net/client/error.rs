@@ -1,0 +1,109 @@
+//! Why a call has failed, and whether it may have had an effect.
+
+use std::error::Error as _;
+use std::io;
+
+use tonic::{Code, ConnectError, Status};
+
+use crate::net::tls;
+
+/// Scripts look for this text of etcd's client.
+pub(crate) const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
+pub(super) const UNKNOWN_FATE: &str = "the write may or may not have taken effect, so it was not repeated";
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("at least one Endpoint is required in client config")]
+    NoEndpoints,
+    #[error("{0} cannot be reached: it is not a URL with http, https, unix or unixs")]
+    Endpoint(String),
+    #[error(transparent)]
+    Tls(#[from] tls::Error),
+    #[error("dns lookup errors: {0}")]
+    Dns(String),
+    #[error("cannot read the password: {0}")]
+    Password(io::Error),
+    #[error("--auth-jwt-token has characters that no token has")]
+    Token,
+    #[error("gRPC message recv limit ({response} bytes) must be greater than send limit ({request} bytes)")]
+    Limits { response: usize, request: usize },
+    /// Names each endpoint with its failure.
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("{DEADLINE_EXCEEDED}: {0}")]
+    TooLate(String),
+    #[error("the connection to {endpoint} broke ({cause}): {UNKNOWN_FATE}")]
+    Lost { endpoint: String, cause: String },
+    /// The connection broke during a read or a stream.
+    #[error("the connection broke: {0}")]
+    Broken(String),
+    #[error("{}", .0.message())]
+    Refused(Status),
+}
+
+/// The meaning of a failed attempt for the next one.
+#[derive(PartialEq)]
+pub(super) enum Fate {
+    /// There was no connection.
+    NotSent,
+    /// The connection broke, perhaps after the server had the request.
+    Lost,
+    /// Refused without an effect. A new login helps.
+    OldToken,
+    /// Refused without an effect. A voter serves the request.
+    Learner,
+    NoLeader,
+    /// The server has no result, but a write may still take effect.
+    Unavailable,
+    Final,
+}
+
+impl Fate {
+    pub(super) fn of(status: &Status) -> Self {
+        // Only the transport gives its errors a source.
+        if status.source().is_some() {
+            let mut causes = std::iter::successors(status.source(), |error| (*error).source());
+            return if causes.any(|error| error.is::<ConnectError>()) { Self::NotSent } else { Self::Lost };
+        }
+        match status.message() {
+            text if is_old_token(text) => Self::OldToken,
+            text if text.ends_with(": rpc not supported for learner") => Self::Learner,
+            text if text.ends_with(": no leader") => Self::NoLeader,
+            _ if status.code() == Code::Unavailable => Self::Unavailable,
+            _ => Self::Final,
+        }
+    }
+}
+
+impl Error {
+    /// Whether the stream that ended with this error may continue on a new connection.
+    pub(crate) fn is_temporary(&self) -> bool {
+        match self {
+            Self::Broken(_) => true,
+            Self::Refused(status) => matches!(status.code(), Code::Unavailable | Code::Cancelled),
+            _ => false,
+        }
+    }
+}
+
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        if status.source().is_some() { Self::Broken(cause(&status)) } else { Self::Refused(status) }
+    }
+}
+
+/// Whether a server's error asks for a new login. An empty user means that authentication was enabled meanwhile.
+pub(crate) fn is_old_token(text: &str) -> bool {
+    [": invalid auth token", ": revision of auth store is old", ": user name is empty"]
+        .iter()
+        .any(|end| text.ends_with(end))
+}
+
+/// The server's text, or the innermost cause. tonic's own text is just "transport error".
+pub(super) fn cause(status: &Status) -> String {
+    status.source().map_or_else(|| status.message().to_owned(), innermost)
+}
+
+pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+    std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
+}

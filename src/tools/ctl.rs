@@ -1,0 +1,268 @@
+//! `etcdctl`: the commands, flags, output and exit codes of etcd's client of version 3.7. It works with any server
+//! that has the v3 API. This file lists the commands, and gives each one its client and its printer.
+
+mod check;
+mod environment;
+mod failure;
+mod fields;
+mod input;
+mod json;
+mod keys;
+mod leases;
+mod locks;
+mod maintenance;
+mod members;
+mod mirror;
+mod printer;
+mod roles;
+mod txn;
+mod users;
+mod watch;
+mod watcher;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::{Args, CommandFactory, Parser, Subcommand};
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
+
+use crate::base::version::ETCD_VERSION;
+use crate::net::client::{ClientIdentity, ConnectionArguments, EtcdClient};
+use crate::net::tls::TlsArguments;
+use crate::tools::pflag::{self, DividedLine, Shell};
+use crate::tools::{backup, console};
+use failure::{CtlResult, Exit, ExitWith};
+use printer::Printer;
+
+/// Commands of the v2 API, each with its replacement.
+const V2_COMMANDS: [(&str, &str); 11] = [
+    ("set", "put"),
+    ("mk", "txn"),
+    ("update", "put"),
+    ("rm", "del"),
+    ("ls", "get --prefix --keys-only"),
+    ("mkdir", "put"),
+    ("setdir", "put"),
+    ("updatedir", "put"),
+    ("rmdir", "del --prefix"),
+    ("exec-watch", "watch KEY -- COMMAND"),
+    ("cluster-health", "endpoint health --cluster"),
+];
+
+/// A client for Decklog and etcd.
+#[derive(Parser)]
+#[command(name = "etcdctl")]
+struct Line {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten, next_help_heading = "Global options")]
+    globals: Globals,
+}
+
+#[derive(Args)]
+struct Globals {
+    #[command(flatten)]
+    connection: ConnectionArguments,
+    /// Output format: simple, json, fields, table or protobuf.
+    #[arg(short, long, env = TlsArguments::variable("ETCDCTL_WRITE_OUT"), value_name = "FORMAT")]
+    #[arg(default_value = "simple")]
+    write_out: String,
+    /// Print keys, values and ids in hexadecimal.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_HEX"))]
+    hex: bool,
+    /// Log each connection and request on standard error.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_DEBUG"))]
+    debug: bool,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Read a key or a range of keys.
+    Get(keys::GetFlags),
+    /// Write a key. Without a value, standard input is the value.
+    Put(keys::PutFlags),
+    /// Delete a key or a range of keys.
+    Del(keys::DelFlags),
+    /// Run a transaction from standard input.
+    #[command(after_help = txn::HELP)]
+    Txn(txn::TxnFlags),
+    /// Print the changes of a key or a range of keys.
+    Watch(watch::WatchFlags),
+    /// Discard the history before a revision.
+    Compaction(keys::CompactionFlags),
+    /// Grant, renew, list and revoke leases.
+    #[command(subcommand)]
+    Lease(leases::LeaseVerb),
+    /// List and change the members of the cluster.
+    #[command(subcommand)]
+    Member(members::MemberVerb),
+    /// Make another member the leader.
+    MoveLeader(members::MoveLeaderFlags),
+    /// Ask each endpoint about itself.
+    Endpoint(maintenance::EndpointFlags),
+    /// List and clear alarms.
+    #[command(subcommand)]
+    Alarm(maintenance::AlarmVerb),
+    /// Return the free space of each endpoint to its file system.
+    Defrag(maintenance::EndpointChoice),
+    /// Save, check and restore snapshots.
+    #[command(subcommand)]
+    Snapshot(maintenance::SnapshotVerb),
+    /// Prepare the cluster for the previous version.
+    #[command(subcommand)]
+    Downgrade(members::DowngradeVerb),
+    /// Hold a lock while a command runs, or until a signal.
+    Lock(locks::LockFlags),
+    /// Take part in an election, or observe it.
+    Elect(locks::ElectFlags),
+    /// Turn authentication on or off.
+    #[command(subcommand)]
+    Auth(users::AuthVerb),
+    /// List and change users.
+    #[command(subcommand)]
+    User(users::UserVerb),
+    /// List and change roles.
+    #[command(subcommand)]
+    Role(roles::RoleVerb),
+    /// Copy keys to another cluster, and keep copying their changes.
+    MakeMirror(Box<mirror::MirrorFlags>),
+    /// Put load on the cluster, and judge the result.
+    #[command(subcommand)]
+    Check(check::CheckVerb),
+    /// Print the completion script for a shell.
+    Completion { shell: Shell },
+    /// List the flags that all commands have.
+    Options,
+    /// Print the version.
+    Version,
+    /// Print the help of a command.
+    Help,
+}
+
+/// The global flags, as a command uses them.
+struct Context {
+    connection: ConnectionArguments,
+    printer: Printer,
+}
+
+/// Runs the tool with the arguments after its name.
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
+    let line = DividedLine::new(Line::command(), args);
+    if let Some((word, replacement)) =
+        V2_COMMANDS.iter().find(|(word, _)| line.unknown.as_deref() == Some(word))
+        && line.commands.is_empty()
+    {
+        return console::print_error(&format!(
+            "Error: unknown command \"{word}\" for \"etcdctl\"\n\
+             It belongs to the v2 API: use \"etcdctl {replacement}\", or set ETCDCTL_API=2."
+        ));
+    }
+    if let [noun, verb] = &line.commands[..]
+        && noun == "snapshot"
+        && verb != "save"
+    {
+        console::print_error(&format!("Deprecated: Use `etcdutl snapshot {verb}` instead.\n"));
+        return backup::run([vec![verb.into()], line.rest].concat());
+    }
+    let (Line { command, globals }, matches) = match line.parse() {
+        Ok(parsed) => parsed,
+        Err(code) => return code,
+    };
+    match command {
+        Command::Completion { shell } => pflag::completion::<Line>(shell),
+        Command::Options => {
+            let flags = Globals::augment_args(clap::Command::new("etcdctl")).disable_help_flag(true);
+            let flags = flags.help_template("All commands have these flags:\n\n{options}\n").render_help();
+            console::print(&flags.to_string())
+        }
+        Command::Version => {
+            let (api, _patch) = ETCD_VERSION.rsplit_once('.').unwrap_or_default();
+            console::print(&format!("etcdctl version: {ETCD_VERSION}\nAPI version: {api}\n"))
+        }
+        command => {
+            let done = environment::check(&matches).and_then(|()| run_with_server(command, globals));
+            done.map_or_else(Exit::report, |()| ExitCode::SUCCESS)
+        }
+    }
+}
+
+fn run_with_server(command: Command, globals: Globals) -> CtlResult {
+    let level = if globals.debug { Level::DEBUG } else { Level::WARN };
+    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).log_internal_errors(false);
+    let lines =
+        lines.without_time().with_target(false).with_filter(Targets::new().with_target("decklog", level));
+    tracing_subscriber::registry().with(lines).try_init().exit_with(failure::FAILED)?;
+    let printer = Printer::new(&globals.write_out, globals.hex)?;
+    let context = Context { connection: globals.connection, printer };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.exit_with(failure::FAILED)?;
+    let done = runtime.block_on(command.run(&context));
+    // Does not wait for a name that is still being resolved.
+    runtime.shutdown_background();
+    done
+}
+
+impl Command {
+    async fn run(self, context: &Context) -> CtlResult {
+        match self {
+            Self::Get(flags) => flags.run(context).await,
+            Self::Put(flags) => flags.run(context).await,
+            Self::Del(flags) => flags.run(context).await,
+            Self::Txn(flags) => flags.run(context).await,
+            Self::Watch(flags) => flags.run(context).await,
+            Self::Compaction(flags) => flags.run(context).await,
+            Self::Lease(verb) => verb.run(context).await,
+            Self::Member(verb) => verb.run(context).await,
+            Self::MoveLeader(flags) => flags.run(context).await,
+            Self::Endpoint(flags) => flags.run(context).await,
+            Self::Alarm(verb) => verb.run(context).await,
+            Self::Defrag(choice) => maintenance::defragment(&choice, context).await,
+            Self::Snapshot(verb) => verb.run(context).await,
+            Self::Downgrade(verb) => verb.run(context).await,
+            Self::Lock(flags) => flags.run(context).await,
+            Self::Elect(flags) => flags.run(context).await,
+            Self::Auth(verb) => verb.run(context).await,
+            Self::User(verb) => verb.run(context).await,
+            Self::Role(verb) => verb.run(context).await,
+            Self::MakeMirror(flags) => flags.run(context).await,
+            Self::Check(verb) => verb.run(context).await,
+            Self::Completion { .. } | Self::Options | Self::Version | Self::Help => {
+                unreachable!("these commands need no server")
+            }
+        }
+    }
+}
+
+impl Context {
+    /// A client that has not connected yet.
+    async fn idle_client(&self) -> CtlResult<EtcdClient> {
+        let flags = &self.connection.tls;
+        for (name, file) in [("cert", &flags.cert), ("key", &flags.key), ("cacert", &flags.cacert)] {
+            if file.as_ref().is_some_and(|file| file.as_os_str().is_empty()) {
+                return Err(Exit::usage(format!("empty string is passed to --{name} option")));
+            }
+        }
+        self.connection.client(console::ask_password).await.map_err(Exit::of_settings)
+    }
+
+    /// A client for short requests, which have a time limit.
+    async fn client(&self) -> CtlResult<EtcdClient> {
+        logged_in(self.idle_client().await?).await
+    }
+
+    /// A client for the requests that have no time limit in etcdctl, unless the user has set one.
+    async fn patient_client(&self) -> CtlResult<EtcdClient> {
+        Ok(self.client().await?.with_limit(self.connection.command_timeout))
+    }
+}
+
+/// A failure of the first login has an exit code of its own.
+async fn logged_in(client: EtcdClient) -> CtlResult<EtcdClient> {
+    if let ClientIdentity::User { .. } = client.settings().identity {
+        let login = client.with_limit(Some(client.settings().channel.dial_timeout));
+        login.wait_for_login().await.map_err(|error| Exit::from(error).with_code(failure::BAD_CONNECTION))?;
+    }
+    Ok(client)
+}

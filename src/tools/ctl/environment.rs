@@ -1,0 +1,34 @@
+//! The rules for `ETCDCTL_` variables. A variable together with its flag is an error. An unknown one gets a warning.
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, CommandFactory};
+
+use super::Line;
+use super::failure::{CtlResult, Exit, FAILED};
+use crate::tools::console;
+
+/// Variables that are no global flags, each with the command that reads it.
+const OTHERS: [(&str, &str); 3] =
+    [("cluster", "endpoint"), ("watch_key", "watch"), ("watch_range_end", "watch")];
+
+pub(super) fn check(matches: &ArgMatches) -> CtlResult {
+    let root = Line::command();
+    for (variable, _value) in std::env::vars_os() {
+        let variable = variable.to_string_lossy();
+        let Some(name) = variable.strip_prefix("ETCDCTL_") else { continue };
+        let is_it = |id: &str| id.to_ascii_uppercase() == name;
+        if let Some(flag) = root.get_arguments().find(|flag| is_it(flag.get_id().as_str())) {
+            if matches.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine) {
+                let flag = flag.get_long().unwrap_or_default();
+                let text = "conflicting environment variable is shadowed by corresponding command-line flag";
+                return Err(Exit::new(FAILED, format!("{text}: unset {variable}, or leave out --{flag}")));
+            }
+        } else if name != "API"
+            && !OTHERS.iter().any(|(id, command)| is_it(id) && matches.subcommand_name() == Some(command))
+        {
+            // Its value may be a secret.
+            console::print_error(&format!("Warning: unrecognized environment variable {variable}"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,127 @@
+//! How a command fails: the line `Error:` and the exit code are etcdctl's. A cause is printed on a line before.
+
+use std::fmt::Display;
+use std::process::ExitCode;
+
+use tonic::{Code, Status};
+
+use crate::client_error::ClientError;
+use crate::net::client::{DEADLINE_EXCEEDED, Error};
+use crate::tools::console;
+
+pub(super) const FAILED: u8 = 1;
+pub(super) const BAD_CONNECTION: u8 = 2;
+pub(super) const INVALID_INPUT: u8 = 3;
+pub(super) const BAD_FEATURE: u8 = 4;
+pub(super) const INTERRUPTED: u8 = 5;
+const BAD_ARGUMENTS: u8 = 128;
+
+pub(super) type CtlResult<T = ()> = Result<T, Exit>;
+
+/// The early end of a command.
+pub(super) struct Exit {
+    code: u8,
+    /// Empty if nothing is printed.
+    text: String,
+    cause: Option<String>,
+}
+
+/// Turns other errors into an `Exit`.
+pub(super) trait ExitWith<T> {
+    fn exit_with(self, code: u8) -> CtlResult<T>;
+}
+
+impl<T, E: Display> ExitWith<T> for Result<T, E> {
+    fn exit_with(self, code: u8) -> CtlResult<T> {
+        self.map_err(|error| Exit::new(code, error))
+    }
+}
+
+impl Exit {
+    pub(super) fn new(code: u8, text: impl Display) -> Self {
+        Self { code, text: text.to_string(), cause: None }
+    }
+
+    pub(super) fn quiet(code: u8) -> Self {
+        Self::new(code, "")
+    }
+
+    pub(super) fn usage(text: impl Display) -> Self {
+        Self::new(BAD_ARGUMENTS, text)
+    }
+
+    /// For flags from which no client can be made.
+    pub(super) fn of_settings(error: Error) -> Self {
+        match error {
+            Error::Tls(_) | Error::Token => Self::usage(error),
+            Error::NoEndpoints | Error::Limits { .. } => Self::new(BAD_CONNECTION, error),
+            error => error.into(),
+        }
+    }
+
+    pub(super) fn with_code(self, code: u8) -> Self {
+        Self { code, ..self }
+    }
+
+    pub(super) fn reworded(self, reword: impl FnOnce(String) -> String) -> Self {
+        Self { text: reword(self.text), ..self }
+    }
+
+    /// Prints the cause, and returns the text. For commands that continue after a failure.
+    pub(super) fn into_text(self) -> String {
+        if let Some(cause) = self.cause {
+            console::print_error(&format!("Cause: {cause}"));
+        }
+        self.text
+    }
+
+    pub(super) fn report(self) -> ExitCode {
+        let code = self.code;
+        let text = self.into_text();
+        if !text.is_empty() {
+            console::print_error(&format!("Error: {text}"));
+        }
+        code.into()
+    }
+}
+
+impl From<Error> for Exit {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::TooLate(cause) => Self { cause: Some(cause), ..Self::new(FAILED, DEADLINE_EXCEEDED) },
+            Error::Refused(status) => Self::new(FAILED, status_text(&status)),
+            Error::Lost { .. } | Error::Broken(_) => {
+                Self::new(FAILED, status_text(&Status::unavailable(error.to_string())))
+            }
+            error => Self::new(FAILED, error),
+        }
+    }
+}
+
+impl From<prost::DecodeError> for Exit {
+    fn from(error: prost::DecodeError) -> Self {
+        Self::new(FAILED, format!("the server has sent an invalid response: {error}"))
+    }
+}
+
+/// Whether the server has refused a request with this error.
+pub(super) fn is_refusal(error: &Error, expected: ClientError) -> bool {
+    matches!(error, Error::Refused(status) if status.message() == expected.text())
+}
+
+/// Go's client prints only the text of the errors that it knows.
+fn status_text(status: &Status) -> String {
+    if ClientError::ALL.iter().any(|known| known.text() == status.message()) {
+        return status.message().to_owned();
+    }
+    let code = match status.code() {
+        Code::Cancelled => "Canceled".to_owned(),
+        code => format!("{code:?}"),
+    };
+    format!("rpc error: code = {code} desc = {}", status.message())
+}
+
+/// Exactly `N` arguments, or the error `text`.
+pub(super) fn exactly<const N: usize, T>(words: Vec<T>, text: &str) -> CtlResult<[T; N]> {
+    words.try_into().map_err(|_others| Exit::usage(text))
+}

@@ -1,0 +1,70 @@
+//! The lines that `txn` and `watch -i` read, and the signals that end a command.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead};
+use std::os::unix::ffi::OsStringExt;
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use super::failure::{CtlResult, Exit, ExitWith, FAILED, INVALID_INPUT};
+use crate::tools::go;
+
+/// A thread reads them, so that the connection is served while a user types.
+pub(super) struct InputLines(mpsc::Receiver<io::Result<Vec<u8>>>);
+
+impl InputLines {
+    pub(super) fn begin() -> CtlResult<Self> {
+        let (sender, lines) = mpsc::channel(1);
+        let read = move || loop {
+            let mut line = Vec::new();
+            let read = io::stdin().lock().read_until(b'\n', &mut line);
+            // A last line without its end may have been cut off.
+            let is_end = read.is_ok() && line.pop() != Some(b'\n');
+            if is_end || sender.blocking_send(read.map(|_| line)).is_err() {
+                break;
+            }
+        };
+        std::thread::Builder::new().name("input".to_owned()).spawn(read).exit_with(FAILED)?;
+        Ok(Self(lines))
+    }
+
+    /// Without the end of the line. Safe to cancel.
+    pub(super) async fn next(&mut self) -> CtlResult<Vec<u8>> {
+        self.0.recv().await.ok_or_else(|| Exit::new(INVALID_INPUT, "EOF"))?.exit_with(INVALID_INPUT)
+    }
+}
+
+/// Divides a line at spaces. A word may be in single quotes, or in double quotes with Go's escapes.
+pub(super) fn words(line: &[u8]) -> CtlResult<Vec<OsString>> {
+    let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
+    while let [first, after @ ..] = rest {
+        let word = match first {
+            b'"' => go::unquote(rest),
+            b'\'' => after
+                .iter()
+                .position(|byte| byte == first)
+                .map(|end| (after[..end].to_vec(), &after[end + 1..])),
+            _ => {
+                let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
+                Some((rest[..end].to_vec(), &rest[end..]))
+            }
+        };
+        let (word, after) = word.ok_or_else(|| Exit::new(INVALID_INPUT, "invalid syntax"))?;
+        words.push(OsString::from_vec(word));
+        rest = after.trim_ascii_start();
+    }
+    Ok(words)
+}
+
+/// From now on, SIGINT and SIGTERM complete the future instead of ending the process.
+pub(super) fn stop_signal() -> CtlResult<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt()).exit_with(FAILED)?;
+    let mut terminate = signal(SignalKind::terminate()).exit_with(FAILED)?;
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
+}

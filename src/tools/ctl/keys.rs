@@ -1,0 +1,367 @@
+//! `get`, `put`, `del` and `compaction`. A transaction uses the same flags and output for its operations.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Read};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use futures_util::stream::{self, StreamExt};
+use prost::Message;
+
+use super::Context;
+use super::failure::{BAD_FEATURE, CtlResult, Exit, ExitWith, FAILED, exactly};
+use super::fields::FieldLines;
+use super::printer::{OutputFormat, Printer, SimpleLines, print};
+use crate::net::client::EtcdClient;
+use crate::tools::{console, go};
+use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::wire::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+    RangeResponse,
+};
+
+/// As a key, the first one. As the end of a range, no end.
+pub(super) const ZERO: Bytes = Bytes::from_static(&[0]);
+const DELETE_DELAY: Duration = Duration::from_secs(2);
+const NO_VALUE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
+
+#[derive(Args)]
+pub(super) struct GetFlags {
+    #[arg(value_name = "KEY [END]")]
+    words: Vec<OsString>,
+    #[command(flatten)]
+    range: RangeChoice,
+    /// l for a linearizable read, s for a serializable one, which may be stale.
+    #[arg(long, default_value = "l")]
+    consistency: String,
+    /// ASCEND or DESCEND.
+    #[arg(long)]
+    order: Option<String>,
+    /// KEY, VALUE, VERSION, CREATE or MODIFY.
+    #[arg(long, value_name = "FIELD")]
+    sort_by: Option<String>,
+    /// Largest number of keys. 0 for all.
+    #[arg(long, default_value_t = 0)]
+    limit: i64,
+    /// Revision to read. 0 for the latest.
+    #[arg(long, default_value_t = 0)]
+    rev: i64,
+    /// Leave out the values.
+    #[arg(long)]
+    keys_only: bool,
+    /// Only count the keys. Needs -w fields.
+    #[arg(long)]
+    count_only: bool,
+    /// Leave out the keys. Needs -w simple.
+    #[arg(long)]
+    print_value_only: bool,
+    /// Leave out keys created before this revision.
+    #[arg(long, default_value_t = 0, value_name = "REV")]
+    min_create_rev: i64,
+    /// Leave out keys created after this revision.
+    #[arg(long, default_value_t = 0, value_name = "REV")]
+    max_create_rev: i64,
+    /// Leave out keys last changed before this revision.
+    #[arg(long, default_value_t = 0, value_name = "REV")]
+    min_mod_rev: i64,
+    /// Leave out keys last changed after this revision.
+    #[arg(long, default_value_t = 0, value_name = "REV")]
+    max_mod_rev: i64,
+    /// Let the server send the keys in parts.
+    #[arg(long)]
+    stream: bool,
+}
+
+#[derive(Args)]
+pub(super) struct PutFlags {
+    /// Write -- before a value that begins with a dash.
+    #[arg(value_name = "KEY [VALUE]")]
+    words: Vec<OsString>,
+    /// Lease of the key, in hexadecimal.
+    #[arg(long, default_value = "0", value_name = "ID")]
+    lease: String,
+    /// Print the pair that is replaced.
+    #[arg(long)]
+    prev_kv: bool,
+    /// Keep the value of the key.
+    #[arg(long)]
+    ignore_value: bool,
+    /// Keep the lease of the key.
+    #[arg(long)]
+    ignore_lease: bool,
+}
+
+#[derive(Args)]
+pub(super) struct DelFlags {
+    #[arg(value_name = "KEY [END]")]
+    words: Vec<OsString>,
+    #[command(flatten)]
+    choice: RangeChoice,
+    /// Print the deleted pairs.
+    #[arg(long)]
+    prev_kv: bool,
+    /// Delete from KEY to END without a pause of two seconds.
+    #[arg(long)]
+    range: bool,
+}
+
+#[derive(Args)]
+pub(super) struct CompactionFlags {
+    #[arg(value_name = "REVISION")]
+    words: Vec<String>,
+    /// Wait until the old revisions have left the store.
+    #[arg(long)]
+    physical: bool,
+}
+
+#[derive(Args)]
+pub(super) struct RangeChoice {
+    /// All keys that begin with KEY.
+    #[arg(long)]
+    pub(super) prefix: bool,
+    /// KEY and all keys after it.
+    #[arg(long)]
+    pub(super) from_key: bool,
+}
+
+pub(super) fn bytes_of(word: &OsStr) -> Bytes {
+    Bytes::copy_from_slice(word.as_encoded_bytes())
+}
+
+/// The first key and the end of all keys with a prefix.
+pub(super) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
+    let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
+        None => ZERO,
+    };
+    (if prefix.is_empty() { ZERO } else { prefix }, end)
+}
+
+pub(super) fn is_serializable(consistency: &str) -> CtlResult<bool> {
+    match consistency {
+        "l" | "s" => Ok(consistency == "s"),
+        _ => Err(Exit::new(BAD_FEATURE, format!("unknown consistency flag {}", go::quote(consistency)))),
+    }
+}
+
+fn not_both(first: &str, second: &str) -> Exit {
+    Exit::usage(format!("`--{first}` and `--{second}` cannot be set at the same time, choose one"))
+}
+
+impl RangeChoice {
+    pub(super) fn of_key(&self, key: Bytes) -> (Bytes, Bytes) {
+        match self {
+            Self { prefix: true, .. } => prefix_range(key),
+            Self { from_key: true, .. } => (if key.is_empty() { ZERO } else { key }, ZERO),
+            _ => (key, Bytes::new()),
+        }
+    }
+
+    fn of_words(&self, command: &str, words: &[OsString]) -> CtlResult<(Bytes, Bytes)> {
+        match words {
+            [] => Err(needs_key(command)),
+            _ if self.prefix && self.from_key => Err(not_both("prefix", "from-key")),
+            [key] => Ok(self.of_key(bytes_of(key))),
+            _ if self.prefix || self.from_key => Err(Exit::usage(
+                "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
+            )),
+            [key, end, ..] => Ok((bytes_of(key), bytes_of(end))),
+        }
+    }
+}
+
+fn needs_key(command: &str) -> Exit {
+    Exit::usage(format!("{command} command needs one argument as key and an optional argument as range_end"))
+}
+
+impl GetFlags {
+    pub(super) fn request(&self) -> CtlResult<RangeRequest> {
+        let (key, range_end) = self.range.of_words("get", &self.words)?;
+        if self.keys_only && self.count_only {
+            return Err(not_both("keys-only", "count-only"));
+        }
+        let serializable = is_serializable(&self.consistency)?;
+        let (order, target) = self.sorting()?;
+        for (name, min, max) in [
+            ("Create", self.min_create_rev, self.max_create_rev),
+            ("Mod", self.min_mod_rev, self.max_mod_rev),
+        ] {
+            if max > 0 && min > max {
+                return Err(Exit::new(
+                    BAD_FEATURE,
+                    format!("getMin{name}Rev(={min}) > getMax{name}Rev(={max})"),
+                ));
+            }
+        }
+        Ok(RangeRequest {
+            key,
+            range_end,
+            limit: self.limit,
+            revision: self.rev.max(0),
+            sort_order: order.into(),
+            sort_target: target.into(),
+            serializable,
+            keys_only: self.keys_only,
+            count_only: self.count_only,
+            min_mod_revision: self.min_mod_rev.max(0),
+            max_mod_revision: self.max_mod_rev.max(0),
+            min_create_revision: self.min_create_rev.max(0),
+            max_create_revision: self.max_create_rev.max(0),
+        })
+    }
+
+    fn sorting(&self) -> CtlResult<(SortOrder, SortTarget)> {
+        let (order, target) =
+            (self.order.as_deref().unwrap_or_default(), self.sort_by.as_deref().unwrap_or_default());
+        let order = match order.to_uppercase().as_str() {
+            "" => SortOrder::None,
+            "ASCEND" => SortOrder::Ascend,
+            "DESCEND" => SortOrder::Descend,
+            _ => return Err(Exit::new(BAD_FEATURE, format!("bad sort order {order}"))),
+        };
+        let target = match target.to_uppercase().as_str() {
+            // The keys have this order anyway. Asking for it would make etcd read beyond the limit.
+            "" | "KEY" if order == SortOrder::Ascend => return Ok((SortOrder::None, SortTarget::Key)),
+            "" | "KEY" => SortTarget::Key,
+            "VALUE" => SortTarget::Value,
+            "VERSION" => SortTarget::Version,
+            "CREATE" => SortTarget::Create,
+            "MODIFY" => SortTarget::Mod,
+            _ => return Err(Exit::new(BAD_FEATURE, format!("bad sort target {target}"))),
+        };
+        Ok((order, target))
+    }
+
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let (request, client, printer) = (self.request()?, context.client().await?, context.printer);
+        let response =
+            if self.stream { streamed(&client, request).await? } else { client.call(request).await? };
+        if self.count_only && printer.format != OutputFormat::Fields {
+            return Err(Exit::usage("--count-only is only for `--write-out=fields`"));
+        }
+        if !self.print_value_only {
+            return print_range(printer, &response);
+        }
+        if printer.format != OutputFormat::Simple {
+            return Err(Exit::usage("print-value-only is only for `--write-out=simple`"));
+        }
+        let values = |out: &mut SimpleLines| {
+            for pair in &response.kvs {
+                out.data(&pair.decode()?.value);
+            }
+            Ok(())
+        };
+        printer.forms().simple(values).print()
+    }
+}
+
+async fn streamed(client: &EtcdClient, request: RangeRequest) -> CtlResult<RangeResponse> {
+    let mut parts = client.open(request, || stream::empty().boxed()).await?;
+    let mut whole = RangeResponse::default();
+    while let Some(part) = client.within_limit(parts.next()).await? {
+        whole.merge(Bytes::from(part.range_response.unwrap_or_default().encode_to_vec()))?;
+    }
+    Ok(whole)
+}
+
+impl PutFlags {
+    /// `input` returns the value, if it is not an argument.
+    pub(super) fn request(&self, input: impl FnOnce() -> Option<Vec<u8>>) -> CtlResult<PutRequest> {
+        let (key, value) = match (&self.words[..], self.ignore_value) {
+            ([], _) => return Err(Exit::usage(NO_VALUE)),
+            ([key], true) => (key, Bytes::new()),
+            (_, true) => {
+                return Err(Exit::usage("put command needs only 1 argument when 'ignore-value' is set"));
+            }
+            ([key], false) => (key, input().ok_or_else(|| Exit::usage(NO_VALUE))?.into()),
+            ([key, value, ..], false) => (key, bytes_of(value)),
+        };
+        let lease = go::parse_int(&self.lease, 16);
+        let lease =
+            lease.map_err(|error| Exit::usage(format!("bad lease ID ({error}), expecting ID in Hex")))?;
+        let Self { prev_kv, ignore_value, ignore_lease, .. } = *self;
+        Ok(PutRequest { key: bytes_of(key), value, lease, prev_kv, ignore_value, ignore_lease })
+    }
+
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let request = self.request(|| {
+            let mut value = Vec::new();
+            io::stdin().read_to_end(&mut value).is_ok_and(|bytes| bytes > 0).then_some(value)
+        })?;
+        let response = context.client().await?.call(request).await?;
+        let forms = context.printer.message(&response).fields(|out| put_fields(out, &response));
+        forms.simple(|out| put_lines(out, &response)).print()
+    }
+}
+
+impl DelFlags {
+    /// Gives the user time to interrupt the deletion of a range.
+    pub(super) async fn request(&self) -> CtlResult<DeleteRangeRequest> {
+        if self.words.len() > 2 {
+            return Err(needs_key("del"));
+        }
+        let (key, range_end) = self.choice.of_words("del", &self.words)?;
+        if self.words.len() == 2 && !self.range {
+            console::print_error(&format!(
+                "Warning: the keys from {} up to {} are deleted in two seconds; --range skips this pause",
+                go::quote(&key),
+                go::quote(&range_end)
+            ));
+            tokio::time::sleep(DELETE_DELAY).await;
+        }
+        Ok(DeleteRangeRequest { key, range_end, prev_kv: self.prev_kv })
+    }
+
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let request = self.request().await?;
+        let response = context.client().await?.call(request).await?;
+        let forms = context.printer.message(&response).fields(|out| delete_fields(out, &response));
+        forms.simple(|out| delete_lines(out, &response)).print()
+    }
+}
+
+impl CompactionFlags {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let [revision] = exactly(self.words, "compaction command needs 1 argument")?;
+        let revision = go::parse_int(&revision, 10).exit_with(FAILED)?;
+        let client = context.client().await?;
+        let spinner = console::spinner("compacting".to_owned());
+        client.call(CompactionRequest { revision, physical: self.physical }).await?;
+        drop(spinner);
+        print(format!("compacted revision {revision}\n"))
+    }
+}
+
+pub(super) fn print_range(printer: Printer, response: &RangeResponse) -> CtlResult {
+    printer
+        .message(response)
+        .fields(|out| range_fields(out, response))
+        .simple(|out| out.pairs(&response.kvs))
+        .print()
+}
+
+pub(super) fn range_fields(out: &mut FieldLines, response: &RangeResponse) {
+    out.header(response.header)
+        .pairs("", &response.kvs)
+        .plain("More", response.more)
+        .plain("Count", response.count);
+}
+
+pub(super) fn put_fields(out: &mut FieldLines, response: &PutResponse) {
+    out.header(response.header).pairs("Prev", &response.prev_kv);
+}
+
+pub(super) fn put_lines(out: &mut SimpleLines, response: &PutResponse) -> CtlResult {
+    out.line("OK");
+    out.pairs(&response.prev_kv)
+}
+
+pub(super) fn delete_fields(out: &mut FieldLines, response: &DeleteRangeResponse) {
+    out.header(response.header).plain("Deleted", response.deleted).pairs("Prev", &response.prev_kvs);
+}
+
+pub(super) fn delete_lines(out: &mut SimpleLines, response: &DeleteRangeResponse) -> CtlResult {
+    out.line(response.deleted.to_string());
+    out.pairs(&response.prev_kvs)
+}

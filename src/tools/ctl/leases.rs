@@ -1,0 +1,207 @@
+//! `lease`, and the renewal of a lease for as long as a command runs.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use tokio::time::{Instant, sleep_until};
+
+use super::Context;
+use super::failure::{BAD_CONNECTION, CtlResult, Exit, exactly};
+use super::json::{self, GoJson};
+use super::printer::{Forms, OutputFormat, Printer, print};
+use crate::client_error::ClientError;
+use crate::net::client::{self, EtcdClient};
+use crate::tools::go;
+use crate::wire::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
+};
+
+/// The pause after a renewal that a server has refused.
+const PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Subcommand)]
+pub(super) enum LeaseVerb {
+    /// Create a lease.
+    Grant {
+        #[arg(value_name = "SECONDS")]
+        words: Vec<String>,
+    },
+    /// End a lease, and delete its keys.
+    Revoke {
+        #[arg(value_name = "ID")]
+        words: Vec<String>,
+    },
+    /// Print the remaining time of a lease.
+    Timetolive {
+        #[arg(value_name = "ID")]
+        words: Vec<String>,
+        /// Also print its keys.
+        #[arg(long)]
+        keys: bool,
+    },
+    /// List the leases.
+    List,
+    /// Renew a lease until it ends.
+    KeepAlive {
+        #[arg(value_name = "ID")]
+        words: Vec<String>,
+        /// Renew it only once.
+        #[arg(long)]
+        once: bool,
+    },
+}
+
+impl LeaseVerb {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        match self {
+            Self::Grant { words } => grant(words, context).await,
+            Self::Revoke { words } => {
+                let id = id_of(words, "lease revoke command needs 1 argument")?;
+                let response = context.client().await?.call(LeaseRevokeRequest { id }).await;
+                let response = response.map_err(|error| failed_to("revoke", error))?;
+                let forms = context.printer.message(&response).fields(|out| _ = out.header(response.header));
+                forms.line(format!("lease {} revoked", hex(id))).print()
+            }
+            Self::Timetolive { words, keys } => {
+                let id = id_of(words, "lease timetolive command needs lease ID as argument")?;
+                let response =
+                    context.patient_client().await?.call(LeaseTimeToLiveRequest { id, keys }).await;
+                print_time_to_live(context.printer, &response.map_err(bad_connection)?, keys)
+            }
+            Self::List => list(context).await,
+            Self::KeepAlive { words, once } => {
+                let id = id_of(words, "lease keep-alive command needs lease ID as argument")?;
+                let (client, printer) = (context.patient_client().await?, context.printer);
+                let first = client.call(LeaseKeepAliveRequest { id }).await.map_err(bad_connection)?;
+                if first.ttl > 0 {
+                    print_renewal(printer, &first)?;
+                }
+                match (once, first.ttl > 0) {
+                    (true, true) => return Ok(()),
+                    (true, false) => {
+                        return Err(Exit::new(BAD_CONNECTION, ClientError::LeaseNotFound.text()));
+                    }
+                    (false, true) => {
+                        renew(&client, id, first.ttl, |renewal| print_renewal(printer, renewal)).await?
+                    }
+                    (false, false) => {}
+                }
+                let is_simple = printer.format == OutputFormat::Simple;
+                if is_simple { print(format!("lease {} expired or revoked.\n", hex(id))) } else { Ok(()) }
+            }
+        }
+    }
+}
+
+/// Renews a lease that has just got `ttl` seconds. Ends when the lease is gone, or its time has passed without a renewal.
+pub(super) async fn renew(
+    client: &EtcdClient,
+    id: i64,
+    ttl: i64,
+    report: impl Fn(&LeaseKeepAliveResponse) -> CtlResult,
+) -> CtlResult {
+    let time = Duration::from_secs(ttl.clamp(1, u32::MAX.into()).unsigned_abs());
+    // A silent server leaves time for another one.
+    let client = client.with_limit(Some(time / 3));
+    let (mut end, mut next) = (Instant::now() + time, Instant::now() + time / 3);
+    while next < end {
+        sleep_until(next).await;
+        let sent = Instant::now();
+        match client.call(LeaseKeepAliveRequest { id }).await {
+            Ok(renewal) if renewal.ttl <= 0 => break,
+            Ok(renewal) => {
+                report(&renewal)?;
+                (end, next) = (Instant::now() + time, sent + time / 3);
+            }
+            Err(error) => {
+                tracing::warn!("cannot renew lease {}: {error}", hex(id));
+                next = Instant::now().max(sent + PAUSE);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Go's `%016x`, which prints a sign.
+pub(super) fn hex(id: i64) -> String {
+    if id < 0 { format!("-{:015x}", id.unsigned_abs()) } else { format!("{id:016x}") }
+}
+
+fn id_of(words: Vec<String>, missing: &str) -> CtlResult<i64> {
+    let [id] = exactly(words, missing)?;
+    go::parse_int(&id, 16)
+        .map_err(|error| Exit::usage(format!("bad lease ID arg ({error}), expecting ID in Hex")))
+}
+
+fn failed_to(verb: &str, error: client::Error) -> Exit {
+    Exit::from(error).reworded(|why| format!("failed to {verb} lease ({why})"))
+}
+
+fn bad_connection(error: client::Error) -> Exit {
+    Exit::from(error).with_code(BAD_CONNECTION)
+}
+
+/// etcdctl puts the fields of the header among the others. Its `protobuf` has only the header.
+fn forms<const N: usize>(
+    printer: Printer,
+    header: Option<ResponseHeader>,
+    more: [(&str, GoJson); N],
+) -> Forms {
+    let header = header.unwrap_or_default();
+    printer.forms().protobuf(&header).json(|| json::message(&header).with(more))
+}
+
+async fn grant(words: Vec<String>, context: &Context) -> CtlResult {
+    let [ttl] = exactly(words, "lease grant command needs TTL argument")?;
+    let ttl = go::parse_int(&ttl, 10).map_err(|error| Exit::usage(format!("bad TTL ({error})")))?;
+    let response = context.client().await?.call(LeaseGrantRequest { ttl, id: 0 }).await;
+    let response = response.map_err(|error| failed_to("grant", error))?;
+    let (header, id, ttl) = (response.header, response.id, response.ttl);
+    let more = [("ID", json::plain(id)), ("TTL", json::plain(ttl)), ("Error", json::plain(response.error))];
+    let forms = forms(context.printer, header, more)
+        .fields(|out| _ = out.header(header).lease("ID", id).plain("TTL", ttl));
+    forms.line(format!("lease {} granted with TTL({ttl}s)", hex(id))).print()
+}
+
+async fn list(context: &Context) -> CtlResult {
+    let response =
+        context.patient_client().await?.call(LeaseLeasesRequest {}).await.map_err(bad_connection)?;
+    let ids = || response.leases.iter().map(|lease| lease.id);
+    let leases = GoJson::List(ids().map(|id| json::object([("id", json::plain(id))])).collect());
+    let forms = forms(context.printer, response.header, [("leases", leases)]).fields(|out| {
+        out.header(response.header);
+        ids().for_each(|id| _ = out.lease("ID", id));
+    });
+    forms.lines(std::iter::once(format!("found {} leases", ids().count())).chain(ids().map(hex))).print()
+}
+
+fn print_renewal(printer: Printer, renewal: &LeaseKeepAliveResponse) -> CtlResult {
+    let LeaseKeepAliveResponse { header, id, ttl } = *renewal;
+    let forms = forms(printer, header, [("ID", json::plain(id)), ("TTL", json::plain(ttl))]);
+    let forms = forms.fields(|out| _ = out.header(header).lease("ID", id).plain("TTL", ttl));
+    forms.line(format!("lease {} keepalived with TTL({ttl})", hex(id))).print()
+}
+
+fn print_time_to_live(printer: Printer, response: &LeaseTimeToLiveResponse, with_keys: bool) -> CtlResult {
+    let LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, ref keys } = *response;
+    let more = [
+        ("id", json::plain(id)),
+        ("ttl", json::plain(ttl)),
+        ("granted-ttl", json::plain(granted_ttl)),
+        ("keys", json::list_or_null(keys.iter().map(|key| json::bytes(key)))),
+    ];
+    let forms = forms(printer, header, more).fields(|out| {
+        out.header(header).lease("ID", id).plain("TTL", ttl).plain("GrantedTTL", granted_ttl);
+        keys.iter().for_each(|key| _ = out.quoted("Key", key));
+    });
+    if granted_ttl == 0 && ttl == -1 {
+        return forms.line(format!("lease {} already expired", hex(id))).print();
+    }
+    let mut line =
+        format!("lease {} granted with TTL({granted_ttl}s), remaining({ttl}s)", hex(id)).into_bytes();
+    if with_keys {
+        line.extend([&b", attached keys(["[..], &keys.join(&b' '), b"])"].concat());
+    }
+    forms.line(line).print()
+}

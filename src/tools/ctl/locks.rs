@@ -1,0 +1,207 @@
+//! `lock` and `elect`. Each contender puts a key with its lease below the name, and the oldest key wins. All of etcd's
+//! clients use this layout, so they exclude each other.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+
+use super::failure::{CtlResult, Exit, FAILED};
+use super::keys::{bytes_of, prefix_range, print_range};
+use super::printer::Printer;
+use super::watcher::ResumingWatch;
+use super::{Context, input, leases, watch};
+use crate::net::client::EtcdClient;
+use crate::wire::EventType;
+use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::wire::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse,
+};
+
+/// In seconds.
+const SESSION_TTL: i64 = 60;
+/// If the release takes longer, the key ends with its lease.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Args)]
+pub(super) struct LockFlags {
+    /// The command gets ETCD_LOCK_KEY and ETCD_LOCK_REV. Write -- before a command with flags.
+    #[arg(value_name = "NAME [COMMAND]")]
+    words: Vec<OsString>,
+    /// Seconds after which the lock of a dead holder is released.
+    #[arg(long, default_value_t = 10)]
+    ttl: i64,
+}
+
+#[derive(Args)]
+pub(super) struct ElectFlags {
+    #[arg(value_name = "NAME [PROPOSAL]")]
+    words: Vec<OsString>,
+    /// Only print each leader.
+    #[arg(short, long)]
+    listen: bool,
+}
+
+/// A place in the queue for a name.
+struct Claim {
+    client: EtcdClient,
+    queue: (Bytes, Bytes),
+    key: Bytes,
+    lease: i64,
+    ttl: i64,
+}
+
+impl LockFlags {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let [name, command @ ..] = &self.words[..] else {
+            return Err(Exit::usage("lock takes a lock name argument and an optional command to execute"));
+        };
+        let claim = Claim::new(context, name, if self.ttl > 0 { self.ttl } else { SESSION_TTL }).await?;
+        if command.is_empty() {
+            return claim.hold(Bytes::new(), context.printer, "session expired").await;
+        }
+        let held = async {
+            let (stop, mut expiry) = (input::stop_signal()?, pin!(claim.expiry()));
+            let own = tokio::select! {
+                own = claim.win(Bytes::new()) => own?,
+                () = stop => return Err(Exit::new(FAILED, "context canceled")),
+                () = &mut expiry => return Err(Exit::new(FAILED, "mutex: session is expired")),
+            };
+            let revision = own.header.unwrap_or_default().revision.to_string();
+            let variables =
+                [("ETCD_LOCK_KEY", OsStr::from_bytes(&claim.key).into()), ("ETCD_LOCK_REV", revision.into())];
+            // A signal does not release the lock while the command runs.
+            let mut done = pin!(watch::execute(command, &variables));
+            tokio::select! {
+                done = &mut done => return done,
+                () = expiry => tracing::warn!("the lock is lost, but the command is still running"),
+            }
+            done.await
+        };
+        let held = held.await;
+        held.and(claim.release().await)
+    }
+}
+
+impl ElectFlags {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        match (&self.words[..], self.listen) {
+            ([name], true) => {
+                let client = context.client().await?.with_limit(None);
+                tokio::select! {
+                    () = input::stop_signal()? => Ok(()),
+                    lost = observe(&client, queue_of(name), context.printer) => lost,
+                }
+            }
+            ([name, proposal], false) => {
+                let claim = Claim::new(context, name, SESSION_TTL).await?;
+                claim.hold(bytes_of(proposal), context.printer, "elect: session expired").await
+            }
+            ([_], false) => Err(Exit::usage("no proposal argument but -l not set")),
+            ([_, _], true) => Err(Exit::usage("proposal given but -l is set")),
+            _ => Err(Exit::usage("elect takes one election name argument and an optional proposal argument")),
+        }
+    }
+}
+
+impl Claim {
+    async fn new(context: &Context, name: &OsStr, ttl: i64) -> CtlResult<Self> {
+        let (client, queue) = (context.patient_client().await?, queue_of(name));
+        let lease = client.call(LeaseGrantRequest { ttl, id: 0 }).await?;
+        let key = [&queue.0[..], format!("{:x}", lease.id).as_bytes()].concat().into();
+        Ok(Self { client: client.with_limit(None), queue, key, lease: lease.id, ttl: lease.ttl })
+    }
+
+    /// Renews the lease, and ends when it is lost.
+    async fn expiry(&self) {
+        // Only a report could fail.
+        drop(leases::renew(&self.client, self.lease, self.ttl, |_| Ok(())).await);
+    }
+
+    /// Joins the queue, and waits until all older keys are gone. Returns the own key.
+    async fn win(&self, value: Bytes) -> CtlResult<RangeResponse> {
+        let put = PutRequest { key: self.key.clone(), value, lease: self.lease, ..PutRequest::default() };
+        let created = self.client.call(put).await?.header.unwrap_or_default().revision;
+        let older =
+            RangeRequest { max_create_revision: created - 1, ..by_age(&self.queue, SortOrder::Descend) };
+        loop {
+            let found = self.client.call(older.clone()).await?;
+            let Some(before) = found.kvs.first() else { break };
+            let next = found.header.unwrap_or_default().revision + 1;
+            ResumingWatch::of_range(&self.client, (before.decode()?.key, Bytes::new()), next).next().await?;
+        }
+        let own = self.client.call(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }).await?;
+        if own.kvs.is_empty() { Err(Exit::new(FAILED, "mutex: session is expired")) } else { Ok(own) }
+    }
+
+    /// Wins, prints the key, and keeps it until a signal.
+    async fn hold(&self, value: Bytes, printer: Printer, expired: &str) -> CtlResult {
+        let mut stop = pin!(input::stop_signal()?);
+        let held = async {
+            tokio::select! {
+                own = self.win(value) => print_range(printer, &own?)?,
+                () = &mut stop => return Err(Exit::new(FAILED, "context canceled")),
+            }
+            stop.await;
+            Ok(())
+        };
+        let held = tokio::select! {
+            held = held => held,
+            () = self.expiry() => return Err(Exit::new(FAILED, expired)),
+        };
+        held.and(self.release().await)
+    }
+
+    async fn release(&self) -> CtlResult {
+        self.client.with_limit(Some(RELEASE_TIMEOUT)).call(LeaseRevokeRequest { id: self.lease }).await?;
+        Ok(())
+    }
+}
+
+fn queue_of(name: &OsStr) -> (Bytes, Bytes) {
+    prefix_range([name.as_bytes(), b"/"].concat().into())
+}
+
+/// The oldest or the newest key.
+fn by_age(queue: &(Bytes, Bytes), order: SortOrder) -> RangeRequest {
+    let ((key, range_end), sort_target) = (queue.clone(), SortTarget::Create.into());
+    RangeRequest {
+        key,
+        range_end,
+        limit: 1,
+        sort_order: order.into(),
+        sort_target,
+        ..RangeRequest::default()
+    }
+}
+
+/// Prints each leader, and each new proposal of a leader.
+async fn observe(client: &EtcdClient, queue: (Bytes, Bytes), printer: Printer) -> CtlResult {
+    let mut printed = 0;
+    'leaders: loop {
+        let found = client.call(by_age(&queue, SortOrder::Ascend)).await?;
+        let mut header = found.header.unwrap_or_default();
+        let mut watch = ResumingWatch::of_range(client, queue.clone(), header.revision + 1);
+        let (mut leader, first) = (None, found.kvs.first().map(|pair| pair.decode()).transpose()?);
+        let mut changes = Some(first.into_iter().map(|pair| (EventType::Put, pair)).collect::<Vec<_>>());
+        while let Some(changed) = changes {
+            for (kind, pair) in changed {
+                if *leader.get_or_insert_with(|| pair.key.clone()) != pair.key {
+                    continue;
+                }
+                if kind == EventType::Delete {
+                    continue 'leaders;
+                }
+                if std::mem::replace(&mut printed, pair.mod_revision) != pair.mod_revision {
+                    header.revision = header.revision.max(pair.mod_revision);
+                    let kvs = vec![(&pair).into()];
+                    print_range(printer, &RangeResponse { header: Some(header), kvs, ..Default::default() })?;
+                }
+            }
+            changes = watch.changes().await?;
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! `endpoint`, `defrag`, `alarm` and `snapshot save`: the state of single members.
+
+use std::path::PathBuf;
+use std::time::Instant;
+
+use clap::{Args, Subcommand};
+use futures_util::future::join_all;
+
+use super::failure::{CtlResult, Exit, FAILED, INTERRUPTED, exactly, is_refusal};
+use super::fields::FieldLines;
+use super::json::{self, GoJson};
+use super::printer::{OutputFormat, Printer, print};
+use super::{Context, logged_in};
+use crate::client_error::ClientError;
+use crate::net::client::{EtcdClient, NamedMessage, UnaryCall};
+use crate::net::tls::TlsArguments;
+use crate::tools::{backup, console, go, table};
+use crate::wire::etcdserverpb::alarm_request::AlarmAction;
+use crate::wire::etcdserverpb::{
+    AlarmRequest, AlarmResponse, DefragmentRequest, HashKvRequest, HashKvResponse, MemberListRequest,
+    RangeRequest, StatusRequest, StatusResponse,
+};
+
+const STATUS_HEADS: [&str; 16] = [
+    "ENDPOINT",
+    "ID",
+    "VERSION",
+    "STORAGE VERSION",
+    "DB SIZE",
+    "IN USE",
+    "PERCENTAGE NOT IN USE",
+    "QUOTA",
+    "IS LEADER",
+    "IS LEARNER",
+    "RAFT TERM",
+    "RAFT INDEX",
+    "RAFT APPLIED INDEX",
+    "ERRORS",
+    "DOWNGRADE TARGET VERSION",
+    "DOWNGRADE ENABLED",
+];
+
+#[derive(Args)]
+pub(super) struct EndpointFlags {
+    #[command(subcommand)]
+    verb: EndpointVerb,
+    /// Ask all members, at their client URLs.
+    #[arg(long, global = true, env = TlsArguments::variable("ETCDCTL_CLUSTER"))]
+    cluster: bool,
+}
+
+#[derive(Subcommand)]
+enum EndpointVerb {
+    /// Check that each endpoint serves a linearizable read, and has no alarm.
+    Health,
+    /// Print version, size and raft state of each endpoint.
+    Status,
+    /// Print the hash of each endpoint's history.
+    Hashkv {
+        /// Last revision to hash. 0 for the latest.
+        #[arg(long, default_value_t = 0)]
+        rev: i64,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct EndpointChoice {
+    /// Use all members, one after another.
+    #[arg(long)]
+    cluster: bool,
+}
+
+#[derive(Subcommand)]
+pub(super) enum AlarmVerb {
+    /// List the alarms.
+    List {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+    /// Clear all alarms.
+    Disarm {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum SnapshotVerb {
+    /// Save the state of one endpoint to a file.
+    Save {
+        #[arg(value_name = "FILE")]
+        words: Vec<PathBuf>,
+    },
+    /// The same as "etcdutl snapshot status".
+    Status,
+    /// The same as "etcdutl snapshot restore".
+    Restore,
+}
+
+struct Health {
+    endpoint: String,
+    took: String,
+    /// Empty if the endpoint is healthy.
+    error: String,
+}
+
+impl EndpointChoice {
+    /// A client for each endpoint.
+    async fn clients(&self, context: &Context) -> CtlResult<Vec<(String, EtcdClient)>> {
+        let client = context.idle_client().await?;
+        let mut endpoints = client.endpoints();
+        if self.cluster {
+            let client = logged_in(client.clone()).await.map_err(|exit| exit.with_code(FAILED))?;
+            let list = client.call(MemberListRequest { linearizable: true }).await.map_err(|error| {
+                let text = "failed to fetch endpoints from etcd cluster member list";
+                Exit::from(error).reworded(|why| format!("{text}: {why}"))
+            })?;
+            endpoints = list.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
+        }
+        endpoints.into_iter().map(|endpoint| Ok((endpoint.clone(), client.only(&endpoint)?))).collect()
+    }
+}
+
+impl EndpointFlags {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let (clients, printer) =
+            (EndpointChoice { cluster: self.cluster }.clients(context).await?, context.printer);
+        match self.verb {
+            EndpointVerb::Health => print_health(printer, &join_all(clients.into_iter().map(health)).await),
+            EndpointVerb::Status => {
+                let (found, failed) = ask_all(clients, StatusRequest {}, "status").await?;
+                let rows: Vec<_> = found.iter().map(status_row).collect();
+                let forms = printer.forms().json(|| by_endpoint("Status", &found)).rows(&STATUS_HEADS, &rows);
+                let printed =
+                    forms.fields(|out| found.iter().for_each(|one| status_fields(out, one))).print();
+                failed.map_or(printed, |_| Err(Exit::quiet(FAILED)))
+            }
+            EndpointVerb::Hashkv { rev } => {
+                let (found, failed) = ask_all(clients, HashKvRequest { revision: rev }, "hash").await?;
+                let printed = print_hashes(printer, &found);
+                failed.map_or(printed, |why| Err(Exit::new(FAILED, why)))
+            }
+        }
+    }
+}
+
+/// Returns the responses, and the last failure.
+async fn ask_all<C: UnaryCall + Copy>(
+    clients: Vec<(String, EtcdClient)>,
+    request: C,
+    subject: &str,
+) -> CtlResult<(Vec<(String, C::Response)>, Option<String>)> {
+    let ask =
+        async |(endpoint, client)| Ok::<_, Exit>((endpoint, logged_in(client).await?.call(request).await));
+    let (mut found, mut failed) = (Vec::new(), None);
+    for answer in join_all(clients.into_iter().map(ask)).await {
+        match answer? {
+            (endpoint, Ok(response)) => found.push((endpoint, response)),
+            (endpoint, Err(error)) => {
+                let why = failed.insert(Exit::from(error).into_text());
+                console::print_error(&format!("Failed to get the {subject} of endpoint {endpoint} ({why})"));
+            }
+        }
+    }
+    Ok((found, failed))
+}
+
+fn by_endpoint(name: &str, found: &[(String, impl NamedMessage)]) -> GoJson {
+    json::list_or_null(found.iter().map(|(endpoint, response)| {
+        json::object([("Endpoint", json::plain(endpoint.as_str())), (name, json::message(response))])
+    }))
+}
+
+async fn health((endpoint, client): (String, EtcdClient)) -> Health {
+    let client = match logged_in(client).await {
+        Ok(client) => client,
+        Err(exit) => return Health { endpoint, took: String::new(), error: exit.into_text() },
+    };
+    let start = Instant::now();
+    let read = client.call(RangeRequest { key: "health".into(), ..RangeRequest::default() }).await;
+    let took = go::duration(start.elapsed());
+    let error = match read {
+        // A refusal shows that the cluster works, too.
+        Err(error) if !is_refusal(&error, ClientError::PermissionDenied) => Exit::from(error).into_text(),
+        _ => match client.call(AlarmRequest::default()).await {
+            Ok(found) if found.alarms.is_empty() => String::new(),
+            Ok(found) => {
+                let names = found.alarms.iter().map(|alarm| format!("{} ", alarm.alarm().as_str_name()));
+                format!("Active Alarm(s): {}", names.collect::<String>())
+            }
+            Err(error) => {
+                console::print_error(&format!("Cause: {error}"));
+                "Unable to fetch the alarm list".to_owned()
+            }
+        },
+    };
+    Health { endpoint, took, error }
+}
+
+fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
+    let (healthy, unhealthy): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.error.is_empty());
+    let row = |one: &Health| {
+        vec![one.endpoint.clone(), one.error.is_empty().to_string(), one.took.clone(), one.error.clone()]
+    };
+    let rows: Vec<_> = all.iter().map(row).collect();
+    let forms = printer.forms().rows(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], &rows).json(|| {
+        json::list_or_null(all.iter().map(|Health { endpoint, took, error }| {
+            let object = json::object([
+                ("endpoint", json::plain(endpoint.as_str())),
+                ("health", json::plain(error.is_empty())),
+                ("took", json::plain(took.as_str())),
+            ]);
+            object.with((!error.is_empty()).then(|| ("error", json::plain(error.as_str()))))
+        }))
+    });
+    let forms = forms.fields(|out| {
+        for Health { endpoint, took, error } in all {
+            out.quoted("Endpoint", endpoint).plain("Health", error.is_empty());
+            out.plain("Took", took).plain("Error", error).raw("");
+        }
+    });
+    let line = |one: &&Health| {
+        format!("{} is healthy: successfully committed proposal: took = {}", one.endpoint, one.took)
+    };
+    let printed = forms.lines(healthy.iter().map(line)).print();
+    for Health { endpoint, error, .. } in unhealthy.iter().filter(|_| printer.format == OutputFormat::Simple)
+    {
+        console::print_error(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
+    }
+    if unhealthy.is_empty() { printed } else { Err(Exit::new(FAILED, "unhealthy cluster")) }
+}
+
+fn status_row((endpoint, status): &(String, StatusResponse)) -> Vec<String> {
+    let (id, downgrade) =
+        (status.header.unwrap_or_default().member_id, status.downgrade_info.clone().unwrap_or_default());
+    let size = |bytes: i64| table::size(bytes.unsigned_abs());
+    let used = (i128::from(status.db_size_in_use) * 100).checked_div(status.db_size.into()).unwrap_or(100);
+    vec![
+        endpoint.clone(),
+        format!("{id:x}"),
+        status.version.clone(),
+        status.storage_version.clone(),
+        size(status.db_size),
+        size(status.db_size_in_use),
+        format!("{}%", 100 - used),
+        size(status.db_size_quota),
+        (status.leader == id).to_string(),
+        status.is_learner.to_string(),
+        status.raft_term.to_string(),
+        status.raft_index.to_string(),
+        status.raft_applied_index.to_string(),
+        status.errors.join(", "),
+        downgrade.target_version,
+        downgrade.enabled.to_string(),
+    ]
+}
+
+fn status_fields(out: &mut FieldLines, (endpoint, status): &(String, StatusResponse)) {
+    let downgrade = status.downgrade_info.clone().unwrap_or_default();
+    out.header(status.header)
+        .quoted("Version", &status.version)
+        .quoted("StorageVersion", &status.storage_version);
+    out.plain("DBSize", status.db_size).plain("DBSizeInUse", status.db_size_in_use);
+    out.plain("DBSizeQuota", status.db_size_quota).plain("Leader", status.leader);
+    out.plain("IsLearner", status.is_learner).plain("RaftIndex", status.raft_index);
+    out.plain("RaftTerm", status.raft_term).plain("RaftAppliedIndex", status.raft_applied_index);
+    out.plain("Errors", format!("[{}]", status.errors.join(" "))).quoted("Endpoint", endpoint);
+    out.quoted("DowngradeTargetVersion", downgrade.target_version);
+    out.plain("DowngradeEnabled", downgrade.enabled).raw("");
+}
+
+fn print_hashes(printer: Printer, found: &[(String, HashKvResponse)]) -> CtlResult {
+    let row = |(endpoint, found): &(String, HashKvResponse)| {
+        vec![endpoint.clone(), found.hash.to_string(), found.hash_revision.to_string()]
+    };
+    let rows: Vec<_> = found.iter().map(row).collect();
+    let forms = printer.forms().json(|| by_endpoint("HashKV", found)).fields(|out| {
+        for (endpoint, found) in found {
+            out.header(found.header).quoted("Endpoint", endpoint).plain("Hash", found.hash);
+            out.plain("HashRevision", found.hash_revision).raw("");
+        }
+    });
+    forms.rows(&["ENDPOINT", "HASH", "HASH REVISION"], &rows).print()
+}
+
+pub(super) async fn defragment(choice: &EndpointChoice, context: &Context) -> CtlResult {
+    let mut result = Ok(());
+    for (endpoint, client) in choice.clients(context).await? {
+        let client = logged_in(client).await?;
+        let (start, spinner) = (Instant::now(), console::spinner(format!("defragmenting {endpoint}")));
+        let done = client.call(DefragmentRequest {}).await;
+        drop(spinner);
+        let what = format!("etcd member[{endpoint}]. took {}", go::duration(start.elapsed()));
+        match done {
+            Ok(_) => result = result.and(print(format!("Finished defragmenting {what}\n"))),
+            Err(error) => {
+                console::print_error(&format!(
+                    "Failed to defragment {what}. ({})",
+                    Exit::from(error).into_text()
+                ));
+                result = Err(Exit::quiet(FAILED));
+            }
+        }
+    }
+    result
+}
+
+impl AlarmVerb {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let (verb, words) = match self {
+            Self::List { words } => ("list", words),
+            Self::Disarm { words } => ("disarm", words),
+        };
+        let [] = exactly(words, &format!("alarm {verb} command accepts no arguments"))?;
+        let client = context.client().await?;
+        let mut response = client.call(AlarmRequest::default()).await?;
+        if verb == "disarm" {
+            for raised in std::mem::take::<AlarmResponse>(&mut response).alarms {
+                let action = AlarmAction::Deactivate.into();
+                let request = AlarmRequest { action, member_id: raised.member_id, alarm: raised.alarm };
+                response.alarms.extend(client.call(request).await?.alarms);
+            }
+        }
+        let alarms = || response.alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm().as_str_name()));
+        let forms = context.printer.message(&response).fields(|out| {
+            out.header(response.header);
+            alarms().for_each(|(id, name)| _ = out.id("MemberID", id).plain("AlarmType", name).raw(""));
+        });
+        forms.lines(alarms().map(|(id, name)| format!("memberID:{id} alarm:{name}"))).print()
+    }
+}
+
+impl SnapshotVerb {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let Self::Save { words } = self else { unreachable!("etcdutl has the other commands") };
+        let [file] = exactly(words, "snapshot save expects one argument <filename>")?;
+        let client = context.idle_client().await?.with_limit(context.connection.command_timeout);
+        if let endpoints @ [_, _, ..] = &client.endpoints()[..] {
+            let text = "snapshot must be requested to one selected node, not multiple";
+            return Err(Exit::new(INTERRUPTED, format!("{text} [{}]", endpoints.join(" "))));
+        }
+        let client = logged_in(client).await.map_err(|exit| exit.with_code(INTERRUPTED))?;
+        let saved = backup::save_to(&client, &file).await.map_err(|error| match error {
+            backup::SaveError::Client(error) => Exit::from(error).with_code(INTERRUPTED),
+            error => Exit::new(INTERRUPTED, error),
+        });
+        print(saved?)
+    }
+}

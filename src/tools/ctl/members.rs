@@ -1,0 +1,243 @@
+//! `member`, `move-leader` and `downgrade`: changes of the cluster itself.
+
+use clap::{Args, Subcommand};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
+use super::failure::{CtlResult, Exit, FAILED, exactly};
+use super::printer::{Forms, Printer};
+use super::{Context, json, keys};
+use crate::config::{Url, UrlError};
+use crate::net::client::{Error, NamedMessage};
+use crate::tools::go;
+use crate::wire::etcdserverpb::downgrade_request::DowngradeAction;
+use crate::wire::etcdserverpb::{
+    DowngradeRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, MoveLeaderRequest, ResponseHeader, StatusRequest,
+};
+
+#[derive(Subcommand)]
+pub(super) enum MemberVerb {
+    /// Add a member, and print the settings for its start.
+    Add {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+        /// Its peer URLs, separated by commas.
+        #[arg(long, value_name = "URLS")]
+        peer_urls: Option<String>,
+        /// Add it without a vote.
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Remove a member.
+    Remove {
+        #[arg(value_name = "ID")]
+        words: Vec<String>,
+    },
+    /// Change the peer URLs of a member.
+    Update {
+        #[arg(value_name = "ID")]
+        words: Vec<String>,
+        /// Its peer URLs, separated by commas.
+        #[arg(long, value_name = "URLS")]
+        peer_urls: Option<String>,
+    },
+    /// Give a learner its vote.
+    Promote {
+        #[arg(value_name = "ID")]
+        words: Vec<String>,
+    },
+    /// List the members.
+    List {
+        /// l for a linearizable read, s for one that also works without a majority.
+        #[arg(long, default_value = "l")]
+        consistency: String,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct MoveLeaderFlags {
+    /// The endpoints must include the present leader.
+    #[arg(value_name = "ID")]
+    words: Vec<String>,
+}
+
+#[derive(Subcommand)]
+pub(super) enum DowngradeVerb {
+    /// Check whether the cluster can go back to a version.
+    Validate {
+        #[arg(value_name = "VERSION")]
+        words: Vec<String>,
+    },
+    /// Begin a downgrade.
+    Enable {
+        #[arg(value_name = "VERSION")]
+        words: Vec<String>,
+    },
+    /// End a downgrade that has begun.
+    Cancel,
+}
+
+impl MemberVerb {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let printer = context.printer;
+        match self {
+            Self::Add { words, peer_urls, learner } => add(&words, peer_urls, learner, context).await,
+            Self::Remove { words } => {
+                let id = id_of(words)?;
+                let response = context.client().await?.call(MemberRemoveRequest { id }).await?;
+                forms(printer, &response).line(changed(id, "removed from", response.header)).print()
+            }
+            Self::Update { words, peer_urls } => {
+                let request = MemberUpdateRequest { id: id_of(words)?, peer_ur_ls: urls_of(peer_urls)? };
+                let response = context.client().await?.call(request.clone()).await?;
+                forms(printer, &response).line(changed(request.id, "updated in", response.header)).print()
+            }
+            Self::Promote { words } => {
+                let id = id_of(words)?;
+                let response = context.client().await?.call(MemberPromoteRequest { id }).await?;
+                forms(printer, &response).line(changed(id, "promoted in", response.header)).print()
+            }
+            Self::List { consistency } => list(&consistency, context).await,
+        }
+    }
+}
+
+fn forms(printer: Printer, response: &impl NamedMessage) -> Forms {
+    let forms = printer.message(response);
+    if printer.hex { forms.json(|| json::message(response).with_hex_ids()) } else { forms }
+}
+
+fn changed(id: u64, how: &str, header: Option<ResponseHeader>) -> String {
+    format!("Member {id:16x} {how} cluster {:16x}", header.unwrap_or_default().cluster_id)
+}
+
+fn id_of(words: Vec<String>) -> CtlResult<u64> {
+    let [id] = exactly(words, "member ID is not provided")?;
+    go::parse_uint(&id, 16)
+        .map_err(|error| Exit::usage(format!("bad member ID arg ({error}), expecting ID in Hex")))
+}
+
+/// Refuses the URLs that etcdctl refuses. The server judges the others.
+fn urls_of(flag: Option<String>) -> CtlResult<Vec<String>> {
+    let urls =
+        flag.filter(|urls| !urls.is_empty()).ok_or_else(|| Exit::usage("member peer urls not provided"))?;
+    for url in urls.split(',').map(str::trim) {
+        let fault = match Url::parse(url) {
+            Err(UrlError::Scheme(_))
+                if url.starts_with(|first: char| first.is_ascii_digit()) && url.contains(':') =>
+            {
+                format!("parse {url:?}: first path segment in URL cannot contain colon")
+            }
+            Err(UrlError::Scheme(_)) => format!("URL scheme must be http, https, unix, or unixs: {url}"),
+            Err(UrlError::Port(_)) => format!("URL address does not have the form \"host:port\": {url}"),
+            Err(UrlError::Path(_)) => format!("URL must not contain a path: {url}"),
+            _ => continue,
+        };
+        return Err(Exit::new(FAILED, fault));
+    }
+    Ok(urls.split(',').map(str::to_owned).collect())
+}
+
+async fn add(words: &[String], peer_urls: Option<String>, is_learner: bool, context: &Context) -> CtlResult {
+    let name = match words {
+        [] => return Err(Exit::usage("member name not provided")),
+        [name] => name,
+        _ => {
+            let urls = words.iter().filter(|word| word.to_lowercase().starts_with("http"));
+            let hints: String = urls.map(|url| format!(", did you mean --peer-urls={url}")).collect();
+            return Err(Exit::usage(format!("too many arguments{hints}")));
+        }
+    };
+    let urls = urls_of(peer_urls)?;
+    let response =
+        context.client().await?.call(MemberAddRequest { peer_ur_ls: urls.clone(), is_learner }).await?;
+    let new = response.member.clone().unwrap_or_default();
+    let mut cluster = Vec::new();
+    for member in &response.members {
+        let name = if member.id == new.id { name } else { &member.name };
+        cluster.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
+    }
+    let lines = [
+        changed(new.id, if new.is_learner { "added as learner to" } else { "added to" }, response.header),
+        String::new(),
+        format!("ETCD_NAME={}", go::quote(name)),
+        format!("ETCD_INITIAL_CLUSTER={}", go::quote(cluster.join(","))),
+        format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={}", go::quote(urls.join(","))),
+        "ETCD_INITIAL_CLUSTER_STATE=\"existing\"".to_owned(),
+    ];
+    forms(context.printer, &response).lines(lines).print()
+}
+
+async fn list(consistency: &str, context: &Context) -> CtlResult {
+    let linearizable = !keys::is_serializable(consistency)?;
+    let response = context.client().await?.call(MemberListRequest { linearizable }).await?;
+    let row = |member: &Member| {
+        vec![
+            format!("{:x}", member.id),
+            if member.name.is_empty() { "unstarted" } else { "started" }.to_owned(),
+            member.name.clone(),
+            member.peer_ur_ls.join(","),
+            member.client_ur_ls.join(","),
+            member.is_learner.to_string(),
+        ]
+    };
+    let forms = forms(context.printer, &response).fields(|out| {
+        out.header(response.header);
+        for member in &response.members {
+            out.id("ID", member.id).quoted("Name", &member.name);
+            member.peer_ur_ls.iter().for_each(|url| _ = out.quoted("PeerURL", url));
+            member.client_ur_ls.iter().for_each(|url| _ = out.quoted("ClientURL", url));
+            out.plain("IsLearner", member.is_learner).raw("");
+        }
+    });
+    let heads = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
+    forms.rows(&heads, &response.members.iter().map(row).collect::<Vec<_>>()).print()
+}
+
+impl MoveLeaderFlags {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let [target] = exactly(self.words, "move-leader command needs 1 argument")?;
+        let target_id = go::parse_uint(&target, 16).map_err(Exit::usage)?;
+        let client = context.client().await?;
+        let endpoints = client.endpoints();
+        let ask = async |endpoint: &String| {
+            let member = client.only(endpoint)?;
+            Ok::<_, Error>((member.call(StatusRequest {}).await?, member))
+        };
+        let mut answers: FuturesUnordered<_> = endpoints.iter().map(ask).collect();
+        let mut failure = Exit::usage(format!("no leader endpoint given at [{}]", endpoints.join(" ")));
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Ok((status, leader)) if status.header.unwrap_or_default().member_id == status.leader => {
+                    let response = leader.call(MoveLeaderRequest { target_id }).await?;
+                    let line = format!("Leadership transferred from {:x} to {target_id:x}", status.leader);
+                    return context.printer.message(&response).line(line).print();
+                }
+                Ok(_) => {}
+                Err(error) => failure = error.into(),
+            }
+        }
+        Err(failure)
+    }
+}
+
+impl DowngradeVerb {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let version_of = |words: Vec<String>| match &words[..] {
+            [] => Err(Exit::usage("TARGET_VERSION not provided")),
+            [version] if version.is_empty() => Err(Exit::usage("target version not provided")),
+            [version] => Ok(version.clone()),
+            _ => Err(Exit::usage("too many arguments")),
+        };
+        let (action, version) = match self {
+            Self::Validate { words } => (DowngradeAction::Validate, version_of(words)?),
+            Self::Enable { words } => (DowngradeAction::Enable, version_of(words)?),
+            Self::Cancel => (DowngradeAction::Cancel, String::new()),
+        };
+        let response =
+            context.client().await?.call(DowngradeRequest { action: action.into(), version }).await?;
+        let verb = action.as_str_name().to_lowercase();
+        let line = format!("Downgrade {verb} success, cluster version {}", response.version);
+        context.printer.message(&response).line(line).print()
+    }
+}

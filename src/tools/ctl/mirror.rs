@@ -1,0 +1,182 @@
+//! `make-mirror`: copies the keys of one revision to another cluster, and then each later change.
+
+use std::cell::Cell;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{ArgAction, Args};
+
+use super::failure::{CtlResult, Exit, FAILED, exactly};
+use super::keys::{bytes_of, prefix_range};
+use super::printer::print;
+use super::watcher::ResumingWatch;
+use super::{Context, logged_in};
+use crate::client_error::ClientError;
+use crate::net::client::EtcdClient;
+use crate::net::login::UserArguments;
+use crate::net::tls::TlsArguments;
+use crate::tools::console;
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::wire::{EventType, KeyValue};
+
+const PAGE_KEYS: i64 = 1000;
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Args)]
+pub(super) struct MirrorFlags {
+    /// An endpoint of the other cluster. The number of copied changes is printed every 30 s.
+    #[arg(value_name = "DESTINATION")]
+    words: Vec<String>,
+    /// Copy only the keys that begin with this.
+    #[arg(long)]
+    prefix: Option<OsString>,
+    /// Replace the prefix with this one.
+    #[arg(long, value_name = "PREFIX")]
+    dest_prefix: Option<OsString>,
+    /// Remove the prefix.
+    #[arg(long)]
+    no_dest_prefix: bool,
+    /// Copy only the changes from this revision on.
+    #[arg(long, default_value_t = 0)]
+    rev: i64,
+    /// Most changes in one transaction at the destination.
+    #[arg(long, default_value_t = 128, value_name = "COUNT")]
+    max_txn_ops: usize,
+    /// As --cacert, for the destination.
+    #[arg(long, value_name = "FILE")]
+    dest_cacert: Option<PathBuf>,
+    /// As --cert, for the destination.
+    #[arg(long, value_name = "FILE", requires = "dest_key")]
+    dest_cert: Option<PathBuf>,
+    /// As --key, for the destination.
+    #[arg(long, value_name = "FILE", requires = "dest_cert")]
+    dest_key: Option<PathBuf>,
+    /// As --insecure-transport, for the destination.
+    #[arg(long, action = ArgAction::Set, default_value = "true")]
+    dest_insecure_transport: bool,
+    /// As --user, for the destination.
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    dest_user: Option<String>,
+    /// As --password, for the destination.
+    #[arg(long, value_name = "PASSWORD")]
+    dest_password: Option<String>,
+}
+
+struct Mirror {
+    source: EtcdClient,
+    destination: EtcdClient,
+    prefix: Bytes,
+    new_prefix: Bytes,
+    max_operations: usize,
+    copied: Cell<usize>,
+}
+
+impl MirrorFlags {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let [endpoint] = exactly(self.words.clone(), "make-mirror takes one destination argument")?;
+        let prefix = bytes_of(self.prefix.as_deref().unwrap_or_default());
+        let new_prefix = match (self.dest_prefix.as_ref().filter(|new| !new.is_empty()), self.no_dest_prefix)
+        {
+            (Some(_), true) => {
+                let text =
+                    "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
+                return Err(Exit::usage(text));
+            }
+            (Some(new), false) => bytes_of(new),
+            (None, true) => Bytes::new(),
+            (None, false) => prefix.clone(),
+        };
+        let destination = self.destination(endpoint, context).await?.with_limit(None);
+        let source = context.client().await?.with_limit(None);
+        let max_operations = if self.max_txn_ops == 0 { usize::MAX } else { self.max_txn_ops };
+        let mirror = Mirror { source, destination, prefix, new_prefix, max_operations, copied: Cell::new(0) };
+        let copy = async {
+            let next = if self.rev > 1 { self.rev } else { mirror.copy_keys().await? + 1 };
+            mirror.copy_changes(next).await
+        };
+        tokio::select! {
+            failed = copy => failed,
+            failed = mirror.report() => failed,
+        }
+    }
+
+    /// It has the time limits of the source, and none of its credentials.
+    async fn destination(&self, endpoint: String, context: &Context) -> CtlResult<EtcdClient> {
+        let mut flags = context.connection.clone();
+        let file = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
+        let (cacert, cert, key) = (file(&self.dest_cacert), file(&self.dest_cert), file(&self.dest_key));
+        flags.tls = TlsArguments { cacert, cert, key, insecure_skip_tls_verify: false };
+        flags.user = UserArguments { user: self.dest_user.clone(), password: self.dest_password.clone() };
+        (flags.endpoints, flags.insecure_transport) = (vec![endpoint], self.dest_insecure_transport);
+        (flags.discovery_srv, flags.auth_jwt_token) = (None, None);
+        let client = flags.client(|prompt| console::ask_password(&format!("Destination {prompt}"))).await;
+        logged_in(client.map_err(Exit::of_settings)?).await
+    }
+}
+
+impl Mirror {
+    async fn report(&self) -> CtlResult {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            print(format!("{}\n", self.copied.get()))?;
+        }
+    }
+
+    /// Returns the revision that was copied.
+    async fn copy_keys(&self) -> CtlResult<i64> {
+        let (key, range_end) = prefix_range(self.prefix.clone());
+        let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..RangeRequest::default() };
+        let bar = console::progress(0, "{pos}/{len} keys");
+        loop {
+            let page = self.source.call(request.clone()).await?;
+            if request.revision == 0 {
+                request.revision = page.header.unwrap_or_default().revision;
+                bar.set_length(page.count.unsigned_abs());
+            }
+            for pair in &page.kvs {
+                let pair = pair.decode()?;
+                request.key = [&pair.key[..], &[0]].concat().into();
+                self.destination.call(self.put(&pair)).await?;
+                self.copied.update(|copied| copied + 1);
+                bar.inc(1);
+            }
+            if !page.more {
+                return Ok(request.revision);
+            }
+        }
+    }
+
+    /// The changes of a revision stay one transaction, unless they are too many.
+    async fn copy_changes(&self, first: i64) -> CtlResult {
+        let mut watch = ResumingWatch::of_range(&self.source, prefix_range(self.prefix.clone()), first);
+        let operation = |(kind, pair): &(EventType, KeyValue)| RequestOp {
+            request: Some(match kind {
+                EventType::Put => Request::RequestPut(self.put(pair)),
+                EventType::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
+                    key: self.key(pair),
+                    ..Default::default()
+                }),
+            }),
+        };
+        while let Some(changes) = watch.changes().await? {
+            let revisions = changes.chunk_by(|(_, left), (_, right)| left.mod_revision == right.mod_revision);
+            for part in revisions.flat_map(|revision| revision.chunks(self.max_operations)) {
+                let success = part.iter().map(operation).collect();
+                self.destination.call(TxnRequest { success, ..TxnRequest::default() }).await?;
+                self.copied.update(|copied| copied + part.len());
+            }
+        }
+        Err(Exit::new(FAILED, ClientError::Compacted.text()))
+    }
+
+    fn key(&self, pair: &KeyValue) -> Bytes {
+        [&self.new_prefix[..], pair.key.strip_prefix(&self.prefix[..]).unwrap_or(&pair.key)].concat().into()
+    }
+
+    fn put(&self, pair: &KeyValue) -> PutRequest {
+        PutRequest { key: self.key(pair), value: pair.value.clone(), ..PutRequest::default() }
+    }
+}

@@ -1,0 +1,152 @@
+//! Prints results. A command offers the forms that it has, and only the chosen one is made.
+
+use std::io::{self, ErrorKind, Write};
+
+use super::failure::{BAD_FEATURE, CtlResult, Exit, FAILED};
+use super::fields::FieldLines;
+use super::json;
+use crate::net::client::NamedMessage;
+use crate::tools::table;
+use crate::wire::EncodedKeyValue;
+
+const FORMATS: [(&str, OutputFormat); 5] = [
+    ("simple", OutputFormat::Simple),
+    ("json", OutputFormat::Json),
+    ("fields", OutputFormat::Fields),
+    ("table", OutputFormat::Table),
+    ("protobuf", OutputFormat::Protobuf),
+];
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum OutputFormat {
+    Simple,
+    Json,
+    Fields,
+    Table,
+    Protobuf,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Printer {
+    pub(super) format: OutputFormat,
+    pub(super) hex: bool,
+    name: &'static str,
+}
+
+/// The forms of one result. A later form replaces an earlier one of the same format.
+#[must_use]
+pub(super) struct Forms {
+    printer: Printer,
+    chosen: Option<CtlResult<Vec<u8>>>,
+}
+
+/// The format `simple` of keys and values, which may have any bytes.
+pub(super) struct SimpleLines {
+    bytes: Vec<u8>,
+    hex: bool,
+}
+
+impl Printer {
+    pub(super) fn new(name: &str, hex: bool) -> CtlResult<Self> {
+        let found = FORMATS.into_iter().find(|(known, _)| *known == name);
+        let (name, format) = found.ok_or_else(|| Exit::new(BAD_FEATURE, "unsupported output format"))?;
+        Ok(Self { format, hex, name })
+    }
+
+    pub(super) fn forms(self) -> Forms {
+        Forms { printer: self, chosen: None }
+    }
+
+    /// Begins with the forms `json` and `protobuf` of a response.
+    pub(super) fn message(self, response: &impl NamedMessage) -> Forms {
+        self.forms().json(|| json::message(response)).protobuf(response)
+    }
+}
+
+impl Forms {
+    fn offer(mut self, format: OutputFormat, make: impl FnOnce() -> CtlResult<Vec<u8>>) -> Self {
+        if self.printer.format == format {
+            self.chosen = Some(make());
+        }
+        self
+    }
+
+    /// The format `simple`, as one line.
+    pub(super) fn line(self, line: impl Into<Vec<u8>>) -> Self {
+        self.offer(OutputFormat::Simple, || Ok([line.into(), vec![b'\n']].concat()))
+    }
+
+    pub(super) fn lines(self, lines: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
+        self.simple(|out| {
+            lines.into_iter().for_each(|line| out.line(line));
+            Ok(())
+        })
+    }
+
+    pub(super) fn simple(self, write: impl FnOnce(&mut SimpleLines) -> CtlResult) -> Self {
+        let mut lines = SimpleLines { bytes: Vec::new(), hex: self.printer.hex };
+        self.offer(OutputFormat::Simple, || write(&mut lines).map(|()| lines.bytes))
+    }
+
+    pub(super) fn fields(self, write: impl FnOnce(&mut FieldLines)) -> Self {
+        let mut lines = FieldLines::new(self.printer.hex);
+        self.offer(OutputFormat::Fields, || {
+            write(&mut lines);
+            lines.finish()
+        })
+    }
+
+    pub(super) fn json(self, make: impl FnOnce() -> json::GoJson) -> Self {
+        self.offer(OutputFormat::Json, || Ok(make().into_line()?.into_bytes()))
+    }
+
+    pub(super) fn protobuf(self, message: &impl prost::Message) -> Self {
+        self.offer(OutputFormat::Protobuf, || Ok(message.encode_to_vec()))
+    }
+
+    /// The format `table`, and `simple` with commas between the cells.
+    pub(super) fn rows(self, heads: &[&str], rows: &[Vec<String>]) -> Self {
+        let forms = self.lines(rows.iter().map(|row| row.join(", ")));
+        forms.offer(OutputFormat::Table, || Ok(table::render(heads, rows).into_bytes()))
+    }
+
+    pub(super) fn print(self) -> CtlResult {
+        let unsupported =
+            || Exit::new(BAD_FEATURE, format!("{} not supported as output format", self.printer.name));
+        print(self.chosen.ok_or_else(unsupported)??)
+    }
+}
+
+impl SimpleLines {
+    pub(super) fn line(&mut self, line: impl AsRef<[u8]>) {
+        self.bytes.extend_from_slice(line.as_ref());
+        self.bytes.push(b'\n');
+    }
+
+    /// A key or a value.
+    pub(super) fn data(&mut self, bytes: &[u8]) {
+        if self.hex {
+            self.line(bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>());
+        } else {
+            self.line(bytes);
+        }
+    }
+
+    pub(super) fn pairs<'a>(&mut self, pairs: impl IntoIterator<Item = &'a EncodedKeyValue>) -> CtlResult {
+        for pair in pairs {
+            let pair = pair.decode()?;
+            self.data(&pair.key);
+            self.data(&pair.value);
+        }
+        Ok(())
+    }
+}
+
+/// Prints in any format. When the reader has closed its pipe, as `head` does, the command ends quietly.
+pub(super) fn print(bytes: impl AsRef<[u8]>) -> CtlResult {
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
+        ErrorKind::BrokenPipe => Exit::quiet(0),
+        _ => Exit::new(FAILED, format!("cannot print: {error}")),
+    })
+}

@@ -1,0 +1,147 @@
+//! `txn`: reads comparisons and two lists of operations, and sends them as one transaction.
+
+use clap::{Args, CommandFactory, FromArgMatches, Parser};
+
+use super::Context;
+use super::failure::{CtlResult, Exit, INVALID_INPUT, exactly};
+use super::fields::FieldLines;
+use super::input::{self, InputLines};
+use super::keys::{self, DelFlags, GetFlags, PutFlags};
+use super::printer::{SimpleLines, print};
+use crate::tools::go;
+use crate::tools::pflag::DividedLine;
+use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::etcdserverpb::response_op::Response;
+use crate::wire::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse};
+
+pub(super) const HELP: &str = r#"The input has three parts, each ended by an empty line:
+comparisons, operations for their success, and operations for their failure.
+
+  mod("key") = "0"
+
+  put key "first value"
+
+  get key
+
+A comparison reads value, version, create, mod or lease, and uses =, !=, < or >."#;
+
+#[derive(Args)]
+pub(super) struct TxnFlags {
+    #[arg(hide = true)]
+    words: Vec<String>,
+    /// Ask for each part.
+    #[arg(short, long)]
+    interactive: bool,
+}
+
+#[derive(Parser)]
+enum Operation {
+    Get(GetFlags),
+    Put(PutFlags),
+    Del(DelFlags),
+}
+
+impl TxnFlags {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let [] = exactly(self.words, "txn command does not accept argument")?;
+        let client = context.patient_client().await?;
+        let (mut lines, mut request) = (InputLines::begin()?, TxnRequest::default());
+        let prompt = |text: &str| if self.interactive { print(text) } else { Ok(()) };
+        prompt("compares:\n")?;
+        while let Some(line) = next_of_part(&mut lines).await? {
+            request.compare.push(comparison(&line)?);
+        }
+        for (name, operations) in [("success", &mut request.success), ("failure", &mut request.failure)] {
+            prompt(&format!("{name} requests (get, put, del):\n"))?;
+            while let Some(line) = next_of_part(&mut lines).await? {
+                operations.push(RequestOp { request: Some(operation(&line).await?) });
+            }
+        }
+        let response = client.call(request).await?;
+        let forms = context.printer.message(&response).fields(|out| fields(out, &response));
+        forms.simple(|out| simple(out, &response)).print()
+    }
+}
+
+async fn next_of_part(lines: &mut InputLines) -> CtlResult<Option<Vec<u8>>> {
+    Ok(Some(lines.next().await?.trim_ascii().to_vec()).filter(|line| !line.is_empty()))
+}
+
+/// Reads a line such as `mod("key") > "0"`.
+fn comparison(line: &[u8]) -> CtlResult<Compare> {
+    let text = String::from_utf8_lossy(line);
+    let malformed = |why: &str| Exit::new(INVALID_INPUT, format!("malformed comparison: {text}{why}"));
+    let open = line.iter().position(|byte| *byte == b'(').ok_or_else(|| malformed(""))?;
+    let target = String::from_utf8_lossy(&line[..open]);
+    let incomplete =
+        |key: &[u8], sign: &str| malformed(&format!("; got {target}({}) {sign} \"\"", go::quote(key)));
+    let (key, rest) = go::unquote(line[open + 1..].trim_ascii_start()).ok_or_else(|| incomplete(b"", ""))?;
+    let rest = rest.strip_prefix(b") ").ok_or_else(|| incomplete(&key, ""))?.trim_ascii_start();
+    let (sign, rest) = rest.split_at(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len()));
+    let sign = String::from_utf8_lossy(sign);
+    let (value, _rest) = go::unquote(rest.trim_ascii_start()).ok_or_else(|| incomplete(&key, &sign))?;
+    let number = |radix| {
+        let number = go::parse_int(&String::from_utf8_lossy(&value), radix);
+        number.map_err(|_no_number| Exit::new(INVALID_INPUT, format!("invalid txn compare request: {text}")))
+    };
+    let (target, operand) = match &*target {
+        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
+        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
+        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
+        "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
+        _ => return Err(malformed(&format!(" (unknown target {target})"))),
+    };
+    let result = match &*sign {
+        "=" => CompareResult::Equal,
+        "!=" => CompareResult::NotEqual,
+        "<" => CompareResult::Less,
+        ">" => CompareResult::Greater,
+        _ => return Err(malformed(&format!(" (unknown operator {sign})"))),
+    };
+    let (result, target, key) = (result.into(), target.into(), key.into());
+    Ok(Compare { result, target, key, target_union: Some(operand), ..Compare::default() })
+}
+
+async fn operation(line: &[u8]) -> CtlResult<Request> {
+    let invalid =
+        |what: &str| Exit::new(INVALID_INPUT, format!("invalid {what}: {}", String::from_utf8_lossy(line)));
+    let words = input::words(line)?;
+    if words.len() < 2 {
+        return Err(invalid("txn compare request"));
+    }
+    let mut divided = DividedLine::new(Operation::command(), words);
+    let parsed = divided.matches().and_then(|matches| Operation::from_arg_matches(&matches));
+    Ok(match parsed.ok().filter(|_| divided.unknown.is_none()).ok_or_else(|| invalid("txn request"))? {
+        Operation::Get(flags) => Request::RequestRange(flags.request()?),
+        Operation::Put(flags) => Request::RequestPut(flags.request(|| None)?),
+        Operation::Del(flags) => Request::RequestDeleteRange(flags.request().await?),
+    })
+}
+
+fn simple(out: &mut SimpleLines, response: &TxnResponse) -> CtlResult {
+    out.line(if response.succeeded { "SUCCESS" } else { "FAILURE" });
+    for response in response.responses.iter().filter_map(|operation| operation.response.as_ref()) {
+        out.line("");
+        match response {
+            Response::ResponseRange(range) => out.pairs(&range.kvs)?,
+            Response::ResponsePut(put) => keys::put_lines(out, put)?,
+            Response::ResponseDeleteRange(delete) => keys::delete_lines(out, delete)?,
+            Response::ResponseTxn(inner) => simple(out, inner)?,
+        }
+    }
+    Ok(())
+}
+
+fn fields(out: &mut FieldLines, response: &TxnResponse) {
+    out.header(response.header).plain("Succeeded", response.succeeded);
+    for response in response.responses.iter().filter_map(|operation| operation.response.as_ref()) {
+        match response {
+            Response::ResponseRange(range) => keys::range_fields(out, range),
+            Response::ResponsePut(put) => keys::put_fields(out, put),
+            Response::ResponseDeleteRange(delete) => keys::delete_fields(out, delete),
+            Response::ResponseTxn(inner) => fields(out, inner),
+        }
+    }
+}

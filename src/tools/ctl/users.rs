@@ -1,0 +1,244 @@
+//! `auth` and `user`.
+
+use std::io;
+
+use clap::{ArgAction, Subcommand};
+
+use super::failure::{CtlResult, Exit, ExitWith, FAILED, exactly, is_refusal};
+use super::printer::{Printer, print};
+use super::{Context, roles};
+use crate::client_error::ClientError;
+use crate::net::client::NamedMessage;
+use crate::tools::console;
+use crate::wire::authpb::UserAddOptions;
+use crate::wire::etcdserverpb::{self as pb, ResponseHeader};
+
+#[derive(Subcommand)]
+pub(super) enum AuthVerb {
+    /// Require a user for each request. The user root must exist.
+    Enable {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+    /// Allow all requests again.
+    Disable {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+    /// Print whether authentication is on.
+    Status {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum UserVerb {
+    /// Add a user.
+    Add {
+        #[arg(value_name = "NAME[:PASSWORD]")]
+        words: Vec<String>,
+        /// Set this to false to read the password once, without a prompt.
+        #[arg(long, action = ArgAction::Set, default_value = "true")]
+        interactive: bool,
+        /// The password.
+        #[arg(long, value_name = "PASSWORD")]
+        new_user_password: Option<String>,
+        /// The user has only a certificate.
+        #[arg(long)]
+        no_password: bool,
+    },
+    /// Delete a user.
+    Delete {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+    },
+    /// Print the roles of a user.
+    Get {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+        /// Also print their permissions.
+        #[arg(long)]
+        detail: bool,
+    },
+    /// List the users.
+    List {
+        #[arg(hide = true)]
+        words: Vec<String>,
+    },
+    /// Change the password of a user.
+    Passwd {
+        #[arg(value_name = "NAME")]
+        words: Vec<String>,
+        /// Set this to false to read the password once, without a prompt.
+        #[arg(long, action = ArgAction::Set, default_value = "true")]
+        interactive: bool,
+    },
+    /// Give a user a role.
+    GrantRole {
+        #[arg(value_name = "NAME ROLE")]
+        words: Vec<String>,
+    },
+    /// Take a role from a user.
+    RevokeRole {
+        #[arg(value_name = "NAME ROLE")]
+        words: Vec<String>,
+    },
+}
+
+impl AuthVerb {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let client = async |verb: &str, words: Vec<String>| {
+            let [] = exactly(words, &format!("auth {verb} command does not accept any arguments"))?;
+            context.client().await
+        };
+        match self {
+            Self::Enable { words } => {
+                let client = client("enable", words).await?;
+                match client.call(pb::AuthEnableRequest {}).await {
+                    Err(error) if is_refusal(&error, ClientError::RootRoleNotExist) => {
+                        client.call(pb::AuthRoleAddRequest { name: "root".into() }).await?;
+                        client
+                            .call(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })
+                            .await?;
+                        client.call(pb::AuthEnableRequest {}).await?
+                    }
+                    enabled => enabled?,
+                };
+                print("Authentication Enabled\n")
+            }
+            Self::Disable { words } => {
+                client("disable", words).await?.call(pb::AuthDisableRequest {}).await?;
+                print("Authentication Disabled\n")
+            }
+            Self::Status { words } => {
+                let response = client("status", words).await?.call(pb::AuthStatusRequest {}).await?;
+                let text = format!(
+                    "Authentication Status: {}\nAuthRevision: {}",
+                    response.enabled, response.auth_revision
+                );
+                context.printer.message(&response).line(text).print()
+            }
+        }
+    }
+}
+
+impl UserVerb {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let printer = context.printer;
+        match self {
+            Self::Add { words, interactive, new_user_password, no_password } => {
+                let word = name_of("add", words)?;
+                let given = new_user_password.filter(|password| !password.is_empty());
+                let (name, password) = match (given, word.split_once(':')) {
+                    _ if no_password => (word.as_str(), String::new()),
+                    (Some(password), _) => (word.as_str(), password),
+                    (None, Some(("", _))) => return Err(Exit::usage("empty user name is not allowed")),
+                    (None, Some((name, password))) => (name, password.to_owned()),
+                    (None, None) => {
+                        (word.as_str(), if interactive { ask_twice(&word)? } else { read_word()? })
+                    }
+                };
+                let options = Some(UserAddOptions { no_password });
+                let request =
+                    pb::AuthUserAddRequest { name: name.to_owned(), password, options, ..Default::default() };
+                let response = context.patient_client().await?.call(request).await?;
+                confirm(printer, &response, response.header, format!("User {name} created"))
+            }
+            Self::Delete { words } => {
+                let request = pb::AuthUserDeleteRequest { name: name_of("delete", words)? };
+                let response = context.patient_client().await?.call(request.clone()).await?;
+                confirm(printer, &response, response.header, format!("User {} deleted", request.name))
+            }
+            Self::Get { words, detail } => get(name_of("get", words)?, detail, context).await,
+            Self::List { words } => {
+                let [] = exactly(words, "user list command requires no arguments")?;
+                let response = context.patient_client().await?.call(pb::AuthUserListRequest {}).await?;
+                printer.message(&response).lines(&response.users).print()
+            }
+            Self::Passwd { words, interactive } => {
+                let name = name_of("passwd", words)?;
+                let password = if interactive { ask_twice(&name)? } else { read_word()? };
+                let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+                let response = context.patient_client().await?.call(request).await?;
+                confirm(printer, &response, response.header, "Password updated")
+            }
+            Self::GrantRole { words } => {
+                let [user, role] =
+                    exactly(words, "user grant command requires user name and role name as its argument")?;
+                let line = format!("Role {role} is granted to user {user}");
+                let response =
+                    context.patient_client().await?.call(pb::AuthUserGrantRoleRequest { user, role }).await?;
+                confirm(printer, &response, response.header, line)
+            }
+            Self::RevokeRole { words } => {
+                let [name, role] =
+                    exactly(words, "user revoke-role requires user name and role name as its argument")?;
+                let line = format!("Role {role} is revoked from user {name}");
+                let response = context
+                    .patient_client()
+                    .await?
+                    .call(pb::AuthUserRevokeRoleRequest { name, role })
+                    .await?;
+                confirm(printer, &response, response.header, line)
+            }
+        }
+    }
+}
+
+/// Prints a response that has only a header.
+pub(super) fn confirm(
+    printer: Printer,
+    response: &impl NamedMessage,
+    header: Option<ResponseHeader>,
+    line: impl Into<Vec<u8>>,
+) -> CtlResult {
+    printer.message(response).fields(|out| _ = out.header(header)).line(line).print()
+}
+
+fn name_of(verb: &str, words: Vec<String>) -> CtlResult<String> {
+    let [name] = exactly(words, &format!("user {verb} command requires user name as its argument"))?;
+    Ok(name)
+}
+
+async fn get(name: String, detail: bool, context: &Context) -> CtlResult {
+    let client = context.patient_client().await?;
+    let response = client.call(pb::AuthUserGetRequest { name: name.clone() }).await?;
+    if !detail {
+        let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
+        return context.printer.message(&response).line(format!("User: {name}\nRoles:{roles}")).print();
+    }
+    print(format!("User: {name}\n"))?;
+    for role in response.roles {
+        print("\n")?;
+        roles::show(&client, context.printer, role).await?;
+    }
+    Ok(())
+}
+
+/// The first word of the first line, as in etcdctl.
+fn read_word() -> CtlResult<String> {
+    let mut line = String::new();
+    io::stdin().read_line(&mut line).exit_with(FAILED)?;
+    let mut words = line.split_whitespace();
+    let password = words.next().unwrap_or_default().to_owned();
+    if words.next().is_some() {
+        console::print_error("Warning: the password is only the first word of the input");
+    }
+    Ok(password)
+}
+
+fn ask_twice(name: &str) -> CtlResult<String> {
+    let ask = |prompt: String| {
+        console::ask_password(&prompt)
+            .map_err(|error| Exit::usage(format!("failed to ask password: {error}")))
+    };
+    let password = ask(format!("Password of {name}: "))?;
+    if password.is_empty() {
+        return Err(Exit::usage("empty password"));
+    }
+    if ask(format!("Type password of {name} again for confirmation: "))? != password {
+        return Err(Exit::usage("given passwords are different"));
+    }
+    Ok(password)
+}

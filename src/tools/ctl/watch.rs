@@ -1,0 +1,244 @@
+//! `watch`: prints changes, and may run a command for each. With `-i`, it reads its watches from standard input.
+
+use std::ffi::OsString;
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::Arc;
+
+use clap::{CommandFactory, FromArgMatches, Parser};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
+use super::Context;
+use super::failure::{CtlResult, Exit, ExitWith, FAILED, INTERRUPTED};
+use super::input::{self, InputLines};
+use super::json;
+use super::keys::{bytes_of, prefix_range};
+use super::printer::{Printer, print};
+use super::watcher::{ResumingWatch, change};
+use crate::client_error::ClientError;
+use crate::tools::pflag::DividedLine;
+use crate::tools::{console, go};
+use crate::wire::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use crate::wire::{EncodedEvent, Event, EventType};
+
+const BAD_COUNT: &str = "bad number of arguments";
+
+#[derive(Parser)]
+pub(super) struct WatchFlags {
+    /// ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END may replace these.
+    #[arg(value_name = "KEY [END]")]
+    words: Vec<OsString>,
+    /// Runs for each event, with ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE.
+    #[arg(last = true)]
+    command: Vec<OsString>,
+    /// Read the commands "watch" and "progress" from standard input.
+    #[arg(short, long)]
+    interactive: bool,
+    /// All keys that begin with KEY.
+    #[arg(long)]
+    prefix: bool,
+    /// First revision to print. 0 for the next one.
+    #[arg(long, default_value_t = 0)]
+    rev: i64,
+    /// Also print the pair before each change.
+    #[arg(long)]
+    prev_kv: bool,
+    /// Let the server report its revision when nothing changes.
+    #[arg(long)]
+    progress_notify: bool,
+}
+
+impl WatchFlags {
+    pub(super) async fn run(self, context: &Context) -> CtlResult {
+        let from_variables = range_of_variables()?;
+        if self.interactive {
+            return interact(context, &from_variables).await;
+        }
+        check_separator(&std::env::args_os().collect::<Vec<_>>(), &self)?;
+        let request = self.request(&from_variables)?;
+        let mut watch = ResumingWatch::new(&context.client().await?, request, Arc::default());
+        let created = watch.create().await;
+        follow(created.map(|()| watch), context.printer, self.command).await?;
+        Err(Exit::new(INTERRUPTED, "watch is canceled by the server"))
+    }
+
+    fn request(&self, from_variables: &[OsString]) -> CtlResult<WatchCreateRequest> {
+        if !from_variables.is_empty() && !self.words.is_empty() {
+            return Err(Exit::usage(format!("{BAD_COUNT} (found conflicting environment key)")));
+        }
+        let (key, range_end) = match &[from_variables, &self.words].concat()[..] {
+            [] => return Err(Exit::usage(BAD_COUNT)),
+            [_, _] if self.prefix => {
+                return Err(Exit::usage("`range_end` and `--prefix` are mutually exclusive"));
+            }
+            [key, end] => (bytes_of(key), bytes_of(end)),
+            [key, ..] if self.prefix => prefix_range(bytes_of(key)),
+            [key, ..] => (bytes_of(key), Default::default()),
+        };
+        let Self { rev: start_revision, prev_kv, progress_notify, .. } = *self;
+        Ok(WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            prev_kv,
+            progress_notify,
+            ..Default::default()
+        })
+    }
+}
+
+fn range_of_variables() -> CtlResult<Vec<OsString>> {
+    let read = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    match (read("ETCDCTL_WATCH_KEY"), read("ETCDCTL_WATCH_RANGE_END")) {
+        (None, Some(end)) => {
+            let end = go::quote(end.as_encoded_bytes());
+            Err(Exit::usage(format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}")))
+        }
+        (key, end) => Ok(key.into_iter().chain(end).collect()),
+    }
+}
+
+fn check_separator(words: &[OsString], flags: &WatchFlags) -> CtlResult {
+    if flags.command.is_empty() && words.last().is_some_and(|last| last == "--") {
+        return Err(Exit::usage(format!("{BAD_COUNT} (found separator --, but no commands)")));
+    }
+    Ok(())
+}
+
+async fn interact(context: &Context, from_variables: &[OsString]) -> CtlResult {
+    let (client, mut lines) = (context.client().await?, InputLines::begin()?);
+    let (progress, mut watches) = (Arc::new(tokio::sync::watch::Sender::new(())), FuturesUnordered::new());
+    loop {
+        let line = tokio::select! {
+            line = lines.next() => line,
+            Some(ended) = watches.next() => {
+                ended?;
+                continue;
+            }
+        };
+        let line =
+            line.map_err(|exit| exit.reworded(|why| format!("error reading watch request line: {why}")))?;
+        let invalid = |why: &str| {
+            console::print_error(&format!("Invalid command {} ({why})", String::from_utf8_lossy(&line)))
+        };
+        match &input::words(&line)?[..] {
+            [verb, ..] if verb == "progress" => progress.send_replace(()),
+            [verb] if verb == "watch" && from_variables.is_empty() => {
+                _ = invalid("command type or key is not provided")
+            }
+            [verb, words @ ..] if verb == "watch" => {
+                let mut divided = DividedLine::new(WatchFlags::command(), words.to_vec());
+                let flags = divided.matches().and_then(|matches| WatchFlags::from_arg_matches(&matches));
+                let flags = flags.map_err(|error| Exit::usage(divided.describe(&error)))?;
+                check_separator(words, &flags)?;
+                match flags.request(from_variables) {
+                    Ok(request) => {
+                        let mut watch = ResumingWatch::new(&client, request, progress.clone());
+                        // A later line may ask for its progress.
+                        let created = watch.create().await;
+                        watches.push(follow(created.map(|()| watch), context.printer, flags.command));
+                    }
+                    Err(exit) => _ = invalid(&exit.into_text()),
+                }
+            }
+            _ => _ = invalid("only support watch"),
+        }
+    }
+}
+
+/// Prints the responses until the server ends the watch.
+async fn follow(watch: CtlResult<ResumingWatch>, printer: Printer, command: Vec<OsString>) -> CtlResult {
+    let failed = |exit: Exit| {
+        console::print_error(&format!("watch was canceled ({})", exit.into_text()));
+        show(printer, &WatchResponse { canceled: true, ..WatchResponse::default() }, &[])
+    };
+    let mut watch = match watch {
+        Ok(watch) => watch,
+        Err(exit) => return failed(exit),
+    };
+    loop {
+        let response = match watch.next().await {
+            Ok(response) => response,
+            Err(exit) => return failed(exit),
+        };
+        let revision = response.header.unwrap_or_default().revision;
+        if response.canceled {
+            let is_compacted = response.compact_revision != 0;
+            let why = if is_compacted { ClientError::Compacted.text() } else { &response.cancel_reason };
+            console::print_error(&format!("watch was canceled ({why})"));
+            return show(printer, &response, &[]);
+        }
+        if response.events.is_empty() {
+            print(format!("progress notify: {revision}\n"))?;
+        }
+        let events = response.events.iter().map(EncodedEvent::decode).collect::<Result<Vec<_>, _>>()?;
+        show(printer, &response, &events)?;
+        for event in events.iter().filter(|_| !command.is_empty()) {
+            run_for_event(&command, revision, event).await?;
+        }
+    }
+}
+
+fn show(printer: Printer, response: &WatchResponse, events: &[Event]) -> CtlResult {
+    let forms = printer.forms().protobuf(&WatchResponse { watch_id: 0, ..response.clone() }).json(|| {
+        let events = response.events.iter().map(|event| json::encoded("Event", event.as_bytes()));
+        json::object([
+            ("Header", json::message(&response.header.unwrap_or_default())),
+            ("Events", json::list_or_null(events)),
+            ("CompactRevision", json::plain(response.compact_revision)),
+            ("Canceled", json::plain(response.canceled)),
+            ("Created", json::plain(response.created)),
+            ("CancelReason", json::plain(response.cancel_reason.as_str())),
+        ])
+    });
+    let forms = forms.fields(|out| {
+        out.header(response.header);
+        for event in events {
+            out.plain("Type", type_name(event.r#type())).pairs("Prev", &event.prev_kv).pairs("", &event.kv);
+        }
+    });
+    let forms = forms.simple(|out| {
+        events.iter().try_for_each(|event| {
+            out.line(type_name(event.r#type()));
+            out.pairs(event.prev_kv.iter().chain(&event.kv))
+        })
+    });
+    forms.print()
+}
+
+fn type_name(kind: EventType) -> &'static str {
+    match kind {
+        EventType::Put => "PUT",
+        EventType::Delete => "DELETE",
+    }
+}
+
+async fn run_for_event(command: &[OsString], revision: i64, event: &Event) -> CtlResult {
+    let (kind, pair) = change(event)?;
+    let variables = [
+        ("ETCD_WATCH_REVISION", revision.to_string().into()),
+        ("ETCD_WATCH_EVENT_TYPE", go::quote(type_name(kind)).into()),
+        ("ETCD_WATCH_KEY", go::quote(&pair.key).into()),
+        ("ETCD_WATCH_VALUE", go::quote(&pair.value).into()),
+    ];
+    execute(command, &variables).await.map_err(|exit| {
+        let words: Vec<_> = command.iter().map(|word| go::quote(word.as_encoded_bytes())).collect();
+        console::print_error(&format!("command [{}] error ({})", words.join(" "), exit.into_text()));
+        Exit::quiet(FAILED)
+    })
+}
+
+/// Runs a user's command without input. A failure has the exit code of the command.
+pub(super) async fn execute(words: &[OsString], variables: &[(&str, OsString)]) -> CtlResult {
+    let [program, args @ ..] = words else { return Ok(()) };
+    let mut command = Command::new(program);
+    command.args(args).envs(variables.iter().cloned()).stdin(Stdio::null());
+    let status = tokio::task::spawn_blocking(move || command.status()).await.exit_with(FAILED)?;
+    let status: ExitStatus = status.map_err(|error| {
+        Exit::new(FAILED, format!("exec: {}: {error}", go::quote(program.as_encoded_bytes())))
+    })?;
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(code) => Err(Exit::new(code as u8, format!("exit status {code}"))),
+        None => Err(Exit::new(u8::MAX, status)),
+    }
+}

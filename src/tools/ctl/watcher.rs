@@ -1,0 +1,108 @@
+//! A watch that survives the loss of its server. It continues at the next revision, so no event is lost or repeated.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use tokio::sync::watch;
+
+use super::failure::{CtlResult, Exit, FAILED};
+use crate::net::client::{self, EtcdClient, ResponseStream};
+use crate::wire::etcdserverpb::watch_request::RequestUnion;
+use crate::wire::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
+use crate::wire::{Event, EventType, KeyValue};
+
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) struct ResumingWatch {
+    client: EtcdClient,
+    /// Its revision is that of the next event.
+    request: WatchCreateRequest,
+    responses: Option<ResponseStream<WatchResponse>>,
+    /// Each change asks the server for its progress.
+    progress: Arc<watch::Sender<()>>,
+}
+
+impl ResumingWatch {
+    pub(super) fn new(
+        client: &EtcdClient,
+        request: WatchCreateRequest,
+        progress: Arc<watch::Sender<()>>,
+    ) -> Self {
+        Self { client: client.with_limit(None), request, responses: None, progress }
+    }
+
+    pub(super) fn of_range(
+        client: &EtcdClient,
+        (key, range_end): (Bytes, Bytes),
+        start_revision: i64,
+    ) -> Self {
+        let request = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
+        Self::new(client, request, Arc::default())
+    }
+
+    /// Waits until a server has the watch.
+    pub(super) async fn create(&mut self) -> CtlResult {
+        let request = |union| WatchRequest { request_union: Some(union) };
+        let progress_requests = || {
+            let next = move |mut asked: watch::Receiver<()>| async move {
+                asked.changed().await.ok()?;
+                Some((request(RequestUnion::ProgressRequest(WatchProgressRequest {})), asked))
+            };
+            stream::unfold(self.progress.subscribe(), next).boxed()
+        };
+        let mut may_log_in = true;
+        while self.responses.is_none() {
+            let create = request(RequestUnion::CreateRequest(self.request.clone()));
+            let mut responses = self.client.open(create, progress_requests).await?;
+            let first =
+                responses.next().await?.ok_or_else(|| Exit::new(FAILED, "the server has ended the watch"))?;
+            if !first.canceled {
+                if self.request.start_revision == 0 {
+                    self.request.start_revision = first.header.unwrap_or_default().revision + 1;
+                }
+                self.responses = Some(responses);
+            } else if client::is_old_token(&first.cancel_reason) && std::mem::take(&mut may_log_in) {
+                self.client.move_on();
+            } else {
+                return Err(Exit::new(FAILED, first.cancel_reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// After a response that is `canceled`, the watch has ended.
+    pub(super) async fn next(&mut self) -> CtlResult<WatchResponse> {
+        loop {
+            self.create().await?;
+            match self.responses.as_mut().expect("the watch has been created").next().await {
+                Ok(Some(response)) => {
+                    let seen = match response.events.last() {
+                        Some(event) => change(&event.decode()?)?.1.mod_revision,
+                        None => response.header.unwrap_or_default().revision,
+                    };
+                    self.request.start_revision = self.request.start_revision.max(seen.saturating_add(1));
+                    return Ok(response);
+                }
+                Err(error) if !error.is_temporary() => return Err(error.into()),
+                _ => {
+                    self.responses = None;
+                    self.client.move_on();
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// The changes of the next response. `None` if the server has ended the watch, as after a compaction.
+    pub(super) async fn changes(&mut self) -> CtlResult<Option<Vec<(EventType, KeyValue)>>> {
+        let response = self.next().await?;
+        let changes = response.events.iter().map(|event| change(&event.decode()?));
+        (!response.canceled).then(|| changes.collect()).transpose()
+    }
+}
+
+pub(super) fn change(event: &Event) -> CtlResult<(EventType, KeyValue)> {
+    Ok((event.r#type(), event.kv.clone().unwrap_or_default().decode()?))
+}

@@ -1,0 +1,152 @@
+//! Strings, numbers and durations in Go's notation, which etcd's tools read and print.
+
+use std::fmt::Write;
+use std::num::{IntErrorKind, ParseIntError};
+use std::time::Duration;
+
+/// Bytes that have an escape of one letter, and that letter.
+const ESCAPES: [(u8, u8); 9] = [
+    (7, b'a'),
+    (8, b'b'),
+    (12, b'f'),
+    (b'\n', b'n'),
+    (b'\r', b'r'),
+    (b'\t', b't'),
+    (11, b'v'),
+    (b'\\', b'\\'),
+    (b'"', b'"'),
+];
+
+/// Go's `%q`.
+pub(crate) fn quote(bytes: impl AsRef<[u8]>) -> String {
+    let mut text = String::from('"');
+    for chunk in bytes.as_ref().utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            let escape = ESCAPES.iter().find(|(byte, _)| char::from(*byte) == letter);
+            let written = match (escape, u32::from(letter)) {
+                (Some((_, escape)), _) => write!(text, "\\{}", char::from(*escape)),
+                _ if is_printable(letter) => text.write_char(letter),
+                (_, code @ ..0x80) => write!(text, "\\x{code:02x}"),
+                (_, code @ ..0x1_0000) => write!(text, "\\u{code:04x}"),
+                (_, code) => write!(text, "\\U{code:08x}"),
+            };
+            written.expect("a string takes any text");
+        }
+        text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
+    }
+    text + "\""
+}
+
+fn is_printable(letter: char) -> bool {
+    // Rust agrees with Go, but escapes a combining mark at the beginning of a string.
+    matches!(letter, ' '..='~') || (!letter.is_ascii() && format!(" {letter}").escape_debug().count() == 2)
+}
+
+/// Reads the string in double quotes or backticks with which the text begins. Also returns the text after it.
+pub(crate) fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+    if let Some(raw) = text.strip_prefix(b"`") {
+        let end = raw.iter().position(|byte| *byte == b'`')?;
+        return Some((raw[..end].to_vec(), &raw[end + 1..]));
+    }
+    let (mut bytes, mut rest) = (Vec::new(), text.strip_prefix(b"\"")?);
+    loop {
+        match *rest.split_off_first()? {
+            b'"' => return Some((bytes, rest)),
+            b'\\' => unescape(&mut rest, &mut bytes)?,
+            byte => bytes.push(byte),
+        }
+    }
+}
+
+/// Moves the escape after a backslash from `rest` to `bytes`.
+fn unescape(rest: &mut &[u8], bytes: &mut Vec<u8>) -> Option<()> {
+    let number = |rest: &mut &[u8], digits: usize, radix: u32| {
+        let add = |sum: u32, digit: &u8| Some(sum * radix + char::from(*digit).to_digit(radix)?);
+        rest.split_off(..digits)?.iter().try_fold(0, add)
+    };
+    if rest.first()?.is_ascii_digit() {
+        bytes.push(number(rest, 3, 8)?.try_into().ok()?);
+        return Some(());
+    }
+    match *rest.split_off_first()? {
+        b'x' => bytes.push(number(rest, 2, 16)?.try_into().ok()?),
+        b'u' => bytes.extend(char::from_u32(number(rest, 4, 16)?)?.to_string().bytes()),
+        b'U' => bytes.extend(char::from_u32(number(rest, 8, 16)?)?.to_string().bytes()),
+        letter => bytes.push(ESCAPES.iter().find(|(_, escape)| *escape == letter)?.0),
+    }
+    Some(())
+}
+
+pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
+    match text {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
+        _ => Err(format!("strconv.ParseBool: parsing {}: invalid syntax", quote(text))),
+    }
+}
+
+pub(crate) fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
+    i64::from_str_radix(text, radix).map_err(|error| number_error("ParseInt", text, &error))
+}
+
+pub(crate) fn parse_uint(text: &str, radix: u32) -> Result<u64, String> {
+    u64::from_str_radix(text, radix).map_err(|error| number_error("ParseUint", text, &error))
+}
+
+/// A number whose prefix names its radix, as in `0x1f` or `017`.
+pub(crate) fn parse_literal(text: &str) -> Result<i64, String> {
+    let plain = text.replace('_', "").to_ascii_lowercase();
+    let (sign, unsigned) = plain.split_at(usize::from(plain.starts_with(['-', '+'])));
+    let (radix, digits) = match unsigned.split_at_checked(2) {
+        Some(("0x", digits)) => (16, digits),
+        Some(("0o", digits)) => (8, digits),
+        Some(("0b", digits)) => (2, digits),
+        _ => (if unsigned.starts_with('0') { 8 } else { 10 }, unsigned),
+    };
+    let sign = if sign.is_empty() { "+" } else { sign };
+    i64::from_str_radix(&format!("{sign}{digits}"), radix)
+        .map_err(|error| number_error("ParseInt", text, &error))
+}
+
+fn number_error(function: &str, text: &str, error: &ParseIntError) -> String {
+    let is_too_large = matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow);
+    let fault = if is_too_large { "value out of range" } else { "invalid syntax" };
+    format!("strconv.{function}: parsing {}: {fault}", quote(text))
+}
+
+/// As in `1.5ms` or `2m3.25s`.
+pub(crate) fn duration(time: Duration) -> String {
+    let minutes = time.as_secs() / 60;
+    // Below a minute, Rust has the same notation.
+    let rest = time - Duration::from_secs(minutes * 60);
+    let seconds = rest.as_secs_f64();
+    match minutes {
+        0 => format!("{rest:?}"),
+        1..60 => format!("{minutes}m{seconds}s"),
+        _ => format!("{}h{}m{seconds}s", minutes / 60, minutes % 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn quoted_bytes_are_read_back(bytes in any::<Vec<u8>>(), text in any::<String>()) {
+            for bytes in [bytes, text.into_bytes()] {
+                let line = quote(&bytes) + " rest";
+                prop_assert_eq!(unquote(line.as_bytes()), Some((bytes, &b" rest"[..])));
+            }
+        }
+
+        #[test]
+        fn an_accepted_string_ends_with_its_quote(text in "\"[\\\\\"xuU0-9a-fé]{0,14}") {
+            if let Some((_, rest)) = unquote(text.as_bytes()) {
+                prop_assert_eq!(text.as_bytes()[text.len() - rest.len() - 1], b'"');
+            }
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Makes clap read a command line as etcd's tools do, which use Go's cobra and pflag.
+//!
+//! Flags may be anywhere, also before their command. A switch takes `=false`. The last of repeated flags counts, and a
+//! value may begin with a dash. A unique prefix names a command. Errors have pflag's texts, and the exit code 1.
+
+use std::any::TypeId;
+use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, ArgAction, ArgMatches, Command, Parser, ValueEnum};
+
+use crate::tools::{console, go};
+
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum Shell {
+    Bash,
+    Zsh,
+    Fish,
+    Powershell,
+}
+
+/// A command line, divided into the names of its commands and the rest.
+pub(crate) struct DividedLine {
+    root: Command,
+    pub(crate) commands: Vec<String>,
+    pub(crate) rest: Vec<OsString>,
+    /// The word in the place of a command, if it names none.
+    pub(crate) unknown: Option<String>,
+}
+
+/// Prints a script for a shell.
+pub(crate) fn completion<T: Parser>(shell: Shell) -> ExitCode {
+    let shell = match shell {
+        Shell::Bash => clap_complete::Shell::Bash,
+        Shell::Zsh => clap_complete::Shell::Zsh,
+        Shell::Fish => clap_complete::Shell::Fish,
+        Shell::Powershell => clap_complete::Shell::PowerShell,
+    };
+    let (mut command, mut script) = (T::command(), Vec::new());
+    let name = command.get_name().to_owned();
+    command = command.mut_args(|flag| flag.global(true));
+    clap_complete::generate(shell, &mut command, name, &mut script);
+    console::print(&String::from_utf8_lossy(&script))
+}
+
+impl DividedLine {
+    /// The flags of `root` apply to all its commands.
+    pub(crate) fn new(root: Command, args: Vec<OsString>) -> Self {
+        let root = adapt(root.mut_args(|flag| flag.global(true)));
+        let (mut commands, mut rest, mut unknown) = (Vec::new(), Vec::new(), None);
+        let (mut command, mut flags) = (&root, root.get_arguments().collect::<Vec<_>>());
+        let mut args = args.into_iter();
+        while command.has_subcommands()
+            && let Some(arg) = args.next()
+        {
+            let word = arg.to_string_lossy().into_owned();
+            if word.starts_with('-') {
+                rest.push(arg);
+                if word == "--" {
+                    break;
+                }
+                rest.extend(takes_next(&word, &flags).then(|| args.next()).flatten());
+            } else if word == "help" && commands.is_empty() {
+                rest.push("--help".into());
+            } else if let Some(found) = find(command, &word) {
+                commands.push(found.get_name().to_owned());
+                flags.extend(found.get_arguments());
+                command = found;
+            } else {
+                unknown = Some(word);
+                break;
+            }
+        }
+        rest.extend(args);
+        Self { root, commands, rest, unknown }
+    }
+
+    /// After help or an error, returns the exit code.
+    pub(crate) fn parse<T: Parser>(mut self) -> Result<(T, ArgMatches), ExitCode> {
+        let name = [&[self.root.get_name().to_owned()], &self.commands[..]].concat().join(" ");
+        let fail =
+            |text: String| console::print_error(&format!("Error: {text}\nRun '{name} --help' for usage."));
+        if let Some(word) = &self.unknown {
+            let text = format!("unknown command {word:?} for {name:?}");
+            if self.commands.is_empty() {
+                return Err(fail(text + &self.suggestion(word)));
+            }
+            // cobra prints the help and succeeds, and scripts may depend on that.
+            console::print_error(&format!("Warning: {text}"));
+            self.rest.clear();
+        }
+        let parsed = self.matches().and_then(|matches| Ok((T::from_arg_matches(&matches)?, matches)));
+        parsed.map_err(|error| match error.kind() {
+            ErrorKind::DisplayHelp => console::print(&error.render().to_string()),
+            ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+                self.rest = vec!["--help".into()];
+                console::print(&self.matches().err().unwrap_or(error).render().to_string())
+            }
+            _ => fail(self.describe(&error)),
+        })
+    }
+
+    /// Prints nothing.
+    pub(crate) fn matches(&mut self) -> Result<ArgMatches, clap::Error> {
+        let name = self.root.get_name().to_owned();
+        let words = std::iter::once(&name).chain(&self.commands).map(OsString::from);
+        self.root.try_get_matches_from_mut(words.chain(self.rest.iter().cloned()))
+    }
+
+    fn suggestion(&self, word: &str) -> String {
+        let names = self.root.get_subcommands().map(Command::get_name);
+        let nearest = names.map(|name| (strsim::levenshtein(word, name), name)).min();
+        let nearest = nearest.filter(|(letters, _)| *letters <= 2);
+        nearest.map(|(_, name)| format!("\nDid you mean {name:?}?")).unwrap_or_default()
+    }
+
+    /// In the words of pflag.
+    pub(crate) fn describe(&self, error: &clap::Error) -> String {
+        let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+        let (flag, value) = (context(ContextKind::InvalidArg), context(ContextKind::InvalidValue));
+        let flag = flag.split([' ', '[', '=']).next().unwrap_or_default();
+        match (error.kind(), std::error::Error::source(error)) {
+            (ErrorKind::UnknownArgument, _) if flag.starts_with("--") => format!("unknown flag: {flag}"),
+            (ErrorKind::UnknownArgument, _) if flag.starts_with('-') => {
+                let is_it = |word: &&OsString| word.as_encoded_bytes().starts_with(flag.as_bytes());
+                let word = self.rest.iter().find(is_it).map_or(flag.as_ref(), OsString::as_os_str);
+                format!("unknown shorthand flag: '{}' in {}", &flag[1..], word.display())
+            }
+            (ErrorKind::InvalidValue, _) if value.is_empty() && flag.starts_with('-') => {
+                format!("flag needs an argument: {flag}")
+            }
+            (ErrorKind::ValueValidation, Some(cause)) => {
+                let own = self.root.get_arguments().find(|own| own.get_long() == flag.strip_prefix("--"));
+                let has_value = |name: &&OsStr| std::env::var_os(name).is_some_and(|found| found == *value);
+                let variable = own.and_then(Arg::get_env).filter(has_value);
+                let origin = variable.map(|name| format!(" (from {})", name.display())).unwrap_or_default();
+                format!("invalid argument {value:?} for {flag:?} flag: {cause}{origin}")
+            }
+            _ => {
+                let text = error.render().to_string();
+                let first = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+                first.split_whitespace().collect::<Vec<_>>().join(" ")
+            }
+        }
+    }
+}
+
+fn find<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
+    let mut longer = command.get_subcommands().filter(|command| command.get_name().starts_with(word));
+    command.find_subcommand(word).or_else(|| longer.next().filter(|_| longer.next().is_none()))
+}
+
+/// Whether the next word is the value of this flag. A flag of a later command is assumed to have one.
+fn takes_next(word: &str, flags: &[&Arg]) -> bool {
+    let is_it = |flag: &&Arg| match word.strip_prefix("--") {
+        Some(long) => flag.get_long() == Some(long),
+        None => flag.get_short() == word.chars().nth(1),
+    };
+    let is_switch =
+        matches!(word, "-h" | "--help") || flags.iter().copied().find(is_it).is_some_and(is_switch);
+    let has_value = word.contains('=') || (!word.starts_with("--") && word.len() != 2);
+    !is_switch && !has_value
+}
+
+fn is_switch(flag: &Arg) -> bool {
+    matches!(flag.get_action(), ArgAction::SetTrue)
+        || flag.get_value_parser().type_id() == TypeId::of::<bool>()
+}
+
+fn adapt(command: Command) -> Command {
+    let ignores_words = !command.has_subcommands() && command.get_positionals().next().is_none();
+    let command = command.args_override_self(true).disable_help_subcommand(true);
+    let command = command.mut_args(adapt_flag).mut_subcommands(adapt);
+    let words = Arg::new("ignored").action(ArgAction::Append).value_parser(OsStringValueParser::new());
+    if ignores_words { command.arg(words.hide(true)) } else { command }
+}
+
+fn adapt_flag(flag: Arg) -> Arg {
+    let kind = flag.get_value_parser().type_id();
+    if flag.is_positional() {
+        flag
+    } else if is_switch(&flag) {
+        let is_off = flag.get_default_values().is_empty();
+        let flag = if is_off { flag.default_value("false").hide_default_value(true) } else { flag };
+        let flag = flag.action(ArgAction::Set).num_args(0..=1).require_equals(true);
+        flag.default_missing_value("true").value_name("BOOL").value_parser(go::parse_bool)
+    } else if kind == TypeId::of::<i64>() {
+        flag.allow_hyphen_values(true).value_parser(go::parse_literal)
+    } else if kind == TypeId::of::<PathBuf>() {
+        // An empty path is a value, too.
+        flag.allow_hyphen_values(true).value_parser(OsStringValueParser::new().map(PathBuf::from))
+    } else {
+        flag.allow_hyphen_values(true)
+    }
+}
