@@ -35,6 +35,7 @@ use error::{Fate, cause};
 /// How long an endpoint is tried alone, before the next one is tried, too.
 const HEAD_START: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a server may ask for another attempt.
 const MAX_ATTEMPTS: usize = 100;
 const MAX_LOGINS: usize = 3;
@@ -273,14 +274,15 @@ impl EtcdClient {
                 sleep(PAUSE).await;
             }
         }));
-        let found = match timeout(self.settings.channel.dial_timeout, &mut found).await {
-            Ok(found) => found,
-            Err(_elapsed) => {
-                // Without a time limit, nothing else would tell why the command hangs.
-                if self.limit.is_none() {
-                    tracing::warn!("{}; still trying", self.failures());
-                }
-                found.await
+        let mut reported = String::new();
+        let found = loop {
+            if let Ok(found) = timeout(REPORT_INTERVAL, &mut found).await {
+                break found;
+            }
+            // Without a time limit, nothing else would tell why the command hangs.
+            if self.limit.is_none() && reported != self.failures() {
+                reported = self.failures();
+                tracing::warn!("{reported}; still trying");
             }
         };
         let (place, channel) = found.expect("the attempts end only with a channel");

@@ -83,13 +83,22 @@ impl Target {
     /// # Errors
     /// Why the last address did not answer, or why the TLS handshake failed.
     pub async fn connect(&self, tls: &Tls, wire_protocol: WireProtocol) -> io::Result<Stream> {
+        self.connect_with(|| tls, wire_protocol).await
+    }
+
+    /// Like `connect`. It asks for `tls` only if the URL needs it.
+    pub(crate) async fn connect_with<'a>(
+        &self,
+        tls: impl FnOnce() -> &'a Tls,
+        wire_protocol: WireProtocol,
+    ) -> io::Result<Stream> {
         let (socket, host) = match &self.location {
             Location::Host(host, port) => (Socket::Tcp(connect(host, *port).await?), host.as_str()),
             Location::Unix(path) => (Socket::Unix(UnixStream::connect(path).await?), "localhost"),
         };
         socket.set_nodelay()?;
         if self.is_secure {
-            tls.connect(socket, self.server_name.as_deref().unwrap_or(host), wire_protocol).await
+            tls().connect(socket, self.server_name.as_deref().unwrap_or(host), wire_protocol).await
         } else {
             Ok(Stream::Plain(socket))
         }

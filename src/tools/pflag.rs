@@ -41,7 +41,7 @@ pub(crate) fn completion<T: Parser>(shell: Shell) -> ExitCode {
     };
     let (mut command, mut script) = (T::command(), Vec::new());
     let name = command.get_name().to_owned();
-    command = command.mut_args(|flag| flag.global(true));
+    command = command.mut_args(|flag| flag.global(true)).disable_help_subcommand(true);
     clap_complete::generate(shell, &mut command, name, &mut script);
     console::print(&String::from_utf8_lossy(&script))
 }

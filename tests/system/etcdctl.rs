@@ -1,12 +1,16 @@
-//! Runs scripts of etcdctl commands against real etcd and Decklog, and expects the same output. `etcdctl/scripts` has
-//! one script for each subject.
+//! Runs scripts of etcdctl commands against real etcd and Decklog, and expects the same output. Our own etcdctl runs
+//! them, too, and must print the same as the real one. `etcdctl/scripts` has one script for each subject.
 
 mod check;
+mod connections;
+mod differences;
 mod mirror;
 mod normalizer;
+mod own;
 mod script;
 mod side;
 
+use std::path::Path;
 use std::thread;
 
 use crate::support::peers::peer_or_skip;
@@ -28,15 +32,23 @@ async fn compare(test: &str, script: &str, flags: Flags<'_>) {
     };
     let script = Script::parse(script);
     let etcd_flags = [&["--unsafe-no-fsync"], flags.etcd].concat();
-    let (etcd, decklog) =
-        tokio::join!(Server::start(&etcd, &etcd_flags), Server::start(decklog_program(), flags.decklog));
-    let (mut etcd, mut decklog) = (Side::new(etcd, &etcdctl).await, Side::new(decklog, &etcdctl).await);
-    let (expected, found) = thread::scope(|scope| {
-        let etcd = scope.spawn(|| etcd.run(&script));
-        let decklog = scope.spawn(|| decklog.run(&script));
-        (etcd.join().expect("the thread does not panic"), decklog.join().expect("the thread does not panic"))
+    let (_folder, ours) = own::program();
+    let side = async |server: &Path, flags: &[&str], client: &Path| {
+        Side::new(Server::start(server, flags).await, client).await
+    };
+    let mut sides: [Side; 4] = tokio::join!(
+        side(&etcd, &etcd_flags, &etcdctl),
+        side(decklog_program(), flags.decklog, &etcdctl),
+        side(&etcd, &etcd_flags, &ours),
+        side(decklog_program(), flags.decklog, &ours),
+    )
+    .into();
+    let [expected, found, ours_on_etcd, ours_on_decklog] = thread::scope(|scope| {
+        let runs = sides.each_mut().map(|side| scope.spawn(|| side.run(&script)));
+        runs.map(|run| run.join().expect("the thread does not panic"))
     });
-    let mut failures = String::new();
+    let mut failures = differences::unlisted(&script, "etcd", &expected, &ours_on_etcd);
+    failures += &differences::unlisted(&script, "Decklog", &found, &ours_on_decklog);
     for ((step, expected), found) in script.steps.iter().zip(&expected).zip(&found) {
         println!("line {}: {}\n{}\n", step.line, step.text, found.as_ref().unwrap_or_else(|error| error));
         let is_expected = match (expected, found, &step.differs) {
@@ -53,7 +65,7 @@ async fn compare(test: &str, script: &str, flags: Flags<'_>) {
                 &format!("\nline {}: {}\n--- etcd\n{expected}\n--- decklog\n{found}\n", step.line, step.text);
         }
     }
-    assert!(failures.is_empty(), "etcdctl {test} differs:{failures}\ndecklog's log:\n{}", decklog.log());
+    assert!(failures.is_empty(), "etcdctl {test} differs:{failures}\ndecklog's log:\n{}", sides[1].log());
 }
 
 #[tokio::test]
@@ -125,6 +137,11 @@ async fn without_users() {
 #[tokio::test]
 async fn users_and_roles() {
     compare("users_and_roles", include_str!("etcdctl/scripts/auth.txt"), Flags::default()).await;
+}
+
+#[tokio::test]
+async fn command_lines() {
+    compare("command_lines", include_str!("etcdctl/scripts/command_lines.txt"), Flags::default()).await;
 }
 
 #[tokio::test]

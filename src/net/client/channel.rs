@@ -3,6 +3,7 @@
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
+use std::sync::LazyLock;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -30,7 +31,8 @@ const USE_TLS: &str = "use https:// or --cacert";
 
 #[derive(Clone)]
 pub(crate) struct ChannelOptions {
-    pub(crate) tls: Tls,
+    /// `None` without TLS flags.
+    tls: Option<Tls>,
     /// For endpoints whose scheme does not decide.
     pub(crate) asks_for_tls: bool,
     /// The name that certificates must have instead of the endpoint's host.
@@ -42,12 +44,21 @@ pub(crate) struct ChannelOptions {
 }
 
 impl ChannelOptions {
-    pub(crate) fn new(tls: Tls) -> Self {
-        Self { tls, asks_for_tls: false, server_name: None, dial_timeout: DIAL_TIMEOUT, keepalive: None }
+    pub(crate) fn of_flags(flags: &TlsArguments) -> Result<Self, Error> {
+        let asks_for_tls = flags.asks_for_tls();
+        let tls = asks_for_tls.then(|| flags.load()).transpose()?;
+        Ok(Self { tls, asks_for_tls, server_name: None, dial_timeout: DIAL_TIMEOUT, keepalive: None })
     }
 
-    pub(crate) fn of_flags(flags: &TlsArguments) -> Result<Self, Error> {
-        Ok(Self { asks_for_tls: flags.asks_for_tls(), ..Self::new(flags.load()?) })
+    pub(crate) fn tls(&self) -> &Tls {
+        // Reading the CAs of the system takes longer than a whole command without TLS.
+        static DEFAULT: LazyLock<Tls> =
+            LazyLock::new(|| TlsArguments::default().load().expect("only the files of flags can fail"));
+        self.tls.as_ref().unwrap_or_else(|| &DEFAULT)
+    }
+
+    async fn stream(&self, target: &Target) -> io::Result<Stream> {
+        target.connect_with(|| self.tls(), WireProtocol::Http2).await.map_err(|error| explain(error, target))
     }
 
     pub(crate) fn target(&self, endpoint: &str) -> Result<Target, Error> {
@@ -71,11 +82,10 @@ impl ChannelOptions {
             endpoint = endpoint.http2_keep_alive_interval(silence).keep_alive_timeout(limit);
         }
         let connected = async {
-            let stream = target.connect(&self.tls, WireProtocol::Http2).await;
-            let stream = stream.map_err(|error| explain(error, target))?;
+            let stream = self.stream(target).await?;
             let (report, greeting) = oneshot::channel();
             let first = Some(Observed { stream, report: Some(report) });
-            let connector = Connector { first, target: target.clone(), tls: self.tls.clone() };
+            let connector = Connector { first, target: target.clone(), options: self.clone() };
             let channel = endpoint.connect_with_connector(connector).await;
             let greeting = greeting.await.unwrap_or_else(|_dropped| Err(ErrorKind::UnexpectedEof.into()));
             greeting.map_err(|error| explain(error, target))?;
@@ -111,7 +121,7 @@ fn explain(error: io::Error, target: &Target) -> io::Error {
 struct Connector {
     first: Option<Observed>,
     target: Target,
-    tls: Tls,
+    options: ChannelOptions,
 }
 
 impl Service<Uri> for Connector {
@@ -124,11 +134,11 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, _url: Uri) -> Self::Future {
-        let (first, target, tls) = (self.first.take(), self.target.clone(), self.tls.clone());
+        let (first, target, options) = (self.first.take(), self.target.clone(), self.options.clone());
         Box::pin(async move {
             Ok(TokioIo::new(match first {
                 Some(first) => first,
-                None => Observed { stream: target.connect(&tls, WireProtocol::Http2).await?, report: None },
+                None => Observed { stream: options.stream(&target).await?, report: None },
             }))
         })
     }

@@ -206,7 +206,7 @@ impl Check {
         let options = &self.client.settings().channel;
         let target = options.target(&self.client.endpoints()[0])?;
         let get =
-            async { http::connect(&target, &options.tls).await?.get("/metrics", MAX_METRICS_BYTES).await };
+            async { http::connect(&target, options.tls()).await?.get("/metrics", MAX_METRICS_BYTES).await };
         let metrics =
             tokio::time::timeout(REQUEST_TIMEOUT, get).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let unreadable = format!("FAIL: Could not read {MEMORY_METRIC} {when} the put operations.\n");

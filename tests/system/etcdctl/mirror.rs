@@ -29,6 +29,8 @@ async fn make_mirror_works_in_both_directions() {
         tokio::join!(Server::start(&etcd, &["--unsafe-no-fsync"]), Server::start(decklog_program(), &[]));
     assert_mirrors(&etcdctl, &decklog, &etcd, "a").await;
     assert_mirrors(&etcdctl, &etcd, &decklog, "b").await;
+    let (_folder, ours) = super::own::program();
+    assert_mirrors(&ours, &decklog, &etcd, "c").await;
 }
 
 /// Expects all keys of `from` under `prefix` to appear in `to` under `mirror/`.

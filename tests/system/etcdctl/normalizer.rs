@@ -176,6 +176,7 @@ fn without_varying_values(line: &str) -> String {
         ("raft_term: ", ","),
         ("etcd-endpoints://", "/"),
         ("took = ", "\n"),
+        ("]. took ", "\n"),
         ("\"took\":\"", "\""),
         // The two servers get the request at different times.
         ("remaining(", ")"),

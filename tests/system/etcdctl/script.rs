@@ -16,6 +16,8 @@
 //! | `expired $id` | waits until the lease has expired |
 //!
 //! A line `! text` below a step marks an intended difference: only Decklog's output contains `text`.
+//! A line `~ text` does the same for the clients: only the output of our etcdctl contains `text`.
+//! A word such as `ETCDCTL_HEX=true` is a variable.
 
 /// A parsed script.
 pub struct Script {
@@ -29,6 +31,8 @@ pub struct Step {
     pub action: Action,
     /// A text that only Decklog's output has, on purpose.
     pub differs: Option<String>,
+    /// A text that only our etcdctl prints, on purpose.
+    pub client_differs: Option<String>,
 }
 
 pub enum Action {
@@ -59,12 +63,15 @@ impl Script {
                     .last_mut()
                     .unwrap_or_else(|| panic!("line {}: the difference has no step before it", index + 1));
                 step.differs = Some(text.to_owned());
+            } else if let Some(text) = line.strip_prefix("~ ") {
+                steps.last_mut().expect("a step comes first").client_differs = Some(text.to_owned());
             } else if !line.trim().is_empty() && !line.starts_with('#') {
                 steps.push(Step {
                     line: index + 1,
                     text: line.to_owned(),
                     action: action(line),
                     differs: None,
+                    client_differs: None,
                 });
             }
         }

@@ -124,7 +124,13 @@ impl Side {
         // Login counts towards the time of a connection, and hashing passwords is slow there.
         let limit = LIMIT.as_secs() / 2;
         command.args([format!("--command-timeout={limit}s"), format!("--dial-timeout={limit}s")]);
-        command.arg(format!("--endpoints={}", self.server().launch.client_url())).args(args);
+        command.arg(format!("--endpoints={}", self.server().launch.client_url()));
+        for arg in args {
+            match arg.split_once('=').filter(|_| arg.starts_with("ETCDCTL_")) {
+                Some((name, value)) => command.env(name, value),
+                None => command.arg(arg),
+            };
+        }
         command.current_dir(self.server().launch.folder.path());
         command
     }

@@ -60,6 +60,7 @@ async fn check_cases(program: &Path, tool: &str, cases: &[(&str, &str, bool)]) {
 #[tokio::test]
 async fn tools_use_tls_when_etcdctl_does() {
     check_cases(decklog_program(), "snapshot save file --endpoints", &CASES).await;
+    check_cases(decklog_program(), "ctl get key --endpoints", &CASES).await;
     let cases: Vec<_> =
         CASES.into_iter().filter(|case| !case.1.to_lowercase().contains("transport")).collect();
     check_cases(decklog_program(), "bench put --endpoint", &cases).await;

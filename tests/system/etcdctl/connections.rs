@@ -1,0 +1,127 @@
+//! Our etcdctl on a bad day: servers that are down, connections that break, tokens that end.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::thread;
+
+use super::own::{at, command, run, stdout};
+use crate::support::captured::CapturedProcess;
+use crate::support::ports::free_port;
+use crate::support::server::{Server, decklog_program};
+use crate::support::until::{LIMIT, until};
+use crate::tls::{authority, with_tls};
+
+const PATIENT: &str = "--command-timeout=30s --dial-timeout=30s";
+
+/// Forwards connections to a server. The first one loses all responses from the request with `marker` on, and breaks.
+fn breaking_proxy(
+    server_port: u16,
+    marker: &'static [u8],
+    has_arrived: impl Fn() + Send + 'static,
+) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("it is bound").to_string();
+    let pump = |from: &TcpStream, to: &TcpStream| {
+        let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
+        io::Result::Ok(thread::spawn(move || io::copy(&mut from, &mut to)))
+    };
+    thread::spawn(move || -> io::Result<()> {
+        let (mut client, mut server) =
+            (listener.accept()?.0, TcpStream::connect(("127.0.0.1", server_port))?);
+        let (mut seen, mut buffer) = (Vec::<u8>::new(), [0; 4096]);
+        while !seen.windows(marker.len()).any(|bytes| bytes == marker) {
+            let length = client.read(&mut buffer)?;
+            server.write_all(&buffer[..length])?;
+            if seen.is_empty() {
+                // Only the server's settings get through.
+                let mut settings = [0; 4096];
+                let length = server.read(&mut settings)?;
+                client.write_all(&settings[..length])?;
+            }
+            seen.extend(&buffer[..length]);
+        }
+        pump(&client, &server)?;
+        has_arrived();
+        client.shutdown(Shutdown::Both)?;
+        let (client, server) = (listener.accept()?.0, TcpStream::connect(("127.0.0.1", server_port))?);
+        pump(&client, &server).and(pump(&server, &client)).map(drop)
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_write_skips_dead_and_silent_endpoints() {
+    let server = Server::start(decklog_program(), &[]).await;
+    // The system accepts connections, but nothing answers, as for a stopped process.
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let others = format!("127.0.0.1:{},{}", free_port(), silent.local_addr().expect("it is bound"));
+    assert_eq!(stdout(&format!("--endpoints={others} {} put key value", at(&server))), "OK\n");
+}
+
+#[tokio::test]
+async fn only_reads_are_repeated_after_a_break() {
+    let server = Server::start(decklog_program(), &[]).await;
+    let (port, get) = (server.launch.client_port, format!("{} get marker -w fields", at(&server)));
+    let watch = format!("{} watch marker --rev=1", at(&server));
+    let proxy = breaking_proxy(port, b"marker", move || {
+        CapturedProcess::spawn(&mut command(&watch)).wait_for_lines(1, LIMIT).expect("the write arrives");
+    });
+    let put = run(&format!("--endpoints={proxy} {PATIENT} put marker value"));
+    assert!(put.code == Some(1) && put.stderr_text().contains("may or may not have taken effect"), "{put:?}");
+    assert!(stdout(&get).contains("\"Version\" : 1\n"));
+    let proxy = breaking_proxy(port, b"marker", || ());
+    assert_eq!(stdout(&format!("--endpoints={proxy} {PATIENT} get marker")), "marker\nvalue\n");
+}
+
+#[tokio::test]
+async fn a_failed_connection_names_its_cause() {
+    let ((_folder, authority), (_other_folder, other)) = (authority(), authority());
+    let trusted = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    let (launch, url) = with_tls(decklog_program(), &authority, &[&trusted]);
+    let server = Server::launch(launch).await;
+    let (address, closed) = (url.trim_start_matches("https://"), format!("127.0.0.1:{}", free_port()));
+    let cases = [
+        (closed.clone(), "Connection refused"),
+        (format!("{url} --cacert={}", other.file("ca.crt")), "is not signed by a trusted CA"),
+        (format!("{url} --cacert={}", authority.file("ca.crt")), "--cert"),
+        (address.to_owned(), "expects TLS"),
+        (server.launch.client_url().replace("http", "https"), "use http://"),
+    ];
+    // A command without a time limit names the cause while it waits.
+    let waiting = cases.map(|(flags, cause)| {
+        (
+            CapturedProcess::spawn(&mut command(&format!(
+                "user list --dial-timeout=30s --endpoints={flags}"
+            ))),
+            cause,
+        )
+    });
+    for (process, cause) in waiting {
+        process.wait_for_stderr(cause, LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
+    }
+    let output = run(&format!("get key --endpoints={closed} --command-timeout=1s"));
+    let cause = format!("Cause: {closed} cannot be reached: Connection refused (os error 111)");
+    assert_eq!(
+        (output.code, output.stderr_text()),
+        (Some(1), format!("{cause}\nError: context deadline exceeded\n"))
+    );
+}
+
+#[tokio::test]
+async fn a_lock_outlives_its_token() {
+    let server = Server::start(decklog_program(), &["--bcrypt-cost=4"]).await;
+    stdout(&format!("{} user add root:secret", at(&server)));
+    stdout(&format!("{} auth enable", at(&server)));
+    let root = format!("{} --user=root:secret", at(&server));
+    let lock = CapturedProcess::spawn(&mut command(&format!("{root} lock name --ttl=600")));
+    lock.wait_for_lines(1, LIMIT).expect("the lock is free");
+    // This ends all tokens of the user.
+    let passwd =
+        CapturedProcess::run(&mut command(&format!("{root} user passwd root")), "secret\nsecret\n", LIMIT);
+    assert_eq!(passwd.expect("it ends").code, Some(0));
+    lock.signal("TERM");
+    assert_eq!(lock.end(LIMIT).expect("the lock ends").code, Some(0));
+    until("the lock is free", async || stdout(&format!("{root} get --prefix name/")).is_empty()).await;
+    let forged = run(&format!("{} get key --auth-jwt-token=forged", at(&server)));
+    assert_eq!(forged.stderr_text(), "Error: etcdserver: invalid auth token\n");
+}

@@ -1,0 +1,50 @@
+//! Compares our etcdctl with that of etcd 3.5: exit code, standard output, and the line `Error:`. The differences that
+//! affect many steps are listed here. The others are marked in the scripts.
+
+use super::script::{Script, Step};
+
+/// Texts that only one of the two prints. Ours follows 3.7.
+const IGNORED: &[&str] = &[
+    // 3.5 prints a revision of 0, and a space after an alarm.
+    "\"Revision\" : 0\n",
+    " (prefix )",
+    // 3.7 has more to say.
+    ",\"CancelReason\":\"\"",
+    ". took <..>",
+    " as learner",
+];
+
+type Outputs = [Result<String, String>];
+
+/// Describes each step whose outputs differ in a way that is not listed.
+pub fn unlisted(script: &Script, server: &str, real: &Outputs, ours: &Outputs) -> String {
+    let mut failures = String::new();
+    for (step, (real, ours)) in script.steps.iter().zip(real.iter().zip(ours)) {
+        let [real, ours] = [real, ours].map(|output| output.clone().map(|text| comparable(step, &text)));
+        let is_expected = match (&real, &ours, &step.client_differs) {
+            (Ok(real), Ok(ours), None) => real == ours,
+            (Ok(real), Ok(ours), Some(text)) => ours.contains(text) && !real.contains(text),
+            _ => false,
+        };
+        if !is_expected {
+            let Step { line, text, .. } = step;
+            failures +=
+                &format!("\nline {line} on {server}: {text}\n--- etcdctl\n{real:?}\n--- ours\n{ours:?}\n");
+        }
+    }
+    failures
+}
+
+fn comparable(step: &Step, output: &str) -> String {
+    let (stdout, stderr) = output.split_once("stderr: ").unwrap_or((output, ""));
+    // After a mistake, 3.5 prints its help on standard output.
+    let stdout = stdout.split("NAME:\n").next().unwrap_or_default();
+    let mut text = IGNORED.iter().fold(stdout.to_owned(), |text, ignored| text.replace(ignored, ""));
+    text = text.replace("NOSPACE \n", "NOSPACE\n");
+    if step.text.starts_with("endpoint hashkv") && !step.text.contains("-w") {
+        // 3.7 adds the revision of the hash.
+        let first_two = |line: &str| line.split(", ").take(2).collect::<Vec<_>>().join(", ") + "\n";
+        text = text.lines().map(first_two).collect();
+    }
+    text + stderr.lines().find(|line| line.starts_with("Error:")).unwrap_or_default()
+}
