@@ -2,3 +2,4 @@
 
 pub mod front;
 pub mod rpc;
+pub(crate) mod v2;

@@ -120,6 +120,8 @@ pub struct ListenConfig {
     pub hosts: Vec<String>,
     /// Accept calls as JSON over HTTP.
     pub json: bool,
+    /// Serve the v2 API.
+    pub v2: bool,
 }
 
 #[derive(Clone, Copy, Debug)]

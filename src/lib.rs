@@ -63,3 +63,6 @@ pub mod give_way {
 
     pub type Steps = crate::base::yielding::YieldCounter;
 }
+
+#[doc(hidden)]
+pub use api::v2::is_valid_v2_request;

@@ -143,6 +143,7 @@ fn listen(values: &Values) -> Result<ListenConfig, Error> {
         origins: names("cors"),
         hosts: names("host-whitelist"),
         json: values.bool("enable-grpc-gateway"),
+        v2: values.bool("enable-v2"),
     })
 }
 

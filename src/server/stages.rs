@@ -295,6 +295,9 @@ impl Stages {
         ));
         jobs.spawn(background::tokens::run(self.tables.auth.sessions().clone(), self.tokens.clone()));
         jobs.spawn(save_members::run(self.tables.members.clone(), self.data_dir.known().clone()));
+        if config.listen.v2 {
+            jobs.spawn(self.services(config, &self.for_one_thread()).v2_api().expire_directories());
+        }
         if let Some(keep) = config.auto_compaction {
             jobs.spawn(background::auto_compact::run(keep, self.reader.clone(), self.consensus.clone()));
         }
@@ -341,10 +344,12 @@ impl Stages {
             importer: self.importer.clone(),
             leader: self.leader(config, (&own.consensus, &own.metrics)),
         };
+        let services = self.services(config, &own);
         Dispatcher {
             peer: peer.clone().server(),
             members: peer,
-            services: self.services(config, &own),
+            v2: config.listen.v2.then(|| Arc::new(services.v2_api())),
+            services,
             http,
             takes_json: config.listen.json,
             peer_http: PeerEndpoints {

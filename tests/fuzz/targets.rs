@@ -12,6 +12,7 @@ mod log_records;
 mod peer_frames;
 mod pem_files;
 mod snapshot_stream;
+mod v2_requests;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -49,6 +50,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "peer_frames", seeds: peer_frames::seeds, run: peer_frames::run },
     Target { name: "pem_files", seeds: pem_files::seeds, run: pem_files::run },
     Target { name: "snapshot_stream", seeds: snapshot_stream::seeds, run: snapshot_stream::run },
+    Target { name: "v2_requests", seeds: v2_requests::seeds, run: v2_requests::run },
 ];
 
 /// Separates the parts of an input, such as pages or files. Unlike a length, it stays valid when a part grows.

@@ -36,4 +36,5 @@ mod released;
 mod snapshots;
 mod startup;
 mod tls;
+mod v2;
 mod watch;

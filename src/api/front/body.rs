@@ -1,9 +1,15 @@
 //! Request and response bodies. They count gRPC messages by their length prefixes, and limit their size.
 
+mod call;
+mod cancellation;
+mod compression;
+
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue};
 use http_body::{Body, Frame, SizeHint};
@@ -12,10 +18,12 @@ use hyper::body::Incoming;
 use prometheus::IntCounter;
 use tonic::{Code, Status};
 
-use super::dispatch::{Call, Cancellation, Compressed, Decompressed};
-use super::gateway::{JsonLines, JsonRequests};
 use super::streamed_body;
 use crate::wire::{PREFIX_BYTES, Reply};
+
+pub use call::Call;
+pub use cancellation::{Cancellation, deadline_exceeded};
+pub use compression::{Compressed, Decompressed, ENCODING, gzip};
 
 /// Counts of the messages that begin in a chunk of a body. Sizes do not include the prefix.
 #[derive(Default)]
@@ -80,8 +88,8 @@ pub enum RequestSource {
     Client(Incoming),
     /// One framed message from the gateway.
     Single(Option<Bytes>),
-    /// A stream of JSON messages from the gateway.
-    Json(Box<JsonRequests>),
+    /// Framed messages from the gateway.
+    Stream(BoxStream<'static, Result<Bytes, Status>>),
 }
 
 impl Body for RequestSource {
@@ -95,8 +103,8 @@ impl Body for RequestSource {
         match self.get_mut() {
             Self::Client(incoming) => Pin::new(incoming).poll_frame(context).map_err(Into::into),
             Self::Single(message) => Poll::Ready(message.take().map(|message| Ok(Frame::data(message)))),
-            Self::Json(messages) => {
-                messages.poll_next(context).map(|next| next.map(|next| Ok(Frame::data(next?))))
+            Self::Stream(messages) => {
+                messages.poll_next_unpin(context).map(|next| next.map(|next| Ok(Frame::data(next?))))
             }
         }
     }
@@ -105,14 +113,14 @@ impl Body for RequestSource {
         match self {
             Self::Client(incoming) => incoming.is_end_stream(),
             Self::Single(message) => message.is_none(),
-            Self::Json(_) => false,
+            Self::Stream(_) => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Client(incoming) => incoming.size_hint(),
-            Self::Single(_) | Self::Json(_) => SizeHint::default(),
+            Self::Single(_) | Self::Stream(_) => SizeHint::default(),
         }
     }
 }
@@ -250,7 +258,8 @@ pub enum ResponseBody {
     },
     Compressed(Box<Compressed>),
     Http(Full<Bytes>),
-    Json(Box<JsonLines>),
+    /// Lines of text, each sent at once.
+    Stream(BoxStream<'static, Bytes>),
 }
 
 /// The position in a response whose messages are counted.
@@ -316,7 +325,7 @@ impl Body for ResponseBody {
         match self.get_mut() {
             Self::Http(full) => Pin::new(full).poll_frame(context).map_err(Into::into),
             Self::Compressed(inner) => inner.poll_frame(context),
-            Self::Json(lines) => lines.poll_line(context).map(|line| line.map(Ok)),
+            Self::Stream(lines) => lines.poll_next_unpin(context).map(|line| line.map(Frame::data).map(Ok)),
             Self::Unary { message, call } => {
                 let message = std::mem::take(message);
                 Poll::Ready(if let Some(open) = call.as_ref().filter(|_| !message.is_empty()) {
@@ -365,7 +374,7 @@ impl Body for ResponseBody {
             Self::Http(full) => full.is_end_stream(),
             Self::Unary { call, .. } => call.is_none(),
             Self::Compressed(inner) => inner.is_end_stream(),
-            Self::Json(_) => false,
+            Self::Stream(_) => false,
             Self::Grpc { inner, .. } => inner.is_end_stream(),
         }
     }
@@ -373,7 +382,7 @@ impl Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Http(full) => full.size_hint(),
-            Self::Unary { .. } | Self::Compressed(_) | Self::Json(_) => SizeHint::default(),
+            Self::Unary { .. } | Self::Compressed(_) | Self::Stream(_) => SizeHint::default(),
             Self::Grpc { inner, .. } => inner.size_hint(),
         }
     }
@@ -420,81 +429,4 @@ fn close_with<E>(
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-    use tokio::sync::watch;
-
-    use super::*;
-    use crate::api::front::end_signal::EndSignal;
-    use crate::api::front::in_flight::InFlight;
-    use crate::client_error::ClientError;
-    use crate::telemetry::metrics::Metrics;
-
-    /// A stream that closes with success, because its service sees the server's stop before the response does.
-    struct ClosedByStop(watch::Sender<bool>);
-
-    impl Body for ClosedByStop {
-        type Data = Bytes;
-        type Error = Status;
-
-        fn poll_frame(
-            self: Pin<&mut Self>,
-            _context: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-            self.0.send_replace(true);
-            let mut trailers = HeaderMap::new();
-            Status::ok("").add_header(&mut trailers).expect("status is a valid header");
-            Poll::Ready(Some(Ok(Frame::trailers(trailers))))
-        }
-    }
-
-    /// etcd's Go client closes a watch for good when its stream closes with success.
-    #[test]
-    fn a_stopping_server_closes_streams_with_an_error() {
-        let (stop, stopping) = watch::channel(false);
-        let metrics = Metrics::new(false);
-        let rpc = metrics.rpcs().find("/etcdserverpb.Watch/Watch").expect("method exists");
-        let call = Call::begin(metrics, rpc, InFlight::uncounted());
-        let inner = tonic::body::Body::new(ClosedByStop(stop));
-        let mut cancellation = Cancellation::default();
-        cancellation.add(EndSignal::new(stopping), ClientError::Stopped);
-        let mut body = ResponseBody::grpc(inner, &HeaderMap::new(), call, cancellation);
-        let mut context = Context::from_waker(std::task::Waker::noop());
-        let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut body).poll_frame(&mut context) else {
-            panic!("stream does not close at once");
-        };
-        let trailers = frame.into_trailers().expect("frame has trailers");
-        assert_eq!(trailers["grpc-status"], "14", "{trailers:?}");
-    }
-
-    proptest! {
-        #[test]
-        fn messages_are_found_in_any_pieces(sizes in proptest::collection::vec(0usize..40, 0..20), piece in 1usize..50) {
-            let mut bytes = Vec::new();
-            for size in &sizes {
-                bytes.push(0);
-                bytes.extend_from_slice(&u32::try_from(*size).expect("size is small").to_be_bytes());
-                bytes.resize(bytes.len() + size, 7);
-            }
-            let mut framing = Framing::default();
-            let found: Vec<_> = bytes.chunks(piece).map(|piece| framing.pass(piece)).collect();
-            prop_assert_eq!(found.iter().map(|counts| counts.messages).sum::<u64>(), sizes.len() as u64);
-            prop_assert_eq!(found.iter().map(|counts| counts.bytes).sum::<u64>(), sizes.iter().sum::<usize>() as u64);
-            prop_assert_eq!(found.iter().map(|counts| counts.largest).max().unwrap_or(0), sizes.iter().copied().max().unwrap_or(0));
-        }
-
-        /// For any length prefixes, no sum overflows, and the size of the chunks makes no difference.
-        #[test]
-        fn counts_do_not_depend_on_chunk_sizes(
-            bytes in proptest::collection::vec(prop_oneof![Just(0u8), Just(0xff), any::<u8>()], 0..200),
-            piece in 1usize..50,
-        ) {
-            let whole = Framing::default().pass(&bytes);
-            let mut framing = Framing::default();
-            let pieces: Vec<_> = bytes.chunks(piece).map(|piece| framing.pass(piece)).collect();
-            prop_assert_eq!(pieces.iter().map(|counts| counts.messages).sum::<u64>(), whole.messages);
-            prop_assert_eq!(pieces.iter().map(|counts| counts.bytes).sum::<u64>(), whole.bytes);
-            prop_assert_eq!(pieces.iter().map(|counts| counts.largest).max().unwrap_or(0), whole.largest);
-        }
-    }
-}
+mod tests;

@@ -1,33 +1,34 @@
 //! Dispatches each request to its handler, by path. gRPC calls on HTTP/2 go to the services. Other requests go to the
-//! JSON gateway or to the HTTP endpoints.
+//! JSON gateway, the v2 API or the HTTP endpoints.
 
-mod call;
-mod cancellation;
-mod compression;
 mod options;
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::StreamExt;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, Version};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use tokio::sync::watch;
 use tonic::Status;
 use tower_service::Service;
 
-use super::body::{RequestBody, RequestMessages, RequestSource, ResponseBody};
+use super::body::{ENCODING, RequestBody, RequestMessages, RequestSource, ResponseBody};
 use super::end_signal::EndSignal;
-use super::gateway;
+use super::gateway::{self, Gateway};
 use super::handlers::{self, Services};
-use super::http::HttpEndpoints;
+use super::hang_up::ClientInput;
+use super::http::{HttpEndpoints, allow_origin, path, plain};
 use super::in_flight::InFlight;
 use super::peer_http::{self, PeerEndpoints};
 use super::unary_calls;
 use crate::api::rpc::{CallContext, Caller};
+use crate::api::v2::{V2Api, V2Body};
 use crate::base::ids::MemberId;
 use crate::client_error::{ClientError, with_code_of_etcd_3_5};
 use crate::cluster::peers::PeerService;
@@ -35,14 +36,17 @@ use crate::pipeline::consensus::Handle;
 use crate::telemetry::metrics::{Metrics, RpcKind};
 use crate::wire::Reply;
 use crate::wire::peer::peer_server::PeerServer;
-use options::{CallOptions, CallRefusal, ENCODING};
+use options::{CallOptions, CallRefusal};
 
-pub use call::Call;
-pub use cancellation::Cancellation;
-pub use compression::{Compressed, Decompressed, gzip};
+pub use super::body::{Call, Cancellation, Compressed, Decompressed, gzip};
+pub use super::http::HttpScope;
 
 /// A gRPC message may be this much longer than the request size that `--max-request-bytes` sets. The value is etcd's.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+/// The answer to clients whose certificate names a user. A proxy in front of the gateway uses its own certificate, and
+/// would act as that user. The text is etcd's.
+const CERTIFICATE_REFUSED: &str =
+    "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
 const PEER_SERVICE: &str = "/decklogpeer.Peer/";
 /// Unary calls that wait for other clients, and streams that last as long as the client wants. The server's stop does
 /// not wait for them.
@@ -77,15 +81,6 @@ pub struct ListenerServices {
     pub peer: bool,
 }
 
-/// The HTTP endpoints of a listener.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum HttpScope {
-    None,
-    /// Only metrics and health: `--listen-metrics-urls`.
-    Metrics,
-    All,
-}
-
 /// The answer of a service to a call.
 enum ServiceAnswer {
     Message(Reply),
@@ -101,6 +96,8 @@ pub struct Dispatcher {
     pub http: HttpEndpoints,
     /// Whether the JSON gateway is enabled.
     pub takes_json: bool,
+    /// `None` without `--enable-v2`.
+    pub(crate) v2: Option<Arc<V2Api>>,
     pub peer_http: PeerEndpoints,
     pub metrics: Metrics,
     pub consensus: Handle,
@@ -136,12 +133,15 @@ impl Dispatcher {
             {
                 return Box::pin(std::future::ready(ResponseBody::of_http(*answer)));
             }
-            let is_json = self.takes_json
-                && serves.http == HttpScope::All
-                && request.method() != Method::OPTIONS
-                && gateway::path_of(request.uri().path()).is_some();
-            if is_json {
+            let is_call = serves.http == HttpScope::All && request.method() != Method::OPTIONS;
+            let path = request.uri().path();
+            if is_call && self.takes_json && gateway::path_of(path).is_some() {
                 Box::pin(self.json(request, caller.clone()))
+            } else if is_call
+                && path.starts_with("/v2/")
+                && let Some(api) = self.v2.clone()
+            {
+                Box::pin(self.v2(api, request, caller.clone()))
             } else {
                 Box::pin(self.http(request, serves))
             }
@@ -177,8 +177,53 @@ impl Dispatcher {
         ResponseBody::of_http(self.http.answer(&request, serves.http).await)
     }
 
+    async fn json(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        caller: Arc<Caller>,
+    ) -> Response<ResponseBody> {
+        if self.services.auth.guard.certificate_user(&caller).is_some() {
+            return ResponseBody::of_http(plain(StatusCode::BAD_REQUEST, CERTIFICATE_REFUSED));
+        }
+        let origin = self.http.access.origin(request.headers());
+        let max_message_bytes = self.max_message_bytes();
+        let grpc =
+            Box::new(move |call| -> ResponseFuture { Box::pin(self.clone().grpc(call, caller.clone())) });
+        let mut response = Gateway { grpc, max_message_bytes }.answer(request).await;
+        allow_origin(origin, response.headers_mut());
+        response
+    }
+
+    async fn v2(
+        self: Arc<Self>,
+        api: Arc<V2Api>,
+        request: Request<Incoming>,
+        caller: Arc<Caller>,
+    ) -> Response<ResponseBody> {
+        let _guard = self.in_flight.enter();
+        let origin = self.http.access.origin(request.headers());
+        let client = request.extensions().get::<ClientInput>().cloned();
+        let mut response = match path(&request) {
+            Err(answer) => ResponseBody::of_http(*answer),
+            Ok(path) => api.answer(&path, request, caller).await.map(|body| match body {
+                V2Body::Whole(text) => ResponseBody::Http(Full::new(text)),
+                V2Body::Events(events) => {
+                    let mut stop = EndSignal::new(self.stopping.clone());
+                    // Over HTTP/2, hyper drops the body of a client that has gone.
+                    let end = poll_fn(move |context| match &client {
+                        Some(client) if client.poll_hang_up(context).is_ready() => std::task::Poll::Ready(()),
+                        _ => stop.poll(context),
+                    });
+                    ResponseBody::Stream(events.take_until(end).boxed())
+                }
+            }),
+        };
+        allow_origin(origin, response.headers_mut());
+        response
+    }
+
     /// Answers a gRPC call, from a client or from the gateway.
-    pub(super) async fn grpc(
+    async fn grpc(
         self: Arc<Self>,
         request: Request<RequestSource>,
         caller: Arc<Caller>,
@@ -222,7 +267,7 @@ impl Dispatcher {
         if is_compressed { Compressed::answer(response) } else { response }
     }
 
-    pub(super) fn max_message_bytes(&self) -> usize {
+    fn max_message_bytes(&self) -> usize {
         self.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
     }
 

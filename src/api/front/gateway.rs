@@ -9,9 +9,11 @@ mod websocket;
 
 use std::collections::HashMap;
 use std::future::poll_fn;
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::task::Poll;
 
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, stream};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
@@ -22,27 +24,19 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::body::{RequestSource, ResponseBody};
-use super::dispatch::Dispatcher;
 use super::hang_up::ClientInput;
-use super::http::{allow_origin, path, plain};
-use crate::api::rpc::Caller;
+use super::http::path;
 use crate::wire::DESCRIPTORS;
-use answers::JsonAnswers;
-use requests::{Input, framed};
+use answers::{JsonAnswers, JsonLines};
+use requests::{Input, JsonRequests, framed};
 
-pub use answers::JsonLines;
 pub use paths::PATHS;
-pub use requests::JsonRequests;
 pub use websocket::UpgradeTask;
 
 /// The allowance for base64, which makes bytes longer in JSON.
 const JSON_BYTES_PER_BYTE: usize = 2;
 /// Headers with this prefix are passed on without it.
 const METADATA: &str = "grpc-metadata-";
-/// The answer to clients whose certificate names a user. A proxy in front of the gateway uses its own certificate, and
-/// would act as that user. The text is etcd's.
-const CERTIFICATE_REFUSED: &str =
-    "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
 
 /// Methods that wait for other clients, perhaps for ever. They are cancelled when their own client hangs up.
 const WAITING_METHODS: [&str; 4] = ["Lock", "Campaign", "Observe", "Watch"];
@@ -63,79 +57,74 @@ pub fn path_of(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }
 
-impl Dispatcher {
+/// Makes a gRPC call in the name of the client.
+type Grpc = dyn Fn(Request<RequestSource>) -> BoxFuture<'static, Response<ResponseBody>> + Send + Sync;
+
+/// The gateway for one request.
+pub(super) struct Gateway {
+    pub grpc: Box<Grpc>,
+    pub max_message_bytes: usize,
+}
+
+impl Gateway {
     /// Handles a request to a path of the gateway.
-    pub(super) async fn json(
-        self: Arc<Self>,
-        request: Request<Incoming>,
-        caller: Arc<Caller>,
-    ) -> Response<ResponseBody> {
-        if self.services.auth.guard.certificate_user(&caller).is_some() {
-            return ResponseBody::of_http(plain(StatusCode::BAD_REQUEST, CERTIFICATE_REFUSED));
-        }
-        let origin = self.http.access.origin(request.headers());
+    pub async fn answer(self, request: Request<Incoming>) -> Response<ResponseBody> {
         let method = path(&request).map(|path| path_of(&path).and_then(|path| METHODS.get(path)));
-        let mut response = match method {
+        match method {
             Err(answer) => ResponseBody::of_http(*answer),
             Ok(None) => failed(&Status::not_found("Not Found")),
-            Ok(Some(method)) if websocket::is_upgrade(&request) => {
-                self.open_websocket(method, request, caller)
-            }
+            Ok(Some(method)) if websocket::is_upgrade(&request) => self.open_websocket(method, request),
             Ok(Some(_)) if request.method() != Method::POST => {
                 failed(&Status::unimplemented("Method Not Allowed"))
             }
             Ok(Some(method)) => {
                 let (parts, body) = request.into_parts();
                 let input = body.map_err(Into::into).boxed_unsync();
-                let response = self.clone().call_service(method, input, &parts, caller).await;
+                let response = self.call_service(method, input, &parts).await;
                 response.unwrap_or_else(|status| match method.is_server_streaming() {
                     // The same format as for an error behind other answers.
                     true => refused(&status, &json!({ "error": error_text(&status) })),
                     false => failed(&status),
                 })
             }
-        };
-        allow_origin(origin, response.headers_mut());
-        response
+        }
     }
 
     fn max_json_bytes(&self) -> usize {
-        self.max_message_bytes().saturating_mul(JSON_BYTES_PER_BYTE)
+        self.max_message_bytes.saturating_mul(JSON_BYTES_PER_BYTE)
     }
 
     /// Makes the call, and cancels it if it would wait for a client that has gone. Over HTTP/2, hyper does that.
     async fn call_service(
-        self: Arc<Self>,
+        &self,
         method: &MethodDescriptor,
         input: Input,
         head: &Parts,
-        caller: Arc<Caller>,
     ) -> Result<Response<ResponseBody>, Status> {
         let client = client_of_waiting(method, head);
         let hang_up = poll_fn(|context| client.map_or(Poll::Pending, |client| client.poll_hang_up(context)));
         tokio::select! {
             biased;
             () = hang_up => Err(Status::cancelled("context canceled")),
-            response = self.respond(method, input, head, caller) => response,
+            response = self.respond(method, input, head) => response,
         }
     }
 
     async fn respond(
-        self: Arc<Self>,
+        &self,
         method: &MethodDescriptor,
         input: Input,
         head: &Parts,
-        caller: Arc<Caller>,
     ) -> Result<Response<ResponseBody>, Status> {
         let mut requests = JsonRequests::new(input, method.input(), self.max_json_bytes());
         let messages = if method.is_client_streaming() {
-            RequestSource::Json(Box::new(requests))
+            RequestSource::Stream(stream::poll_fn(move |context| requests.poll_next(context)).boxed())
         } else {
             let first = poll_fn(|context| requests.poll_next(context)).await.transpose()?;
             // A request without a body is an empty message.
             RequestSource::Single(Some(first.unwrap_or_else(|| framed(&[]))))
         };
-        let response = self.grpc(call(method, messages, &head.headers), caller).await;
+        let response = (self.grpc)(call(method, messages, &head.headers)).await;
         let (parts, body) = response.into_parts();
         if parts.headers.contains_key(Status::GRPC_STATUS) {
             return Err(Status::from_header_map(&parts.headers).unwrap_or_else(|| Status::unknown("")));
@@ -150,11 +139,8 @@ impl Dispatcher {
             }
         })?;
         let body = if method.is_server_streaming() {
-            ResponseBody::Json(Box::new(JsonLines::new(
-                first,
-                answers,
-                client_of_waiting(method, head).cloned(),
-            )))
+            let mut lines = JsonLines::new(first, answers, client_of_waiting(method, head).cloned());
+            ResponseBody::Stream(stream::poll_fn(move |context| lines.poll_line(context)).boxed())
         } else {
             ResponseBody::Http(Full::new(first.into()))
         };

@@ -10,6 +10,7 @@ use super::body::RequestBody;
 use super::streamed_body;
 use super::unary_calls::{Handler, answer};
 use crate::api::rpc::{self, Rule};
+use crate::api::v2::V2Api;
 use crate::wire::MessageDecoder;
 use crate::wire::etcdserverpb::auth_server::Auth;
 use crate::wire::etcdserverpb::cluster_server::Cluster;
@@ -124,6 +125,12 @@ pub fn rule_of_stream(path: &str) -> Rule {
 }
 
 impl Services {
+    /// The v2 API over these services.
+    pub(crate) fn v2_api(&self) -> V2Api {
+        let Self { kv, lease, cluster, auth, watch, .. } = self.clone();
+        V2Api { kv, lease, cluster, auth, hub: watch.hub, retries: tokio::sync::Mutex::default() }
+    }
+
     /// Answers a streaming call.
     pub async fn stream(&self, request: Request<RequestBody>) -> Response<Body> {
         macro_rules! by_tonic {

@@ -9,7 +9,7 @@ use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use serde_json::json;
 
-use super::dispatch::{HttpScope, gzip};
+use super::body::gzip;
 use crate::base::ids::MemberId;
 use crate::base::version::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::client_error::ClientError;
@@ -29,6 +29,15 @@ const LIVE_CHECKS: &[Check] = &[Check::SerializableRead];
 /// The check that may wait comes last. If a probe gives up on it, the others are counted already.
 const READY_CHECKS: &[Check] =
     &[Check::DataCorruption, Check::SerializableRead, Check::NonLearner, Check::LinearizableRead];
+
+/// The HTTP endpoints of a listener.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HttpScope {
+    None,
+    /// Only metrics and health: `--listen-metrics-urls`.
+    Metrics,
+    All,
+}
 
 /// The data that the endpoints read. Cheap to clone.
 #[derive(Clone)]

@@ -10,7 +10,7 @@ use super::header::Headers;
 use crate::base::version::RELEASE_OF_USERS;
 use crate::client_error::{ClientError, wrong_outcome};
 use crate::cluster::peers::Peers;
-use crate::state::auth::{Identity, PasswordError, Passwords, ROOT};
+use crate::state::auth::{Identity, PasswordError, Passwords, ROOT, UserDirectory};
 use crate::state::command::{AuthChange, Kind, Outcome};
 use crate::wire::authpb::permission::Type;
 use crate::wire::authpb::{Permission, UserAddOptions};
@@ -81,6 +81,26 @@ impl AuthService {
         }
     }
 
+    /// Checks the password of a user. `client` is for the log.
+    pub(crate) async fn check_password(
+        &self,
+        users: &UserDirectory,
+        name: &str,
+        password: &str,
+        client: &str,
+    ) -> Result<(), Status> {
+        let user = users.user(name).ok_or(ClientError::AuthFailed)?;
+        if user.options.is_some_and(|options| options.no_password) {
+            return Err(no_password_status());
+        }
+        let is_correct = self.passwords.is_correct(password.to_owned(), user.password.to_vec()).await;
+        if !is_correct.map_err(password_status)? {
+            tracing::warn!(user = name, client, "wrong password");
+            return Err(ClientError::AuthFailed.into());
+        }
+        Ok(())
+    }
+
     /// Waits until this member has applied every change that any member has acknowledged.
     async fn wait_for_latest(&self) -> Result<(), Status> {
         Ok(self.guard.consensus.read_barrier().await.map_err(ClientError::from)?)
@@ -140,15 +160,7 @@ impl Auth for AuthService {
             if !users.is_enabled() {
                 return Err(ClientError::AuthNotEnabled.into());
             }
-            let user = users.user(&name).ok_or(ClientError::AuthFailed)?;
-            if user.options.is_some_and(|options| options.no_password) {
-                return Err(no_password_status());
-            }
-            let is_correct = self.passwords.is_correct(password.clone(), user.password.to_vec()).await;
-            if !is_correct.map_err(password_status)? {
-                tracing::warn!(user = name, client = client(&extensions), "wrong password");
-                return Err(ClientError::AuthFailed.into());
-            }
+            self.check_password(&users, &name, &password, &client(&extensions)).await?;
             let identity = Identity { user: name.clone(), revision: users.revision() };
             let token = self.guard.begin_session(&identity).await;
             // The password may have changed during the check. Then it is checked again.

@@ -55,7 +55,10 @@ impl Guard {
         if !self.auth.is_enabled() {
             return Ok(Identity::default());
         }
-        let Some(context) = extensions.get::<CallContext>() else { return Ok(Identity::default()) };
+        let Some(context) = extensions.get::<CallContext>() else {
+            // The v2 API identifies its callers itself.
+            return Ok(extensions.get::<Identity>().cloned().unwrap_or_default());
+        };
         let found = |user: &str| Identity { user: user.to_owned(), revision: self.auth.now().revision() };
         let Some(token) = &context.token else {
             return Ok(self.certificate_user(&context.caller).map_or_else(Identity::default, found));

@@ -11,7 +11,6 @@ const fn gate(name: &'static str, gate: &'static str) -> Flag {
     Flag { name, kind: Bool, default: "", action: FlagEffect::Replaced(Successor::Gate(gate)) }
 }
 
-const V2: &str = "the v2 API was removed in etcd 3.6";
 const V2_PROXY: &str = "the v2 proxy was removed in etcd 3.6";
 const NEVER_READ: &str = "etcd 3 ignores it";
 
@@ -58,8 +57,7 @@ pub const FLAGS: &[Flag] = &[
     },
     ignored("log-package-levels", Text, "", "--log-level applies to the whole server"),
     ignored("next-cluster-version-compatible", Bool, "false", "it only lets etcd 3.4 join a cluster of 3.5"),
-    ignored("enable-v2", Bool, "false", V2),
-    ignored("experimental-enable-v2v3", Text, "", V2),
+    ignored("experimental-enable-v2v3", Text, "", "--enable-v2 serves the v2 API from the v3 store"),
     refused("proxy", Text, "off", "the v2 proxy was removed in etcd 3.6; use etcd's gateway instead"),
     ignored("proxy-dial-timeout", Unsigned, "1000", V2_PROXY),
     ignored("proxy-failure-wait", Unsigned, "5000", V2_PROXY),

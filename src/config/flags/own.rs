@@ -19,3 +19,6 @@ pub(super) const MOVING: &[Flag] = &[honoured(
     "false",
     "Convert the data directory at the start, if it holds data of etcd; the old data is kept",
 )];
+
+pub(super) const V2: &[Flag] =
+    &[honoured("enable-v2", Bool, "false", "Serve the v2 API of etcd 3.5 on the client URLs")];

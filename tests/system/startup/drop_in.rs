@@ -87,7 +87,7 @@ async fn sample_file_of_etcd_starts_a_server() {
     let log = Server::launch(launch).await.stop().await.log();
     let warnings =
         |flag: &str| log.lines().filter(|line| line.contains(&format!("\"{flag} has no effect"))).count();
-    for flag in ["enable-v2", "enable-pprof", "discovery-fallback"] {
+    for flag in ["enable-pprof", "discovery-fallback"] {
         assert_eq!(warnings(flag), 1, "{flag}: {log}");
     }
 }
@@ -108,10 +108,8 @@ async fn variables_of_packages_start_a_server() {
     }
     let log = Server::launch(launch).await.stop().await.log();
     let warnings: Vec<&str> = log.lines().filter(|line| line.contains("\"warn\"")).collect();
-    assert_eq!(warnings.len(), 2, "{log}");
-    for flag in ["ETCD_ENABLE_V2", "ETCD_UNSAFE_NO_FSYNC"] {
-        assert!(warnings.iter().any(|line| line.contains(&format!("{flag} has no effect"))), "{log}");
-    }
+    assert_eq!(warnings.len(), 1, "{log}");
+    assert!(warnings[0].contains("ETCD_UNSAFE_NO_FSYNC has no effect"), "{log}");
 }
 
 /// The shortest TTL is one and a half election timeouts, in whole heartbeats.

@@ -5,10 +5,8 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tonic::Status;
 
-use super::cancellation::deadline_exceeded;
+use crate::api::front::body::{ENCODING, deadline_exceeded};
 
-/// The header that names the compression of the messages.
-pub const ENCODING: &str = "grpc-encoding";
 /// A shorter timeout is over when the server reads it. Clients send one if their deadline has passed before the call.
 const SHORTEST_TIMEOUT: Duration = Duration::from_micros(1);
 

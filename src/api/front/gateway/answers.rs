@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
-use http_body::{Body, Frame};
+use http_body::Body;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::Serializer;
 use tokio::task::spawn_blocking;
@@ -101,7 +101,7 @@ impl JsonLines {
         Self { first: Some(first), answers: Some(answers), client }
     }
 
-    pub fn poll_line(&mut self, context: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
+    pub fn poll_line(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let has_hung_up = self.client.as_ref().is_some_and(|client| client.poll_hang_up(context).is_ready());
         let next = match (self.first.take(), &mut self.answers) {
             (Some(first), _) => Ok(first),
@@ -121,6 +121,6 @@ impl JsonLines {
                 format!("{}\n", serde_json::json!({ "error": error_text(&status) })).into_bytes()
             }
         };
-        Poll::Ready(Some(Frame::data(line.into())))
+        Poll::Ready(Some(line.into()))
     }
 }

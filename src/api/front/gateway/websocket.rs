@@ -24,10 +24,9 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
+use super::Gateway;
 use super::requests::Input;
 use crate::api::front::body::ResponseBody;
-use crate::api::front::dispatch::Dispatcher;
-use crate::api::rpc::Caller;
 
 /// Requests that wait until the call takes them.
 const MAX_QUEUED_REQUESTS: usize = 16;
@@ -58,13 +57,12 @@ pub fn is_upgrade(request: &Request<Incoming>) -> bool {
         && request.extensions().get::<UpgradeTask>().is_some()
 }
 
-impl Dispatcher {
+impl Gateway {
     /// Accepts the upgrade to a websocket. The call begins when the connection is upgraded.
     pub(super) fn open_websocket(
-        self: Arc<Self>,
+        self,
         method: &MethodDescriptor,
         mut request: Request<Incoming>,
-        caller: Arc<Caller>,
     ) -> Response<ResponseBody> {
         let mut response = Response::new(ResponseBody::Http(Full::default()));
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -83,15 +81,14 @@ impl Dispatcher {
         // The task is removed from the request, because it would otherwise own itself.
         let upgrade_task = request.extensions_mut().remove::<UpgradeTask>().unwrap_or_default();
         let (method, (head, _)) = (method.clone(), request.into_parts());
-        *upgrade_task.0.lock() = Some(Box::pin(self.serve_websocket(method, head, caller, upgraded)));
+        *upgrade_task.0.lock() = Some(Box::pin(self.serve_websocket(method, head, upgraded)));
         response
     }
 
     async fn serve_websocket(
-        self: Arc<Self>,
+        self,
         method: MethodDescriptor,
         head: Parts,
-        caller: Arc<Caller>,
         upgraded: OnUpgrade,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let socket = TokioIo::new(upgraded.await?);
@@ -112,7 +109,7 @@ impl Dispatcher {
         };
         let write = async {
             let input: Input = StreamBody::new(ReceiverStream::new(input)).boxed_unsync();
-            let response = self.clone().call_service(&method, input, &head, caller).await;
+            let response = self.call_service(&method, input, &head).await;
             let mut body = response.unwrap_or_else(|status| super::failed(&status)).into_body();
             while let Some(Ok(frame)) = body.frame().await {
                 let line = frame.into_data().unwrap_or_default();

@@ -5,8 +5,25 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
+use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use super::{HttpResponse, text};
+
+/// The bytes that Go escapes in a path.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~')
+    .remove(b'$')
+    .remove(b'&')
+    .remove(b'+')
+    .remove(b',')
+    .remove(b'/')
+    .remove(b':')
+    .remove(b';')
+    .remove(b'=')
+    .remove(b'@');
 
 /// The decoded path of a request.
 ///
@@ -28,14 +45,8 @@ pub fn path<B>(request: &Request<B>) -> Result<String, Box<HttpResponse>> {
 
 /// Decodes a path. `None` if a percent sign is not followed by two hexadecimal digits.
 fn unescaped(path: &str) -> Option<Vec<u8>> {
-    let mut pieces = path.as_bytes().split(|byte| *byte == b'%');
-    let mut bytes = pieces.next()?.to_vec();
-    for piece in pieces {
-        let digit = |place: usize| char::from(*piece.get(place)?).to_digit(16);
-        bytes.push(u8::try_from(digit(0)? * 16 + digit(1)?).ok()?);
-        bytes.extend_from_slice(&piece[2..]);
-    }
-    Some(bytes)
+    let is_escape = |piece: &str| piece.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    path.split('%').skip(1).all(is_escape).then(|| percent_decode_str(path).collect())
 }
 
 fn clean(path: &[u8]) -> Vec<u8> {
@@ -54,9 +65,9 @@ fn clean(path: &[u8]) -> Vec<u8> {
 }
 
 fn redirect<B>(request: &Request<B>, path: &[u8]) -> HttpResponse {
-    let mut target = escaped(path, |byte| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@".contains(&byte));
+    let mut target = percent_encode(path, ESCAPED).to_string();
     if let Some(query) = request.uri().query().filter(|query| !query.is_empty()) {
-        target = format!("{target}?{}", escaped(query.as_bytes(), |byte| byte.is_ascii_graphic()));
+        target = format!("{target}?{}", percent_encode(query.as_bytes(), CONTROLS));
     }
     let mut answer = empty(StatusCode::MOVED_PERMANENTLY);
     if matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -71,12 +82,6 @@ fn redirect<B>(request: &Request<B>, path: &[u8]) -> HttpResponse {
     let target = HeaderValue::from_str(&target).expect("invisible characters are escaped");
     answer.headers_mut().insert(LOCATION, target);
     answer
-}
-
-/// Percent-encodes each byte that is not kept.
-fn escaped(bytes: &[u8], is_kept: impl Fn(u8) -> bool) -> String {
-    let escape = |byte: &u8| if is_kept(*byte) { char::from(*byte).into() } else { format!("%{byte:02X}") };
-    bytes.iter().map(escape).collect()
 }
 
 fn empty(status: StatusCode) -> HttpResponse {

@@ -12,10 +12,9 @@ use super::variable;
 use crate::contract::tables::{table, text};
 
 /// A value other than the default, for flags without a successor.
-const WITHOUT_SUCCESSOR: [(&str, &str); 12] = [
+const WITHOUT_SUCCESSOR: [(&str, &str); 11] = [
     ("log-package-levels", "etcdserver=WARN"),
     ("discovery-proxy", "http://127.0.0.1:1"),
-    ("enable-v2", "true"),
     ("experimental-enable-v2v3", "/v2"),
     ("next-cluster-version-compatible", "true"),
     ("proxy", "on"),
@@ -132,6 +131,8 @@ fn old_flags_act_like_successors_or_warn() {
             Some((flag, value)) => {
                 assert_acts_like((name, "true"), (flag, value), &format!("{flag}={value}"))
             }
+            // Decklog still has this flag.
+            None if name == "enable-v2" => {}
             None if successor.is_empty() || successor.contains(',') => assert_has_no_successor(name),
             None => {
                 let flag = successor.trim_start_matches("--");

@@ -14,10 +14,11 @@ use http_body::{Body, Frame};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::Status;
 
-use super::options::ENCODING;
-use crate::api::front::body::{RequestSource, ResponseBody, too_large};
+use super::{RequestSource, ResponseBody, too_large};
 use crate::wire::PREFIX_BYTES;
 
+/// The header that names the compression of the messages.
+pub const ENCODING: &str = "grpc-encoding";
 /// Larger messages are sent uncompressed, because a whole message is in memory while it is compressed.
 const MAX_COMPRESSED_BYTES: usize = 4 << 20;
 /// Longer messages are compressed on another thread than the connection's.

@@ -1,0 +1,78 @@
+//! Tests of the bodies.
+
+use proptest::prelude::*;
+use tokio::sync::watch;
+
+use super::*;
+use crate::api::front::end_signal::EndSignal;
+use crate::api::front::in_flight::InFlight;
+use crate::client_error::ClientError;
+use crate::telemetry::metrics::Metrics;
+
+/// A stream that closes with success, because its service sees the server's stop before the response does.
+struct ClosedByStop(watch::Sender<bool>);
+
+impl Body for ClosedByStop {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        _context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.0.send_replace(true);
+        let mut trailers = HeaderMap::new();
+        Status::ok("").add_header(&mut trailers).expect("status is a valid header");
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+    }
+}
+
+/// etcd's Go client closes a watch for good when its stream closes with success.
+#[test]
+fn a_stopping_server_closes_streams_with_an_error() {
+    let (stop, stopping) = watch::channel(false);
+    let metrics = Metrics::new(false);
+    let rpc = metrics.rpcs().find("/etcdserverpb.Watch/Watch").expect("method exists");
+    let call = Call::begin(metrics, rpc, InFlight::uncounted());
+    let inner = tonic::body::Body::new(ClosedByStop(stop));
+    let mut cancellation = Cancellation::default();
+    cancellation.add(EndSignal::new(stopping), ClientError::Stopped);
+    let mut body = ResponseBody::grpc(inner, &HeaderMap::new(), call, cancellation);
+    let mut context = Context::from_waker(std::task::Waker::noop());
+    let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut body).poll_frame(&mut context) else {
+        panic!("stream does not close at once");
+    };
+    let trailers = frame.into_trailers().expect("frame has trailers");
+    assert_eq!(trailers["grpc-status"], "14", "{trailers:?}");
+}
+
+proptest! {
+    #[test]
+    fn messages_are_found_in_any_pieces(sizes in proptest::collection::vec(0usize..40, 0..20), piece in 1usize..50) {
+        let mut bytes = Vec::new();
+        for size in &sizes {
+            bytes.push(0);
+            bytes.extend_from_slice(&u32::try_from(*size).expect("size is small").to_be_bytes());
+            bytes.resize(bytes.len() + size, 7);
+        }
+        let mut framing = Framing::default();
+        let found: Vec<_> = bytes.chunks(piece).map(|piece| framing.pass(piece)).collect();
+        prop_assert_eq!(found.iter().map(|counts| counts.messages).sum::<u64>(), sizes.len() as u64);
+        prop_assert_eq!(found.iter().map(|counts| counts.bytes).sum::<u64>(), sizes.iter().sum::<usize>() as u64);
+        prop_assert_eq!(found.iter().map(|counts| counts.largest).max().unwrap_or(0), sizes.iter().copied().max().unwrap_or(0));
+    }
+
+    /// For any length prefixes, no sum overflows, and the size of the chunks makes no difference.
+    #[test]
+    fn counts_do_not_depend_on_chunk_sizes(
+        bytes in proptest::collection::vec(prop_oneof![Just(0u8), Just(0xff), any::<u8>()], 0..200),
+        piece in 1usize..50,
+    ) {
+        let whole = Framing::default().pass(&bytes);
+        let mut framing = Framing::default();
+        let pieces: Vec<_> = bytes.chunks(piece).map(|piece| framing.pass(piece)).collect();
+        prop_assert_eq!(pieces.iter().map(|counts| counts.messages).sum::<u64>(), whole.messages);
+        prop_assert_eq!(pieces.iter().map(|counts| counts.bytes).sum::<u64>(), whole.bytes);
+        prop_assert_eq!(pieces.iter().map(|counts| counts.largest).max().unwrap_or(0), whole.largest);
+    }
+}

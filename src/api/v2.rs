@@ -1,0 +1,181 @@
+//! The v2 HTTP API of etcd, as a client of the v3 services. It owns no data, and has no command in the log.
+//! `front` checks hosts and origins, and ends the waits of clients that have gone. docs/v2.md describes the API.
+
+mod access;
+mod error;
+mod expiry;
+mod members;
+mod node;
+mod read;
+mod request;
+mod txn;
+mod wait;
+mod write;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use http::header::{ALLOW, CONTENT_TYPE};
+use http::request::Parts;
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
+use tokio::sync::Mutex;
+
+use crate::api::rpc::{AuthService, Caller, ClusterService, KvService, LeaseService};
+use crate::client_error::ClientError;
+use crate::pipeline::watch::HubHandle;
+use error::{V2Error, V2Fault};
+use node::{KEYS, NodeEvent, NodePath};
+use request::KeyRequest;
+
+pub use request::is_valid as is_valid_v2_request;
+
+/// A form may escape each byte as three.
+const FORM_BYTES_PER_BYTE: usize = 3;
+
+/// See the module. There is one for each front-end thread.
+pub(crate) struct V2Api {
+    pub kv: KvService,
+    pub lease: LeaseService,
+    pub cluster: ClusterService,
+    pub auth: AuthService,
+    pub hub: HubHandle,
+    /// Writers that have lost a race try again one by one. Otherwise all but one would lose each round.
+    pub retries: Mutex<()>,
+}
+
+/// The body of an answer.
+pub(crate) enum V2Body {
+    Whole(Bytes),
+    /// The lines of a wait, which may never end.
+    Events(BoxStream<'static, Bytes>),
+}
+
+impl V2Api {
+    /// Answers a request. `path` is decoded, and has no dots as segments.
+    pub async fn answer(
+        self: Arc<Self>,
+        path: &str,
+        request: Request<Incoming>,
+        caller: Arc<Caller>,
+    ) -> Response<V2Body> {
+        let below =
+            |prefix| path.strip_prefix(prefix).filter(|rest| rest.is_empty() || rest.starts_with('/'));
+        let (key, member) = (below(KEYS), below("/v2/members"));
+        let methods = match path {
+            _ if key.is_some() => "HEAD,GET,PUT,POST,DELETE",
+            _ if member.is_some() => "GET,POST,DELETE,PUT",
+            "/v2/machines" => "GET,HEAD",
+            "/v2/stats/self" => "GET",
+            _ => return text(StatusCode::NOT_FOUND, "404 page not found\n"),
+        };
+        let (head, body) = request.into_parts();
+        if !methods.split(',').any(|method| head.method == method) {
+            return wrong_method(methods);
+        }
+        let mut response = match (self.read_body(body).await, key) {
+            (Err(error), _) => error.response(),
+            (Ok(body), Some(key)) => {
+                self.keys(key, &head, &body, &caller).await.unwrap_or_else(V2Error::response)
+            }
+            (Ok(body), None) => self.members(path, &head, &body, &caller).await,
+        };
+        let cluster = HeaderValue::from_str(&format!("{:x}", self.kv.headers.cluster.0));
+        response.headers_mut().insert("x-etcd-cluster-id", cluster.expect("digits are a valid header value"));
+        response
+    }
+
+    async fn read_body(&self, body: Incoming) -> Result<Bytes, V2Error> {
+        let limit = self.kv.max_request_bytes.saturating_mul(FORM_BYTES_PER_BYTE);
+        let body = Limited::new(body, limit).collect().await;
+        body.map(|body| body.to_bytes()).map_err(|error| V2Fault::InvalidForm.of(error))
+    }
+
+    async fn keys(
+        self: &Arc<Self>,
+        key: &str,
+        head: &Parts,
+        body: &[u8],
+        caller: &Caller,
+    ) -> Result<Response<V2Body>, V2Error> {
+        let (path, request) = (NodePath::parse(key)?, KeyRequest::parse(head, body)?);
+        loop {
+            let user = self.log_in(&head.headers, caller).await?;
+            let event = match &request {
+                KeyRequest::Wait(wait) => {
+                    let (index, events) = self.clone().wait(&user, path, *wait).await?;
+                    return Ok(self.with_indexes(json(StatusCode::OK, V2Body::Events(events)), index));
+                }
+                KeyRequest::Get(get) => self.get(&user, &path, *get).await,
+                KeyRequest::Change(change) => self.change(&user, &path, change).await,
+            };
+            match event {
+                // Users or roles have changed since the login, and the request had no effect.
+                Err(error) if error.is(ClientError::AuthOldRevision) => {}
+                event => return self.event_response(event?, head, &request).await,
+            }
+        }
+    }
+
+    async fn event_response(
+        &self,
+        mut event: NodeEvent,
+        head: &Parts,
+        request: &KeyRequest,
+    ) -> Result<Response<V2Body>, V2Error> {
+        let status = if event.is_creation() { StatusCode::CREATED } else { StatusCode::OK };
+        if head.method != Method::DELETE
+            && matches!(request, KeyRequest::Change(change) if change.omits_nodes)
+        {
+            (event.node, event.prev_node) = (None, None);
+        }
+        let index = event.index;
+        let line = if event.node.as_ref().is_some_and(|node| !node.nodes.is_empty()) {
+            // A listing may be long.
+            tokio::task::spawn_blocking(move || event.line())
+                .await
+                .map_err(|ended| V2Fault::Internal.of(ended))?
+        } else {
+            event.line()
+        };
+        Ok(self.with_indexes(json(status, V2Body::Whole(line)), index))
+    }
+
+    fn with_indexes(&self, mut response: Response<V2Body>, index: i64) -> Response<V2Body> {
+        let (status, headers) = (self.kv.consensus.status(), response.headers_mut());
+        headers.insert("x-etcd-index", index.into());
+        headers.insert("x-raft-index", status.committed.index.0.into());
+        headers.insert("x-raft-term", status.term.0.into());
+        response
+    }
+}
+
+fn typed(status: StatusCode, content_type: &'static str, body: V2Body) -> Response<V2Body> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+fn json(status: StatusCode, body: V2Body) -> Response<V2Body> {
+    typed(status, "application/json", body)
+}
+
+fn text(status: StatusCode, body: &str) -> Response<V2Body> {
+    typed(status, "text/plain; charset=utf-8", V2Body::Whole(body.to_owned().into()))
+}
+
+fn wrong_method(allowed: &'static str) -> Response<V2Body> {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    response
+}
+
+/// A line of JSON.
+fn line(value: &impl serde::Serialize) -> Bytes {
+    let mut text = serde_json::to_vec(value).expect("answers have only text as keys");
+    text.push(b'\n');
+    text.into()
+}

@@ -1,0 +1,125 @@
+//! The user of a request, and its rights. These are v3's rights for the keys of the node.
+//! A write also reads and creates the parents of its node, which the user need not own. So the v3 calls run as root,
+//! but with the auth revision of the login. `apply` refuses them if users or roles have changed since.
+
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use http::HeaderMap;
+use http::header::AUTHORIZATION;
+use tonic::{Request, Status};
+
+use super::V2Api;
+use super::error::{REFUSED, V2Error, V2Fault};
+use super::node::{KEYS, NodePath};
+use crate::api::rpc::Caller;
+use crate::client_error::ClientError;
+use crate::state::auth::{Access, Identity, ROOT, UserDirectory};
+
+/// A caller that has logged in. Its identity is empty while authentication is off.
+pub(super) struct V2User {
+    identity: Identity,
+    users: Arc<UserDirectory>,
+}
+
+/// The kinds of node that a user may read or change at one path.
+#[derive(Clone, Copy)]
+pub(super) struct NodeRights {
+    file: bool,
+    directory: bool,
+}
+
+impl V2Api {
+    /// As in etcd, a password overrides the client certificate.
+    pub(super) async fn log_in(&self, headers: &HeaderMap, caller: &Caller) -> Result<V2User, Status> {
+        let guard = &self.auth.guard;
+        let users = guard.auth.now();
+        if !users.is_enabled() {
+            return Ok(V2User { identity: Identity::default(), users });
+        }
+        let (user, password) = match headers.get(AUTHORIZATION) {
+            Some(header) => {
+                let (user, password) = basic(header.as_bytes()).ok_or(ClientError::AuthFailed)?;
+                (user, Some(password))
+            }
+            None => (guard.certificate_user(caller).ok_or(ClientError::UserEmpty)?.to_owned(), None),
+        };
+        // A lagging member would accept an old password.
+        self.barrier().await?;
+        let users = guard.auth.now();
+        let known = users.user(&user).ok_or(ClientError::AuthFailed)?;
+        if let Some(password) = password {
+            if known.options.is_some_and(|options| options.no_password) {
+                return Err(ClientError::AuthFailed.into());
+            }
+            self.auth.check_password(&users, &user, &password, &caller.to_string()).await?;
+        }
+        Ok(V2User { identity: Identity { user, revision: users.revision() }, users })
+    }
+
+    /// The user for the server's own work.
+    pub(super) fn own_user(&self) -> V2User {
+        let users = self.auth.guard.auth.now();
+        V2User { identity: Identity { user: ROOT.to_owned(), revision: users.revision() }, users }
+    }
+
+    pub(super) async fn barrier(&self) -> Result<(), Status> {
+        Ok(self.kv.consensus.read_barrier().await.map_err(ClientError::from)?)
+    }
+}
+
+impl V2User {
+    pub fn may_read(&self, path: &NodePath) -> Result<NodeRights, V2Error> {
+        self.rights(path, &[Access::Read])
+    }
+
+    /// The answer to a change shows the previous value, so it needs both rights.
+    pub fn may_change(&self, path: &NodePath) -> Result<NodeRights, V2Error> {
+        self.rights(path, &[Access::Read, Access::Write])
+    }
+
+    fn rights(&self, path: &NodePath, needed: &[Access]) -> Result<NodeRights, V2Error> {
+        let allows = |(key, end): (Bytes, Bytes)| {
+            needed.iter().all(|access| self.users.check(&self.identity, &key, &end, *access).is_ok())
+        };
+        let rights = NodeRights {
+            file: allows((path.file_key(), Bytes::new())),
+            directory: allows(path.subtree(KEYS)),
+        };
+        if rights.file || rights.directory { Ok(rights) } else { Err(V2Fault::Unauthorized.of(REFUSED)) }
+    }
+
+    /// A v3 request with the user's own rights.
+    pub fn request<M>(&self, message: M) -> Request<M> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(self.identity.clone());
+        request
+    }
+
+    /// A v3 request with all rights. The caller has checked those of the user.
+    pub fn checked_request<M>(&self, message: M) -> Request<M> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(Identity { user: ROOT.to_owned(), revision: self.identity.revision });
+        request
+    }
+}
+
+impl NodeRights {
+    pub fn allows(self, is_dir: bool) -> bool {
+        if is_dir { self.directory } else { self.file }
+    }
+
+    pub fn check(self, is_dir: bool) -> Result<(), V2Error> {
+        if self.allows(is_dir) { Ok(()) } else { Err(V2Fault::Unauthorized.of(REFUSED)) }
+    }
+}
+
+/// The user and the password of HTTP's Basic scheme.
+fn basic(header: &[u8]) -> Option<(String, String)> {
+    let (_, encoded) =
+        header.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "))?;
+    let text = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
+    text.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned()))
+}

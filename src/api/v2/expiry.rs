@@ -1,0 +1,82 @@
+//! The TTL of directories. A lease deletes only its own keys. So such a directory has a timer with the lease, and an
+//! entry without one. Each member deletes the directories whose entry has lost its timer.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{TryStreamExt, stream};
+use tokio::time::MissedTickBehavior;
+
+use super::V2Api;
+use super::error::V2Error;
+use super::node::{KEYS, NodePath};
+use super::txn::{delete, delete_all, is_absent, modified_at, put, range};
+use crate::wire::etcdserverpb as pb;
+
+const TIMERS: &str = "/v2/timers";
+const ENTRIES: &str = "/v2/expiring";
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_DELETIONS_IN_FLIGHT: usize = 64;
+
+/// The operations that end a directory with a lease. With the lease 0 it stays for ever.
+pub(super) fn set_timer(path: &NodePath, lease: i64) -> [pb::RequestOp; 2] {
+    let (timer, entry) = (path.subtree(TIMERS).0, path.subtree(ENTRIES).0);
+    if lease == 0 {
+        [delete(timer), delete(entry)]
+    } else {
+        [put(timer, Bytes::new(), lease), put(entry, Bytes::new(), 0)]
+    }
+}
+
+pub(super) fn delete_directory(path: &NodePath) -> Vec<pb::RequestOp> {
+    [KEYS, TIMERS, ENTRIES].map(|prefix| delete_all(path.subtree(prefix))).into()
+}
+
+impl V2Api {
+    /// Runs until it is dropped.
+    pub async fn expire_directories(self) {
+        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            if let Err(error) = self.expire_due().await {
+                tracing::debug!(?error, "cannot delete an expired v2 directory");
+            }
+        }
+    }
+
+    async fn expire_due(&self) -> Result<(), V2Error> {
+        let user = self.own_user();
+        let ranges = [TIMERS, ENTRIES].map(|prefix| range(NodePath::default().subtree(prefix)));
+        let counts = ranges.clone().map(|range| pb::RangeRequest { count_only: true, ..range });
+        if matches!(self.read(&user, counts).await?.counts[..], [timers, entries] if timers == entries) {
+            return Ok(());
+        }
+        let pairs = self.read(&user, ranges).await?.pairs;
+        let timers: HashSet<_> =
+            pairs.iter().filter_map(|pair| pair.key.strip_prefix(TIMERS.as_bytes())).collect();
+        let mut due = Vec::new();
+        for pair in &pairs {
+            if let Some((path, true)) = NodePath::of_key(ENTRIES, &pair.key)
+                && !timers.contains(&pair.key[ENTRIES.len()..])
+            {
+                due.push(Ok((path, pair.mod_revision)));
+            }
+        }
+        stream::iter(due)
+            .try_for_each_concurrent(MAX_DELETIONS_IN_FLIGHT, |(path, revision)| self.expire(path, revision))
+            .await
+    }
+
+    /// The directory and its entry were written at `revision`. The compares protect one that was refreshed since.
+    async fn expire(&self, path: NodePath, revision: i64) -> Result<(), V2Error> {
+        let (user, entry) = (self.own_user(), path.subtree(ENTRIES).0);
+        let compares = vec![is_absent(path.subtree(TIMERS).0), modified_at(path.dir_key(), revision)];
+        if !self.txn(&user, compares, delete_directory(&path)).await?.succeeded {
+            // The entry is still there if a v3 client has changed the directory.
+            self.txn(&user, vec![modified_at(entry.clone(), revision)], vec![delete(entry)]).await?;
+        }
+        Ok(())
+    }
+}

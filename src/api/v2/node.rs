@@ -1,0 +1,229 @@
+//! Files and directories, and their form in the v3 store.
+//! The file `/a/b` is the key `/v2/keys/a/b`, and the directory `/a` is the key `/v2/keys/a/`.
+//! Every write keeps two rules: each node has its parent, and no path is both a file and a directory.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::error::{V2Error, V2Fault};
+use crate::wire::KeyValue;
+
+/// The prefix of nodes, in URLs and in the store.
+pub(super) const KEYS: &str = "/v2/keys";
+/// A lookup reads two keys for each level, and a transaction has 128 operations by default.
+const MAX_DEPTH: usize = 60;
+const MAX_PATH_BYTES: usize = 4096;
+
+/// A path such as `/a/b`. The root is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(super) struct NodePath(String);
+
+impl NodePath {
+    pub fn parse(text: &str) -> Result<Self, V2Error> {
+        let names = text.split('/').filter(|name| !name.is_empty());
+        let path = Self(names.flat_map(|name| ["/", name]).collect());
+        if path.depth() > MAX_DEPTH || path.0.len() > MAX_PATH_BYTES {
+            return Err(V2Fault::InvalidField
+                .of(format!("a key has at most {MAX_DEPTH} levels and {MAX_PATH_BYTES} bytes")));
+        }
+        Ok(path)
+    }
+
+    /// The path of a key below `prefix`, and whether it is a directory. `None` for a key that no v2 request writes.
+    pub fn of_key(prefix: &str, key: &[u8]) -> Option<(Self, bool)> {
+        let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
+        let name = text.strip_suffix('/').unwrap_or(text);
+        let path = Self::parse(name).ok().filter(|path| path.0 == name && !path.is_root())?;
+        Some((path, name != text))
+    }
+
+    pub fn is_root(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn depth(&self) -> usize {
+        self.0.matches('/').count()
+    }
+
+    pub fn parent(&self) -> Self {
+        Self(self.0.rsplit_once('/').unwrap_or_default().0.to_owned())
+    }
+
+    /// The paths from the top down to this one, without the root.
+    pub fn levels(&self) -> impl Iterator<Item = Self> {
+        let ends = self.0.match_indices('/').map(|(end, _)| end).chain([self.0.len()]);
+        ends.skip(1).map(|end| Self(self.0[..end].to_owned()))
+    }
+
+    pub fn is_below(&self, directory: &Self) -> bool {
+        self.0.strip_prefix(&directory.0).is_some_and(|rest| rest.starts_with('/'))
+    }
+
+    /// Whether this is below the directory, and no name between them is hidden.
+    pub fn is_visible_in(&self, directory: &Self) -> bool {
+        self.is_below(directory) && !self.0[directory.0.len()..].contains("/_")
+    }
+
+    pub fn file_key(&self) -> Bytes {
+        format!("{KEYS}{self}").into()
+    }
+
+    pub fn dir_key(&self) -> Bytes {
+        self.subtree(KEYS).0
+    }
+
+    pub fn key(&self, is_dir: bool) -> Bytes {
+        if is_dir { self.dir_key() } else { self.file_key() }
+    }
+
+    /// The range of a directory and all below it. The byte after `/` is `0`.
+    pub fn subtree(&self, prefix: &str) -> (Bytes, Bytes) {
+        (format!("{prefix}{self}/").into(), format!("{prefix}{self}0").into())
+    }
+}
+
+impl fmt::Display for NodePath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum NodeAction {
+    Get,
+    #[default]
+    Set,
+    Create,
+    Update,
+    CompareAndSwap,
+    Delete,
+    CompareAndDelete,
+    Expire,
+}
+
+/// The v3 value of a node, as JSON.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct StoredNode {
+    /// The request that wrote it, for waiting clients.
+    pub action: NodeAction,
+    pub value: String,
+    /// `None` if this write has created the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created: Option<i64>,
+    /// Unix time. It is only shown: a lease ends the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_millis: Option<i64>,
+    /// The write is no event: a refresh, or a parent that was missing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_silent: bool,
+}
+
+impl StoredNode {
+    /// Any other value comes from a v3 client, and is shown as it is.
+    pub fn of(value: &[u8]) -> Self {
+        let plain = |_| Self { value: String::from_utf8_lossy(value).into_owned(), ..Self::default() };
+        serde_json::from_slice(value).unwrap_or_else(plain)
+    }
+
+    pub fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).expect("a struct is valid JSON").into()
+    }
+}
+
+/// A node as clients get it.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct TreeNode {
+    #[serde(skip_serializing_if = "NodePath::is_root")]
+    pub key: NodePath,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dir: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiration: Option<String>,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub ttl: i64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<TreeNode>,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub modified_index: i64,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub created_index: i64,
+}
+
+impl TreeNode {
+    pub fn new(key: NodePath, dir: bool, stored: StoredNode, index: i64) -> Self {
+        let date = |millis| OffsetDateTime::from_unix_timestamp_nanos(i128::from(millis) * 1_000_000).ok();
+        let millis_left = stored.expires_millis.map_or(0, |at| at.saturating_sub(now_millis()).max(0));
+        Self {
+            key,
+            value: (!dir).then_some(stored.value),
+            dir,
+            expiration: stored.expires_millis.and_then(date).and_then(|at| at.format(&Rfc3339).ok()),
+            ttl: millis_left.saturating_add(999) / 1000,
+            nodes: Vec::new(),
+            modified_index: index,
+            created_index: stored.created.unwrap_or(index),
+        }
+    }
+
+    pub fn of(pair: &KeyValue) -> Option<Self> {
+        let (key, dir) = NodePath::of_key(KEYS, &pair.key)?;
+        Some(Self::new(key, dir, StoredNode::of(&pair.value), pair.mod_revision))
+    }
+
+    /// The action of a deletion that has left no note of its own.
+    pub fn usual_end(&self) -> NodeAction {
+        if self.expiration.is_some() { NodeAction::Expire } else { NodeAction::Delete }
+    }
+}
+
+/// The answer to a request, or an event for a waiting client.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct NodeEvent {
+    pub action: NodeAction,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<TreeNode>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prev_node: Option<TreeNode>,
+    #[serde(skip)]
+    pub index: i64,
+}
+
+impl NodeEvent {
+    pub fn deletion(action: NodeAction, old: TreeNode, index: i64) -> Self {
+        let TreeNode { dir, created_index, .. } = old;
+        let node = TreeNode {
+            key: old.key.clone(),
+            dir,
+            created_index,
+            modified_index: index,
+            ..TreeNode::default()
+        };
+        Self { action, node: Some(node), prev_node: Some(old), index }
+    }
+
+    pub fn is_creation(&self) -> bool {
+        matches!(self.action, NodeAction::Create | NodeAction::Set) && self.prev_node.is_none()
+    }
+
+    pub fn line(&self) -> Bytes {
+        super::line(self)
+    }
+}
+
+pub(super) fn now_millis() -> i64 {
+    let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+}
+
+fn is_zero(number: &i64) -> bool {
+    *number == 0
+}

@@ -1,0 +1,140 @@
+//! Finds nodes and lists directories.
+
+use std::iter::Peekable;
+
+use super::V2Api;
+use super::access::V2User;
+use super::error::{V2Error, V2Fault};
+use super::node::{KEYS, NodeAction, NodeEvent, NodePath, TreeNode};
+use super::request::NodeGet;
+use super::txn::{after, key_at, range};
+use crate::client_error::ClientError;
+use crate::wire::etcdserverpb as pb;
+
+const PAGE_KEYS: i64 = 256;
+/// A listing is in memory as a whole.
+const MAX_LISTING_BYTES: usize = 256 << 20;
+
+/// The end of a walk from the root to a path.
+pub(super) enum Lookup {
+    Found(TreeNode),
+    /// The first level that does not exist.
+    Missing(NodePath),
+    /// A file where the path needs a directory.
+    BelowFile(NodePath),
+}
+
+impl Lookup {
+    pub fn node(self, index: i64) -> Result<TreeNode, V2Error> {
+        match self {
+            Self::Found(node) => Ok(node),
+            Self::Missing(level) => Err(V2Fault::KeyNotFound.at(index, level)),
+            Self::BelowFile(file) => Err(V2Fault::NotDirectory.at(index, file)),
+        }
+    }
+}
+
+impl V2Api {
+    /// Looks at a revision, or with 0 at the newest. Also returns the newest revision.
+    pub(super) async fn look_up(
+        &self,
+        user: &V2User,
+        path: &NodePath,
+        revision: i64,
+    ) -> Result<(Lookup, i64), V2Error> {
+        let keys: Vec<_> = path
+            .levels()
+            .flat_map(|level| [level.dir_key(), level.file_key()])
+            .map(|key| key_at(key, revision))
+            .collect();
+        let read = self.read(user, keys).await?;
+        let mut nodes = read.pairs.iter().filter_map(TreeNode::of);
+        let mut reached = TreeNode { dir: true, ..TreeNode::default() };
+        for level in path.levels() {
+            if !reached.dir {
+                return Ok((Lookup::BelowFile(reached.key), read.index));
+            }
+            match nodes.find(|node| node.key == level) {
+                Some(node) => reached = node,
+                None => return Ok((Lookup::Missing(level), read.index)),
+            }
+        }
+        Ok((Lookup::Found(reached), read.index))
+    }
+
+    pub(super) async fn get(
+        &self,
+        user: &V2User,
+        path: &NodePath,
+        get: NodeGet,
+    ) -> Result<NodeEvent, V2Error> {
+        let rights = user.may_read(path)?;
+        if get.needs_quorum {
+            self.barrier().await?;
+        }
+        loop {
+            let (found, index) = self.look_up(user, path, 0).await?;
+            let mut node = found.node(index)?;
+            rights.check(node.dir)?;
+            if node.dir {
+                match self.list(user, path, get, index).await {
+                    Err(error) if error.is(ClientError::Compacted) => continue,
+                    listed => adopt(&mut node, &mut listed?.into_iter().peekable()),
+                }
+            }
+            return Ok(NodeEvent { action: NodeAction::Get, node: Some(node), prev_node: None, index });
+        }
+    }
+
+    /// The visible nodes of a directory, in the order of their v3 keys.
+    async fn list(
+        &self,
+        user: &V2User,
+        path: &NodePath,
+        get: NodeGet,
+        revision: i64,
+    ) -> Result<Vec<TreeNode>, V2Error> {
+        let (own_key, end) = path.subtree(KEYS);
+        let (mut from, mut nodes, mut bytes) = (after(&own_key), Vec::new(), 0);
+        let is_listed = |node: &TreeNode| {
+            node.key.is_visible_in(path) && (get.is_recursive || node.key.depth() == path.depth() + 1)
+        };
+        loop {
+            let page = pb::RangeRequest { limit: PAGE_KEYS, revision, ..range((from, end.clone())) };
+            let page = self.read(user, [page]).await?;
+            for pair in &page.pairs {
+                if let Some(node) = TreeNode::of(pair).filter(is_listed) {
+                    bytes += size_of::<TreeNode>() + pair.key.len() + pair.value.len();
+                    nodes.push(node);
+                }
+            }
+            if bytes > MAX_LISTING_BYTES {
+                return Err(
+                    V2Fault::InvalidField.of(format!("the listing is larger than {MAX_LISTING_BYTES} bytes"))
+                );
+            }
+            let Some(last) = page.pairs.get(PAGE_KEYS as usize - 1) else { return Ok(nodes) };
+            from = match last.key[own_key.len()..].iter().position(|byte| *byte == b'/') {
+                // Skips the rest of a subdirectory.
+                Some(slash) if !get.is_recursive => {
+                    [&last.key[..own_key.len() + slash], b"0"].concat().into()
+                }
+                _ => after(&last.key),
+            };
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Moves the nodes below a directory into it. A node is dropped if a v3 client has deleted its parent.
+fn adopt(directory: &mut TreeNode, rest: &mut Peekable<std::vec::IntoIter<TreeNode>>) {
+    while let Some(mut node) = rest.next_if(|node| node.key.is_below(&directory.key)) {
+        if node.dir {
+            adopt(&mut node, rest);
+        }
+        if node.key.depth() == directory.key.depth() + 1 {
+            directory.nodes.push(node);
+        }
+    }
+    directory.nodes.sort_by(|one, other| one.key.cmp(&other.key));
+}

@@ -1,0 +1,194 @@
+//! The parameters of a request to `/v2/keys`, from its form and its query. They are checked in etcd's order.
+
+use std::borrow::Cow;
+
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http::{Method, Request};
+
+use super::error::{V2Error, V2Fault};
+use super::node::{NodeAction, NodePath};
+use crate::state::lease::MAX_TTL;
+
+const FORM: &str = "application/x-www-form-urlencoded";
+/// A request has fewer than 20 that mean something.
+const MAX_PARAMETERS: usize = 1000;
+
+pub(super) enum KeyRequest {
+    Get(NodeGet),
+    Wait(NodeWait),
+    Change(NodeChange),
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct NodeGet {
+    pub is_recursive: bool,
+    pub needs_quorum: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct NodeWait {
+    pub is_recursive: bool,
+    pub is_stream: bool,
+    /// The first index of interest; 0 for the next change.
+    pub since: u64,
+}
+
+pub(super) struct NodeChange {
+    pub action: NodeAction,
+    /// The path is that of a directory, and the server names the new node.
+    pub is_in_order: bool,
+    pub is_dir: bool,
+    pub is_recursive: bool,
+    pub is_refresh: bool,
+    pub omits_nodes: bool,
+    pub value: String,
+    /// Seconds.
+    pub ttl: Option<i64>,
+    pub prev_value: Option<String>,
+    /// 0 for any.
+    pub prev_index: u64,
+}
+
+/// Whether the server accepts a key and its form. For fuzzing.
+pub fn is_valid(key: &str, form: &[u8]) -> bool {
+    let request = Request::put("/").header(CONTENT_TYPE, FORM).body(()).expect("the request is valid");
+    NodePath::parse(key).is_ok() && KeyRequest::parse(&request.into_parts().0, form).is_ok()
+}
+
+impl KeyRequest {
+    pub fn parse(head: &Parts, body: &[u8]) -> Result<Self, V2Error> {
+        let form = Form::parse(head, body)?;
+        let prev_index = form.number("prevIndex", V2Fault::IndexNotNumber)?.unwrap_or(0);
+        let since = form.number("waitIndex", V2Fault::IndexNotNumber)?.unwrap_or(0);
+        let is_recursive = form.flag("recursive")?;
+        // Listings are always sorted.
+        form.flag("sorted")?;
+        let (waits, is_dir) = (form.flag("wait")?, form.flag("dir")?);
+        let (needs_quorum, is_stream) = (form.flag("quorum")?, form.flag("stream")?);
+        if waits && head.method != Method::GET {
+            return Err(V2Fault::InvalidField.of(r#""wait" can only be used with GET requests"#));
+        }
+        let prev_value = form.get("prevValue").map(str::to_owned);
+        if prev_value.as_deref() == Some("") {
+            return Err(V2Fault::PrevValueRequired.of(r#""prevValue" cannot be empty"#));
+        }
+        let (omits_nodes, ttl) = (form.flag("noValueOnSuccess")?, form.ttl()?);
+        let (must_exist, is_refresh) = (form.choice("prevExist")?, form.choice("refresh")? == Some(true));
+        let value = form.get("value").unwrap_or_default().to_owned();
+        if is_refresh && !value.is_empty() {
+            return Err(V2Fault::RefreshValue.of("A value was provided on a refresh"));
+        }
+        if is_refresh && ttl.is_none() {
+            return Err(V2Fault::RefreshTtlRequired.of("No TTL value set"));
+        }
+        let compares = prev_index != 0 || prev_value.is_some();
+        let action = match head.method {
+            // As in etcd, `quorum` overrides `wait`.
+            Method::GET if waits && !needs_quorum => {
+                return Ok(Self::Wait(NodeWait { is_recursive, is_stream, since }));
+            }
+            Method::GET | Method::HEAD => return Ok(Self::Get(NodeGet { is_recursive, needs_quorum })),
+            Method::DELETE if compares => NodeAction::CompareAndDelete,
+            Method::DELETE => NodeAction::Delete,
+            Method::POST => NodeAction::Create,
+            _ if must_exist == Some(false) => NodeAction::Create,
+            _ if compares => NodeAction::CompareAndSwap,
+            _ if must_exist == Some(true) => NodeAction::Update,
+            _ => NodeAction::Set,
+        };
+        let (is_in_order, is_refresh) =
+            (head.method == Method::POST, is_refresh && action != NodeAction::Create);
+        Ok(Self::Change(NodeChange {
+            action,
+            is_in_order,
+            is_dir,
+            is_recursive,
+            is_refresh,
+            omits_nodes,
+            value,
+            ttl,
+            prev_value,
+            prev_index,
+        }))
+    }
+}
+
+/// The media type of a body, without its parameters.
+pub(super) fn content_type(head: &Parts) -> String {
+    let value = head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+}
+
+/// The parameters of the body, then those of the query. The first of each name counts.
+struct Form<'a>(Vec<(Cow<'a, str>, Cow<'a, str>)>);
+
+impl<'a> Form<'a> {
+    fn parse(head: &'a Parts, body: &'a [u8]) -> Result<Self, V2Error> {
+        let has_form = matches!(head.method, Method::PUT | Method::POST) && content_type(head) == FORM;
+        let texts = [if has_form { body } else { &[] }, head.uri.query().unwrap_or_default().as_bytes()];
+        texts.into_iter().try_for_each(check_escapes)?;
+        let pairs: Vec<_> =
+            texts.into_iter().flat_map(form_urlencoded::parse).take(MAX_PARAMETERS + 1).collect();
+        if pairs.len() > MAX_PARAMETERS {
+            return Err(V2Fault::InvalidForm.of(format!("more than {MAX_PARAMETERS} parameters")));
+        }
+        Ok(Self(pairs))
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_ref())
+    }
+
+    fn number(&self, name: &str, fault: V2Fault) -> Result<Option<u64>, V2Error> {
+        // `parse` accepts a plus sign, and Go does not.
+        let parse = |text: &str| text.parse().ok().filter(|_| !text.starts_with('+'));
+        let invalid = || fault.of(format!("invalid value for {name:?}"));
+        self.get(name).map(|text| parse(text).ok_or_else(invalid)).transpose()
+    }
+
+    fn ttl(&self) -> Result<Option<i64>, V2Error> {
+        if self.get("ttl") == Some("") {
+            return Ok(None);
+        }
+        let allowed = |ttl| i64::try_from(ttl).ok().filter(|ttl| *ttl <= MAX_TTL);
+        let too_long = || V2Fault::InvalidField.of(format!("a TTL is at most {MAX_TTL} seconds"));
+        self.number("ttl", V2Fault::TtlNotNumber)?.map(|ttl| allowed(ttl).ok_or_else(too_long)).transpose()
+    }
+
+    fn flag(&self, name: &str) -> Result<bool, V2Error> {
+        let parse = |text| {
+            boolean(text).ok_or_else(|| V2Fault::InvalidField.of(format!("invalid value for {name:?}")))
+        };
+        self.get(name).map_or(Ok(false), parse)
+    }
+
+    /// A flag that may be absent. etcd's error has no quotes here.
+    fn choice(&self, name: &str) -> Result<Option<bool>, V2Error> {
+        let parse =
+            |text| boolean(text).ok_or_else(|| V2Fault::InvalidField.of(format!("invalid value for {name}")));
+        self.get(name).map(parse).transpose()
+    }
+}
+
+fn boolean(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
+    }
+}
+
+/// Refuses the forms that Go refuses. `form_urlencoded` accepts all.
+fn check_escapes(text: &[u8]) -> Result<(), V2Error> {
+    if text.contains(&b';') {
+        return Err(V2Fault::InvalidForm.of("invalid semicolon separator in query"));
+    }
+    let mut escapes = text.split(|byte| *byte == b'%').skip(1).map(|piece| &piece[..piece.len().min(2)]);
+    match escapes.find(|digits| digits.len() < 2 || !digits.iter().all(u8::is_ascii_hexdigit)) {
+        Some(digits) => {
+            Err(V2Fault::InvalidForm.of(format!("invalid URL escape \"%{}\"", digits.escape_ascii())))
+        }
+        None => Ok(()),
+    }
+}

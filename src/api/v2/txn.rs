@@ -1,0 +1,132 @@
+//! The parts of v3 transactions, and their results.
+
+use bytes::Bytes;
+
+use super::V2Api;
+use super::access::V2User;
+use super::error::{V2Error, V2Fault};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::wire::etcdserverpb::kv_server::Kv;
+use crate::wire::etcdserverpb::request_op::Request as Operation;
+use crate::wire::etcdserverpb::response_op::Response as Answer;
+use crate::wire::{EncodedKeyValue, KeyValue};
+
+/// The result of a transaction.
+pub(super) struct TxnResult {
+    pub succeeded: bool,
+    pub index: i64,
+    /// The pairs that it has read, replaced or deleted one by one.
+    pub pairs: Vec<KeyValue>,
+    /// The number of keys in each range that it has read.
+    pub counts: Vec<i64>,
+}
+
+impl V2Api {
+    /// The caller has checked the rights of the user.
+    pub(super) async fn txn(
+        &self,
+        user: &V2User,
+        compare: Vec<pb::Compare>,
+        success: Vec<pb::RequestOp>,
+    ) -> Result<TxnResult, V2Error> {
+        let request = user.checked_request(pb::TxnRequest { compare, success, failure: Vec::new() });
+        let response = self.kv.txn(request).await?.into_inner();
+        let (mut pairs, mut counts): (Vec<EncodedKeyValue>, _) = (Vec::new(), Vec::new());
+        for answer in response.responses.into_iter().filter_map(|answer| answer.response) {
+            match answer {
+                Answer::ResponseRange(range) => {
+                    counts.push(range.count);
+                    pairs.extend(range.kvs);
+                }
+                Answer::ResponsePut(put) => pairs.extend(put.prev_kv),
+                Answer::ResponseDeleteRange(delete) => pairs.extend(delete.prev_kvs),
+                Answer::ResponseTxn(_) => {}
+            }
+        }
+        let pairs = pairs.iter().map(decode).collect::<Result<_, _>>()?;
+        Ok(TxnResult {
+            succeeded: response.succeeded,
+            index: response.header.unwrap_or_default().revision,
+            pairs,
+            counts,
+        })
+    }
+
+    /// Reads ranges from this member's state.
+    pub(super) async fn read(
+        &self,
+        user: &V2User,
+        ranges: impl IntoIterator<Item = pb::RangeRequest>,
+    ) -> Result<TxnResult, V2Error> {
+        let local =
+            |range| operation(Operation::RequestRange(pb::RangeRequest { serializable: true, ..range }));
+        let ranges = ranges.into_iter().map(local).collect();
+        self.txn(user, Vec::new(), ranges).await
+    }
+}
+
+pub(super) fn decode(pair: &EncodedKeyValue) -> Result<KeyValue, V2Error> {
+    pair.decode().map_err(|error| V2Fault::Internal.of(error))
+}
+
+/// The revision 0 is the newest.
+pub(super) fn key_at(key: Bytes, revision: i64) -> pb::RangeRequest {
+    pb::RangeRequest { key, revision, ..pb::RangeRequest::default() }
+}
+
+pub(super) fn range((key, range_end): (Bytes, Bytes)) -> pb::RangeRequest {
+    pb::RangeRequest { key, range_end, ..pb::RangeRequest::default() }
+}
+
+/// The first key behind this one.
+pub(super) fn after(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+fn modified(key: Bytes, result: CompareResult, revision: i64) -> pb::Compare {
+    let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(revision)));
+    pb::Compare { key, target, result: result.into(), target_union, ..pb::Compare::default() }
+}
+
+pub(super) fn modified_at(key: Bytes, revision: i64) -> pb::Compare {
+    modified(key, CompareResult::Equal, revision)
+}
+
+pub(super) fn modified_before(key: Bytes, revision: i64) -> pb::Compare {
+    modified(key, CompareResult::Less, revision)
+}
+
+pub(super) fn exists(key: Bytes) -> pb::Compare {
+    modified(key, CompareResult::Greater, 0)
+}
+
+pub(super) fn is_absent(key: Bytes) -> pb::Compare {
+    modified_at(key, 0)
+}
+
+fn operation(request: Operation) -> pb::RequestOp {
+    pb::RequestOp { request: Some(request) }
+}
+
+pub(super) fn put(key: Bytes, value: Bytes, lease: i64) -> pb::RequestOp {
+    operation(Operation::RequestPut(pb::PutRequest {
+        key,
+        value,
+        lease,
+        prev_kv: true,
+        ..Default::default()
+    }))
+}
+
+pub(super) fn delete(key: Bytes) -> pb::RequestOp {
+    operation(Operation::RequestDeleteRange(pb::DeleteRangeRequest {
+        key,
+        range_end: Bytes::new(),
+        prev_kv: true,
+    }))
+}
+
+pub(super) fn delete_all((key, range_end): (Bytes, Bytes)) -> pb::RequestOp {
+    operation(Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false }))
+}

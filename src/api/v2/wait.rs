@@ -1,0 +1,154 @@
+//! `wait=true`: a v3 watcher whose changes become v2 events, at most one for each revision.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt};
+
+use super::V2Api;
+use super::access::{NodeRights, V2User};
+use super::error::{V2Error, V2Fault};
+use super::node::{KEYS, NodeEvent, NodePath, StoredNode, TreeNode};
+use super::read::Lookup;
+use super::request::NodeWait;
+use super::txn::{after, decode, key_at};
+use super::write::DELETION_NOTE;
+use crate::client_error::ClientError;
+use crate::pipeline::watch::{HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions};
+use crate::wire::{EncodedEvent, EventType, KeyValue};
+
+struct Waiter {
+    api: Arc<V2Api>,
+    path: NodePath,
+    wait: NodeWait,
+    rights: NodeRights,
+    /// Dropping it ends the watcher.
+    _requests: StreamRequests,
+    responses: StreamResponses,
+    /// Changes of whole revisions that concern the client.
+    changes: VecDeque<Change>,
+}
+
+struct Change {
+    path: NodePath,
+    is_dir: bool,
+    is_deletion: bool,
+    pair: KeyValue,
+    previous: Option<KeyValue>,
+}
+
+impl V2Api {
+    /// Returns the present index, and the lines of the events.
+    pub(super) async fn wait(
+        self: Arc<Self>,
+        user: &V2User,
+        path: NodePath,
+        wait: NodeWait,
+    ) -> Result<(i64, BoxStream<'static, Bytes>), V2Error> {
+        let rights = user.may_read(&path)?;
+        if wait.is_recursive {
+            rights.check(true)?;
+        }
+        let (compacted, index) = (self.kv.reader.compacted().0, self.kv.reader.revision().0);
+        let start_revision =
+            if wait.since == 0 { index + 1 } else { i64::try_from(wait.since).unwrap_or(i64::MAX) };
+        // An event also needs the revision before its own.
+        if start_revision <= compacted {
+            let cause =
+                format!("the requested history has been cleared [{}/{start_revision}]", compacted + 1);
+            return Err(V2Fault::IndexCleared.at(index, cause));
+        }
+        let range_end = if wait.is_recursive { path.subtree(KEYS).1 } else { after(&path.dir_key()) };
+        let wants = WatchOptions { previous: true, ..WatchOptions::default() };
+        let create = WatchCreate { key: path.file_key(), range_end, start_revision, id: 0, wants };
+        let stopped = |_| ClientError::Stopped;
+        let (requests, responses) = self.hub.open().await.map_err(stopped)?;
+        requests.create(create).await.map_err(stopped)?;
+        let waiter = Waiter {
+            api: self,
+            path,
+            wait,
+            rights,
+            _requests: requests,
+            responses,
+            changes: VecDeque::new(),
+        };
+        let lines = stream::unfold(Some(waiter), |waiter| async move {
+            let mut waiter = waiter?;
+            // As in etcd, the body just ends. The client asks again, and then gets the error.
+            let event = waiter
+                .next()
+                .await
+                .inspect_err(|error| tracing::debug!(?error, "a v2 wait has ended"))
+                .ok()?;
+            Some((event.line(), waiter.wait.is_stream.then_some(waiter)))
+        });
+        Ok((index, lines.boxed()))
+    }
+
+    /// The event of a revision that has deleted `path`, perhaps with a directory above it.
+    async fn deletion(&self, path: &NodePath, index: i64) -> Result<NodeEvent, V2Error> {
+        let user = self.own_user();
+        let top = match self.look_up(&user, path, index).await?.0 {
+            Lookup::Missing(top) => top,
+            _ => path.clone(),
+        };
+        let old = self.look_up(&user, &top, index - 1).await?.0.node(index)?;
+        let notes = self.read(&user, [key_at(DELETION_NOTE.into(), index)]).await?.pairs;
+        let note = notes.first().filter(|note| note.mod_revision == index);
+        let action = note.map_or(old.usual_end(), |note| StoredNode::of(&note.value).action);
+        Ok(NodeEvent::deletion(action, old, index))
+    }
+}
+
+impl Waiter {
+    async fn next(&mut self) -> Result<NodeEvent, V2Error> {
+        loop {
+            let Some(index) = self.changes.front().map(|change| change.pair.mod_revision) else {
+                self.receive().await?;
+                continue;
+            };
+            let count = self.changes.iter().take_while(|change| change.pair.mod_revision == index).count();
+            let changes: Vec<_> = self.changes.drain(..count).collect();
+            // The node itself is the last put, behind its parents. A deleted directory comes before its children.
+            let Some(put) = changes.iter().rfind(|change| !change.is_deletion) else {
+                return self.api.deletion(&changes[0].path, index).await;
+            };
+            let stored = StoredNode::of(&put.pair.value);
+            if !stored.is_silent {
+                let replaced = changes
+                    .iter()
+                    .filter(|change| change.path == put.path)
+                    .find_map(|change| change.previous.as_ref());
+                let (action, prev_node) = (stored.action, replaced.and_then(TreeNode::of));
+                let node = Some(TreeNode::new(put.path.clone(), put.is_dir, stored, index));
+                return Ok(NodeEvent { action, node, prev_node, index });
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Result<(), V2Error> {
+        match poll_fn(|context| self.responses.poll_next(context)).await.map(|queued| queued.answer) {
+            Some(HubResponse::Events { events, .. }) => events.iter().try_for_each(|event| self.add(event)),
+            Some(HubResponse::Created { .. } | HubResponse::Progress { .. }) => Ok(()),
+            Some(HubResponse::Compacted { .. }) => Err(ClientError::Compacted.into()),
+            _ => Err(ClientError::Stopped.into()),
+        }
+    }
+
+    /// The watched range also has neighbours such as `/a-b` for `/a`.
+    fn add(&mut self, event: &EncodedEvent) -> Result<(), V2Error> {
+        let event = event.decode().map_err(|error| V2Fault::Internal.of(error))?;
+        let pair = decode(&event.kv.unwrap_or_default())?;
+        let Some((path, is_dir)) = NodePath::of_key(KEYS, &pair.key) else { return Ok(()) };
+        let is_own = path == self.path && self.rights.allows(is_dir);
+        if is_own || (self.wait.is_recursive && path.is_visible_in(&self.path)) {
+            let (is_deletion, previous) =
+                (event.r#type == EventType::Delete as i32, event.prev_kv.as_ref().map(decode).transpose()?);
+            self.changes.push_back(Change { path, is_dir, is_deletion, pair, previous });
+        }
+        Ok(())
+    }
+}

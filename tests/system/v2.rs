@@ -1,0 +1,97 @@
+//! The v2 API and its etcdctl, compared with those of etcd 3.5.
+
+mod access;
+mod tree;
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+
+use crate::support::http_client::{self, Answer};
+use crate::support::peers::peer_or_skip;
+use crate::support::server::{Server, decklog_program};
+
+const REQUESTS: &str = include_str!("v2/requests.txt");
+
+async fn start() -> Server {
+    Server::start(decklog_program(), &["--enable-v2"]).await
+}
+
+/// Sends `METHOD PATH [FORM]`. Each of `headers` ends with a line break.
+fn send(port: u16, line: &str, headers: &str) -> TcpStream {
+    let mut words = line.split(' ');
+    let [method, path, form] = [(); 3].map(|()| words.next().unwrap_or_default());
+    let head = "Host: 127.0.0.1\r\nConnection: close\r\nContent-Type: application/x-www-form-urlencoded";
+    let request = format!(
+        "{method} /v2{path} HTTP/1.1\r\n{head}\r\n{headers}Content-Length: {}\r\n\r\n{form}",
+        form.len()
+    );
+    let mut stream = http_client::connect(port);
+    stream.write_all(request.as_bytes()).expect("the server reads");
+    stream
+}
+
+fn ask(port: u16, line: &str) -> Answer {
+    http_client::read(&mut send(port, line, "")).expect(line)
+}
+
+fn body(answer: &Answer) -> Value {
+    serde_json::from_str(&answer.body).unwrap_or_else(|_| json!(answer.body))
+}
+
+/// Reads an open answer through the first `text`.
+fn read_through(stream: &mut TcpStream, text: &str) -> String {
+    let mut bytes = Vec::new();
+    while !bytes.ends_with(text.as_bytes()) {
+        let mut byte = [0];
+        stream.read_exact(&mut byte).unwrap_or_else(|error| panic!("{error}: {}", bytes.escape_ascii()));
+        bytes.extend(byte);
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Writes a key until the index is 20, so that both servers continue with the same numbers.
+fn align(port: u16) {
+    while body(&ask(port, "PUT /keys/_align value=1"))["node"]["modifiedIndex"].as_u64().expect("an index")
+        < 20
+    {}
+}
+
+fn without_times(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(without_times),
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                match name.as_str() {
+                    "ttl" | "expiration" => *field = json!("present"),
+                    _ => without_times(field),
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+#[tokio::test]
+async fn requests_get_the_answers_of_etcd() {
+    let Some(etcd) = peer_or_skip("requests_get_the_answers_of_etcd", "etcd") else { return };
+    let servers: [Server; 2] = tokio::join!(Server::start(&etcd, &["--enable-v2"]), start()).into();
+    let ports = servers.each_ref().map(|server| server.launch.client_port);
+    ports.into_iter().for_each(align);
+    let mut wrong = Vec::new();
+    for line in REQUESTS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let [expected, found] = ports.map(|port| {
+            let answer = ask(port, line);
+            let mut body = body(&answer);
+            without_times(&mut body);
+            let headers =
+                ["x-etcd-index", "content-type", "allow", "location"].map(|name| answer.header(name));
+            format!("{} {headers:?} {body}", answer.status)
+        });
+        if expected != found {
+            wrong.push(format!("{line}\n  etcd: {expected}\n  ours: {found}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}

@@ -1,0 +1,114 @@
+//! The requests that the v2 API must refuse.
+
+use std::process::Command;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use decklog::net::WireProtocol;
+
+use super::{ask, send};
+use crate::support::captured::CapturedProcess;
+use crate::support::http_client;
+use crate::support::peers::peer_or_skip;
+use crate::support::server::{Server, decklog_program};
+use crate::support::until::LIMIT;
+use crate::tls::{authority, client_tls, exchange, with_tls};
+
+const PREPARATIONS: [&str; 11] = [
+    "user add root:secret",
+    "user grant-role root root",
+    "role add part",
+    "role grant-permission part readwrite --prefix /v2/keys/top/own/",
+    "role grant-permission part read /v2/keys/shown",
+    "role grant-permission part readwrite /v2/keys/other",
+    "user add app:word",
+    "user grant-role app part",
+    "user add client --no-password",
+    "user grant-role client part",
+    "auth enable",
+];
+const REQUESTS: &[(&str, &str, u16)] = &[
+    ("root:secret", "PUT /keys/shown value=1", 201),
+    ("root:secret", "PUT /keys/other/secret value=1", 201),
+    ("", "GET /keys/shown", 401),
+    ("", "PUT /keys/new value=1", 401),
+    ("", "GET /keys/shown?wait=true", 401),
+    ("", "GET /members", 401),
+    ("", "GET /machines", 401),
+    ("", "GET /stats/self", 401),
+    ("root:wrong", "GET /keys/shown", 401),
+    ("unknown:word", "GET /keys/shown", 401),
+    ("client:", "GET /keys/shown", 401),
+    ("app:word", "GET /machines", 200),
+    ("app:word", "DELETE /members/1", 401),
+    ("app:word", "GET /keys/shown", 200),
+    ("app:word", "PUT /keys/shown value=2", 401),
+    ("app:word", "DELETE /keys/shown", 401),
+    ("app:word", "PUT /keys/top/own value=1", 401),
+    ("app:word", "PUT /keys/top/own/a/b value=1&ttl=99", 201),
+    ("app:word", "POST /keys/top/own value=1", 201),
+    ("app:word", "GET /keys/top/own?recursive=true", 200),
+    ("app:word", "GET /keys/top", 401),
+    ("app:word", "PUT /keys/top/owner value=1", 401),
+    ("app:word", "GET /keys/other?recursive=true", 401),
+    ("app:word", "GET /keys/other?wait=true&recursive=true", 401),
+    ("app:word", "DELETE /keys/other?recursive=true", 401),
+    ("app:word", "DELETE /keys/top/own?recursive=true", 200),
+];
+
+#[tokio::test]
+async fn users_have_only_their_v3_rights() {
+    let Some(etcdctl) = peer_or_skip("users_have_only_their_v3_rights", "etcdctl") else { return };
+    let (_folder, authority) = authority();
+    let ca = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    let (launch, url) = with_tls(
+        decklog_program(),
+        &authority,
+        &[&ca, "--client-cert-auth", "--enable-v2", "--bcrypt-cost=4"],
+    );
+    let server = Server::launch(launch).await;
+    for args in PREPARATIONS {
+        let mut command = Command::new(&etcdctl);
+        command.arg(format!("--endpoints={}", server.launch.client_url())).args(args.split(' '));
+        assert_eq!(CapturedProcess::run(&mut command, "", LIMIT).expect("it ends").code, Some(0), "{args}");
+    }
+    for &(user, line, status) in REQUESTS {
+        let header = format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(user));
+        let mut stream = send(server.launch.client_port, line, if user.is_empty() { "" } else { &header });
+        assert_eq!(http_client::read(&mut stream).expect(line).status, status, "{user} {line}");
+    }
+    for (name, key, status) in
+        [("client", "shown", 200), ("client", "other/secret", 401), ("server", "shown", 401)]
+    {
+        let request = format!("GET /v2/keys/{key} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        let answer =
+            exchange(&url, &client_tls(&authority, name), (WireProtocol::Http1, request.as_bytes())).await;
+        assert_eq!(
+            answer.expect("the server answers"),
+            format!("HTTP/1.1 {status}").as_bytes(),
+            "{name} {key}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_flag_hosts_and_origins_limit_access() {
+    let flags = ["--enable-v2", "--host-whitelist=127.0.0.1", "--cors=https://a.example"];
+    let (off, on) =
+        tokio::join!(Server::start(decklog_program(), &[]), Server::start(decklog_program(), &flags));
+    assert_eq!(ask(off.launch.client_port, "PUT /keys/a value=1").status, 404);
+    assert_eq!(ask(on.launch.peer_port, "PUT /keys/a value=1").status, 404);
+    let request = b"GET /v2/keys HTTP/1.1\r\nHost: other.example\r\nConnection: close\r\n\r\n";
+    assert_eq!(http_client::raw(on.launch.client_port, request).expect("an answer").status, 421);
+    for (origin, is_allowed) in [("https://a.example", true), ("https://b.example", false)] {
+        let answer = http_client::read(&mut send(
+            on.launch.client_port,
+            "GET /keys",
+            &format!("Origin: {origin}\r\n"),
+        ));
+        assert_eq!(
+            answer.expect("an answer").header("access-control-allow-origin"),
+            is_allowed.then_some(origin)
+        );
+    }
+}

@@ -1,0 +1,118 @@
+//! Expiry, waits, limits and concurrent writers.
+
+use std::thread;
+
+use super::{ask, body, read_through, send, start};
+use crate::support::http_client;
+use crate::support::server::Server;
+use crate::support::until::until;
+
+#[tokio::test]
+async fn files_and_directories_expire_after_a_restart() {
+    let server = start().await;
+    let port = server.launch.client_port;
+    for line in [
+        "PUT /keys/d/e/f value=1",
+        "PUT /keys/kept dir=true&ttl=1000",
+        "PUT /keys/kept?prevExist=true dir=true",
+    ] {
+        assert!(ask(port, line).status < 300, "{line}");
+    }
+    ask(port, "PUT /keys/d?prevExist=true dir=true&ttl=3");
+    ask(port, "PUT /keys/file value=1&ttl=1");
+    let launch = server.kill();
+    let _server = Server::launch(launch).await;
+    for (watched, expired) in [("/d/e/f", "/d"), ("/file", "/file")] {
+        let event = body(&ask(port, &format!("GET /keys{watched}?wait=true&waitIndex=7")));
+        assert_eq!([&event["action"], &event["node"]["key"]], ["expire", expired], "{event}");
+    }
+    let left = body(&ask(port, "GET /keys?recursive=true"))["node"]["nodes"].clone();
+    assert!(left[0]["key"] == "/kept" && left[0]["ttl"].is_null() && left[1].is_null(), "{left}");
+}
+
+#[tokio::test]
+async fn streams_skip_hidden_keys_and_end_with_clients() {
+    let server = start().await;
+    let port = server.launch.client_port;
+    let mut stream = send(port, "GET /keys/d?wait=true&recursive=true&stream=true", "");
+    assert!(read_through(&mut stream, "\r\n\r\n").contains("x-etcd-index: 1\r\n"));
+    for line in [
+        "PUT /keys/d/_h value=1",
+        "PUT /keys/d-1 value=1",
+        "PUT /keys/d/a value=1",
+        "PUT /keys/d/a refresh=true&ttl=999",
+        "DELETE /keys/d/a",
+    ] {
+        ask(port, line);
+    }
+    assert!(read_through(&mut stream, "}\n").contains(r#"{"action":"set","node":{"key":"/d/a""#));
+    assert!(read_through(&mut stream, "}\n").contains(r#"{"action":"delete","node":{"key":"/d/a""#));
+    drop(stream);
+    until("the watcher ends", async || server.metric("etcd_debugging_mvcc_watcher_total") == 0.0).await;
+    until("the lease is revoked", async || {
+        !http_client::post(port, "/v3/lease/leases", "{}").body.contains("ID")
+    })
+    .await;
+    assert_eq!(http_client::post(port, "/v3/kv/compaction", r#"{"revision":4}"#).status, 200);
+    assert_eq!(body(&ask(port, "GET /keys/d?wait=true&waitIndex=2"))["errorCode"], 401);
+}
+
+#[tokio::test]
+async fn deep_keys_and_large_values_are_refused() {
+    let server = start().await;
+    let put = |path: &str, bytes| {
+        ask(server.launch.client_port, &format!("PUT /keys{path} value={}", "v".repeat(bytes))).status
+    };
+    assert_eq!([put(&"/a".repeat(60), 1), put(&"/b".repeat(61), 1)], [201, 400]);
+    assert_eq!([put("/c", 1 << 20), put("/d", 2 << 20)], [201, 400]);
+}
+
+#[tokio::test]
+async fn concurrent_writers_keep_the_tree_whole() {
+    const WRITERS: usize = 6;
+    const ROUNDS: usize = 50;
+    let server = start().await;
+    let port = server.launch.client_port;
+    ask(port, "PUT /keys/counter value=0");
+    let write = |writer: usize| {
+        let mut swaps = 0;
+        for round in 0..ROUNDS {
+            assert_eq!(ask(port, "POST /keys/top/queue value=1").status, 201);
+            let old: u64 = body(&ask(port, "GET /keys/counter"))["node"]["value"]
+                .as_str()
+                .and_then(|text| text.parse().ok())
+                .expect("a number");
+            swaps += usize::from(
+                ask(port, &format!("PUT /keys/counter?prevValue={old} value={}", old + 1)).status == 200,
+            );
+            let races = ["PUT /keys/x/y/z value=1", "PUT /keys/x/y value=1", "DELETE /keys/x?recursive=true"];
+            assert!(ask(port, races[(writer + round) % races.len()]).status < 500);
+        }
+        swaps
+    };
+    let swaps: usize = thread::scope(|scope| {
+        let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(move || write(writer))).collect();
+        writers.into_iter().map(|writer| writer.join().expect("the writer ends")).sum()
+    });
+    assert_eq!(body(&ask(port, "GET /keys/counter"))["node"]["value"], swaps.to_string());
+    let queue = body(&ask(port, "GET /keys/top/queue"));
+    let queue = queue["node"]["nodes"].as_array().expect("a list");
+    assert_eq!(queue.len(), WRITERS * ROUNDS);
+    assert!(queue.is_sorted_by_key(|node| node["createdIndex"].as_u64()));
+    // The listing of one level skips the pages of the queue.
+    ask(port, "PUT /keys/top/z value=1");
+    assert_eq!(body(&ask(port, "GET /keys/top"))["node"]["nodes"][1]["key"], "/top/z");
+    // The keys from `/v2/keys/x` to `/v2/keys/y`, at each revision.
+    let newest: u64 =
+        ask(port, "GET /keys").header("x-etcd-index").and_then(|index| index.parse().ok()).expect("an index");
+    for revision in 1..=newest {
+        let range =
+            format!(r#"{{"key":"L3YyL2tleXMveA==","range_end":"L3YyL2tleXMveQ==","revision":{revision}}}"#);
+        let pairs = body(&http_client::post(port, "/v3/kv/range", &range));
+        let keys: Vec<_> =
+            pairs["kvs"].as_array().into_iter().flatten().filter_map(|pair| pair["key"].as_str()).collect();
+        let (x, file, directory, z) =
+            ("L3YyL2tleXMveC8=", "L3YyL2tleXMveC95", "L3YyL2tleXMveC95Lw==", "L3YyL2tleXMveC95L3o=");
+        assert!(keys.is_empty() || keys == [x, file] || keys == [x, directory, z], "{revision}: {keys:?}");
+    }
+}
