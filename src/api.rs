@@ -1,4 +1,4 @@
-//! What clients call. `front` brings a request from its socket to a service of `rpc`.
+//! The services for clients. `front` brings a request from its socket to a service of `rpc`.
 
 pub mod front;
 pub mod rpc;

@@ -1,4 +1,4 @@
-//! What operators see of a running server.
+//! The metrics and log lines of a running server.
 
 pub mod logging;
 pub mod metrics;

@@ -10,6 +10,7 @@ pub mod health;
 pub mod inspect;
 mod pflag;
 mod table;
+mod utl;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -28,6 +29,7 @@ enum Tool {
     Import,
     Inspect,
     Snapshot,
+    Utl,
 }
 
 /// Runs the tool that the name of the program or its first argument chooses. Returns `None` for the server.
@@ -48,5 +50,6 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),
         Tool::Snapshot => backup::run(args),
+        Tool::Utl => utl::run(args),
     })
 }

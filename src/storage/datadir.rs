@@ -331,7 +331,7 @@ fn io_error(path: &Path, source: io::Error) -> Error {
     Error::Io { path: path.display().to_string(), source: name_closed_folder(path, source) }
 }
 
-fn lock(Places { root, home, .. }: &Places) -> Result<File, Error> {
+pub(crate) fn lock(Places { root, home, .. }: &Places) -> Result<File, Error> {
     let path = home.join(LOCK);
     let fault = |source| Error::Io { path: path.display().to_string(), source };
     let file = private_file().open(&path).map_err(fault)?;

@@ -32,7 +32,7 @@ use crate::base::version::ETCD_VERSION;
 use crate::net::client::{ClientIdentity, ConnectionArguments, EtcdClient};
 use crate::net::tls::TlsArguments;
 use crate::tools::pflag::{self, DividedLine, Shell};
-use crate::tools::{backup, console};
+use crate::tools::{console, utl};
 use failure::{CtlResult, Exit, ExitWith};
 use printer::Printer;
 
@@ -164,7 +164,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         && verb != "save"
     {
         console::print_error(&format!("Deprecated: Use `etcdutl snapshot {verb}` instead.\n"));
-        return backup::run([vec![verb.into()], line.rest].concat());
+        return utl::run([vec![noun.into(), verb.into()], line.rest].concat());
     }
     let (Line { command, globals }, matches) = match line.parse() {
         Ok(parsed) => parsed,

@@ -1,5 +1,6 @@
 //! Snapshots that move between etcd and Decklog. Each restores those of the other, and then serves the same data.
 
+mod etcdutl;
 mod restoring;
 mod tls;
 

@@ -1,0 +1,234 @@
+//! etcdutl: the commands that work on files instead of a server. Flags, output and exit codes are those of etcdutl 3.7.
+//! Snapshots have etcd's format, and data directories have Decklog's. No command changes a file of bbolt.
+
+mod directory;
+mod file;
+mod output;
+mod restore;
+
+use std::ffi::OsString;
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::{Args, CommandFactory, Parser, Subcommand};
+
+use crate::base::version::ETCD_VERSION;
+use crate::state::etcd_files;
+use crate::storage::{self, datadir};
+use crate::tools::{console, pflag};
+use crate::{config, server};
+
+pub(crate) use file::status;
+pub(crate) use restore::{RestoreOptions, restore};
+
+/// Exit codes of etcdutl, other than 1.
+const BAD_OUTPUT: u8 = 4;
+const BAD_ARGUMENTS: u8 = 128;
+const LOCK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Works on snapshots, and on the data directories of stopped members.
+#[derive(Parser)]
+#[command(name = "etcdutl")]
+struct Options {
+    /// Output format: fields, json, simple or table.
+    #[arg(short, long, default_value = "simple")]
+    write_out: String,
+    /// Time to wait for a server that uses the file or directory; 0 is no limit.
+    #[arg(long, default_value = "10s", value_parser = parse_duration)]
+    timeout: Duration,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Print a completion script for a shell.
+    Completion { shell: pflag::Shell },
+    /// Free the unused space in the data directory of a stopped member.
+    Defrag {
+        /// The data directory; required.
+        #[arg(long)]
+        data_dir: Option<PathBuf>,
+    },
+    /// Print the hash of the keys in a snapshot. The file does not change.
+    Hashkv {
+        #[arg(value_name = "FILE")]
+        files: Vec<PathBuf>,
+        /// The revision to hash; 0 is the newest.
+        #[arg(long, default_value_t = 0)]
+        rev: i64,
+    },
+    /// Check the version of a data directory. Only directories of etcd have other versions.
+    Migrate(directory::MigrateOptions),
+    /// Check and restore snapshots.
+    #[command(subcommand)]
+    Snapshot(SnapshotCommand),
+    /// Print the version of etcdutl whose behaviour this program has.
+    Version,
+}
+
+#[derive(Subcommand)]
+enum SnapshotCommand {
+    /// Create a data directory of Decklog from a snapshot. Each member of the new cluster needs one.
+    Restore(Box<RestoreOptions>),
+    /// Check a snapshot, and print its hash, revision, number of keys, size and version.
+    Status(Box<StatusOptions>),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct StatusOptions {
+    /// Snapshot file.
+    #[arg(value_name = "FILE")]
+    files: Vec<PathBuf>,
+    #[command(flatten)]
+    unused: restore::UnusedConnectionFlags,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    File(#[from] etcd_files::Error),
+    #[error(transparent)]
+    Config(#[from] config::Error),
+    #[error(transparent)]
+    Server(#[from] server::Error),
+    #[error(transparent)]
+    DataDir(#[from] datadir::Error),
+    #[error(transparent)]
+    Store(#[from] storage::Error),
+    #[error("snapshot {0} requires exactly one argument")]
+    OneArgument(&'static str),
+    #[error("accepts 1 arg(s), received {0}")]
+    Arguments(usize),
+    #[error("required flag(s) {0} not set")]
+    Required(&'static str),
+    #[error("unsupported output format")]
+    Output,
+    #[error("protobuf not supported as output format")]
+    Protobuf,
+    #[error("{0} {1}: no such file or directory")]
+    Missing(&'static str, PathBuf),
+    #[error("{0} is in use by a running server; stop it, or use etcdctl")]
+    InUse(PathBuf),
+    #[error(
+        "{0} is no database, because its directory belongs to Decklog; use etcdctl snapshot save or decklog inspect"
+    )]
+    NoDatabase(PathBuf),
+    #[error("mvcc: required revision has been compacted")]
+    Compacted,
+    #[error("mvcc: required revision is a future revision")]
+    FutureRevision,
+    #[error("--mark-compacted required if --revision-bump > 0")]
+    BumpWithoutMark,
+    #[error("--mark-compacted required if --revision-bump > 0; --mark-compacted requires --bump-revision")]
+    MarkWithoutBump,
+    #[error("data-dir {0:?} not empty or could not be read")]
+    DataDirInUse(PathBuf),
+    #[error("wal-dir {0:?} exists")]
+    WalDirExists(PathBuf),
+    #[error("Failed to defragment etcd data[{0}] ({1})")]
+    Defragment(PathBuf, Box<Error>),
+    #[error("{0} is a bbolt directory of etcd; only etcd's own etcdutl can change it")]
+    Bbolt(PathBuf),
+    #[error("the store belongs to user {0}, who could not open the new files; run this command as that user")]
+    OtherOwner(u32),
+    #[error("wrong target version format, expected \"X.Y\", got {0:?}")]
+    VersionForm(String),
+    #[error("failed to parse target version: {0}")]
+    VersionNumber(#[from] std::num::ParseIntError),
+    #[error("target version {0:?} not supported. Minimal \"3.5\"")]
+    OldVersion(String),
+    #[error(
+        "{0} belongs to Decklog, and only bbolt directories of etcd have other storage versions; docs/migrating.md shows \
+         how to move to etcd"
+    )]
+    NoOtherVersion(PathBuf),
+    #[error("{0}: {1}")]
+    Io(PathBuf, io::Error),
+}
+
+impl Error {
+    pub(crate) fn exit_code(&self) -> ExitCode {
+        match self {
+            Self::Output | Self::Protobuf => BAD_OUTPUT.into(),
+            Self::OneArgument(_) | Self::BumpWithoutMark | Self::MarkWithoutBump => BAD_ARGUMENTS.into(),
+            Self::VersionForm(_) | Self::VersionNumber(_) | Self::OldVersion(_) => BAD_ARGUMENTS.into(),
+            _ => ExitCode::FAILURE,
+        }
+    }
+}
+
+/// Runs the tool with the arguments after the name of the program.
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
+    let Options { write_out, timeout, command } =
+        match pflag::DividedLine::new(Options::command(), args).parse() {
+            Ok((options, _)) => options,
+            Err(code) => return code,
+        };
+    let done = match command {
+        Command::Completion { shell } => return pflag::completion::<Options>(shell),
+        Command::Defrag { data_dir } => directory::defragment(data_dir, timeout).map(|()| String::new()),
+        Command::Hashkv { files, rev } => match files.as_slice() {
+            [path] => file::lock(path, timeout).and_then(|_lock| file::hash(path, rev, &write_out)),
+            _ => Err(Error::Arguments(files.len())),
+        },
+        Command::Migrate(options) => directory::migrate(options).map(inform),
+        Command::Snapshot(SnapshotCommand::Restore(options)) => only_file(&options.files, "restore")
+            .and_then(|path| file::check(path, "open"))
+            .and_then(|()| restore(&options))
+            .map(inform),
+        Command::Snapshot(SnapshotCommand::Status(options)) => only_file(&options.files, "status")
+            .and_then(|path| file::lock(path, timeout))
+            .and_then(|_lock| status(&options, &write_out)),
+        Command::Version => Ok(format!("etcdutl version: {ETCD_VERSION}\nAPI version: {}\n", api_version())),
+    };
+    match done {
+        Ok(text) => console::print(&text),
+        Err(error) => {
+            console::print_error(&format!("Error: {error}"));
+            error.exit_code()
+        }
+    }
+}
+
+/// Prints a line on standard error, where etcdutl has its log. Returns the empty output.
+fn inform(line: String) -> String {
+    console::print_error(line.trim_end());
+    String::new()
+}
+
+fn warn(text: &str) {
+    console::print_error(&format!("Warning: {text}"));
+}
+
+/// etcd's version without its last number.
+fn api_version() -> &'static str {
+    ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor)
+}
+
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    config::parse_duration(text).ok_or_else(|| format!("time: invalid duration {text:?}"))
+}
+
+fn only_file<'a>(files: &'a [PathBuf], command: &'static str) -> Result<&'a PathBuf, Error> {
+    match files {
+        [file] => Ok(file),
+        _ => Err(Error::OneArgument(command)),
+    }
+}
+
+/// Repeats an attempt while it fails with `InUse`. A timeout of 0 is no limit.
+fn wait_until_free<T>(timeout: Duration, attempt: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+    let began = Instant::now();
+    loop {
+        match attempt() {
+            // A wait for a file lock cannot have a time limit.
+            Err(Error::InUse(_)) if timeout.is_zero() || began.elapsed() < timeout => {
+                std::thread::park_timeout(LOCK_INTERVAL);
+            }
+            done => return done,
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The commands for the data directory of a stopped member.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+
+use super::{Error, api_version, wait_until_free};
+use crate::storage::datadir::{self, Places};
+use crate::storage::{DiskStore, DiskStoreOptions, Store};
+
+/// Bytes that a defragmentation copies between two flushes.
+const SLICE_BYTES: u64 = 4 << 20;
+
+#[derive(Args)]
+pub(super) struct MigrateOptions {
+    /// The data directory; required.
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// A version of etcd, such as 3.7; required.
+    #[arg(long)]
+    target_version: Option<String>,
+    /// For bbolt directories of etcd. It cannot make etcd read a directory of Decklog.
+    #[arg(long)]
+    force: bool,
+}
+
+/// Does what the RPC Defragment does in a running member. It may be interrupted at any time.
+pub(super) fn defragment(root: Option<PathBuf>, timeout: Duration) -> Result<(), Error> {
+    let root = root.ok_or(Error::Required("\"data-dir\""))?;
+    defragment_store(&root, timeout).map_err(|cause| Error::Defragment(root, Box::new(cause)))
+}
+
+fn defragment_store(root: &Path, timeout: Duration) -> Result<(), Error> {
+    check(root)?;
+    let places = Places::of(root, None);
+    // Opening a lost store would put an empty one in its place.
+    let current = places.store().join("CURRENT");
+    let owner = current.metadata().map_err(|source| Error::Io(current, source))?.uid();
+    if owner != rustix::process::geteuid().as_raw() {
+        return Err(Error::OtherOwner(owner));
+    }
+    let _lock = wait_until_free(timeout, || match datadir::lock(&places) {
+        Err(datadir::Error::Locked { .. }) => Err(Error::InUse(root.to_owned())),
+        locked => Ok(locked?),
+    })?;
+    let store = DiskStore::open(&places.store(), &DiskStoreOptions::default())?;
+    while store.defragment(SLICE_BYTES)? {}
+    store.flush()?;
+    Ok(())
+}
+
+/// A directory of Decklog has one storage version in etcd's sense. Returns a message if that is the target.
+pub(super) fn migrate(options: MigrateOptions) -> Result<String, Error> {
+    let (root, target) = match (options.data_dir, options.target_version) {
+        (Some(root), Some(target)) => (root, target),
+        (Some(_), None) => return Err(Error::Required("\"target-version\"")),
+        (None, Some(_)) => return Err(Error::Required("\"data-dir\"")),
+        (None, None) => return Err(Error::Required("\"data-dir\", \"target-version\"")),
+    };
+    let Some((major, minor)) = target.split_once('.').filter(|(_, minor)| !minor.contains('.')) else {
+        return Err(Error::VersionForm(target));
+    };
+    if (major.parse::<u64>()?, minor.parse::<u64>()?) < (3, 5) {
+        return Err(Error::OldVersion(target));
+    }
+    check(&root)?;
+    if target != api_version() {
+        return Err(Error::NoOtherVersion(root));
+    }
+    Ok(format!("storage version up-to-date: {target}"))
+}
+
+pub(super) fn is_of_decklog(root: &Path) -> bool {
+    Places::of(root, None).identity().exists()
+}
+
+/// Refuses anything but a directory that this release can read.
+fn check(root: &Path) -> Result<(), Error> {
+    if is_of_decklog(root) {
+        datadir::identity(root)?;
+        return Ok(());
+    }
+    let database = root.join("member/snap/db");
+    match database.try_exists() {
+        Ok(true) => Err(Error::Bbolt(root.to_owned())),
+        Ok(false) => Err(Error::Missing("stat", database)),
+        Err(source) => Err(Error::Io(database, source)),
+    }
+}

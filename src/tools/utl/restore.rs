@@ -1,0 +1,150 @@
+//! Creates a data directory from a snapshot, for etcdutl and `decklog snapshot restore`.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::Args;
+use clap::builder::BoolishValueParser;
+
+use super::{Error, only_file, warn};
+use crate::config::{self, Config, Invocation};
+use crate::server;
+use crate::state::etcd_files::{Restore, check_digest};
+
+/// Leaves room for all revisions that a cluster can ever write.
+const MAX_BUMP: u64 = 1 << 61;
+
+#[derive(Args, Debug)]
+pub(crate) struct RestoreOptions {
+    /// Snapshot file.
+    #[arg(value_name = "FILE")]
+    pub(super) files: Vec<PathBuf>,
+    /// Data directory to create. Default: NAME.decklog, as for the server.
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// Directory of the raft log, if it is not in the data directory.
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+    /// Name of this member.
+    #[arg(long, default_value = "default")]
+    name: String,
+    /// Names and peer URLs of the members, as name=url, separated by commas.
+    #[arg(long, default_value = "default=http://localhost:2380")]
+    initial_cluster: String,
+    /// Token of the new cluster.
+    #[arg(long, default_value = "etcd-cluster")]
+    initial_cluster_token: String,
+    /// Peer URLs of this member.
+    #[arg(long, default_value = "http://localhost:2380")]
+    initial_advertise_peer_urls: String,
+    /// Accept a file without a digest, such as a copy from a data directory of etcd.
+    #[arg(long, value_parser = BoolishValueParser::new())]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    skip_hash_check: bool,
+    /// Number to add to the revision of the snapshot.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=MAX_BUMP))]
+    bump_revision: u64,
+    /// Mark all earlier revisions as compacted; required with --bump-revision.
+    #[arg(long, value_parser = BoolishValueParser::new())]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    mark_compacted: bool,
+    /// For bbolt directories of etcd; Decklog maps no file.
+    #[arg(long)]
+    initial_memory_map_size: Option<u64>,
+    #[command(flatten)]
+    unused: UnusedConnectionFlags,
+}
+
+/// etcdctl's flags for a connection. Runbooks also pass them to the commands that only read a file.
+#[derive(Args, Debug, Default, PartialEq)]
+pub(super) struct UnusedConnectionFlags {
+    #[arg(long, hide = true)]
+    endpoints: Vec<String>,
+    #[arg(long, hide = true)]
+    cacert: Option<String>,
+    #[arg(long, hide = true)]
+    cert: Option<String>,
+    #[arg(long, hide = true)]
+    key: Option<String>,
+    #[arg(long, hide = true)]
+    user: Option<String>,
+    #[arg(long, hide = true)]
+    password: Option<String>,
+    #[arg(long, hide = true)]
+    dial_timeout: Option<String>,
+    #[arg(long, hide = true)]
+    command_timeout: Option<String>,
+    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    insecure_transport: Option<String>,
+    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    insecure_skip_tls_verify: Option<String>,
+}
+
+impl UnusedConnectionFlags {
+    pub fn warn_if_given(&self) {
+        if *self != Self::default() {
+            warn("flags for a connection have no effect, because this command only reads a file");
+        }
+    }
+}
+
+/// Returns a line that names the new directory.
+pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
+    let file = only_file(&options.files, "restore")?;
+    options.unused.warn_if_given();
+    if options.initial_memory_map_size.is_some() {
+        warn("--initial-memory-map-size has no effect, because Decklog does not use bbolt");
+    }
+    match (options.bump_revision, options.mark_compacted) {
+        (1.., false) => return Err(Error::BumpWithoutMark),
+        (0, true) => return Err(Error::MarkWithoutBump),
+        _ => {}
+    }
+    let data_dir = given(options.data_dir.as_deref())
+        .map_or_else(|| format!("{}.decklog", options.name).into(), Path::to_owned);
+    let is_free = match fs::read_dir(&data_dir) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
+    if !is_free {
+        return Err(Error::DataDirInUse(data_dir));
+    }
+    if let Some(wal_dir) = given(options.wal_dir.as_deref()).filter(|path| path.exists()) {
+        return Err(Error::WalDirExists(wal_dir.to_owned()));
+    }
+    let config = config_of(options, &data_dir)?;
+    if !options.skip_hash_check {
+        check_digest(file)?;
+    }
+    let bump = options.mark_compacted.then_some(options.bump_revision.cast_signed());
+    let state = Restore::open(file, bump)?;
+    for lease in state.missing_leases() {
+        warn(&format!("keys refer to the missing lease {:016x}; they stay until you revoke it", lease.0));
+    }
+    server::restore(&config, |store, position, members| {
+        Ok::<_, Error>(state.fill(store, position, members)?)
+    })?;
+    Ok(format!("restored {} to {}\n", file.display(), data_dir.display()))
+}
+
+/// Builds the configuration from the server's flags, so that the server computes the same ids of members and cluster.
+fn config_of(options: &RestoreOptions, data_dir: &Path) -> Result<Config, Error> {
+    let flags = [
+        ("--name", options.name.as_ref()),
+        ("--data-dir", data_dir.as_os_str()),
+        ("--initial-cluster", options.initial_cluster.as_ref()),
+        ("--initial-cluster-token", options.initial_cluster_token.as_ref()),
+        ("--initial-advertise-peer-urls", options.initial_advertise_peer_urls.as_ref()),
+    ];
+    let wal_dir = given(options.wal_dir.as_deref()).map(|path| ("--wal-dir", path.as_os_str()));
+    let args = flags.into_iter().chain(wal_dir).flat_map(|(flag, value)| [flag.into(), value.to_owned()]);
+    match config::load(args.collect(), &[], &|_| false)? {
+        Invocation::Serve(config) => Ok(*config),
+        Invocation::Print(_) => unreachable!("none of these flags prints a text"),
+    }
+}
+
+/// As in etcdutl, an empty path means the default.
+fn given(path: Option<&Path>) -> Option<&Path> {
+    path.filter(|path| !path.as_os_str().is_empty())
+}

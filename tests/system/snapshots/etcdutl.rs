@@ -1,0 +1,141 @@
+//! Our etcdutl, called by that name. Real etcdutl and real etcd judge it.
+
+use std::fs;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use decklog::wire::etcdserverpb::HashKvRequest;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+
+use super::{fill, read_state, run};
+use crate::support::captured::CapturedProcess;
+use crate::support::peers::peer_or_skip;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::LIMIT;
+
+/// Returns the exit code, and the line of the error or else the output.
+fn outcome(program: &Path, folder: &Path, line: &str) -> (i32, String) {
+    let mut command = Command::new(program);
+    command.arg0("etcdutl").current_dir(folder).args(line.split(' '));
+    let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the program ends");
+    let error = output.stderr_text().lines().find(|line| line.starts_with("Error: ")).map(str::to_owned);
+    (output.code.expect("no signal ends it"), error.unwrap_or_else(|| output.stdout_text()))
+}
+
+fn ours(launch: &Launch, line: &str) -> (i32, String) {
+    outcome(decklog_program(), launch.folder.path(), line)
+}
+
+#[track_caller]
+fn assert_refused(launch: &Launch, line: &str, code: i32, cause: &str) {
+    let (found, text) = ours(launch, line);
+    assert!(found == code && text.contains(cause), "{line}: {found}, {text}");
+}
+
+fn save(server: &Server) {
+    let file = server.launch.folder.path().join("saved");
+    let name = file.to_str().expect("a plain name");
+    run(decklog_program(), &["snapshot", "save", name, "--endpoints", &server.launch.client_url()]);
+}
+
+#[tokio::test]
+async fn errors_match_those_of_etcdutl() {
+    let Some(etcdutl) = peer_or_skip("errors_match_those_of_etcdutl", "etcdutl") else { return };
+    let server = Server::start(decklog_program(), &[]).await;
+    save(&server);
+    for line in [
+        "nothing",
+        "version --nothing",
+        "defrag",
+        "snapshot status",
+        "snapshot status saved saved",
+        "snapshot status none",
+        "-w yaml snapshot status saved",
+        "snap stat saved -w protobuf",
+        "snapshot restore --data-dir new",
+        "snapshot restore saved --name",
+        "snapshot restore none --data-dir empty",
+        "snapshot restore saved --data-dir data",
+        "snapshot restore saved --data-dir new --wal-dir data",
+        "snapshot restore saved --data-dir new --bump-revision 5",
+    ] {
+        assert_eq!(
+            ours(&server.launch, line),
+            outcome(&etcdutl, server.launch.folder.path(), line),
+            "{line}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn hashes_of_files_match_those_of_etcd() {
+    let Some(etcd) = peer_or_skip("hashes_of_files_match_those_of_etcd", "etcd") else { return };
+    let server = Server::start(&etcd, &[]).await;
+    fill(&server).await;
+    save(&server);
+    let (launch, (state, _)) = (server.launch.clone(), read_state(&server).await);
+    let saved = fs::read(launch.folder.path().join("saved")).expect("the snapshot exists");
+    let (hash, revision, compacted) = (state.hash, state.revision, state.compacted);
+    for revision in [compacted + 1, compacted + 9, revision] {
+        let answer = MaintenanceClient::new(server.channel.clone()).hash_kv(HashKvRequest { revision }).await;
+        let expected = format!("{}, {revision}, {compacted}\n", answer.expect("a hash").into_inner().hash);
+        assert_eq!(ours(&launch, &format!("hashkv saved --rev {revision}")), (0, expected));
+    }
+    let json = format!("{{\"hash\":{hash},\"hashRevision\":{revision},\"compactRevision\":{compacted}}}\n");
+    assert_eq!(ours(&launch, "hashkv saved -w json"), (0, json.clone()));
+    let fields =
+        format!("\"Hash\" : {hash}\n\"Hash revision\" : {revision}\n\"Compact revision\" : {compacted}\n");
+    assert_eq!(ours(&launch, "hashkv saved -w fields"), (0, fields));
+    assert_refused(&launch, "hashkv saved --rev 1", 1, "mvcc: required revision has been compacted");
+    assert_refused(&launch, "hashkv saved --rev 999", 1, "mvcc: required revision is a future revision");
+    assert!(
+        fs::read(launch.folder.path().join("saved")).expect("it exists") == saved,
+        "the file has changed"
+    );
+
+    assert_refused(&launch, "hashkv data/member/snap/db --timeout 1ms", 1, "in use by a running server");
+    server.stop().await;
+    assert_eq!(ours(&launch, "hashkv data/member/snap/db -w json"), (0, json));
+    assert_refused(&launch, "defrag --data-dir data", 1, "is a bbolt directory of etcd");
+    assert_refused(
+        &launch,
+        "migrate --data-dir data --target-version 3.6",
+        1,
+        "is a bbolt directory of etcd",
+    );
+}
+
+#[tokio::test]
+async fn defragmented_and_restored_directories_serve_the_same() {
+    let server = Server::start(decklog_program(), &[]).await;
+    fill(&server).await;
+    save(&server);
+    let before = read_state(&server).await;
+    assert_refused(&server.launch, "defrag --data-dir data --timeout 1ms", 1, "in use by a running server");
+    let launch = server.kill();
+    let current = || fs::read(launch.data_dir().join("member/store/CURRENT")).expect("the store exists");
+    let old_database = current();
+    assert_eq!(ours(&launch, "defrag --data-dir data"), (0, String::new()));
+    assert_ne!(current(), old_database);
+    assert!(read_state(&Server::launch(launch.clone()).await).await == before, "the data differs");
+
+    assert_eq!(ours(&launch, "migrate --data-dir data --target-version 3.7"), (0, String::new()));
+    assert_refused(&launch, "migrate --data-dir data --target-version 3.6 --force", 1, "belongs to Decklog");
+    assert_refused(&launch, "migrate --data-dir data --target-version 3.4", 128, "Minimal \"3.5\"");
+    assert_refused(&launch, "migrate --data-dir data --target-version 3", 128, "wrong target version format");
+    assert_refused(&launch, "snapshot status data/member/snap/db", 1, "belongs to Decklog");
+
+    fs::remove_dir_all(launch.data_dir().join("member/store")).expect("removed");
+    assert_refused(&launch, "defrag --data-dir data", 1, "Failed to defragment etcd data[data] (");
+    assert!(!launch.data_dir().join("member/store").exists());
+
+    fs::remove_dir_all(launch.data_dir()).expect("removed");
+    let peer = launch.peer_url();
+    let flags = format!("--name one --initial-cluster one={peer} --initial-advertise-peer-urls {peer}");
+    assert_eq!(
+        ours(&launch, &format!("snapshot restore saved --data-dir data --wal-dir= {flags}")),
+        (0, String::new())
+    );
+    assert!(read_state(&Server::launch(launch).await).await == before, "the data differs");
+}
