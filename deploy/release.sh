@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Creates the release archive and its checksum. It has the binary, the manual, and the service files of `deploy/`.
+# Creates the release archive and its checksum. It has the binary, also as `etcd`, `etcdctl` and `etcdutl`. The manual
+# and the files that it refers to come with it.
 #
 #   deploy/release.sh                  builds decklog-VERSION-linux-ARCH.tar.gz and SHA256SUMS in target/package
 #   deploy/release.sh BINARY FOLDER    packs an existing binary into another folder
 #
-# The binary needs the C library of the build machine, or a later one. Build on the oldest supported system.
+# The build machine decides which glibc the binary needs. The last line of the output names that version.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 
@@ -25,14 +26,17 @@ name=decklog-$version-linux-$arch
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-mkdir -p "$work/$name/docs" "$work/$name/deploy" "$folder"
+mkdir -p "$work/$name/docs" "$work/$name/deploy" "$work/$name/benches/results" "$folder"
 if command -v strip >/dev/null; then strip -o "$work/$name/decklog" "$binary"; else cp "$binary" "$work/$name/decklog"; fi
 chmod 0755 "$work/$name/decklog"
-cp "$root"/{README.md,CHANGELOG.md,LICENSE} "$work/$name/"
+for link in etcd etcdctl etcdutl; do ln -s decklog "$work/$name/$link"; done
+cp "$root"/{README.md,CHANGELOG.md,SECURITY.md,LICENSE} "$work/$name/"
 cp "$root"/docs/*.md "$work/$name/docs/"
-cp "$root"/deploy/{decklog.service,image.sh,Dockerfile,etcd.Dockerfile} "$work/$name/deploy/"
+cp "$root"/benches/results/*.{md,svg} "$work/$name/benches/results/"
+cp "$root"/deploy/{compose.yaml,decklog.service,files.sh,image.sh,Dockerfile,etcd.Dockerfile} "$work/$name/deploy/"
 # The same files always give the same archive.
 tar --sort=name --owner=0 --group=0 --numeric-owner --mtime="@${SOURCE_DATE_EPOCH:-0}" -C "$work" -cf - "$name" |
   gzip -n9 >"$folder/$name.tar.gz"
 (cd "$folder" && sha256sum "$name.tar.gz" >SHA256SUMS)
 echo "$folder/$name.tar.gz: $(($(stat -c %s "$folder/$name.tar.gz") / 1000 / 1000)) MB, checksum in $folder/SHA256SUMS"
+echo "needs glibc $(grep -aoE 'GLIBC_2\.[0-9]+' "$work/$name/decklog" | cut -d_ -f2 | sort -V | tail -n 1) or later"

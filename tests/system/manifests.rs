@@ -77,6 +77,16 @@ fn compose_file_forms_one_cluster_of_three() {
 }
 
 #[test]
+fn image_from_source_has_the_same_settings() {
+    let last_stage = |name| {
+        let text = text_of(name);
+        let (_, stage) = text.split_once("\nFROM scratch\n").expect("the image has no base");
+        stage.replace("--from=build ", "").replace("/image/", "")
+    };
+    assert_eq!(last_stage("../Dockerfile"), last_stage("Dockerfile"));
+}
+
+#[test]
 fn systemd_accepts_the_unit() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("decklog.service");

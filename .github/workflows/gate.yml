@@ -1,0 +1,49 @@
+name: gate
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: gate-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  # The gate needs Debian. Mounts and namespaces need the privileges. The container has neither micromamba nor a Docker
+  # engine, so the gate skips the tests that need them, and names these.
+  gate:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.95-bookworm # the compiler of benches/guard/x86_64.txt
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$PWD"
+      - run: apt-get update -qq && apt-get install -qq --yes iproute2 python3-pip python3-venv
+      - run: rustup component add clippy rustfmt
+      - run: .ci/run
+
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    container: rust:1.90-bookworm # rust-version of Cargo.toml
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo check --locked
+
+  package:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo package --locked
+
+  image:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: docker build --tag decklog .
+      - run: docker run --rm --entrypoint etcdctl decklog version

@@ -1,0 +1,30 @@
+#!/usr/bin/env bash
+# Prepares the files of an image, for deploy/image.sh and for the Dockerfile that builds from source.
+#
+#   deploy/files.sh FOLDER BINARY [PROGRAM...]      writes FOLDER/root and FOLDER/data
+#
+# The image has the binary without debugging information, as `decklog`, `etcd`, `etcdctl` and `etcdutl`. It also has
+# the libraries that `ldd` lists. A further program replaces one of the same name.
+set -euo pipefail
+folder=${1:?usage: deploy/files.sh FOLDER BINARY [PROGRAM...]} binary=${2:?the binary is missing}
+
+programs=$folder/root/usr/local/bin
+umask 022
+mkdir -p "$programs" "$folder/data"
+chmod 0700 "$folder/data"
+if command -v strip >/dev/null; then
+  strip -o "$programs/decklog" "$binary"
+else
+  cp "$binary" "$programs/decklog"
+fi
+chmod 0755 "$programs/decklog"
+for name in etcd etcdctl etcdutl; do ln -s decklog "$programs/$name"; done
+ln -s usr/local/bin/decklog "$folder/root/decklog"
+[ $# -le 2 ] || install -m 0755 "${@:3}" "$programs"
+# A static program has no libraries. The others keep their paths, because program and loader search there.
+for program in "${@:2}"; do
+  libraries=$(ldd "$program" 2>/dev/null) || continue
+  awk '/=> \//{print $3} /^[ \t]*\//{print $1}' <<<"$libraries" | while read -r library; do
+    install -D -m 0755 "$(readlink -f "$library")" "$folder/root$library"
+  done
+done
