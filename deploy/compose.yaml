@@ -1,7 +1,7 @@
 # Three members with their own volumes and network. Clients reach them on loopback.
 #
 #   deploy/image.sh && docker compose -f deploy/compose.yaml up -d      (or docker-compose)
-#   etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 endpoint status -w table
+#   docker compose -f deploy/compose.yaml exec a etcdctl endpoint status --cluster -w table
 #
 # This cluster is for trials, because all members fail with their machine. In production, each member has its own host.
 x-member: &member
@@ -11,6 +11,8 @@ x-member: &member
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  healthcheck:
+    test: [CMD, etcdctl, endpoint, health]
   # A member that stops flushes its store first.
   stop_grace_period: 30s
 

@@ -1,19 +1,21 @@
 #!/usr/bin/env bash
-# Runs the first session of the README: `cargo run --release` in a temporary folder, then every command of the console
-# block. The output must match the README, except for times. Needs etcdctl in PATH or $DECKLOG_PEERS.
-# With an argument, it runs that binary instead.
+# Runs the first session of the README: installs Decklog into a temporary folder, starts it, and runs every command of
+# the console block. Their PATH has no program of etcd. The output must match the README, except for times.
+# With an argument, it installs that binary instead of building one.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
-build=(--release --quiet --manifest-path "$root/Cargo.toml")
-if [[ $# == 0 ]]; then serve=(cargo run "${build[@]}"); else serve=("$(realpath "$1")"); fi
-PATH=${DECKLOG_PEERS:+$DECKLOG_PEERS:$DECKLOG_PEERS/bin:}$PATH
-export PATH
-command -v etcdctl >/dev/null || { echo "first_session: etcdctl is missing: see tests/peers.sh" >&2; exit 1; }
-
-[[ $# != 0 ]] || cargo build "${build[@]}"
 folder=$(mktemp -d)
+trap 'rm -rf "$folder"' EXIT
+programs=$folder/.cargo/bin
+if [[ $# == 0 ]]; then
+  cargo install --quiet --locked --path "$root" --root "$folder/.cargo"
+else
+  install -D "$1" "$programs/decklog"
+fi
+ln -s "$(command -v ln)" "$programs"
+
 cd "$folder"
-"${serve[@]}" >log 2>&1 &
+"$programs/decklog" >log 2>&1 &
 server=$!
 trap 'kill "$server" 2>/dev/null || true; rm -rf "$folder"' EXIT
 for _ in $(seq 300); do
@@ -28,7 +30,7 @@ sed -n '/^```console$/,/^```$/p' "$root/README.md" | sed '1d;$d' >expected
 grep -q '^\$ ' expected || { echo "first_session: the README has no command in a console block" >&2; exit 1; }
 sed -n 's/^\$ //p' expected | while IFS= read -r command; do
   printf '$ %s\n' "$command"
-  bash -c "$command" 2>&1 </dev/null | grep -v '^{"level":"warn"' || true
+  env -i HOME="$folder" PATH="$programs" "$BASH" --norc -c "$command" 2>&1 </dev/null || echo "exit code $?"
 done >actual
 times='s/took = [0-9.]*[a-zµ]*s/took = T/'
 diff <(sed "$times" expected) <(sed "$times" actual) || { echo "first_session: the output differs from the README" >&2; exit 1; }

@@ -5,7 +5,7 @@
 #   tests/kubeadm.sh BINARY              one node: the store is killed and restarts, pods run, everything is ready
 #   tests/kubeadm.sh BINARY members      then two nodes join, one member is upgraded, and one node leaves
 #
-# Needs root, cgroup v1, and a Docker engine with containerd, ctr, runc and iptables. All images are built here, so
+# Needs root and a Docker engine with containerd, ctr, runc and iptables. All images are built here, so
 # nothing is pulled. tests/kubernetes.sh fetches Kubernetes into $DECKLOG_PEERS or target/peers, if it is missing.
 #
 # The containers share a network without access to others. Everything that the script creates has its process id in the
@@ -19,7 +19,6 @@ skip() { echo "SKIPPED kubeadm: $*"; exit 0; }
 [[ $(id -u) == 0 ]] || skip "root is required"
 docker version >/dev/null 2>&1 || skip "the Docker engine does not answer"
 for program in containerd ctr runc iptables; do command -v "$program" >/dev/null || skip "$program is missing"; done
-[[ -d /sys/fs/cgroup/memory ]] || skip "cgroup v1 is required"
 if ! found=$("$root/tests/kubernetes.sh" "$peers" 2>&1); then
   command -v micromamba >/dev/null || skip "micromamba is missing"
   echo "$found" >&2
@@ -82,8 +81,7 @@ for library in $(ldd "${programs[@]}" "$extensions"/*.so | grep -o '/[^ :]*\.so[
 done
 tar -C "$folder" -c . | docker import --change 'ENV PATH=/usr/local/bin' --change 'ENTRYPOINT ["tail"]' \
   --change 'CMD ["-f", "/dev/null"]' - "$name/kubernetes" >/dev/null
-"$root/tests/peers.sh" "$peers" >/dev/null
-"$root/deploy/image.sh" "$binary" "$name/etcd" "$peers/bin/etcdctl" >/dev/null
+"$root/deploy/image.sh" "$binary" "$name/etcd" >/dev/null
 mkdir "$work/shared"
 docker save --output "$work/shared/images.tar" "$name/kubernetes" "$name/etcd"
 
@@ -106,7 +104,17 @@ cat >"$work/shared/start" <<'START'
 # start POD-SUBNET PAUSE-IMAGE IMAGE...: runs containerd with the images, and the kubelet after its configuration.
 mount --make-rshared /
 # Makes the container's own control groups writable.
-for group in /sys/fs/cgroup/*/; do mount -o remount,rw,bind "$group"; done
+if [[ -f /sys/fs/cgroup/cgroup.controllers ]]; then
+  mount -o remount,rw,bind /sys/fs/cgroup
+  # In cgroup v2, only a group without processes can pass its controllers on. `docker exec` may add one meanwhile.
+  mkdir /sys/fs/cgroup/node
+  until sed 's/[^ ][^ ]*/+&/g' /sys/fs/cgroup/cgroup.controllers 2>/dev/null >/sys/fs/cgroup/cgroup.subtree_control; do
+    for process in $(</sys/fs/cgroup/cgroup.procs); do echo "$process" 2>/dev/null >/sys/fs/cgroup/node/cgroup.procs; done
+    sleep 0.1
+  done
+else
+  for group in /sys/fs/cgroup/*/; do mount -o remount,rw,bind "$group"; done
+fi
 # The kubelet writes settings of the whole machine, so it gets copies.
 for file in vm/{overcommit_memory,panic_on_oom} kernel/{panic,panic_on_oops} kernel/keys/root_max{keys,bytes}; do
   copy=/run/${file//\//-}
