@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const PROTO_FILES: [&str; 9] = [
+const PROTO_FILES: [&str; 10] = [
     "proto/rpc.proto",
     "proto/kv.proto",
     "proto/auth.proto",
@@ -12,6 +12,7 @@ const PROTO_FILES: [&str; 9] = [
     "proto/health.proto",
     "proto/log.proto",
     "proto/peer.proto",
+    "proto/move.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -85,6 +85,7 @@ pub struct MemberConfig {
     pub rejoins: bool,
     /// A learner asks to be promoted when it is in sync.
     pub promote_when_ready: bool,
+    pub(crate) mixes_with_untested_etcd: bool,
     /// Drop all other members from the cluster. Only for a data directory that already holds a member.
     pub force_new_cluster: bool,
     pub max_learners: usize,

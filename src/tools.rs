@@ -8,6 +8,7 @@ mod ctl;
 mod go;
 pub mod health;
 pub mod inspect;
+mod moving;
 mod pflag;
 mod table;
 mod utl;
@@ -28,6 +29,7 @@ enum Tool {
     Health,
     Import,
     Inspect,
+    Move,
     Snapshot,
     Utl,
 }
@@ -49,6 +51,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Health => health::run(args),
         Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),
+        Tool::Move => moving::run(args),
         Tool::Snapshot => backup::run(args),
         Tool::Utl => utl::run(args),
     })

@@ -224,7 +224,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub const RPCS: &[(&str, &str, bool, bool)] = include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
 
 pub use generated::{
-    authpb, decklog as log, etcdserverpb, health, membershippb, peer, v3electionpb, v3lockpb,
+    authpb, decklog as log, etcdserverpb, health, membershippb, moving, peer, v3electionpb, v3lockpb,
 };
 
 #[expect(clippy::allow_attributes, clippy::too_many_lines, reason = "generated from proto/")]
@@ -232,6 +232,10 @@ mod generated {
     /// The services and their messages.
     pub mod etcdserverpb {
         tonic::include_proto!("etcdserverpb");
+    }
+    /// The service behind `decklog move`.
+    pub mod moving {
+        tonic::include_proto!("decklogmove");
     }
     /// Users, roles, permissions.
     pub mod authpb {

@@ -14,6 +14,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod move_leader;
+mod moving;
 mod queue;
 mod quota;
 mod snapshot;

@@ -15,3 +15,42 @@ pub const RELEASE: u32 = RELEASE_OF_MIXING;
 pub(crate) const RELEASE_OF_USERS: u32 = 1;
 /// The release that added mixed clusters, and entries in etcd's form.
 pub(crate) const RELEASE_OF_MIXING: u32 = 2;
+
+/// The versions of etcd that mixed clusters were tested with: minor version, oldest patch that may mix, tested release.
+/// Earlier patches of 3.5 list members differently in their two stores.
+const MIXING: [(u64, u64, &str); 3] = [(5, 26, "3.5.30"), (6, 0, "3.6.14"), (7, 0, ETCD_VERSION)];
+
+/// The minor version and the patch in "3.6" or "3.6.14".
+fn minor_and_patch(version: &str) -> Option<(u64, u64)> {
+    let rest = version.strip_prefix("3.")?;
+    let (minor, patch) = rest.split_once('.').unwrap_or((rest, "0"));
+    Some((minor.parse().ok()?, patch.parse().ok()?))
+}
+
+/// The cluster version of etcd 3.4 to 3.7: "3.6.0" for "3.6" or "3.6.14".
+pub(crate) fn etcd_cluster_version(version: &str) -> Option<String> {
+    minor_and_patch(version)
+        .filter(|(minor, _)| (4..=7).contains(minor))
+        .map(|(minor, _)| format!("3.{minor}.0"))
+}
+
+/// The server version that a member reports. In a mixed cluster it is that of the cluster, because etcd's leader derives
+/// the cluster version from these reports.
+pub(crate) fn reported_version(mixed: Option<&str>) -> &str {
+    let Some(cluster) = mixed.filter(|cluster| etcd_cluster_version(cluster).is_some()) else {
+        return ETCD_VERSION;
+    };
+    let tested = MIXING.iter().find(|(minor, ..)| Some((*minor, 0)) == minor_and_patch(cluster));
+    tested.map_or(cluster, |(.., tested)| tested)
+}
+
+/// Why etcd of this version is not offered as a member of a mixed cluster with that cluster version.
+pub(crate) fn etcd_cannot_mix(version: &str, cluster: Option<&str>) -> Option<String> {
+    let is_tested =
+        |(minor, patch)| MIXING.iter().any(|(known, oldest, _)| minor == *known && patch >= *oldest);
+    if !minor_and_patch(version).is_some_and(is_tested) {
+        return Some("only etcd 3.5.26 to 3.7 is tested".to_owned());
+    }
+    let cluster = cluster.and_then(etcd_cluster_version)?;
+    (etcd_cluster_version(version)? != cluster).then(|| format!("the cluster has version {cluster}"))
+}

@@ -201,7 +201,8 @@ impl Leader {
         if percent >= READY_PERCENT { Ok(()) } else { Err(ClientError::LearnerNotReady.into()) }
     }
 
-    async fn checked_change(&self, mut change: MemberChange) -> Result<Vec<pb::Member>, Status> {
+    /// A follower may call this, too, if the leader runs etcd.
+    pub(crate) async fn checked_change(&self, mut change: MemberChange) -> Result<Vec<pb::Member>, Status> {
         if let Some(Change::Promote(id)) = change.kind {
             self.check_promotion(id).await?;
         }

@@ -7,6 +7,7 @@
 
 mod ask;
 mod batch;
+mod etcd;
 mod foreign;
 mod frames;
 #[doc(hidden)]
@@ -47,6 +48,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::wire::peer as pb;
 
 pub use ask::{AskError, KnownCluster, ask_members, request_change};
+pub(crate) use etcd::{DECKLOG_HEADER, is_etcd_route};
 pub use frames::PREFACE;
 use link::Link;
 pub use outbound::Outbound;
@@ -114,6 +116,7 @@ struct Shared {
     lost_leadership: watch::Sender<()>,
     /// Allows one snapshot at a time for members that have lost their store.
     snapshot_fetch: Arc<Semaphore>,
+    etcd: etcd::EtcdMembers,
 }
 
 impl Peers {
@@ -145,6 +148,7 @@ impl Peers {
             finished_snapshots: Mutex::default(),
             lost_leadership: watch::channel(()).0,
             snapshot_fetch: Arc::new(Semaphore::new(1)),
+            etcd: etcd::EtcdMembers::new(data_dir.store().with_file_name("received.db")),
         }))
     }
 

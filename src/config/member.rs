@@ -49,6 +49,7 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         initial,
         joins,
         rejoins: values.bool("rejoin"),
+        mixes_with_untested_etcd: values.bool("mix-with-untested-etcd"),
         promote_when_ready: values.bool("promote-when-ready"),
         force_new_cluster: values.bool("force-new-cluster"),
         max_learners: usize::try_from(values.unsigned("max-learners")).unwrap_or(usize::MAX),

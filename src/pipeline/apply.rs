@@ -262,6 +262,9 @@ impl Applier {
             }
             Kind::MemberChange(change) => {
                 let members = self.tables.members.apply(&change)?;
+                if self.tables.members.now().mixed().is_some() {
+                    self.tables.leases.clear_checkpoints();
+                }
                 self.needed_release = self.tables.needed_release();
                 Ok(Outcome::Members(members))
             }

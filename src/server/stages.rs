@@ -111,6 +111,7 @@ pub fn start(
     let LoopParts { handle: consensus, stopper, committed } = parts;
     let (consensus_runtime, progress) = (raft_thread.handle(), consensus.progress().clone());
     progress.set_applied(applied);
+    progress.set_members(&tables.members);
     let (hub, hub_input, watches) = watching::connect(reader.clone(), hub_options(config));
     let mailbox = Arc::new(Mailbox::default());
     let parts = PersistParts {
@@ -175,6 +176,9 @@ fn consensus(
     let peer_thread = PeerThread::new()?;
     let (runtime, tables) = (peer_thread.handle(), tables.clone());
     let peers = Peers::new(data_dir, removed, runtime, tables, (metrics.clone(), tls.clone()));
+    if config.member.mixes_with_untested_etcd {
+        peers.allow_untested_etcd();
+    }
     let found = membership_of(data_dir.found());
     let seconds = metrics.request_seconds.clone();
     let (consensus_loop, parts) = Loop::new(node, loop_options(config), seconds, |consensus| {

@@ -196,6 +196,12 @@ impl Leases {
         inner.rows.push(row);
     }
 
+    pub(crate) fn clear_checkpoints(&self) {
+        let stored =
+            self.rows().into_iter().filter_map(|row| StoredLease::of_row(&row.key, row.value.as_ref()?));
+        stored.filter(|lease| lease.remaining != 0).for_each(|lease| self.checkpoint(lease.id, 0));
+    }
+
     /// Every lease as a row of the lease table, sorted.
     pub fn rows(&self) -> Vec<TableWrite> {
         let inner = self.0.lock();

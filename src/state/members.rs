@@ -246,7 +246,7 @@ fn version_row(key: &'static [u8], version: Option<&str>) -> TableWrite {
 }
 
 /// The applied membership. Cheap to clone. All clones share it.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Members {
     membership: Arc<ArcSwap<Membership>>,
     /// Changed rows that are not passed to the store yet. Only `apply` uses them.

@@ -127,7 +127,8 @@ pub(crate) struct InternalRaftRequest {
     pub header: Option<RequestHeader>,
     #[prost(
         oneof = "LoggedRequest",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 1000, 1011, 1012, 1013, 1100, 1101, 1102, 1103, 1104, 1105, 1106, 1107, 1200, 1201, 1202, 1203, 1204, 1300, 1301, 1302"
+        tags = "2,3,4,5,6,7,8,9,10,11, 1000,1011,1012,1013, 1100,1101,1102,1103,1104,1105,1106,1107, \
+                1200,1201,1202,1203,1204, 1300,1301,1302"
     )]
     pub request: Option<LoggedRequest>,
     /// Decklog's own field, which etcd ignores. It comes with a request that has no effect.

@@ -5,6 +5,7 @@ mod bbolt;
 mod blocks;
 mod certificate_chains;
 mod etcd_log;
+mod etcd_streams;
 mod header_blocks;
 mod json_requests;
 mod jwt;
@@ -43,6 +44,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "blocks", seeds: blocks::seeds, run: blocks::run },
     Target { name: "certificate_chains", seeds: certificate_chains::seeds, run: certificate_chains::run },
     Target { name: "etcd_log", seeds: etcd_log::seeds, run: etcd_log::run },
+    Target { name: "etcd_streams", seeds: etcd_streams::seeds, run: etcd_streams::run },
     Target { name: "header_blocks", seeds: header_blocks::seeds, run: header_blocks::run },
     Target { name: "json_requests", seeds: json_requests::seeds, run: json_requests::run },
     Target { name: "jwt", seeds: jwt::seeds, run: jwt::run },

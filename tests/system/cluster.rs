@@ -27,6 +27,7 @@ mod lost_store;
 mod members;
 mod membership;
 mod metrics;
+mod mixed;
 mod network;
 mod no_false_alarm;
 mod peer_urls;

@@ -39,6 +39,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/storage/",
             "src/storage/datadir.rs",
             "src/storage/datadir/",
+            "src/cluster/peers/etcd/snapshots.rs",
             "src/config/file.rs",
             "src/config/help.rs",
             "src/telemetry/logging/output.rs",

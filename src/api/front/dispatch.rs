@@ -31,7 +31,7 @@ use crate::api::rpc::{CallContext, Caller};
 use crate::api::v2::{V2Api, V2Body};
 use crate::base::ids::MemberId;
 use crate::client_error::{ClientError, with_code_of_etcd_3_5};
-use crate::cluster::peers::PeerService;
+use crate::cluster::peers::{PeerService, is_etcd_route};
 use crate::pipeline::consensus::Handle;
 use crate::telemetry::metrics::{Metrics, RpcKind};
 use crate::wire::Reply;
@@ -124,6 +124,8 @@ impl Dispatcher {
         let is_grpc = is_grpc(&request);
         if serves.peer && is_grpc && request.uri().path().starts_with(PEER_SERVICE) {
             Box::pin(self.peer(request, caller.address))
+        } else if serves.peer && is_etcd_route(request.uri().path()) {
+            Box::pin(async move { self.members.answer_etcd(request).await.map(ResponseBody::uncounted) })
         } else if serves.grpc && is_grpc {
             Box::pin(self.grpc(request.map(RequestSource::Client), caller.clone()))
         } else {
@@ -319,7 +321,8 @@ impl Dispatcher {
     /// Refuses the calls that a learner does not answer, of all services. As in etcd, it answers its status, snapshots
     /// and ranges. The KV service then refuses linearizable ranges. Unlike etcd, it also maintains its own store.
     fn check_learner(&self, path: &str) -> Result<(), Status> {
-        const ANSWERED: [&str; 6] = [
+        const ANSWERED: [&str; 7] = [
+            "/decklogmove.Move/MoveStatus",
             "/etcdserverpb.Maintenance/Defragment",
             "/etcdserverpb.Maintenance/Hash",
             "/etcdserverpb.Maintenance/HashKV",

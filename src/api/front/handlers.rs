@@ -18,6 +18,7 @@ use crate::wire::etcdserverpb::kv_server::{Kv, KvServer};
 use crate::wire::etcdserverpb::lease_server::{Lease, LeaseServer};
 use crate::wire::etcdserverpb::maintenance_server::{Maintenance, MaintenanceServer};
 use crate::wire::health::health_server::{Health, HealthServer};
+use crate::wire::moving::move_server::Move;
 use crate::wire::v3electionpb::election_server::{Election, ElectionServer};
 use crate::wire::v3lockpb::lock_server::Lock;
 
@@ -103,6 +104,8 @@ const UNARY: &[(&str, Rule, Handler<Services>)] = &[
     ("/v3electionpb.Election/Proclaim", Rule::ByRequest, by_service!(election.proclaim)),
     ("/v3electionpb.Election/Leader", Rule::ByRequest, by_service!(election.leader)),
     ("/v3electionpb.Election/Resign", Rule::ByRequest, by_service!(election.resign)),
+    ("/decklogmove.Move/MoveStatus", Rule::User, by_service!(cluster.move_status)),
+    ("/decklogmove.Move/SetMixed", Rule::Admin, confirmed!(Admin, cluster.set_mixed)),
     ("/grpc.health.v1.Health/Check", Rule::Public, by_service!(health.check)),
     ("/grpc.health.v1.Health/List", Rule::Public, by_service!(health.list)),
 ];

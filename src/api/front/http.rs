@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::body::gzip;
 use crate::base::ids::MemberId;
-use crate::base::version::{CLUSTER_VERSION, ETCD_VERSION};
+use crate::base::version::{CLUSTER_VERSION, reported_version};
 use crate::client_error::ClientError;
 use crate::pipeline::consensus::Handle;
 use crate::state::alarm::Alarms;
@@ -121,7 +121,7 @@ impl HttpEndpoints {
             return answer;
         }
         match path {
-            "/version" => version(),
+            "/version" => version(self.consensus.progress().mixed().as_deref()),
             "/health" => self.health(&query).await,
             "/livez" => self.checks("livez", LIVE_CHECKS, &query).await,
             "/readyz" => self.checks("readyz", READY_CHECKS, &query).await,
@@ -265,10 +265,10 @@ pub(super) fn metrics_answer(text: String, asked: &HeaderMap) -> HttpResponse {
 }
 
 /// The version, with exactly etcd's fields in etcd's order. Some clients refuse unknown fields.
-pub(super) fn version() -> HttpResponse {
-    let body = format!(
-        r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{CLUSTER_VERSION}","storage":"{CLUSTER_VERSION}"}}"#
-    );
+pub(super) fn version(mixed: Option<&str>) -> HttpResponse {
+    let [server, cluster] =
+        [reported_version(mixed), mixed.unwrap_or(CLUSTER_VERSION)].map(serde_json::Value::from);
+    let body = format!(r#"{{"etcdserver":{server},"etcdcluster":{cluster},"storage":{cluster}}}"#);
     let mut answer = text(StatusCode::OK, &body);
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     answer

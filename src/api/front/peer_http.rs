@@ -9,6 +9,8 @@ use serde_json::{Map, Value, json};
 use super::http::{HttpResponse, path, plain, text, version};
 use crate::base::ids::ClusterId;
 use crate::cluster::corruption::route::{CLUSTER_HEADER, id_header};
+use crate::base::version::DECKLOG_VERSION;
+use crate::cluster::peers::DECKLOG_HEADER;
 use crate::state::members::Members;
 use crate::wire::etcdserverpb::Member;
 pub(super) use hashes::{asks_for_hash, hash_kv};
@@ -33,7 +35,13 @@ impl PeerEndpoints {
         if request.method() != Method::GET {
             return Some(only_get());
         }
-        Some(if path == "/version" { version() } else { self.list() })
+        Some(if path == "/version" { self.version() } else { self.list() })
+    }
+
+    fn version(&self) -> HttpResponse {
+        let mut answer = version(self.members.now().mixed());
+        answer.headers_mut().insert(DECKLOG_HEADER, HeaderValue::from_static(DECKLOG_VERSION));
+        answer
     }
 
     fn list(&self) -> HttpResponse {

@@ -73,6 +73,9 @@ impl AuthService {
         tracing::info!(rpc, by, user, role, client = client(request.extensions()), "administrative request");
         self.peers.all_know(RELEASE_OF_USERS)?;
         self.guard.confirm(Rule::Admin, request.extensions()).await?;
+        if matches!(change, Change::Enable(_)) && !self.guard.auth.is_enabled() {
+            super::moving::refuse_while_mixed(&self.guard.consensus, "auth enable")?;
+        }
         let kind = Kind::Auth(AuthChange { kind: Some(change) });
         let command = self.guard.command(request.extensions(), kind).await?;
         match self.guard.consensus.propose(command).await.map_err(ClientError::from)? {

@@ -160,6 +160,8 @@ impl KvService {
         if is_read_only(&request) {
             return self.read_txn(&extensions, request).await;
         }
+        let is_full = || self.quota.alarms.is_active(pb::AlarmType::Nospace);
+        super::moving::check_txn(&self.consensus, &request, is_full)?;
         match self.propose(&extensions, Kind::Txn(request)).await? {
             Outcome::Txn(mut response) => {
                 self.headers.fill(&mut response.header);

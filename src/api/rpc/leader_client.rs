@@ -131,11 +131,15 @@ impl LeaderClient {
             // timeout.
             self.own.check_quorum(&change)?;
         }
+        let is_promotion = matches!(change.kind, Some(Change::Promote(_)));
         let deadline = self.deadline();
         loop {
             let leader = self.find_leader(deadline).await?;
             let changed = match leader {
                 LeaderLocation::Local => self.own.change_members(change.clone()).await,
+                LeaderLocation::Remote(leader) if !is_promotion && self.peers.runs_etcd(leader) => {
+                    self.own.checked_change(change.clone()).await
+                }
                 LeaderLocation::Remote(leader) => self.peers.change_members(leader, &change).await,
             };
             match changed {

@@ -13,7 +13,7 @@ use super::header::Headers;
 use super::move_leader::move_leader;
 use super::snapshot;
 use crate::base::ids::{MemberId, Revision};
-use crate::base::version::{CLUSTER_VERSION, DOWNGRADE_VERSION, ETCD_VERSION, RELEASE_OF_USERS};
+use crate::base::version::{CLUSTER_VERSION, DOWNGRADE_VERSION, RELEASE_OF_USERS, reported_version};
 use crate::client_error::{ClientError, UNKNOWN_METHOD, read_error_status, wrong_outcome};
 use crate::cluster::peers::Peers;
 use crate::pipeline::consensus::Handle;
@@ -99,7 +99,7 @@ impl Maintenance for MaintenanceService {
         let downgrade = self.members.now().downgrade().map(ToOwned::to_owned);
         Ok(Response::new(pb::StatusResponse {
             header: Some(self.headers.now()),
-            version: ETCD_VERSION.to_owned(),
+            version: reported_version(self.members.now().mixed()).to_owned(),
             db_size: signed(sizes.on_disk),
             leader: status.leader.0,
             raft_index: status.committed.index.0,
@@ -108,7 +108,7 @@ impl Maintenance for MaintenanceService {
             errors: self.errors(),
             db_size_in_use: signed(sizes.in_use),
             is_learner: status.is_learner,
-            storage_version: CLUSTER_VERSION.to_owned(),
+            storage_version: self.members.now().mixed().unwrap_or(CLUSTER_VERSION).to_owned(),
             db_size_quota: self.quota_bytes.map_or(-1, signed),
             downgrade_info: Some(pb::DowngradeInfo {
                 enabled: downgrade.is_some(),
@@ -188,6 +188,9 @@ impl Maintenance for MaintenanceService {
         let action = DowngradeAction::try_from(action).map_err(|_none| Status::unknown(UNKNOWN_METHOD))?;
         let target = if action == DowngradeAction::Cancel { None } else { Some(downgrade_target(&version)?) };
         self.consensus.read_barrier().await.map_err(ClientError::from)?;
+        if target.is_some() {
+            super::moving::refuse_while_mixed(&self.consensus, "a downgrade")?;
+        }
         let current = self.members.now().downgrade().map(ToOwned::to_owned);
         match &target {
             None if current.is_none() => return Err(ClientError::NoInflightDowngrade.into()),

@@ -79,7 +79,8 @@ async fn revoke(
 
 /// Writes the remaining time of each lease longer than `longer_than` to the log.
 pub async fn checkpoint(leases: &Leases, consensus: &Handle, longer_than: Duration) {
-    if !consensus.status().is_leader {
+    // By default, etcd never clears a checkpoint. Its leader would renew the lease only for that time.
+    if !consensus.status().is_leader || consensus.progress().mixed().is_some() {
         return;
     }
     let ids = leases.to_checkpoint(Instant::now(), longer_than);

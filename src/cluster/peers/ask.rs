@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tonic::transport::Channel;
 use tonic::{Status, TimeoutExpired};
 
-use super::{MAX_MESSAGE_BYTES, Peers, endpoint, foreign, metadata};
+use super::{MAX_MESSAGE_BYTES, Peers, endpoint, etcd, foreign, metadata};
 use crate::base::ids::{ClusterId, LeaseId, MemberId};
 use crate::net::Tls;
 use crate::state::command::MemberChange;
@@ -15,6 +15,7 @@ use crate::storage::datadir::Incarnation;
 use crate::wire::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member,
 };
+use crate::wire::log::member_change::Kind as Change;
 use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
 
@@ -69,7 +70,11 @@ pub async fn ask_members(urls: &[String], tls: &Tls) -> Result<KnownCluster, Ask
                 let (removed, begun) = (ids(removed), ids(begun));
                 return Ok(KnownCluster { id: ClusterId(cluster_id), members, removed, begun });
             }
-            Err(why) => failed.push(why),
+            Err(why) if why.ends_with(&TimeoutExpired(()).to_string()) => failed.push(why),
+            Err(why) => match etcd::ask_members(url, tls).await {
+                Some(known) => return Ok(known),
+                None => failed.push(why),
+            },
         }
     }
     Err(AskError::Members(list(&failed)))
@@ -140,6 +145,9 @@ impl Peers {
 
     /// The same for several leases, in one call.
     pub(crate) async fn renew_leases(&self, leader: MemberId, ids: &[LeaseId]) -> Result<Vec<i64>, Status> {
+        if self.runs_etcd(leader) {
+            return self.renew_at_etcd(leader, ids).await;
+        }
         let request =
             self.request(leader, pb::RenewLeasesRequest { ids: ids.iter().map(|id| id.0).collect() });
         match self.client(leader)?.renew_leases(request).await.map(|reply| reply.into_inner().ttls) {
@@ -164,7 +172,11 @@ impl Peers {
         id: LeaseId,
         keys: bool,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        let request = self.request(leader, LeaseTimeToLiveRequest { id: id.0, keys });
+        let request = LeaseTimeToLiveRequest { id: id.0, keys };
+        if self.runs_etcd(leader) {
+            return self.time_to_live_at_etcd(leader, request).await;
+        }
+        let request = self.request(leader, request);
         Ok(self.client(leader)?.lease_time_to_live(request).await?.into_inner())
     }
 
@@ -177,6 +189,11 @@ impl Peers {
         leader: MemberId,
         change: &MemberChange,
     ) -> Result<Vec<Member>, Status> {
+        if let Some(Change::Promote(id)) = change.kind
+            && self.runs_etcd(leader)
+        {
+            return self.promote_at_etcd(leader, id).await;
+        }
         let request = self.request(leader, change.clone());
         Ok(self.client(leader)?.change_members(request).await?.into_inner().members)
     }

@@ -30,3 +30,8 @@ pub async fn receive(stream: SharedStream) -> io::Result<Vec<Message>> {
     }
     Ok(messages)
 }
+
+/// Reads the input as the streams of a member that runs etcd. Returns whether it has a valid message.
+pub fn etcd_streams(input: &[u8]) -> bool {
+    super::etcd::fuzz(input)
+}

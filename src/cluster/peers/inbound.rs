@@ -117,7 +117,7 @@ impl PeerService {
             if batch.sent_at != 0 {
                 write(stream, &pb::Heard { sent_at: batch.sent_at, ..pb::Heard::default() }).await?;
             }
-            self.deliver(caller.id, batch);
+            self.peers.deliver(&self.consensus, caller.id, batch);
         }
     }
 }

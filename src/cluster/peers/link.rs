@@ -16,7 +16,7 @@ use super::frames::FrameReader;
 use super::handshake::{broken, read_answer};
 use super::lanes::Lanes;
 use super::queue::{LinkWriter, microseconds, queue};
-use super::{Peers, endpoint, says_removed};
+use super::{Peers, endpoint, etcd, says_removed};
 use crate::base::ids::MemberId;
 use crate::net::{SharedStream, Target};
 use crate::pipeline::consensus::{ConnectionGuard, Handle};
@@ -191,17 +191,17 @@ impl LinkTask {
 
     /// Sends queued messages until the connection breaks.
     async fn stream(&mut self, address: &Target) -> Result<Infallible, Status> {
+        if self.peers.may_meet_etcd()
+            && let Some(version) = etcd::version_at(address, &self.peers.0.tls).await.map_err(broken)?
+        {
+            let (peers, consensus, member) = (self.peers.clone(), self.consensus.clone(), self.member);
+            return peers
+                .run_etcd_session(&consensus, (member, address, version), || self.note_connection())
+                .await;
+        }
         let (stream, frames) = self.open(address).await?;
-        // Bitnami's scripts wait for etcd's words.
-        tracing::info!(
-            peer = %format!("{:x}", self.member.0),
-            "connected to a member: established TCP streaming connection with remote peer"
-        );
-        self.peers.withdraw_removal(self.member);
+        self.note_connection();
         let (to, metrics) = (format!("{:x}", self.member.0), &self.peers.0.metrics);
-        let active = Active::begin(metrics.active_peers.with_label_values(&self.labels()));
-        self.connected = Some((self.consensus.progress().connections.begin(self.member), active));
-        self.consensus.reachable(self.member);
         let (sent, took) = (
             metrics.peer_sent_bytes.with_label_values(&[&to]),
             metrics.peer_round_trip_seconds.with_label_values(&[&to]),
@@ -214,6 +214,18 @@ impl LinkTask {
             broken = exchange(&mut self.in_order, &stream, frames, |time| took.observe(time.as_secs_f64())) => broken,
             never = second => match never {},
         }
+    }
+
+    fn note_connection(&mut self) {
+        // Bitnami's scripts wait for etcd's words.
+        tracing::info!(
+            peer = %format!("{:x}", self.member.0),
+            "connected to a member: established TCP streaming connection with remote peer"
+        );
+        self.peers.withdraw_removal(self.member);
+        let active = Active::begin(self.peers.0.metrics.active_peers.with_label_values(&self.labels()));
+        self.connected = Some((self.consensus.progress().connections.begin(self.member), active));
+        self.consensus.reachable(self.member);
     }
 
     /// Opens a connection and does the handshake. If the member connects to this one meanwhile, the network has just

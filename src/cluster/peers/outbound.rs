@@ -23,6 +23,7 @@ pub struct Outbound {
     /// The queues of links to members. Links to unknown peers come and go, so theirs are looked up.
     queues: HashMap<u64, Lanes>,
     members: Membership,
+    may_meet_etcd: bool,
     pending: Vec<(u64, Vec<pb::RaftMessage>)>,
 }
 
@@ -34,6 +35,7 @@ impl Outbound {
             initial_peers,
             queues: HashMap::new(),
             members: Membership::default(),
+            may_meet_etcd: false,
             pending: Vec::new(),
         }
     }
@@ -53,11 +55,12 @@ impl Network for Outbound {
     }
 
     fn send_buffered(&mut self) {
-        for (to, messages) in self.pending.drain(..) {
+        for (to, mut messages) in self.pending.drain(..) {
             let heartbeats = messages.iter().any(|message| message.kind == MessageType::MsgHeartbeat as u32);
             let queue = self.queues.get(&to).cloned().or_else(|| self.peers.lanes(MemberId(to)));
             let is_known = queue.is_some() || self.members.contains(MemberId(to));
-            if queue.is_some_and(|queue| queue.push(messages)) {
+            let to_etcd = self.may_meet_etcd.then(|| self.peers.send_to_etcd(MemberId(to), &mut messages));
+            if to_etcd.flatten().unwrap_or_else(|| queue.is_some_and(|queue| queue.push(messages))) {
                 continue;
             }
             // Raft answers every sender. A failure is counted only for known peers.
@@ -77,7 +80,9 @@ impl Transport for Outbound {
     fn set_members(&mut self, members: &Membership) {
         self.members.clone_from(members);
         let own = self.peers.0.member;
-        let is_joining = members.voters().is_empty();
+        // A member that replays a log of etcd from its beginning first sees only some of the members.
+        let is_joining = !members.contains(own) && !members.is_removed(own);
+        self.may_meet_etcd = is_joining || members.mixed().is_some();
         let members = if is_joining { &self.initial_peers } else { members };
         if members.is_removed(own) {
             let removed = self.peers.0.removed.clone();

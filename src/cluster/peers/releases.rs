@@ -5,7 +5,8 @@ use tonic::Status;
 
 use super::Peers;
 use crate::base::ids::MemberId;
-use crate::base::version::RELEASE;
+use crate::base::version::{RELEASE, RELEASE_OF_MIXING};
+use crate::pipeline::consensus::Handle;
 
 impl Peers {
     /// Notes the release of a member.
@@ -33,7 +34,24 @@ impl Peers {
         self.all_know(RELEASE)
     }
 
-    /// The same for the data of any release.
+    /// Checks that all members are connected and run a Decklog that can mix with etcd.
+    ///
+    /// # Errors
+    /// `FailedPrecondition`, `Unavailable`: which member prevents it, and what to do.
+    pub(crate) fn check_all_run_decklog(&self, consensus: &Handle) -> Result<(), Status> {
+        for member in self.0.tables.members.list().iter().filter(|member| member.id != self.0.member.0) {
+            let (id, name) = (MemberId(member.id), &member.name);
+            let why = match consensus.progress().connections.since(id) {
+                None => "is not connected: start it, or remove it",
+                Some(_) if self.runs_etcd(id) => "runs etcd: convert it first",
+                Some(_) => continue,
+            };
+            return Err(Status::failed_precondition(format!("decklog: member {:x} ({name}) {why}", id.0)));
+        }
+        self.all_know(RELEASE_OF_MIXING)
+    }
+
+    /// The same as `all_know_this_release`, for the data of any release.
     pub(crate) fn all_know(&self, needed: u32) -> Result<(), Status> {
         if self.0.tables.needed_release() >= needed {
             return Ok(());

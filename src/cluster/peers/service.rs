@@ -115,6 +115,13 @@ impl PeerService {
         }
         let known = &self.peers.0.known;
         let is_same = match known.is_same(id, incarnation) {
+            // A member that has run etcd in between kept its votes, but has a new number.
+            Some(false) if members.mixed().is_some() => {
+                let known = known.clone();
+                let met = tokio::task::spawn_blocking(move || known.meet_anew(id, incarnation)).await;
+                let met = met.map_err(|error| Status::internal(error.to_string()))?;
+                met.map(|()| true).map_err(|error| Status::unavailable(error.to_string()))?
+            }
             None if members.contains(id) => {
                 let known = known.clone();
                 let met = tokio::task::spawn_blocking(move || known.meet(id, incarnation)).await;
@@ -166,17 +173,19 @@ impl PeerService {
     pub(super) fn knows(&self, id: MemberId) -> bool {
         self.members.now().contains(id) || self.peers.has_link(id)
     }
+}
 
+impl Peers {
     /// Hands the valid messages of a batch to consensus.
-    pub(super) fn deliver(&self, from: MemberId, batch: pb::MessageBatch) {
+    pub(super) fn deliver(&self, consensus: &Handle, from: MemberId, batch: pb::MessageBatch) {
         let bytes = batch.encoded_len();
         let CheckedBatch { messages, refused, why } = CheckedBatch::of(from, batch);
         let label = format!("{:x}", from.0);
         if let Some(why) = why {
             tracing::warn!(from = label, refused, %why, "dropped invalid messages from a member");
         }
-        if self.knows(from) {
-            let metrics = &self.peers.0.metrics;
+        if self.0.tables.members.now().contains(from) || self.has_link(from) {
+            let metrics = &self.0.metrics;
             metrics.peer_received_bytes.with_label_values(&[&label]).inc_by(bytes as u64);
             if refused > 0 {
                 metrics.peer_received_failures.with_label_values(&[&label]).inc_by(refused);
@@ -185,7 +194,7 @@ impl PeerService {
         if !messages.is_empty() {
             // Small messages need more memory here than bytes on the wire.
             let room = bytes + messages.len() * size_of::<Message>();
-            self.consensus.receive(messages, room);
+            consensus.receive(messages, room);
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
 
 /// The most pieces between reading and sending, and between receiving and writing.
-const MAX_QUEUED_PIECES: usize = 4;
+pub(super) const MAX_QUEUED_PIECES: usize = 4;
 /// A member that neither takes nor sends a snapshot piece for this long is gone. The whole transfer has no time limit
 /// except that of the [`SnapshotSource`].
 pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -112,6 +112,9 @@ impl Peers {
         message: Message,
         capture: SnapshotSource,
     ) -> Result<(), Status> {
+        if self.runs_etcd(to) {
+            return self.send_snapshot_to_etcd(message, capture).await;
+        }
         let channel = self.connect(to).await?;
         let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
         let reading = tokio::task::spawn_blocking(move || read_pieces(message, capture, &read));
@@ -129,9 +132,9 @@ impl Peers {
 ///
 /// # Errors
 /// The member's refusal. `DeadlineExceeded` if it takes no piece, or gives no answer, for too long.
-async fn deliver(
-    pieces: mpsc::Receiver<pb::SnapshotPiece>,
-    taken: mpsc::Sender<pb::SnapshotPiece>,
+pub(super) async fn deliver<T>(
+    pieces: mpsc::Receiver<T>,
+    taken: mpsc::Sender<T>,
     answer: impl Future<Output = Result<(), Status>>,
 ) -> Result<(), Status> {
     let given_up = async {
@@ -191,6 +194,17 @@ impl PeerService {
         from: MemberId,
         mut pieces: Streaming<pb::SnapshotPiece>,
     ) -> Result<pb::SnapshotReply, Status> {
+        self.accept_snapshot(from, self.import_snapshot(from, &mut pieces))
+            .await
+            .map(|()| pb::SnapshotReply {})
+    }
+
+    /// Runs the import of a snapshot, and hands the result to consensus.
+    pub(super) async fn accept_snapshot(
+        &self,
+        from: MemberId,
+        import: impl Future<Output = Result<LeaderSnapshot, Status>>,
+    ) -> Result<(), Status> {
         // The leader has a link, even if it is not a known member yet.
         if !self.knows(from) {
             return Err(Status::permission_denied("the sender of the snapshot is not a known member"));
@@ -200,14 +214,14 @@ impl PeerService {
         let receiving = metrics.snapshots_receiving.with_label_values(&[&label]);
         receiving.inc();
         let timer = metrics.snapshot_receive_seconds.with_label_values(&[&label]).start_timer();
-        let taken = self.import_snapshot(from, &mut pieces).await;
+        let taken = import.await;
         timer.observe_duration();
         receiving.dec();
         match taken {
             Ok(received) => {
                 metrics.snapshots_received.with_label_values(&[&label]).inc();
                 self.consensus.receive_snapshot(received);
-                Ok(pb::SnapshotReply {})
+                Ok(())
             }
             Err(status) => {
                 tracing::warn!(from = label, error = status.message(), "failed to receive a snapshot");

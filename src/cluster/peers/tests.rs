@@ -149,18 +149,18 @@ async fn unknown_ids_get_no_metrics() {
     };
     let batch =
         |from| pb::MessageBatch { messages: vec![heartbeat(from), heartbeat(MemberId(77))], sent_at: 0 };
-    rig.service.deliver(STRANGER, batch(STRANGER));
+    rig.service.peers.deliver(&rig.service.consensus, STRANGER, batch(STRANGER));
     // Raft answers the heartbeat.
     rig.outbound.send(Message { to: STRANGER.0, ..Message::default() });
     rig.outbound.send_buffered();
     assert!(!rig.is_counted(STRANGER));
     assert!(!rig.is_counted(MemberId(77)));
     let guard = rig.link_back(STRANGER);
-    rig.service.deliver(STRANGER, batch(STRANGER));
+    rig.service.peers.deliver(&rig.service.consensus, STRANGER, batch(STRANGER));
     assert!(rig.is_counted(STRANGER));
     drop(guard);
     assert!(!rig.is_counted(STRANGER), "the peer is gone");
-    rig.service.deliver(OTHER, batch(OTHER));
+    rig.service.peers.deliver(&rig.service.consensus, OTHER, batch(OTHER));
     let metrics = &rig.service.peers.0.metrics;
     assert_eq!(metrics.peer_received_failures.with_label_values(&["2"]).get(), 1);
 }

@@ -22,3 +22,17 @@ pub(super) const MOVING: &[Flag] = &[honoured(
 
 pub(super) const V2: &[Flag] =
     &[honoured("enable-v2", Bool, "false", "Serve the v2 API of etcd 3.5 on the client URLs")];
+pub(super) const MOVING: &[Flag] = &[
+    honoured(
+        "mix-with-untested-etcd",
+        Bool,
+        "false",
+        "Work with members that run a version of etcd that mixed clusters were not tested with",
+    ),
+    honoured(
+        "take-over",
+        Bool,
+        "false",
+        "Convert the data directory at the start, if it holds data of etcd; the old data is kept",
+    ),
+];

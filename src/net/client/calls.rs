@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use crate::wire::etcdserverpb as pb;
+use crate::wire::{etcdserverpb as pb, moving};
 
 /// A request with one response.
 pub(crate) trait UnaryCall: Message {
@@ -107,4 +107,17 @@ impl NamedMessage for pb::WatchResponse {
 
 impl NamedMessage for pb::ResponseHeader {
     const NAME: &str = "ResponseHeader";
+}
+
+impl UnaryCall for moving::MoveStatusRequest {
+    type Response = moving::MoveStatusResponse;
+    const PATH: &str = "/decklogmove.Move/MoveStatus";
+    const IS_REPEATABLE: bool = READ;
+}
+
+impl UnaryCall for moving::SetMixedRequest {
+    type Response = moving::SetMixedResponse;
+    const PATH: &str = "/decklogmove.Move/SetMixed";
+    // Setting a mode twice does no harm.
+    const IS_REPEATABLE: bool = true;
 }

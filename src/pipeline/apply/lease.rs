@@ -30,8 +30,11 @@ impl Applier {
     }
 
     pub(super) fn lease_checkpoint(&mut self, request: &pb::LeaseCheckpointRequest) -> Outcome {
+        // A leader that runs etcd renews leases without clearing their checkpoints. So a mixed cluster has none.
+        let is_mixed = self.tables.members.now().mixed().is_some();
         for checkpoint in &request.checkpoints {
-            self.tables.leases.checkpoint(LeaseId(checkpoint.id), checkpoint.remaining_ttl);
+            let remaining = if is_mixed { 0 } else { checkpoint.remaining_ttl };
+            self.tables.leases.checkpoint(LeaseId(checkpoint.id), remaining);
         }
         Outcome::LeaseCheckpoint
     }

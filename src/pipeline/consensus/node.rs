@@ -8,6 +8,7 @@ mod checks;
 mod disputes;
 mod elections;
 mod log_space;
+mod mixed;
 mod read_index;
 mod steps;
 
@@ -26,6 +27,7 @@ use super::proposal::{ProposalBatch, Replies};
 use super::read_index::{GrantedReads, ReadRounds};
 use super::{ConsensusError, Install, LeaderSnapshot, Proposal};
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
+use crate::state::command::Rejection;
 use crate::state::members::Membership;
 use crate::storage;
 
@@ -171,6 +173,8 @@ impl Node {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, log, &logger)?;
+        // As etcd's request ids do, the numbers begin with 16 bits of the member's id.
+        let first_sequence = options.id.0 << 48 | options.seed >> 17;
         let mut node = Self {
             last_seen: (raw.raft.term, INVALID_ID),
             raw,
@@ -179,7 +183,7 @@ impl Node {
             election_ticks: options.election_ticks,
             ticks: 0,
             members: options.members.clone(),
-            pending: PendingProposals::new(options.id, options.seed),
+            pending: PendingProposals::new(options.id, first_sequence),
             reads: ReadRounds::new(options.id, options.seed),
             granted: Vec::new(),
             read_responses: Vec::new(),
@@ -278,6 +282,9 @@ impl Node {
             self.receive_read_request(&message);
             return Ok(());
         }
+        if self.receive_change(&message) {
+            return Ok(());
+        }
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft refused a message");
         }
@@ -333,7 +340,7 @@ impl Node {
                 self.propose_entry(std::mem::take(&mut batch));
             }
             batch.push(proposal);
-            if batch.is_full() {
+            if batch.is_full() || self.is_mixed() {
                 self.propose_entry(std::mem::take(&mut batch));
             }
         }
@@ -349,8 +356,11 @@ impl Node {
         if batch.is_empty() {
             return;
         }
+        if self.is_of_other_term(&batch) {
+            return batch.fail(&Rejection::OtherTerm.into());
+        }
         let sequence = self.pending.next_sequence();
-        let (data, replies) = batch.finish(self.id, sequence);
+        let (data, replies) = self.entry_of(batch, sequence);
         let term = self.raw.raft.term;
         match self.raw.propose(Vec::new(), data.into()) {
             Ok(()) if is_leader => {

@@ -9,6 +9,7 @@ use prost::encoding::decode_varint;
 use super::ConsensusError;
 use super::proposal::Replies;
 use crate::base::ids::{LogPosition, MemberId};
+use crate::state::command::etcd;
 
 /// The waiting callers. See the module.
 #[derive(Debug)]
@@ -95,8 +96,11 @@ impl PendingProposals {
 }
 
 /// The sequence number that `member` gave to an entry. `None` for an entry of another proposer. An encoded batch begins
-/// with the proposer and the number.
+/// with the proposer and the number. An entry of etcd has only the number.
 fn sequence_of(member: MemberId, data: &Bytes) -> Option<u64> {
+    if let Some(id) = etcd::request_id(data) {
+        return Some(id);
+    }
     let mut rest = data.as_ref();
     let mut field = |number: u8| {
         if !rest.has_remaining() || rest.get_u8() != number << 3 {

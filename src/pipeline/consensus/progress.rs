@@ -1,6 +1,7 @@
 //! The progress that the stages publish for each other and for the status. Owns these numbers, and the readers that
 //! wait for an entry to be applied.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use super::read_index::GrantedReads;
 use super::stall_detector::StallDetector;
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::base::reply_queue::Outbox;
+use crate::state::members::Members;
 
 /// Numbers that the loop, apply and the store publish for each other and for the status. Each has one writer, except
 /// for the counters of callers.
@@ -50,6 +52,8 @@ pub struct Progress {
     leader_since: Mutex<Option<Instant>>,
     /// Readers that wait for an entry to be applied. Behind a lock, because consensus adds them and apply takes them.
     granted: Mutex<Vec<GrantedReads>>,
+    /// The applied membership.
+    members: OnceLock<Members>,
 }
 
 /// A value on its own cache lines. All callers write it, and each write invalidates the whole line for the other cores.
@@ -78,6 +82,16 @@ impl QueuedBytes {
 }
 
 impl Progress {
+    /// Called once, at the start.
+    pub(crate) fn set_members(&self, members: &Members) {
+        self.members.get_or_init(|| members.clone());
+    }
+
+    /// See `Membership::mixed`.
+    pub(crate) fn mixed(&self) -> Option<String> {
+        self.members.get()?.now().mixed().map(str::to_owned)
+    }
+
     /// Called by apply: everything through `position` is visible.
     pub fn set_applied(&self, position: LogPosition) {
         self.applied_term.store(position.term.0, Ordering::Release);

@@ -70,6 +70,11 @@ impl ProposalBatch {
         self.proposals.is_empty()
     }
 
+    /// The encoded command, if there is exactly one.
+    pub fn only_command(&self) -> Option<&Bytes> {
+        self.proposals.first().filter(|_| self.proposals.len() == 1).map(|proposal| &proposal.command)
+    }
+
     pub fn is_full(&self) -> bool {
         self.bytes >= MAX_BATCH_BYTES
     }

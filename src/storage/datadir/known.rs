@@ -93,6 +93,11 @@ impl KnownMembers {
         Ok(self.is_same(member, incarnation) == Some(true))
     }
 
+    /// Replaces the incarnation of a member.
+    pub(crate) fn meet_anew(&self, member: MemberId, incarnation: Incarnation) -> Result<(), Error> {
+        self.change(|remembered| remembered.births.extend([(member, incarnation)]))
+    }
+
     fn change(&self, change: impl FnOnce(&mut Remembered)) -> Result<(), Error> {
         let _writing = self.writing.lock();
         let remembered = self.remembered.load();

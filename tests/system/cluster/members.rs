@@ -333,8 +333,7 @@ impl Cluster {
 
     /// Stops a member with SIGTERM, as a supervisor does.
     pub async fn stop(&mut self, member: usize) {
-        self.signal(member, "TERM");
-        self.wait_for_exit(member).await;
+        self.launches[member] = Some(self.servers[member].take().expect("the member runs").stop().await);
     }
 
     /// Waits until a member ends without an error. Returns its log.
@@ -443,7 +442,9 @@ pub async fn retry_until_answered<T>(mut ask: impl AsyncFnMut() -> Result<T, Sta
         match tokio::time::timeout(RETRY_AFTER, ask()).await {
             Ok(Ok(answer)) => return Some(answer),
             Ok(Err(status)) => {
-                assert!(is_expected(&status), "unexpected error: {status}");
+                // etcd drops proposals during a transfer of leadership.
+                let is_dropped = status.message() == "raft proposal dropped";
+                assert!(is_dropped || is_expected(&status), "unexpected error: {status}");
                 last_error = Some(status);
             }
             Err(_elapsed) => {}
@@ -462,7 +463,9 @@ async fn wait_until_equal(urls: &[&String]) {
             let mut client = MaintenanceClient::new(channel(url));
             // A member that was just promoted may not know it yet, and then returns an error.
             let answer = client.hash_kv(HashKvRequest { revision: 0 }).await.ok();
-            seen.push(answer.map(|answer| (answer.get_ref().hash, answer.get_ref().hash_revision)));
+            // etcd 3.5 has the hashed revision only in the header.
+            let answer = answer.map(tonic::Response::into_inner);
+            seen.push(answer.map(|answer| (answer.hash, answer.header.map(|header| header.revision))));
         }
         (seen[0].is_some() && seen.iter().collect::<BTreeSet<_>>().len() == 1).then_some(())
     });

@@ -40,6 +40,8 @@ pub struct Recorder {
     /// The highest acknowledged revision.
     acknowledged: AtomicI64,
     is_over: AtomicBool,
+    /// Members run etcd, which passes on many errors of its parts.
+    pub has_etcd: AtomicBool,
 }
 
 /// A client, and the member that it calls.
@@ -97,6 +99,7 @@ impl Recorder {
             writes: (0..members).map(|_| AtomicU64::new(0)).collect(),
             acknowledged: AtomicI64::new(1),
             is_over: AtomicBool::new(false),
+            has_etcd: AtomicBool::new(false),
         }
     }
 
@@ -166,7 +169,9 @@ impl Recorder {
 
     fn record_failure(&self, status: &Status) -> Outcome {
         let has_no_effect = WITHOUT_EFFECT.contains(&status.message());
-        assert!(has_no_effect || is_expected(status), "unexpected error: {status}");
+        let may_be_etcds =
+            self.has_etcd.load(Ordering::Relaxed) && !status.message().starts_with("decklog: ");
+        assert!(has_no_effect || may_be_etcds || is_expected(status), "unexpected error: {status}");
         *self.failures.lock().entry(status.message().to_owned()).or_default() += 1;
         if has_no_effect { Outcome::Failed } else { Outcome::Unknown }
     }

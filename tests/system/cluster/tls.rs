@@ -14,7 +14,7 @@ use crate::support::until::until;
 const REFUSED: &str = "rejected a connection";
 
 /// A CA with one certificate only for servers, and one only for clients.
-fn authority() -> (TempDir, Authority) {
+pub fn authority() -> (TempDir, Authority) {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let authority = Authority::new(folder.path());
     for (name, usage) in
@@ -25,7 +25,7 @@ fn authority() -> (TempDir, Authority) {
     (folder, authority)
 }
 
-fn certificates(authority: &Authority) -> Vec<String> {
+pub fn certificates(authority: &Authority) -> Vec<String> {
     vec![
         format!("--peer-cert-file={}", authority.file("serves.crt")),
         format!("--peer-key-file={}", authority.file("serves.key")),
@@ -36,7 +36,7 @@ fn certificates(authority: &Authority) -> Vec<String> {
 }
 
 /// Changes all peer URLs of a member to https.
-fn use_https(launch: &mut Launch) {
+pub fn use_https(launch: &mut Launch) {
     for flag in &mut launch.more_flags {
         *flag = flag.replace("http://", "https://");
     }

@@ -22,6 +22,12 @@ const OUR_DEFAULTS: [(&str, &str); 1] = [("data-dir", "${name}.decklog")];
 /// Flags that etcd does not have.
 const OUR_FLAGS: &[(&str, &str)] =
     &[("promote-when-ready", "false"), ("rejoin", "false"), ("take-over", "false"), ("enable-v2", "false")];
+const OUR_FLAGS: &[(&str, &str)] = &[
+    ("mix-with-untested-etcd", "false"),
+    ("promote-when-ready", "false"),
+    ("rejoin", "false"),
+    ("take-over", "false"),
+];
 
 /// Defaults that etcd's help omits. They come from its source code.
 const UNDOCUMENTED_DEFAULTS: [(&str, &str); 7] = [

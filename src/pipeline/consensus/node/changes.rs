@@ -33,9 +33,14 @@ pub(super) struct CatchUp {
 }
 
 impl Node {
-    /// Queues a membership change behind the earlier ones. It fails when this member does not lead.
+    /// Queues a membership change behind the earlier ones. It fails when this member does not lead, unless etcd's
+    /// form can carry it to the leader.
     pub fn propose_change(&mut self, proposal: Proposal) {
         if !self.is_leader() {
+            let has_etcd_form = |change: MemberChange| !matches!(change.kind, Some(Change::Mixed(_)));
+            if self.is_mixed() && self.can_propose() && decode(&proposal.command).is_ok_and(has_etcd_form) {
+                return self.propose_now([proposal]);
+            }
             return proposal.fail(&ConsensusError::NotLeader);
         }
         self.changes.push_back(proposal);
@@ -74,7 +79,7 @@ impl Node {
             return batch.fail(&ConsensusError::NoSpace);
         }
         let sequence = self.pending.next_sequence();
-        let (data, replies) = batch.finish(self.id, sequence);
+        let (data, replies) = self.entry_of(batch, sequence);
         match self.raw.propose_conf_change(data.into(), self.to_raft(&change)) {
             Ok(()) => {
                 let (index, term) = (self.raw.raft.raft_log.last_index(), self.raw.raft.term);
@@ -134,7 +139,7 @@ impl Node {
 
     /// The change in raft's form. Raft has no update of a member. So the member is added again with its present role,
     /// which changes nothing.
-    fn to_raft(&self, change: &MemberChange) -> ConfChangeV2 {
+    pub(super) fn to_raft(&self, change: &MemberChange) -> ConfChangeV2 {
         let role = |is_learner: bool| match is_learner {
             true => ConfChangeType::AddLearnerNode,
             false => ConfChangeType::AddNode,

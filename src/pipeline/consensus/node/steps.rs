@@ -108,7 +108,9 @@ impl Node {
     /// continue when the leader is back.
     fn may_hand_out(&self, entry: &Entry) -> bool {
         let knows = |id: &u64| {
-            self.raw.raft.prs().get(*id).is_some_and(|progress| progress.committed_index >= entry.index)
+            // etcd does not report its commit index. It has been sent to each member that has the entry.
+            let known = |of: &raft::Progress| if self.is_mixed() { of.matched } else { of.committed_index };
+            self.raw.raft.prs().get(*id).is_some_and(|progress| known(progress) >= entry.index)
         };
         if !is_change(entry) || self.leader_commit >= entry.index || !self.removes_self(&entry.context) {
             return true;

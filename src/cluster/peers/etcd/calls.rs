@@ -1,0 +1,109 @@
+//! Requests to members that run etcd, apart from raft's messages.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use http::{HeaderMap, Method, Response, StatusCode};
+use prost::Message;
+use tonic::Status;
+
+use super::super::handshake::broken;
+use super::super::{KnownCluster, Peers};
+use super::client::{PeerUrlClient, describe, version_at};
+use super::routes::{CLUSTER, Enveloped, LEASE_TIMES, LEASES, PROMOTE, id_of};
+use crate::base::ids::{ClusterId, LeaseId, MemberId};
+use crate::client_error::ClientError;
+use crate::net::{Target, Tls};
+use crate::state::command::etcd::EtcdMember;
+use crate::wire::etcdserverpb as pb;
+
+/// etcd renews one lease per call. These many calls of one client run at once.
+const MAX_RENEWALS: usize = 16;
+/// How long a starting member waits for the member list.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Peers {
+    /// Has etcd's leader renew leases. Returns their seconds, 0 for one that does not exist.
+    pub(in crate::cluster::peers) async fn renew_at_etcd(
+        &self,
+        leader: MemberId,
+        ids: &[LeaseId],
+    ) -> Result<Vec<i64>, Status> {
+        let renew = |LeaseId(id)| async move {
+            let answer = self.ask_for_lease(leader, LEASES, pb::LeaseKeepAliveRequest { id }).await?;
+            Ok::<_, Status>(answer.map_or(0, |answer: pb::LeaseKeepAliveResponse| answer.ttl))
+        };
+        stream::iter(ids.to_vec()).map(renew).buffered(MAX_RENEWALS).try_collect().await
+    }
+
+    pub(in crate::cluster::peers) async fn time_to_live_at_etcd(
+        &self,
+        leader: MemberId,
+        request: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+        let unknown = pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
+        let answer = self.ask_for_lease(leader, LEASE_TIMES, Enveloped { content: request }).await?;
+        Ok(answer.map_or(unknown, |Enveloped { content }| content))
+    }
+
+    /// Only etcd's leader knows whether a learner is in sync. Any member may propose the other changes.
+    pub(in crate::cluster::peers) async fn promote_at_etcd(
+        &self,
+        leader: MemberId,
+        id: u64,
+    ) -> Result<Vec<pb::Member>, Status> {
+        let answer = self.post(leader, &format!("{PROMOTE}{id}"), Bytes::new()).await?;
+        let text = describe(&answer);
+        Err(match answer.status() {
+            StatusCode::OK => return members_of(&answer).ok_or_else(|| Status::unavailable(text)),
+            StatusCode::NOT_FOUND => ClientError::MemberNotFound.into(),
+            StatusCode::PRECONDITION_FAILED if text.contains("in sync") => {
+                ClientError::LearnerNotReady.into()
+            }
+            StatusCode::PRECONDITION_FAILED => ClientError::MemberNotLearner.into(),
+            _ => Status::unavailable(text),
+        })
+    }
+
+    /// `None` for a lease that does not exist.
+    async fn ask_for_lease<T: Message + Default>(
+        &self,
+        leader: MemberId,
+        path: &str,
+        request: impl Message,
+    ) -> Result<Option<T>, Status> {
+        let answer = self.post(leader, path, request.encode_to_vec().into()).await?;
+        match answer.status() {
+            StatusCode::OK => T::decode(answer.into_body()).map(Some).map_err(|error| broken(error.into())),
+            // Only etcd's own text counts. Decklog may have taken the member's place since.
+            StatusCode::NOT_FOUND if answer.body().starts_with(b"lease not found") => Ok(None),
+            _ => Err(Status::unavailable(describe(&answer))),
+        }
+    }
+
+    async fn post(&self, to: MemberId, path: &str, body: Bytes) -> Result<Response<Bytes>, Status> {
+        let session = self.session(to).ok_or_else(|| Status::unavailable("the member is not connected"))?;
+        session.client.call(Method::POST, path, body).await.map_err(broken)
+    }
+}
+
+/// The cluster as etcd at this URL knows it. `None` unless etcd answers.
+pub(in crate::cluster::peers) async fn ask_members(url: &str, tls: &Tls) -> Option<KnownCluster> {
+    let asked = async {
+        let target = Target::of(url)?;
+        version_at(&target, tls).await.ok()??;
+        let answer = PeerUrlClient::new(&target, tls, HeaderMap::new())
+            .call(Method::GET, "/members", Bytes::new())
+            .await
+            .ok()?;
+        let id = ClusterId(id_of(answer.headers(), &CLUSTER)?);
+        Some(KnownCluster { id, members: members_of(&answer)?, removed: Vec::new(), begun: Vec::new() })
+    };
+    tokio::time::timeout(MEMBERS_TIMEOUT, asked).await.ok()?
+}
+
+fn members_of(answer: &Response<Bytes>) -> Option<Vec<pb::Member>> {
+    let members: Vec<EtcdMember> = serde_json::from_slice(answer.body()).ok()?;
+    Some(members.into_iter().map(pb::Member::from).collect())
+}

@@ -1,0 +1,198 @@
+//! The bytes on etcd's two streams. Numbers are big-endian `u64`. Pure.
+//!
+//! On `message`, each message follows its length. On `msgapp`, a frame begins with a byte. 0 is a sign of life, and 2 a
+//! message with its length. 1 continues the last append: a count, each entry with its length, and the commit index.
+
+use std::io;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::Message as _;
+
+use super::super::MAX_MESSAGE_BYTES;
+use super::messages::from_etcd;
+use crate::pipeline::consensus::{MessageType, from_wire};
+use crate::wire::etcd_raft::{Entry, Message};
+
+const ALIVE: u8 = 0;
+const CONTINUED: u8 = 1;
+const WHOLE: u8 = 2;
+/// An append of etcd has about a mebibyte, and an entry more than four bytes.
+const MAX_ENTRIES: u64 = 1 << 18;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EtcdStream {
+    Messages,
+    Appends,
+}
+
+impl EtcdStream {
+    pub const BOTH: [Self; 2] = [Self::Messages, Self::Appends];
+
+    /// The id of the member that dials follows.
+    pub fn path(self) -> &'static str {
+        match self {
+            Self::Messages => "/raft/stream/message/",
+            Self::Appends => "/raft/stream/msgapp/",
+        }
+    }
+
+    /// Appends an encoded message.
+    pub fn put(self, message: &[u8], out: &mut BytesMut) {
+        if self == Self::Appends {
+            out.put_u8(WHOLE);
+        }
+        out.put_u64(message.len() as u64);
+        out.put_slice(message);
+    }
+
+    pub fn put_sign_of_life(self, out: &mut BytesMut) {
+        match self {
+            Self::Appends => out.put_u8(ALIVE),
+            Self::Messages => self.put(&sign_of_life().encode_to_vec(), out),
+        }
+    }
+}
+
+/// A heartbeat without addresses.
+fn sign_of_life() -> Message {
+    Message { kind: MessageType::MsgHeartbeat as u32, ..Message::default() }
+}
+
+/// Collects the bytes of a stream, and splits them into messages.
+pub(super) struct Decoder {
+    stream: EtcdStream,
+    pub received: BytesMut,
+    /// The append without entries that would follow the last one.
+    next_append: Message,
+}
+
+impl Decoder {
+    pub fn new(stream: EtcdStream) -> Self {
+        Self { stream, received: BytesMut::new(), next_append: Message::default() }
+    }
+
+    /// The next message that is no sign of life. `None` until more bytes have arrived.
+    ///
+    /// # Errors
+    /// `InvalidData`.
+    pub fn next(&mut self) -> io::Result<Option<Message>> {
+        while let Some(length) = self.frame_length()? {
+            let message = self.decode(length)?;
+            if (message.from, message.to) != (0, 0) {
+                return Ok(Some(message));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The length of the first frame, if it is complete.
+    fn frame_length(&self) -> io::Result<Option<usize>> {
+        let number = |at: usize| self.received.get(at..at + 8).map(|mut bytes| bytes.get_u64());
+        let (mut end, parts, trailer) = match (self.stream, self.received.first()) {
+            (_, None) => return Ok(None),
+            (EtcdStream::Messages, _) => (0, 1, 0),
+            (EtcdStream::Appends, Some(&ALIVE)) => (1, 0, 0),
+            (EtcdStream::Appends, Some(&WHOLE)) => (1, 1, 0),
+            (EtcdStream::Appends, Some(&CONTINUED)) => match number(1) {
+                None => return Ok(None),
+                Some(count @ ..=MAX_ENTRIES) => (9, count, 8),
+                Some(_) => return Err(invalid("an append has too many entries")),
+            },
+            (EtcdStream::Appends, Some(_)) => return Err(invalid("a frame is of an unknown kind")),
+        };
+        for _ in 0..parts {
+            let Some(length) = number(end) else { return Ok(None) };
+            let next = usize::try_from(length).ok().and_then(|length| length.checked_add(end + 8));
+            end = next
+                .filter(|end| *end <= MAX_MESSAGE_BYTES)
+                .ok_or_else(|| invalid("a message is too long"))?;
+        }
+        Ok(Some(end + trailer).filter(|end| *end <= self.received.len()))
+    }
+
+    fn decode(&mut self, length: usize) -> io::Result<Message> {
+        let mut frame = self.received.split_to(length).freeze();
+        let part = |frame: &mut Bytes| {
+            let length = frame.get_u64() as usize;
+            frame.split_to(length)
+        };
+        let message = match if self.stream == EtcdStream::Appends { frame.get_u8() } else { WHOLE } {
+            ALIVE => return Ok(sign_of_life()),
+            WHOLE => Message::decode(part(&mut frame))?,
+            _ => {
+                let entries = (0..frame.get_u64()).map(|_| Entry::decode(part(&mut frame)));
+                let entries = entries.collect::<Result<_, _>>()?;
+                Message { entries, commit: frame.get_u64(), ..self.next_append.clone() }
+            }
+        };
+        let Message { kind, to, from, term, .. } = message;
+        let index = message.entries.last().map_or(message.index, |last| last.index);
+        self.next_append = Message { kind, to, from, term, log_term: term, index, ..Message::default() };
+        Ok(message)
+    }
+}
+
+fn invalid(why: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why)
+}
+
+/// Reads bytes as both streams, down to the commands of their entries. Returns whether a valid message was found.
+pub(in crate::cluster::peers) fn fuzz(input: &[u8]) -> bool {
+    let mut found = false;
+    for mut decoder in EtcdStream::BOTH.map(Decoder::new) {
+        decoder.received.put_slice(input);
+        while let Ok(Some(message)) = decoder.next() {
+            let Some(message) = from_etcd(message) else { continue };
+            message.entries.iter().for_each(|entry| drop(crate::state::command::decode(0, &entry.data)));
+            found |= from_wire(message).is_ok();
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn continued_appends_arrive_in_any_pieces() {
+        let entry = |index| Entry { kind: 0, term: 4, index, data: "put".into() };
+        let kind = MessageType::MsgAppend as u32;
+        let first = Message {
+            kind,
+            to: 1,
+            from: 2,
+            term: 4,
+            log_term: 3,
+            index: 6,
+            entries: vec![entry(7)],
+            ..Message::default()
+        };
+        let second = Message { log_term: 4, index: 7, entries: vec![entry(8)], commit: 7, ..first.clone() };
+        let mut sent = BytesMut::new();
+        EtcdStream::Appends.put(&first.encode_to_vec(), &mut sent);
+        EtcdStream::Appends.put_sign_of_life(&mut sent);
+        sent.put_u8(CONTINUED);
+        sent.put_u64(1);
+        EtcdStream::Messages.put(&entry(8).encode_to_vec(), &mut sent);
+        sent.put_u64(7);
+        let (mut decoder, mut received) = (Decoder::new(EtcdStream::Appends), Vec::new());
+        for byte in sent {
+            decoder.received.put_u8(byte);
+            received.extend(decoder.next().expect("the frames are valid"));
+        }
+        assert_eq!(received, [first, second]);
+    }
+
+    #[test]
+    fn huge_lengths_are_refused_at_once() {
+        for (stream, first) in
+            [(EtcdStream::Messages, 0xff), (EtcdStream::Appends, WHOLE), (EtcdStream::Appends, CONTINUED)]
+        {
+            let mut decoder = Decoder::new(stream);
+            decoder.received.put_u8(first);
+            decoder.received.put_u64(u64::MAX);
+            assert!(decoder.next().is_err());
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Translates raft's messages to etcd's and back, field by field. Decklog's extensions stay behind. Pure.
+
+use bytes::Bytes;
+
+use crate::pipeline::consensus::MessageType;
+use crate::state::command::etcd::{EtcdEntryKind, unwrap, wrap};
+use crate::wire::etcd_raft::{Entry, Message};
+use crate::wire::peer as pb;
+
+const PROPOSE: u32 = MessageType::MsgPropose as u32;
+const APPEND: u32 = MessageType::MsgAppend as u32;
+const READ: u32 = MessageType::MsgReadIndex as u32;
+const READ_RESPONSE: u32 = MessageType::MsgReadIndexResp as u32;
+/// Decklog's kind of an entry with a membership change.
+const CHANGE: u32 = 2;
+/// etcd names a read by 8 bytes, and Decklog by 24. Those of Decklog begin with a member's id, which is never 0.
+const READ_PADDING: [u8; 16] = [0; 16];
+
+/// `None` if an entry has a form that only Decklog can read.
+pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<Message> {
+    let pb::RaftMessage {
+        kind, to, from, term, log_term, index, entries, commit, reject, reject_hint, ..
+    } = message;
+    let entry = |pb::RaftEntry { term, index, data, .. }| {
+        let (kind, data) = match kind {
+            READ_RESPONSE if data.starts_with(&READ_PADDING) => {
+                (EtcdEntryKind::Normal, data.slice(READ_PADDING.len()..))
+            }
+            READ | READ_RESPONSE => (EtcdEntryKind::Normal, data),
+            _ => unwrap(&data)?,
+        };
+        Some(Entry { kind: kind as u32, term, index, data })
+    };
+    let entries = entries.into_iter().map(entry).collect::<Option<_>>()?;
+    // In Decklog these two have the term of a read, and the checksum of an entry.
+    let log_term = if kind == READ { 0 } else { log_term };
+    let context = if kind == APPEND { Bytes::new() } else { message.context };
+    Some(Message {
+        kind,
+        to,
+        from,
+        term,
+        log_term,
+        index,
+        entries,
+        commit,
+        snapshot: None,
+        reject,
+        reject_hint,
+        context,
+    })
+}
+
+/// `None` for an entry of a kind that etcd never writes. The result is unchecked, like a message of Decklog.
+pub(super) fn from_etcd(message: Message) -> Option<pb::RaftMessage> {
+    let Message {
+        kind, to, from, term, log_term, index, entries, commit, reject, reject_hint, context, ..
+    } = message;
+    let entry = |entry: Entry| {
+        let entry_kind = EtcdEntryKind::of(entry.kind)?;
+        let data = match kind {
+            READ if entry.data.len() == 8 => [&READ_PADDING[..], &entry.data].concat().into(),
+            READ | READ_RESPONSE => entry.data,
+            _ => wrap(entry_kind, entry.data),
+        };
+        // The leader recognizes a proposed change by its wrapper.
+        let kind = if entry_kind == EtcdEntryKind::ConfChange && kind != PROPOSE { CHANGE } else { 0 };
+        Some(pb::RaftEntry { kind, term: entry.term, index: entry.index, data })
+    };
+    let entries = entries.into_iter().map(entry).collect::<Option<_>>()?;
+    Some(pb::RaftMessage {
+        kind,
+        to,
+        from,
+        term,
+        log_term,
+        index,
+        entries,
+        commit,
+        reject,
+        reject_hint,
+        context,
+        ..Default::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pipeline::consensus::from_wire;
+
+    fn message(kind: u32, entry_kind: u32, data: &'static [u8]) -> Message {
+        let entries = vec![Entry { kind: entry_kind, term: 2, index: 8, data: data.into() }];
+        Message { kind, to: 1, from: 2, term: 2, index: 7, entries, ..Message::default() }
+    }
+
+    #[test]
+    fn entries_of_etcd_return_unchanged() {
+        for sent in [
+            message(APPEND, 0, b"put"),
+            message(APPEND, 0, b""),
+            message(APPEND, 1, b"add"),
+            message(PROPOSE, 1, b"add"),
+        ] {
+            let received = from_etcd(sent.clone()).expect("the kind is known");
+            assert!(from_wire(received.clone()).is_ok());
+            assert_eq!(to_etcd(received), Some(sent));
+        }
+        assert_eq!(from_etcd(message(APPEND, 2, b"joint")), None);
+    }
+
+    #[test]
+    fn a_read_of_etcd_gets_its_name_back() {
+        let asked = from_etcd(message(READ, 0, b"12345678")).expect("the kind is known");
+        assert!(from_wire(asked.clone()).is_ok());
+        assert_eq!(
+            to_etcd(pb::RaftMessage { kind: READ_RESPONSE, ..asked }),
+            Some(message(READ_RESPONSE, 0, b"12345678"))
+        );
+    }
+
+    #[test]
+    fn native_entries_never_reach_etcd() {
+        let entries = vec![pb::RaftEntry { data: Bytes::from_static(&[8, 1]), ..Default::default() }];
+        assert_eq!(to_etcd(pb::RaftMessage { kind: APPEND, entries, ..Default::default() }), None);
+    }
+}

@@ -1,0 +1,217 @@
+//! Answers the requests of members that run etcd, with etcd's statuses. A cluster that is not mixed refuses them all.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::{Full, StreamBody};
+use hyper::body::{Frame, Incoming};
+use prost::Message;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::body::Body;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+
+use super::super::{MAX_CALL_BYTES, MAX_MESSAGE_BYTES, PeerService};
+use super::frames::EtcdStream;
+use super::session::next_bytes;
+use crate::base::ids::{LeaseId, MemberId};
+use crate::base::version::reported_version;
+use crate::client_error::ClientError;
+use crate::state::command::MemberChange;
+use crate::state::command::etcd::EtcdMember;
+use crate::wire::log::member_change::Kind as Change;
+use crate::wire::{etcd_raft, etcdserverpb as pb};
+
+/// In the answer to `/version`. It tells Decklog from etcd.
+pub(crate) const DECKLOG_HEADER: HeaderName = HeaderName::from_static("x-decklog-version");
+pub(super) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+pub(super) const FROM: HeaderName = HeaderName::from_static("x-server-from");
+pub(super) const TO: HeaderName = HeaderName::from_static("x-raft-to");
+pub(super) const VERSION: HeaderName = HeaderName::from_static("x-server-version");
+pub(super) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
+
+pub(super) const LEASES: &str = "/leases";
+pub(super) const LEASE_TIMES: &str = "/leases/internal";
+/// The id of the learner follows, in decimal.
+pub(super) const PROMOTE: &str = "/members/promote/";
+pub(super) const SNAPSHOT: &str = "/raft/snapshot";
+const DOWNGRADE: &str = "/downgrade/enabled";
+
+/// How long the link to a sender lasts that is not a known member yet.
+const UNKNOWN_PEER_TIME: Duration = Duration::from_secs(60);
+
+/// A request or an answer of `LEASE_TIMES`.
+#[derive(Debug, Message)]
+#[prost(skip_debug)]
+pub(super) struct Enveloped<T: Message + Default> {
+    #[prost(message, required, tag = "1")]
+    pub content: T,
+}
+
+/// A status and its text.
+struct Refusal(StatusCode, String);
+
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Self {
+        let is = |error: ClientError| status.message() == error.text();
+        let code = if is(ClientError::MemberNotFound) {
+            StatusCode::NOT_FOUND
+        } else if is(ClientError::MemberNotLearner) || is(ClientError::LearnerNotReady) {
+            StatusCode::PRECONDITION_FAILED
+        } else {
+            StatusCode::BAD_REQUEST
+        };
+        Self(code, status.message().to_owned())
+    }
+}
+
+/// Whether `PeerService::answer_etcd` has this path.
+pub(crate) fn is_etcd_route(path: &str) -> bool {
+    ["/raft", LEASES, LEASE_TIMES, DOWNGRADE].contains(&path)
+        || path.starts_with("/raft/")
+        || path.starts_with(PROMOTE)
+}
+
+impl PeerService {
+    pub(crate) async fn answer_etcd(&self, request: Request<Incoming>) -> Response<Body> {
+        let own = reported_version(self.members.now().mixed()).to_owned();
+        let version =
+            request.headers().get(VERSION).and_then(|value| value.to_str().ok()).map_or(own, str::to_owned);
+        let answer = match self.peers.check_mixing(&version) {
+            Ok(()) => self.route(request).await,
+            Err(why) => Err(Refusal(StatusCode::PRECONDITION_FAILED, format!("decklog: {why}"))),
+        };
+        let mut answer = answer.unwrap_or_else(|Refusal(status, text)| whole(status, text + "\n"));
+        answer.headers_mut().insert(CLUSTER, id_value(self.peers.0.cluster.0));
+        // A version that etcd cannot parse makes it panic. Its own is safe.
+        answer.headers_mut().extend(HeaderValue::from_str(&version).map(|value| (VERSION, value)));
+        answer
+    }
+
+    async fn route(&self, request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
+        let (head, body) = request.into_parts();
+        let (path, no_content) = (head.uri.path(), || whole(StatusCode::NO_CONTENT, ""));
+        let stream = EtcdStream::BOTH.into_iter().find(|stream| path.starts_with(stream.path()));
+        match (head.method, path, stream) {
+            (Method::GET, _, Some(stream)) => self.open_stream(stream, &head.headers),
+            (Method::GET, "/raft/probing", _) => {
+                let mut now = String::new();
+                SystemTime.format_time(&mut Writer::new(&mut now)).unwrap_or_default();
+                Ok(whole(StatusCode::OK, format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")))
+            }
+            (Method::GET, DOWNGRADE, _) => {
+                Ok(whole(StatusCode::OK, self.members.now().downgrade().is_some().to_string()))
+            }
+            (Method::POST, "/raft", _) => {
+                let from = self.sender(&head.headers, StatusCode::FORBIDDEN)?;
+                let message: etcd_raft::Message = decode(body, MAX_MESSAGE_BYTES).await?;
+                self.peers.deliver_from_etcd(&self.consensus, from, vec![message]);
+                Ok(no_content())
+            }
+            (Method::POST, SNAPSHOT, _) => {
+                let from = self.sender(&head.headers, StatusCode::FORBIDDEN)?;
+                self.accept_snapshot(from, self.import_from_etcd(from, body)).await?;
+                Ok(no_content())
+            }
+            (Method::POST, LEASES, _) => {
+                let pb::LeaseKeepAliveRequest { id } = decode(body, MAX_CALL_BYTES).await?;
+                let ttl = self.leader.renew_lease(LeaseId(id)).await?;
+                of_lease(ttl != 0, &pb::LeaseKeepAliveResponse { header: None, id, ttl })
+            }
+            (Method::POST, LEASE_TIMES, _) => {
+                let Enveloped { content: pb::LeaseTimeToLiveRequest { id, keys } } =
+                    decode(body, MAX_CALL_BYTES).await?;
+                let mut content = self.leader.time_to_live(LeaseId(id), keys).await?;
+                content.header = Some(pb::ResponseHeader::default());
+                of_lease(content.granted_ttl != 0, &Enveloped { content })
+            }
+            (Method::POST, ..) if path.starts_with(PROMOTE) => self.promote(&path[PROMOTE.len()..]).await,
+            _ => Err(Refusal(StatusCode::NOT_FOUND, "404 page not found".to_owned())),
+        }
+    }
+
+    /// Checks the sender of raft's messages, and makes sure that it can be answered. A removed member gets `removed`.
+    fn sender(&self, headers: &HeaderMap, removed: StatusCode) -> Result<MemberId, Refusal> {
+        if id_of(headers, &CLUSTER) != Some(self.peers.0.cluster.0) {
+            return Err(Refusal(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch".to_owned()));
+        }
+        let from = id_of(headers, &FROM).map(MemberId).filter(|from| *from != self.peers.0.member);
+        let from = from.ok_or_else(|| Refusal(StatusCode::BAD_REQUEST, "invalid from".to_owned()))?;
+        if self.members.now().is_removed(from) || self.peers.0.removed_in_log.contains(&from) {
+            return Err(Refusal(removed, "removed member".to_owned()));
+        }
+        if !self.knows(from) {
+            let urls = headers.get(PEER_URLS).and_then(|urls| urls.to_str().ok()).unwrap_or_default();
+            let urls: Vec<_> = urls.split(',').map(str::to_owned).collect();
+            if let Some(link) = self.peers.link_back(&self.consensus, from, &urls) {
+                self.peers.0.runtime.spawn(async move {
+                    tokio::time::sleep(UNKNOWN_PEER_TIME).await;
+                    drop(link);
+                });
+            }
+        }
+        if !self.peers.runs_etcd(from) {
+            self.peers.reconnect_now(from);
+        }
+        Ok(from)
+    }
+
+    fn open_stream(&self, stream: EtcdStream, headers: &HeaderMap) -> Result<Response<Body>, Refusal> {
+        let from = self.sender(headers, StatusCode::GONE)?;
+        if id_of(headers, &TO) != Some(self.peers.0.member.0) {
+            return Err(Refusal(StatusCode::PRECONDITION_FAILED, "to field mismatch".to_owned()));
+        }
+        // etcd dials again after a moment.
+        let unknown = || Refusal(StatusCode::NOT_FOUND, "error sender not found".to_owned());
+        let frames = ReceiverStream::new(self.peers.session(from).ok_or_else(unknown)?.attach(stream));
+        Ok(Response::new(Body::new(StreamBody::new(
+            frames.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))),
+        ))))
+    }
+
+    async fn promote(&self, id: &str) -> Result<Response<Body>, Refusal> {
+        // No member has the id 0.
+        let id = id.parse().unwrap_or(0);
+        tracing::info!(rpc = "MemberPromote", member = %format!("{id:x}"), "administrative request");
+        let change = MemberChange { kind: Some(Change::Promote(id)), ..MemberChange::default() };
+        let members: Vec<_> =
+            self.leader.change_members(change).await?.into_iter().map(EtcdMember::from).collect();
+        Ok(whole(StatusCode::OK, serde_json::to_vec(&members).expect("a member has only texts and numbers")))
+    }
+}
+
+async fn decode<T: Message + Default>(mut body: Incoming, max_bytes: usize) -> Result<T, Status> {
+    let mut all = BytesMut::new();
+    while let Some(bytes) = next_bytes(&mut body).await? {
+        all.put(bytes);
+        if all.len() > max_bytes {
+            return Err(Status::out_of_range("the request is too long"));
+        }
+    }
+    T::decode(all.freeze()).map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+fn of_lease(exists: bool, answer: &impl Message) -> Result<Response<Body>, Refusal> {
+    if !exists {
+        return Err(Refusal(StatusCode::NOT_FOUND, "lease not found".to_owned()));
+    }
+    Ok(whole(StatusCode::OK, answer.encode_to_vec()))
+}
+
+fn whole(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
+    let mut answer = Response::new(Body::new(Full::new(body.into())));
+    *answer.status_mut() = status;
+    answer
+}
+
+pub(super) fn id_value(id: u64) -> HeaderValue {
+    HeaderValue::from_str(&format!("{id:x}")).expect("digits are a valid header value")
+}
+
+pub(super) fn id_of(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+    u64::from_str_radix(headers.get(name)?.to_str().ok()?, 16).ok()
+}

@@ -1,0 +1,259 @@
+//! The exchange of raft's messages with one member that runs etcd.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::super::handshake::broken;
+use super::super::{MAX_BATCH_MESSAGES, Peers, REMOVED};
+use super::client::{PeerUrlClient, SILENCE_LIMIT, describe};
+use super::frames::{Decoder, EtcdStream};
+use super::messages::{from_etcd, to_etcd};
+use super::routes::{CLUSTER, FROM, PEER_URLS, TO, VERSION, id_value};
+use crate::base::ids::MemberId;
+use crate::net::Target;
+use crate::pipeline::consensus::{Handle, MessageType};
+use crate::wire::etcd_raft::Message;
+use crate::wire::peer as pb;
+
+/// The limits of each of the two queues. A larger message needs an empty queue. Further messages are dropped.
+const MAX_QUEUED_MESSAGES: usize = 16 << 10;
+const MAX_QUEUED_BYTES: u32 = 64 << 20;
+/// The most bytes of messages that are written together.
+const MAX_WRITE_BYTES: usize = 1 << 20;
+/// The longest silence on a stream.
+const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before a member that does not know this one is dialled again.
+const DIAL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An encoded message, and its share of the queue.
+type Queued = (Bytes, OwnedSemaphorePermit);
+
+pub(super) struct Session {
+    member: MemberId,
+    pub version: String,
+    pub client: PeerUrlClient,
+    /// In the order of `EtcdStream::BOTH`.
+    outlets: [Outlet; 2],
+}
+
+/// The way of messages into one stream.
+struct Outlet {
+    queue: mpsc::Sender<Queued>,
+    room: Arc<Semaphore>,
+    /// The body of the stream, once the member has dialled. A lock, because any thread may serve that request.
+    stream: Mutex<Option<mpsc::Sender<Bytes>>>,
+}
+
+/// Keeps a session in the list.
+struct Listed<'a>(&'a Peers, Arc<Session>);
+
+impl Drop for Listed<'_> {
+    fn drop(&mut self) {
+        // A new link to the same member may have its session by now.
+        self.0.0.etcd.sessions.lock().retain(|_, session| !Arc::ptr_eq(session, &self.1));
+    }
+}
+
+impl Peers {
+    /// Exchanges messages with etcd of this version until that fails. Calls `connected` when messages can be sent.
+    pub(in crate::cluster::peers) async fn run_etcd_session(
+        &self,
+        consensus: &Handle,
+        (member, target, version): (MemberId, &Target, String),
+        connected: impl FnOnce(),
+    ) -> Result<Infallible, Status> {
+        self.check_mixing(&version).map_err(Status::failed_precondition)?;
+        let client = PeerUrlClient::new(target, &self.0.tls, self.headers_for(member, &version));
+        let ((first, messages), (second, appends)) = (Outlet::new(), Outlet::new());
+        let session = Arc::new(Session { member, version, client, outlets: [first, second] });
+        self.0.etcd.sessions.lock().insert(member, session.clone());
+        let _listed = Listed(self, session.clone());
+        connected();
+        tokio::select! {
+            ended = session.write(self, EtcdStream::Messages, messages) => ended,
+            ended = session.write(self, EtcdStream::Appends, appends) => ended,
+            ended = session.dial(self, consensus, EtcdStream::Messages) => ended,
+            ended = session.dial(self, consensus, EtcdStream::Appends) => ended,
+        }
+    }
+
+    /// This member claims the version of the other one.
+    fn headers_for(&self, member: MemberId, version: &str) -> HeaderMap {
+        let ids = [(CLUSTER, self.0.cluster.0), (FROM, self.0.member.0), (TO, member.0)];
+        let mut headers: HeaderMap = ids.into_iter().map(|(name, id)| (name, id_value(id))).collect();
+        for (name, text) in [(VERSION, version), (PEER_URLS, &self.0.own_urls.lock().join(","))] {
+            headers.extend(HeaderValue::from_str(text).map(|value| (name, value)));
+        }
+        headers
+    }
+
+    /// Hands messages of etcd to consensus.
+    pub(super) fn deliver_from_etcd(&self, consensus: &Handle, from: MemberId, messages: Vec<Message>) {
+        let messages = messages.into_iter().filter_map(from_etcd).collect();
+        self.deliver(consensus, from, pb::MessageBatch { messages, sent_at: 0 });
+    }
+}
+
+impl Outlet {
+    fn new() -> (Self, mpsc::Receiver<Queued>) {
+        let (queue, queued) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        (
+            Self {
+                queue,
+                room: Arc::new(Semaphore::new(MAX_QUEUED_BYTES as usize)),
+                stream: Mutex::default(),
+            },
+            queued,
+        )
+    }
+
+    fn push(&self, message: Bytes) -> bool {
+        let bytes = u32::try_from(message.len()).unwrap_or(u32::MAX).min(MAX_QUEUED_BYTES);
+        let share = self.room.clone().try_acquire_many_owned(bytes);
+        share.is_ok_and(|share| self.queue.try_send((message, share)).is_ok())
+    }
+}
+
+impl Session {
+    /// Queues messages. `false` if some are lost.
+    pub fn push(&self, messages: Vec<pb::RaftMessage>) -> bool {
+        let mut is_complete = true;
+        for message in messages {
+            let stream = if message.kind == MessageType::MsgAppend as u32 {
+                EtcdStream::Appends
+            } else {
+                EtcdStream::Messages
+            };
+            let message = to_etcd(message).map(|message| message.encode_to_vec().into());
+            if message.is_none() {
+                tracing::error!(
+                    peer = %format!("{:x}", self.member.0),
+                    "a member runs etcd, but needs an entry that only Decklog can read: convert it with decklog import"
+                );
+            }
+            is_complete &= message.is_some_and(|message| self.outlets[stream as usize].push(message));
+        }
+        is_complete
+    }
+
+    /// The bytes for a stream that the member has dialled. It replaces an earlier one.
+    pub fn attach(&self, stream: EtcdStream) -> mpsc::Receiver<Bytes> {
+        let (sender, receiver) = mpsc::channel(1);
+        *self.outlets[stream as usize].stream.lock() = Some(sender);
+        receiver
+    }
+
+    async fn write(
+        &self,
+        peers: &Peers,
+        stream: EtcdStream,
+        mut queue: mpsc::Receiver<Queued>,
+    ) -> Result<Infallible, Status> {
+        let sent = peers.0.metrics.peer_sent_bytes.with_label_values(&[&format!("{:x}", self.member.0)]);
+        loop {
+            let first = timeout(ALIVE_INTERVAL, queue.recv()).await.ok().flatten();
+            peers.check_mixing(&self.version).map_err(Status::failed_precondition)?;
+            let body = self.outlets[stream as usize].stream.lock().clone().filter(|body| !body.is_closed());
+            let mut frames = BytesMut::new();
+            match (&body, first) {
+                (None, None) => {}
+                (None, Some((message, _share))) => {
+                    sent.inc_by(message.len() as u64);
+                    self.post(message).await?;
+                }
+                (Some(_), None) => stream.put_sign_of_life(&mut frames),
+                (Some(_), Some((message, _share))) => stream.put(&message, &mut frames),
+            }
+            let Some(body) = body else { continue };
+            while frames.len() < MAX_WRITE_BYTES
+                && let Ok((message, _share)) = queue.try_recv()
+            {
+                stream.put(&message, &mut frames);
+            }
+            sent.inc_by(frames.len() as u64);
+            if body.send(frames.freeze()).await.is_err() {
+                return Err(Status::unavailable("the member closed the connection"));
+            }
+        }
+    }
+
+    async fn post(&self, message: Bytes) -> Result<(), Status> {
+        let answer = self.client.call(Method::POST, "/raft", message).await.map_err(broken)?;
+        // Only the answer to a dial counts as news of a removal. Here, etcd gives the same status for a wrong address.
+        if answer.status() == StatusCode::NO_CONTENT {
+            Ok(())
+        } else {
+            Err(Status::unavailable(describe(&answer)))
+        }
+    }
+
+    async fn dial(
+        &self,
+        peers: &Peers,
+        consensus: &Handle,
+        stream: EtcdStream,
+    ) -> Result<Infallible, Status> {
+        let path = format!("{}{:x}", stream.path(), peers.0.member.0);
+        loop {
+            let answer = timeout(SILENCE_LIMIT, self.client.open(Method::GET, &path, Body::empty())).await;
+            let answer = answer.map_err(|elapsed| broken(elapsed.into()))?.map_err(broken)?;
+            match answer.status() {
+                StatusCode::OK => return self.read((peers, consensus), stream, answer.into_body()).await,
+                StatusCode::GONE => return Err(Status::permission_denied(REMOVED)),
+                // The member is new, or has not applied the addition of this one yet.
+                StatusCode::NOT_FOUND if answer.headers().contains_key(VERSION) => sleep(DIAL_INTERVAL).await,
+                status => {
+                    let text =
+                        format!("etcd answered {status}: is it another member, or of another cluster?");
+                    return Err(Status::failed_precondition(text));
+                }
+            }
+        }
+    }
+
+    async fn read(
+        &self,
+        (peers, consensus): (&Peers, &Handle),
+        stream: EtcdStream,
+        mut body: Incoming,
+    ) -> Result<Infallible, Status> {
+        let (mut decoder, mut messages) = (Decoder::new(stream), Vec::new());
+        loop {
+            while messages.len() < MAX_BATCH_MESSAGES
+                && let Some(message) = decoder.next().map_err(broken)?
+            {
+                messages.push(message);
+            }
+            if messages.is_empty() {
+                decoder.received.put(
+                    next_bytes(&mut body)
+                        .await?
+                        .ok_or_else(|| Status::unavailable("the member closed the connection"))?,
+                );
+            } else {
+                peers.deliver_from_etcd(consensus, self.member, std::mem::take(&mut messages));
+            }
+        }
+    }
+}
+
+/// The next bytes of a body. `None` at its end.
+pub(super) async fn next_bytes(body: &mut Incoming) -> Result<Option<Bytes>, Status> {
+    let frame = timeout(SILENCE_LIMIT, body.frame())
+        .await
+        .map_err(|_elapsed| Status::unavailable("it does not answer"))?;
+    let frame = frame.transpose().map_err(|error| Status::unavailable(error.to_string()))?;
+    Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+}

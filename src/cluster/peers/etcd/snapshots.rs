@@ -1,0 +1,158 @@
+//! Snapshots to and from etcd. Each is one request: raft's message with its length, then etcd's database file.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use http::{Method, StatusCode};
+use http_body_util::StreamBody;
+use hyper::body::{Frame, Incoming};
+use prost::Message as _;
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::super::handshake::broken;
+use super::super::snapshot_transfer::{MAX_QUEUED_PIECES, deliver};
+use super::super::{PeerService, Peers};
+use super::frames::{Decoder, EtcdStream};
+use super::routes::SNAPSHOT;
+use super::session::next_bytes;
+use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
+use crate::pipeline::consensus::{LeaderSnapshot, Message, MessageType};
+use crate::state::etcd_files::{self, Export, Restore};
+use crate::state::members::Membership;
+use crate::state::snapshot::{self, IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
+use crate::storage::disk::private_file;
+use crate::wire::etcd_raft::{self, Snapshot};
+
+const PIECE_BYTES: usize = 1 << 20;
+
+/// Deletes a file when it is dropped.
+struct Temporary(PathBuf);
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_file(&self.0) {
+            tracing::debug!(%error, "cannot delete a received snapshot");
+        }
+    }
+}
+
+impl Peers {
+    pub(in crate::cluster::peers) async fn send_snapshot_to_etcd(
+        &self,
+        message: Message,
+        state: SnapshotSource,
+    ) -> Result<(), Status> {
+        let session = self
+            .session(MemberId(message.to))
+            .ok_or_else(|| Status::unavailable("the member is not connected"))?;
+        let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
+        let reading = tokio::task::spawn_blocking(move || read_pieces(&message, state, &read));
+        let (taken, receiver) = mpsc::channel(1);
+        // etcd takes any body that ends properly for a whole file. So a failed reading breaks the request.
+        let ending = futures_util::stream::once(async {
+            reading.await.map_err(|error| Status::internal(error.to_string()))?
+        });
+        let failure = ending.filter_map(|ended: Result<(), Status>| ended.err().map(Err));
+        let frames = ReceiverStream::new(receiver).map(|piece| Ok(Frame::data(piece))).chain(failure);
+        let answer = async {
+            let answer =
+                session.client.open(Method::POST, SNAPSHOT, Body::new(StreamBody::new(frames))).await;
+            match answer.map_err(broken)?.status() {
+                StatusCode::NO_CONTENT => Ok(()),
+                status => Err(Status::unavailable(format!("etcd answered {status}"))),
+            }
+        };
+        deliver(pieces, taken, answer).await
+    }
+}
+
+/// Runs on a thread that may block.
+fn read_pieces(message: &Message, state: SnapshotSource, pieces: &mpsc::Sender<Bytes>) -> Result<(), Status> {
+    let metadata = etcd_files::snapshot_metadata(state.position(), state.members());
+    let snapshot = Some(Snapshot { data: etcd_files::v2_store(state.members()), metadata });
+    let (kind, &Message { to, from, term, .. }) = (MessageType::MsgSnapshot as u32, message);
+    let mut piece = BytesMut::new();
+    let message = etcd_raft::Message { kind, to, from, term, snapshot, ..Default::default() };
+    EtcdStream::Messages.put(&message.encode_to_vec(), &mut piece);
+    let send = |piece: &mut BytesMut| {
+        pieces.blocking_send(piece.split().freeze()).map_err(|_closed| snapshot::Error::Expired)
+    };
+    let export = Export::of_member(state);
+    let written = export.layout().and_then(|layout| {
+        piece.put_slice(&layout.encode());
+        export.write(&mut |page| {
+            piece.put_slice(&page);
+            if piece.len() < PIECE_BYTES { Ok(()) } else { send(&mut piece) }
+        })?;
+        send(&mut piece)
+    });
+    written.map_err(|error| Status::internal(error.to_string()))
+}
+
+impl PeerService {
+    /// Saves the database of etcd's leader, and converts it into a second store.
+    pub(super) async fn import_from_etcd(
+        &self,
+        from: MemberId,
+        mut body: Incoming,
+    ) -> Result<LeaderSnapshot, Status> {
+        let mut decoder = Decoder::new(EtcdStream::Messages);
+        let message = loop {
+            if let Some(message) = decoder.next().map_err(broken)? {
+                break message;
+            }
+            decoder.received.put(
+                next_bytes(&mut body).await?.ok_or_else(|| Status::invalid_argument("it has no message"))?,
+            );
+        };
+        let metadata = message.snapshot.unwrap_or_default().metadata;
+        let is_sane = [message.term, metadata.term, metadata.index]
+            .iter()
+            .all(|number| (1..=i64::MAX as u64).contains(number));
+        if message.from != from.0 || message.to != self.peers.0.member.0 || !is_sane {
+            return Err(Status::invalid_argument("its message is not for this member"));
+        }
+        tracing::info!(from = %format!("{:x}", from.0), "receiving a snapshot from a member");
+        // The importer allows one snapshot at a time, which also reserves the file.
+        let incoming = self.importer.begin().map_err(|error| Status::unavailable(error.to_string()))?;
+        let (path, (queue, waiting)) =
+            (self.peers.0.etcd.snapshot_file.clone(), mpsc::channel(MAX_QUEUED_PIECES));
+        let position = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
+        let converting = tokio::task::spawn_blocking(move || convert(&path, waiting, (incoming, position)));
+        let mut next = Some(decoder.received.freeze());
+        // The converting thread returns the error if it takes no more.
+        while queue.send(next.clone()).await.is_ok() && next.is_some() {
+            next = next_bytes(&mut body).await?;
+        }
+        let received = converting.await.map_err(|error| Status::internal(error.to_string()))?;
+        let received = received.map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut for_raft = Message::default();
+        (for_raft.from, for_raft.to, for_raft.term) = (message.from, message.to, message.term);
+        let (position, members) = (received.position(), Membership::clone(&received.members()));
+        Ok(LeaderSnapshot { message: for_raft, position, members, snapshot: Box::new(received) })
+    }
+}
+
+/// Runs on a thread that may block. `None` is the end of the file.
+fn convert(
+    path: &Path,
+    mut pieces: mpsc::Receiver<Option<Bytes>>,
+    (incoming, announced): (IncomingSnapshot, LogPosition),
+) -> Result<ReceivedSnapshot, Box<dyn std::error::Error + Send + Sync>> {
+    let mut file = private_file().truncate(true).open(path)?;
+    let temporary = Temporary(path.to_owned());
+    while let Some(piece) = pieces.blocking_recv().ok_or("the connection is lost")? {
+        file.write_all(&piece)?;
+    }
+    let database = Restore::open(path, None)?;
+    drop(temporary);
+    let cluster = database.cluster()?;
+    // After a restart, etcd's database may be ahead of the entries that it has applied again.
+    let position = if cluster.position.index > announced.index { cluster.position } else { announced };
+    Ok(database.fill(incoming, position, &cluster.members)?)
+}

@@ -1,0 +1,268 @@
+//! Clusters in which some members run real etcd, and others Decklog. `DECKLOG_PEERS` decides the version of etcd.
+
+mod membership;
+mod round_trip;
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::wire::etcdserverpb::request_op::Request as Operation;
+use decklog::wire::moving::SetMixedRequest;
+use decklog::wire::moving::move_client::MoveClient;
+use tonic::Code;
+
+use crate::cluster::leases::grant;
+use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::tls::{authority, certificates, use_https};
+use crate::support::certificates::Authority;
+use crate::support::peers::peer_or_skip;
+use crate::support::server::decklog_program;
+use crate::support::until::until;
+
+/// Three members with peer TLS, which begin as etcd.
+struct Mixed {
+    cluster: Cluster,
+    etcd: PathBuf,
+    _authority: (tempfile::TempDir, Authority),
+}
+
+impl Mixed {
+    async fn start(test: &str, flags: &[&str]) -> Option<Self> {
+        let (etcd, authority) = (peer_or_skip(test, "etcd")?, authority());
+        let mut options = Options { program: etcd.clone(), ..Options::without_reconfig_check(0) };
+        options
+            .flags
+            .extend(certificates(&authority.1).into_iter().chain(flags.iter().map(ToString::to_string)));
+        let cluster = Cluster::start_customized(3, options, |_, launch| use_https(launch)).await;
+        // etcd's first leader stores the cluster version a moment after its election.
+        until("the cluster can mix", async || {
+            decklog(&["move", "check", "--endpoints", &cluster.urls()[0]]).await.0
+        })
+        .await;
+        Some(Self { cluster, etcd, _authority: authority })
+    }
+
+    /// Starts a stopped member of etcd as Decklog.
+    async fn take_over(&mut self, member: usize) {
+        let launch = self.cluster.launch_of_stopped(member);
+        launch.program = decklog_program().to_owned();
+        launch.variables = vec![("ETCD_TAKE_OVER".into(), "true".into())];
+        self.cluster.launch(member).await;
+    }
+
+    /// Starts a stopped member of Decklog as etcd.
+    async fn give_back(&mut self, member: usize) {
+        let (succeeded, text) = decklog(&["export", &self.cluster.data_dir(member).to_string_lossy()]).await;
+        assert!(succeeded, "{text}");
+        let launch = self.cluster.launch_of_stopped(member);
+        (launch.program, launch.variables) = (self.etcd.clone(), Vec::new());
+        self.cluster.launch(member).await;
+    }
+
+    /// Runs `decklog move` with these words.
+    async fn ask(&self, words: &str) -> (bool, String) {
+        let endpoints = self.cluster.urls().join(",");
+        decklog(
+            &[&["move"], &words.split(' ').collect::<Vec<_>>()[..], &["--endpoints", &endpoints]].concat(),
+        )
+        .await
+    }
+
+    /// Repeats `decklog move`, as an operator does. Returns its output.
+    async fn insist(&self, words: &str) -> String {
+        let mut text = String::new();
+        let asked = crate::support::until::wait_for(async || {
+            let succeeded;
+            (succeeded, text) = self.ask(words).await;
+            succeeded.then_some(())
+        });
+        assert!(asked.await.is_some(), "decklog move {words}: {text}");
+        text
+    }
+}
+
+/// The TTLs of leases after their renewal. etcd begins its response only after the first request.
+async fn renew(cluster: &Cluster, member: usize, ids: &[i64]) -> Vec<i64> {
+    let mut ttls = Vec::new();
+    for &id in ids {
+        let renewal = retry_until_answered(async || renew_at(&cluster.urls()[member], id).await).await;
+        ttls.push(renewal.expect("the renewal is answered").ttl);
+    }
+    ttls
+}
+
+async fn renew_at(url: &str, id: i64) -> Result<Option<pb::LeaseKeepAliveResponse>, tonic::Status> {
+    let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+    LeaseClient::new(channel(url)).lease_keep_alive(requests).await?.into_inner().message().await
+}
+
+/// Whether a command succeeded, and its output. The members' network keeps running meanwhile.
+async fn decklog(args: &[&str]) -> (bool, String) {
+    let mut command = Command::new(decklog_program());
+    command.args(args);
+    let output = tokio::task::spawn_blocking(move || command.output()).await;
+    let output = output.expect("no panic").expect("decklog starts");
+    (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+#[tokio::test]
+async fn each_kind_of_leader_serves_reads_and_leases() {
+    let Some(mut mixed) = Mixed::start("leases in a mixed cluster", &[]).await else { return };
+    let version = mixed.cluster.status(0).await.version;
+    mixed.cluster.stop(0).await;
+    mixed.take_over(0).await;
+    let cluster = &mixed.cluster;
+    assert_eq!(cluster.status(0).await.version[..4], version[..4]);
+    for (leader, follower) in [(1, 0), (0, 1)] {
+        cluster.transfer_leadership_to(leader).await;
+        let lease = grant(cluster, follower, 600).await;
+        let put = pb::PutRequest { key: "leased".into(), lease, ..Default::default() };
+        retry_until_answered(async || KvClient::new(channel(&cluster.urls()[leader])).put(put.clone()).await)
+            .await;
+        assert_eq!(cluster.count_at(follower, "leased").await, 1);
+        assert_eq!(renew(cluster, follower, &[lease, 7]).await, [600, 0]);
+        let mut leases = LeaseClient::new(channel(&cluster.urls()[follower]));
+        for (id, granted, keys) in [(lease, 600, 1), (7, 0, 0)] {
+            let request = pb::LeaseTimeToLiveRequest { id, keys: true };
+            let left =
+                retry_until_answered(async || leases.lease_time_to_live(request).await).await.into_inner();
+            assert_eq!((left.granted_ttl, left.keys.len(), left.ttl > 0), (granted, keys, granted > 0));
+        }
+        let short = pb::PutRequest { lease: grant(cluster, follower, 3).await, ..put };
+        retry_until_answered(async || {
+            KvClient::new(channel(&cluster.urls()[follower])).put(short.clone()).await
+        })
+        .await;
+        until("the lease expires", async || cluster.count_at(follower, "leased").await == 0).await;
+    }
+    cluster.wait_until_equal().await;
+    assert!(!cluster.log(0).contains("dropped invalid messages"), "{}", cluster.log(0));
+}
+
+#[tokio::test]
+async fn snapshots_pass_in_both_directions() {
+    let Some(mut mixed) = Mixed::start("snapshots in a mixed cluster", &["--snapshot-count=100"]).await
+    else {
+        return;
+    };
+    mixed.cluster.stop(0).await;
+    mixed.take_over(0).await;
+    for (leader, laggard, line) in [(1, 0, "receiving a snapshot"), (0, 1, "applied snapshot")] {
+        let cluster = &mut mixed.cluster;
+        cluster.transfer_leadership_to(leader).await;
+        cluster.kill(laggard);
+        let lease = grant(cluster, leader, 600).await;
+        // Both programs keep 5000 entries for members that lag.
+        let kv = KvClient::new(channel(&cluster.urls()[leader]));
+        let writers = (0..100).map(async |writer| {
+            let put = pb::PutRequest {
+                key: format!("key{writer}").into(),
+                value: vec![7; 300].into(),
+                lease,
+                ..Default::default()
+            };
+            for _ in 0..55 {
+                retry_until_answered(async || kv.clone().put(put.clone()).await).await;
+            }
+        });
+        futures_util::future::join_all(writers).await;
+        let revision = cluster.put_at(leader, "last", "").await - 1000;
+        kv.clone()
+            .compact(pb::CompactionRequest { revision, physical: true })
+            .await
+            .expect("the compaction succeeds");
+        // Decklog cuts its log only behind the store, which a defragmentation flushes.
+        let mut maintenance =
+            pb::maintenance_client::MaintenanceClient::new(channel(&cluster.urls()[leader]));
+        maintenance.defragment(pb::DefragmentRequest {}).await.expect("the defragmentation succeeds");
+        cluster.launch(laggard).await;
+        cluster.wait_until_equal().await;
+        cluster.wait_for_log(laggard, line).await;
+        cluster.kill(laggard);
+        cluster.launch(laggard).await;
+        cluster.transfer_leadership_to(laggard).await;
+        assert_eq!(renew(cluster, laggard, &[lease]).await, [600]);
+        cluster.wait_until_equal().await;
+    }
+}
+
+#[tokio::test]
+async fn a_mixed_cluster_keeps_its_limits() {
+    let Some(mut mixed) = Mixed::start("the limits of a mixed cluster", &["--bcrypt-cost=4"]).await else {
+        return;
+    };
+    mixed.cluster.kill(0);
+    let (succeeded, text) = mixed.ask("status --command-timeout=2s").await;
+    assert!(!succeeded && text.contains("member m0 does not answer"), "{text}");
+    mixed.take_over(0).await;
+    let (succeeded, text) = mixed.ask("finish").await;
+    assert!(!succeeded && text.contains("member m1 runs etcd"), "{text}");
+
+    let [ours, theirs] = [0, 1].map(|member| channel(&mixed.cluster.urls()[member]));
+    let refused = MoveClient::new(ours.clone()).set_mixed(SetMixedRequest::default()).await;
+    assert_eq!(refused.map(drop).map_err(|status| status.code()), Err(Code::FailedPrecondition));
+    let old =
+        Operation::RequestRange(pb::RangeRequest { key: "k".into(), revision: 1, ..Default::default() });
+    let put = Operation::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() });
+    let success = [old, put].map(|request| pb::RequestOp { request: Some(request) }).into();
+    let refused = KvClient::new(ours.clone()).txn(pb::TxnRequest { success, ..Default::default() }).await;
+    assert_eq!(refused.map(drop).map_err(|status| status.code()), Err(Code::FailedPrecondition));
+
+    // A user that Decklog has added can log in at etcd.
+    let (mut ours, mut theirs, root) = (AuthClient::new(ours), AuthClient::new(theirs), || "root".to_owned());
+    ours.user_add(pb::AuthUserAddRequest { name: root(), password: root(), ..Default::default() })
+        .await
+        .expect("added");
+    ours.user_grant_role(pb::AuthUserGrantRoleRequest { user: root(), role: root() }).await.expect("granted");
+    let refused = ours.auth_enable(pb::AuthEnableRequest {}).await.expect_err("the cluster is mixed");
+    assert!(refused.message().contains("decklog move finish"), "{refused}");
+    mixed.cluster.transfer_leadership_to(1).await;
+    theirs.auth_enable(pb::AuthEnableRequest {}).await.expect("etcd has no such limit");
+    theirs
+        .authenticate(pb::AuthenticateRequest { name: root(), password: root() })
+        .await
+        .expect("the password is right");
+    mixed.cluster.wait_for_log(0, "cannot mix with Decklog: authentication is on").await;
+    let (succeeded, text) = decklog(&[
+        "move",
+        "check",
+        "--user=root:root",
+        "--command-timeout=2s",
+        "--endpoints",
+        &mixed.cluster.urls()[1],
+    ])
+    .await;
+    assert!(!succeeded && text.contains("authentication is on") && text.contains("short stop"), "{text}");
+}
+
+/// Authentication stays on while the log has etcd's form.
+#[tokio::test]
+async fn only_root_changes_the_mode() {
+    let cluster = Cluster::start_with(1, Options::with_flags(&["--bcrypt-cost=4"])).await;
+    let run = async |words: &str| {
+        decklog(&words.split(' ').chain(["--endpoints", &cluster.urls()[0]]).collect::<Vec<_>>()).await
+    };
+    for words in ["user add root:root", "user add ann:ann", "user grant-role root root", "auth enable"] {
+        assert!(run(&format!("ctl {words}")).await.0, "{words}");
+    }
+    let mut auth = AuthClient::new(channel(&cluster.urls()[0]));
+    let login =
+        auth.authenticate(pb::AuthenticateRequest { name: "ann".into(), password: "ann".into() }).await;
+    let token = login.expect("the password is right").into_inner().token;
+    for (token, code) in [(None, Code::InvalidArgument), (Some(token), Code::PermissionDenied)] {
+        let mut request = tonic::Request::new(SetMixedRequest { mixed: "3.6.0".into() });
+        if let Some(token) = token {
+            request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
+        }
+        let refused = MoveClient::new(channel(&cluster.urls()[0])).set_mixed(request).await;
+        assert_eq!(refused.map(drop).map_err(|status| status.code()), Err(code));
+    }
+    for words in ["move back --to 3.6", "ctl put key value", "move finish", "ctl get key"] {
+        let (succeeded, text) = run(&format!("{words} --user=root:root")).await;
+        assert!(succeeded, "{words}: {text}");
+    }
+}

@@ -1,0 +1,50 @@
+//! Membership changes in a mixed cluster, by each kind of member and under each kind of leader.
+
+use decklog::wire::etcdserverpb as pb;
+
+use super::Mixed;
+use crate::cluster::membership::{add_member, cluster_client, list_members, remove_member};
+use crate::cluster::tls::use_https;
+use crate::support::server::decklog_program;
+use crate::support::until::until;
+
+/// The new member runs the program that the leader does not.
+#[tokio::test]
+async fn members_of_both_kinds_join_and_leave() {
+    let Some(mut mixed) = Mixed::start("membership in a mixed cluster", &[]).await else { return };
+    mixed.cluster.stop(0).await;
+    mixed.take_over(0).await;
+    let cluster = &mut mixed.cluster;
+    for (leader, follower, program) in [(1, 0, decklog_program()), (0, 1, &mixed.etcd)] {
+        cluster.transfer_leadership_to(leader).await;
+        cluster.put_at(follower, "key", "value").await;
+        let (new, url) = cluster.prepare_member().await;
+        let launch = cluster.launch_of_stopped(new);
+        launch.program = program.to_owned();
+        use_https(launch);
+        add_member(cluster, follower, &url.replace("http", "https"), true)
+            .await
+            .expect("the learner is added");
+        cluster.launch(new).await;
+        let id = cluster.id(new);
+        until("the learner is promoted", async || {
+            let answer =
+                cluster_client(cluster, follower).member_promote(pb::MemberPromoteRequest { id }).await;
+            answer.inspect_err(|status| assert!(status.message().contains("in sync"), "{status}")).is_ok()
+        })
+        .await;
+        until("the new member votes", async || !cluster.status(new).await.is_learner).await;
+        cluster.put_at(new, "key", "value").await;
+        assert_eq!(cluster.status(new).await.version[..4], cluster.status(2).await.version[..4]);
+        assert_eq!(list_members(cluster, 0).await, list_members(cluster, 2).await);
+    }
+    cluster.wait_until_equal().await;
+    // Member 0 leads, and the first request removes it through etcd.
+    for (asked, removed) in [(1, 0), (3, 4)] {
+        remove_member(cluster, asked, cluster.id(removed)).await.expect("the member is removed");
+        until("the removed member stops", async || cluster.has_ended(removed)).await;
+        cluster.put_at(asked, "key", "value").await;
+    }
+    assert_eq!(list_members(cluster, 3).await.len(), 3);
+    assert_eq!(list_members(cluster, 3).await, list_members(cluster, 2).await);
+}

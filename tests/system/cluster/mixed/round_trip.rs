@@ -1,0 +1,133 @@
+//! Three members go from etcd to Decklog and back, under load.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+
+use super::{Mixed, renew, renew_at};
+use crate::cluster::faults::{self, Fault};
+use crate::cluster::leases::grant;
+use crate::cluster::load::Load;
+use crate::cluster::members::channel;
+use crate::cluster::{check_after_faults, let_time_pass, number_from_env};
+
+const LEASE_SECONDS: i64 = 10;
+
+impl Mixed {
+    async fn move_back(&self) {
+        self.insist("finish").await;
+        let version = self.insist(&format!("back --to {}", self.minor_version())).await;
+        assert!(version.contains("One member at a time"), "{version}");
+    }
+
+    fn minor_version(&self) -> String {
+        let output = std::process::Command::new(&self.etcd).arg("--version").output().expect("etcd starts");
+        String::from_utf8_lossy(&output.stdout)["etcd Version: ".len()..][..3].to_owned()
+    }
+}
+
+/// Renews a lease at each member, until it is dropped.
+async fn keep_alive(urls: Vec<String>, id: i64) {
+    let at_member = urls.iter().map(async |url| {
+        loop {
+            drop(tokio::time::timeout(Duration::from_secs(1), renew_at(url, id)).await);
+            let_time_pass(Duration::from_millis(500)).await;
+        }
+    });
+    join_all(at_member).await;
+}
+
+#[tokio::test]
+async fn a_round_trip_under_faults_keeps_etcds_guarantees() {
+    let seed = number_from_env("DECKLOG_CLUSTER_SEED").unwrap_or_else(rand::random);
+    println!("DECKLOG_CLUSTER_SEED={seed}");
+    let mut random = SmallRng::seed_from_u64(seed);
+    let Some(mut mixed) = Mixed::start("a round trip through Decklog", &[]).await else { return };
+    let load = Load::begin(&mixed.cluster, seed);
+    load.recorder.has_etcd.store(true, Ordering::Relaxed);
+    let lease = grant(&mixed.cluster, 0, LEASE_SECONDS).await;
+    let renewals = tokio::spawn(keep_alive(mixed.cluster.urls().to_vec(), lease));
+    // After each step, a fault hits a leader: Decklog among two of etcd, etcd among two of Decklog, and the reverse.
+    let steps = [(0, Fault::IsolateLeader), (2, Fault::KillLeader), (0, Fault::CutLink)];
+    let steps =
+        steps.into_iter().chain([(0, Fault::IsolateLeader), (2, Fault::KillLeader), (2, Fault::CutLink)]);
+    for (step, (leader, fault)) in steps.enumerate() {
+        load.wait_for_writes(50).await;
+        if step == 3 {
+            mixed.move_back().await;
+        }
+        let member = step % 3;
+        if step % 2 == 0 {
+            mixed.cluster.kill(member)
+        } else {
+            mixed.cluster.stop(member).await
+        }
+        if step < 3 {
+            mixed.take_over(member).await
+        } else {
+            mixed.give_back(member).await
+        }
+        mixed.cluster.transfer_leadership_to(leader).await;
+        load.wait_for_every_member().await;
+        faults::inject(&mut mixed.cluster, fault, None, &mut random).await;
+    }
+    check_after_faults(&mixed.cluster, load, seed).await;
+    assert_eq!(renew(&mixed.cluster, 0, &[lease]).await, [LEASE_SECONDS]);
+    renewals.abort();
+}
+
+/// Writes through each member, and notes the longest time in which none acknowledged a write.
+async fn write(urls: Vec<String>, longest: Arc<Mutex<Duration>>) {
+    let last = Mutex::new(Instant::now());
+    let at_member = urls.iter().map(async |url| {
+        let (mut client, put) =
+            (KvClient::new(channel(url)), pb::PutRequest { key: "k".into(), ..Default::default() });
+        loop {
+            // A write that a leader change has lost gets no answer from etcd.
+            if let Ok(Ok(_)) = tokio::time::timeout(Duration::from_millis(250), client.put(put.clone())).await
+            {
+                let (pause, mut longest) =
+                    (std::mem::replace(&mut *last.lock(), Instant::now()).elapsed(), longest.lock());
+                *longest = pause.max(*longest);
+            }
+            let_time_pass(Duration::from_millis(5)).await;
+        }
+    });
+    join_all(at_member).await;
+}
+
+/// The steps of docs/migrating.md, after a rolling restart of etcd alone. Each member leads when it stops.
+/// With `--nocapture`, it shows the longest pause of writes in each round.
+#[tokio::test]
+async fn the_rolling_move_of_the_manual_works() {
+    let Some(mut mixed) = Mixed::start("the rolling move", &[]).await else { return };
+    let longest = Arc::new(Mutex::new(Duration::ZERO));
+    let writer = tokio::spawn(write(mixed.cluster.urls().to_vec(), longest.clone()));
+    for (round, decklogs) in [("restart of etcd", 0), ("move to Decklog", 3), ("move back", 0)] {
+        if round == "move back" {
+            mixed.move_back().await;
+        }
+        let mut status = String::new();
+        for member in 0..3 {
+            mixed.cluster.transfer_leadership_to(member).await;
+            mixed.cluster.stop(member).await;
+            match round {
+                "restart of etcd" => mixed.cluster.launch(member).await,
+                "move to Decklog" => mixed.take_over(member).await,
+                _ => mixed.give_back(member).await,
+            }
+            status = mixed.insist("status").await;
+        }
+        assert_eq!(status.matches(decklog::version::DECKLOG_VERSION).count(), decklogs, "{status}");
+        println!("{round}: longest pause {:?}", std::mem::take(&mut *longest.lock()));
+    }
+    writer.abort();
+    mixed.cluster.wait_until_equal().await;
+}
