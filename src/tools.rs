@@ -5,6 +5,7 @@ pub mod bench;
 pub mod console;
 mod convert;
 mod ctl;
+mod ctl_v2;
 mod go;
 pub mod health;
 pub mod inspect;
@@ -47,6 +48,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
     Some(match Tool::try_parse_from([word]).ok()? {
         Tool::Bench => bench::run(args),
         Tool::Export => convert::export(args),
+        Tool::Ctl if std::env::var_os("ETCDCTL_API").is_some_and(|api| api == "2") => ctl_v2::run(args),
         Tool::Ctl => ctl::run(args),
         Tool::Health => health::run(args),
         Tool::Import => convert::import(args),

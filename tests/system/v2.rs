@@ -1,6 +1,7 @@
 //! The v2 API and its etcdctl, compared with those of etcd 3.5.
 
 mod access;
+mod commands;
 mod tree;
 
 use std::io::{Read, Write};

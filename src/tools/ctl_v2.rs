@@ -1,0 +1,146 @@
+//! `ETCDCTL_API=2 etcdctl`: the commands for keys, with the outputs and exit codes of etcd 3.5's.
+
+mod arguments;
+mod endpoints;
+mod output;
+
+use std::ffi::OsString;
+use std::io::{self, Read};
+use std::process::ExitCode;
+
+use clap::Parser;
+use http::Method;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::base::version::ETCD_VERSION;
+use crate::tools::console;
+use arguments::{KeyCommand, V2Arguments, V2Format};
+use endpoints::{KeyCall, V2Endpoints};
+use output::{KeyAnswer, V2Failure};
+
+/// Runs a command. `args` are those after the name of the program.
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
+    let arguments = match V2Arguments::try_parse_from(args) {
+        Ok(arguments) => arguments,
+        Err(error) if error.use_stderr() => return console::print_error(error.to_string().trim_end()),
+        Err(help) => return console::print(&help.to_string()),
+    };
+    let Some(command) = arguments.command.as_ref().filter(|_| !arguments.version) else {
+        return console::print(&match arguments.version {
+            true => format!("etcdctl version: {ETCD_VERSION}\nAPI version: 2\n"),
+            false => <V2Arguments as clap::CommandFactory>::command().render_help().to_string(),
+        });
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let outcome =
+        runtime.map_err(V2Failure::plain).and_then(|runtime| runtime.block_on(execute(&arguments, command)));
+    outcome.unwrap_or_else(|failure| failure.report())
+}
+
+async fn execute(arguments: &V2Arguments, command: &KeyCommand) -> Result<ExitCode, V2Failure> {
+    let mut endpoints = V2Endpoints::of(arguments)?;
+    if !arguments.no_sync {
+        endpoints.sync().await?;
+    }
+    let (call, format) = (call(command)?, arguments.output);
+    if let KeyCommand::Watch { forever, recursive, after_index, .. } = *command {
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(V2Failure::plain)?;
+        let since = if after_index == 0 { 0 } else { after_index.saturating_add(1) };
+        let print = |event: &KeyAnswer| {
+            let title = if recursive { event.title() } else { String::new() };
+            let printed = console::print(&(title + &event.text(format)));
+            (!forever || printed != ExitCode::SUCCESS).then_some(printed)
+        };
+        return tokio::select! {
+            _ = interrupt.recv() => Ok(ExitCode::SUCCESS),
+            ended = watch(&endpoints, call, since, print) => ended,
+        };
+    }
+    let answer = endpoints.call(&call).await?;
+    let is_simple = format == V2Format::Simple;
+    Ok(match command {
+        KeyCommand::Get { .. } if answer.node.dir => {
+            console::print_error(&format!("{}: is a directory", answer.node.key))
+        }
+        KeyCommand::Ls { slash, .. } if is_simple => {
+            console::print(&answer.listing(if *slash { "/" } else { "" }))
+        }
+        KeyCommand::Mkdir(_) | KeyCommand::Setdir(_) | KeyCommand::Updatedir(_) if is_simple => {
+            ExitCode::SUCCESS
+        }
+        KeyCommand::Rm { .. } | KeyCommand::Rmdir { .. } if is_simple && answer.node.dir => ExitCode::SUCCESS,
+        _ => console::print(&answer.text(format)),
+    })
+}
+
+/// Passes the events of files to `print`, until it returns an exit code.
+async fn watch(
+    endpoints: &V2Endpoints,
+    call: KeyCall,
+    mut since: u64,
+    print: impl Fn(&KeyAnswer) -> Option<ExitCode>,
+) -> Result<ExitCode, V2Failure> {
+    loop {
+        let Some(event) = endpoints.wait(&call.clone().number("waitIndex", since)).await? else { continue };
+        since = event.node.modified_index.saturating_add(1);
+        if !event.node.dir
+            && let Some(code) = print(&event)
+        {
+            return Ok(code);
+        }
+    }
+}
+
+fn call(command: &KeyCommand) -> Result<KeyCall, V2Failure> {
+    let to = |method, key: &Option<String>| {
+        key.as_deref().map(|key| KeyCall::new(method, key)).ok_or(V2Failure::Missing("key"))
+    };
+    let file = |method, file: &arguments::FileArguments| {
+        Ok::<_, V2Failure>(
+            to(method, &file.key)?
+                .with("value", &given_or_read(file.value.as_deref())?)
+                .number("ttl", file.ttl),
+        )
+    };
+    let directory = |directory: &arguments::DirectoryArguments| {
+        Ok::<_, V2Failure>(to(Method::PUT, &directory.key)?.flag("dir", true).number("ttl", directory.ttl))
+    };
+    Ok(match command {
+        KeyCommand::Set { given, swap_with_value, swap_with_index } => {
+            file(Method::PUT, given)?.expecting(swap_with_value, *swap_with_index)
+        }
+        KeyCommand::Mk { given, in_order: true } => file(Method::POST, given)?,
+        KeyCommand::Mk { given, in_order: false } => file(Method::PUT, given)?.with("prevExist", "false"),
+        KeyCommand::Update(given) => file(Method::PUT, given)?.with("prevExist", "true"),
+        KeyCommand::Mkdir(given) => directory(given)?.with("prevExist", "false"),
+        KeyCommand::Setdir(given) => directory(given)?,
+        KeyCommand::Updatedir(given) => directory(given)?.with("prevExist", "true"),
+        KeyCommand::Get { key, sort, quorum } => {
+            to(Method::GET, key)?.flag("sorted", *sort).flag("quorum", *quorum)
+        }
+        KeyCommand::Ls { key, sort, quorum, recursive, .. } => KeyCall::new(Method::GET, key)
+            .flag("sorted", *sort)
+            .flag("quorum", *quorum)
+            .flag("recursive", *recursive),
+        KeyCommand::Rm { key, dir, recursive, with_value, with_index } => to(Method::DELETE, key)?
+            .flag("dir", *dir)
+            .flag("recursive", *recursive)
+            .expecting(with_value, *with_index),
+        KeyCommand::Rmdir { key } => to(Method::DELETE, key)?.flag("dir", true),
+        KeyCommand::Watch { key, recursive, .. } => {
+            to(Method::GET, key)?.flag("wait", true).flag("recursive", *recursive)
+        }
+    })
+}
+
+/// The value of the command line, or else that of standard input.
+fn given_or_read(value: Option<&str>) -> Result<String, V2Failure> {
+    if let Some(value) = value {
+        return Ok(value.to_owned());
+    }
+    let mut bytes = Vec::new();
+    match io::stdin().read_to_end(&mut bytes).map_err(V2Failure::plain)? {
+        0 => Err(V2Failure::Missing("value")),
+        _ => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+    }
+}

@@ -1,0 +1,200 @@
+//! Sends a v2 request to one endpoint after the other. A write that may have arrived is never repeated.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{Method, Request, Response};
+use http_body_util::{BodyExt, Full, Limited};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::arguments::{V2Arguments, flag_or};
+use super::output::{KeyAnswer, V2Failure};
+use crate::net::client::http::connect;
+use crate::net::tls::TlsArguments;
+use crate::net::{Target, Tls};
+use crate::tools::console;
+
+const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
+const MAX_ANSWER_BYTES: usize = 2 << 30;
+
+/// A request, with its parameters.
+#[derive(Clone)]
+pub(super) struct KeyCall {
+    method: Method,
+    path: String,
+    form: String,
+}
+
+pub(super) struct V2Endpoints {
+    urls: Vec<String>,
+    tls: Tls,
+    authorization: Option<String>,
+    prints_requests: bool,
+    timeout: Duration,
+    total_timeout: Duration,
+}
+
+impl KeyCall {
+    pub fn new(method: Method, key: &str) -> Self {
+        let mut names = Vec::new();
+        for name in key.split('/') {
+            match name {
+                "" | "." => {}
+                ".." => drop(names.pop()),
+                name => names.push(utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()),
+            }
+        }
+        Self { method, path: format!("/v2/keys/{}", names.join("/")), form: String::new() }
+    }
+
+    pub fn with(mut self, name: &str, value: &str) -> Self {
+        form_urlencoded::Serializer::new(&mut self.form).append_pair(name, value);
+        self
+    }
+
+    pub fn flag(self, name: &str, is_set: bool) -> Self {
+        if is_set { self.with(name, "true") } else { self }
+    }
+
+    /// 0 counts as not set.
+    pub fn number(self, name: &str, number: u64) -> Self {
+        if number == 0 { self } else { self.with(name, &number.to_string()) }
+    }
+
+    pub fn expecting(self, value: &str, index: u64) -> Self {
+        if value.is_empty() { self } else { self.with("prevValue", value) }.number("prevIndex", index)
+    }
+
+    fn target_and_body(&self) -> (String, &str) {
+        match self.method {
+            Method::GET | Method::DELETE if !self.form.is_empty() => {
+                (format!("{}?{}", self.path, self.form), "")
+            }
+            _ => (self.path.clone(), &self.form),
+        }
+    }
+}
+
+impl V2Endpoints {
+    pub fn of(arguments: &V2Arguments) -> Result<Self, V2Failure> {
+        if flag_or(&arguments.discovery_srv, "ETCDCTL_DISCOVERY_SRV").is_some() {
+            return Err(V2Failure::plain("the v2 commands do not support --discovery-srv; use --endpoints"));
+        }
+        let urls = flag_or(&arguments.endpoints, "ETCDCTL_ENDPOINTS")
+            .or_else(|| flag_or(&arguments.endpoint, "ETCDCTL_ENDPOINT"))
+            .or_else(|| flag_or(&arguments.peers, "ETCDCTL_PEERS"));
+        let file = |flag, variable| flag_or(flag, variable).map(PathBuf::from);
+        let files = TlsArguments {
+            cacert: file(&arguments.ca_file, "ETCDCTL_CA_FILE"),
+            cert: file(&arguments.cert_file, "ETCDCTL_CERT_FILE"),
+            key: file(&arguments.key_file, "ETCDCTL_KEY_FILE"),
+            insecure_skip_tls_verify: false,
+        };
+        if files.cert.is_some() != files.key.is_some() {
+            return Err(V2Failure::plain("--cert-file and --key-file must be set together"));
+        }
+        let user = flag_or(&arguments.username, "ETCDCTL_USERNAME").map(|user| match user.contains(':') {
+            true => Ok(user),
+            false => console::ask_password("Password: ").map(|password| format!("{user}:{password}")),
+        });
+        let user = user.transpose().map_err(V2Failure::plain)?;
+        Ok(Self {
+            urls: urls.as_deref().unwrap_or(DEFAULT_ENDPOINTS).split(',').map(str::to_owned).collect(),
+            tls: files.load().map_err(V2Failure::plain)?,
+            authorization: user.map(|user| format!("Basic {}", BASE64_STANDARD.encode(user))),
+            prints_requests: arguments.debug,
+            timeout: if arguments.timeout.is_zero() { Duration::MAX } else { arguments.timeout },
+            total_timeout: arguments.total_timeout,
+        })
+    }
+
+    /// Replaces the endpoints by those that the members advertise. They stay if the server does not tell.
+    pub async fn sync(&mut self) -> Result<(), V2Failure> {
+        let call = KeyCall { method: Method::GET, path: "/v2/members".to_owned(), form: String::new() };
+        let answer = timeout(self.total_timeout, self.send(&call, self.timeout)).await;
+        let answer = answer
+            .unwrap_or(Err(V2Failure::Deadline))
+            .map_err(|failure| V2Failure::Sync(Box::new(failure)))?;
+        let list: Value = serde_json::from_slice(answer.body()).unwrap_or_default();
+        let urls = list["members"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|member| member["clientURLs"].as_array());
+        let urls: Vec<_> = urls.flatten().filter_map(Value::as_str).map(str::to_owned).collect();
+        if !urls.is_empty() {
+            self.urls = urls;
+        }
+        Ok(())
+    }
+
+    pub async fn call(&self, call: &KeyCall) -> Result<KeyAnswer, V2Failure> {
+        let answer = timeout(self.total_timeout, self.send(call, self.timeout)).await;
+        KeyAnswer::of(&answer.unwrap_or(Err(V2Failure::Deadline))?)
+    }
+
+    /// `None` if the server has ended the wait without an event.
+    pub async fn wait(&self, call: &KeyCall) -> Result<Option<KeyAnswer>, V2Failure> {
+        let answer = self.send(call, Duration::MAX).await?;
+        if answer.status().is_success() && answer.body().is_empty() {
+            Ok(None)
+        } else {
+            KeyAnswer::of(&answer).map(Some)
+        }
+    }
+
+    /// `limit` is for the answer of each endpoint.
+    async fn send(&self, call: &KeyCall, limit: Duration) -> Result<Response<Bytes>, V2Failure> {
+        let (mut errors, is_read) = (Vec::new(), call.method == Method::GET);
+        for url in &self.urls {
+            let mut is_sent = false;
+            match self.send_to(url, call, limit, &mut is_sent).await {
+                Ok(answer) if is_read && answer.status().is_server_error() => {
+                    errors.push(format!("{url}: {}", String::from_utf8_lossy(answer.body()).trim_end()));
+                }
+                Ok(answer) => return Ok(answer),
+                Err(error) if is_sent && !is_read => {
+                    errors.push(format!("{url}: {error}; the write may have happened"));
+                    break;
+                }
+                Err(error) => errors.push(format!("{url}: {error}")),
+            }
+        }
+        Err(V2Failure::Unavailable(errors))
+    }
+
+    async fn send_to(
+        &self,
+        url: &str,
+        call: &KeyCall,
+        limit: Duration,
+        is_sent: &mut bool,
+    ) -> io::Result<Response<Bytes>> {
+        let (path, body) = call.target_and_body();
+        if self.prints_requests {
+            let data = if body.is_empty() { String::new() } else { format!(" -d {body:?}") };
+            console::print_error(&format!("cURL Command: curl -X {} {url}{path}{data}", call.method));
+        }
+        let mut request = Request::builder()
+            .method(&call.method)
+            .uri(path)
+            .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        if let Some(authorization) = &self.authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        let request = request.body(Full::from(body.to_owned())).map_err(io::Error::other)?;
+        let target = Target::of_endpoint(url, false).ok_or_else(|| io::Error::other("invalid URL"))?;
+        let connection = timeout(self.timeout, connect(&target, &self.tls)).await??;
+        *is_sent = true;
+        let (head, body) = timeout(limit, connection.send(request)).await??.into_parts();
+        let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await.map_err(io::Error::other)?;
+        Ok(Response::from_parts(head, body.to_bytes()))
+    }
+}
