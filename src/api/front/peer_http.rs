@@ -8,8 +8,8 @@ use serde_json::{Map, Value, json};
 
 use super::http::{HttpResponse, path, plain, text, version};
 use crate::base::ids::ClusterId;
-use crate::cluster::corruption::route::{CLUSTER_HEADER, id_header};
 use crate::base::version::DECKLOG_VERSION;
+use crate::cluster::corruption::route::{CLUSTER_HEADER, id_header};
 use crate::cluster::peers::DECKLOG_HEADER;
 use crate::state::members::Members;
 use crate::wire::etcdserverpb::Member;

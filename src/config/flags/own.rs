@@ -13,15 +13,6 @@ pub(super) const HEALING: &[Flag] = &[
     ),
 ];
 
-pub(super) const MOVING: &[Flag] = &[honoured(
-    "take-over",
-    Bool,
-    "false",
-    "Convert the data directory at the start, if it holds data of etcd; the old data is kept",
-)];
-
-pub(super) const V2: &[Flag] =
-    &[honoured("enable-v2", Bool, "false", "Serve the v2 API of etcd 3.5 on the client URLs")];
 pub(super) const MOVING: &[Flag] = &[
     honoured(
         "mix-with-untested-etcd",
@@ -36,3 +27,6 @@ pub(super) const MOVING: &[Flag] = &[
         "Convert the data directory at the start, if it holds data of etcd; the old data is kept",
     ),
 ];
+
+pub(super) const V2: &[Flag] =
+    &[honoured("enable-v2", Bool, "false", "Serve the v2 API of etcd 3.5 on the client URLs")];

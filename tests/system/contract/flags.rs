@@ -20,13 +20,12 @@ use sample::Sample;
 const OUR_DEFAULTS: [(&str, &str); 1] = [("data-dir", "${name}.decklog")];
 
 /// Flags that etcd does not have.
-const OUR_FLAGS: &[(&str, &str)] =
-    &[("promote-when-ready", "false"), ("rejoin", "false"), ("take-over", "false"), ("enable-v2", "false")];
 const OUR_FLAGS: &[(&str, &str)] = &[
     ("mix-with-untested-etcd", "false"),
     ("promote-when-ready", "false"),
     ("rejoin", "false"),
     ("take-over", "false"),
+    ("enable-v2", "false"),
 ];
 
 /// Defaults that etcd's help omits. They come from its source code.

@@ -5,7 +5,7 @@ use super::script::{Script, Step};
 
 /// Texts that only one of the two prints. Ours follows 3.7.
 const IGNORED: &[&str] = &[
-    // 3.5 prints a revision of 0, and a space after an alarm.
+    // 3.5 prints a revision of 0, and an empty prefix.
     "\"Revision\" : 0\n",
     " (prefix )",
     // 3.7 has more to say.
@@ -45,6 +45,12 @@ fn comparable(step: &Step, output: &str) -> String {
         // 3.7 adds the revision of the hash.
         let first_two = |line: &str| line.split(", ").take(2).collect::<Vec<_>>().join(", ") + "\n";
         text = text.lines().map(first_two).collect();
+    }
+    // 3.5 does not know the last fields of these responses.
+    for first in [",\"storageVersion\":", ",\"hash_revision\":"] {
+        if let Some((start, end)) = text.find(first).zip(text.rfind("}}]")) {
+            text.replace_range(start..end, "");
+        }
     }
     text + stderr.lines().find(|line| line.starts_with("Error:")).unwrap_or_default()
 }

@@ -89,7 +89,7 @@ async fn newer_flags_have_their_effect() {
     let file = server.launch.folder.path().join("snapshot").display().to_string();
     assert_eq!(
         stdout(&format!("{at} snapshot save {file}")),
-        format!("Snapshot saved at {file}\nServer version 3.7.0\n")
+        format!("Snapshot saved at {file}\nServer version 3.6.0\n")
     );
     assert!(
         stdout(&format!("{at} -w json snapshot status {file}")).contains("\"revision\":5,\"totalKey\":3")
