@@ -7,7 +7,7 @@ use super::{etcdserverpb as pb, log, membershippb};
 
 /// One of raft's messages. `kind` has the same numbers as in Decklog.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Message {
+pub(crate) struct EtcdMessage {
     #[prost(uint32, required, tag = "1")]
     pub kind: u32,
     #[prost(uint64, required, tag = "2")]
@@ -21,11 +21,11 @@ pub(crate) struct Message {
     #[prost(uint64, required, tag = "6")]
     pub index: u64,
     #[prost(message, repeated, tag = "7")]
-    pub entries: Vec<Entry>,
+    pub entries: Vec<EtcdEntry>,
     #[prost(uint64, required, tag = "8")]
     pub commit: u64,
     #[prost(message, optional, tag = "9")]
-    pub snapshot: Option<Snapshot>,
+    pub snapshot: Option<EtcdSnapshot>,
     #[prost(bool, required, tag = "10")]
     pub reject: bool,
     #[prost(uint64, required, tag = "11")]
@@ -35,7 +35,7 @@ pub(crate) struct Message {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Entry {
+pub(crate) struct EtcdEntry {
     /// 0: an `InternalRaftRequest`, or nothing. 1: a `ConfChange`.
     #[prost(uint32, required, tag = "1")]
     pub kind: u32,
@@ -48,7 +48,7 @@ pub(crate) struct Entry {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Snapshot {
+pub(crate) struct EtcdSnapshot {
     /// The v2 store as JSON.
     #[prost(bytes = "bytes", tag = "1")]
     pub data: Bytes,
@@ -79,7 +79,7 @@ pub(crate) struct ConfState {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct HardState {
+pub(crate) struct EtcdHardState {
     #[prost(uint64, required, tag = "1")]
     pub term: u64,
     #[prost(uint64, required, tag = "2")]

@@ -1,5 +1,5 @@
-//! Makes a gRPC channel to one server. A channel counts as connected only when the server has spoken HTTP/2. So a
-//! write never goes to a stopped process, to a proxy without a server, or to a port that expects TLS.
+//! Makes a gRPC channel to one server. A channel counts as connected only when the server has spoken HTTP/2. So no
+//! write goes to a stopped process, a proxy without a server, or a port that expects TLS.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;

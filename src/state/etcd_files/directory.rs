@@ -14,7 +14,7 @@ use crate::state::members::{Members, Membership};
 use crate::state::snapshot::SnapshotSource;
 use crate::storage::disk::{make_directory, private_file};
 use crate::storage::wal::{HardState, Owner, WalEntry};
-use crate::wire::etcd_raft::Entry;
+use crate::wire::etcd_raft::EtcdEntry;
 
 /// The newest version of etcd whose files are known.
 const NEWEST_VERSION: (u32, u32) = (3, 7);
@@ -139,7 +139,7 @@ impl EtcdLog {
     /// # Errors
     /// `EntryType`, and those of `entry`.
     pub fn wrapped(&self, index: u64) -> Result<WalEntry, DirectoryError> {
-        let Entry { term, kind, data, .. } = self.entry(index)?;
+        let EtcdEntry { term, kind, data, .. } = self.entry(index)?;
         let of_etcd = EtcdEntryKind::of(kind).ok_or(DirectoryError::EntryType { index, kind })?;
         let kind = if of_etcd == EtcdEntryKind::Normal { COMMANDS } else { CHANGE };
         Ok(WalEntry { index, term, kind, data: etcd::wrap(of_etcd, data) })
@@ -157,9 +157,9 @@ impl EtcdLog {
 }
 
 /// An entry of Decklog's log in etcd's form. `None` for an entry that only Decklog can read.
-pub(crate) fn unwrapped(entry: &WalEntry) -> Option<Entry> {
+pub(crate) fn unwrapped(entry: &WalEntry) -> Option<EtcdEntry> {
     let (kind, data) = etcd::unwrap(&entry.data)?;
-    Some(Entry { index: entry.index, term: entry.term, kind: kind as u32, data })
+    Some(EtcdEntry { index: entry.index, term: entry.term, kind: kind as u32, data })
 }
 
 /// Writes the files of a member into two existing folders. `tail` has the entries after the state. Returns the path of
@@ -170,7 +170,7 @@ pub(crate) fn unwrapped(entry: &WalEntry) -> Option<Entry> {
 pub(crate) fn write_member(
     (member, log): (&Path, &Path),
     (owner, hard_state): (Owner, HardState),
-    (state, tail): (SnapshotSource, &[Entry]),
+    (state, tail): (SnapshotSource, &[EtcdEntry]),
     written: &mut dyn FnMut(u64),
 ) -> Result<PathBuf, Error> {
     let (folder, position, members) = (member.join(SNAP), state.position(), state.members().clone());

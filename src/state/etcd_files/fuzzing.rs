@@ -1,4 +1,4 @@
-//! Entry points for the fuzz targets of etcd's log and v2 store. They are no part of the API.
+//! EtcdEntry points for the fuzz targets of etcd's log and v2 store. They are no part of the API.
 
 use std::path::Path;
 
@@ -9,13 +9,13 @@ use super::wal::{EtcdLog, write_log};
 use crate::base::ids::{ClusterId, LogPosition, MemberId};
 use crate::state::members::Membership;
 use crate::storage::wal::{HardState, Owner};
-use crate::wire::etcd_raft::Entry;
+use crate::wire::etcd_raft::EtcdEntry;
 
 /// Writes a log with a snapshot and an entry into a folder. Returns the v2 store of the snapshot.
 pub fn write(folder: &Path, position: LogPosition, members: &Membership) -> Bytes {
     let (index, term) = (position.index.0, position.term.0);
     let owner = Owner { member: MemberId(1), cluster: ClusterId(2) };
-    let entry = Entry { index: index + 1, term, kind: 0, data: "data".into() };
+    let entry = EtcdEntry { index: index + 1, term, kind: 0, data: "data".into() };
     let state = (owner, HardState { term, vote: 1, commit: index });
     write_log(folder, state, &snapshot_metadata(position, members), &[entry]).expect("the log is written");
     v2_store(members)

@@ -16,7 +16,7 @@ use super::{DirectoryError, Error};
 use crate::base::ids::LogPosition;
 use crate::state::members::Membership;
 use crate::storage::disk::{private_file, sync_name};
-use crate::wire::etcd_raft::{ConfState, Snapshot, SnapshotMetadata};
+use crate::wire::etcd_raft::{ConfState, EtcdSnapshot, SnapshotMetadata};
 
 /// The folder of the cluster's own keys, and that of users' keys.
 const CLUSTER: &str = "0";
@@ -83,7 +83,7 @@ pub(super) fn write_snap_file(
     position: LogPosition,
     members: &Membership,
 ) -> Result<(), Error> {
-    let snapshot = Snapshot { data: v2_store(members), metadata: snapshot_metadata(position, members) };
+    let snapshot = EtcdSnapshot { data: v2_store(members), metadata: snapshot_metadata(position, members) };
     let data = snapshot.encode_to_vec();
     let content = SnapFile { checksum: crc32c::crc32c(&data), data: data.into() };
     let path = snap_path(folder, position);
@@ -109,7 +109,7 @@ impl V2Store {
         if data.is_empty() || checksum != crc32c::crc32c(&data) {
             return Err(damaged(&"its checksum is wrong"));
         }
-        let Snapshot { data, .. } = Snapshot::decode(data).map_err(|error| damaged(&error))?;
+        let EtcdSnapshot { data, .. } = EtcdSnapshot::decode(data).map_err(|error| damaged(&error))?;
         let store = (!data.is_empty()).then(|| serde_json::from_slice(&data));
         store.transpose().map_err(|error| damaged(&error))
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::directory::is_of_decklog;
-use super::output::{Figure, OutputFormat};
+use super::output::{Figure, UtlOutputFormat};
 use super::{Error, StatusOptions, only_file, wait_until_free};
 use crate::state::etcd_files::{self, SnapshotStatus, check_digest, hash_kv};
 use crate::tools::table;
@@ -14,7 +14,7 @@ use crate::tools::table;
 pub(crate) fn status(options: &StatusOptions, format: &str) -> Result<String, Error> {
     let path = only_file(&options.files, "status")?;
     options.unused.warn_if_given();
-    let format = OutputFormat::named(format)?;
+    let format = UtlOutputFormat::named(format)?;
     match check_digest(path) {
         // As in etcdutl, a file from a data directory is accepted. It has no digest.
         Err(etcd_files::Error::NoDigest) | Ok(()) => {}
@@ -32,7 +32,7 @@ pub(crate) fn status(options: &StatusOptions, format: &str) -> Result<String, Er
 
 /// Returns HashKV at a revision in the named format.
 pub(super) fn hash(path: &Path, revision: i64, format: &str) -> Result<String, Error> {
-    let format = OutputFormat::named(format)?;
+    let format = UtlOutputFormat::named(format)?;
     let found = hash_kv(path, revision)?;
     if revision > found.revision.0 {
         return Err(Error::FutureRevision);

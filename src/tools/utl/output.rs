@@ -6,7 +6,7 @@ use super::Error;
 use crate::tools::table;
 
 #[derive(Clone, Copy)]
-pub(super) enum OutputFormat {
+pub(super) enum UtlOutputFormat {
     Fields,
     Json,
     Simple,
@@ -33,7 +33,7 @@ impl Figure {
     }
 }
 
-impl OutputFormat {
+impl UtlOutputFormat {
     pub fn named(name: &str) -> Result<Self, Error> {
         match name {
             "fields" => Ok(Self::Fields),

@@ -1,7 +1,7 @@
 //! The bytes on etcd's two streams. Numbers are big-endian `u64`. Pure.
 //!
-//! On `message`, each message follows its length. On `msgapp`, a frame begins with a byte. 0 is a sign of life, and 2 a
-//! message with its length. 1 continues the last append: a count, each entry with its length, and the commit index.
+//! On `message`, each message follows its length. On `msgapp`, a frame begins with a byte. Kind 0 is a sign of life, and 2 a
+//! message with its length. Kind 1 continues the last append: a count, each entry with its length, and the commit index.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use prost::Message as _;
 use super::super::MAX_MESSAGE_BYTES;
 use super::messages::from_etcd;
 use crate::pipeline::consensus::{MessageType, from_wire};
-use crate::wire::etcd_raft::{Entry, Message};
+use crate::wire::etcd_raft::{EtcdEntry, EtcdMessage};
 
 const ALIVE: u8 = 0;
 const CONTINUED: u8 = 1;
@@ -54,28 +54,28 @@ impl EtcdStream {
 }
 
 /// A heartbeat without addresses.
-fn sign_of_life() -> Message {
-    Message { kind: MessageType::MsgHeartbeat as u32, ..Message::default() }
+fn sign_of_life() -> EtcdMessage {
+    EtcdMessage { kind: MessageType::MsgHeartbeat as u32, ..EtcdMessage::default() }
 }
 
 /// Collects the bytes of a stream, and splits them into messages.
-pub(super) struct Decoder {
+pub(super) struct StreamDecoder {
     stream: EtcdStream,
     pub received: BytesMut,
     /// The append without entries that would follow the last one.
-    next_append: Message,
+    next_append: EtcdMessage,
 }
 
-impl Decoder {
+impl StreamDecoder {
     pub fn new(stream: EtcdStream) -> Self {
-        Self { stream, received: BytesMut::new(), next_append: Message::default() }
+        Self { stream, received: BytesMut::new(), next_append: EtcdMessage::default() }
     }
 
     /// The next message that is no sign of life. `None` until more bytes have arrived.
     ///
     /// # Errors
     /// `InvalidData`.
-    pub fn next(&mut self) -> io::Result<Option<Message>> {
+    pub fn next(&mut self) -> io::Result<Option<EtcdMessage>> {
         while let Some(length) = self.frame_length()? {
             let message = self.decode(length)?;
             if (message.from, message.to) != (0, 0) {
@@ -110,7 +110,7 @@ impl Decoder {
         Ok(Some(end + trailer).filter(|end| *end <= self.received.len()))
     }
 
-    fn decode(&mut self, length: usize) -> io::Result<Message> {
+    fn decode(&mut self, length: usize) -> io::Result<EtcdMessage> {
         let mut frame = self.received.split_to(length).freeze();
         let part = |frame: &mut Bytes| {
             let length = frame.get_u64() as usize;
@@ -118,16 +118,17 @@ impl Decoder {
         };
         let message = match if self.stream == EtcdStream::Appends { frame.get_u8() } else { WHOLE } {
             ALIVE => return Ok(sign_of_life()),
-            WHOLE => Message::decode(part(&mut frame))?,
+            WHOLE => EtcdMessage::decode(part(&mut frame))?,
             _ => {
-                let entries = (0..frame.get_u64()).map(|_| Entry::decode(part(&mut frame)));
+                let entries = (0..frame.get_u64()).map(|_| EtcdEntry::decode(part(&mut frame)));
                 let entries = entries.collect::<Result<_, _>>()?;
-                Message { entries, commit: frame.get_u64(), ..self.next_append.clone() }
+                EtcdMessage { entries, commit: frame.get_u64(), ..self.next_append.clone() }
             }
         };
-        let Message { kind, to, from, term, .. } = message;
+        let EtcdMessage { kind, to, from, term, .. } = message;
         let index = message.entries.last().map_or(message.index, |last| last.index);
-        self.next_append = Message { kind, to, from, term, log_term: term, index, ..Message::default() };
+        self.next_append =
+            EtcdMessage { kind, to, from, term, log_term: term, index, ..EtcdMessage::default() };
         Ok(message)
     }
 }
@@ -139,7 +140,7 @@ fn invalid(why: &str) -> io::Error {
 /// Reads bytes as both streams, down to the commands of their entries. Returns whether a valid message was found.
 pub(in crate::cluster::peers) fn fuzz(input: &[u8]) -> bool {
     let mut found = false;
-    for mut decoder in EtcdStream::BOTH.map(Decoder::new) {
+    for mut decoder in EtcdStream::BOTH.map(StreamDecoder::new) {
         decoder.received.put_slice(input);
         while let Ok(Some(message)) = decoder.next() {
             let Some(message) = from_etcd(message) else { continue };
@@ -156,9 +157,9 @@ mod tests {
 
     #[test]
     fn continued_appends_arrive_in_any_pieces() {
-        let entry = |index| Entry { kind: 0, term: 4, index, data: "put".into() };
+        let entry = |index| EtcdEntry { kind: 0, term: 4, index, data: "put".into() };
         let kind = MessageType::MsgAppend as u32;
-        let first = Message {
+        let first = EtcdMessage {
             kind,
             to: 1,
             from: 2,
@@ -166,9 +167,10 @@ mod tests {
             log_term: 3,
             index: 6,
             entries: vec![entry(7)],
-            ..Message::default()
+            ..EtcdMessage::default()
         };
-        let second = Message { log_term: 4, index: 7, entries: vec![entry(8)], commit: 7, ..first.clone() };
+        let second =
+            EtcdMessage { log_term: 4, index: 7, entries: vec![entry(8)], commit: 7, ..first.clone() };
         let mut sent = BytesMut::new();
         EtcdStream::Appends.put(&first.encode_to_vec(), &mut sent);
         EtcdStream::Appends.put_sign_of_life(&mut sent);
@@ -176,7 +178,7 @@ mod tests {
         sent.put_u64(1);
         EtcdStream::Messages.put(&entry(8).encode_to_vec(), &mut sent);
         sent.put_u64(7);
-        let (mut decoder, mut received) = (Decoder::new(EtcdStream::Appends), Vec::new());
+        let (mut decoder, mut received) = (StreamDecoder::new(EtcdStream::Appends), Vec::new());
         for byte in sent {
             decoder.received.put_u8(byte);
             received.extend(decoder.next().expect("the frames are valid"));
@@ -189,7 +191,7 @@ mod tests {
         for (stream, first) in
             [(EtcdStream::Messages, 0xff), (EtcdStream::Appends, WHOLE), (EtcdStream::Appends, CONTINUED)]
         {
-            let mut decoder = Decoder::new(stream);
+            let mut decoder = StreamDecoder::new(stream);
             decoder.received.put_u8(first);
             decoder.received.put_u64(u64::MAX);
             assert!(decoder.next().is_err());

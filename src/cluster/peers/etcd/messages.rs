@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::pipeline::consensus::MessageType;
 use crate::state::command::etcd::{EtcdEntryKind, unwrap, wrap};
-use crate::wire::etcd_raft::{Entry, Message};
+use crate::wire::etcd_raft::{EtcdEntry, EtcdMessage};
 use crate::wire::peer as pb;
 
 const PROPOSE: u32 = MessageType::MsgPropose as u32;
@@ -17,7 +17,7 @@ const CHANGE: u32 = 2;
 const READ_PADDING: [u8; 16] = [0; 16];
 
 /// `None` if an entry has a form that only Decklog can read.
-pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<Message> {
+pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<EtcdMessage> {
     let pb::RaftMessage {
         kind, to, from, term, log_term, index, entries, commit, reject, reject_hint, ..
     } = message;
@@ -29,13 +29,13 @@ pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<Message> {
             READ | READ_RESPONSE => (EtcdEntryKind::Normal, data),
             _ => unwrap(&data)?,
         };
-        Some(Entry { kind: kind as u32, term, index, data })
+        Some(EtcdEntry { kind: kind as u32, term, index, data })
     };
     let entries = entries.into_iter().map(entry).collect::<Option<_>>()?;
     // In Decklog these two have the term of a read, and the checksum of an entry.
     let log_term = if kind == READ { 0 } else { log_term };
     let context = if kind == APPEND { Bytes::new() } else { message.context };
-    Some(Message {
+    Some(EtcdMessage {
         kind,
         to,
         from,
@@ -52,11 +52,22 @@ pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<Message> {
 }
 
 /// `None` for an entry of a kind that etcd never writes. The result is unchecked, like a message of Decklog.
-pub(super) fn from_etcd(message: Message) -> Option<pb::RaftMessage> {
-    let Message {
-        kind, to, from, term, log_term, index, entries, commit, reject, reject_hint, context, ..
+pub(super) fn from_etcd(message: EtcdMessage) -> Option<pb::RaftMessage> {
+    let EtcdMessage {
+        kind,
+        to,
+        from,
+        term,
+        log_term,
+        index,
+        entries,
+        commit,
+        reject,
+        reject_hint,
+        context,
+        ..
     } = message;
-    let entry = |entry: Entry| {
+    let entry = |entry: EtcdEntry| {
         let entry_kind = EtcdEntryKind::of(entry.kind)?;
         let data = match kind {
             READ if entry.data.len() == 8 => [&READ_PADDING[..], &entry.data].concat().into(),
@@ -89,9 +100,9 @@ mod tests {
     use super::*;
     use crate::pipeline::consensus::from_wire;
 
-    fn message(kind: u32, entry_kind: u32, data: &'static [u8]) -> Message {
-        let entries = vec![Entry { kind: entry_kind, term: 2, index: 8, data: data.into() }];
-        Message { kind, to: 1, from: 2, term: 2, index: 7, entries, ..Message::default() }
+    fn message(kind: u32, entry_kind: u32, data: &'static [u8]) -> EtcdMessage {
+        let entries = vec![EtcdEntry { kind: entry_kind, term: 2, index: 8, data: data.into() }];
+        EtcdMessage { kind, to: 1, from: 2, term: 2, index: 7, entries, ..EtcdMessage::default() }
     }
 
     #[test]

@@ -108,7 +108,7 @@ impl PeerService {
             }
             (Method::POST, "/raft", _) => {
                 let from = self.sender(&head.headers, StatusCode::FORBIDDEN)?;
-                let message: etcd_raft::Message = decode(body, MAX_MESSAGE_BYTES).await?;
+                let message: etcd_raft::EtcdMessage = decode(body, MAX_MESSAGE_BYTES).await?;
                 self.peers.deliver_from_etcd(&self.consensus, from, vec![message]);
                 Ok(no_content())
             }

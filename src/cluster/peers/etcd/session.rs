@@ -18,13 +18,13 @@ use tonic::body::Body;
 use super::super::handshake::broken;
 use super::super::{MAX_BATCH_MESSAGES, Peers, REMOVED};
 use super::client::{PeerUrlClient, SILENCE_LIMIT, describe};
-use super::frames::{Decoder, EtcdStream};
+use super::frames::{EtcdStream, StreamDecoder};
 use super::messages::{from_etcd, to_etcd};
 use super::routes::{CLUSTER, FROM, PEER_URLS, TO, VERSION, id_value};
 use crate::base::ids::MemberId;
 use crate::net::Target;
 use crate::pipeline::consensus::{Handle, MessageType};
-use crate::wire::etcd_raft::Message;
+use crate::wire::etcd_raft::EtcdMessage;
 use crate::wire::peer as pb;
 
 /// The limits of each of the two queues. A larger message needs an empty queue. Further messages are dropped.
@@ -100,7 +100,7 @@ impl Peers {
     }
 
     /// Hands messages of etcd to consensus.
-    pub(super) fn deliver_from_etcd(&self, consensus: &Handle, from: MemberId, messages: Vec<Message>) {
+    pub(super) fn deliver_from_etcd(&self, consensus: &Handle, from: MemberId, messages: Vec<EtcdMessage>) {
         let messages = messages.into_iter().filter_map(from_etcd).collect();
         self.deliver(consensus, from, pb::MessageBatch { messages, sent_at: 0 });
     }
@@ -229,7 +229,7 @@ impl Session {
         stream: EtcdStream,
         mut body: Incoming,
     ) -> Result<Infallible, Status> {
-        let (mut decoder, mut messages) = (Decoder::new(stream), Vec::new());
+        let (mut decoder, mut messages) = (StreamDecoder::new(stream), Vec::new());
         loop {
             while messages.len() < MAX_BATCH_MESSAGES
                 && let Some(message) = decoder.next().map_err(broken)?

@@ -17,7 +17,7 @@ use tonic::body::Body;
 use super::super::handshake::broken;
 use super::super::snapshot_transfer::{MAX_QUEUED_PIECES, deliver};
 use super::super::{PeerService, Peers};
-use super::frames::{Decoder, EtcdStream};
+use super::frames::{EtcdStream, StreamDecoder};
 use super::routes::SNAPSHOT;
 use super::session::next_bytes;
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
@@ -26,7 +26,7 @@ use crate::state::etcd_files::{self, Export, Restore};
 use crate::state::members::Membership;
 use crate::state::snapshot::{self, IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
 use crate::storage::disk::private_file;
-use crate::wire::etcd_raft::{self, Snapshot};
+use crate::wire::etcd_raft::{self, EtcdSnapshot};
 
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -74,10 +74,10 @@ impl Peers {
 /// Runs on a thread that may block.
 fn read_pieces(message: &Message, state: SnapshotSource, pieces: &mpsc::Sender<Bytes>) -> Result<(), Status> {
     let metadata = etcd_files::snapshot_metadata(state.position(), state.members());
-    let snapshot = Some(Snapshot { data: etcd_files::v2_store(state.members()), metadata });
+    let snapshot = Some(EtcdSnapshot { data: etcd_files::v2_store(state.members()), metadata });
     let (kind, &Message { to, from, term, .. }) = (MessageType::MsgSnapshot as u32, message);
     let mut piece = BytesMut::new();
-    let message = etcd_raft::Message { kind, to, from, term, snapshot, ..Default::default() };
+    let message = etcd_raft::EtcdMessage { kind, to, from, term, snapshot, ..Default::default() };
     EtcdStream::Messages.put(&message.encode_to_vec(), &mut piece);
     let send = |piece: &mut BytesMut| {
         pieces.blocking_send(piece.split().freeze()).map_err(|_closed| snapshot::Error::Expired)
@@ -101,7 +101,7 @@ impl PeerService {
         from: MemberId,
         mut body: Incoming,
     ) -> Result<LeaderSnapshot, Status> {
-        let mut decoder = Decoder::new(EtcdStream::Messages);
+        let mut decoder = StreamDecoder::new(EtcdStream::Messages);
         let message = loop {
             if let Some(message) = decoder.next().map_err(broken)? {
                 break message;

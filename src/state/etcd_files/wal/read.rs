@@ -15,7 +15,7 @@ use super::{STATE, SnapshotMark, segment_name};
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, MemberId, Term};
 use crate::state::etcd_files::{DirectoryError, Error};
 use crate::storage::wal::{HardState, Owner};
-use crate::wire::etcd_raft::{self, Entry};
+use crate::wire::etcd_raft::{self, EtcdEntry};
 
 /// A disk writes a sector completely or not at all.
 const SECTOR_BYTES: u64 = 512;
@@ -127,11 +127,11 @@ impl EtcdLog {
     ///
     /// # Panics
     /// If the index is outside `first..=last`.
-    pub fn entry(&self, index: u64) -> Result<Entry, DirectoryError> {
+    pub fn entry(&self, index: u64) -> Result<EtcdEntry, DirectoryError> {
         let place = self.entries.place(index).expect("the log has the entry");
         let ((path, file), mut bytes) = (&self.segments[place.segment], vec![0; place.bytes]);
         file.read_exact_at(&mut bytes, place.offset).map_err(|source| Error::io(path, source))?;
-        let entry = Record::decode(Bytes::from(bytes)).and_then(|record| Entry::decode(record.data));
+        let entry = Record::decode(Bytes::from(bytes)).and_then(|record| EtcdEntry::decode(record.data));
         entry.map_err(|error| DirectoryError::damaged(path, error.to_string()))
     }
 }
@@ -230,12 +230,13 @@ impl Scan {
                 }
             }
             ENTRY => {
-                let Entry { index, term, .. } = Entry::decode(data).map_err(invalid)?;
+                let EtcdEntry { index, term, .. } = EtcdEntry::decode(data).map_err(invalid)?;
                 in_range(&[index.wrapping_sub(1), term])?;
                 self.entries.add(index, Place { term, ..place });
             }
             STATE => {
-                let etcd_raft::HardState { term, vote, commit } = Message::decode(data).map_err(invalid)?;
+                let etcd_raft::EtcdHardState { term, vote, commit } =
+                    Message::decode(data).map_err(invalid)?;
                 in_range(&[term, commit])?;
                 self.hard_state = HardState { term, vote, commit };
             }

@@ -5,7 +5,7 @@ use std::io::BufWriter;
 
 use super::write::Writer;
 use super::{CHECKSUM, ENTRY, EtcdLog, METADATA, Metadata, SNAPSHOT, STATE, SnapshotMark, segment_name};
-use crate::wire::etcd_raft::{Entry, HardState};
+use crate::wire::etcd_raft::{EtcdEntry, EtcdHardState};
 
 /// Each step is the kind of a record, an index and a term. Returns the first index and the terms of the entries.
 fn read(steps: &[(i64, u64, u64)]) -> Result<(u64, Vec<u64>), String> {
@@ -16,8 +16,8 @@ fn read(steps: &[(i64, u64, u64)]) -> Result<(u64, Vec<u64>), String> {
     writer.record(METADATA, &Metadata { member: 1, cluster: 2 }).expect("written");
     for &(kind, index, term) in steps {
         let written = match kind {
-            ENTRY => writer.record(kind, &Entry { index, term, ..Entry::default() }),
-            STATE => writer.record(kind, &HardState { term, vote: 0, commit: index }),
+            ENTRY => writer.record(kind, &EtcdEntry { index, term, ..EtcdEntry::default() }),
+            STATE => writer.record(kind, &EtcdHardState { term, vote: 0, commit: index }),
             _ => writer.record(kind, &SnapshotMark { index, term, conf_state: None }),
         };
         written.expect("written");

@@ -11,7 +11,7 @@ use super::{SnapshotMark, segment_name};
 use crate::state::etcd_files::Error;
 use crate::storage::disk::{private_file, sync_name};
 use crate::storage::wal::{HardState, Owner};
-use crate::wire::etcd_raft::{self, Entry, SnapshotMetadata};
+use crate::wire::etcd_raft::{self, EtcdEntry, SnapshotMetadata};
 
 /// etcd's size of a segment. Appending is faster in a file that has its full length.
 const SEGMENT_BYTES: u64 = 64_000_000;
@@ -29,7 +29,7 @@ pub(crate) fn write_log(
     folder: &Path,
     (owner, HardState { term, vote, commit }): (Owner, HardState),
     snapshot: &SnapshotMetadata,
-    entries: &[Entry],
+    entries: &[EtcdEntry],
 ) -> Result<(), Error> {
     let path = folder.join(segment_name(0, 0));
     let SnapshotMetadata { conf_state, index, term: snapshot_term } = snapshot.clone();
@@ -42,7 +42,7 @@ pub(crate) fn write_log(
         writer
             .record(SNAPSHOT, &SnapshotMark { index, term: snapshot_term, conf_state: Some(conf_state) })?;
         entries.iter().try_for_each(|entry| writer.record(ENTRY, entry))?;
-        writer.record(STATE, &etcd_raft::HardState { term, vote, commit })?;
+        writer.record(STATE, &etcd_raft::EtcdHardState { term, vote, commit })?;
         writer.out.flush()?;
         file.sync_all()?;
         sync_name(&path)

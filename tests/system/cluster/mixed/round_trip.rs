@@ -54,7 +54,7 @@ async fn a_round_trip_under_faults_keeps_etcds_guarantees() {
     load.recorder.has_etcd.store(true, Ordering::Relaxed);
     let lease = grant(&mixed.cluster, 0, LEASE_SECONDS).await;
     let renewals = tokio::spawn(keep_alive(mixed.cluster.urls().to_vec(), lease));
-    // After each step, a fault hits a leader: Decklog among two of etcd, etcd among two of Decklog, and the reverse.
+    // After each step, a fault hits a leader. Each program leads a majority of the other one.
     let steps = [(0, Fault::IsolateLeader), (2, Fault::KillLeader), (0, Fault::CutLink)];
     let steps =
         steps.into_iter().chain([(0, Fault::IsolateLeader), (2, Fault::KillLeader), (2, Fault::CutLink)]);
