@@ -72,6 +72,18 @@ impl Mixed {
         .await
     }
 
+    /// Repeats `decklog move` at member 1 until it fails with these texts. An election may end an attempt earlier.
+    async fn wait_for_refusal(&self, words: &str, texts: &[&str]) {
+        let words = format!("move {words} --command-timeout=3s --endpoints {}", self.cluster.urls()[1]);
+        until(&format!("decklog {words} says {texts:?}"), async || {
+            let (succeeded, text) = decklog(&words.split(' ').collect::<Vec<_>>()).await;
+            assert!(!succeeded, "{text}");
+            println!("{text}");
+            texts.iter().all(|part| text.contains(part))
+        })
+        .await;
+    }
+
     /// Repeats `decklog move`, as an operator does. Returns its output.
     async fn insist(&self, words: &str) -> String {
         let mut text = String::new();
@@ -196,11 +208,9 @@ async fn a_mixed_cluster_keeps_its_limits() {
         return;
     };
     mixed.cluster.kill(0);
-    let (succeeded, text) = mixed.ask("status --command-timeout=2s").await;
-    assert!(!succeeded && text.contains("member m0 does not answer"), "{text}");
+    mixed.wait_for_refusal("status", &["member m0 does not answer"]).await;
     mixed.take_over(0).await;
-    let (succeeded, text) = mixed.ask("finish").await;
-    assert!(!succeeded && text.contains("member m1 runs etcd"), "{text}");
+    mixed.wait_for_refusal("finish", &["member m1 runs etcd"]).await;
 
     let [ours, theirs] = [0, 1].map(|member| channel(&mixed.cluster.urls()[member]));
     let refused = MoveClient::new(ours.clone()).set_mixed(SetMixedRequest::default()).await;
@@ -227,16 +237,7 @@ async fn a_mixed_cluster_keeps_its_limits() {
         .await
         .expect("the password is right");
     mixed.cluster.wait_for_log(0, "cannot mix with Decklog: authentication is on").await;
-    let (succeeded, text) = decklog(&[
-        "move",
-        "check",
-        "--user=root:root",
-        "--command-timeout=2s",
-        "--endpoints",
-        &mixed.cluster.urls()[1],
-    ])
-    .await;
-    assert!(!succeeded && text.contains("authentication is on") && text.contains("short stop"), "{text}");
+    mixed.wait_for_refusal("check --user=root:root", &["authentication is on", "short stop"]).await;
 }
 
 /// Authentication stays on while the log has etcd's form.
