@@ -28,6 +28,7 @@ for host in admin a b c d; do
   cp -r /etc/{passwd,group,hosts,nsswitch.conf,ssl} "$work/$host/etc/"
 done
 cp "$2" "$work/bin/decklog"
+ln -s decklog "$work/bin/etcdutl"
 PATH=${DECKLOG_PEERS:+$DECKLOG_PEERS:$DECKLOG_PEERS/bin:}$PATH
 etcdctl=$(command -v etcdctl) || { echo "recipes: etcdctl is missing: see tests/peers.sh" >&2; exit 1; }
 cp "$etcdctl" "$work/bin/etcdctl"

@@ -21,9 +21,9 @@ const OUR_DEFAULTS: [(&str, &str); 1] = [("data-dir", "${name}.decklog")];
 
 /// Flags that etcd does not have.
 const OUR_FLAGS: &[(&str, &str)] = &[
-    ("mix-with-untested-etcd", "false"),
     ("promote-when-ready", "false"),
     ("rejoin", "false"),
+    ("mix-with-untested-etcd", "false"),
     ("take-over", "false"),
     ("enable-v2", "false"),
 ];
