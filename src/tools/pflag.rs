@@ -173,6 +173,8 @@ fn is_switch(flag: &Arg) -> bool {
 fn adapt(command: Command) -> Command {
     let ignores_words = !command.has_subcommands() && command.get_positionals().next().is_none();
     let command = command.args_override_self(true).disable_help_subcommand(true);
+    // All flags follow the last command. Only that one knows whether a flag has its companion.
+    let command = command.subcommand_negates_reqs(true);
     let command = command.mut_args(adapt_flag).mut_subcommands(adapt);
     let words = Arg::new("ignored").action(ArgAction::Append).value_parser(OsStringValueParser::new());
     if ignores_words { command.arg(words.hide(true)) } else { command }
