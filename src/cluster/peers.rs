@@ -148,7 +148,7 @@ impl Peers {
             finished_snapshots: Mutex::default(),
             lost_leadership: watch::channel(()).0,
             snapshot_fetch: Arc::new(Semaphore::new(1)),
-            etcd: etcd::EtcdMembers::new(data_dir.store().with_file_name("received.db")),
+            etcd: etcd::EtcdMembers::new(data_dir),
         }))
     }
 

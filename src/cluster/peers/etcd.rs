@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use super::Peers;
 use crate::base::ids::MemberId;
 use crate::base::version::etcd_cannot_mix;
+use crate::storage::datadir::DataDir;
 use crate::wire::peer as pb;
 
 pub(super) use calls::ask_members;
@@ -35,13 +36,20 @@ pub(super) struct EtcdMembers {
     /// A lock, because links add and remove sessions while other threads look one up.
     sessions: Mutex<BTreeMap<MemberId, Arc<Session>>>,
     allows_untested: AtomicBool,
+    /// This member was added to a running cluster.
+    has_joined: bool,
     /// Holds a snapshot from etcd until it is converted.
     snapshot_file: PathBuf,
 }
 
 impl EtcdMembers {
-    pub fn new(snapshot_file: PathBuf) -> Self {
-        Self { sessions: Mutex::default(), allows_untested: AtomicBool::new(false), snapshot_file }
+    pub fn new(data_dir: &DataDir) -> Self {
+        Self {
+            sessions: Mutex::default(),
+            allows_untested: AtomicBool::new(false),
+            has_joined: data_dir.initial().is_none(),
+            snapshot_file: data_dir.store().with_file_name("received.db"),
+        }
     }
 }
 
@@ -59,7 +67,7 @@ impl Peers {
     /// Whether members may run etcd. A member that joins learns that only from the leader's data.
     pub(super) fn may_meet_etcd(&self) -> bool {
         let members = self.0.tables.members.now();
-        members.mixed().is_some() || members.voters().is_empty()
+        members.mixed().is_some() || self.0.etcd.has_joined && members.voters().is_empty()
     }
 
     /// Queues the messages if the member runs etcd, and tells whether all had room. Otherwise it leaves them.

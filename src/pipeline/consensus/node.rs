@@ -333,14 +333,14 @@ impl Node {
     }
 
     fn propose_now(&mut self, proposals: impl IntoIterator<Item = Proposal>) {
-        let is_leader = self.is_leader();
+        let (is_leader, is_mixed) = (self.is_leader(), self.is_mixed());
         let mut batch = ProposalBatch::default();
         for proposal in proposals {
             if !is_leader && !batch.may_join(&proposal) {
                 self.propose_entry(std::mem::take(&mut batch));
             }
             batch.push(proposal);
-            if batch.is_full() || self.is_mixed() {
+            if batch.is_full() || is_mixed {
                 self.propose_entry(std::mem::take(&mut batch));
             }
         }
@@ -356,7 +356,7 @@ impl Node {
         if batch.is_empty() {
             return;
         }
-        if self.is_of_other_term(&batch) {
+        if self.is_mixed() && self.is_of_other_term(&batch) {
             return batch.fail(&Rejection::OtherTerm.into());
         }
         let sequence = self.pending.next_sequence();
