@@ -81,7 +81,8 @@ impl Transport for Outbound {
         self.members.clone_from(members);
         let own = self.peers.0.member;
         // A member that replays a log of etcd from its beginning first sees only some of the members.
-        let is_joining = !members.contains(own) && !members.is_removed(own);
+        let is_replaying = members.mixed().is_some() && !members.contains(own) && !members.is_removed(own);
+        let is_joining = members.voters().is_empty() || is_replaying;
         self.may_meet_etcd = is_joining || members.mixed().is_some();
         let members = if is_joining { &self.initial_peers } else { members };
         if members.is_removed(own) {
