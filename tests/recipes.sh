@@ -1,40 +1,47 @@
 #!/usr/bin/env bash
-# Runs the recipes of the manual: every command in the console blocks of `pages`. The output must match the page,
+# Runs the recipes of the manual: every command in the console blocks of `examples`. The output must match the page,
 # where `...` matches any text.
 #
-#   tests/recipes.sh BINARY      needs root, and etcdctl in PATH or $DECKLOG_PEERS
+#   tests/recipes.sh BINARY      needs root, and etcd and etcdctl in PATH or $DECKLOG_PEERS
 #
 # A prompt names one host or several, which run the command in turn. The hosts `a$` to `d$` have the addresses 10.0.0.1
 # to 10.0.0.4. Each has its own /etc and /var/lib, and a `systemctl` that runs the program of the unit. All of this is
 # in namespaces that end with the script.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
-# Each page continues the example of the one before it.
-pages=("$root"/docs/{cluster,tls,users,backup,troubleshooting}.md)
+# Each example has fresh hosts. Each of its pages continues the one before it.
+declare -A examples=([decklog]='cluster tls users backup troubleshooting' [etcd]=migrating)
 if [[ ${1:-} != inside ]]; then
   binary=$(realpath "${1:?usage: tests/recipes.sh BINARY}")
   if ! unshare --mount --net --pid --fork --mount-proc true 2>/dev/null; then
     echo "SKIPPED the recipes of the manual: namespaces require root"
     exit 0
   fi
-  exec unshare --mount --net --pid --fork --mount-proc --kill-child "$0" inside "$binary"
+  for example in decklog etcd; do
+    unshare --mount --net --pid --fork --mount-proc --kill-child "$0" inside "$binary" "$example"
+  done
+  exit 0
 fi
+pages=()
+for page in ${examples[$3]}; do pages+=("$root/docs/$page.md"); done
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir "$work/bin"
 for host in admin a b c d; do
   mkdir -p "$work/$host"/{etc/decklog,var}
-  cp -r /etc/{passwd,group,hosts,nsswitch.conf,ssl} "$work/$host/etc/"
+  cp -r /etc/{passwd,group,hosts,nsswitch.conf,ssl,pam.d,security} "$work/$host/etc/"
 done
 cp "$2" "$work/bin/decklog"
 ln -s decklog "$work/bin/etcdutl"
 PATH=${DECKLOG_PEERS:+$DECKLOG_PEERS:$DECKLOG_PEERS/bin:}$PATH
-etcdctl=$(command -v etcdctl) || { echo "recipes: etcdctl is missing: see tests/peers.sh" >&2; exit 1; }
-cp "$etcdctl" "$work/bin/etcdctl"
+for program in etcd etcdctl; do
+  found=$(command -v "$program") || { echo "recipes: $program is missing: see tests/peers.sh" >&2; exit 1; }
+  cp "$found" "$work/bin"
+done
 cat >"$work/bin/systemctl" <<'UNIT'
 #!/usr/bin/env bash
-# Simulates deploy/decklog.service as far as the recipes need it.
+# Simulates deploy/decklog.service and Debian's etcd.service as far as the recipes need them.
 state=/var/lib/decklog-unit
 mkdir -p "$state"
 stop() {
@@ -43,26 +50,36 @@ stop() {
   while kill -0 "$(<"$state/pid")" 2>/dev/null; do sleep 0.05; done
   rm "$state/pid"
 }
-start() {
+run_decklog() {
   # The unit has a dynamic user, so systemd keeps the data behind a link.
   mkdir -p /var/lib/private/decklog
   [[ -e /var/lib/decklog ]] || ln -s private/decklog /var/lib/decklog
-  ( set -a
-    ETCD_DATA_DIR=/var/lib/decklog
-    . /etc/decklog/member.env
-    [[ ! -e $state/environment ]] || . "$state/environment"
-    exec setsid decklog </dev/null >"$state/log" 2>&1 ) &
+  ETCD_DATA_DIR=/var/lib/decklog
+  . /etc/decklog/member.env
+  [[ ! -e $state/environment ]] || . "$state/environment"
+  exec setsid decklog
+}
+run_etcd() {
+  ETCD_DATA_DIR=/var/lib/etcd/default
+  . /etc/decklog/member.env
+  command=$(sed -n 's/^ExecStart=//p' "$state/drop-ins" | tail -n 1)
+  eval "exec setsid setpriv --reuid etcd --regid etcd --clear-groups ${command:-etcd}"
+}
+start() {
+  : >"$state/log"
+  (set -a; "run_$unit") </dev/null >"$state/log" 2>&1 &
   echo $! >"$state/pid"
   [[ $* == *--no-block* ]] || until grep -q 'ready to serve client requests' "$state/log"; do
     kill -0 "$(<"$state/pid")" || return 1
     sleep 0.05
   done
 }
-for word in "$@"; do [[ $word == -* || $word == decklog ]] || words+=("$word"); done
+for word in "$@"; do case $word in -*) ;; decklog | etcd) unit=$word ;; *) words+=("$word") ;; esac; done
 case ${words[0]} in
   start) start "$@" ;;
   stop) stop ;;
   restart) stop; start "$@" ;;
+  daemon-reload) cat /etc/systemd/system/etcd.service.d/*.conf >"$state/drop-ins" 2>/dev/null || true ;;
   set-environment) printf '%s\n' "${words[@]:1}" >"$state/environment" ;;
   unset-environment) rm "$state/environment" ;;
   *) echo "systemctl: this simulation does not support ${words[0]}" >&2; exit 1 ;;
@@ -97,15 +114,26 @@ on() { # on HOST COMMAND: `admin` is a machine that has only etcdctl
     host "$work/$1" "$2" </dev/null 2>&1 | { grep -v '^{"level":"warn"' || true; }
 }
 
-# The `ini` block of the first page is the file member.env of host a. The other hosts have their own name and address.
+# The `ini` block of cluster.md is the file member.env of host a. The other hosts have their own name and address.
 write_files() {
   local number host
   for host in a b c d; do
     number=$(($(printf '%d' "'$host") - 96))
-    sed -n '/^```ini$/,/^```$/p' "${pages[0]}" | sed '1d;$d' |
+    sed -n '/^```ini$/,/^```$/p' "$root/docs/cluster.md" | sed '1d;$d' |
       sed -E "/INITIAL_CLUSTER/!s/10\.0\.0\.1/10.0.0.$number/g; s/^ETCD_NAME=a$/ETCD_NAME=$host/" \
         >"$work/$host/etc/decklog/member.env"
     [[ -s $work/$host/etc/decklog/member.env ]] || { echo "recipes: the page has no ini block" >&2; exit 1; }
+  done
+}
+
+# The hosts a to c run real etcd, with the same settings.
+start_etcd() {
+  local host
+  for host in a b c; do
+    sed -i '/^etcd:/d' "$work/$host"/etc/{passwd,group}
+    echo 'etcd:x:2379:2379::/var/lib/etcd:/usr/sbin/nologin' >>"$work/$host/etc/passwd"
+    echo 'etcd:x:2379:' >>"$work/$host/etc/group"
+    on "$host" 'install -d -m 0700 -o etcd -g etcd /var/lib/etcd && systemctl daemon-reload && systemctl start etcd --no-block'
   done
 }
 
@@ -121,7 +149,7 @@ limit=60
 carry_out() { # carry_out HOST COMMAND EXPECTED
   local actual status asks deadline=$((SECONDS + limit))
   count=$((count + 1))
-  asks='etcdctl (endpoint|member list|get)'
+  asks='etcdctl (endpoint|member list|get)|^decklog move'
   while :; do
     status=0
     actual=$(on "$1" "$2") || status=$?
@@ -140,6 +168,7 @@ carry_out() { # carry_out HOST COMMAND EXPECTED
 }
 
 write_files
+[[ $3 != etcd ]] || start_etcd
 hosts='' command='' expected=''
 finish() {
   local host
@@ -160,5 +189,5 @@ while IFS= read -r line <&5; do
   fi
   if [[ $command == export\ * ]]; then eval "$command"; command=''; count=$((count + 1)); fi
 done 5< <(sed -n '/^```console$/,/^```$/p' "${pages[@]}")
-((count > 20)) || { echo "recipes: only $count commands were found" >&2; exit 1; }
-echo "the recipes of the manual: $count commands, all with the expected output"
+((count > 15)) || { echo "recipes: only $count commands were found" >&2; exit 1; }
+echo "the recipes of the manual (${examples[$3]}): $count commands, all with the expected output"
