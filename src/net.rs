@@ -14,9 +14,14 @@ pub mod testing;
 pub mod tls;
 
 pub use dial::{Dialer, Target};
-pub(crate) use http_call::{HttpCallError, HttpLimits, call_http};
+pub(crate) use http_call::{HttpConnection, collect_answer};
 pub use listen::{Acceptor, BindOptions, Listener, bind};
 pub use shared::{DetachedStream, SharedStream};
 pub use socket::{DetachedSocket, Socket};
 pub use stream::Stream;
 pub use tls::{Tls, WireProtocol};
+
+/// The text of the first cause of an error.
+fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
+    std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
+}

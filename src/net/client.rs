@@ -5,17 +5,16 @@ mod arguments;
 mod calls;
 mod channel;
 mod error;
-pub(crate) mod http;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::http::uri::PathAndQuery;
 use bytes::Bytes;
 use futures_util::future::select_ok;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{sleep, timeout};

@@ -13,9 +13,8 @@ use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use crate::config::{Url, UrlError};
-use crate::net::client::http::connect;
 use crate::net::tls::{self, TlsArguments};
-use crate::net::{Target, Tls};
+use crate::net::{HttpConnection, Target, Tls};
 use crate::tools::console;
 
 /// More than any server answers at /health.
@@ -97,7 +96,7 @@ fn check(options: &Options) -> Result<Url, Error> {
 }
 
 async fn ask(target: &Target, tls: &Tls) -> std::io::Result<Response<Bytes>> {
-    connect(target, tls).await?.get("/health", MAX_ANSWER_BYTES).await
+    HttpConnection::open(target, tls).await?.get("/health", MAX_ANSWER_BYTES).await
 }
 
 fn check_answer(url: &Url, answer: &Response<Bytes>) -> Result<(), Error> {

@@ -1,6 +1,7 @@
 //! etcd's peer route `/members/hashkv`: its messages, and the call to another member, which may run etcd or Decklog.
 //! `front` serves the route.
 
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,10 +9,10 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Uri};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::base::ids::{ClusterId, Revision};
-use crate::net::{HttpCallError, HttpLimits, Tls, call_http};
+use crate::net::{HttpConnection, Target, Tls};
 use crate::state::mvcc::HashKv;
 use crate::wire::etcdserverpb::Member;
 
@@ -42,8 +43,8 @@ pub(crate) struct PeerHash {
 pub(super) enum HashCallError {
     #[error("it has no peer URL")]
     NoUrl,
-    #[error(transparent)]
-    Call(#[from] HttpCallError),
+    #[error("it does not answer: {0}")]
+    Call(#[from] io::Error),
     #[error("its release does not answer such requests")]
     Unsupported,
     #[error("it has not reached this revision")]
@@ -106,11 +107,11 @@ pub(super) async fn ask(
     tls: &Tls,
     time: Duration,
 ) -> Result<PeerHash, HashCallError> {
-    let (limits, mut retries) = (HttpLimits { answer_bytes: MAX_BODY_BYTES, time }, 0..RETRIES);
+    let mut retries = 0..RETRIES;
     let mut outcome = Err(HashCallError::NoUrl);
     for url in &member.peer_ur_ls {
         loop {
-            let answer = call_http(url, tls, request(cluster, revision), limits).await;
+            let answer = call((url, tls), request(cluster, revision), time).await;
             outcome =
                 answer.map_err(Into::into).and_then(|answer| read(&answer, (cluster, member), revision));
             match outcome {
@@ -121,6 +122,17 @@ pub(super) async fn ask(
         }
     }
     outcome
+}
+
+/// One request on a connection of its own.
+async fn call(
+    (url, tls): (&str, &Tls),
+    request: Request<Bytes>,
+    time: Duration,
+) -> io::Result<Response<Bytes>> {
+    let target = Target::of(url).ok_or_else(|| io::Error::other("its URL is invalid"))?;
+    timeout(time, async { HttpConnection::open(&target, tls).await?.call(request, MAX_BODY_BYTES).await })
+        .await?
 }
 
 fn request(cluster: ClusterId, revision: Revision) -> Request<Bytes> {

@@ -17,9 +17,9 @@ use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
-use super::error::{Error, innermost};
+use super::error::Error;
 use crate::net::tls::TlsArguments;
-use crate::net::{Stream, Target, Tls, WireProtocol};
+use crate::net::{Stream, Target, Tls, WireProtocol, innermost};
 
 /// Flow control: bytes that a server may send before the client has read them. A large range must not wait for the
 /// client.

@@ -5,7 +5,7 @@ use std::io;
 
 use tonic::{Code, ConnectError, Status};
 
-use crate::net::tls;
+use crate::net::{innermost, tls};
 
 /// Scripts look for this text of etcd's client.
 pub(crate) const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
@@ -102,8 +102,4 @@ pub(crate) fn is_old_token(text: &str) -> bool {
 /// The server's text, or the innermost cause. tonic's own text is just "transport error".
 pub(super) fn cause(status: &Status) -> String {
     status.source().map_or_else(|| status.message().to_owned(), innermost)
-}
-
-pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
-    std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }

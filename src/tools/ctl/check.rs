@@ -11,7 +11,8 @@ use super::failure::{BAD_FEATURE, CtlResult, Exit, FAILED, INVALID_INPUT};
 use super::keys::prefix_range;
 use super::printer::print;
 use super::{Context, input};
-use crate::net::client::{EtcdClient, http};
+use crate::net::HttpConnection;
+use crate::net::client::EtcdClient;
 use crate::tools::{console, go};
 use crate::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
@@ -205,8 +206,9 @@ impl Check {
     async fn memory(&self, when: &str) -> CtlResult<f64> {
         let options = &self.client.settings().channel;
         let target = options.target(&self.client.endpoints()[0])?;
-        let get =
-            async { http::connect(&target, options.tls()).await?.get("/metrics", MAX_METRICS_BYTES).await };
+        let get = async {
+            HttpConnection::open(&target, options.tls()).await?.get("/metrics", MAX_METRICS_BYTES).await
+        };
         let metrics =
             tokio::time::timeout(REQUEST_TIMEOUT, get).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let unreadable = format!("FAIL: Could not read {MEMORY_METRIC} {when} the put operations.\n");

@@ -9,16 +9,16 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, Response};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use tokio::time::timeout;
+use tonic::body::Body;
 
 use super::arguments::{V2Arguments, flag_or};
 use super::output::{KeyAnswer, V2Failure};
-use crate::net::client::http::connect;
 use crate::net::tls::TlsArguments;
-use crate::net::{Target, Tls};
+use crate::net::{HttpConnection, Target, Tls, collect_answer};
 use crate::tools::console;
 
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
@@ -189,12 +189,10 @@ impl V2Endpoints {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let request = request.body(Full::from(body.to_owned())).map_err(io::Error::other)?;
+        let request = request.body(Body::new(Full::from(body.to_owned()))).map_err(io::Error::other)?;
         let target = Target::of_endpoint(url, false).ok_or_else(|| io::Error::other("invalid URL"))?;
-        let connection = timeout(self.timeout, connect(&target, &self.tls)).await??;
+        let mut connection = timeout(self.timeout, HttpConnection::open(&target, &self.tls)).await??;
         *is_sent = true;
-        let (head, body) = timeout(limit, connection.send(request)).await??.into_parts();
-        let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await.map_err(io::Error::other)?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+        collect_answer(timeout(limit, connection.send(request)).await??, MAX_ANSWER_BYTES).await
     }
 }

@@ -4,19 +4,15 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::HOST;
 use http::{HeaderMap, Method, Request, Response};
-use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::body::Body;
 
 use super::super::MAX_MESSAGE_BYTES;
 use super::DECKLOG_HEADER;
-use crate::net::{Target, Tls, WireProtocol};
+use crate::net::{HttpConnection, Target, Tls};
 
 /// As in etcd, a connection that is silent for this long is lost.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(5);
@@ -28,7 +24,7 @@ pub(super) struct PeerUrlClient {
     /// For every request.
     headers: HeaderMap,
     /// A lock, because calls come from all front-end threads.
-    idle: Mutex<Vec<SendRequest<Body>>>,
+    idle: Mutex<Vec<HttpConnection>>,
 }
 
 impl PeerUrlClient {
@@ -38,49 +34,38 @@ impl PeerUrlClient {
 
     /// A request on a connection of its own, without a time limit.
     pub async fn open(&self, method: Method, path: &str, body: Body) -> io::Result<Response<Incoming>> {
-        self.send(&mut self.connect().await?, method, path, body).await
+        HttpConnection::open(&self.target, &self.tls).await?.send(self.request(method, path, body)?).await
     }
 
     /// A request with its whole answer.
     pub async fn call(&self, method: Method, path: &str, body: Bytes) -> io::Result<Response<Bytes>> {
         let call = async {
-            let idle = std::iter::from_fn(|| self.idle.lock().pop()).find(|idle| !idle.is_closed());
-            let mut connection = match idle {
-                Some(connection) => connection,
-                None => self.connect().await?,
-            };
-            let (head, body) =
-                self.send(&mut connection, method, path, Body::new(Full::new(body))).await?.into_parts();
-            let body = Limited::new(body, MAX_MESSAGE_BYTES).collect().await.map_err(io::Error::other)?;
+            let mut connection = self.connection().await?;
+            let answer = connection.call(self.request(method, path, body)?, MAX_MESSAGE_BYTES).await?;
             let mut idle = self.idle.lock();
             if idle.len() < MAX_IDLE_CONNECTIONS {
                 idle.push(connection);
             }
-            Ok(Response::from_parts(head, body.to_bytes()))
+            Ok(answer)
         };
         timeout(SILENCE_LIMIT, call).await?
     }
 
-    async fn connect(&self) -> io::Result<SendRequest<Body>> {
-        let stream = self.target.connect(&self.tls, WireProtocol::Http1).await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        // The requests get the errors of the connection, too.
-        tokio::spawn(connection);
-        Ok(sender)
+    /// An idle connection, or else a new one.
+    async fn connection(&self) -> io::Result<HttpConnection> {
+        let take_idle = || self.idle.lock().pop();
+        while let Some(mut connection) = take_idle() {
+            if connection.is_reusable().await {
+                return Ok(connection);
+            }
+        }
+        HttpConnection::open(&self.target, &self.tls).await
     }
 
-    async fn send(
-        &self,
-        connection: &mut SendRequest<Body>,
-        method: Method,
-        path: &str,
-        body: Body,
-    ) -> io::Result<Response<Incoming>> {
-        let request = Request::builder().method(method).uri(path).header(HOST, self.target.authority());
-        let mut request = request.body(body).map_err(io::Error::other)?;
+    fn request<T>(&self, method: Method, path: &str, body: T) -> io::Result<Request<T>> {
+        let mut request = Request::builder().method(method).uri(path).body(body).map_err(io::Error::other)?;
         request.headers_mut().extend(self.headers.clone());
-        connection.ready().await.map_err(io::Error::other)?;
-        connection.send_request(request).await.map_err(io::Error::other)
+        Ok(request)
     }
 }
 
