@@ -65,8 +65,10 @@ async fn rejoin(config: &Config, others: &[String], tls: &Tls) -> Result<MemberI
     let before = before.as_ref();
     let is_added = |member: &pb::Member| member.is_learner && !has_started(&known, member);
     if !before.is_some_and(is_added) {
+        before.map_or(Ok(()), |before| check_others_suffice(&known, before))?;
+        // A member that then cannot start would have cost the cluster a voter.
+        datadir::prepare_first_start(config)?;
         if let Some(before) = before {
-            check_others_suffice(&known, before)?;
             tracing::warn!(member = %format!("{:x}", before.id), "this member's data is lost; removing its old id");
             let listed = before.peer_ur_ls.iter().map(String::as_str).collect();
             change((others, tls), &listed, Change::Remove(before.id)).await?;

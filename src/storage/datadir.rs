@@ -2,6 +2,7 @@
 //! and the format number. `storage` owns the files of log and store.
 
 mod exchange;
+mod exported;
 mod known;
 mod layout;
 
@@ -17,9 +18,10 @@ use crate::base::ids::{ClusterId, MemberId};
 use crate::base::version::{RELEASE, RELEASE_OF_USERS};
 use crate::config::{Config, InitialMember};
 use crate::storage::checksum;
-use crate::storage::disk::{name_closed_folder, private_file};
+use crate::storage::disk::{make_directory, name_closed_folder, private_file};
 
 pub(crate) use exchange::{Exchange, Program};
+pub(crate) use exported::{keep_incarnation, kept_incarnation};
 pub use known::KnownMembers;
 pub(crate) use layout::Places;
 
@@ -307,6 +309,15 @@ pub fn complete(root: &Path, first: &MemberIdentity, is_newest: bool) -> Result<
 pub(crate) fn complete_for(root: &Path, first: &MemberIdentity, release: u32) -> Result<(), Error> {
     write_identity(root, first, FORMAT + release)
         .map_err(|source| Error::Io { path: root.display().to_string(), source })
+}
+
+/// Makes the checks of a first start, and creates the empty folders. A caller does this before a step that cannot be
+/// undone.
+pub(crate) fn prepare_first_start(config: &Config) -> Result<(), Error> {
+    let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
+    places.check()?;
+    places.create()?;
+    make_directory(&places.log).map_err(|source| io_error(&places.log, source))
 }
 
 /// Whether a directory already belongs to a member, of Decklog or of etcd. Changes nothing.

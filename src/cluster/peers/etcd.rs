@@ -4,6 +4,7 @@
 //! `Session` until the member is lost. As in etcd, each side receives on two streams that it has dialled. Messages for
 //! a member that has not dialled are posted one by one.
 
+mod bodies;
 mod calls;
 mod client;
 mod frames;
@@ -16,6 +17,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
@@ -25,6 +27,7 @@ use crate::base::version::etcd_cannot_mix;
 use crate::storage::datadir::DataDir;
 use crate::wire::peer as pb;
 
+use bodies::RequestRoom;
 pub(super) use calls::ask_members;
 pub(super) use client::version_at;
 pub(super) use frames::fuzz;
@@ -40,6 +43,9 @@ pub(super) struct EtcdMembers {
     has_joined: bool,
     /// Holds a snapshot from etcd until it is converted.
     snapshot_file: PathBuf,
+    requests: RequestRoom,
+    /// When a refused member was last logged. A lock, because any thread may serve its requests.
+    last_refusal: Mutex<Option<Instant>>,
 }
 
 impl EtcdMembers {
@@ -49,6 +55,8 @@ impl EtcdMembers {
             allows_untested: AtomicBool::new(false),
             has_joined: data_dir.initial().is_none(),
             snapshot_file: data_dir.store().with_file_name("received.db"),
+            requests: RequestRoom::new(),
+            last_refusal: Mutex::default(),
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::pipeline::consensus;
 use crate::server::open::OpenedLog;
 use crate::state::etcd_files::{self, minor_version};
 use crate::state::members::Membership;
-use crate::storage::datadir::{Exchange, Program};
+use crate::storage::datadir::{self, Exchange, Program};
 use crate::storage::wal::{HardState, Owner, WalEntry};
 
 /// etcd keeps a second segment ready.
@@ -86,6 +86,7 @@ fn convert(
         let state = applier.capture(Instant::now() + READING_TIME);
         let (folders, mut copied) = ((&*places.home, &*places.log), conversion.copying(bytes));
         let database = etcd_files::write_member(folders, (owner, hard_state), (state, &tail), &mut copied)?;
+        datadir::keep_incarnation(&places.home, owner, log.data_dir.incarnation())?;
         conversion.compare(reader.hash_kv(0)?, etcd_files::hash_kv(&database, 0)?)
     })
 }

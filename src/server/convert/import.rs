@@ -15,7 +15,7 @@ use crate::state::Tables;
 use crate::state::command::MemberChange;
 use crate::state::etcd_files::{self, EtcdLog, StoppedEtcd};
 use crate::state::snapshot::{ReceivedSnapshot, StoreSwap};
-use crate::storage::datadir::{self, MemberIdentity, Places, Program};
+use crate::storage::datadir::{self, Incarnation, MemberIdentity, Places, Program};
 use crate::storage::disk::RealDisk;
 use crate::storage::wal::{HardState, Wal, WalOptions};
 use crate::wire::log::member_change::Kind as Change;
@@ -56,7 +56,8 @@ pub(crate) fn import(conversion: &Conversion<'_>) -> Result<Converted, Error> {
             ));
             return Ok(());
         }
-        conversion.replace(exchange, |places| import.write(etcd, places))
+        let incarnation = datadir::kept_incarnation(member, etcd.log.owner).unwrap_or_else(new_incarnation);
+        conversion.replace(exchange, |places| import.write(etcd, incarnation, places))
     })
 }
 
@@ -105,7 +106,7 @@ impl<'a> Import<'a> {
         }
     }
 
-    fn write(&self, etcd: StoppedEtcd, places: &Places) -> Result<(), Error> {
+    fn write(&self, etcd: StoppedEtcd, incarnation: Incarnation, places: &Places) -> Result<(), Error> {
         let StoppedEtcd { log, database, database_path, applied, members, committed, .. } = etcd;
         places.keep_etcd_out()?;
         let (incoming, members) =
@@ -126,7 +127,7 @@ impl<'a> Import<'a> {
             members: tables.members.list().iter().map(to_initial_member).collect(),
             joins: false,
             has_log: true,
-            incarnation: new_incarnation(),
+            incarnation,
         };
         Ok(datadir::complete_for(&places.home, &identity, tables.needed_release())?)
     }

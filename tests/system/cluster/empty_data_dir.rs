@@ -71,6 +71,27 @@ async fn a_voter_without_data_can_rejoin() {
     check_write_and_read(&cluster, 0, 2).await;
 }
 
+/// The directory has lost only its identity, or the log has no place.
+#[tokio::test]
+async fn rejoining_checks_the_directory_first() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.put_at(0, "key", "value").await;
+    cluster.kill(2);
+    let ids = async |cluster: &Cluster| -> Vec<u64> {
+        list_members(cluster, 0).await.iter().map(|member| member.id).collect()
+    };
+    let before = ids(&cluster).await;
+    std::fs::remove_file(cluster.data_dir(2).join("member/decklog.json")).expect("the identity exists");
+    cluster.add_flags(2, &["--rejoin"]);
+    let log = cluster.start_until_failure(2).await;
+    assert!(log.contains("decklog.json is missing"), "unexpected reason: {log}");
+    cluster.delete_data(2);
+    cluster.add_flags(2, &["--wal-dir=log/below-a-file"]);
+    let log = cluster.start_until_failure(2).await;
+    assert!(log.contains("log/below-a-file"), "unexpected reason: {log}");
+    assert_eq!(ids(&cluster).await, before);
+}
+
 /// A member cannot rejoin without another member to ask.
 #[tokio::test]
 async fn rejoining_needs_another_member() {

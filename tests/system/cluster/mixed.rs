@@ -1,9 +1,11 @@
 //! Clusters in which some members run real etcd, and others Decklog. `DECKLOG_PEERS` decides the version of etcd.
 
+mod limits;
 mod membership;
+mod posts;
 mod round_trip;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use decklog::wire::etcdserverpb as pb;
@@ -32,35 +34,49 @@ struct Mixed {
 
 impl Mixed {
     async fn start(test: &str, flags: &[&str]) -> Option<Self> {
-        let (etcd, authority) = (peer_or_skip(test, "etcd")?, authority());
+        let mixed = Self::start_unchecked(peer_or_skip(test, "etcd")?, flags).await;
+        // etcd's first leader stores the cluster version a moment after its election.
+        until("the cluster can mix", async || {
+            decklog(&["move", "check", "--endpoints", &mixed.cluster.urls()[0]]).await.0
+        })
+        .await;
+        Some(mixed)
+    }
+
+    async fn start_unchecked(etcd: PathBuf, flags: &[&str]) -> Self {
+        let authority = authority();
         let mut options = Options { program: etcd.clone(), ..Options::without_reconfig_check(0) };
         options
             .flags
             .extend(certificates(&authority.1).into_iter().chain(flags.iter().map(ToString::to_string)));
         let cluster = Cluster::start_customized(3, options, |_, launch| use_https(launch)).await;
-        // etcd's first leader stores the cluster version a moment after its election.
-        until("the cluster can mix", async || {
-            decklog(&["move", "check", "--endpoints", &cluster.urls()[0]]).await.0
-        })
-        .await;
-        Some(Self { cluster, etcd, _authority: authority })
+        Self { cluster, etcd, _authority: authority }
     }
 
     /// Starts a stopped member of etcd as Decklog.
     async fn take_over(&mut self, member: usize) {
+        self.use_decklog(member);
+        self.cluster.launch(member).await;
+    }
+
+    fn use_decklog(&mut self, member: usize) {
         let launch = self.cluster.launch_of_stopped(member);
         launch.program = decklog_program().to_owned();
         launch.variables = vec![("ETCD_TAKE_OVER".into(), "true".into())];
-        self.cluster.launch(member).await;
     }
 
     /// Starts a stopped member of Decklog as etcd.
     async fn give_back(&mut self, member: usize) {
+        self.export(member).await;
+        self.cluster.launch(member).await;
+    }
+
+    /// Prepares a stopped member of Decklog for a start as etcd.
+    async fn export(&mut self, member: usize) {
         let (succeeded, text) = decklog(&["export", &self.cluster.data_dir(member).to_string_lossy()]).await;
         assert!(succeeded, "{text}");
         let launch = self.cluster.launch_of_stopped(member);
         (launch.program, launch.variables) = (self.etcd.clone(), Vec::new());
-        self.cluster.launch(member).await;
     }
 
     /// Runs `decklog move` with these words.
@@ -95,6 +111,13 @@ impl Mixed {
         assert!(asked.await.is_some(), "decklog move {words}: {text}");
         text
     }
+}
+
+/// Such as "3.5.30".
+fn etcd_version(etcd: &Path) -> String {
+    let output = Command::new(etcd).arg("--version").output().expect("etcd starts");
+    let text = String::from_utf8_lossy(&output.stdout);
+    text.split_whitespace().nth(2).expect("it begins with `etcd Version:`").to_owned()
 }
 
 /// The TTLs of leases after their renewal. etcd begins its response only after the first request.

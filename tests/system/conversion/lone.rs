@@ -53,6 +53,28 @@ async fn member_killed_under_load_keeps_acknowledged_writes() {
     assert!(log.contains(&"etcd-2".to_owned()) && log.contains(&"decklog-2".to_owned()), "{log:?}");
 }
 
+/// The text is the fixture of that file. It counts only for the member that it names.
+#[tokio::test]
+async fn an_import_takes_the_incarnation_of_the_export() {
+    let server = Server::start(decklog_program(), &[]).await;
+    let launch = server.stop().await;
+    let identity = |field: &str| {
+        let text = fs::read(launch.data_dir().join("member/decklog.json")).expect("the identity exists");
+        let fields: serde_json::Value = serde_json::from_slice(&text).expect("the identity is JSON");
+        fields[field].as_str().expect("the field is a text").to_owned()
+    };
+    let [cluster, member, first] = ["cluster", "member", "birth"].map(identity);
+    let file = launch.data_dir().join("member/decklog-incarnation");
+    convert("export", &launch);
+    assert_eq!(fs::read_to_string(&file).expect("the file exists"), format!("{cluster} {member} {first}\n"));
+    convert("import", &launch);
+    assert_eq!(identity("birth"), first);
+    convert("export", &launch);
+    fs::write(&file, format!("{cluster} 0000000000000007 {first}\n")).expect("the file is writable");
+    convert("import", &launch);
+    assert_ne!(identity("birth"), first);
+}
+
 #[tokio::test]
 async fn refused_writes_in_the_log_stay_refused() {
     let Some(mut etcd) = Etcd::or_skip("refused_writes_in_the_log_stay_refused") else { return };

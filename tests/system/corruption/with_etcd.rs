@@ -1,4 +1,4 @@
-//! The route `/members/hashkv` between Decklog and real etcd, in both directions.
+//! The route `/members/hashkv` between Decklog and real etcd, in both directions, and its effects in a mixed cluster.
 
 use std::io::Write;
 use std::net::Shutdown;
@@ -75,4 +75,46 @@ async fn etcd_and_decklog_check_each_other() {
             assert!(named.len() == 1 && !others.contains(&named[0]), "{named:?}");
         }
     }
+}
+
+/// Three members of etcd that have had a leader. The last one has the wrong value.
+async fn three_of_etcd(planted: &Planted, etcd: &Path) -> Vec<Server> {
+    let servers =
+        start_all(&planted.restore(&["right", "right", "wrong"].map(|value| (etcd, value)), &[])).await;
+    for server in &servers {
+        until("the member writes", async || put(server, "d", "new").await.is_ok()).await;
+    }
+    servers
+}
+
+async fn taken_over(server: Server) -> Launch {
+    Launch { program: decklog_program().to_owned(), ..with_flag(&server.stop().await, "--take-over") }
+}
+
+/// No flag asks for a check.
+#[tokio::test]
+async fn a_mixed_member_that_differs_does_not_start() {
+    let Some(etcd) = peer_or_skip("a_mixed_member_that_differs_does_not_start", "etcd") else { return };
+    let planted = Planted::new().await;
+    let mut servers = three_of_etcd(&planted, &etcd).await;
+    let wrong = taken_over(servers.remove(2)).await;
+    assert_stops(Server::begin(wrong.clone())).await;
+    assert!(!wrong.log().contains("ready to serve"), "{}", wrong.log());
+    assert_eq!(alarms(&servers[0]).await, [0; 0]);
+    until("the others still write", async || put(&servers[0], "e", "new").await.is_ok()).await;
+}
+
+/// At its start, only one other member answers. So no majority shows which one is wrong.
+#[tokio::test]
+async fn a_mixed_member_stops_once_it_is_outvoted() {
+    let Some(etcd) = peer_or_skip("a_mixed_member_stops_once_it_is_outvoted", "etcd") else { return };
+    let planted = Planted::new().await;
+    let mut servers = three_of_etcd(&planted, &etcd).await;
+    let wrong = taken_over(servers.remove(2)).await;
+    let absent = servers.remove(1).stop().await;
+    let mut wrong = Server::begin(with_flag(&wrong, PERIODIC));
+    assert_eq!(first_alarms(&servers[0]).await, [0]);
+    assert!(wrong.wait_for_log("ready to serve").await, "{}", wrong.launch.log());
+    let _returned = Server::begin(absent);
+    assert_stops(wrong).await;
 }

@@ -64,11 +64,21 @@ pub(super) struct StreamDecoder {
     pub received: BytesMut,
     /// The append without entries that would follow the last one.
     next_append: EtcdMessage,
+    /// The first frame, once its head has arrived. It is kept, so that each length is read only once.
+    scan: Option<FrameScan>,
+}
+
+/// How far the lengths in a frame are known.
+struct FrameScan {
+    /// The end of the last part whose length was read.
+    end: usize,
+    missing_parts: u64,
+    trailer_bytes: usize,
 }
 
 impl StreamDecoder {
     pub fn new(stream: EtcdStream) -> Self {
-        Self { stream, received: BytesMut::new(), next_append: EtcdMessage::default() }
+        Self { stream, received: BytesMut::new(), next_append: EtcdMessage::default(), scan: None }
     }
 
     /// The next message that is no sign of life. `None` until more bytes have arrived.
@@ -86,28 +96,38 @@ impl StreamDecoder {
     }
 
     /// The length of the first frame, if it is complete.
-    fn frame_length(&self) -> io::Result<Option<usize>> {
-        let number = |at: usize| self.received.get(at..at + 8).map(|mut bytes| bytes.get_u64());
-        let (mut end, parts, trailer) = match (self.stream, self.received.first()) {
+    fn frame_length(&mut self) -> io::Result<Option<usize>> {
+        if self.scan.is_none() {
+            self.scan = self.read_head()?;
+        }
+        let Some(scan) = &mut self.scan else { return Ok(None) };
+        while scan.missing_parts > 0 {
+            let Some(length) = number_at(&self.received, scan.end) else { return Ok(None) };
+            let next = usize::try_from(length).ok().and_then(|length| length.checked_add(scan.end + 8));
+            scan.end = next
+                .filter(|end| *end <= MAX_MESSAGE_BYTES)
+                .ok_or_else(|| invalid("a message is too long"))?;
+            scan.missing_parts -= 1;
+        }
+        let length = scan.end + scan.trailer_bytes;
+        Ok(self.scan.take_if(|_| length <= self.received.len()).map(|_| length))
+    }
+
+    /// `None` until the head of the first frame has arrived.
+    fn read_head(&self) -> io::Result<Option<FrameScan>> {
+        let (end, missing_parts, trailer_bytes) = match (self.stream, self.received.first()) {
             (_, None) => return Ok(None),
             (EtcdStream::Messages, _) => (0, 1, 0),
             (EtcdStream::Appends, Some(&ALIVE)) => (1, 0, 0),
             (EtcdStream::Appends, Some(&WHOLE)) => (1, 1, 0),
-            (EtcdStream::Appends, Some(&CONTINUED)) => match number(1) {
+            (EtcdStream::Appends, Some(&CONTINUED)) => match number_at(&self.received, 1) {
                 None => return Ok(None),
                 Some(count @ ..=MAX_ENTRIES) => (9, count, 8),
                 Some(_) => return Err(invalid("an append has too many entries")),
             },
             (EtcdStream::Appends, Some(_)) => return Err(invalid("a frame is of an unknown kind")),
         };
-        for _ in 0..parts {
-            let Some(length) = number(end) else { return Ok(None) };
-            let next = usize::try_from(length).ok().and_then(|length| length.checked_add(end + 8));
-            end = next
-                .filter(|end| *end <= MAX_MESSAGE_BYTES)
-                .ok_or_else(|| invalid("a message is too long"))?;
-        }
-        Ok(Some(end + trailer).filter(|end| *end <= self.received.len()))
+        Ok(Some(FrameScan { end, missing_parts, trailer_bytes }))
     }
 
     fn decode(&mut self, length: usize) -> io::Result<EtcdMessage> {
@@ -133,6 +153,10 @@ impl StreamDecoder {
     }
 }
 
+fn number_at(bytes: &[u8], at: usize) -> Option<u64> {
+    bytes.get(at..at + 8).map(|mut number| number.get_u64())
+}
+
 fn invalid(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
@@ -143,7 +167,7 @@ pub(in crate::cluster::peers) fn fuzz(input: &[u8]) -> bool {
     for mut decoder in EtcdStream::BOTH.map(StreamDecoder::new) {
         decoder.received.put_slice(input);
         while let Ok(Some(message)) = decoder.next() {
-            let Some(message) = from_etcd(message) else { continue };
+            let Ok(message) = from_etcd(message) else { continue };
             message.entries.iter().for_each(|entry| drop(crate::state::command::decode(0, &entry.data)));
             found |= from_wire(message).is_ok();
         }
@@ -184,6 +208,22 @@ mod tests {
             received.extend(decoder.next().expect("the frames are valid"));
         }
         assert_eq!(received, [first, second]);
+    }
+
+    /// A decoder that began anew for each piece would read 34 billion lengths.
+    #[test]
+    fn the_longest_append_arrives_entry_by_entry() {
+        let mut decoder = StreamDecoder::new(EtcdStream::Appends);
+        decoder.next_append.from = 2;
+        decoder.received.put_u8(CONTINUED);
+        decoder.received.put_u64(MAX_ENTRIES);
+        // The lengths of the entries, and the commit index.
+        for _ in 0..=MAX_ENTRIES {
+            assert_eq!(decoder.next().expect("the frame is valid"), None);
+            decoder.received.put_u64(0);
+        }
+        let append = decoder.next().expect("the frame is valid").expect("the frame is complete");
+        assert_eq!(append.entries.len() as u64, MAX_ENTRIES);
     }
 
     #[test]

@@ -16,6 +16,11 @@ const CHANGE: u32 = 2;
 /// etcd names a read by 8 bytes, and Decklog by 24. Those of Decklog begin with a member's id, which is never 0.
 const READ_PADDING: [u8; 16] = [0; 16];
 
+/// No tested version of etcd writes such an entry. A member that needs it cannot catch up.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("an entry has the kind {0}, which Decklog does not know; export this member, and run it as etcd")]
+pub(super) struct UnknownEntryKind(u32);
+
 /// `None` if an entry has a form that only Decklog can read.
 pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<EtcdMessage> {
     let pb::RaftMessage {
@@ -51,8 +56,8 @@ pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<EtcdMessage> {
     })
 }
 
-/// `None` for an entry of a kind that etcd never writes. The result is unchecked, like a message of Decklog.
-pub(super) fn from_etcd(message: EtcdMessage) -> Option<pb::RaftMessage> {
+/// The result is unchecked, like a message of Decklog.
+pub(super) fn from_etcd(message: EtcdMessage) -> Result<pb::RaftMessage, UnknownEntryKind> {
     let EtcdMessage {
         kind,
         to,
@@ -68,7 +73,7 @@ pub(super) fn from_etcd(message: EtcdMessage) -> Option<pb::RaftMessage> {
         ..
     } = message;
     let entry = |entry: EtcdEntry| {
-        let entry_kind = EtcdEntryKind::of(entry.kind)?;
+        let entry_kind = EtcdEntryKind::of(entry.kind).ok_or(UnknownEntryKind(entry.kind))?;
         let data = match kind {
             READ if entry.data.len() == 8 => [&READ_PADDING[..], &entry.data].concat().into(),
             READ | READ_RESPONSE => entry.data,
@@ -76,10 +81,10 @@ pub(super) fn from_etcd(message: EtcdMessage) -> Option<pb::RaftMessage> {
         };
         // The leader recognizes a proposed change by its wrapper.
         let kind = if entry_kind == EtcdEntryKind::ConfChange && kind != PROPOSE { CHANGE } else { 0 };
-        Some(pb::RaftEntry { kind, term: entry.term, index: entry.index, data })
+        Ok(pb::RaftEntry { kind, term: entry.term, index: entry.index, data })
     };
-    let entries = entries.into_iter().map(entry).collect::<Option<_>>()?;
-    Some(pb::RaftMessage {
+    let entries = entries.into_iter().map(entry).collect::<Result<_, _>>()?;
+    Ok(pb::RaftMessage {
         kind,
         to,
         from,
@@ -117,7 +122,7 @@ mod tests {
             assert!(from_wire(received.clone()).is_ok());
             assert_eq!(to_etcd(received), Some(sent));
         }
-        assert_eq!(from_etcd(message(APPEND, 2, b"joint")), None);
+        assert_eq!(from_etcd(message(APPEND, 2, b"joint")), Err(UnknownEntryKind(2)));
     }
 
     #[test]

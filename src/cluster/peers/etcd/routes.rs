@@ -1,23 +1,22 @@
 //! Answers the requests of members that run etcd, with etcd's statuses. A cluster that is not mixed refuses them all.
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use prost::Message;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-use super::super::{MAX_CALL_BYTES, MAX_MESSAGE_BYTES, PeerService};
+use super::super::PeerService;
 use super::frames::EtcdStream;
-use super::session::next_bytes;
 use crate::base::ids::{LeaseId, MemberId};
 use crate::base::version::reported_version;
 use crate::client_error::ClientError;
@@ -43,6 +42,8 @@ const DOWNGRADE: &str = "/downgrade/enabled";
 
 /// How long the link to a sender lasts that is not a known member yet.
 const UNKNOWN_PEER_TIME: Duration = Duration::from_secs(60);
+/// etcd repeats a refused request many times a second.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A request or an answer of `LEASE_TIMES`.
 #[derive(Debug, Message)]
@@ -62,6 +63,8 @@ impl From<Status> for Refusal {
             StatusCode::NOT_FOUND
         } else if is(ClientError::MemberNotLearner) || is(ClientError::LearnerNotReady) {
             StatusCode::PRECONDITION_FAILED
+        } else if status.code() == Code::ResourceExhausted {
+            StatusCode::SERVICE_UNAVAILABLE
         } else {
             StatusCode::BAD_REQUEST
         };
@@ -83,7 +86,10 @@ impl PeerService {
             request.headers().get(VERSION).and_then(|value| value.to_str().ok()).map_or(own, str::to_owned);
         let answer = match self.peers.check_mixing(&version) {
             Ok(()) => self.route(request).await,
-            Err(why) => Err(Refusal(StatusCode::PRECONDITION_FAILED, format!("decklog: {why}"))),
+            Err(why) => {
+                self.log_refusal(request.headers(), &why);
+                Err(Refusal(StatusCode::PRECONDITION_FAILED, format!("decklog: {why}")))
+            }
         };
         let mut answer = answer.unwrap_or_else(|Refusal(status, text)| whole(status, text + "\n"));
         answer.headers_mut().insert(CLUSTER, id_value(self.peers.0.cluster.0));
@@ -92,10 +98,23 @@ impl PeerService {
         answer
     }
 
+    /// After a finish, links no longer ask for the program. Only these requests show that a member runs etcd.
+    fn log_refusal(&self, headers: &HeaderMap, why: &str) {
+        let from = id_of(headers, &FROM).filter(|from| self.members.now().contains(MemberId(*from)));
+        let mut last = self.peers.0.etcd.last_refusal.lock();
+        if let Some(from) = from
+            && last.is_none_or(|last| last.elapsed() >= REFUSAL_LOG_INTERVAL)
+        {
+            *last = Some(Instant::now());
+            tracing::warn!(peer = %format!("{from:x}"), why, "refused a member");
+        }
+    }
+
     async fn route(&self, request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
         let (head, body) = request.into_parts();
         let (path, no_content) = (head.uri.path(), || whole(StatusCode::NO_CONTENT, ""));
         let stream = EtcdStream::BOTH.into_iter().find(|stream| path.starts_with(stream.path()));
+        let requests = &self.peers.0.etcd.requests;
         match (head.method, path, stream) {
             (Method::GET, _, Some(stream)) => self.open_stream(stream, &head.headers),
             (Method::GET, "/raft/probing", _) => {
@@ -108,7 +127,7 @@ impl PeerService {
             }
             (Method::POST, "/raft", _) => {
                 let from = self.sender(&head.headers, StatusCode::FORBIDDEN)?;
-                let message: etcd_raft::EtcdMessage = decode(body, MAX_MESSAGE_BYTES).await?;
+                let message: etcd_raft::EtcdMessage = requests.decode(body).await?;
                 self.peers.deliver_from_etcd(&self.consensus, from, vec![message]);
                 Ok(no_content())
             }
@@ -118,13 +137,13 @@ impl PeerService {
                 Ok(no_content())
             }
             (Method::POST, LEASES, _) => {
-                let pb::LeaseKeepAliveRequest { id } = decode(body, MAX_CALL_BYTES).await?;
+                let pb::LeaseKeepAliveRequest { id } = requests.decode(body).await?;
                 let ttl = self.leader.renew_lease(LeaseId(id)).await?;
                 of_lease(ttl != 0, &pb::LeaseKeepAliveResponse { header: None, id, ttl })
             }
             (Method::POST, LEASE_TIMES, _) => {
                 let Enveloped { content: pb::LeaseTimeToLiveRequest { id, keys } } =
-                    decode(body, MAX_CALL_BYTES).await?;
+                    requests.decode(body).await?;
                 let mut content = self.leader.time_to_live(LeaseId(id), keys).await?;
                 content.header = Some(pb::ResponseHeader::default());
                 of_lease(content.granted_ttl != 0, &Enveloped { content })
@@ -182,17 +201,6 @@ impl PeerService {
             self.leader.change_members(change).await?.into_iter().map(EtcdMember::from).collect();
         Ok(whole(StatusCode::OK, serde_json::to_vec(&members).expect("a member has only texts and numbers")))
     }
-}
-
-async fn decode<T: Message + Default>(mut body: Incoming, max_bytes: usize) -> Result<T, Status> {
-    let mut all = BytesMut::new();
-    while let Some(bytes) = next_bytes(&mut body).await? {
-        all.put(bytes);
-        if all.len() > max_bytes {
-            return Err(Status::out_of_range("the request is too long"));
-        }
-    }
-    T::decode(all.freeze()).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 fn of_lease(exists: bool, answer: &impl Message) -> Result<Response<Body>, Refusal> {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -17,9 +16,10 @@ use tonic::body::Body;
 
 use super::super::handshake::broken;
 use super::super::{MAX_BATCH_MESSAGES, Peers, REMOVED};
+use super::bodies::next_bytes;
 use super::client::{PeerUrlClient, SILENCE_LIMIT, describe};
 use super::frames::{EtcdStream, StreamDecoder};
-use super::messages::{from_etcd, to_etcd};
+use super::messages::{UnknownEntryKind, from_etcd, to_etcd};
 use super::routes::{CLUSTER, FROM, PEER_URLS, TO, VERSION, id_value};
 use crate::base::ids::MemberId;
 use crate::net::Target;
@@ -99,9 +99,13 @@ impl Peers {
         headers
     }
 
-    /// Hands messages of etcd to consensus.
+    /// Hands messages of etcd to consensus. To raft, one that cannot be translated is lost.
     pub(super) fn deliver_from_etcd(&self, consensus: &Handle, from: MemberId, messages: Vec<EtcdMessage>) {
-        let messages = messages.into_iter().filter_map(from_etcd).collect();
+        let report = |why: &UnknownEntryKind| {
+            tracing::error!(from = %format!("{:x}", from.0), %why, "dropped a message of etcd");
+        };
+        let messages =
+            messages.into_iter().filter_map(|message| from_etcd(message).inspect_err(report).ok()).collect();
         self.deliver(consensus, from, pb::MessageBatch { messages, sent_at: 0 });
     }
 }
@@ -247,13 +251,4 @@ impl Session {
             }
         }
     }
-}
-
-/// The next bytes of a body. `None` at its end.
-pub(super) async fn next_bytes(body: &mut Incoming) -> Result<Option<Bytes>, Status> {
-    let frame = timeout(SILENCE_LIMIT, body.frame())
-        .await
-        .map_err(|_elapsed| Status::unavailable("it does not answer"))?;
-    let frame = frame.transpose().map_err(|error| Status::unavailable(error.to_string()))?;
-    Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }

@@ -17,9 +17,9 @@ use tonic::body::Body;
 use super::super::handshake::broken;
 use super::super::snapshot_transfer::{MAX_QUEUED_PIECES, deliver};
 use super::super::{PeerService, Peers};
+use super::bodies::next_bytes;
 use super::frames::{EtcdStream, StreamDecoder};
 use super::routes::SNAPSHOT;
-use super::session::next_bytes;
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::pipeline::consensus::{LeaderSnapshot, Message, MessageType};
 use crate::state::etcd_files::{self, Export, Restore};
@@ -101,14 +101,15 @@ impl PeerService {
         from: MemberId,
         mut body: Incoming,
     ) -> Result<LeaderSnapshot, Status> {
-        let mut decoder = StreamDecoder::new(EtcdStream::Messages);
+        let (mut decoder, mut share) =
+            (StreamDecoder::new(EtcdStream::Messages), self.peers.0.etcd.requests.share());
         let message = loop {
             if let Some(message) = decoder.next().map_err(broken)? {
                 break message;
             }
-            decoder.received.put(
-                next_bytes(&mut body).await?.ok_or_else(|| Status::invalid_argument("it has no message"))?,
-            );
+            if !share.read(&mut body, &mut decoder.received).await? {
+                return Err(Status::invalid_argument("it has no message"));
+            }
         };
         let metadata = message.snapshot.unwrap_or_default().metadata;
         let is_sane = [message.term, metadata.term, metadata.index]

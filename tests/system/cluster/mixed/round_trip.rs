@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use super::{Mixed, renew, renew_at};
+use super::{Mixed, etcd_version, renew, renew_at};
 use crate::cluster::faults::{self, Fault};
 use crate::cluster::leases::grant;
 use crate::cluster::load::Load;
@@ -23,13 +23,8 @@ const LEASE_SECONDS: i64 = 10;
 impl Mixed {
     async fn move_back(&self) {
         self.insist("finish").await;
-        let version = self.insist(&format!("back --to {}", self.minor_version())).await;
+        let version = self.insist(&format!("back --to {}", &etcd_version(&self.etcd)[..3])).await;
         assert!(version.contains("One member at a time"), "{version}");
-    }
-
-    fn minor_version(&self) -> String {
-        let output = std::process::Command::new(&self.etcd).arg("--version").output().expect("etcd starts");
-        String::from_utf8_lossy(&output.stdout)["etcd Version: ".len()..][..3].to_owned()
     }
 }
 

@@ -1,0 +1,69 @@
+//! Reads the bodies of etcd's requests and streams. All unfinished requests share the room of one largest message.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use prost::Message;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::super::MAX_MESSAGE_BYTES;
+use super::client::SILENCE_LIMIT;
+
+/// A request of this size needs no room. So votes, heartbeats and renewals pass while large requests have all of it.
+const FREE_BYTES: usize = 64 << 10;
+
+/// The memory for requests that have not arrived completely. A request that finds none is refused, and raft repeats it.
+pub(super) struct RequestRoom(Semaphore);
+
+/// The part of the room that one request has. Dropping it frees that part.
+pub(super) struct RoomShare<'a> {
+    room: &'a Semaphore,
+    taken: Option<SemaphorePermit<'a>>,
+}
+
+impl RequestRoom {
+    pub fn new() -> Self {
+        Self(Semaphore::new(MAX_MESSAGE_BYTES))
+    }
+
+    pub fn share(&self) -> RoomShare<'_> {
+        RoomShare { room: &self.0, taken: None }
+    }
+
+    /// Reads a body that is one message.
+    pub async fn decode<T: Message + Default>(&self, mut body: Incoming) -> Result<T, Status> {
+        let (mut all, mut share) = (BytesMut::new(), self.share());
+        while share.read(&mut body, &mut all).await? {}
+        T::decode(all.freeze()).map_err(|error| Status::invalid_argument(error.to_string()))
+    }
+}
+
+impl RoomShare<'_> {
+    /// Appends the next bytes of a body. `false` at its end. Only bytes that have arrived count, not an announced length.
+    pub async fn read(&mut self, body: &mut Incoming, received: &mut BytesMut) -> Result<bool, Status> {
+        let Some(bytes) = next_bytes(body).await? else { return Ok(false) };
+        let covered = FREE_BYTES + self.taken.as_ref().map_or(0, SemaphorePermit::num_permits);
+        let missing = (received.len() + bytes.len()).saturating_sub(covered);
+        let more = self.room.try_acquire_many(u32::try_from(missing).unwrap_or(u32::MAX));
+        let mut more = more.map_err(|_full| {
+            Status::resource_exhausted("decklog: the unfinished requests of members are too large")
+        })?;
+        if let Some(taken) = self.taken.take() {
+            more.merge(taken);
+        }
+        self.taken = Some(more);
+        received.put(bytes);
+        Ok(true)
+    }
+}
+
+/// The next bytes of a body. `None` at its end.
+pub(super) async fn next_bytes(body: &mut Incoming) -> Result<Option<Bytes>, Status> {
+    let frame = timeout(SILENCE_LIMIT, body.frame())
+        .await
+        .map_err(|_elapsed| Status::unavailable("it does not answer"))?;
+    let frame = frame.transpose().map_err(|error| Status::unavailable(error.to_string()))?;
+    Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+}

@@ -1,0 +1,91 @@
+//! Members that must not work together: an untested etcd, and one that returned to etcd during a finish.
+
+use std::process::Command;
+
+use decklog::wire::moving::SetMixedRequest;
+use decklog::wire::moving::move_client::MoveClient;
+
+use super::{Mixed, decklog, etcd_version};
+use crate::cluster::lost_store::put_several;
+use crate::cluster::members::{Acknowledged, channel};
+use crate::cluster::network::Link;
+use crate::support::peers::{peer_or_skip, skip_on_this_machine};
+use crate::support::until::until;
+
+/// A copy of real etcd gets an older version number of the same length.
+#[tokio::test]
+async fn an_untested_etcd_needs_the_flag() {
+    const TEST: &str = "an_untested_etcd_needs_the_flag";
+    let Some(etcd) = peer_or_skip(TEST, "etcd") else { return };
+    let (version, folder) = (etcd_version(&etcd), tempfile::tempdir().expect("a temporary folder"));
+    if !version.starts_with("3.5.") {
+        return skip_on_this_machine(TEST, "only etcd 3.5 has untested patches");
+    }
+    // Another process writes the copy. A file that this one had open could be busy in its other children.
+    let script =
+        format!("sed 's/{}/3.5.25/g' \"$0\" >\"$1\" && chmod +x \"$1\"", version.replace('.', "\\."));
+    let old = folder.path().join("etcd");
+    let copied = Command::new("sh").args(["-c", &script]).arg(etcd).arg(&old).env("LC_ALL", "C").status();
+    assert!(copied.expect("sh starts").success());
+
+    let mut mixed = Mixed::start_unchecked(old, &[]).await;
+    mixed.wait_for_refusal("check", &["it runs etcd 3.5.25, but only etcd 3.5.26", "short stop"]).await;
+    let mut acknowledged = Acknowledged::new();
+    mixed.cluster.stop(0).await;
+    put_several(&mixed.cluster, 1, "without the flag", &mut acknowledged).await;
+    mixed.use_decklog(0);
+    let refusing = mixed.cluster.spawn(0);
+    mixed.cluster.wait_for_log(0, "or risk --mix-with-untested-etcd").await;
+    put_several(&mixed.cluster, 1, "while it refuses", &mut acknowledged).await;
+    let log = mixed.cluster.log(0);
+    assert!(!log.contains("connected to a member") && !log.contains("ready to serve"), "{log}");
+    drop(refusing);
+
+    mixed.cluster.add_flags(0, &["--mix-with-untested-etcd"]);
+    mixed.cluster.launch(0).await;
+    mixed.cluster.transfer_leadership_to(0).await;
+    put_several(&mixed.cluster, 1, "with the flag", &mut acknowledged).await;
+    mixed.cluster.check(&acknowledged).await;
+}
+
+/// Member 2 stops after the checks of the finish, but before the entry arrives. Member 1 stops after that.
+#[tokio::test]
+async fn an_export_during_the_finish_loses_nothing() {
+    let Some(mut mixed) = Mixed::start("an export during the finish", &[]).await else { return };
+    for member in 0..3 {
+        mixed.cluster.stop(member).await;
+        mixed.take_over(member).await;
+    }
+    let (mut acknowledged, cluster) = (Acknowledged::new(), &mixed.cluster);
+    put_several(cluster, 2, "mixed", &mut acknowledged).await;
+    // A blocked link counts as connected for some seconds. On a busy machine, the request may come too late.
+    until("the move is finished without member 2", async || {
+        cluster.network.heal();
+        cluster.transfer_leadership_to(0).await;
+        mixed.insist("status").await;
+        (0..2).for_each(|from| cluster.network.set(from, 2, Link { is_blocked: true, ..Link::default() }));
+        MoveClient::new(channel(&cluster.urls()[0])).set_mixed(SetMixedRequest::default()).await.is_ok()
+    })
+    .await;
+    put_several(cluster, 1, "finished", &mut acknowledged).await;
+    (1..3).for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.network.heal();
+
+    let (succeeded, text) = decklog(&["export", &mixed.cluster.data_dir(1).to_string_lossy()]).await;
+    assert!(!succeeded && text.contains("run `decklog move back`"), "{text}");
+    mixed.export(2).await;
+    let mut etcd = mixed.cluster.spawn(2);
+    mixed.cluster.launch(1).await;
+    // Decklog's members do not count etcd's vote, and send it nothing.
+    put_several(&mixed.cluster, 1, "next to etcd", &mut acknowledged).await;
+    for member in 0..2 {
+        mixed.cluster.wait_for_log(member, "the move to Decklog is finished; convert that member").await;
+    }
+    let log = mixed.cluster.log(2);
+    assert!(etcd.status().is_none() && !log.contains("ready to serve"), "{log}");
+    drop(etcd);
+
+    mixed.take_over(2).await;
+    mixed.cluster.check(&acknowledged).await;
+    assert!(mixed.insist("status").await.contains("The move is finished"));
+}

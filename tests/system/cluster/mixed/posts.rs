@@ -1,0 +1,77 @@
+//! Requests to `POST /raft` that etcd does not send. A lone member takes them after `decklog move back`.
+
+use std::io::{self, Write};
+use std::net::TcpStream;
+
+use super::decklog;
+use crate::support::http_client;
+use crate::support::server::{Server, decklog_program};
+use crate::support::turns;
+use crate::support::until::until;
+
+/// An append of member 7 without entries, in protobuf.
+const APPEND: &[u8] = &[8, 3, 24, 7];
+/// A further field of that message: an entry of kind 2.
+const JOINT_ENTRY: &[u8] = &[58, 2, 8, 2];
+
+struct MixedMember {
+    server: Server,
+    cluster: String,
+}
+
+impl MixedMember {
+    async fn start() -> Self {
+        let server = Server::start(decklog_program(), &[]).await;
+        let back = decklog(&["move", "back", "--to=3.5", "--endpoints", &server.launch.client_url()]).await;
+        assert!(back.0, "{}", back.1);
+        let probed = http_client::get(server.launch.peer_port, "/raft/probing");
+        Self {
+            cluster: probed.header("x-etcd-cluster-id").expect("the id of the cluster").to_owned(),
+            server,
+        }
+    }
+
+    /// Sends the head of a request.
+    fn begin(&self, length: usize) -> TcpStream {
+        let mut stream = http_client::connect(self.server.launch.peer_port);
+        let head = format!(
+            "POST /raft HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nX-Etcd-Cluster-ID: {}\r\n\
+             X-Server-From: 7\r\nContent-Length: {length}\r\n\r\n",
+            self.cluster
+        );
+        stream.write_all(head.as_bytes()).expect("the head is sent");
+        stream
+    }
+
+    /// The status of the answer.
+    fn post(&self, body: &[u8]) -> io::Result<u16> {
+        let mut stream = self.begin(body.len());
+        stream.write_all(body)?;
+        Ok(http_client::read(&mut stream)?.status)
+    }
+}
+
+#[tokio::test]
+async fn an_entry_of_an_unknown_kind_is_reported() {
+    let mut member = MixedMember::start().await;
+    assert_eq!(member.post(&[APPEND, JOINT_ENTRY].concat()).expect("the member answers"), 204);
+    assert!(member.server.wait_for_log("an entry has the kind 2").await);
+}
+
+/// Each request alone is short enough, but the three together are not.
+#[tokio::test]
+async fn unfinished_requests_share_one_limit() {
+    const MEBIBYTES: usize = 260;
+    let (member, _turn) = (MixedMember::start().await, turns::quiet().await);
+    let piece = vec![0; 1 << 20];
+    let mut open: Vec<_> = (0..3).map(|_| member.begin((MEBIBYTES + 1) << 20)).collect();
+    for _ in 0..MEBIBYTES {
+        open.retain_mut(|stream| stream.write_all(&piece).is_ok());
+    }
+    assert!((1..3).contains(&open.len()), "{} requests were taken", open.len());
+    assert_eq!(member.post(APPEND).expect("the member answers"), 204);
+    drop(open);
+    // Zeros are no message. Only a request that has found room gets that far.
+    let large = vec![0; 32 << 20];
+    until("the room is free again", async || member.post(&large).is_ok_and(|status| status == 400)).await;
+}
