@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [random, bugs, fuzz, advisories]
+        part: [random, kubeadm, conversion, bugs, fuzz, advisories]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
