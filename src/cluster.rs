@@ -5,3 +5,4 @@ pub(crate) mod corruption;
 pub mod discovery;
 pub mod leader;
 pub mod peers;
+pub(crate) mod uploader;

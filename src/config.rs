@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 mod auth;
+mod backup;
 mod build;
 mod command_line;
 mod corruption;
@@ -29,6 +30,7 @@ mod values;
 
 use crate::base::ids::{ClusterId, MemberId};
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
+pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation};
 use command_line::ParsedCommandLine;
 pub use corruption::CorruptionConfig;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
@@ -86,6 +88,7 @@ pub struct MemberConfig {
     /// A learner asks to be promoted when it is in sync.
     pub promote_when_ready: bool,
     pub(crate) mixes_with_untested_etcd: bool,
+    pub(crate) backup: Option<BackupConfig>,
     /// Drop all other members from the cluster. Only for a data directory that already holds a member.
     pub force_new_cluster: bool,
     pub max_learners: usize,
@@ -327,7 +330,7 @@ pub fn load(
 ) -> Result<Invocation, Error> {
     let socket = env.iter().find(|(key, _)| key == "NOTIFY_SOCKET");
     let socket = socket.map(|(_, value)| value.to_string_lossy().into_owned());
-    let config = match command_line::read(args, env)? {
+    let mut config = match command_line::read(args, env)? {
         ParsedCommandLine::Version => return Ok(Invocation::Print(help::version())),
         ParsedCommandLine::Help => return Ok(Invocation::Print(help::text())),
         ParsedCommandLine::Values(values) => build::build(values, socket, is_initialised)?,
@@ -337,5 +340,8 @@ pub fn load(
             config.map_err(|error| error.in_file(&path))?
         }
     };
+    if let Some(backup) = &mut config.member.backup {
+        backup.variables = AwsVariables::of(env);
+    }
     Ok(Invocation::Serve(Box::new(config)))
 }

@@ -23,6 +23,8 @@ mod telemetry;
 pub mod client_error;
 // The stages of a write.
 mod pipeline;
+// The continuous backup in a folder or in S3.
+mod archive;
 // The replicated state.
 pub mod state;
 // The files of the store and of the log.

@@ -34,6 +34,7 @@ use crate::state::mvcc;
 use crate::storage::{self, datadir};
 use crate::telemetry::metrics::Metrics;
 
+use apply_stage::CheckedBackup;
 use open::ServerTls;
 pub use open::bootstrap;
 pub use restore::restore;
@@ -140,6 +141,7 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
         TokenConfig::Simple { ttl } => Tokens::Simple { ttl },
         TokenConfig::Jwt(jwt) => Tokens::Jwt(Arc::new(Jwt::load(jwt)?)),
     };
+    let backup = CheckedBackup::of(&config)?;
     let listeners = open::listeners(&config.listen, &server_tls)?;
     let metrics = Metrics::new(config.extensive_metrics);
     let early = StartupProbes::begin(&listeners, &metrics)?;
@@ -155,7 +157,7 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;
     }
-    let stages = stages::start(&config, opened, (server_tls, tokens))?;
+    let stages = stages::start(&config, opened, (server_tls, tokens, backup))?;
     drop(early);
     stages.serve(&config, listeners, ConnectionLimits::new(max_open_files)).await
 }

@@ -11,6 +11,7 @@ pub mod health;
 pub mod inspect;
 mod moving;
 mod pflag;
+mod recovery;
 mod table;
 mod utl;
 
@@ -24,6 +25,7 @@ use clap::Parser;
 #[derive(Parser)]
 #[command(no_binary_name = true)]
 enum Tool {
+    Backup,
     Bench,
     Export,
     Ctl,
@@ -31,6 +33,7 @@ enum Tool {
     Import,
     Inspect,
     Move,
+    Restore,
     Snapshot,
     Utl,
 }
@@ -46,6 +49,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
     };
     let args = args.to_vec();
     Some(match Tool::try_parse_from([word]).ok()? {
+        Tool::Backup => recovery::backup(args),
         Tool::Bench => bench::run(args),
         Tool::Export => convert::export(args),
         Tool::Ctl if std::env::var_os("ETCDCTL_API").is_some_and(|api| api == "2") => ctl_v2::run(args),
@@ -54,6 +58,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),
         Tool::Move => moving::run(args),
+        Tool::Restore => recovery::restore(args),
         Tool::Snapshot => backup::run(args),
         Tool::Utl => utl::run(args),
     })

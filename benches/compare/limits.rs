@@ -15,7 +15,7 @@ use crate::servers::{Cluster, Kind, Machine, Programs};
 use crate::stopped_watchers::StoppedWatchers;
 use crate::store::{self, QUOTA};
 use crate::usage::MIB;
-use crate::{three_members, usage};
+use crate::{backup, three_members, usage};
 
 /// Groups of limits. `--only` selects them by a part of these names.
 const DISK: &str = "disk: the disk probe alone";
@@ -24,6 +24,7 @@ const READS: &str = "reads: a full store";
 const STOPPED: &str = "stopped: watchers that stop reading";
 const MANY: &str = "many: 1000 clients";
 const JOINING: &str = "joining: a new member";
+const BACKUP: &str = "backup: its cost, and a restore";
 const LARGE: &str = "large: 4 GiB";
 
 /// About the duration of the puts during a compaction.
@@ -112,6 +113,10 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
     }
     if wants(JOINING) {
         limits.joining().await?;
+    }
+    if wants(BACKUP) {
+        backup::measure(&programs.decklog, options, &mut |name, unit, value| limits.add(name, unit, value))
+            .await?;
     }
     if options.large && wants(LARGE) {
         limits.large().await?;

@@ -15,6 +15,7 @@
 //! would dominate. The programs of etcd must be in `$DECKLOG_PEERS` or PATH.
 
 mod activity;
+mod backup;
 mod busy_host;
 mod chart;
 mod client;

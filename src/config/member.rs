@@ -50,6 +50,7 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         joins,
         rejoins: values.bool("rejoin"),
         mixes_with_untested_etcd: values.bool("mix-with-untested-etcd"),
+        backup: super::backup::build(values)?,
         promote_when_ready: values.bool("promote-when-ready"),
         force_new_cluster: values.bool("force-new-cluster"),
         max_learners: usize::try_from(values.unsigned("max-learners")).unwrap_or(usize::MAX),

@@ -38,9 +38,9 @@ impl HttpConnection {
         self.sender.ready().await.is_ok()
     }
 
-    /// Adds the header `Host`, and returns when the answer begins.
+    /// Adds the header `Host` if it is missing, and returns when the answer begins.
     pub(crate) async fn send(&mut self, mut request: Request<Body>) -> io::Result<Response<Incoming>> {
-        request.headers_mut().insert(HOST, self.host.clone());
+        request.headers_mut().entry(HOST).or_insert_with(|| self.host.clone());
         self.sender.send_request(request).await.map_err(|error| io::Error::other(innermost(&error)))
     }
 

@@ -2,6 +2,7 @@
 //! key space, leases, alarms, users and members. It is synchronous, and the result depends only on the state and the
 //! entry.
 
+mod effects;
 mod kv;
 mod lease;
 mod txn;
@@ -19,6 +20,7 @@ use crate::state::{ReplicatedState, Tables};
 use crate::storage::{StoreBatch, TableWrite};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
+pub(crate) use effects::AppliedEffects;
 
 /// Leaves of the index that are pruned after each batch during a compaction.
 const PRUNED_LEAVES_PER_BATCH: usize = 64;
@@ -81,13 +83,15 @@ pub struct Applier {
     keyspace: Keyspace,
     tables: Tables,
     position: LogPosition,
-    /// Changed rows of the alarm table that are not published yet.
+    /// Changed rows that are not published yet, and that their tables no longer have.
     rows: Vec<TableWrite>,
     /// The earliest release that supports everything in the state.
     needed_release: u32,
     compacted: Option<Revision>,
     /// Of the entry that is being applied.
     caller: Caller,
+    /// Only with a backup.
+    effects: Option<AppliedEffects>,
 }
 
 impl Applier {
@@ -103,6 +107,7 @@ impl Applier {
             needed_release,
             compacted: None,
             caller: Caller::Waiting,
+            effects: None,
         }
     }
 
@@ -136,10 +141,12 @@ impl Applier {
                 Err(Failure::Rejected(rejection)) => Err(rejection),
                 Err(Failure::Fatal(fault)) => return Err(fault.into()),
             };
+            self.note_command();
             applied(name, &outcome);
             outcomes.push(outcome);
         }
         self.position = position;
+        self.note_entry();
         Ok(outcomes)
     }
 
@@ -172,6 +179,7 @@ impl Applier {
     /// Same as `publish`, for a caller that calls `prune` itself.
     pub fn publish_unpruned(&mut self) -> Published {
         let publication = self.keyspace.publish();
+        self.note_changes(&publication.stored);
         let mut tables = publication.tables;
         tables.append(&mut self.rows);
         tables.append(&mut self.tables.take_rows());

@@ -2,6 +2,7 @@
 //! is in `turn`. The rules of the state machine are in `apply`.
 
 mod alarm_log;
+mod backup;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,9 +10,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
+use crate::archive::records;
 use crate::base::inbox::{Receiver, WaitResult};
 use crate::base::reply_queue::Outbox;
 use crate::cluster::peers::Peers;
+use crate::cluster::uploader::Uploader;
 use crate::pipeline::apply::Applier;
 use crate::pipeline::consensus::{Committed, CommittedEntry, Handle, Install, Progress};
 use crate::pipeline::persist::Mailbox;
@@ -23,6 +26,7 @@ use crate::storage::datadir::Format;
 use crate::telemetry::metrics::Metrics;
 
 pub use alarm_log::AlarmLog;
+pub use backup::CheckedBackup;
 
 /// A turn takes further batches while it has fewer entries than this.
 const MAX_ENTRIES_PER_TURN: usize = 512;
@@ -49,6 +53,7 @@ pub struct ApplyStage {
     pub alarm_log: AlarmLog,
     /// The format of the data directory.
     pub format: Format,
+    pub backup: Option<Uploader>,
 }
 
 impl ApplyStage {
@@ -80,9 +85,11 @@ impl ApplyStage {
                     }
                 }
                 WaitResult::TimedOut => self.turn(Vec::new())?,
-                WaitResult::Closed => return Ok(()),
+                WaitResult::Closed => break,
             }
         }
+        self.backup.iter().for_each(Uploader::finish);
+        Ok(())
     }
 
     fn next_turn(&mut self) -> ApplyTurn<'_> {
@@ -101,12 +108,17 @@ impl ApplyStage {
     fn install(&mut self, install: Install) {
         let index = install.position.index.0;
         self.next_turn().install(install);
+        if let Some(uploader) = &self.backup {
+            uploader.skip_to(backup::moment(&self.applier));
+        }
         self.alarm_log.log_changes();
         tracing::info!(index, "installed a received snapshot");
     }
 
     fn turn(&mut self, entries: Vec<CommittedEntry>) -> Result<(), Error> {
         let (began, commands) = (Instant::now(), entries.len());
+        // Taken before the answers, so that a restore to a time has every write that was acknowledged by then.
+        let time = self.backup.as_ref().map(|_| records::now());
         let turn = self.next_turn();
         let mut last = began;
         let apply_seconds = &turn.metrics.apply_seconds;
@@ -124,6 +136,9 @@ impl ApplyStage {
             (last, before) = (now, Some((kind, seconds)));
         };
         turn.apply(entries, &mut count)?;
+        if let Some((uploader, time)) = self.backup.as_ref().zip(time) {
+            uploader.record(&self.applier.take_effects(), time);
+        }
         if has_alarms {
             self.alarm_log.log_changes();
         }

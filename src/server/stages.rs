@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::Error;
-use super::apply_stage::{AlarmLog, ApplyStage};
+use super::apply_stage::{AlarmLog, ApplyStage, CheckedBackup};
 use super::certificates;
 use super::consensus_thread::ConsensusThread;
 use super::front_threads;
@@ -99,7 +99,7 @@ struct StopSignals {
 pub fn start(
     config: &Config,
     opened: OpenedDataDir,
-    (server_tls, tokens): (ServerTls, Tokens),
+    (server_tls, tokens, backup): (ServerTls, Tokens, Option<CheckedBackup>),
 ) -> Result<Stages, Error> {
     let OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed } =
         opened;
@@ -135,7 +135,9 @@ pub fn start(
         warn_after: config.warn.apply,
         format: data_dir.format().clone(),
         alarm_log: AlarmLog::new(tables.alarms.clone(), reader.clone(), config.limits.quota_bytes),
+        backup: None,
     };
+    let apply = apply.with_backup(backup, data_dir.cluster())?;
     let (options, rounds, (ends, ended)) = (persist_options(config), mailbox.clone(), mpsc::channel(4));
     let threads = vec![
         stage("consensus", &ends, raft_thread, |consensus| consensus.run().map_err(text))?,

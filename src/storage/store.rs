@@ -20,6 +20,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+pub(crate) use memory_limit::memory;
+
 use super::blocks::{BlockChanges, BlockRows, Blocks, CompactedSlice, OpenBlock};
 use super::engine::{AppliedRow, BallastShare, Engine};
 use super::row_batch::RowBatch;

@@ -34,6 +34,7 @@ use crate::net::tls::TlsArguments;
 use crate::tools::pflag::{self, DividedLine, Shell};
 use crate::tools::{console, utl};
 use failure::{CtlResult, Exit, ExitWith};
+pub(crate) use keys::prefix_range;
 use printer::Printer;
 
 /// Commands of the v2 API, each with its replacement.

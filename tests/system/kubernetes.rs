@@ -3,6 +3,7 @@
 
 mod control_plane;
 mod kubelets;
+mod undo;
 
 use std::io;
 use std::path::Path;
@@ -197,6 +198,10 @@ struct Store {
 
 impl Store {
     async fn start() -> Self {
+        Self::start_with(&[]).await
+    }
+
+    async fn start_with(more_flags: &[String]) -> Self {
         let (folder, authority) = tls::authority();
         let mut launches = MEMBERS.map(|_| Launch::new(decklog_program(), &[]));
         let urls = MEMBERS.map(|_| format!("https://127.0.0.1:{}", free_port()));
@@ -213,6 +218,7 @@ impl Store {
                 format!("--initial-advertise-peer-urls={peer}"),
                 all.clone(),
             ];
+            launch.more_flags.extend_from_slice(more_flags);
             for side in ["", "peer-"] {
                 launch.more_flags.extend([
                     format!("--{side}cert-file={}", authority.file("server.crt")),

@@ -1,6 +1,6 @@
 //! The flags that etcd 3.7 does not have, with one group for each subject. `GROUPS` lists the groups.
 
-use super::Kind::Bool;
+use super::Kind::{Bool, Text};
 use super::{Flag, honoured};
 
 pub(super) const HEALING: &[Flag] = &[
@@ -11,6 +11,12 @@ pub(super) const HEALING: &[Flag] = &[
         "false",
         "Replace the member that has the same peer URLs and lost its data; needs an empty data directory",
     ),
+];
+
+pub(super) const BACKUP: &[Flag] = &[
+    honoured("backup-to", Text, "", "Save every change in this directory, or in s3://BUCKET/PREFIX"),
+    honoured("backup-keep", Text, "7d", "How long each moment can be restored from the backup"),
+    honoured("backup-key-file", Text, "", "Encrypt the backup with the first key in this file"),
 ];
 
 pub(super) const MOVING: &[Flag] = &[

@@ -175,7 +175,7 @@ pub fn read(file: &NamedFile) -> Result<Vec<u8>, Error> {
 }
 
 /// Windows saves text as UTF-16 or with a byte order mark. PEM is pure ASCII.
-fn as_utf8(mut bytes: Vec<u8>) -> Vec<u8> {
+pub(crate) fn as_utf8(mut bytes: Vec<u8>) -> Vec<u8> {
     match bytes.as_slice() {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => bytes[2..].iter().copied().filter(|byte| *byte != 0).collect(),
         [0xef, 0xbb, 0xbf, ..] => bytes.split_off(3),

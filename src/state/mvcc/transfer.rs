@@ -126,10 +126,31 @@ impl Snapshot {
     /// # Errors
     /// A storage error.
     pub fn slice(&self, from: FullRevision, bytes: usize) -> Result<ChangeSlice, Error> {
+        self.slice_where(from, bytes, |stored| self.keeps(stored))
+    }
+
+    /// Like `slice`, with only the newest change of each key that exists. All slices together have `live_keys`.
+    pub(crate) fn live_slice(&self, from: FullRevision, bytes: usize) -> Result<ChangeSlice, Error> {
+        self.slice_where(from, bytes, |stored| {
+            let newest = self.view.tree.get(&decode(stored)?.key).map(|history| history.newest.modified());
+            Ok(!stored.tombstone && newest == Some(stored.at))
+        })
+    }
+
+    pub(crate) fn live_keys(&self) -> u64 {
+        self.view.tree.live()
+    }
+
+    fn slice_where(
+        &self,
+        from: FullRevision,
+        bytes: usize,
+        is_wanted: impl Fn(&StoredChange) -> Result<bool, Error>,
+    ) -> Result<ChangeSlice, Error> {
         let mut slice = self.stored_slice(from, bytes)?;
         let mut failed = None;
         slice.changes.retain(|stored| {
-            self.keeps(stored).unwrap_or_else(|error| {
+            is_wanted(stored).unwrap_or_else(|error| {
                 failed = Some(error);
                 false
             })

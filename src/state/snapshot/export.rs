@@ -78,8 +78,25 @@ impl SnapshotSource {
     /// # Errors
     /// `Expired`; I/O errors.
     pub fn changes(&self, from: FullRevision) -> Result<ChangeSlice, Error> {
-        let slice = self.snapshot.slice(from, SLICE_BYTES)?;
-        // Checked after the read: data that was read before the pin expired is complete.
+        self.unless_expired(self.snapshot.slice(from, SLICE_BYTES)?)
+    }
+
+    /// Like `changes`, with only the newest change of each key that exists. There are `live_keys` of these.
+    pub(crate) fn live_changes(&self, from: FullRevision) -> Result<ChangeSlice, Error> {
+        self.unless_expired(self.snapshot.live_slice(from, SLICE_BYTES)?)
+    }
+
+    pub(crate) fn live_keys(&self) -> u64 {
+        self.snapshot.live_keys()
+    }
+
+    /// Moves the time at which the pin expires, unless it has expired.
+    pub(crate) fn hold_until(&mut self, until: Instant) {
+        self.pin.renew(until);
+    }
+
+    /// Called after the read: data that was read before the pin expired is complete.
+    fn unless_expired(&self, slice: ChangeSlice) -> Result<ChangeSlice, Error> {
         if self.pin.holds(Instant::now()) { Ok(slice) } else { Err(Error::Expired) }
     }
 

@@ -69,6 +69,9 @@ fn buckets(name: &str, help: &str, (start, factor, count): (f64, f64, usize)) ->
 }
 
 table! {
+    backup_failures: Counter = "decklog_backup_failures_total", "Failed attempts to read or write the backup", [], ();
+    backup_gaps: Counter = "decklog_backup_gaps_total", "Gaps in the backup that this member has left or found", [], ();
+    backup_unsaved_seconds: Gauge = "decklog_backup_unsaved_seconds", "Age of the oldest write that the backup cannot restore yet", [], ();
     disk_full: Gauge = "decklog_disk_full", "1 while writes are refused because a disk is full", [], ();
     process_cpu_seconds: FloatCounter = "process_cpu_seconds_total", "CPU time used, in seconds", [], ();
     process_memory: Gauge = "process_resident_memory_bytes", "Resident memory", [], ();

@@ -130,7 +130,7 @@ pub(super) fn bytes_of(word: &OsStr) -> Bytes {
 }
 
 /// The first key and the end of all keys with a prefix.
-pub(super) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
+pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
         None => ZERO,

@@ -19,24 +19,8 @@ pub(crate) struct RestoreOptions {
     /// Snapshot file.
     #[arg(value_name = "FILE")]
     pub(super) files: Vec<PathBuf>,
-    /// Data directory to create. Default: NAME.decklog, as for the server.
-    #[arg(long)]
-    data_dir: Option<PathBuf>,
-    /// Directory of the raft log, if it is not in the data directory.
-    #[arg(long)]
-    wal_dir: Option<PathBuf>,
-    /// Name of this member.
-    #[arg(long, default_value = "default")]
-    name: String,
-    /// Names and peer URLs of the members, as name=url, separated by commas.
-    #[arg(long, default_value = "default=http://localhost:2380")]
-    initial_cluster: String,
-    /// Token of the new cluster.
-    #[arg(long, default_value = "etcd-cluster")]
-    initial_cluster_token: String,
-    /// Peer URLs of this member.
-    #[arg(long, default_value = "http://localhost:2380")]
-    initial_advertise_peer_urls: String,
+    #[command(flatten)]
+    member: MemberArguments,
     /// Accept a file without a digest, such as a copy from a data directory of etcd.
     #[arg(long, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -53,6 +37,29 @@ pub(crate) struct RestoreOptions {
     initial_memory_map_size: Option<u64>,
     #[command(flatten)]
     unused: UnusedConnectionFlags,
+}
+
+/// The member that a restore creates.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct MemberArguments {
+    /// Data directory to create. Default: NAME.decklog, as for the server.
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// Directory of the raft log, if it is not in the data directory.
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+    /// Name of this member.
+    #[arg(long, default_value = "default")]
+    name: String,
+    /// Names and peer URLs of the members, as name=url, separated by commas.
+    #[arg(long, default_value = "default=http://localhost:2380")]
+    initial_cluster: String,
+    /// Token of the new cluster.
+    #[arg(long, default_value = "etcd-cluster")]
+    pub(crate) initial_cluster_token: String,
+    /// Peer URLs of this member.
+    #[arg(long, default_value = "http://localhost:2380")]
+    initial_advertise_peer_urls: String,
 }
 
 /// etcdctl's flags for a connection. Runbooks also pass them to the commands that only read a file.
@@ -100,19 +107,7 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
         (0, true) => return Err(Error::MarkWithoutBump),
         _ => {}
     }
-    let data_dir = given(options.data_dir.as_deref())
-        .map_or_else(|| format!("{}.decklog", options.name).into(), Path::to_owned);
-    let is_free = match fs::read_dir(&data_dir) {
-        Ok(mut entries) => entries.next().is_none(),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
-    };
-    if !is_free {
-        return Err(Error::DataDirInUse(data_dir));
-    }
-    if let Some(wal_dir) = given(options.wal_dir.as_deref()).filter(|path| path.exists()) {
-        return Err(Error::WalDirExists(wal_dir.to_owned()));
-    }
-    let config = config_of(options, &data_dir)?;
+    let config = options.member.config()?;
     if !options.skip_hash_check {
         check_digest(file)?;
     }
@@ -124,11 +119,30 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
     server::restore(&config, |store, position, members| {
         Ok::<_, Error>(state.fill(store, position, members)?)
     })?;
-    Ok(format!("restored {} to {}\n", file.display(), data_dir.display()))
+    Ok(format!("restored {} to {}\n", file.display(), config.data_dir.display()))
+}
+
+impl MemberArguments {
+    /// The configuration of the member, whose directories must be free.
+    pub(crate) fn config(&self) -> Result<Config, Error> {
+        let data_dir = given(self.data_dir.as_deref())
+            .map_or_else(|| format!("{}.decklog", self.name).into(), Path::to_owned);
+        let is_free = match fs::read_dir(&data_dir) {
+            Ok(mut entries) => entries.next().is_none(),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        if !is_free {
+            return Err(Error::DataDirInUse(data_dir));
+        }
+        if let Some(wal_dir) = given(self.wal_dir.as_deref()).filter(|path| path.exists()) {
+            return Err(Error::WalDirExists(wal_dir.to_owned()));
+        }
+        config_of(self, &data_dir)
+    }
 }
 
 /// Builds the configuration from the server's flags, so that the server computes the same ids of members and cluster.
-fn config_of(options: &RestoreOptions, data_dir: &Path) -> Result<Config, Error> {
+fn config_of(options: &MemberArguments, data_dir: &Path) -> Result<Config, Error> {
     let flags = [
         ("--name", options.name.as_ref()),
         ("--data-dir", data_dir.as_os_str()),

@@ -48,6 +48,8 @@ impl Sample {
             "tls-min-version" => ("TLS1.3", &[]),
             "tls-max-version" => ("TLS1.2", &[]),
             "auth-token" => ("jwt,sign-method=HS256,priv-key=sample", &[]),
+            "backup-keep" => ("36h", &[("backup-to", "other")]),
+            "backup-key-file" => ("sample", &[("backup-to", "other")]),
             "bcrypt-cost" => ("5", &[]),
             "discovery-endpoints" => ("sample", &[DISCOVERY[1]]),
             "discovery-token" => ("sample", &[DISCOVERY[0]]),

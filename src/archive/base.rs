@@ -1,0 +1,248 @@
+//! A base: the leases, users and existing keys at the end of one segment. It is written in small parts while writes
+//! continue. Its manifest comes last, so a base without one does not count.
+
+use std::time::{Duration, Instant};
+
+use aws_lc_rs::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+
+use super::object::{self, StoredObject, hex};
+use super::records::{self, Effect, Moment};
+use super::{Archive, Error, ObjectFlaw, Segment, names};
+use crate::base::ids::FullRevision;
+use crate::base::yielding::yield_cpu;
+use crate::state::mvcc::etcd_pair;
+use crate::state::snapshot::{self, SnapshotSource};
+use crate::storage::TableWrite;
+
+/// The content of a part. Writing it takes three times this memory: plain, sealed, and read back.
+const PART_BYTES: usize = 2 << 20;
+/// Compactions wait for a base, so a slow target must not prolong it for ever. A part gets this time.
+const PART_LIMIT: Duration = Duration::from_secs(60);
+/// The whole base gets this time, and one second for each `MIN_BYTES_PER_SECOND` that are done.
+const BASE_LIMIT: Duration = Duration::from_secs(600);
+const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
+
+/// The readable head of a manifest.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct BaseHeader {
+    /// The digest of its segment. The next three fields are those of that segment, too.
+    pub segment: String,
+    pub run: u64,
+    pub end: Moment,
+    pub log_bytes: u64,
+    /// The size of the content of all parts.
+    pub bytes: u64,
+    pub parts: u64,
+}
+
+/// The content of a manifest.
+#[derive(Serialize, Deserialize)]
+struct Manifest {
+    /// The digest of each part.
+    parts: Vec<String>,
+    /// The `state_hash` that the server computed.
+    state: String,
+}
+
+/// A complete base.
+#[derive(Clone, Debug)]
+pub(crate) struct Base {
+    pub timeline: u64,
+    /// The number of its segment.
+    pub number: u64,
+    /// The id of its key.
+    pub key: Option<String>,
+    pub header: BaseHeader,
+}
+
+impl Base {
+    pub fn name(&self) -> String {
+        names::base(self.timeline, self.number)
+    }
+}
+
+/// Computes the `state_hash` from the effects of a base.
+pub(super) struct EffectHash {
+    context: Context,
+    encoded: Vec<u8>,
+}
+
+impl Default for EffectHash {
+    fn default() -> Self {
+        Self { context: Context::new(&SHA256), encoded: Vec::new() }
+    }
+}
+
+impl EffectHash {
+    pub fn add(&mut self, effect: &Effect) {
+        self.encoded.clear();
+        match effect {
+            Effect::Change(change) => records::put_change(&mut self.encoded, change),
+            Effect::Row(row) => records::put_row(&mut self.encoded, row),
+        }
+        self.context.update(&self.encoded);
+    }
+
+    pub fn finish(self) -> String {
+        hex(self.context.finish().as_ref())
+    }
+}
+
+/// The SHA-256 of the content of a base with this state. It depends neither on compactions nor on the members.
+///
+/// # Errors
+/// `State`.
+pub(crate) fn state_hash(state: SnapshotSource) -> Result<String, Error> {
+    encode(state, &mut |_| Ok(()))
+}
+
+/// Passes the content of each part to `take`. The rows come first, then the pairs in the order of their revisions.
+fn encode(
+    mut state: SnapshotSource,
+    take: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
+) -> Result<String, Error> {
+    let (began, mut hash, mut done) = (Instant::now(), Context::new(&SHA256), 0);
+    let mut part = Vec::with_capacity(PART_BYTES + PART_BYTES / 4);
+    let mut pass_on = |part: &mut Vec<u8>, least: usize| {
+        if part.len() >= least {
+            hash.update(part);
+            take(part)?;
+            done += part.len() as u64;
+            part.clear();
+        }
+        Ok::<_, Error>(began + BASE_LIMIT + Duration::from_secs(done / MIN_BYTES_PER_SECOND))
+    };
+    for table in records::TABLES {
+        for (key, value) in state.table(table) {
+            records::put_row(&mut part, &TableWrite { table, key: key.clone(), value: Some(value.clone()) });
+            pass_on(&mut part, PART_BYTES)?;
+        }
+    }
+    let (mut from, mut found) = (Some(FullRevision::default()), 0);
+    while let Some(at) = from {
+        let slice = state.live_changes(at)?;
+        found += slice.changes.len() as u64;
+        // The mark of a raised revision is no key.
+        let keys = slice.changes.iter().filter(|change| !etcd_pair(change).is_empty());
+        keys.for_each(|change| records::put_change(&mut part, change));
+        state.hold_until(Instant::now() + PART_LIMIT);
+        let limit = pass_on(&mut part, PART_BYTES)?;
+        state.hold_until(limit.min(Instant::now() + PART_LIMIT));
+        from = slice.next;
+        yield_cpu();
+    }
+    if found != state.live_keys() {
+        return Err(snapshot::Error::Incomplete { named: state.live_keys(), found }.into());
+    }
+    drop(state);
+    pass_on(&mut part, 1)?;
+    Ok(hex(hash.finish().as_ref()))
+}
+
+impl Archive {
+    /// Saves the state at the end of a segment. Only the writer of that segment may call this, and only once.
+    pub fn write_base(&self, after: &Segment, state: SnapshotSource) -> Result<Base, Error> {
+        let (timeline, number) = (after.timeline, after.number);
+        let (mut parts, mut bytes) = (Vec::new(), 0);
+        let encoded = encode(state, &mut |content| {
+            parts.push(self.write_checked(
+                &names::part(timeline, number, parts.len() as u64),
+                (),
+                content,
+            )?);
+            bytes += content.len() as u64;
+            Ok(())
+        });
+        let state = encoded.inspect_err(|_| {
+            if let Err(error) = self.remove_base(timeline, number) {
+                tracing::debug!(%error, "cannot remove an incomplete base");
+            }
+        })?;
+        let (run, end, log_bytes) = (after.header.run, after.header.end, after.header.log_bytes);
+        let segment = after.digest.clone();
+        let header = BaseHeader { segment, run, end, log_bytes, bytes, parts: parts.len() as u64 };
+        let manifest = serde_json::to_vec(&Manifest { parts, state }).expect("a manifest is valid JSON");
+        self.write_checked(&names::manifest(timeline, number), &header, &manifest)?;
+        Ok(Base { timeline, number, key: self.key_id().map(str::to_owned), header })
+    }
+
+    /// Creates an object, and reads it back. Returns its digest.
+    fn write_checked(&self, name: &str, about: impl Serialize, content: &[u8]) -> Result<String, Error> {
+        let (object, digest) = object::seal(name, about, &[content], &self.keys);
+        match self.target.create(name, object.clone()) {
+            // A repeated request finds the object of its first attempt.
+            Ok(()) | Err(Error::Exists(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let is_same = self.target.get(name)? == object;
+        if is_same { Ok(digest) } else { Err(Error::damaged(name, "it differs from what was written")) }
+    }
+
+    /// The numbers of all bases, also of incomplete ones, in ascending order.
+    pub fn bases(&self, timeline: u64) -> Result<Vec<u64>, Error> {
+        self.numbers(&names::bases(timeline))
+    }
+
+    /// A base whose parts all exist. `None` if it has no manifest. Needs no key.
+    pub fn base(&self, timeline: u64, number: u64) -> Result<Option<Base>, Error> {
+        let children = self.target.children(&names::base(timeline, number))?;
+        if !children.iter().any(|child| child == names::MANIFEST) {
+            return Ok(None);
+        }
+        let manifest = self.manifest(timeline, number)?;
+        let (header, key) = (manifest.about().clone(), manifest.key().map(str::to_owned));
+        let parts = names::numbers(&children);
+        match (0..header.parts).find(|part| parts.binary_search(part).is_err()) {
+            Some(part) => Err(ObjectFlaw::Missing.at(&names::part(timeline, number, part))),
+            None => Ok(Some(Base { timeline, number, key, header })),
+        }
+    }
+
+    /// The `state_hash` that the server computed for a base.
+    pub fn recorded_hash(&self, base: &Base) -> Result<String, Error> {
+        Ok(self.open_manifest(base)?.state)
+    }
+
+    /// Passes each effect of a base to `take`, with the name of its part. `read` is called for each part.
+    pub(super) fn read_base(
+        &self,
+        base: &Base,
+        read: &dyn Fn(),
+        take: &mut dyn FnMut(&str, Effect) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let digests = self.open_manifest(base)?.parts;
+        let names = (0..digests.len() as u64).map(|part| names::part(base.timeline, base.number, part));
+        for ((name, digest), bytes) in names.clone().zip(digests).zip(self.target.get_each(names)) {
+            let part = StoredObject::<()>::parse(&name, bytes?)?;
+            if part.digest != digest {
+                return Err(ObjectFlaw::OutOfChain.at(&name));
+            }
+            let mut effects = part.content(&self.keys)?;
+            read();
+            while !effects.is_empty() {
+                take(&name, records::take_effect(&mut effects).map_err(|what| Error::damaged(&name, what))?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The manifest goes first, so that a crash leaves no base that seems complete.
+    pub(super) fn remove_base(&self, timeline: u64, number: u64) -> Result<(), Error> {
+        let folder = names::base(timeline, number);
+        let (manifest, parts): (Vec<_>, Vec<_>) =
+            self.target.children(&folder)?.into_iter().partition(|child| child == names::MANIFEST);
+        self.target.remove(&folder, &manifest)?;
+        self.target.remove(&folder, &parts)
+    }
+
+    fn manifest(&self, timeline: u64, number: u64) -> Result<StoredObject<BaseHeader>, Error> {
+        let name = names::manifest(timeline, number);
+        StoredObject::parse(&name, self.target.get(&name)?)
+    }
+
+    fn open_manifest(&self, base: &Base) -> Result<Manifest, Error> {
+        let content = self.manifest(base.timeline, base.number)?.content(&self.keys)?;
+        object::decode(&names::manifest(base.timeline, base.number), &content)
+    }
+}

@@ -1,0 +1,99 @@
+//! The moments that a backup can restore, as far as names and heads show it. Needs no key, and reads few segments.
+
+use super::records::Moment;
+use super::{Archive, Base, Error, ObjectFlaw, Segment, names};
+
+/// The history of one cluster.
+pub(crate) struct Timeline {
+    pub number: u64,
+    /// In order, with a gap between any two.
+    pub spans: Vec<Span>,
+    /// The newest segment that can be read.
+    pub head: Option<Segment>,
+    /// The number of the newest segment.
+    pub last: u64,
+    /// Flaws of the objects that were read. There may be more.
+    pub flaws: Vec<Error>,
+    /// The missing manifests of bases that are being written, or were interrupted.
+    pub unfinished: Vec<String>,
+}
+
+/// Moments without a gap: a base, and the segments that follow it.
+pub(crate) struct Span {
+    /// In order, and at least one.
+    pub bases: Vec<Base>,
+    /// The number of its last segment.
+    pub last: u64,
+    pub end: Moment,
+    /// The object that should continue it. `None` if the server wrote none.
+    pub broken_by: Option<Error>,
+}
+
+impl Span {
+    pub fn start(&self) -> Moment {
+        self.bases[0].header.end
+    }
+}
+
+impl Archive {
+    /// All timelines that have a segment or a base, from the oldest.
+    ///
+    /// # Errors
+    /// Those of the target.
+    pub fn catalog(&self) -> Result<Vec<Timeline>, Error> {
+        let mut timelines = Vec::new();
+        for number in self.timelines()? {
+            timelines.extend(Some(self.timeline(number)?).filter(|timeline| timeline.last > 0));
+        }
+        Ok(timelines)
+    }
+
+    fn timeline(&self, number: u64) -> Result<Timeline, Error> {
+        let (mut bases, mut flaws, mut unfinished) = (Vec::new(), Vec::new(), Vec::new());
+        for base in self.bases(number)? {
+            match self.base(number, base) {
+                Ok(Some(base)) => bases.push(base),
+                Ok(None) => unfinished.push(names::manifest(number, base)),
+                Err(flaw) if flaw.is_flaw() => flaws.push(flaw),
+                Err(error) => return Err(error),
+            }
+        }
+        // Listed after the bases, so that a running server adds no base beyond them.
+        let segments = self.segments_from(number, 0)?;
+        let last = segments.last().copied().max(bases.last().map(|base| base.number)).unwrap_or_default();
+        let mut spans: Vec<Span> = Vec::new();
+        for base in bases {
+            match spans.last_mut().filter(|span| base.number <= span.last) {
+                Some(span) => span.bases.push(base),
+                None => spans.push(self.span(base, &segments, last)?),
+            }
+        }
+        let mut heads = segments.iter().rev().map(|segment| self.segment(number, *segment));
+        let head = heads.find(|head| !head.as_ref().is_err_and(Error::is_flaw)).transpose()?;
+        Ok(Timeline { number, spans, head, last, flaws, unfinished })
+    }
+
+    /// The span that begins with a base. `newest` is the number that the timeline has reached.
+    fn span(&self, base: Base, segments: &[u64], newest: u64) -> Result<Span, Error> {
+        let later = &segments[segments.partition_point(|number| *number <= base.number)..];
+        let following = (base.number + 1..).zip(later).take_while(|(expected, found)| expected == *found);
+        let mut last = base.number + following.count() as u64;
+        let missing = || ObjectFlaw::Missing.at(&names::segment(base.timeline, last + 1));
+        let (mut end, mut broken_by) = (base.header.end, (last < newest).then(missing));
+        while last > base.number {
+            match self.segment(base.timeline, last) {
+                Ok(segment) if segment.header.run == base.header.run => {
+                    end = segment.header.end;
+                    break;
+                }
+                // It belongs to a later run. The segment before that run is the next candidate.
+                Ok(segment) => {
+                    (last, broken_by) = (segment.header.run.clamp(base.number + 1, last) - 1, None)
+                }
+                Err(flaw) if flaw.is_flaw() => (last, broken_by) = (last - 1, Some(flaw)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Span { bases: vec![base], last, end, broken_by })
+    }
+}

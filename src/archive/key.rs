@@ -1,0 +1,103 @@
+//! The keys of a backup. Each object is encrypted with AES-256-GCM, by a key of its own that comes from a random salt.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use aws_lc_rs::hmac;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::Error;
+use super::object::hex;
+use crate::net::tls::files::as_utf8;
+
+const KEY_BYTES: usize = 32;
+/// More than any file of keys. The path may name an endless device.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const REMEDY: &str = "make a key with: openssl rand -base64 32";
+
+/// The keys of a file, in its order. The first one encrypts, and all decrypt. Empty for a backup without encryption.
+#[derive(Default)]
+pub(super) struct BackupKeys(Vec<BackupKey>);
+
+pub(super) struct BackupKey {
+    secret: [u8; KEY_BYTES],
+    id: String,
+}
+
+impl BackupKeys {
+    /// A line has a key in base64 or hex, or a comment. Other texts are refused, because they might be guessed.
+    pub fn read(path: &Path) -> Result<Self, Error> {
+        let wrong = |what: String| Error::KeyFile { path: path.display().to_string(), what };
+        let mut bytes = Vec::new();
+        let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
+        read.map_err(|error| wrong(error.to_string()))?;
+        let bytes = as_utf8(bytes);
+        let mut keys = Vec::new();
+        for (number, line) in (1..).zip(String::from_utf8_lossy(&bytes).lines().map(str::trim)) {
+            if !line.is_empty() && !line.starts_with('#') {
+                let invalid = || wrong(format!("line {number} is not 32 bytes in base64 or hex; {REMEDY}"));
+                keys.push(BackupKey::new(decode(line).ok_or_else(invalid)?));
+            }
+        }
+        if keys.is_empty() { Err(wrong(format!("it has no key; {REMEDY}"))) } else { Ok(Self(keys)) }
+    }
+
+    pub fn newest(&self) -> Option<&BackupKey> {
+        self.0.first()
+    }
+
+    pub fn find(&self, id: &str) -> Option<&BackupKey> {
+        self.0.iter().find(|key| key.id == id)
+    }
+}
+
+fn decode(line: &str) -> Option<[u8; KEY_BYTES]> {
+    let digits: Option<Vec<u8>> = line.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect();
+    let bytes = match digits.filter(|digits| digits.len() == 2 * KEY_BYTES) {
+        Some(digits) => digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect(),
+        None => STANDARD.decode(line).ok()?,
+    };
+    bytes.try_into().ok()
+}
+
+impl BackupKey {
+    fn new(secret: [u8; KEY_BYTES]) -> Self {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &secret), b"decklog backup key id");
+        Self { secret, id: hex(&tag.as_ref()[..8]) }
+    }
+
+    /// Names the key without revealing it.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Encrypts the object from `body_start` on, and appends a tag that covers all of it.
+    pub fn encrypt(&self, salt: &str, object: &mut Vec<u8>, body_start: usize) {
+        let (head, body) = object.split_at_mut(body_start);
+        let tag = self.for_object(salt).seal_in_place_separate_tag(nonce(), Aad::from(&*head), body);
+        object.extend_from_slice(tag.expect("an object is far below the limit of the cipher").as_ref());
+    }
+
+    /// `None` if head or body have changed.
+    pub fn decrypt(&self, salt: &str, head: &[u8], body: &[u8]) -> Option<Vec<u8>> {
+        let mut plain = body.to_vec();
+        let bytes = self.for_object(salt).open_in_place(nonce(), Aad::from(head), &mut plain).ok()?.len();
+        plain.truncate(bytes);
+        Some(plain)
+    }
+
+    fn for_object(&self, salt: &str) -> LessSafeKey {
+        let extracted = Salt::new(HKDF_SHA256, salt.as_bytes()).extract(&self.secret);
+        let key = extracted.expand(&[b"decklog backup object"], &AES_256_GCM);
+        LessSafeKey::new(key.expect("one key is far below the limit of HKDF").into())
+    }
+}
+
+/// No key is used twice, so the nonce may be constant.
+fn nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; NONCE_LEN])
+}

@@ -1,0 +1,119 @@
+//! The log of a timeline: numbered segments, each with the digest of the one before it. A run is a series of segments
+//! that lack no entry between them. Between two runs is a gap.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::object::{self, StoredObject};
+use super::records::{self, Moment};
+use super::{Archive, Error, names};
+
+/// The readable head of a segment.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SegmentHeader {
+    /// The id of the cluster, in hex.
+    pub cluster: String,
+    /// The number of the first segment of its run.
+    pub run: u64,
+    /// The digest of the segment before it. `None` for the first one of a timeline.
+    pub previous: Option<String>,
+    pub end: Moment,
+    /// The size of the entries in this segment and all before it.
+    pub log_bytes: u64,
+}
+
+/// A segment without its entries.
+#[derive(Clone, Debug)]
+pub(crate) struct Segment {
+    pub timeline: u64,
+    pub number: u64,
+    pub digest: String,
+    pub header: SegmentHeader,
+}
+
+impl Segment {
+    pub fn name(&self) -> String {
+        names::segment(self.timeline, self.number)
+    }
+
+    /// Whether entries may be missing before it.
+    pub fn begins_run(&self) -> bool {
+        self.header.run == self.number
+    }
+
+    fn of(timeline: u64, number: u64, object: &StoredObject<SegmentHeader>) -> Self {
+        Self { timeline, number, digest: object.digest.clone(), header: object.about().clone() }
+    }
+}
+
+impl Archive {
+    /// Creates a segment. Its entries are these pieces together.
+    ///
+    /// # Errors
+    /// `Exists`; errors of the target.
+    pub fn append(
+        &self,
+        (timeline, number): (u64, u64),
+        header: SegmentHeader,
+        pieces: Vec<Bytes>,
+    ) -> Result<Segment, Error> {
+        let name = names::segment(timeline, number);
+        let (object, digest) =
+            object::seal(&name, &header, &pieces.iter().map(Bytes::as_ref).collect::<Vec<_>>(), &self.keys);
+        // The target may be slow.
+        drop(pieces);
+        self.target.create(&name, object)?;
+        Ok(Segment { timeline, number, digest, header })
+    }
+
+    pub fn has_segment(&self, timeline: u64, number: u64) -> Result<bool, Error> {
+        self.target.exists(&names::segment(timeline, number))
+    }
+
+    /// The number of the newest segment.
+    pub fn last_segment(&self, timeline: u64) -> Result<Option<u64>, Error> {
+        for group in self.numbers(&names::log(timeline))?.into_iter().rev() {
+            if let Some(last) = self.numbers(&names::group(timeline, group))?.pop() {
+                return Ok(Some(last));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The numbers of all segments from `first` on, in ascending order.
+    pub fn segments_from(&self, timeline: u64, first: u64) -> Result<Vec<u64>, Error> {
+        let mut numbers = Vec::new();
+        for group in self.numbers(&names::log(timeline))? {
+            if group >= names::group_of(first) {
+                numbers.extend(self.numbers(&names::group(timeline, group))?);
+            }
+        }
+        numbers.retain(|number| *number >= first);
+        Ok(numbers)
+    }
+
+    /// Needs no key.
+    pub fn segment(&self, timeline: u64, number: u64) -> Result<Segment, Error> {
+        let name = names::segment(timeline, number);
+        Ok(Segment::of(timeline, number, &StoredObject::parse(&name, self.target.get(&name)?)?))
+    }
+
+    /// These segments in order, each with its entries.
+    pub fn read_segments(
+        &self,
+        timeline: u64,
+        numbers: impl Iterator<Item = u64> + Clone,
+    ) -> impl Iterator<Item = Result<(Segment, Vec<(Moment, Bytes)>), Error>> {
+        let objects =
+            self.target.get_each(numbers.clone().map(move |number| names::segment(timeline, number)));
+        numbers.zip(objects).map(move |(number, bytes)| {
+            let name = names::segment(timeline, number);
+            let object = StoredObject::parse(&name, bytes?)?;
+            let (mut content, mut entries) = (object.content(&self.keys)?, Vec::new());
+            while !content.is_empty() {
+                entries.push(records::take_entry(&mut content).map_err(|what| Error::damaged(&name, what))?);
+            }
+            Ok((Segment::of(timeline, number, &object), entries))
+        })
+    }
+}

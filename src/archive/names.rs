@@ -1,0 +1,68 @@
+//! The layout of a backup. Numbers have a fixed width, so that names sort like them.
+//!
+//! ```text
+//! timeline-T/log/GROUP/SEGMENT
+//! timeline-T/base/SEGMENT/PART
+//! timeline-T/base/SEGMENT/manifest
+//! ```
+
+/// Segments in one folder. S3 lists this many names in one answer, so two requests find the newest segment.
+const GROUP_SIZE: u64 = 1000;
+const TIMELINE: &str = "timeline-";
+pub(super) const MANIFEST: &str = "manifest";
+
+pub(super) fn log(timeline: u64) -> String {
+    format!("{TIMELINE}{timeline}/log")
+}
+
+pub(super) fn group_of(segment: u64) -> u64 {
+    segment / GROUP_SIZE
+}
+
+pub(super) fn group(timeline: u64, group: u64) -> String {
+    format!("{}/{group:07}", log(timeline))
+}
+
+pub(super) fn segment(timeline: u64, segment: u64) -> String {
+    format!("{}/{segment:010}", group(timeline, group_of(segment)))
+}
+
+pub(super) fn bases(timeline: u64) -> String {
+    format!("{TIMELINE}{timeline}/base")
+}
+
+/// A base has the number of the segment at whose end it was taken.
+pub(super) fn base(timeline: u64, segment: u64) -> String {
+    format!("{}/{segment:010}", bases(timeline))
+}
+
+pub(super) fn part(timeline: u64, segment: u64, part: u64) -> String {
+    format!("{}/{part:06}", base(timeline, segment))
+}
+
+pub(super) fn manifest(timeline: u64, segment: u64) -> String {
+    format!("{}/{MANIFEST}", base(timeline, segment))
+}
+
+/// The numbers among these names, in ascending order. Other files do no harm.
+pub(super) fn numbers(names: &[String]) -> Vec<u64> {
+    sorted(names.iter().filter_map(|name| number(name)))
+}
+
+/// The same for the names at the top.
+pub(super) fn timelines(names: &[String]) -> Vec<u64> {
+    sorted(names.iter().filter_map(|name| number(name.strip_prefix(TIMELINE)?)))
+}
+
+/// The limit leaves room to count on.
+pub(super) fn number(name: &str) -> Option<u64> {
+    let is_number = name.len() <= 18 && name.bytes().all(|byte| byte.is_ascii_digit());
+    name.parse().ok().filter(|_| is_number)
+}
+
+fn sorted(numbers: impl Iterator<Item = u64>) -> Vec<u64> {
+    let mut numbers: Vec<u64> = numbers.collect();
+    numbers.sort_unstable();
+    numbers.dedup();
+    numbers
+}

@@ -1,0 +1,142 @@
+//! The form of every object. Its head is readable without a key, and the encryption covers it against changes.
+//!
+//! ```text
+//! "decklog backup 1" LF | head as JSON | LF | zstd frame, perhaps encrypted | SHA-256 of all before it
+//! ```
+
+use std::io::{self, Write};
+
+use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::key::BackupKeys;
+use super::{Error, ObjectFlaw};
+
+/// Limits an object, and its content. That is above the largest command.
+pub(super) const MAX_OBJECT_BYTES: usize = 1 << 30;
+const MAGIC: &str = "decklog backup ";
+const FORMAT: u32 = 1;
+/// The fastest of the usual levels. The server compresses each write.
+const LEVEL: i32 = 1;
+/// Enough for the tag of the cipher and the digest.
+const TAIL_BYTES: usize = 64;
+
+/// `about` depends on the kind of the object.
+#[derive(Serialize, Deserialize)]
+struct Head<A> {
+    name: String,
+    /// Of the content.
+    bytes: usize,
+    encryption: Option<Encryption>,
+    about: A,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Encryption {
+    key: String,
+    salt: String,
+}
+
+/// An object whose digest and name are right.
+pub(super) struct StoredObject<A> {
+    head: Head<A>,
+    /// Without the digest.
+    bytes: Bytes,
+    body_start: usize,
+    pub digest: String,
+}
+
+/// Returns an object whose content is these pieces together, and its digest.
+pub(super) fn seal(
+    name: &str,
+    about: impl Serialize,
+    pieces: &[&[u8]],
+    keys: &BackupKeys,
+) -> (Bytes, String) {
+    let bytes = pieces.iter().map(|piece| piece.len()).sum();
+    let (key, salt) = (keys.newest(), hex(&rand::random::<[u8; 32]>()));
+    let encryption = key.map(|key| Encryption { key: key.id().to_owned(), salt: salt.clone() });
+    let head = serde_json::to_string(&Head { name: name.to_owned(), bytes, encryption, about });
+    let mut object = format!("{MAGIC}{FORMAT}\n{}\n", head.expect("a head is valid JSON")).into_bytes();
+    let body_start = object.len();
+    object.reserve_exact(zstd::zstd_safe::compress_bound(bytes) + TAIL_BYTES);
+    compress(pieces, bytes, &mut object).expect("compressing into memory cannot fail");
+    if let Some(key) = key {
+        key.encrypt(&salt, &mut object, body_start);
+    }
+    let sum = digest(&SHA256, &object);
+    object.extend_from_slice(sum.as_ref());
+    (object.into(), hex(sum.as_ref()))
+}
+
+fn compress(pieces: &[&[u8]], bytes: usize, out: &mut Vec<u8>) -> io::Result<()> {
+    let mut encoder = zstd::Encoder::new(out, LEVEL)?;
+    encoder.set_pledged_src_size(Some(bytes as u64))?;
+    pieces.iter().try_for_each(|piece| encoder.write_all(piece))?;
+    encoder.finish().map(drop)
+}
+
+impl<A: DeserializeOwned> StoredObject<A> {
+    /// # Errors
+    /// `Unusable`.
+    pub fn parse(name: &str, mut bytes: Bytes) -> Result<Self, Error> {
+        let sum = bytes.split_off(bytes.len().saturating_sub(SHA256_OUTPUT_LEN));
+        if digest(&SHA256, &bytes).as_ref() != sum {
+            return Err(Error::damaged(name, "its checksum is wrong"));
+        }
+        let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
+        let (first, second) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
+        match String::from_utf8_lossy(first).strip_prefix(MAGIC).and_then(|rest| rest.trim_end().parse().ok())
+        {
+            Some(FORMAT) => {}
+            Some(format) => return Err(ObjectFlaw::Newer(format).at(name)),
+            None => return Err(Error::damaged(name, "it is not an object of a backup")),
+        }
+        // The name comes first, because an object of another kind has other fields.
+        let named: Head<serde::de::IgnoredAny> = decode(name, second)?;
+        if named.name != name {
+            return Err(ObjectFlaw::Swapped(named.name).at(name));
+        }
+        let (head, body_start) = (decode(name, second)?, first.len() + second.len());
+        Ok(Self { head, bytes, body_start, digest: hex(&sum) })
+    }
+
+    /// Authentic only after `content` has succeeded.
+    pub fn about(&self) -> &A {
+        &self.head.about
+    }
+
+    /// The id of the key that it is encrypted with.
+    pub fn key(&self) -> Option<&str> {
+        self.head.encryption.as_ref().map(|encryption| encryption.key.as_str())
+    }
+
+    /// # Errors
+    /// `Unusable`.
+    pub fn content(&self, keys: &BackupKeys) -> Result<Bytes, Error> {
+        let (name, (head, body)) = (&self.head.name, self.bytes.split_at(self.body_start));
+        let decrypted = match (&self.head.encryption, keys.newest()) {
+            (None, None) => None,
+            (None, Some(_)) => return Err(ObjectFlaw::NotEncrypted.at(name)),
+            (Some(Encryption { key, .. }), None) => return Err(ObjectFlaw::NoKey(key.clone()).at(name)),
+            (Some(Encryption { key, salt }), Some(_)) => {
+                let key = keys.find(key).ok_or_else(|| ObjectFlaw::WrongKey(key.clone()).at(name))?;
+                let forged = || Error::damaged(name, "it was changed after its encryption");
+                Some(key.decrypt(salt, head, body).ok_or_else(forged)?)
+            }
+        };
+        let limit = self.head.bytes.min(MAX_OBJECT_BYTES);
+        let content = zstd::bulk::decompress(decrypted.as_deref().unwrap_or(body), limit);
+        Ok(content.map_err(|error| Error::damaged(name, error))?.into())
+    }
+}
+
+pub(super) fn decode<T: DeserializeOwned>(name: &str, json: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(json).map_err(|error| Error::damaged(name, error))
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

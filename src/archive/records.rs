@@ -1,0 +1,167 @@
+//! The content of segments and bases. A segment has entries with their effects, and a base has only effects. Numbers
+//! are little endian. Decoding never allocates memory by a stored length.
+//!
+//! ```text
+//! entry     index u64 | term u64 | revision i64 | time i64 | length u32 | effects
+//! effect    kind u8 | length u32 | body
+//! 1 put, 2 deletion              revision i64 | place in it u32 | mvccpb.KeyValue
+//! 3 row, 4 removal of a row      table u8 | length of the key u32 | key | value
+//! ```
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+
+use crate::base::ids::{FullRevision, LogPosition, Revision};
+use crate::storage::{StoredChange, Table, TableWrite};
+
+const PUT: u8 = 1;
+const DELETION: u8 = 2;
+const ROW: u8 = 3;
+const REMOVAL: u8 = 4;
+/// The tables of a backup, by their numbers. Members and alarms belong to one cluster, and a restore makes a new one.
+pub(super) const TABLES: [Table; 2] = [Table::Lease, Table::Auth];
+/// An effect takes at most this, and its pair or row.
+pub(crate) const EFFECT_BYTES: usize = 17;
+const CUT_OFF: &str = "a record is cut off";
+
+/// The state after one entry of the raft log.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Moment {
+    pub index: u64,
+    pub term: u64,
+    pub revision: i64,
+    /// When a member applied the entry, in microseconds since 1970.
+    pub time: i64,
+}
+
+impl Moment {
+    pub fn new(position: LogPosition, revision: Revision, time: i64) -> Self {
+        Self { index: position.index.0, term: position.term.0, revision: revision.0, time }
+    }
+
+    /// Each member has its own times, so these do not count.
+    pub fn is_same_entry(&self, other: &Self) -> bool {
+        (self.index, self.term, self.revision) == (other.index, other.term, other.revision)
+    }
+}
+
+/// The time of this machine, as a `Moment` has it.
+pub(crate) fn now() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
+}
+
+pub(crate) enum Effect {
+    Change(StoredChange),
+    Row(TableWrite),
+}
+
+/// Appends an entry. `effects` appends its effects, of less than 4 GiB.
+pub(crate) fn put_entry(out: &mut Vec<u8>, after: Moment, effects: impl FnOnce(&mut Vec<u8>)) {
+    out.put_u64_le(after.index);
+    out.put_u64_le(after.term);
+    out.put_i64_le(after.revision);
+    out.put_i64_le(after.time);
+    put_with_length(out, effects);
+}
+
+pub(crate) fn put_change(out: &mut Vec<u8>, change: &StoredChange) {
+    out.put_u8(if change.tombstone { DELETION } else { PUT });
+    put_with_length(out, |out| {
+        out.put_i64_le(change.at.main.0);
+        out.put_u32_le(change.at.sub);
+        out.extend_from_slice(&change.pair);
+    });
+}
+
+/// Appends nothing for a table that backups do not have.
+pub(crate) fn put_row(out: &mut Vec<u8>, row: &TableWrite) {
+    let Some((number, _)) = (0..).zip(TABLES).find(|(_, table)| *table == row.table) else { return };
+    out.put_u8(if row.value.is_some() { ROW } else { REMOVAL });
+    put_with_length(out, |out| {
+        out.put_u8(number);
+        put_with_length(out, |out| out.extend_from_slice(&row.key));
+        out.extend_from_slice(row.value.as_deref().unwrap_or_default());
+    });
+}
+
+fn put_with_length(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
+    out.put_u32_le(0);
+    let start = out.len();
+    body(out);
+    let length = u32::try_from(out.len() - start).expect("a record has less than 4 GiB");
+    out[start - 4..start].copy_from_slice(&length.to_le_bytes());
+}
+
+/// Takes the first entry. Returns the moment after it, and its effects.
+pub(crate) fn take_entry(entries: &mut Bytes) -> Result<(Moment, Bytes), &'static str> {
+    let mut head = take(entries, 32)?;
+    let (index, term) = (head.get_u64_le(), head.get_u64_le());
+    let after = Moment { index, term, revision: head.get_i64_le(), time: head.get_i64_le() };
+    Ok((after, take_with_length(entries)?))
+}
+
+pub(crate) fn take_effect(effects: &mut Bytes) -> Result<Effect, &'static str> {
+    let kind = effects.try_get_u8().or(Err(CUT_OFF))?;
+    let mut body = take_with_length(effects)?;
+    match kind {
+        PUT | DELETION => {
+            let (main, sub) = (body.try_get_i64_le(), body.try_get_u32_le());
+            let at = FullRevision::new(main.or(Err(CUT_OFF))?, sub.or(Err(CUT_OFF))?);
+            Ok(Effect::Change(StoredChange { at, tombstone: kind == DELETION, pair: body }))
+        }
+        ROW | REMOVAL => {
+            let table = TABLES.get(usize::from(body.try_get_u8().or(Err(CUT_OFF))?));
+            let table = *table.ok_or("a row is of an unknown table")?;
+            let key = take_with_length(&mut body)?;
+            Ok(Effect::Row(TableWrite { table, key, value: (kind == ROW).then_some(body) }))
+        }
+        _ => Err("a record is of an unknown kind"),
+    }
+}
+
+fn take_with_length(bytes: &mut Bytes) -> Result<Bytes, &'static str> {
+    let length = bytes.try_get_u32_le().or(Err(CUT_OFF))?;
+    take(bytes, length as usize)
+}
+
+fn take(bytes: &mut Bytes, length: usize) -> Result<Bytes, &'static str> {
+    if length <= bytes.len() { Ok(bytes.split_to(length)) } else { Err(CUT_OFF) }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn decode(mut entries: Bytes) -> Result<usize, &'static str> {
+        let mut count = 0;
+        while !entries.is_empty() {
+            let (_, mut effects) = take_entry(&mut entries)?;
+            while !effects.is_empty() {
+                take_effect(&mut effects)?;
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    proptest! {
+        #[test]
+        fn damaged_records_never_cause_a_panic(place in 0_usize..70, byte: u8, length in 1_usize..70) {
+            let mut entry = Vec::new();
+            put_entry(&mut entry, Moment::default(), |out| {
+                put_change(out, &StoredChange { at: FullRevision::new(2, 0), tombstone: false, pair: "pair".into() });
+                put_row(out, &TableWrite { table: Table::Lease, key: "key".into(), value: Some("value".into()) });
+                put_row(out, &TableWrite { table: Table::Alarm, key: "key".into(), value: None });
+            });
+            prop_assert_eq!(decode(entry.clone().into()), Ok(2));
+            prop_assert_eq!(decode(entry[..length].to_vec().into()), Err(CUT_OFF));
+            entry[place] = byte;
+            prop_assert!(decode(entry.into()).unwrap_or(0) <= 2);
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Finds the state at one moment, from a base and the segments after it. The objects are read twice. The first pass
+//! checks them, and learns which change of each key is the newest. The second returns these changes. So values never
+//! stay in memory, and a restored store gets no history.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::base::EffectHash;
+use super::records::{self, Effect, Moment};
+use super::{Archive, Base, Error, ObjectFlaw, Segment, names};
+use crate::base::ids::FullRevision;
+use crate::storage::{StoredChange, Table, TableWrite};
+use crate::wire::KeyValue;
+
+/// Where a replay ends. It takes every command before the first one that is beyond a bound.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bounds {
+    pub index: u64,
+    pub revision: i64,
+    pub time: i64,
+}
+
+impl Bounds {
+    pub const NONE: Self = Self { index: u64::MAX, revision: i64::MAX, time: i64::MAX };
+
+    pub fn include(&self, moment: &Moment) -> bool {
+        moment.index <= self.index && moment.revision <= self.revision && moment.time <= self.time
+    }
+}
+
+/// The result of the first pass.
+pub(crate) struct Replay {
+    pub base: Base,
+    /// The number of the last segment that was read.
+    pub last: u64,
+    /// May be within an entry. The revision is then below that of the entry.
+    pub moment: Moment,
+    pub has_reached_bound: bool,
+    /// The segment that ended the replay before its bounds did.
+    pub broken_by: Option<Error>,
+    rows: BTreeMap<(Table, Bytes), Bytes>,
+    /// The newest change of each key that exists.
+    live: HashMap<Box<[u8]>, FullRevision>,
+}
+
+impl Archive {
+    /// The first pass, from a base to the segment `last` at most. `read` is called for each part and segment.
+    ///
+    /// # Errors
+    /// A flaw of the base, or an invalid record; errors of the target.
+    pub fn replay(&self, base: &Base, last: u64, bounds: Bounds, read: &dyn Fn()) -> Result<Replay, Error> {
+        self.check_segment_of(base)?;
+        let (moment, rows, live) = (base.header.end, BTreeMap::new(), HashMap::new());
+        let mut replay = Replay {
+            base: base.clone(),
+            last: base.number,
+            moment,
+            has_reached_bound: false,
+            broken_by: None,
+            rows,
+            live,
+        };
+        self.read_base(base, read, &mut |name, effect| {
+            replay.apply(effect).map_err(|what| Error::damaged(name, what))
+        })?;
+        for segment in self.chain(base, last) {
+            let (segment, entries) = match segment {
+                Err(flaw) if flaw.is_flaw() => return Ok(Replay { broken_by: Some(flaw), ..replay }),
+                segment => segment?,
+            };
+            read();
+            replay.last = segment.number;
+            if !replay.add(&segment, entries, bounds).map_err(|what| Error::damaged(&segment.name(), what))? {
+                return Ok(Replay { has_reached_bound: true, ..replay });
+            }
+        }
+        Ok(replay)
+    }
+
+    /// The second pass. `take` gets the newest change of each key that `is_wanted`, in the order of revisions.
+    ///
+    /// # Errors
+    /// Those of `take` and of the target; a flaw of an object that has changed since the first pass.
+    pub fn pairs(
+        &self,
+        replay: &Replay,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+        take: &mut dyn FnMut(StoredChange) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut wanted: Vec<_> =
+            replay.live.iter().filter(|(key, _)| is_wanted(key)).map(|(_, at)| *at).collect();
+        wanted.sort_unstable();
+        let mut wanted = wanted.into_iter().peekable();
+        let mut offer = |_name: &str, effect: Effect| match effect {
+            Effect::Change(change) if wanted.next_if_eq(&change.at).is_some() => take(change),
+            _ => Ok(()),
+        };
+        self.read_base(&replay.base, &|| (), &mut offer)?;
+        for segment in self.chain(&replay.base, replay.last) {
+            let (segment, entries) = segment?;
+            let name = segment.name();
+            for (_, mut effects) in entries {
+                while !effects.is_empty() {
+                    offer(
+                        &name,
+                        records::take_effect(&mut effects).map_err(|what| Error::damaged(&name, what))?,
+                    )?;
+                }
+            }
+        }
+        match wanted.next() {
+            Some(at) => {
+                Err(Error::damaged(&replay.base.name(), format!("revision {} is out of order", at.main)))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The `state_hash` of the result.
+    pub fn hash_of(&self, replay: &Replay) -> Result<String, Error> {
+        let mut hash = EffectHash::default();
+        replay.rows().for_each(|row| hash.add(&Effect::Row(row)));
+        self.pairs(replay, &|_| true, &mut |change| {
+            hash.add(&Effect::Change(change));
+            Ok(())
+        })?;
+        Ok(hash.finish())
+    }
+
+    /// Reads a whole base, and compares its hash with the recorded one.
+    pub fn check_base(&self, base: &Base) -> Result<(), Error> {
+        self.check_segment_of(base)?;
+        let mut hash = EffectHash::default();
+        self.read_base(base, &|| (), &mut |_name, effect| {
+            hash.add(&effect);
+            Ok(())
+        })?;
+        let is_same = hash.finish() == self.recorded_hash(base)?;
+        if is_same { Ok(()) } else { Err(Error::damaged(&base.name(), "its hash is not that of the server")) }
+    }
+
+    /// The segments after a base. Each must continue the one before it.
+    fn chain(
+        &self,
+        base: &Base,
+        last: u64,
+    ) -> impl Iterator<Item = Result<(Segment, Vec<(Moment, Bytes)>), Error>> {
+        let (mut previous, run) = (base.header.segment.clone(), base.header.run);
+        self.read_segments(base.timeline, base.number + 1..=last).map(move |read| {
+            let (segment, entries) = read?;
+            if segment.header.previous.as_ref() != Some(&previous) || segment.header.run != run {
+                return Err(ObjectFlaw::OutOfChain.at(&segment.name()));
+            }
+            previous.clone_from(&segment.digest);
+            Ok((segment, entries))
+        })
+    }
+
+    /// A base from another backup could have the same name. A restore does not need the segment itself.
+    fn check_segment_of(&self, base: &Base) -> Result<(), Error> {
+        match self.segment(base.timeline, base.number) {
+            Ok(segment) if segment.digest != base.header.segment => {
+                Err(ObjectFlaw::OutOfChain.at(&names::manifest(base.timeline, base.number)))
+            }
+            Err(error) if !error.is_flaw() => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Replay {
+    /// The number of keys that exist.
+    pub fn keys(&self) -> usize {
+        self.live.len()
+    }
+
+    /// The rows of leases, users and roles.
+    pub fn rows(&self) -> impl Iterator<Item = TableWrite> {
+        let rows = self.rows.clone().into_iter();
+        rows.map(|((table, key), value)| TableWrite { table, key, value: Some(value) })
+    }
+
+    /// Applies the entries of a segment. Returns `false` if a bound is reached.
+    fn add(
+        &mut self,
+        segment: &Segment,
+        entries: Vec<(Moment, Bytes)>,
+        bounds: Bounds,
+    ) -> Result<bool, &'static str> {
+        for (after, mut effects) in entries {
+            if after.index > bounds.index || after.time > bounds.time {
+                return Ok(false);
+            }
+            let mut revision = self.moment.revision;
+            while !effects.is_empty() {
+                let effect = records::take_effect(&mut effects)?;
+                if let Effect::Change(change) = &effect {
+                    // A command changes its keys before its rows, so no part of it is taken.
+                    if change.at.main.0 > bounds.revision {
+                        return Ok(false);
+                    }
+                    revision = revision.saturating_add((change.at.sub == 0).into());
+                    if change.at.main.0 != revision {
+                        return Err("it lacks a revision");
+                    }
+                }
+                self.apply(effect)?;
+                self.moment = Moment { revision, ..after };
+            }
+            if after.revision != revision {
+                return Err("it lacks a revision");
+            }
+            self.moment = after;
+        }
+        if self.moment.is_same_entry(&segment.header.end) { Ok(true) } else { Err("it lacks an entry") }
+    }
+
+    /// Keys and rows are copied, because a slice would keep its whole object in memory.
+    fn apply(&mut self, effect: Effect) -> Result<(), &'static str> {
+        match effect {
+            Effect::Change(StoredChange { at, tombstone, pair }) => {
+                let key = KeyValue::decode(pair).or(Err("a pair is invalid"))?.key;
+                match tombstone {
+                    true => self.live.remove(&*key),
+                    false => self.live.insert(Box::from(&*key), at),
+                };
+            }
+            Effect::Row(TableWrite { table, key, value: None }) => drop(self.rows.remove(&(table, key))),
+            Effect::Row(TableWrite { table, key, value: Some(value) }) => {
+                self.rows.insert((table, Bytes::copy_from_slice(&key)), Bytes::copy_from_slice(&value));
+            }
+        }
+        Ok(())
+    }
+}

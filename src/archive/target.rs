@@ -1,0 +1,100 @@
+//! The place of a backup: a store of whole objects, which a folder and S3 both provide.
+
+mod folder;
+mod s3;
+
+use std::io;
+
+use bytes::Bytes;
+
+use super::Error;
+use crate::config::{AwsVariables, BackupLocation};
+use folder::BackupFolder;
+use s3::BackupBucket;
+
+/// A reader fetches objects of about this total size at once, and at most `MAX_AT_ONCE` of them.
+const BYTES_AT_ONCE: usize = 16 << 20;
+const MAX_AT_ONCE: usize = 32;
+
+/// Names are paths below the top of the backup.
+pub(super) enum ArchiveTarget {
+    Folder(BackupFolder),
+    S3(BackupBucket),
+}
+
+impl ArchiveTarget {
+    pub fn open(location: &BackupLocation, variables: &AwsVariables) -> Result<Self, Error> {
+        Ok(match location {
+            BackupLocation::Folder(path) => Self::Folder(BackupFolder(path.clone())),
+            BackupLocation::S3 { bucket, prefix } => Self::S3(BackupBucket::open(bucket, prefix, variables)?),
+        })
+    }
+
+    /// Creates an object, whole and durable.
+    ///
+    /// # Errors
+    /// `Exists` if the name is taken.
+    pub fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        match self {
+            Self::Folder(folder) => folder.create(name, &content),
+            Self::S3(bucket) => bucket.run(bucket.create(name, content)),
+        }
+    }
+
+    pub fn get(&self, name: &str) -> Result<Bytes, Error> {
+        match self {
+            Self::Folder(folder) => folder.get(name),
+            Self::S3(bucket) => bucket.run(bucket.get(name)),
+        }
+    }
+
+    /// The objects with these names, in order. Several are fetched at once, because a day has thousands of small ones.
+    pub fn get_each(
+        &self,
+        mut names: impl Iterator<Item = String>,
+    ) -> impl Iterator<Item = Result<Bytes, Error>> {
+        let mut at_once = 2;
+        let fetch = move || {
+            let Self::S3(bucket) = self else { return Some(vec![self.get(&names.next()?)]) };
+            let names: Vec<String> = names.by_ref().take(at_once).collect();
+            let all = futures_util::future::join_all(names.iter().map(|name| bucket.get(name)));
+            let objects = bucket.run(async { Ok(all.await) }).unwrap_or_else(|error| vec![Err(error)]);
+            let largest = objects.iter().flatten().map(Bytes::len).max().unwrap_or_default();
+            at_once = (BYTES_AT_ONCE / largest.max(1)).clamp(2, MAX_AT_ONCE.min(2 * at_once));
+            Some(objects).filter(|_| !names.is_empty())
+        };
+        std::iter::from_fn(fetch).flatten()
+    }
+
+    pub fn exists(&self, name: &str) -> Result<bool, Error> {
+        match self {
+            Self::Folder(folder) => folder.exists(name),
+            Self::S3(bucket) => bucket.run(bucket.exists(name)),
+        }
+    }
+
+    /// The last parts of the names of all objects and folders in a folder. A missing folder is empty.
+    pub fn children(&self, name: &str) -> Result<Vec<String>, Error> {
+        match self {
+            Self::Folder(folder) => folder.children(name),
+            Self::S3(bucket) => bucket.run(bucket.children(name)),
+        }
+    }
+
+    /// Removes these objects of a folder. The folder disappears with its last object.
+    pub fn remove(&self, name: &str, children: &[String]) -> Result<(), Error> {
+        match self {
+            Self::Folder(folder) => folder.remove(name, children),
+            Self::S3(bucket) => bucket.run(bucket.remove(name, children)),
+        }
+    }
+}
+
+/// Waits for a future on a thread that has no runtime.
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let output = runtime.block_on(future);
+    // Dropping it would wait for the lookup of a name that has already timed out.
+    runtime.shutdown_background();
+    Ok(output)
+}

@@ -1,0 +1,111 @@
+//! The flags of the continuous backup, and the `AWS_*` variables that S3 needs. Reads no file.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use super::values::Values;
+use super::{Error, flags};
+
+/// A backup needs a base for each such period, so shorter ones would only make bases.
+const MIN_KEEP: Duration = Duration::from_secs(1);
+
+/// Where and how this member saves the changes of its cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct BackupConfig {
+    pub location: BackupLocation,
+    /// How long each moment can be restored.
+    pub keep: Duration,
+    pub key_file: Option<PathBuf>,
+    pub variables: AwsVariables,
+}
+
+/// The place of a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum BackupLocation {
+    Folder(PathBuf),
+    /// The prefix has no slash at its ends, and may be empty.
+    S3 {
+        bucket: String,
+        prefix: String,
+    },
+}
+
+/// The variables that begin with `AWS_`, without empty ones. Some are secret, so `Debug` shows only the names.
+#[derive(Clone, Default)]
+pub(crate) struct AwsVariables(pub BTreeMap<String, String>);
+
+impl AwsVariables {
+    pub fn of(env: &[(OsString, OsString)]) -> Self {
+        // A secret that was made from a file often ends with a line break.
+        let texts = env.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_string_lossy())));
+        let ours = texts.filter(|(name, value)| name.starts_with("AWS_") && !value.trim().is_empty());
+        Self(ours.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
+    }
+}
+
+impl fmt::Debug for AwsVariables {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
+}
+
+impl FromStr for BackupLocation {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const FORMS: &str = "write the path of a directory, or s3://BUCKET/PREFIX";
+        let Some((scheme, rest)) = text.trim().split_once("://") else {
+            // A mistyped URL must not become a directory on this machine.
+            let is_mistyped = text.trim().to_ascii_lowercase().starts_with("s3:");
+            return if is_mistyped || text.is_empty() { Err(FORMS) } else { Ok(Self::Folder(text.into())) };
+        };
+        match scheme.to_ascii_lowercase().as_str() {
+            "file" if rest.starts_with('/') => Ok(Self::Folder(rest.into())),
+            "s3" => {
+                let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+                let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
+                if bucket.is_empty() || !bucket.chars().all(is_allowed) {
+                    return Err("write s3://BUCKET/PREFIX; the server is named by AWS_ENDPOINT_URL");
+                }
+                let parts: Vec<&str> = prefix.split('/').filter(|part| !part.is_empty()).collect();
+                Ok(Self::S3 { bucket: bucket.to_owned(), prefix: parts.join("/") })
+            }
+            _ => Err(FORMS),
+        }
+    }
+}
+
+impl fmt::Display for BackupLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Folder(path) => path.display().fmt(f),
+            Self::S3 { bucket, prefix } if prefix.is_empty() => write!(f, "s3://{bucket}"),
+            Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+        }
+    }
+}
+
+/// `None` without `--backup-to`. The caller adds the variables.
+pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
+    let (to, keep, key_file) = ("backup-to", "backup-keep", "backup-key-file");
+    if !values.is_given(to) {
+        let is_changed =
+            |name: &&'static str| flags::find(name).is_some_and(|flag| values.text(name) != flag.default);
+        return match [keep, key_file].into_iter().find(is_changed) {
+            Some(flag) => Err(values.wrong(flag, format!("it needs {}", values.setting(flag).sibling(to)))),
+            None => Ok(None),
+        };
+    }
+    let time = humantime::parse_duration(values.text(keep).trim()).ok().filter(|time| *time >= MIN_KEEP);
+    Ok(Some(BackupConfig {
+        location: values.text(to).parse().map_err(|what| values.wrong(to, what))?,
+        keep: time
+            .ok_or_else(|| values.wrong(keep, "it must be a time such as 36h or 7d, and at least 1s"))?,
+        key_file: values.is_given(key_file).then(|| values.text(key_file).into()),
+        variables: AwsVariables::default(),
+    }))
+}

@@ -1,0 +1,181 @@
+//! `decklog backup` and `decklog restore`: the commands that read a continuous backup. None of them changes it.
+
+mod changes;
+mod choice;
+mod list;
+mod restore;
+mod scratch;
+mod times;
+mod undo;
+mod verify;
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, Parser};
+
+use crate::archive::{self, Archive, Timeline};
+use crate::config::{AwsVariables, BackupLocation};
+use crate::net::client;
+use crate::net::tls::TlsArguments;
+use crate::server;
+use crate::state::{etcd_files, snapshot};
+use crate::tools::{console, utl};
+
+/// Look into a continuous backup. S3 is reached by the AWS_* variables.
+#[derive(Parser)]
+#[command(name = "decklog backup", bin_name = "decklog backup")]
+enum Command {
+    /// Show which moments can be restored, and the gaps between them.
+    List(Source),
+    /// Read all that restores need, compare hashes, and restore the newest moment into a temporary directory.
+    Verify(Source),
+    /// Show when keys were written or deleted.
+    Changes {
+        #[command(flatten)]
+        source: Source,
+        #[command(flatten)]
+        filter: changes::ChangeFilter,
+    },
+}
+
+#[derive(Args)]
+struct Source {
+    /// Directory of the backup, or s3://BUCKET/PREFIX.
+    #[arg(value_name = "URL")]
+    location: BackupLocation,
+    #[command(flatten)]
+    reading: Reading,
+}
+
+#[derive(Args)]
+struct Reading {
+    /// Keys of an encrypted backup, as for the server.
+    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_KEY_FILE"), value_name = "FILE")]
+    backup_key_file: Option<PathBuf>,
+    /// Use only this timeline. Each cluster that has written to the backup has its own.
+    #[arg(long, value_name = "NUMBER")]
+    timeline: Option<u64>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Archive(#[from] archive::Error),
+    #[error(transparent)]
+    Choice(#[from] choice::Error),
+    #[error(transparent)]
+    Utl(#[from] utl::Error),
+    #[error(transparent)]
+    Server(#[from] server::Error),
+    #[error(transparent)]
+    Snapshot(#[from] snapshot::Error),
+    #[error(transparent)]
+    EtcdFile(#[from] etcd_files::Error),
+    #[error(transparent)]
+    Client(#[from] client::Error),
+    #[error("there is no backup in {0}")]
+    Empty(BackupLocation),
+    #[error("the backup has no timeline {0}; decklog backup list shows its timelines")]
+    NoTimeline(u64),
+    #[error("faults in the backup: {0}")]
+    Faults(usize),
+    #[error("{0} exists; choose another name")]
+    FileExists(PathBuf),
+    #[error("{0}: {1}")]
+    Io(PathBuf, io::Error),
+    #[error("cannot start: {0}")]
+    Runtime(io::Error),
+    #[error("cannot print: {0}")]
+    Print(io::Error),
+    #[error("{0}; repeat the command to put back the remaining keys")]
+    Interrupted(client::Error),
+    #[error("keys that changed meanwhile, and were not put back: {0}")]
+    Raced(usize),
+}
+
+/// A backup with at least one timeline.
+struct OpenBackup {
+    archive: Archive,
+    timelines: Vec<Timeline>,
+    /// The one that the user has chosen.
+    only: Option<u64>,
+}
+
+/// Runs `decklog backup` with the arguments after its name.
+pub(crate) fn backup(args: Vec<OsString>) -> ExitCode {
+    let open = |source: &Source| source.reading.open(&source.location);
+    let done = match Command::parse_from(std::iter::once("decklog backup".into()).chain(args)) {
+        Command::List(source) => open(&source).and_then(|backup| list::run(&backup)),
+        Command::Verify(source) => open(&source).and_then(|backup| verify::run(&backup)),
+        Command::Changes { source, filter } => {
+            open(&source).and_then(|backup| changes::run(&backup, &filter))
+        }
+    };
+    match done {
+        // The reader has seen enough, as with `head`.
+        Err(Error::Print(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(error) => console::print_error(&format!("decklog backup: {error}")),
+        Ok(()) => ExitCode::SUCCESS,
+    }
+}
+
+/// Runs `decklog restore` with the arguments after its name.
+pub(crate) fn restore(args: Vec<OsString>) -> ExitCode {
+    match restore::RestoreCommand::parse_from(std::iter::once("decklog restore".into()).chain(args)).run() {
+        Err(error) => console::print_error(&format!("decklog restore: {error}")),
+        Ok(()) => ExitCode::SUCCESS,
+    }
+}
+
+impl Reading {
+    fn open(&self, location: &BackupLocation) -> Result<OpenBackup, Error> {
+        let variables = AwsVariables::of(&std::env::vars_os().collect::<Vec<_>>());
+        let archive = Archive::open(location, self.backup_key_file.as_deref(), &variables)?;
+        let backup = OpenBackup { timelines: archive.catalog()?, archive, only: self.timeline };
+        match self.timeline {
+            _ if backup.timelines.is_empty() => Err(Error::Empty(location.clone())),
+            Some(number) if backup.chosen().next().is_none() => Err(Error::NoTimeline(number)),
+            _ => Ok(backup),
+        }
+    }
+}
+
+impl OpenBackup {
+    /// All timelines, unless the user has chosen one.
+    fn chosen(&self) -> impl Iterator<Item = &Timeline> {
+        self.timelines.iter().filter(|timeline| self.only.is_none_or(|only| only == timeline.number))
+    }
+}
+
+/// Prints a line. A failure does not end the work, whose exit code still counts.
+fn say(line: &str) {
+    console::print(&format!("{line}\n"));
+}
+
+/// Prints lines that are the purpose of the work.
+fn print(text: &str) -> Result<(), Error> {
+    io::stdout().write_all(text.as_bytes()).map_err(Error::Print)
+}
+
+/// A key on one line. Text stays text, but control characters and other bytes are escaped.
+fn shown(key: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in key.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            if letter.is_control() { text.extend(letter.escape_default()) } else { text.push(letter) }
+        }
+        text += &chunk.invalid().escape_ascii().to_string();
+    }
+    text
+}
+
+fn has_prefix(prefixes: &[OsString], key: &[u8]) -> bool {
+    prefixes.iter().any(|prefix| key.starts_with(prefix.as_encoded_bytes()))
+}
+
+fn no_faults(count: usize) -> Result<(), Error> {
+    if count == 0 { Ok(()) } else { Err(Error::Faults(count)) }
+}

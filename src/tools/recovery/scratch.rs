@@ -1,0 +1,75 @@
+//! Writes the state of a moment into a data directory. That is a member's, or a temporary one to read the state from.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::Error;
+use crate::archive::{Archive, Replay};
+use crate::base::ids::{FullRevision, LogPosition, Revision};
+use crate::config::{self, Invocation};
+use crate::server;
+use crate::state::members::Membership;
+use crate::state::mvcc::{bump_mark, meta_rows};
+use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
+use crate::tools::{console, utl};
+
+/// No compaction runs, so the time for reading the state is not limited.
+const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// A state in a backup, and the revision that it gets.
+pub(super) type RaisedState<'a> = (&'a Archive, &'a Replay, i64);
+
+/// Fills a store. All revisions before the raised one count as compacted, so clients must list again.
+pub(super) fn fill(
+    (archive, replay, raised): RaisedState<'_>,
+    mut store: IncomingSnapshot,
+    position: LogPosition,
+    members: &Membership,
+) -> Result<ReceivedSnapshot, Error> {
+    let raised = Revision(raised);
+    let rows = replay.rows().chain(meta_rows(raised, Some(raised), Some(raised))).chain(members.rows());
+    store.begin_local(position, (raised, raised), rows.collect())?;
+    let (bar, mut done) = (console::progress(replay.keys() as u64, "writing key {pos}/{len}"), 0_u64);
+    archive.pairs(replay, &|_| true, &mut |change| {
+        done += 1;
+        if done.is_multiple_of(1024) {
+            bar.set_position(done);
+        }
+        Ok(store.add(change)?)
+    })?;
+    store.add(bump_mark(FullRevision::start_of(raised)))?;
+    Ok(store.finish_local()?)
+}
+
+/// Restores a state into a temporary directory whose name begins with `place`, and lets `read` have it.
+pub(super) fn with_state<T>(
+    place: &Path,
+    state: RaisedState<'_>,
+    read: impl FnOnce(SnapshotSource) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let directory = temporary_name(place);
+    let args = vec!["--data-dir".into(), directory.clone().into()];
+    let Invocation::Serve(config) = config::load(args, &[], &|_| false).map_err(utl::Error::from)? else {
+        unreachable!("this flag prints no text");
+    };
+    let mut result = None;
+    let restored = server::restore(&config, |store, position, members| {
+        let received = fill(state, store, position, members)?;
+        let (keyspace, rows) = (&received.state.keyspace, received.state.tables.rows());
+        let pinned = keyspace.pinned_snapshot(Instant::now() + READING_TIME);
+        result = Some(read(SnapshotSource::new(position, pinned, members.clone(), rows, 0))?);
+        Ok::<_, Error>(received)
+    });
+    let removed = fs::remove_dir_all(&directory);
+    restored?;
+    removed.map_err(|error| Error::Io(directory, error))?;
+    Ok(result.expect("the state was read"))
+}
+
+/// A name next to a path.
+pub(super) fn temporary_name(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(format!(".{:016x}.part", rand::random::<u64>()));
+    name.into()
+}

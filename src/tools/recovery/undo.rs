@@ -1,0 +1,161 @@
+//! `decklog restore --into`: puts keys of an earlier moment back into a running cluster, as new writes. It deletes
+//! nothing. Each write has the condition that its key is still as the difference has shown it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+
+use super::{Error, has_prefix, say, shown};
+use crate::archive::{self, Archive, Replay, block_on};
+use crate::client_error::ClientError;
+use crate::net::client::{self, ConnectionArguments, EtcdClient};
+use crate::state::lease::StoredLease;
+use crate::storage::Table;
+use crate::tools::console;
+use crate::tools::ctl::prefix_range;
+use crate::wire::KeyValue;
+use crate::wire::etcdserverpb::{self as pb, compare, request_op};
+
+const KEYS_PER_PAGE: i64 = 500;
+const WRITES_AT_ONCE: usize = 32;
+
+pub(super) struct Undo<'a> {
+    pub prefixes: &'a [OsString],
+    pub overwrites: bool,
+    pub is_dry_run: bool,
+}
+
+/// The pairs of the moment, compared with those of the cluster.
+#[derive(Default)]
+struct Difference {
+    /// Each with the revision that its key has now, or 0 if the key is gone.
+    lost: BTreeMap<Bytes, (KeyValue, i64)>,
+    /// Keys that did not exist at the moment.
+    added: BTreeSet<Bytes>,
+    equal: BTreeSet<Bytes>,
+}
+
+impl Undo<'_> {
+    pub fn run(
+        &self,
+        archive: &Archive,
+        replay: &Replay,
+        connection: &ConnectionArguments,
+    ) -> Result<(), Error> {
+        let mut difference = Difference::default();
+        archive.pairs(replay, &|key| has_prefix(self.prefixes, key), &mut |change| {
+            // Copied, because a slice would keep its whole object in memory.
+            let pair = KeyValue::decode(&*change.pair);
+            let pair = pair.map_err(|error| archive::Error::damaged(&replay.base.name(), error))?;
+            difference.lost.insert(pair.key.clone(), (pair, 0));
+            Ok(())
+        })?;
+        let work = async {
+            let client = connection.client(console::ask_password).await?;
+            for prefix in self.prefixes {
+                difference.compare(&client, Bytes::copy_from_slice(prefix.as_encoded_bytes())).await?;
+            }
+            self.show(&difference);
+            difference.lost.retain(|_, (_, revision)| self.overwrites || *revision == 0);
+            if self.is_dry_run {
+                say(&format!("Nothing was written. Keys to put back: {}", difference.lost.len()));
+                return Ok(());
+            }
+            put_back(&client, replay, difference.lost.into_values().collect()).await
+        };
+        block_on(work).map_err(Error::Runtime)?
+    }
+
+    fn show(&self, difference: &Difference) {
+        let changed = if self.overwrites { "changed, to replace" } else { "changed, stays" };
+        for (key, (_, revision)) in &difference.lost {
+            let fate = if *revision == 0 { "deleted, to put back" } else { changed };
+            say(&format!("{fate:20}  {}", shown(key)));
+        }
+        difference.added.iter().for_each(|key| say(&format!("{:20}  {}", "new, stays", shown(key))));
+        say(&format!("Keys that are as they were: {}", difference.equal.len()));
+        if !self.overwrites && difference.lost.values().any(|(_, revision)| *revision != 0) {
+            say("To replace the changed keys, too, add --overwrite.");
+        }
+    }
+}
+
+impl Difference {
+    async fn compare(&mut self, client: &EtcdClient, prefix: Bytes) -> Result<(), client::Error> {
+        let (mut key, range_end) = prefix_range(prefix);
+        loop {
+            let (range_end, limit) = (range_end.clone(), KEYS_PER_PAGE);
+            let page = client.call(pb::RangeRequest { key, range_end, limit, ..Default::default() }).await?;
+            key = Bytes::new();
+            for pair in &page.kvs {
+                let invalid = |error: prost::DecodeError| client::Error::Broken(error.to_string());
+                let now = pair.decode().map_err(invalid)?;
+                key = [&*now.key, &[0]].concat().into();
+                self.add(&now);
+            }
+            if !page.more || key.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Prefixes may overlap, so a key may come twice.
+    fn add(&mut self, now: &KeyValue) {
+        let key = Bytes::copy_from_slice(&now.key);
+        match self.lost.get_mut(&key) {
+            Some((then, revision)) if (&then.value, then.lease) != (&now.value, now.lease) => {
+                *revision = now.mod_revision;
+            }
+            Some(_) => {
+                self.lost.remove(&key);
+                self.equal.insert(key);
+            }
+            None if self.equal.contains(&key) => {}
+            None => drop(self.added.insert(key)),
+        }
+    }
+}
+
+async fn put_back(client: &EtcdClient, replay: &Replay, pairs: Vec<(KeyValue, i64)>) -> Result<(), Error> {
+    // A key must not outlive its purpose. So its lease comes back, too, and ends unless its owner renews it.
+    let needed: BTreeSet<i64> = pairs.iter().map(|(pair, _)| pair.lease).collect();
+    let rows = replay.rows().filter(|row| row.table == Table::Lease);
+    let leases = rows.filter_map(|row| StoredLease::of_row(&row.key, row.value.as_ref()?));
+    for lease in leases.filter(|lease| needed.contains(&lease.id.0)) {
+        match client.call(pb::LeaseGrantRequest { id: lease.id.0, ttl: lease.ttl }).await {
+            Err(client::Error::Refused(status)) if status.message() == ClientError::LeaseExist.text() => {}
+            granted => drop(granted?),
+        }
+    }
+    let (total, bar) = (pairs.len(), console::progress(pairs.len() as u64, "writing key {pos}/{len}"));
+    let writes = stream::iter(pairs).map(async |(pair, revision)| {
+        let key = pair.key.clone();
+        let is_written = client.call(put_if_unchanged(pair, revision)).await?.succeeded;
+        bar.inc(1);
+        Ok((!is_written).then_some(key))
+    });
+    let raced = writes.buffer_unordered(WRITES_AT_ONCE).try_filter_map(async |key| Ok(key));
+    let raced: Vec<Bytes> = raced.try_collect().await.map_err(Error::Interrupted)?;
+    bar.finish_and_clear();
+    raced.iter().for_each(|key| say(&format!("{:20}  {}", "changed meanwhile", shown(key))));
+    say(&format!("Keys put back: {}", total - raced.len()));
+    if raced.is_empty() { Ok(()) } else { Err(Error::Raced(raced.len())) }
+}
+
+fn put_if_unchanged(KeyValue { key, value, lease, .. }: KeyValue, revision: i64) -> pb::TxnRequest {
+    let is_unchanged = pb::Compare {
+        key: key.clone(),
+        target: compare::CompareTarget::Mod.into(),
+        target_union: Some(compare::TargetUnion::ModRevision(revision)),
+        ..Default::default()
+    };
+    let put = request_op::Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() });
+    pb::TxnRequest {
+        compare: vec![is_unchanged],
+        success: vec![pb::RequestOp { request: Some(put) }],
+        failure: vec![],
+    }
+}

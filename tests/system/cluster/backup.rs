@@ -1,0 +1,219 @@
+//! The continuous backup, proven by restoring it: a server starts on each restored directory, and is asked for its
+//! state. This file has the parts that the tests share. `DECKLOG_BACKUP_SEED` repeats the random ones.
+
+mod damage;
+mod fixture;
+mod moments;
+mod outages;
+mod pruning;
+mod restoring;
+mod s3;
+mod undo;
+mod uploaders;
+
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use bytes::Bytes;
+use decklog::wire::KeyValue;
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use tempfile::TempDir;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::support::captured::CapturedProcess;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::{LIMIT, wait_for};
+
+const KEY: &str = "8vJ1m0c0yQ0mBq2n3v0S6o0yXq5hU1bJc9w3T7pL4aE=";
+const OTHER_KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
+const UNSAVED: &str = "decklog_backup_unsaved_seconds";
+
+/// The place of a backup, with all that servers and tools need to reach it.
+struct Backup {
+    url: String,
+    variables: Vec<(OsString, OsString)>,
+    /// Holds the key file, and the backup unless that is in S3.
+    folder: TempDir,
+}
+
+/// The result of a command.
+#[derive(Debug)]
+struct Ran {
+    succeeded: bool,
+    /// Both outputs.
+    text: String,
+}
+
+/// All that a backup must keep.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct State {
+    pairs: Vec<KeyValue>,
+    /// Ids and granted TTLs.
+    leases: Vec<(i64, i64)>,
+    /// Names and roles.
+    users: Vec<(String, Vec<String>)>,
+}
+
+impl Backup {
+    fn in_folder() -> Self {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        Self { url: folder.path().join("backup").display().to_string(), variables: Vec::new(), folder }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        Path::new(&self.url).join(name)
+    }
+
+    /// Servers and tools get a key file with this content.
+    fn set_keys(&mut self, content: impl AsRef<[u8]>) {
+        let file = self.folder.path().join("keys");
+        fs::write(&file, content).expect("the file can be written");
+        self.variables.push(("ETCD_BACKUP_KEY_FILE".into(), file.into()));
+    }
+
+    fn switch_on(&self, launch: &mut Launch) {
+        launch.more_flags.push(format!("--backup-to={}", self.url));
+        launch.variables.clone_from(&self.variables);
+    }
+
+    fn launch(&self, flags: &[&str]) -> Launch {
+        let mut launch = Launch::new(decklog_program(), flags);
+        self.switch_on(&mut launch);
+        launch
+    }
+
+    /// Starts a lone member, and waits for its first base.
+    async fn serve(&self, flags: &[&str]) -> Server {
+        let mut server = Server::launch(self.launch(flags)).await;
+        assert!(server.wait_for_log("wrote a base of the backup").await, "{}", server.launch.log());
+        server
+    }
+
+    /// Runs decklog. The word URL is replaced by that of the backup.
+    async fn run(&self, args: &[&str]) -> Ran {
+        let mut command = Command::new(decklog_program());
+        command.args(args.iter().map(|arg| if *arg == "URL" { self.url.as_str() } else { arg }));
+        command.current_dir(self.folder.path()).env("TZ", "UTC").envs(self.variables.clone());
+        let output = tokio::task::spawn_blocking(move || CapturedProcess::run(&mut command, "", LIMIT)).await;
+        let output = output.expect("the thread ends").expect("the command ends");
+        Ran { succeeded: output.code == Some(0), text: output.stdout_text() + &output.stderr_text() }
+    }
+
+    async fn restore(&self, flags: &[&str]) -> Ran {
+        self.run(&[&["restore", "--from", "URL"], flags].concat()).await
+    }
+
+    /// Waits until a timeline ends with this revision or a later one.
+    async fn wait_until_saved(&self, timeline: u64, revision: i64) {
+        let (timeline, mut listed) = (timeline.to_string(), String::new());
+        let saved = wait_for(async || {
+            listed = self.run(&["backup", "list", "URL", "--timeline", &timeline]).await.text;
+            let end = listed.rsplit_once("to   revision ")?.1.split(' ').next()?.parse::<i64>().ok()?;
+            (end >= revision).then_some(())
+        });
+        assert!(saved.await.is_some(), "revision {revision} is not saved: {listed}");
+    }
+
+    /// Restores a lone member, and starts it without a backup.
+    async fn restored(&self, flags: &[&str]) -> Server {
+        let launch = Launch::new(decklog_program(), &[]);
+        self.restore_member(&launch, flags).await.says(&["Restored "]);
+        Server::launch(launch).await
+    }
+
+    /// Restores the directory of a member, with its own flags.
+    async fn restore_member(&self, launch: &Launch, flags: &[&str]) -> Ran {
+        let (args, mut own) = (launch.args(), flags.to_vec());
+        for flag in ["--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls="] {
+            own.extend(args.iter().map(String::as_str).rfind(|arg| arg.starts_with(flag)));
+        }
+        self.restore(&own).await
+    }
+
+    async fn restored_state(&self, flags: &[&str]) -> State {
+        State::of(&self.restored(flags).await.channel).await.expect("the restored server answers")
+    }
+
+    async fn verify(&self) -> Ran {
+        self.run(&["backup", "verify", "URL"]).await
+    }
+}
+
+impl Ran {
+    #[track_caller]
+    fn says(&self, parts: &[&str]) -> &Self {
+        assert!(
+            self.succeeded && parts.iter().all(|part| self.text.contains(part)),
+            "{parts:?}: {}",
+            self.text
+        );
+        self
+    }
+
+    #[track_caller]
+    fn fails_with(&self, parts: &[&str]) -> &Self {
+        assert!(
+            !self.succeeded && parts.iter().all(|part| self.text.contains(part)),
+            "{parts:?}: {}",
+            self.text
+        );
+        self
+    }
+
+    /// The text between two others.
+    #[track_caller]
+    fn between(&self, before: &str, after: &str) -> &str {
+        let found = self.text.split_once(before).and_then(|(_, rest)| rest.split_once(after));
+        found.unwrap_or_else(|| panic!("{before:?} is missing: {}", self.text)).0
+    }
+}
+
+impl State {
+    async fn of(channel: &Channel) -> Result<Self, Status> {
+        let mut state = Self { pairs: pairs_at(channel, 0).await?, ..Self::default() };
+        let (mut leases, mut auth) = (LeaseClient::new(channel.clone()), AuthClient::new(channel.clone()));
+        for pb::LeaseStatus { id } in
+            leases.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases
+        {
+            let lease = leases.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false }).await?;
+            state.leases.push((id, lease.into_inner().granted_ttl));
+        }
+        state.leases.sort_unstable();
+        for name in auth.user_list(pb::AuthUserListRequest {}).await?.into_inner().users {
+            let user = auth.user_get(pb::AuthUserGetRequest { name: name.clone() }).await?;
+            state.users.push((name, user.into_inner().roles));
+        }
+        Ok(state)
+    }
+
+    /// Each pair as `key=value`.
+    fn texts(&self) -> Vec<String> {
+        self.pairs
+            .iter()
+            .map(|pair| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii()))
+            .collect()
+    }
+}
+
+async fn pairs_at(channel: &Channel, revision: i64) -> Result<Vec<KeyValue>, Status> {
+    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
+    let answer = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).range(all).await?;
+    Ok(answer.into_inner().kvs.iter().map(|pair| pair.decode().expect("the pair is valid")).collect())
+}
+
+/// Returns the revision of the write.
+async fn put(server: &Server, key: impl Into<Bytes>, value: impl Into<Bytes>) -> i64 {
+    let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+    let answer = KvClient::new(server.channel.clone()).put(request).await.expect("the put succeeds");
+    answer.into_inner().header.expect("an answer has a header").revision
+}
+
+async fn state_of(server: &Server) -> State {
+    State::of(&server.channel).await.expect("the server answers")
+}

@@ -1,0 +1,161 @@
+//! Missing, swapped and damaged objects, and wrong keys. Each is named, with the last point that can be restored.
+
+use std::fs;
+use std::path::Path;
+
+use sha2::{Digest, Sha256};
+
+use super::{Backup, OTHER_KEY, fixture};
+
+const LAST_POINT: &str = "the last point that can be restored before it is revision ";
+const PART: &str = "timeline-1/base/0000000007/000000";
+
+fn segment(number: u64) -> String {
+    format!("timeline-1/log/0000000/{number:010}")
+}
+
+fn flip_a_bit(path: &Path) {
+    let mut bytes = fs::read(path).expect("the object exists");
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(path, bytes).expect("the object can be written");
+}
+
+fn replaced(bytes: &[u8], old: &str, new: &str) -> Vec<u8> {
+    let at =
+        bytes.windows(old.len()).position(|part| part == old.as_bytes()).expect("the object has the text");
+    [&bytes[..at], new.as_bytes(), &bytes[at + old.len()..]].concat()
+}
+
+/// Changes an object, and gives it the right digest. Returns the old digest and the new one.
+fn rewrite(path: &Path, change: impl FnOnce(&[u8]) -> Vec<u8>) -> [String; 2] {
+    let bytes = fs::read(path).expect("the object exists");
+    let old = &bytes[..bytes.len() - 32];
+    let new = change(old);
+    fs::write(path, [&new[..], &Sha256::digest(&new)].concat()).expect("the object can be written");
+    [old, &new].map(|object| format!("{:x}", Sha256::digest(object)))
+}
+
+/// Changes a text in the head of an object.
+fn forge(path: &Path, old: &str, new: &str) -> [String; 2] {
+    rewrite(path, |object| replaced(object, old, new))
+}
+
+/// The three ways to spoil an object, each with the word that names it.
+fn spoil(backup: &Backup, name: &str, way: &str) {
+    let path = backup.path(name);
+    match way {
+        "missing" => fs::remove_file(path).expect("the object exists"),
+        "damaged" => flip_a_bit(&path),
+        _ => drop(fs::copy(backup.path(&segment(1)), path).expect("the object exists")),
+    }
+}
+
+#[tokio::test]
+async fn a_bad_segment_is_named_with_the_last_point() {
+    // The first has the revisions 4 to 6, and a base follows. Only the gap follows the second.
+    for (number, last, wanted) in [(5, "3", "--revision=5"), (9, "6", "--revision=8")] {
+        for way in ["missing", "damaged", "swapped"] {
+            let (backup, name) = (fixture::unpack("encrypted"), segment(number));
+            spoil(&backup, &name, way);
+            let texts = [&format!("{name} is {way}"), &*format!("{LAST_POINT}{last} ")];
+            backup.verify().await.fails_with(&texts).fails_with(&["ok: restored revision 10 "]);
+            backup.restore(&[wanted]).await.fails_with(&texts);
+            backup
+                .restore(&["--dry-run", "--revision", last])
+                .await
+                .says(&[&format!("Found:  revision {last} ")]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn list_names_a_missing_segment() {
+    let backup = fixture::unpack("encrypted");
+    spoil(&backup, &segment(5), "missing");
+    let listed = backup.run(&["backup", "list", "URL"]).await;
+    listed.fails_with(&[&format!("{} is missing; {LAST_POINT}3 ", segment(5)), "from revision 6 "]);
+}
+
+#[tokio::test]
+async fn a_bad_end_is_not_skipped_in_silence() {
+    for name in [&segment(13), "timeline-1/base/0000000012/000000", "timeline-1/base/0000000012/manifest"] {
+        let backup = fixture::unpack("plain");
+        spoil(&backup, name, "damaged");
+        let last = format!("{LAST_POINT}{} ", if name.contains("log") { 9 } else { 8 });
+        backup.restore(&[]).await.fails_with(&[&format!("{name} is damaged"), &last]);
+        backup.verify().await.fails_with(&[&format!("{name} is damaged")]);
+        assert!(!backup.folder.path().join("default.decklog").exists());
+    }
+}
+
+#[tokio::test]
+async fn an_earlier_base_replaces_a_bad_one() {
+    for way in ["missing", "damaged", "swapped"] {
+        let backup = fixture::unpack("encrypted");
+        let intact = backup.restored_state(&["--revision=7"]).await;
+        spoil(&backup, PART, way);
+        backup.verify().await.fails_with(&[&format!("{PART} is {way}")]);
+        assert_eq!(backup.restored_state(&["--revision=7"]).await, intact);
+    }
+}
+
+#[tokio::test]
+async fn a_base_without_its_manifest_is_named() {
+    let backup = fixture::unpack("plain");
+    spoil(&backup, "timeline-1/base/0000000012/manifest", "missing");
+    backup.verify().await.says(&["timeline-1/base/0000000012/manifest is missing"]);
+    backup.restore(&[]).await.fails_with(&[&format!("{LAST_POINT}8 ")]);
+}
+
+#[tokio::test]
+async fn forged_objects_are_refused() {
+    let backup = fixture::unpack("encrypted");
+    forge(&backup.path(&segment(13)), "\"log_bytes\":", "\"log_bytes\":1");
+    backup.restore(&[]).await.fails_with(&["0013 is damaged: it was changed after its encryption"]);
+
+    // Without a key, only the chain shows that the objects do not belong together.
+    let backup = fixture::unpack("plain");
+    forge(&backup.path(&segment(4)), "\"log_bytes\":", "\"log_bytes\":1");
+    backup.verify().await.fails_with(&["0005 is swapped: it belongs to another history"]);
+    forge(&backup.path(PART), "{", "{ ");
+    backup.verify().await.fails_with(&[&format!("{PART} is swapped: it belongs to another history")]);
+    forge(&backup.path(&segment(13)), "decklog backup 1", "decklog backup 2");
+    backup.restore(&[]).await.fails_with(&["has format 2, which needs a newer version"]);
+}
+
+/// A server with a bug could write such a log: every object is whole, but one value is wrong.
+#[tokio::test]
+async fn verify_finds_a_log_with_a_wrong_value() {
+    let backup = fixture::unpack("plain");
+    let mut digests = rewrite(&backup.path(&segment(5)), |object| {
+        let head: usize = object.split_inclusive(|byte| *byte == b'\n').take(2).map(<[u8]>::len).sum();
+        let content = replaced(&zstd::decode_all(&object[head..]).expect("a frame"), "yes", "yep");
+        [&object[..head], &zstd::encode_all(&*content, 1).expect("compressed")].concat()
+    });
+    for number in 6..=13 {
+        digests = forge(&backup.path(&segment(number)), &digests[0], &digests[1]);
+        if [7, 12].contains(&number) {
+            forge(&backup.path(&format!("timeline-1/base/{number:010}/manifest")), &digests[0], &digests[1]);
+        }
+    }
+    let text = "its segments do not give the hash of timeline-1/base/0000000007";
+    backup.verify().await.fails_with(&[text, "faults in the backup: 1"]);
+}
+
+#[tokio::test]
+async fn only_the_right_key_opens_a_backup() {
+    let mut backup = fixture::unpack("encrypted");
+    backup.variables.clear();
+    backup.run(&["backup", "list", "URL"]).await.says(&["to   revision 10 ", "key 6930a35726d81108"]);
+    let no_key = ["is encrypted with the key 6930a35726d81108: give that key with --backup-key-file"];
+    backup.restore(&[]).await.fails_with(&no_key);
+    backup.run(&["backup", "changes", "URL"]).await.fails_with(&no_key);
+    backup.set_keys(OTHER_KEY);
+    let wrong_key = ["manifest is encrypted with the key 6930a35726d81108, which is not in the key file"];
+    backup.run(&["backup", "list", "URL"]).await.fails_with(&wrong_key);
+    backup.verify().await.fails_with(&wrong_key).fails_with(&["nothing before it can be restored"]);
+    backup.restore(&[]).await.fails_with(&wrong_key);
+    backup.url = backup.folder.path().join("plain").display().to_string();
+    backup.restore(&[]).await.fails_with(&["is not encrypted, although a key is given"]);
+}

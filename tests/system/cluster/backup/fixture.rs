@@ -1,0 +1,79 @@
+//! A backup in format 1, which every later version must open. Never write it again: add another one instead.
+//!
+//! The archive has two backups of the same history, `plain` and `encrypted`. Each restart ended a segment.
+//!
+//! | revision | change | objects |
+//! | --- | --- | --- |
+//! | 1 | a new cluster | first base |
+//! | 2, 3 | `a=1`, and a key and value that are not text | |
+//! | 4 | lease 7 with a TTL of 9000 s and the key `leased`; the user alice with the role reader | |
+//! | 5, 6 | `a=2`, `b=1` | second base |
+//! | 7 | lease 7 is revoked | |
+//! | 8 | `a` is deleted | |
+//! | 9 | `c=1`, without a backup | gap, third base |
+//! | 10 | `d=1` | |
+
+use std::process::Command;
+
+use super::{Backup, KEY, State};
+
+const BINARY: &str = r"bin\xff\n=\x00\x01";
+
+/// Unpacks one of the two backups.
+pub(super) fn unpack(name: &str) -> Backup {
+    let mut backup = Backup::in_folder();
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/cluster/backup/format-1.tar.gz");
+    let unpacked = Command::new("tar").args(["-xzf", archive]).current_dir(backup.folder.path()).status();
+    assert!(unpacked.expect("tar starts").success());
+    backup.url = backup.folder.path().join(name).display().to_string();
+    if name == "encrypted" {
+        backup.set_keys(KEY);
+    }
+    backup
+}
+
+#[tokio::test]
+async fn backups_in_format_1_open() {
+    for backup in ["plain", "encrypted"].map(unpack) {
+        backup.verify().await.says(&[
+            "to   revision 8 ",
+            "GAP",
+            "from revision 9 ",
+            "gives the hash",
+            "intact",
+        ]);
+        let state = backup.restored_state(&["--revision=5"]).await;
+        assert_eq!(state.texts(), ["a=2", BINARY, "leased=yes"]);
+        let pair = &state.pairs[0];
+        assert_eq!(
+            (pair.create_revision, pair.mod_revision, pair.version, state.pairs[2].lease),
+            (2, 5, 2, 7)
+        );
+        let users = vec![("alice".to_owned(), vec!["reader".to_owned()])];
+        assert_eq!(state, State { leases: vec![(7, 9000)], users: users.clone(), ..state.clone() });
+        let newest = backup.restored_state(&[]).await;
+        assert_eq!(newest.texts(), ["b=1", BINARY, "c=1", "d=1"]);
+        assert_eq!((newest.leases, newest.users), (Vec::new(), users));
+    }
+}
+
+#[tokio::test]
+async fn changes_are_listed_with_their_times() {
+    let backup = unpack("encrypted");
+    let listed = backup.run(&["backup", "changes", "URL", "--prefix=a", "--prefix=bin", "--prefix=d"]).await;
+    let lines: Vec<&str> =
+        listed.says(&[]).text.lines().map(|line| line.rsplit("+00:00  ").next().unwrap_or(line)).collect();
+    let expected = [
+        "revision 2  created  a",
+        r"revision 3  created  bin\xff\n",
+        "revision 5  changed  a",
+        "revision 8  deleted  a",
+        "GAP: changes may be missing here",
+        "revision 10  created  d",
+    ];
+    assert_eq!(lines, expected);
+    let time = listed.text.lines().nth(2).and_then(|line| line.split_once("  ")).expect("a time").0;
+    backup.restore(&["--dry-run", "--time", time]).await.says(&["Found:  revision 5 "]);
+    let later = backup.run(&["backup", "changes", "URL", "--since", time]).await;
+    assert!(later.says(&[]).text.starts_with(&format!("{time}  revision 5 ")), "{}", later.text);
+}

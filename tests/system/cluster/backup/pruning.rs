@@ -1,0 +1,90 @@
+//! Old objects are removed, and a crash at any step of that leaves a backup that restores.
+
+use std::fs;
+
+use super::{Backup, KEY, OTHER_KEY, put};
+use crate::support::libraries::library_or_skip;
+use crate::support::server::Server;
+use crate::support::small_disk::SmallDisk;
+use crate::support::until::until;
+
+/// Each start with another first key writes a base. Returns the backup with the newest revision.
+async fn with_three_bases(mut backup: Backup) -> (Backup, Server, i64) {
+    backup.set_keys(KEY);
+    let mut server = backup.serve(&[]).await;
+    for keys in [[OTHER_KEY, KEY], [KEY, OTHER_KEY]] {
+        put(&server, keys[0], "").await;
+        let launch = server.stop().await;
+        backup.set_keys(keys.join("\n"));
+        server = Server::launch(launch).await;
+        assert!(server.wait_for_log("wrote a base of the backup").await);
+    }
+    let newest = put(&server, "newest", "").await;
+    backup.wait_until_saved(1, newest).await;
+    backup.verify().await.says(&["from revision 1 ", "bases: 3,"]);
+    (backup, server, newest)
+}
+
+#[tokio::test]
+async fn a_folder_keeps_only_the_wanted_time() {
+    check_pruning(Backup::in_folder()).await;
+}
+
+pub(super) async fn check_pruning(backup: Backup) {
+    let (backup, server, newest) = with_three_bases(backup).await;
+    let mut launch = server.stop().await;
+    launch.more_flags.push("--backup-keep=1s".to_owned());
+    let server = Server::launch(launch).await;
+    let only_newest = format!("from revision {newest} ");
+    until("old moments are gone", async || {
+        backup.run(&["backup", "list", "URL"]).await.text.contains(&only_newest)
+    })
+    .await;
+    server.stop().await;
+    backup.verify().await.says(&["intact"]);
+    backup.restore(&["--revision=2"]).await.fails_with(&["that is too early"]);
+    assert_eq!(backup.restored_state(&[]).await.pairs.len(), 3);
+}
+
+#[tokio::test]
+async fn pruning_makes_room_on_a_full_target() {
+    let backup = Backup::in_folder();
+    let Some(disk) = SmallDisk::mount("pruning a full target", backup.url.as_ref(), 8) else { return };
+    let (backup, server, _) = with_three_bases(backup).await;
+    let mut launch = server.stop().await;
+    disk.fill();
+    launch.more_flags.push("--backup-keep=1s".to_owned());
+    let mut server = Server::launch(launch).await;
+    assert!(server.wait_for_log("No space left on device").await);
+    backup.wait_until_saved(1, put(&server, "after", "").await).await;
+    drop((server, disk));
+}
+
+/// Each start removes one more file, and is killed before the next.
+#[tokio::test]
+async fn a_crash_while_pruning_loses_nothing() {
+    let (backup, server, newest) = with_three_bases(Backup::in_folder()).await;
+    let Some(library) = library_or_skip("a crash while pruning", "removals", backup.folder.path()) else {
+        return;
+    };
+    let mut launch = server.stop().await;
+    launch.more_flags.push("--backup-keep=1s".to_owned());
+    launch.variables.push(("LD_PRELOAD".into(), library.into()));
+    let first_segments =
+        || (1..=3).filter(|number| backup.path(&format!("timeline-1/log/0000000/{number:010}")).exists());
+    let mut crashes = 0;
+    while first_segments().count() > 0 {
+        assert_eq!(
+            launch.spawn().ended().await.expect("the server is killed").code(),
+            None,
+            "{}",
+            launch.log()
+        );
+        backup.verify().await.says(&["intact"]);
+        backup.restore(&["--dry-run", "--revision", &newest.to_string()]).await.says(&["keys: 3"]);
+        crashes += 1;
+    }
+    let bases = fs::read_dir(backup.path("timeline-1/base")).expect("the folder exists").count();
+    assert!(crashes >= 5, "only {crashes} crashes left {bases} bases");
+    assert_eq!(backup.restored_state(&["--revision", &newest.to_string()]).await.pairs.len(), 3);
+}

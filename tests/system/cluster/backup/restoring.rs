@@ -1,0 +1,180 @@
+//! `decklog restore` as people use it: times, clusters, snapshots for etcd, and mistakes.
+
+use std::fs;
+use std::process::Command;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+
+use super::{Backup, KEY, fixture, pairs_at, put, s3, state_of};
+use crate::cluster::members::{Cluster, Options, channel};
+use crate::support::peers::peer_or_skip;
+use crate::support::server::{Launch, Server, decklog_program};
+
+#[tokio::test]
+async fn a_time_has_exactly_the_acknowledged_writes() {
+    let backup = Backup::in_folder();
+    let server = backup.serve(&[]).await;
+    let mut times = Vec::new();
+    for value in ["1", "2", "3"] {
+        put(&server, "key", value).await;
+        times.push((value, chrono::Utc::now().to_rfc3339()));
+    }
+    server.stop().await;
+    for (value, time) in times {
+        assert_eq!(backup.restored_state(&["--time", &time]).await.texts(), [format!("key={value}")]);
+    }
+    backup.restore(&["--time=0s ago", "--dry-run"]).await.says(&["revision 4 ", "no later moment"]);
+    backup.restore(&["--time=10 minutes ago"]).await.fails_with(&["too early; the oldest moment"]);
+    backup.restore(&["--revision=5"]).await.fails_with(&["the backup ends with revision 4 "]);
+}
+
+#[tokio::test]
+async fn times_are_read_as_people_type_them() {
+    let mut backup = fixture::unpack("plain");
+    backup.variables.push(("TZ".into(), "CET-1CEST,M3.5.0,M10.5.0/3".into()));
+    for (typed, understood) in [
+        ("2099-12-25T14:30:00Z", "2099-12-25 15:30:00.000000 +01:00"),
+        ("2099-12-25t14:30:00,25-05:00", "2099-12-25 20:30:00.250000 +01:00"),
+        ("2099-12-25 14:30", "2099-12-25 14:30:00.000000 +01:00"),
+        (" 2099-07-01 14:30:05 ", "2099-07-01 14:30:05.000000 +02:00"),
+        ("2099-12-25 14:30 UTC", "2099-12-25 15:30:00.000000 +01:00"),
+        ("2099-12-25 14:30:00 +0200", "2099-12-25 13:30:00.000000 +01:00"),
+        ("2099-12-25", "2099-12-25 00:00:00.000000 +01:00"),
+        ("14:30", " 14:30:00.000000 +0"),
+    ] {
+        let ran = backup.restore(&["--dry-run", "--time", typed]).await;
+        assert!(ran.between("Wanted: ", "\n").contains(understood), "{typed}: {}", ran.text);
+    }
+    for typed in ["yesterday", "12/25/2099", "10 ago", "2099-12-25 14:30 CET", "99999999999y ago"] {
+        backup.restore(&["--time", typed]).await.fails_with(&["write 2026-12-25T14:30:00Z"]);
+    }
+    for typed in ["2026-10-25 02:30", "2026-03-29 02:30"] {
+        backup.restore(&["--time", typed]).await.fails_with(&["the clocks changed then"]);
+    }
+}
+
+/// The members are restored one after another, while the first ones already write to the same backup.
+#[tokio::test]
+async fn a_cluster_is_restored_to_an_earlier_revision() {
+    let backup = Backup::in_folder();
+    let mut cluster =
+        Cluster::start_customized(3, Options::default(), |_, launch| backup.switch_on(launch)).await;
+    backup.wait_until_saved(1, 1).await;
+    let good = cluster.put_at(0, "key", "good").await;
+    let bad = cluster.put_at(0, "key", "bad").await;
+    backup.wait_until_saved(1, bad).await;
+    for member in 0..3 {
+        cluster.kill(member);
+    }
+    let revision = format!("--revision={good}");
+    backup.restore_member(cluster.launch_of_stopped(0), &[&revision]).await.fails_with(&["not empty"]);
+    (0..3).for_each(|member| cluster.delete_data(member));
+    let first = backup.restore_member(cluster.launch_of_stopped(0), &[&revision]).await;
+    let point = first.says(&["It continues at revision 2000000000."]).between("Point:  ", ";");
+    backup.restore_member(cluster.launch_of_stopped(1), &[&revision]).await.says(&[point]);
+    cluster.launch_members(&[0, 1]).await;
+    let new = cluster.put_at(0, "new", "1").await;
+    assert!(new > 2_000_000_000);
+    backup.wait_until_saved(2, new).await;
+    backup.restore_member(cluster.launch_of_stopped(2), &["--point", point]).await.says(&[point]);
+    cluster.launch(2).await;
+    cluster.wait_until_equal().await;
+    let old = pairs_at(&channel(&cluster.urls()[2]), bad).await.expect_err("old revisions are compacted");
+    assert!(old.message().ends_with("has been compacted"), "{old}");
+
+    let again = backup.restored(&[]).await;
+    assert_eq!(state_of(&again).await.texts(), ["key=good", "new=1"]);
+    assert_eq!(put(&again, "next", "").await, 4_000_000_001);
+    assert_eq!(backup.restored_state(&[&format!("--revision={bad}")]).await.texts(), ["key=bad"]);
+}
+
+#[tokio::test]
+async fn members_of_different_moments_have_different_clusters() {
+    let (backup, launch) = (fixture::unpack("plain"), Launch::new(decklog_program(), &[]));
+    let mut ids = Vec::new();
+    for revision in ["--revision=4", "--revision=5"] {
+        backup.restore_member(&launch, &[revision]).await.says(&["Restored "]);
+        let server = Server::launch(launch.clone()).await;
+        let answer = KvClient::new(server.channel.clone())
+            .range(pb::RangeRequest { key: "a".into(), ..Default::default() })
+            .await;
+        ids.push(answer.expect("an answer").into_inner().header.expect("a header").cluster_id);
+        fs::remove_dir_all(server.stop().await.data_dir()).expect("the directory exists");
+    }
+    assert_ne!(ids[0], ids[1]);
+}
+
+#[tokio::test]
+async fn etcd_starts_from_a_moment() {
+    let programs = ["etcd", "etcdutl"].map(|name| peer_or_skip("etcd_starts_from_a_moment", name));
+    let [Some(etcd), Some(etcdutl)] = programs else { return };
+    let backup = fixture::unpack("encrypted");
+    let flags = ["--revision=5", "--to-snapshot=moment.db"];
+    backup.restore(&flags).await.says(&["Wrote moment.db"]);
+    backup.restore(&flags).await.fails_with(&["moment.db exists"]);
+    let launch = Launch::new(&etcd, &[]);
+    let mut command = Command::new(etcdutl);
+    command.args(["snapshot", "restore"]).arg(backup.folder.path().join("moment.db"));
+    let restored = command
+        .args(launch.args().iter().filter(|arg| !arg.contains("listen") && !arg.contains("client")))
+        .output();
+    assert!(restored.as_ref().is_ok_and(|output| output.status.success()), "{restored:?}");
+    let server = Server::launch(launch).await;
+    assert_eq!(state_of(&server).await, backup.restored_state(&flags[..1]).await);
+    assert_eq!(put(&server, "next", "").await, 2_000_000_001);
+}
+
+#[tokio::test]
+async fn a_dry_run_and_a_mistake_write_nothing() {
+    let backup = fixture::unpack("plain");
+    backup.restore(&["--dry-run"]).await.says(&["Found:  revision 10 ", "Nothing was written"]);
+    backup.restore(&["--prefix=a"]).await.fails_with(&["--into"]);
+    backup.restore(&["--into=127.0.0.1:1"]).await.fails_with(&["--prefix"]);
+    backup.restore(&["--revision=2", "--time=1h ago"]).await.fails_with(&["cannot be used with"]);
+    backup.restore(&["--to-snapshot=no/such/folder"]).await.fails_with(&["no/such/folder: No such file"]);
+    backup.restore(&["--timeline=2"]).await.fails_with(&["has no timeline 2"]);
+    backup.run(&["backup", "list", "elsewhere"]).await.fails_with(&["there is no backup in elsewhere"]);
+    assert_eq!(fs::read_dir(backup.folder.path()).expect("the folder exists").count(), 2);
+}
+
+#[tokio::test]
+async fn key_files_work_however_they_are_saved() {
+    let mut backup = fixture::unpack("encrypted");
+    let windows = format!("\u{feff}# the key\r\n\r\n {KEY} \r\n");
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let hex = "F2F2759B4734C90D2606ADA7DEFD12EA8D325EAE615356C973DC374FBA4BE1A1";
+    for content in [windows.into_bytes(), utf16, hex.into()] {
+        backup.set_keys(content);
+        backup.restore(&["--dry-run"]).await.says(&["Found:"]);
+    }
+}
+
+#[tokio::test]
+async fn wrong_settings_stop_the_start() {
+    let refused = async |backup: &Backup, flags: &[&str], text: &str| {
+        let launch = backup.launch(flags);
+        assert_eq!(launch.spawn().ended().await.and_then(|status| status.code()), Some(1), "{text}");
+        assert!(launch.log().contains(text) && !launch.data_dir().exists(), "{text}: {}", launch.log());
+    };
+    let mut backup = Backup::in_folder();
+    refused(&backup, &["--backup-keep=7"], "it must be a time such as 36h or 7d").await;
+    refused(&backup, &["--backup-key-file=none"], "cannot use the key file none: No such file").await;
+    for content in ["", "my password is long enough to seem like a key", "c2hvcnQ="] {
+        backup.set_keys(content);
+        refused(&backup, &[], "make a key with: openssl rand -base64 32").await;
+    }
+    for url in ["gs://bucket/prefix", "s3:/bucket", "s3://", "s3://127.0.0.1:9000/bucket"] {
+        refused(
+            &Backup { url: url.to_owned(), ..s3::backup_at("http://127.0.0.1:1") },
+            &[],
+            "s3://BUCKET/PREFIX",
+        )
+        .await;
+    }
+    refused(&s3::backup_at("127.0.0.1:1"), &[], "AWS_ENDPOINT_URL must be a URL").await;
+    backup = s3::backup_at("http://127.0.0.1:1");
+    backup.variables.push(("AWS_SESSION_TOKEN".into(), "two\nlines".into()));
+    refused(&backup, &[], "AWS_SESSION_TOKEN has a line break").await;
+    backup.run(&["--backup-keep=1d"]).await.fails_with(&["it needs --backup-to"]);
+}

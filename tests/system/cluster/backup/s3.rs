@@ -1,0 +1,142 @@
+//! Backups in a real S3 server, SeaweedFS. Every process gets its endpoint and its keys, so none looks for a role.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::process::Command;
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::{Backup, moments, pruning, put, uploaders};
+use crate::support::captured::CapturedProcess;
+use crate::support::certificates::Authority;
+use crate::support::peers::peer_or_skip;
+use crate::support::ports::free_port;
+use crate::support::server::Server;
+use crate::support::until::wait_for;
+use crate::tls;
+
+const ACCESS_KEY: &str = "tester";
+const SECRET: &str = "secret/of+the-tests";
+
+/// A running SeaweedFS.
+struct S3 {
+    _process: CapturedProcess,
+    port: u16,
+    tls_port: u16,
+    authority: (TempDir, Authority),
+}
+
+/// A backup at a server with the keys of the tests. A secret from a file often ends with a line break.
+pub(super) fn backup_at(endpoint: &str) -> Backup {
+    let variables = [
+        ("AWS_ENDPOINT_URL", endpoint),
+        ("AWS_ENDPOINT_URL_S3", endpoint),
+        ("AWS_ACCESS_KEY_ID", ACCESS_KEY),
+        ("AWS_SECRET_ACCESS_KEY", &format!("{SECRET}\n")),
+        ("AWS_SESSION_TOKEN", ""),
+    ];
+    let variables = variables.map(|(name, value)| (name.into(), value.into())).into();
+    Backup {
+        url: format!("s3://backups/a b/ü+{}/", rand::random::<u32>()), variables, ..Backup::in_folder()
+    }
+}
+
+impl S3 {
+    async fn start(test: &str) -> Option<Self> {
+        let mut command = Command::new(peer_or_skip(test, "weed")?);
+        let (authority, port, tls_port) = (tls::authority(), free_port(), free_port());
+        let at = |name: &str| authority.0.path().join(name).display().to_string();
+        let credentials = json!([{"accessKey": ACCESS_KEY, "secretKey": SECRET}]);
+        let identities =
+            json!({"identities": [{"name": "tester", "credentials": credentials, "actions": ["Admin"]}]});
+        fs::write(at("s3.json"), identities.to_string()).expect("the file can be written");
+        command.current_dir(authority.0.path()).args([
+            "-logtostderr",
+            "server",
+            "-s3",
+            "-ip=127.0.0.1",
+            "-dir=.",
+        ]);
+        command.args(["-master.telemetry=false", "-master.volumeSizeLimitMB=64", "-volume.max=20"]);
+        command.args(["-volume.minFreeSpace=1MiB", "-s3.config=s3.json", "-s3.port.iceberg=0"]);
+        for flag in [
+            "master.port",
+            "master.port.grpc",
+            "volume.port",
+            "volume.port.grpc",
+            "filer.port",
+            "filer.port.grpc",
+            "s3.port.grpc",
+        ] {
+            command.arg(format!("-{flag}={}", free_port()));
+        }
+        command.args([
+            format!("-s3.port={port}"),
+            format!("-s3.port.https={tls_port}"),
+            format!("-s3.cert.file={}", authority.1.file("server.crt")),
+            format!("-s3.key.file={}", authority.1.file("server.key")),
+            format!("-s3.localSocket={}", at("s3.sock")),
+            format!("-filer.localSocket={}", at("filer.sock")),
+        ]);
+        let process = CapturedProcess::spawn(&mut command);
+        let listens = wait_for(async || tokio::net::TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
+        assert!(listens.is_some(), "SeaweedFS does not start; {}", process.output_so_far());
+        Some(Self { _process: process, port, tls_port, authority })
+    }
+
+    fn backup(&self) -> Backup {
+        backup_at(&format!("http://127.0.0.1:{}", self.port))
+    }
+}
+
+#[tokio::test]
+async fn seaweedfs_restores_random_moments() {
+    let Some(s3) = S3::start("seaweedfs_restores_random_moments").await else { return };
+    moments::check_random_moments(s3.backup()).await;
+}
+
+#[tokio::test]
+async fn seaweedfs_takes_two_uploaders_and_is_pruned() {
+    let Some(s3) = S3::start("seaweedfs_takes_two_uploaders_and_is_pruned").await else { return };
+    tokio::join!(uploaders::check_twins(s3.backup()), pruning::check_pruning(s3.backup()));
+}
+
+#[tokio::test]
+async fn seaweedfs_needs_trust_and_the_right_secret() {
+    let Some(s3) = S3::start("seaweedfs_needs_trust_and_the_right_secret").await else { return };
+    let mut backup = backup_at(&format!("https://127.0.0.1:{}", s3.tls_port));
+    backup.verify().await.fails_with(&["certificate"]);
+    backup.variables.push(("AWS_CA_BUNDLE".into(), s3.authority.1.file("ca.crt").into()));
+    let server = backup.serve(&[]).await;
+    put(&server, "key", "value").await;
+    server.stop().await;
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["key=value"]);
+
+    backup.variables.push(("AWS_SECRET_ACCESS_KEY".into(), "a-wrong-one".into()));
+    backup.verify().await.fails_with(&["SignatureDoesNotMatch"]);
+    let mut server = Server::launch(backup.launch(&[])).await;
+    assert!(server.wait_for_log("SignatureDoesNotMatch").await);
+    assert!(!server.launch.log().contains("a-wrong-one"));
+}
+
+/// Some servers answer every put with a success.
+#[tokio::test]
+async fn a_server_that_overwrites_objects_is_refused() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let backup = backup_at(&format!("http://{}", listener.local_addr().expect("an address")));
+    std::thread::spawn(move || {
+        for stream in listener.incoming().take(2) {
+            let mut stream = BufReader::new(stream.expect("a connection"));
+            let head: Vec<String> =
+                (&mut stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            stream.read_exact(&mut vec![0; length.expect("a put has a length")]).expect("the body");
+            let answer = b"HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: 0\r\n\r\n";
+            stream.get_mut().write_all(answer).expect("the client waits");
+        }
+    });
+    let mut server = Server::launch(backup.launch(&[])).await;
+    assert!(server.wait_for_log("the server ignores If-None-Match").await);
+}

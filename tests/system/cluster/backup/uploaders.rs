@@ -1,0 +1,104 @@
+//! Several writers of one backup: members that step in for their leader, and clusters with the same ids.
+
+use super::{Backup, UNSAVED, put, state_of};
+use crate::cluster::faults::replace_member;
+use crate::cluster::members::{Cluster, Options};
+use crate::support::server::{Launch, Server};
+use crate::support::until::until;
+
+/// A member with the same ids as the other one, and no data.
+fn twin_of(launch: &Launch) -> Launch {
+    let mut twin = Launch { variables: launch.variables.clone(), ..Launch::new(&launch.program, &[]) };
+    let url = launch.peer_url();
+    twin.more_flags =
+        [format!("--initial-advertise-peer-urls={url}"), format!("--initial-cluster=one={url}")].into();
+    twin.more_flags.extend(launch.more_flags.clone());
+    twin
+}
+
+#[tokio::test]
+async fn twin_clusters_get_their_own_timelines() {
+    check_twins(Backup::in_folder()).await;
+}
+
+/// Both have the same ids, indexes, terms and revisions. Only their values differ.
+pub(super) async fn check_twins(backup: Backup) {
+    let first = backup.serve(&[]).await;
+    let second = Server::launch(twin_of(&first.launch)).await;
+    backup.wait_until_saved(1, put(&first, "key", "first").await).await;
+    backup.wait_until_saved(2, put(&second, "key", "second").await).await;
+    for number in 0..20 {
+        tokio::join!(put(&first, format!("{number}"), "first"), put(&second, format!("{number}"), "second"));
+    }
+    for timeline in [1, 2] {
+        backup.wait_until_saved(timeline, 22).await;
+    }
+    // After a restart, only the store shows which of the two equal positions is the own one.
+    let first = Server::launch(first.stop().await).await;
+    backup.wait_until_saved(1, put(&first, "restarted", "first").await).await;
+    let states = [state_of(&first).await, state_of(&second).await];
+    backup.verify().await.says(&["timeline 1,", "timeline 2,", "intact"]);
+    backup.restore(&[]).await.fails_with(&["choose one with --timeline", "\n  1: from", "\n  2: from"]);
+    assert_eq!(backup.restored_state(&["--timeline=1"]).await, states[0]);
+    assert_eq!(backup.restored_state(&["--timeline=2"]).await, states[1]);
+}
+
+/// The newest state is then an empty one, which no user wants.
+#[tokio::test]
+async fn an_emptied_cluster_does_not_hide_the_old_one() {
+    let backup = Backup::in_folder();
+    let server = backup.serve(&[]).await;
+    put(&server, "key", "old").await;
+    let mut emptied = Server::launch(twin_of(&server.stop().await)).await;
+    assert!(emptied.wait_for_log("wrote a base of the backup").await);
+    backup.restore(&[]).await.fails_with(&["choose one with --timeline"]);
+    assert_eq!(backup.restored_state(&["--revision=2"]).await.texts(), ["key=old"]);
+}
+
+/// So it is while the leader runs etcd or an earlier release.
+#[tokio::test]
+async fn followers_step_in_for_a_leader_without_backup() {
+    let backup = Backup::in_folder();
+    let switch_on = |member: usize, launch: &mut Launch| {
+        if member > 0 {
+            backup.switch_on(launch);
+        }
+    };
+    let cluster = Cluster::start_customized(3, Options::default(), switch_on).await;
+    cluster.transfer_leadership_to(0).await;
+    backup.wait_until_saved(1, cluster.put_at(0, "key", "1").await).await;
+    backup.wait_until_saved(1, cluster.put_at(0, "key", "2").await).await;
+    drop(cluster);
+    let verified = backup.verify().await;
+    assert!(!verified.says(&["intact"]).text.contains("GAP") && !verified.text.contains("timeline 2"));
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["key=2"]);
+}
+
+/// The new member gets a snapshot, so its buffer begins in the middle of the history.
+#[tokio::test]
+async fn a_member_that_joined_later_continues_the_log() {
+    let (backup, options) = (Backup::in_folder(), Options::without_reconfig_check(0));
+    let mut cluster = Cluster::start_customized(3, options, |_, launch| backup.switch_on(launch)).await;
+    backup.wait_until_saved(1, cluster.put_at(0, "before", "1").await).await;
+    let joined = (cluster.leader().await + 1) % 3;
+    replace_member(&mut cluster, joined).await;
+    backup.wait_until_saved(1, cluster.put_at(joined, "joined", "1").await).await;
+    cluster.transfer_leadership_to(joined).await;
+    backup.wait_until_saved(1, cluster.put_at(joined, "leads", "1").await).await;
+    drop(cluster);
+    let verified = backup.verify().await;
+    assert!(!verified.says(&["intact"]).text.contains("GAP") && !verified.text.contains("timeline 2"));
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["before=1", "joined=1", "leads=1"]);
+}
+
+/// A lone member loses its buffer in a crash. Its log may have those entries, or else a new base follows.
+#[tokio::test]
+async fn a_lone_member_continues_after_a_crash() {
+    let backup = Backup::in_folder();
+    let server = backup.serve(&[]).await;
+    put(&server, "before", "1").await;
+    let server = Server::launch(server.kill()).await;
+    backup.wait_until_saved(1, put(&server, "after", "1").await).await;
+    until("all is saved", async || server.metric(UNSAVED) == 0.0).await;
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["after=1", "before=1"]);
+}
