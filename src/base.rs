@@ -1,7 +1,10 @@
 //! Small parts that every module may use.
 
+pub(crate) mod budget;
 pub mod ids;
 pub mod inbox;
+pub(crate) mod long_work;
+pub(crate) mod memory;
 pub mod reply_queue;
 pub mod version;
 pub mod yielding;

@@ -24,6 +24,7 @@ mod member;
 mod number;
 mod setting;
 mod signing;
+mod size;
 mod tls;
 mod url;
 mod values;
@@ -89,6 +90,8 @@ pub struct MemberConfig {
     pub promote_when_ready: bool,
     pub(crate) mixes_with_untested_etcd: bool,
     pub(crate) backup: Option<BackupConfig>,
+    /// In bytes. `None` for the limit of the container or the machine.
+    pub(crate) memory_limit: Option<u64>,
     /// Drop all other members from the cluster. Only for a data directory that already holds a member.
     pub force_new_cluster: bool,
     pub max_learners: usize,

@@ -133,6 +133,7 @@ impl Error {
 /// # Errors
 /// See `Error`. Listeners are opened before the data directory, so a port in use leaves the data untouched.
 pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningServer, Error> {
+    let memory_limit = tuning::set_memory_limit(&config);
     let server_tls = ServerTls {
         clients: Tls::load(config.client_tls.clone())?,
         peers: Tls::load(config.peer_tls.clone())?,
@@ -159,5 +160,5 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
     }
     let stages = stages::start(&config, opened, (server_tls, tokens, backup))?;
     drop(early);
-    stages.serve(&config, listeners, ConnectionLimits::new(max_open_files)).await
+    stages.serve(&config, listeners, ConnectionLimits::within(max_open_files, memory_limit)).await
 }

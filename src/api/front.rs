@@ -1,6 +1,7 @@
 //! The way of a request from a socket to its service: accepting, protocols, limits, dispatch, and the HTTP endpoints.
 //! `server` opens the sockets and starts the threads.
 
+mod admission;
 mod body;
 mod connection;
 pub mod connection_limits;
@@ -16,7 +17,9 @@ pub mod peer_http;
 mod protocol_detection;
 pub mod startup_probes;
 mod streamed_body;
+mod txn_size;
 mod unary_calls;
+mod unsent;
 mod write_batching;
 
 pub use gateway::PATHS as GATEWAY_PATHS;

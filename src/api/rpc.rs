@@ -17,9 +17,12 @@ mod move_leader;
 mod moving;
 mod queue;
 mod quota;
+mod range_stream;
+mod reads;
 mod snapshot;
 mod validate;
 mod watch;
+mod writes;
 
 pub use auth::AuthService;
 pub use cluster::ClusterService;

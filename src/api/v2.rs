@@ -24,6 +24,7 @@ use hyper::body::Incoming;
 use tokio::sync::Mutex;
 
 use crate::api::rpc::{AuthService, Caller, ClusterService, KvService, LeaseService};
+use crate::base::budget::{Account, Lane};
 use crate::client_error::ClientError;
 use crate::pipeline::watch::HubHandle;
 use error::{V2Error, V2Fault};
@@ -87,9 +88,12 @@ impl V2Api {
         response
     }
 
+    pub fn max_body_bytes(&self) -> usize {
+        self.kv.max_request_bytes.saturating_mul(FORM_BYTES_PER_BYTE)
+    }
+
     async fn read_body(&self, body: Incoming) -> Result<Bytes, V2Error> {
-        let limit = self.kv.max_request_bytes.saturating_mul(FORM_BYTES_PER_BYTE);
-        let body = Limited::new(body, limit).collect().await;
+        let body = Limited::new(body, self.max_body_bytes()).collect().await;
         body.map(|body| body.to_bytes()).map_err(|error| V2Fault::InvalidForm.of(error))
     }
 
@@ -101,6 +105,7 @@ impl V2Api {
         caller: &Caller,
     ) -> Result<Response<V2Body>, V2Error> {
         let (path, request) = (NodePath::parse(key)?, KeyRequest::parse(head, body)?);
+        let mut permit = Account::of(&head.extensions).permit(Lane::Answers);
         loop {
             let user = self.log_in(&head.headers, caller).await?;
             let event = match &request {
@@ -108,7 +113,7 @@ impl V2Api {
                     let (index, events) = self.clone().wait(&user, path, *wait).await?;
                     return Ok(self.with_indexes(json(StatusCode::OK, V2Body::Events(events)), index));
                 }
-                KeyRequest::Get(get) => self.get(&user, &path, *get).await,
+                KeyRequest::Get(get) => self.get(&user, &path, *get, &mut permit).await,
                 KeyRequest::Change(change) => self.change(&user, &path, change).await,
             };
             match event {

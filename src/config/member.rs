@@ -51,6 +51,7 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         rejoins: values.bool("rejoin"),
         mixes_with_untested_etcd: values.bool("mix-with-untested-etcd"),
         backup: super::backup::build(values)?,
+        memory_limit: memory_limit(values)?,
         promote_when_ready: values.bool("promote-when-ready"),
         force_new_cluster: values.bool("force-new-cluster"),
         max_learners: usize::try_from(values.unsigned("max-learners")).unwrap_or(usize::MAX),
@@ -58,6 +59,18 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         advertise_peer_urls,
         advertise_client_urls,
     })
+}
+
+fn memory_limit(values: &Values) -> Result<Option<u64>, Error> {
+    const FLAG: &str = "memory-limit";
+    const MIN_BYTES: u64 = 64 << 20;
+    match super::size::parse(values.text(FLAG)) {
+        Some(0) => Ok(None),
+        Some(bytes @ MIN_BYTES..) => Ok(Some(bytes)),
+        Some(_) => Err(values.wrong(FLAG, "it must be at least 64MiB; a number without a unit means bytes")),
+        None if values.text(FLAG).trim().is_empty() => Ok(None),
+        None => Err(values.wrong(FLAG, "it must be an amount of memory, such as 512MiB or 2GB")),
+    }
 }
 
 /// Checks that `--initial-cluster` has the URLs that this member advertises, or others with the same addresses.

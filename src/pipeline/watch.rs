@@ -1,7 +1,7 @@
 //! Watchers. Each one gets every matching change once and in order.
 //! The hub owns all watchers and has its own thread. `apply` sends it changes and never waits for it. The hub has a
-//! bounded queue for each stream, and never waits for a client. A watcher whose queue is full reads the changes from
-//! the store later.
+//! bounded queue for each stream, and never waits for a client. A watcher whose queue is full, or whose events find no
+//! memory, reads the changes from the store later.
 
 mod collected;
 mod hub;
@@ -22,6 +22,7 @@ pub use hub::{Hub, HubLimits, HubOptions};
 pub use stream::{HubHandle, StreamRequests, StreamResponses};
 pub use thread::{HubInput, HubThread, WatchBatch, connect};
 
+use crate::base::budget::Permit;
 use crate::base::ids::Revision;
 use crate::state::mvcc::KeyRange;
 use crate::wire::EncodedEvent;
@@ -109,6 +110,13 @@ pub struct QueuedResponse {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
+/// Responses that the hub sends to a stream together.
+struct Delivery {
+    responses: Vec<QueuedResponse>,
+    /// The memory of their events.
+    permit: Option<Permit>,
+}
+
 /// Counters of the hub, for the metrics.
 #[derive(Debug, Default)]
 pub struct HubStats {
@@ -125,8 +133,9 @@ type Stats = Arc<HubStats>;
 impl WatchCreate {
     /// The watched keys; `None` for an empty range. An empty key means the smallest key.
     fn range(&self) -> Option<KeyRange> {
-        let key = if self.key.is_empty() { Bytes::from_static(&[0]) } else { self.key.clone() };
-        let range = KeyRange::new(&key, &self.range_end);
+        // Copied, because a slice would keep the whole buffer of the stream in memory.
+        let key = Bytes::copy_from_slice(if self.key.is_empty() { &[0] } else { &self.key });
+        let range = KeyRange::new(&key, &Bytes::copy_from_slice(&self.range_end));
         match &range {
             KeyRange::Span(from, Some(to)) if from >= to => None,
             _ => Some(range),

@@ -3,13 +3,13 @@
 mod corruption;
 mod missing_members;
 mod readiness;
+mod services;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
-use http::Extensions;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -22,20 +22,16 @@ use super::open::{OpenedDataDir, ServerTls, membership_of};
 use super::peer_thread::{PeerServing, PeerThread};
 use super::save_members;
 use super::stop::{FrontEnd, RunningServer, StageEnd};
-use super::tuning::{hub_options, loop_options, persist_metrics, persist_options};
+use super::tuning::{budget, hub_options, loop_options, persist_metrics, persist_options};
 use crate::api::front::connection_limits::ConnectionLimits;
-use crate::api::front::dispatch::Dispatcher;
-use crate::api::front::handlers::Services;
-use crate::api::front::http::{HttpAccess, HttpEndpoints};
 use crate::api::front::in_flight::InFlight;
 use crate::api::front::listener::{self, ConnectionOptions, ServiceListener, Workers};
-use crate::api::front::peer_http::PeerEndpoints;
 use crate::api::rpc;
+use crate::base::budget::Budget;
 use crate::base::ids::{MemberId, Revision};
 use crate::base::reply_queue::Outbox;
 use crate::cluster::background;
-use crate::cluster::leader::Leader;
-use crate::cluster::peers::{PeerService, Peers};
+use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::net::Tls;
 use crate::pipeline::apply::Applier;
@@ -48,10 +44,8 @@ use crate::state::auth::{Passwords, Tokens};
 use crate::state::mvcc::Reader;
 use crate::state::snapshot::Importer;
 use crate::storage::datadir::DataDir;
-use crate::telemetry::metrics::{GaugeSources, Metrics};
+use crate::telemetry::metrics::Metrics;
 use missing_members::MissingMembers;
-
-const MEBIBYTE: usize = 1 << 20;
 
 /// The running stages, before the server accepts clients.
 pub struct Stages {
@@ -73,6 +67,7 @@ pub struct Stages {
     snapshots: Arc<Semaphore>,
     tokens: Tokens,
     passwords: Passwords,
+    budget: Arc<Budget>,
     metrics: Metrics,
     threads: Vec<JoinHandle<()>>,
     ended: mpsc::Receiver<StageEnd>,
@@ -162,6 +157,7 @@ pub fn start(
         snapshots: Arc::new(Semaphore::new(rpc::MAX_SNAPSHOTS)),
         tokens,
         passwords: Passwords::new(config.auth.bcrypt_cost),
+        budget: budget(&metrics),
         metrics,
         threads,
         ended,
@@ -245,30 +241,39 @@ impl Stages {
             connection_limits: connection_limits.clone(),
             stopping: peers_stopping,
         })?;
-        let (workers, queues) = Workers::new(front_threads::count());
-        let workers = Arc::new(workers);
+        let addresses = listeners.iter().filter_map(|listener| listener.socket.address().transpose());
+        let addresses = addresses.collect::<Result<Vec<SocketAddr>, _>>()?;
+        let (for_probes, for_clients): (Vec<_>, Vec<_>) =
+            listeners.into_iter().partition(|listener| listener.serves.is_for_probes());
+        let (client_workers, mut queues) = Workers::new(front_threads::count());
+        // Probes have a thread of their own, so that no load from clients delays them.
+        let (probe_workers, probe_queues) = Workers::new(usize::from(!for_probes.is_empty()));
+        queues.extend(probe_queues);
         let threads = front_threads::begin(queues, |queue| {
             let own = self.for_one_thread();
             in_flight.push(own.in_flight.clone());
             let dispatcher = Arc::new(self.dispatcher(config, own, ends.clone()));
             listener::serve(queue, dispatcher, options, stopping.clone())
         })?;
-        let addresses = listeners.iter().filter_map(|listener| listener.socket.address().transpose());
-        let addresses = addresses.collect::<Result<Vec<SocketAddr>, _>>()?;
-        let accept = |listener| {
-            let (workers, connection_limits) = (workers.clone(), connection_limits.clone());
-            tokio::spawn(listener::accept(listener, workers, connection_limits, stopping.clone()));
+        let accept = |listeners: Vec<ServiceListener>, workers: Workers| {
+            let workers = Arc::new(workers);
+            for listener in listeners {
+                tokio::spawn(listener::accept(
+                    listener,
+                    workers.clone(),
+                    connection_limits.clone(),
+                    stopping.clone(),
+                ));
+            }
         };
         // As in etcd, probes and scrapers are served while the member waits for the others. Clients are not.
-        let (for_probes, for_clients): (Vec<_>, Vec<_>) =
-            listeners.into_iter().partition(|listener| listener.serves.is_for_probes());
-        for_probes.into_iter().for_each(accept);
+        accept(for_probes, probe_workers);
         let mut jobs = JoinSet::new();
         jobs.spawn(MissingMembers::of(&self).run());
         jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
         self.become_ready(config).await?;
         let differs = self.begin_corruption_checks(config, &mut jobs).await?;
-        for_clients.into_iter().for_each(accept);
+        accept(for_clients, client_workers);
         self.begin_jobs(&mut jobs, config, tell_leaderless);
         let front = FrontEnd { stop, in_flight, threads, addresses, jobs };
         Ok(RunningServer {
@@ -299,6 +304,7 @@ impl Stages {
             self.metrics.clone(),
             move |term| leader.lead(term),
         ));
+        jobs.spawn(self.budget.clone().watch_shortages());
         jobs.spawn(background::tokens::run(self.tables.auth.sessions().clone(), self.tokens.clone()));
         jobs.spawn(save_members::run(self.tables.members.clone(), self.data_dir.known().clone()));
         if config.listen.v2 {
@@ -322,172 +328,5 @@ impl Stages {
         let metrics = self.metrics.for_one_thread();
         let consensus = self.consensus.for_one_thread(metrics.request_seconds.clone());
         PerThread { consensus, metrics, in_flight: InFlight::default() }
-    }
-
-    fn dispatcher(&self, config: &Config, own: PerThread, ends: StopSignals) -> Dispatcher {
-        let sample = GaugeSources {
-            member: self.data_dir.member(),
-            consensus: own.consensus.clone(),
-            reader: self.reader.clone(),
-            alarms: self.tables.alarms.clone(),
-            auth: self.tables.auth.clone(),
-            watches: self.watches.clone(),
-            quota_bytes: config.limits.quota_bytes,
-        };
-        let http = HttpEndpoints {
-            consensus: own.consensus.clone(),
-            reader: self.reader.clone(),
-            alarms: self.tables.alarms.clone(),
-            metrics: self.metrics.clone(),
-            sample,
-            access: HttpAccess::new(&config.listen.origins, &config.listen.hosts),
-        };
-        let peer = PeerService {
-            peers: self.peers.clone(),
-            consensus_runtime: self.consensus_runtime.clone(),
-            consensus: own.consensus.clone(),
-            members: self.tables.members.clone(),
-            importer: self.importer.clone(),
-            leader: self.leader(config, (&own.consensus, &own.metrics)),
-        };
-        let services = self.services(config, &own);
-        Dispatcher {
-            peer: peer.clone().server(),
-            members: peer,
-            v2: config.listen.v2.then(|| Arc::new(services.v2_api())),
-            services,
-            http,
-            takes_json: config.listen.json,
-            peer_http: PeerEndpoints {
-                cluster: self.data_dir.cluster(),
-                members: self.tables.members.clone(),
-            },
-            metrics: own.metrics,
-            consensus: own.consensus,
-            in_flight: own.in_flight,
-            max_request_bytes: config.limits.max_request_bytes,
-            stopping: ends.stopping,
-            leaderless: ends.leaderless,
-        }
-    }
-
-    fn leader(&self, config: &Config, (consensus, metrics): (&Handle, &Metrics)) -> Leader {
-        Leader {
-            own: self.data_dir.member(),
-            consensus: consensus.clone(),
-            leases: self.tables.leases.clone(),
-            members: self.tables.members.clone(),
-            metrics: metrics.clone(),
-            extension: config.raft.election_timeout,
-            strict: config.member.strict_reconfig_check,
-            max_learners: config.member.max_learners,
-        }
-    }
-
-    fn leader_client(&self, config: &Config, own: (&Handle, &Metrics)) -> rpc::LeaderClient {
-        rpc::LeaderClient { own: self.leader(config, own), peers: self.peers.clone() }
-    }
-
-    fn guard(&self, config: &Config, consensus: &Handle) -> rpc::Guard {
-        rpc::Guard {
-            auth: self.tables.auth.clone(),
-            leases: self.tables.leases.clone(),
-            consensus: consensus.clone(),
-            tokens: self.tokens.clone(),
-            accepts_certificate_names: config.client_tls.client_cert_auth,
-        }
-    }
-
-    fn maintenance(
-        &self,
-        config: &Config,
-        own: &PerThread,
-        (headers, guard): (rpc::Headers, rpc::Guard),
-    ) -> rpc::MaintenanceService {
-        let (consensus, reader, metrics) = (&own.consensus, &self.reader, &own.metrics);
-        rpc::MaintenanceService {
-            consensus: consensus.clone(),
-            headers,
-            reader: reader.clone(),
-            alarms: self.tables.alarms.clone(),
-            members: self.tables.members.clone(),
-            mailbox: self.mailbox.clone(),
-            quota_bytes: config.limits.quota_bytes,
-            metrics: metrics.clone(),
-            snapshots: self.snapshots.clone(),
-            peers: self.peers.clone(),
-            guard,
-        }
-    }
-
-    fn services(&self, config: &Config, own: &PerThread) -> Services {
-        let (consensus, reader, metrics) = (&own.consensus, &self.reader, &own.metrics);
-        let headers = rpc::Headers {
-            cluster: self.data_dir.cluster(),
-            member: self.data_dir.member(),
-            consensus: consensus.clone(),
-            reader: reader.clone(),
-        };
-        let quota = rpc::Quota {
-            reader: reader.clone(),
-            consensus: consensus.clone(),
-            alarms: self.tables.alarms.clone(),
-            member: self.data_dir.member(),
-            limit: config.limits.quota_bytes,
-        };
-        let guard = self.guard(config, consensus);
-        let kv = rpc::KvService {
-            consensus: consensus.clone(),
-            reader: reader.clone(),
-            headers: headers.clone(),
-            quota: quota.clone(),
-            removed_through: self.removed_through.clone(),
-            max_txn_ops: config.limits.max_txn_ops,
-            max_request_bytes: config.limits.max_request_bytes,
-            metrics: metrics.clone(),
-            guard: guard.clone(),
-        };
-        let watch = rpc::WatchService {
-            hub: self.watches.clone(),
-            headers: headers.clone(),
-            max_fragment_bytes: config.limits.max_request_bytes.saturating_add(MEBIBYTE / 2),
-            metrics: metrics.clone(),
-            guard: guard.clone(),
-        };
-        let lease = rpc::LeaseService {
-            consensus: consensus.clone(),
-            headers: headers.clone(),
-            leases: self.tables.leases.clone(),
-            leader: self.leader_client(config, (consensus, metrics)),
-            quota,
-            min_ttl: config.raft.min_lease_ttl(),
-            metrics: metrics.clone(),
-            guard: guard.clone(),
-        };
-        let cluster = rpc::ClusterService {
-            consensus: consensus.clone(),
-            headers: headers.clone(),
-            members: self.tables.members.clone(),
-            leader: self.leader_client(config, (consensus, metrics)),
-        };
-        let hub = self.watches.clone();
-        let queue =
-            rpc::WaitQueues { kv: kv.clone(), lease: lease.clone(), hub, extensions: Extensions::default() };
-        Services {
-            kv,
-            watch,
-            lease,
-            cluster,
-            maintenance: self.maintenance(config, own, (headers.clone(), guard.clone())),
-            auth: rpc::AuthService {
-                headers,
-                guard,
-                passwords: self.passwords.clone(),
-                peers: self.peers.clone(),
-            },
-            lock: rpc::LockService(queue.clone()),
-            election: rpc::ElectionService(queue),
-            health: rpc::HealthService,
-        }
     }
 }

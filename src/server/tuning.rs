@@ -1,10 +1,42 @@
 //! The options of the stages, taken from the configuration.
 
+use std::sync::Arc;
+
+use crate::base::budget::{Budget, BudgetMetrics};
+use crate::base::memory;
 use crate::config::Config;
 use crate::pipeline::consensus::LoopOptions;
 use crate::pipeline::persist::{PersistMetrics, PersistOptions};
 use crate::pipeline::watch::{HubLimits, HubOptions};
+use crate::storage;
 use crate::telemetry::metrics::Metrics;
+
+/// Fixes the memory limit of this process, and returns it. Queues and caches that are created later follow it.
+pub fn set_memory_limit(config: &Config) -> usize {
+    let available = storage::available_memory();
+    let bytes = config.member.memory_limit.unwrap_or(available);
+    if bytes > available {
+        tracing::warn!(
+            bytes,
+            available,
+            "--memory-limit is above the memory of the container or the machine"
+        );
+    }
+    let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(usize::MAX / 2);
+    memory::set_limit(bytes);
+    bytes
+}
+
+pub fn budget(metrics: &Metrics) -> Arc<Budget> {
+    let counters = BudgetMetrics {
+        wait_seconds: metrics.memory_wait_seconds.clone(),
+        refusals: metrics.memory_refusals.clone(),
+        closed_connections: metrics.memory_closed_connections.clone(),
+    };
+    let budget = Budget::new(memory::part(1, usize::MAX / 2), Some(counters));
+    metrics.show_budget(&budget);
+    budget
+}
 
 pub fn hub_options(config: &Config) -> HubOptions {
     HubOptions { progress_interval: config.progress_notify_interval, limits: HubLimits::DEFAULT }

@@ -6,7 +6,7 @@
 //! to `blocks`, which gets rows by the trait `BlockRows`. docs/storage.md describes the format.
 
 mod commit;
-mod memory_limit;
+pub(super) mod memory_limit;
 mod opening;
 mod tables;
 #[cfg(test)]
@@ -27,6 +27,7 @@ use super::engine::{AppliedRow, BallastShare, Engine};
 use super::row_batch::RowBatch;
 use super::{Error, Sizes, Store, StoreBatch, StoredChange, Table, VisitPair, VisitRow, change_size};
 use crate::base::ids::{FullRevision, LogPosition, Revision};
+use crate::base::memory;
 use commit::{StoreWriter, WriteState};
 
 /// A slice of a compaction ends after this many bytes of revisions.
@@ -60,8 +61,8 @@ impl Default for DiskStoreOptions {
 impl DiskStoreOptions {
     /// Options that suit the memory available to this process.
     pub fn for_this_machine() -> Self {
-        let cache_bytes =
-            (memory_limit::memory() / CACHE_SHARE).clamp(*CACHE_BYTES.start(), *CACHE_BYTES.end());
+        let memory = memory::limit().map_or_else(memory_limit::memory, |bytes| bytes as u64);
+        let cache_bytes = (memory / CACHE_SHARE).clamp(*CACHE_BYTES.start(), *CACHE_BYTES.end());
         Self { cache_bytes, ..Self::default() }
     }
 }

@@ -9,12 +9,13 @@ mod total;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, IntCounter, Registry};
 
+use crate::base::budget::Budget;
 use crate::pipeline::consensus::LogTimers;
 use crate::state::mvcc::Operations;
 
@@ -44,6 +45,7 @@ struct Inner {
     client_versions: RwLock<BTreeMap<String, [IntCounter; 2]>>,
     /// The separate metrics of single threads.
     per_thread: Mutex<Vec<Metrics>>,
+    budget: OnceLock<Arc<Budget>>,
 }
 
 impl Metrics {
@@ -70,6 +72,7 @@ impl Metrics {
             extensive,
             client_versions: RwLock::default(),
             per_thread: Mutex::default(),
+            budget: OnceLock::new(),
         }))
     }
 
@@ -79,6 +82,11 @@ impl Metrics {
         let own = Self::new_empty(self.0.extensive);
         self.0.per_thread.lock().push(own.clone());
         own
+    }
+
+    /// Makes a budget the source of the gauges for memory.
+    pub(crate) fn show_budget(&self, budget: &Arc<Budget>) {
+        self.0.budget.get_or_init(|| budget.clone());
     }
 
     /// Whether the more expensive measurements are on.

@@ -12,6 +12,7 @@ use super::etcdserverpb::response_op::Response;
 use super::etcdserverpb::{RangeResponse, ResponseOp, TxnResponse};
 use super::pair_fields::{put_field_prefix, put_pair_prefix};
 use super::{EncodedKeyValue, put_prefix};
+use crate::base::budget::Permit;
 
 /// The approximate size of a piece.
 const PIECE_BYTES: usize = 64 << 10;
@@ -50,6 +51,8 @@ pub struct OutgoingMessage {
     reader: Option<PairReader>,
     /// The bytes that have not been sent.
     left: usize,
+    /// The memory of the pairs.
+    permit: Option<Permit>,
 }
 
 enum Part {
@@ -84,6 +87,15 @@ impl OutgoingMessage {
     /// Whether more than `LONG_BYTES` have not been sent.
     pub fn is_long(&self) -> bool {
         self.left > LONG_BYTES
+    }
+
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.left
+    }
+
+    /// Keeps a permit as long as the message exists.
+    pub(crate) fn keep(&mut self, permit: Permit) {
+        self.permit = Some(permit);
     }
 
     /// Adds encoded pairs for the next gaps.

@@ -3,6 +3,7 @@
 mod call;
 mod cancellation;
 mod compression;
+mod source;
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,16 +15,17 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::Full;
-use hyper::body::Incoming;
 use prometheus::IntCounter;
 use tonic::{Code, Status};
 
 use super::streamed_body;
+use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES};
 use crate::wire::{PREFIX_BYTES, Reply};
 
 pub use call::Call;
 pub use cancellation::{Cancellation, deadline_exceeded};
 pub use compression::{Compressed, Decompressed, ENCODING, gzip};
+pub use source::{MessageStart, RequestSource};
 
 /// Counts of the messages that begin in a chunk of a body. Sizes do not include the prefix.
 #[derive(Default)]
@@ -81,48 +83,8 @@ pub struct RequestBody {
     bytes: IntCounter,
     /// Only for streams: closes the body when the call is cancelled, even if the client would send more.
     cancellation: Option<Cancellation>,
-}
-
-/// The origin of a request's body.
-pub enum RequestSource {
-    Client(Incoming),
-    /// One framed message from the gateway.
-    Single(Option<Bytes>),
-    /// Framed messages from the gateway.
-    Stream(BoxStream<'static, Result<Bytes, Status>>),
-}
-
-impl Body for RequestSource {
-    type Data = Bytes;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        match self.get_mut() {
-            Self::Client(incoming) => Pin::new(incoming).poll_frame(context).map_err(Into::into),
-            Self::Single(message) => Poll::Ready(message.take().map(|message| Ok(Frame::data(message)))),
-            Self::Stream(messages) => {
-                messages.poll_next_unpin(context).map(|next| next.map(|next| Ok(Frame::data(next?))))
-            }
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match self {
-            Self::Client(incoming) => incoming.is_end_stream(),
-            Self::Single(message) => message.is_none(),
-            Self::Stream(_) => false,
-        }
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            Self::Client(incoming) => incoming.size_hint(),
-            Self::Single(_) | Self::Stream(_) => SizeHint::default(),
-        }
-    }
+    /// Only for streams: the account, and the memory for the largest message so far. tonic keeps that buffer.
+    buffer: Option<(Account, Option<Permit>, usize)>,
 }
 
 /// The messages of a request.
@@ -155,7 +117,27 @@ impl RequestBody {
             messages: call.rpc.received.clone(),
             bytes: call.metrics.received_bytes.clone(),
             cancellation,
+            buffer: None,
         }
+    }
+
+    /// Waits for the prefix of the first message. The length is 0 for a message that will be refused.
+    pub async fn start(&mut self) -> MessageStart {
+        let source = match &mut self.inner {
+            RequestMessages::Plain(inner) => inner,
+            RequestMessages::Compressed(inner) => inner.source(),
+        };
+        let start = std::future::poll_fn(|context| source.poll_start(context)).await;
+        if start.length > self.max_message_bytes { MessageStart::default() } else { start }
+    }
+
+    pub fn is_compressed(&self) -> bool {
+        matches!(self.inner, RequestMessages::Compressed(_))
+    }
+
+    /// Charges the large messages of a stream to an account.
+    pub(super) fn charge_to(&mut self, account: Account) {
+        self.buffer = Some((account, None, SMALL_BYTES));
     }
 
     fn is_cancelled(
@@ -182,6 +164,11 @@ impl RequestBody {
         self.bytes.inc_by(bytes);
         if largest > self.max_message_bytes {
             return Err(too_large(largest, self.max_message_bytes));
+        }
+        if let Some((account, permit, bytes)) = &mut self.buffer
+            && largest > *bytes
+        {
+            (*permit, *bytes) = (Some(account.take_now(Lane::Calls, largest)?), largest);
         }
         match format {
             0 => Ok(()),

@@ -1,9 +1,11 @@
 //! Serves one connection, from its first byte to its last. A client may be silent before its first request, and between
-//! requests. It is closed by its client, at the server's stop, or for another connection that needs its slot.
+//! requests. It is closed by its client, at the server's stop, or for another connection that needs its slot
+//! or its memory.
 
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
 use std::io;
+use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -11,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use http::header::{CONNECTION, HOST, HeaderValue};
-use http::{Request, StatusCode, Version};
+use http::{Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -19,17 +21,21 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
+use super::admission::stream_window_bytes;
 use super::body::ResponseBody;
 use super::connection_limits::ConnectionSlot;
-use super::dispatch::{Dispatcher, ListenerServices, ResponseFuture};
+use super::dispatch::{Dispatcher, HttpScope, ListenerServices, ResponseFuture};
 use super::end_signal::EndSignal;
 use super::gateway::UpgradeTask;
 use super::hang_up::ClientInput;
 use super::http::text;
 use super::listener::{ConnectionOptions, Security};
 use super::protocol_detection::{self, DetectedProtocol, RewoundStream};
+use super::unsent::ChargedBody;
 use super::write_batching::{BatchedStream, Cork, FlushHandle, batch_writes};
 use crate::api::rpc::Caller;
+use crate::base::budget::Account;
+use crate::base::memory;
 use crate::net::tls::HandshakeError;
 use crate::net::{DetachedSocket, Socket, Stream};
 
@@ -38,13 +44,13 @@ const MAX_HEADER_BYTES: u32 = 256 << 10;
 /// The number of headers of an HTTP/1 request. Go has no such limit, but hyper allocates room for all of them per
 /// request.
 const MAX_HEADERS: usize = 1000;
-/// Flow control: bytes that a client may send ahead, per stream and per connection.
+/// Flow control: bytes that a client may send ahead on a connection. The window is larger than the unread requests
+/// that a connection may have. Otherwise those that wait would block those that are admitted.
 /// If too many small frames wait to be read, h2 closes the connection. Each one counts as 256 bytes minus its size, and
-/// the limit is half of the connection's window. A stream may be full of lease renewals of 20 bytes. The window is
-/// large enough for two such streams.
-const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-const MAX_FRAME_BYTES: u32 = 64 << 10;
+/// the limit is half of this window. A stream may be full of lease renewals of 20 bytes. The minimum is large enough for
+/// two such streams.
+const CONNECTION_WINDOW_BYTES: RangeInclusive<usize> = 64 << 20..=1536 << 20;
+const FRAME_BYTES: RangeInclusive<usize> = 16 << 10..=64 << 10;
 /// Calls that a client may cancel before the server has accepted them. Above this limit, h2 closes the connection with
 /// all its calls and watches. h2's default is 20. A client reaches that when its context is cancelled while many calls
 /// are on their way.
@@ -124,10 +130,24 @@ pub async fn serve(
     // A connection between members must not make its thread sleep. A snapshot to one member would then delay messages
     // to others.
     let stream = batch_writes(stream, serves.grpc);
+    let account = match serves.grpc || serves.http == HttpScope::All {
+        true => Account::open(&dispatcher.budget, caller.to_string()),
+        false => Account::internal().clone(),
+    };
     let answer = move |request| dispatcher.clone().call(request, serves, &caller);
-    match protocol {
-        DetectedProtocol::Http2 => serve_http2(stream, answer, options, close_signal).await,
-        DetectedProtocol::Http1 | DetectedProtocol::Member => serve_http1(stream, answer, close_signal).await,
+    let answer = (answer, &account);
+    let served = async {
+        match protocol {
+            DetectedProtocol::Http2 => serve_http2(stream, answer, options, close_signal).await,
+            DetectedProtocol::Http1 | DetectedProtocol::Member => {
+                serve_http1(stream, answer, close_signal).await
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        ended = served => ended,
+        () = account.must_close() => Ok(()),
     }
 }
 
@@ -143,15 +163,28 @@ async fn detect_protocol<S: AsyncRead + Unpin>(
     }
 }
 
+/// Answers a request. The request gets the account, and the response is charged to it.
+fn charged(
+    account: &Account,
+    mut request: Request<Incoming>,
+    answer: &dyn Fn(Request<Incoming>) -> ResponseFuture,
+) -> impl Future<Output = Result<Response<ChargedBody>, Infallible>> + use<> {
+    let wrap = ChargedBody::wrapper(request.uri().path(), account);
+    request.extensions_mut().insert(account.clone());
+    answer(request).map(|response| Ok(response.map(wrap)))
+}
+
 async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
     (stream, output): (BatchedStream<S>, FlushHandle<S>),
-    answer: impl Fn(Request<Incoming>) -> ResponseFuture,
+    (answer, account): (impl Fn(Request<Incoming>) -> ResponseFuture, &Account),
     options: ConnectionOptions,
     mut close_signal: CloseSignal<'_>,
 ) -> Result<(), BoxError> {
     let ConnectionOptions { max_concurrent_streams, keepalive_interval, keepalive_timeout } = options;
     let sends_pings = !keepalive_interval.is_zero() && !keepalive_timeout.is_zero();
-    let service = service_fn(|request| answer(request).map(Ok::<_, Infallible>));
+    let service = service_fn(|request| charged(account, request, &answer));
+    let within =
+        |bytes: usize, range: RangeInclusive<usize>| bytes.clamp(*range.start(), *range.end()) as u32;
     let mut builder = http2::Builder::new(close_signal.slot.calls());
     builder
         .timer(TokioTimer::new())
@@ -159,9 +192,9 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
         .auto_date_header(false)
         .max_concurrent_streams(max_concurrent_streams)
         .max_header_list_size(MAX_HEADER_BYTES)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(MAX_FRAME_BYTES)
+        .initial_stream_window_size(stream_window_bytes() as u32)
+        .initial_connection_window_size(within(memory::part(4, usize::MAX), CONNECTION_WINDOW_BYTES))
+        .max_frame_size(within(stream_window_bytes() / 2, FRAME_BYTES))
         .max_pending_accept_reset_streams(MAX_PENDING_CANCELLED_CALLS)
         .max_local_error_reset_streams(MAX_LATE_FRAMES)
         .keep_alive_interval(sends_pings.then(|| keepalive_interval.max(MIN_KEEPALIVE_INTERVAL)))
@@ -182,7 +215,7 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
 
 async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
     (stream, output): (BatchedStream<S>, FlushHandle<S>),
-    answer: impl Fn(Request<Incoming>) -> ResponseFuture,
+    (answer, account): (impl Fn(Request<Incoming>) -> ResponseFuture, &Account),
     mut close_signal: CloseSignal<'_>,
 ) -> Result<(), BoxError> {
     let slot = close_signal.slot;
@@ -194,11 +227,7 @@ async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(
         slot.set_http1();
         request.extensions_mut().insert(upgrade_task.clone());
         request.extensions_mut().insert(input.clone());
-        let answer = match fault(&request) {
-            Some(fault) => refuse(fault),
-            None => answer(request),
-        };
-        answer.map(Ok::<_, Infallible>)
+        charged(account, request, &|request| fault(&request).map_or_else(|| answer(request), refuse))
     });
     let mut builder = http1::Builder::new();
     // A client that has closed its sending side still gets the answer, except from calls that wait for others.

@@ -20,6 +20,8 @@ use super::dispatch::{HttpScope, ListenerServices};
 /// File descriptors that clients do not get. The server itself needs about 30, and the two limits below add 20 and 64.
 /// The store needs one for each 64 to 256 MiB.
 const RESERVED_FILES: usize = 250;
+/// There is one client connection for this many bytes of the memory limit. It takes less than half of them.
+const MEMORY_PER_CONNECTION: usize = 128 << 10;
 const MAX_METRICS_CONNECTIONS: usize = 20;
 /// Connections from other members. Each member has several.
 const MAX_PEER_CONNECTIONS: usize = 64;
@@ -112,7 +114,13 @@ impl Calls {
 impl ConnectionLimits {
     /// Derives the limits from the limit of open files.
     pub fn new(max_open_files: usize) -> Self {
+        Self::within(max_open_files, usize::MAX)
+    }
+
+    /// The same, for a process with this memory limit.
+    pub(crate) fn within(max_open_files: usize, memory_limit: usize) -> Self {
         let clients = max_open_files.saturating_sub(RESERVED_FILES).max(max_open_files / 2);
+        let clients = clients.min(memory_limit / MEMORY_PER_CONNECTION);
         Self {
             clients: Group::new(clients.min(Semaphore::MAX_PERMITS), MIN_CLIENT_IDLE),
             metrics: Group::new(MAX_METRICS_CONNECTIONS, Duration::ZERO),

@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use futures_util::StreamExt;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -18,7 +19,8 @@ use tokio::sync::watch;
 use tonic::Status;
 use tower_service::Service;
 
-use super::body::{ENCODING, RequestBody, RequestMessages, RequestSource, ResponseBody};
+use super::admission::{self, RequestKind, TINY_BYTES};
+use super::body::{ENCODING, MessageStart, RequestBody, RequestMessages, RequestSource, ResponseBody};
 use super::end_signal::EndSignal;
 use super::gateway::{self, Gateway};
 use super::handlers::{self, Services};
@@ -26,9 +28,10 @@ use super::hang_up::ClientInput;
 use super::http::{HttpEndpoints, allow_origin, path, plain};
 use super::in_flight::InFlight;
 use super::peer_http::{self, PeerEndpoints};
-use super::unary_calls;
+use super::unary_calls::{self, Handler, Message};
 use crate::api::rpc::{CallContext, Caller};
 use crate::api::v2::{V2Api, V2Body};
+use crate::base::budget::{Account, Budget};
 use crate::base::ids::MemberId;
 use crate::client_error::{ClientError, with_code_of_etcd_3_5};
 use crate::cluster::peers::{PeerService, is_etcd_route};
@@ -47,6 +50,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// would act as that user. The text is etcd's.
 const CERTIFICATE_REFUSED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
+const TXN: &str = "/etcdserverpb.KV/Txn";
 const PEER_SERVICE: &str = "/decklogpeer.Peer/";
 /// Unary calls that wait for other clients, and streams that last as long as the client wants. The server's stop does
 /// not wait for them.
@@ -99,6 +103,7 @@ pub struct Dispatcher {
     /// `None` without `--enable-v2`.
     pub(crate) v2: Option<Arc<V2Api>>,
     pub peer_http: PeerEndpoints,
+    pub(crate) budget: Arc<Budget>,
     pub metrics: Metrics,
     pub consensus: Handle,
     /// Serves members: `peer` their gRPC calls, and `members` their streams of raft messages.
@@ -127,7 +132,7 @@ impl Dispatcher {
         } else if serves.peer && is_etcd_route(request.uri().path()) {
             Box::pin(async move { self.members.answer_etcd(request).await.map(ResponseBody::uncounted) })
         } else if serves.grpc && is_grpc {
-            Box::pin(self.grpc(request.map(RequestSource::Client), caller.clone()))
+            Box::pin(self.grpc(request.map(RequestSource::client), caller.clone()))
         } else {
             if serves.http == HttpScope::All
                 && !caller.is_secure
@@ -205,9 +210,15 @@ impl Dispatcher {
         let _guard = self.in_flight.enter();
         let origin = self.http.access.origin(request.headers());
         let client = request.extensions().get::<ClientInput>().cloned();
-        let mut response = match path(&request) {
-            Err(answer) => ResponseBody::of_http(*answer),
-            Ok(path) => api.answer(&path, request, caller).await.map(|body| match body {
+        let length = admission::body_length(&request, api.max_body_bytes());
+        let admitted = admission::admit_body(Account::of(request.extensions()), length).await;
+        let mut response = match (path(&request), &admitted) {
+            (Err(answer), _) => ResponseBody::of_http(*answer),
+            (_, Err(status)) => ResponseBody::of_http(plain(
+                StatusCode::SERVICE_UNAVAILABLE,
+                &format!("{}\n", status.message()),
+            )),
+            (Ok(path), Ok(_)) => api.answer(&path, request, caller).await.map(|body| match body {
                 V2Body::Whole(text) => ResponseBody::Http(Full::new(text)),
                 V2Body::Events(events) => {
                     let mut stop = EndSignal::new(self.stopping.clone());
@@ -236,9 +247,9 @@ impl Dispatcher {
         };
         let has_no_end = rpc.kind == RpcKind::BidiStream || CALLS_WITHOUT_END.contains(&path);
         let guard = if has_no_end { InFlight::uncounted() } else { self.in_flight.enter() };
-        let call = Call::begin(self.metrics.clone(), rpc, guard);
-        let CallOptions { timeout, is_compressed, wants_leader, version } =
-            match self.options(&request, &call) {
+        let mut call = Call::begin(self.metrics.clone(), rpc, guard);
+        let CallOptions { timeout, is_compressed, wants_leader, version, .. } =
+            match self.options(&request, &mut call) {
                 Ok(options) => options,
                 Err(refusal) => {
                     return fail(call, refusal, is_before_3_6(request.headers().get("client-api-version")));
@@ -287,22 +298,48 @@ impl Dispatcher {
         match handlers::unary(request.uri().path()) {
             Some((rule, handler)) => {
                 guard.allow(rule, request.extensions()).await?;
-                unary_calls::call(&self.services, handler, request).await.map(ServiceAnswer::Message)
+                let start = request.body_mut().start().await;
+                let reply = if start.length <= TINY_BYTES && !request.body().is_compressed() {
+                    unary_calls::call(&self.services, handler, request).await
+                } else {
+                    Box::pin(self.answer_admitted(handler, request, start)).await
+                };
+                reply.map(ServiceAnswer::Message)
             }
             None => {
                 guard.allow(handlers::rule_of_stream(request.uri().path()), request.extensions()).await?;
                 // The messages are decompressed already.
                 request.headers_mut().remove(ENCODING);
+                let account = Account::of(request.extensions()).clone();
+                request.body_mut().charge_to(account);
                 Ok(ServiceAnswer::Stream(self.services.stream(request).await))
             }
         }
     }
 
-    /// Reads and checks the options in a call's headers, in etcd's order.
+    /// Answers a unary call whose request needs memory of its own.
+    async fn answer_admitted(
+        &self,
+        handler: Handler<Services>,
+        request: Request<RequestBody>,
+        start: MessageStart,
+    ) -> Result<Reply, Status> {
+        let path = request.uri().path();
+        let max_txn_ops = (path == TXN).then_some(self.services.kv.max_txn_ops);
+        let kind = RequestKind { max_txn_ops, has_no_end: CALLS_WITHOUT_END.contains(&path) };
+        let (Parts { extensions, .. }, mut body) = request.into_parts();
+        let (message, admitted) =
+            admission::read_request(Account::of(&extensions), (&mut body, start), kind).await?;
+        let reply = handler(&self.services, Message::new(message, extensions)).await;
+        admitted.finish();
+        reply
+    }
+
+    /// Reads and checks the options in a call's headers, in etcd's order. Then it charges the call.
     fn options<'a>(
         &self,
         request: &'a Request<RequestSource>,
-        call: &Call,
+        call: &mut Call,
     ) -> Result<CallOptions<'a>, CallRefusal> {
         let options = CallOptions::of(request.headers())?;
         self.check_learner(request.uri().path())?;
@@ -315,6 +352,8 @@ impl Dispatcher {
         if options.wants_leader && self.consensus.status().leader == MemberId(0) {
             return Err(Status::from(ClientError::NoLeader).into());
         }
+        let (account, is_unary) = (Account::of(request.extensions()), call.rpc.kind == RpcKind::Unary);
+        call.keep(admission::open_call(account, request.uri().path(), is_unary, options.header_bytes)?);
         Ok(options)
     }
 

@@ -3,6 +3,7 @@
 
 mod answers;
 pub(super) mod encoding;
+mod long_answer;
 mod paths;
 mod requests;
 mod websocket;
@@ -23,9 +24,11 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
+use super::admission::{admit_body, body_length};
 use super::body::{RequestSource, ResponseBody};
 use super::hang_up::ClientInput;
 use super::http::path;
+use crate::base::budget::Account;
 use crate::wire::DESCRIPTORS;
 use answers::{JsonAnswers, JsonLines};
 use requests::{Input, JsonRequests, framed};
@@ -78,9 +81,14 @@ impl Gateway {
                 failed(&Status::unimplemented("Method Not Allowed"))
             }
             Ok(Some(method)) => {
+                let length = if method.is_client_streaming() {
+                    0
+                } else {
+                    body_length(&request, self.max_json_bytes())
+                };
                 let (parts, body) = request.into_parts();
                 let input = body.map_err(Into::into).boxed_unsync();
-                let response = self.call_service(method, input, &parts).await;
+                let response = self.call_service(method, (input, length), &parts).await;
                 response.unwrap_or_else(|status| match method.is_server_streaming() {
                     // The same format as for an error behind other answers.
                     true => refused(&status, &json!({ "error": error_text(&status) })),
@@ -95,10 +103,11 @@ impl Gateway {
     }
 
     /// Makes the call, and cancels it if it would wait for a client that has gone. Over HTTP/2, hyper does that.
+    /// The input comes with the length for which memory is taken.
     async fn call_service(
         &self,
         method: &MethodDescriptor,
-        input: Input,
+        input: (Input, usize),
         head: &Parts,
     ) -> Result<Response<ResponseBody>, Status> {
         let client = client_of_waiting(method, head);
@@ -113,23 +122,32 @@ impl Gateway {
     async fn respond(
         &self,
         method: &MethodDescriptor,
-        input: Input,
+        (input, length): (Input, usize),
         head: &Parts,
     ) -> Result<Response<ResponseBody>, Status> {
+        let account = Account::of(&head.extensions);
         let mut requests = JsonRequests::new(input, method.input(), self.max_json_bytes());
         let messages = if method.is_client_streaming() {
             RequestSource::Stream(stream::poll_fn(move |context| requests.poll_next(context)).boxed())
         } else {
+            // The call takes memory for the converted message by itself.
+            let _admitted = admit_body(account, length).await?;
             let first = poll_fn(|context| requests.poll_next(context)).await.transpose()?;
+            drop(requests);
             // A request without a body is an empty message.
             RequestSource::Single(Some(first.unwrap_or_else(|| framed(&[]))))
         };
-        let response = (self.grpc)(call(method, messages, &head.headers)).await;
+        let mut call = call(method, messages, &head.headers);
+        call.extensions_mut().insert(account.clone());
+        let response = (self.grpc)(call).await;
         let (parts, body) = response.into_parts();
         if parts.headers.contains_key(Status::GRPC_STATUS) {
             return Err(Status::from_header_map(&parts.headers).unwrap_or_else(|| Status::unknown("")));
         }
         let mut answers = JsonAnswers::new(body, method.output());
+        if !method.is_server_streaming() && answers.is_long().await? {
+            return Ok(succeeded(ResponseBody::Stream(answers.into_pieces())));
+        }
         let first = answers.next().await.map_err(|status| {
             // A unary call has an answer or an error. A stream may have neither.
             if status.code() == Code::Ok && !method.is_server_streaming() {
@@ -144,12 +162,16 @@ impl Gateway {
         } else {
             ResponseBody::Http(Full::new(first.into()))
         };
-        let mut response = Response::new(body);
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        headers.insert("grpc-metadata-content-type", HeaderValue::from_static("application/grpc"));
-        Ok(response)
+        Ok(succeeded(body))
     }
+}
+
+fn succeeded(body: ResponseBody) -> Response<ResponseBody> {
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    headers.insert("grpc-metadata-content-type", HeaderValue::from_static("application/grpc"));
+    response
 }
 
 /// The HTTP/1 client of a method that waits for others.

@@ -6,15 +6,16 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use tokio::runtime::Handle;
-use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::api::rpc::WatchResponses;
+use crate::base::long_work;
 use crate::wire::{OutgoingMessage, PairReader};
 
 /// The source of a body's pieces.
@@ -87,16 +88,16 @@ type ReadPairs = (Vec<Bytes>, PairReader);
 struct Long {
     answer: OutgoingMessage,
     /// The next pairs, while a thread for long work reads them.
-    reading: Option<JoinHandle<Result<ReadPairs, Status>>>,
+    reading: Option<BoxFuture<'static, Result<Result<ReadPairs, Status>, Status>>>,
 }
 
 impl PieceSource for Long {
     fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if let Some(reading) = &mut self.reading {
-                let read = ready!(Pin::new(reading).poll(context));
+                let read = ready!(reading.as_mut().poll(context));
                 self.reading = None;
-                match read.unwrap_or_else(|ended| Err(Status::internal(format!("decklog: {ended}")))) {
+                match read.and_then(|read| read) {
                     Ok((pairs, rest)) => self.answer.resume(pairs, rest),
                     Err(status) => {
                         tracing::warn!(%status, "an answer ended early");
@@ -108,7 +109,7 @@ impl PieceSource for Long {
                 return Poll::Ready(Some(Ok(piece)));
             }
             match self.answer.take_reader() {
-                Some(mut rest) => self.reading = Some(spawn_blocking(move || Ok((rest()?, rest)))),
+                Some(mut rest) => self.reading = Some(Box::pin(long_work::read(move || Ok((rest()?, rest))))),
                 None => return Poll::Ready(None),
             }
         }

@@ -25,6 +25,10 @@ pub struct Message {
 }
 
 impl Message {
+    pub(super) fn new(bytes: Bytes, extensions: Extensions) -> Self {
+        Self { bytes, extensions }
+    }
+
     /// # Errors
     /// `Internal` if the bytes are no message of type `M`.
     pub fn decode<M: prost::Message + Default>(self) -> Result<tonic::Request<M>, Status> {
@@ -87,7 +91,7 @@ fn end_of_message(framed: &[u8]) -> Option<usize> {
 }
 
 /// The first message of a body, without its prefix. The body itself has checked the size and the compression flag.
-async fn take_message<B>(body: &mut B) -> Result<Bytes, Status>
+pub(super) async fn take_message<B>(body: &mut B) -> Result<Bytes, Status>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<BoxError>,

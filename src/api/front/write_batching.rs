@@ -3,7 +3,7 @@
 //! Without batching, an answer or event of a few hundred bytes would cost a system call and a packet. The reason is
 //! that h2 flushes after each larger frame.
 //! Large writes go out at once, without a copy. The system holds back partial packets until the turn is over.
-//! A turn also has a maximum of bytes. So a long answer on one connection does not delay the others of its thread.
+//! A turn also has a maximum of bytes. So neither a long answer nor a flood of requests delays the other connections.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -26,6 +26,10 @@ const MAX_KEPT_BYTES: usize = 8 << 10;
 const LARGE_WRITE_BYTES: usize = 16 << 10;
 /// A turn is over after this many bytes, which takes about 0.1 ms. Shorter turns do not reduce the delay of others.
 const MAX_TURN_BYTES: usize = 128 << 10;
+/// A turn reads no more after this many bytes: about a hundred small calls.
+const MAX_READ_BYTES: usize = 32 << 10;
+/// The bytes that a client may send while it takes none. Each further request would add an answer to the memory.
+const MAX_BLOCKED_READ_BYTES: usize = 1 << 20;
 /// A connection that writes this much without a break would occupy its thread's core for many ms. From then on the
 /// thread sleeps briefly after each `WORK`, which is about one turn.
 const LONG_BYTES: usize = 4 << 20;
@@ -60,6 +64,11 @@ struct WriteBatch<S> {
     /// The turn has reached its maximum of bytes. The task must then wake itself for the next turn.
     is_over: bool,
     is_corked: bool,
+    /// Bytes that were read in this turn, and since the client last took some.
+    read_bytes: usize,
+    blocked_read_bytes: usize,
+    /// A read was put off. The task must wake itself for it, unless it waits for the client to take bytes.
+    wants_to_read: bool,
 }
 
 /// The handle for the protocol's code, which reads and writes.
@@ -82,6 +91,9 @@ pub fn batch_writes<S>(stream: S, sleeps: bool) -> (BatchedStream<S>, FlushHandl
         has_more: false,
         is_over: false,
         is_corked: false,
+        read_bytes: 0,
+        blocked_read_bytes: 0,
+        wants_to_read: false,
     }));
     (BatchedStream(shared.clone()), FlushHandle(shared))
 }
@@ -101,12 +113,15 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
             let mut shared = self.0.lock();
             // If the write is pending, the stream wakes the task when it can continue.
             let written = shared.poll_write_rest(context);
+            let reads_on = shared.end_reads(written.is_pending());
             let (is_over, sleeps) = shared.end_turn();
             drop(shared);
-            if is_over {
-                // First run everything else that is ready on this thread, also other sockets. Then let other threads
-                // use the core. Otherwise puts take 50 % longer while a large range is sent.
+            if is_over || reads_on {
+                // First run everything else that is ready on this thread, also other sockets.
                 let _pending = pin!(tokio::task::yield_now()).poll(context);
+            }
+            if is_over {
+                // Let other threads use the core. Otherwise puts take 50 % longer while a large range is sent.
                 if sleeps { yielding::yield_cpu_after(WORK) } else { yielding::yield_without_sleep() }
             }
             match written {
@@ -120,6 +135,14 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
 }
 
 impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
+    /// Returns whether the task must wake itself to read more.
+    fn end_reads(&mut self, has_unwritten: bool) -> bool {
+        let is_blocked = (has_unwritten || self.has_more) && self.turn_bytes == 0;
+        let read = std::mem::take(&mut self.read_bytes);
+        self.blocked_read_bytes = if is_blocked { self.blocked_read_bytes + read } else { 0 };
+        std::mem::take(&mut self.wants_to_read) && self.blocked_read_bytes < MAX_BLOCKED_READ_BYTES
+    }
+
     /// Returns whether the task must wake itself for another turn, and whether the thread sleeps before it.
     fn end_turn(&mut self) -> (bool, bool) {
         let has_more = std::mem::take(&mut self.has_more);
@@ -228,7 +251,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for BatchedStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.lock().stream).poll_read(context, buffer)
+        let mut shared = self.0.lock();
+        if shared.read_bytes >= MAX_READ_BYTES || shared.blocked_read_bytes >= MAX_BLOCKED_READ_BYTES {
+            shared.wants_to_read = true;
+            return Poll::Pending;
+        }
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut shared.stream).poll_read(context, buffer);
+        shared.read_bytes += buffer.filled().len() - before;
+        read
     }
 }
 

@@ -7,6 +7,7 @@ use tonic::{Code, Request, Response, Status};
 use super::context::client;
 use super::guard::{Guard, Rule};
 use super::header::Headers;
+use crate::base::budget::Account;
 use crate::base::version::RELEASE_OF_USERS;
 use crate::client_error::{ClientError, wrong_outcome};
 use crate::cluster::peers::Peers;
@@ -158,6 +159,7 @@ impl Auth for AuthService {
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         let (_, extensions, pb::AuthenticateRequest { name, password }) = request.into_parts();
         self.wait_for_latest().await?;
+        let _turn = Account::of(&extensions).turn_for_login().await;
         loop {
             let users = self.guard.auth.now();
             if !users.is_enabled() {

@@ -12,7 +12,8 @@ use super::guard::Guard;
 use super::header::Headers;
 use super::leader_client::LeaderClient;
 use super::quota::Quota;
-use super::{count_failure, validate};
+use super::{count_failure, reads, validate, writes};
+use crate::base::budget::{Account, Lane, WritePermit};
 use crate::base::ids::LeaseId;
 use crate::client_error::{ClientError, wrong_outcome};
 use crate::cluster::leader::MAX_RENEWALS;
@@ -23,6 +24,13 @@ use crate::state::lease::{Leases, MAX_TTL};
 use crate::telemetry::metrics::Metrics;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::lease_server::Lease;
+
+/// The assumed size of the keys of a lease.
+const KEYS_BYTES: usize = 64 << 10;
+/// The memory for each lease in a list.
+const LISTED_LEASE_BYTES: usize = 40;
+/// Listing this many leases takes as long as reading one key.
+const LEASES_PER_KEY: u64 = 16;
 
 /// The lease service. Cheap to clone.
 #[derive(Clone)]
@@ -101,11 +109,13 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let pb::LeaseGrantRequest { id, ttl } = request.into_inner();
+        let (_, extensions, pb::LeaseGrantRequest { id, ttl }) = request.into_parts();
         self.quota.check(validate::GRANT_COST).await?;
         if ttl > MAX_TTL {
             return Err(ClientError::LeaseTTLTooLarge.into());
         }
+        let permit =
+            WritePermit::new(Account::of(&extensions).take(Lane::Writes, writes::PROPOSAL_BYTES).await?);
         let granted = loop {
             let chosen = if id == 0 { random_id() } else { LeaseId(id) };
             match self.grant(chosen, ttl).await {
@@ -113,6 +123,7 @@ impl Lease for LeaseService {
                 granted => break granted,
             }
         };
+        drop(permit.finish());
         let mut response = granted.map_err(|error| Status::from(ClientError::from(error)))?;
         let status = self.consensus.status();
         // Starts the lease now, not at the next run of the expiry job.
@@ -131,8 +142,9 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let command = self.guard.command(&extensions, Kind::LeaseRevoke(request)).await?;
-        let outcome = self.consensus.propose(command).await;
-        let Outcome::LeaseRevoke(mut response) = outcome.map_err(ClientError::from)? else {
+        let outcome =
+            writes::propose((&self.consensus, &self.quota.reader), Account::of(&extensions), command).await?;
+        let (Outcome::LeaseRevoke(mut response), _) = outcome else {
             return Err(wrong_outcome("LeaseRevoke"));
         };
         self.metrics.lease_revoked.inc();
@@ -168,6 +180,8 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let (_, extensions, pb::LeaseTimeToLiveRequest { id, keys }) = request.into_parts();
+        // The size of the answer is unknown. It is charged when it is sent, and later calls then wait.
+        let _permit = Account::of(&extensions).take(Lane::Answers, if keys { KEYS_BYTES } else { 0 }).await?;
         let mut response = self.leader.time_left(LeaseId(id), keys).await?;
         // The leader may know more keys of the lease than this member.
         self.guard.check_lease_keys(&extensions, &response.keys).await?;
@@ -179,7 +193,12 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let leases = self.leases.list(Instant::now());
+        let (account, count, leases) =
+            (Account::of(request.extensions()), self.leases.counts().0, self.leases.clone());
+        let _permit = account.take(Lane::Answers, count * LISTED_LEASE_BYTES).await?;
+        let leases =
+            reads::run(account, count as u64 / LEASES_PER_KEY, move || Ok(leases.list(Instant::now())))
+                .await?;
         let ids: Vec<_> = leases.iter().map(|id| id.0).collect();
         self.guard.check_leases(request.extensions(), &ids, Access::Read).await?;
         let leases = leases.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();

@@ -13,6 +13,7 @@ use super::header::Headers;
 use super::move_leader::move_leader;
 use super::snapshot;
 use crate::base::ids::{MemberId, Revision};
+use crate::base::long_work;
 use crate::base::version::{CLUSTER_VERSION, DOWNGRADE_VERSION, RELEASE_OF_USERS, reported_version};
 use crate::client_error::{ClientError, UNKNOWN_METHOD, read_error_status, wrong_outcome};
 use crate::cluster::peers::Peers;
@@ -62,10 +63,7 @@ impl MaintenanceService {
     /// Runs on a blocking thread, because hashing reads the whole key space.
     async fn hash_at(&self, revision: i64) -> Result<HashKv, Status> {
         let reader = self.reader.clone();
-        match tokio::task::spawn_blocking(move || reader.hash_kv(revision)).await {
-            Ok(hash) => hash.map_err(read_error_status),
-            Err(ended) => Err(Status::internal(format!("decklog: hashing ended early: {ended}"))),
-        }
+        long_work::hash(move || reader.hash_kv(revision)).await?.map_err(read_error_status)
     }
 }
 

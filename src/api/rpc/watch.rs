@@ -13,6 +13,7 @@ use tonic::{Status, Streaming};
 use super::count_failure;
 use super::guard::Guard;
 use super::header::Headers;
+use crate::base::budget::Account;
 use crate::base::ids::Revision;
 use crate::client_error::ClientError;
 use crate::pipeline::watch::{
@@ -46,7 +47,7 @@ impl WatchService {
         extensions: Extensions,
         incoming: Streaming<pb::WatchRequest>,
     ) -> Result<WatchResponses, Status> {
-        let (requests, responses) = self.hub.open().await.map_err(|stopped| {
+        let (requests, responses) = self.hub.open_for(Account::of(&extensions)).await.map_err(|stopped| {
             tracing::debug!(%stopped, "cannot open a watch stream");
             Status::from(ClientError::Stopped)
         })?;

@@ -8,12 +8,17 @@ use super::error::{V2Error, V2Fault};
 use super::node::{KEYS, NodeAction, NodeEvent, NodePath, TreeNode};
 use super::request::NodeGet;
 use super::txn::{after, key_at, range};
+use crate::base::budget::Permit;
+use crate::base::memory;
 use crate::client_error::ClientError;
 use crate::wire::etcdserverpb as pb;
 
 const PAGE_KEYS: i64 = 256;
 /// A listing is in memory as a whole.
 const MAX_LISTING_BYTES: usize = 256 << 20;
+/// A longer listing waits for the memory of the longest one: its nodes, and their text, which grows by doubling.
+const MAX_SHORT_BYTES: usize = 256 << 10;
+const COPIES: usize = 3;
 
 /// The end of a walk from the root to a path.
 pub(super) enum Lookup {
@@ -67,6 +72,7 @@ impl V2Api {
         user: &V2User,
         path: &NodePath,
         get: NodeGet,
+        permit: &mut Permit,
     ) -> Result<NodeEvent, V2Error> {
         let rights = user.may_read(path)?;
         if get.needs_quorum {
@@ -77,7 +83,7 @@ impl V2Api {
             let mut node = found.node(index)?;
             rights.check(node.dir)?;
             if node.dir {
-                match self.list(user, path, get, index).await {
+                match self.list(user, path, (get, index), permit).await {
                     Err(error) if error.is(ClientError::Compacted) => continue,
                     listed => adopt(&mut node, &mut listed?.into_iter().peekable()),
                 }
@@ -91,11 +97,12 @@ impl V2Api {
         &self,
         user: &V2User,
         path: &NodePath,
-        get: NodeGet,
-        revision: i64,
+        (get, revision): (NodeGet, i64),
+        permit: &mut Permit,
     ) -> Result<Vec<TreeNode>, V2Error> {
         let (own_key, end) = path.subtree(KEYS);
         let (mut from, mut nodes, mut bytes) = (after(&own_key), Vec::new(), 0);
+        let max_bytes = memory::part(16, MAX_LISTING_BYTES);
         let is_listed = |node: &TreeNode| {
             node.key.is_visible_in(path) && (get.is_recursive || node.key.depth() == path.depth() + 1)
         };
@@ -108,12 +115,13 @@ impl V2Api {
                     nodes.push(node);
                 }
             }
-            if bytes > MAX_LISTING_BYTES {
-                return Err(
-                    V2Fault::InvalidField.of(format!("the listing is larger than {MAX_LISTING_BYTES} bytes"))
-                );
+            if bytes > max_bytes {
+                return Err(V2Fault::InvalidField.of(format!("the listing is larger than {max_bytes} bytes")));
             }
             let Some(last) = page.pairs.get(PAGE_KEYS as usize - 1) else { return Ok(nodes) };
+            if bytes > MAX_SHORT_BYTES {
+                permit.resize(COPIES * max_bytes).await?;
+            }
             from = match last.key[own_key.len()..].iter().position(|byte| *byte == b'/') {
                 // Skips the rest of a subdirectory.
                 Some(slash) if !get.is_recursive => {

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 
 use super::MAX_BATCH_MESSAGES;
 use super::frames::{put_frame, write_some};
+use crate::base::memory;
 use crate::net::SharedStream;
 use crate::wire::peer as pb;
 
@@ -124,7 +125,8 @@ impl LinkQueue {
         let mut state = self.0.state.lock();
         // An empty queue takes a piece of any size.
         let has_room = state.pieces.is_empty()
-            || state.pieces.len() < MAX_QUEUED_PIECES && state.bytes + piece.bytes <= MAX_QUEUED_BYTES;
+            || state.pieces.len() < MAX_QUEUED_PIECES
+                && state.bytes + piece.bytes <= memory::part(16, MAX_QUEUED_BYTES);
         if state.is_closed || !has_room {
             return false;
         }

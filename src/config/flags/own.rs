@@ -18,6 +18,12 @@ pub(super) const BACKUP: &[Flag] = &[
     honoured("backup-keep", Text, "7d", "How long each moment can be restored from the backup"),
     honoured("backup-key-file", Text, "", "Encrypt the backup with the first key in this file"),
 ];
+pub(super) const MEMORY: &[Flag] = &[honoured(
+    "memory-limit",
+    Text,
+    "",
+    "Memory that this member may use, such as 512MiB; by default the limit of its container, or the machine's memory",
+)];
 
 pub(super) const MOVING: &[Flag] = &[
     honoured(

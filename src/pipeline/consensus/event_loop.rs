@@ -4,6 +4,8 @@
 //!
 //! The loop is a task. Other tasks of its thread read the messages of other members, which need wake no other thread.
 
+mod intake;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,22 +19,20 @@ use super::handle::Inner;
 use super::node::{CommittedEntry, Error, Network, Node};
 use super::read_queue::{ReadQueue, read_queue};
 use super::timer::Timer;
-use super::{ConsensusError, Handle, Install, LeaderSnapshot, Message, MessageType, Progress, Proposal};
+use super::{ConsensusError, Handle, Install, LeaderSnapshot, Message, Progress, Proposal};
 use crate::base::ids::{LogIndex, LogPosition, MemberId};
 use crate::base::inbox::{Receiver, Sender, WaitResult, bounded};
 use crate::base::reply_queue::Outbox;
-use crate::state::command;
 use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
+use intake::Intake;
 
-/// Requests that may wait for the loop. More are refused with "too many requests".
+/// Requests that may wait for the loop. More are refused, and their callers try again.
 pub(super) const MAX_QUEUED_REQUESTS: usize = 16 * 1024;
 /// Batches of peers' messages that may wait in addition to the requests.
 const MAX_QUEUED_MESSAGES: usize = 4096;
 /// Batches of committed entries in apply's queue. More wait in the loop, in order.
 const MAX_QUEUED_BATCHES: usize = 256;
-/// Bytes of entries in memory above which a follower accepts no more while the disk is full.
-const MAX_BYTES_WHEN_FULL: usize = 64 << 20;
 /// Bytes of requests and messages that one iteration handles. They make one record, which must fit into a log segment.
 const MAX_ITERATION_BYTES: usize = 8 << 20;
 /// With this many events at once, more are likely to follow. Then the thread yields its core once.
@@ -118,6 +118,7 @@ pub struct Loop {
     committed: Sender<Committed>,
     /// Work that waits for space in apply's queue.
     backlog: VecDeque<Committed>,
+    intake: Intake,
     /// Replies to readers that are not sent yet.
     outbox: Outbox,
     progress: Arc<Progress>,
@@ -180,6 +181,7 @@ impl Loop {
             read_queue,
             committed,
             backlog: VecDeque::new(),
+            intake: Intake::default(),
             outbox: Outbox::default(),
             progress,
             next_tick: Instant::now() + options.tick,
@@ -308,6 +310,7 @@ impl Loop {
     /// Steps the node until nothing is left to flush or to pass on.
     fn step_until_idle(&mut self) -> Result<(), Error> {
         self.node.applied(self.progress.applied().index);
+        self.check_apply()?;
         self.start_queued();
         while self.node.has_ready() {
             let step = self.node.step(&mut *self.transport)?;
@@ -317,6 +320,7 @@ impl Loop {
             }
             self.backlog.extend(step.install.map(Committed::Install));
             if !step.committed.is_empty() {
+                self.intake.committed(&step.committed);
                 self.backlog.push_back(Committed::Entries(step.committed));
             }
             self.pass_to_apply();
@@ -369,7 +373,7 @@ impl Loop {
 
     fn wake_at(&self) -> Instant {
         let is_settling = self.node.is_only_voter() && !self.progress.reads_need_no_round();
-        let unsettled = !self.backlog.is_empty() || is_settling;
+        let unsettled = !self.backlog.is_empty() || self.intake.is_waiting() || is_settling;
         let soon = unsettled.then(|| Instant::now() + APPLY_RETRY_INTERVAL);
         let late = self.partial_round.map(|(_, since)| since + PARTIAL_ROUND_TIMEOUT);
         soon.into_iter().chain(late).fold(self.next_tick, Instant::min)
@@ -423,31 +427,6 @@ impl Loop {
         }
         self.node.propose(proposals);
         Ok(keeps_running)
-    }
-
-    fn take_messages(&mut self, messages: Vec<Message>) -> Result<(), Error> {
-        for message in messages {
-            if self.progress.disk_full() && !self.is_taken_when_full(&message) {
-                tracing::debug!(from = message.from, "the disk is full: dropped entries of a member");
-                continue;
-            }
-            self.node.receive(message)?;
-        }
-        Ok(())
-    }
-
-    /// Whether a message is accepted while the disk is full. Proposals of other members must free space, as those of
-    /// local clients. A follower accepts a leader's entries as long as they fit into memory.
-    fn is_taken_when_full(&self, message: &Message) -> bool {
-        match message.get_msg_type() {
-            MessageType::MsgPropose => {
-                message.entries.iter().all(|entry| command::batch_allowed_when_full(&entry.data))
-            }
-            MessageType::MsgAppend => {
-                message.entries.is_empty() || self.node.log().bytes() < MAX_BYTES_WHEN_FULL
-            }
-            _ => true,
-        }
     }
 
     fn tick_when_due(&mut self) -> Result<(), Error> {

@@ -18,15 +18,21 @@ use super::{
 };
 use crate::base::ids::{LogPosition, MemberId};
 use crate::base::inbox::{Refused, Sender};
+use crate::base::memory;
 use crate::base::reply_queue::ReplyQueue;
 use crate::state::command::{self, Command, Kind, MemberChange, Outcome};
 use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
+use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 
 /// The most bytes of proposals that wait for the loop, unless a single one is larger.
 const MAX_QUEUED_PROPOSAL_BYTES: usize = 256 << 20;
 /// The same for the messages of peers.
 const MAX_QUEUED_MESSAGE_BYTES: usize = 128 << 20;
+/// Places in the loop's inbox that only essential commands get.
+const RESERVED_REQUESTS: usize = 1024;
+/// The pause before a request tries a full queue again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A read that takes longer counts as slow. etcd repeats its ReadIndex request after this time.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
@@ -67,21 +73,34 @@ impl Handle {
         Self::new(Inner { seconds, ..Inner::clone(&self.0) })
     }
 
-    /// Proposes a command and waits for its outcome. By then its effect is durable and visible.
+    /// Proposes a command and waits for its outcome. By then its effect is durable and visible. While a queue is full,
+    /// it waits for up to the request timeout.
     ///
     /// # Errors
     /// See `ConsensusError`. After the timeouts, `LeaderChanged` and `Stopped` the outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ConsensusError> {
         let began = Instant::now();
-        let result = match self.submit(&command) {
-            Ok(submitted) => submitted.outcome().await,
-            Err(refused) => Err(refused),
-        };
+        let mut result;
+        loop {
+            result = match self.submit(&command) {
+                Ok(submitted) => submitted.outcome().await,
+                Err(refused) => Err(refused),
+            };
+            if !self.must_retry(&result, began) {
+                break;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
         let has_outcome = matches!(result, Ok(_) | Err(ConsensusError::Rejected(_)));
         let success = if has_outcome { "true" } else { "false" };
         let seconds = self.seconds.with_label_values(&[command::name(&command), success]);
         seconds.observe(began.elapsed().as_secs_f64());
         result
+    }
+
+    /// Whether a request has found a queue full, and has time left. Clients would not retry it.
+    fn must_retry<T>(&self, result: &Result<T, ConsensusError>, began: Instant) -> bool {
+        matches!(result, Err(ConsensusError::TooManyRequests)) && began.elapsed() < self.request_timeout
     }
 
     /// Queues a command for the log without waiting. It comes after all commands that were queued earlier.
@@ -105,22 +124,28 @@ impl Handle {
         command: &Command,
         event: fn(Proposal) -> LoopEvent,
     ) -> Result<SubmittedCommand<'_>, ConsensusError> {
-        let allowed_when_full = command::allowed_when_full(command);
+        let (allowed_when_full, is_essential) = (command::allowed_when_full(command), is_essential(command));
+        let status = self.progress.status();
+        let is_behind = status.committed.index.0 > status.applied.index.0 + MAX_APPLY_BACKLOG
+            || self.progress.apply_is_behind.load(Ordering::Relaxed);
+        if is_behind && !is_essential {
+            return Err(ConsensusError::TooManyRequests);
+        }
         let command = Bytes::from(command.encode_to_vec());
         if command.len() > self.max_request_bytes.min(MAX_COMMAND_BYTES) {
             return Err(ConsensusError::TooLarge);
         }
-        let status = self.progress.status();
-        if status.committed.index.0 > status.applied.index.0 + MAX_APPLY_BACKLOG {
-            return Err(ConsensusError::TooManyRequests);
-        }
+        let (max_requests, max_bytes) = match is_essential {
+            true => (MAX_QUEUED_REQUESTS + RESERVED_REQUESTS, usize::MAX),
+            false => (MAX_QUEUED_REQUESTS, memory::part(16, MAX_QUEUED_PROPOSAL_BYTES)),
+        };
         let (queued, bytes) = (&self.progress.queued_proposals.0, command.len());
-        if !queued.add(bytes, MAX_QUEUED_PROPOSAL_BYTES) {
+        if !queued.add(bytes, max_bytes) {
             return Err(ConsensusError::TooManyRequests);
         }
         let (reply, outcome) = oneshot::channel();
         let proposal = Proposal { command, allowed_when_full, reply, reply_queue: ReplyQueue::current() };
-        self.events.try_send_below(MAX_QUEUED_REQUESTS, event(proposal)).map_err(|refused| {
+        self.events.try_send_below(max_requests, event(proposal)).map_err(|refused| {
             queued.remove(bytes);
             queue_error(refused)
         })?;
@@ -144,7 +169,14 @@ impl Handle {
             return Ok(());
         }
         let began = Instant::now();
-        let result = self.wait_for_round().await;
+        let mut result;
+        loop {
+            result = self.wait_for_round().await;
+            if !self.must_retry(&result, began) {
+                break;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
         if result.is_err() {
             self.progress.failed_reads.fetch_add(1, Ordering::Relaxed);
         }
@@ -188,7 +220,7 @@ impl Handle {
     /// them again.
     pub fn receive(&self, messages: Vec<Message>, bytes: usize) {
         let queued = &self.progress.queued_messages;
-        if !queued.add(bytes, MAX_QUEUED_MESSAGE_BYTES) {
+        if !queued.add(bytes, memory::part(16, MAX_QUEUED_MESSAGE_BYTES)) {
             tracing::debug!("dropped messages of a peer: too many are queued");
         } else if let Err(refused) = self.events.try_send(LoopEvent::Messages(messages, bytes)) {
             queued.remove(bytes);
@@ -269,6 +301,15 @@ impl Handle {
 
     pub fn request_timeout(&self) -> Duration {
         self.request_timeout
+    }
+}
+
+/// Whether a command must pass full queues: the leader's work for leases, a compaction, or a change of an alarm.
+fn is_essential(command: &Command) -> bool {
+    match &command.kind {
+        Some(Kind::Compact(_) | Kind::LeaseCheckpoint(_)) => true,
+        Some(Kind::Alarm(request)) => request.action() != AlarmAction::Get,
+        _ => command.only_in_term != 0,
     }
 }
 

@@ -10,6 +10,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 use super::entry_checksum::EntryChecksum;
 use super::message::set_data;
 use crate::base::ids::{LogIndex, LogPosition, Term};
+use crate::base::memory;
 use crate::state::members::Membership;
 use crate::storage::Error;
 use crate::storage::wal::{self, Wal, WalContent, WalEntry};
@@ -248,12 +249,12 @@ impl RaftLog {
     /// lagging members, unless they need too much memory.
     pub fn cut_point(&self, done: LogIndex, catch_up: u64) -> LogIndex {
         let mut cut = done.0.saturating_sub(catch_up);
-        let mut bytes = self.bytes;
-        if bytes <= MAX_CATCH_UP_BYTES {
+        let (mut bytes, max_bytes) = (self.bytes, memory::part(32, MAX_CATCH_UP_BYTES));
+        if bytes <= max_bytes {
             return LogIndex(cut);
         }
         for entry in &self.entries {
-            if entry.index > done.0 || (entry.index > cut && bytes <= MAX_CATCH_UP_BYTES) {
+            if entry.index > done.0 || (entry.index > cut && bytes <= max_bytes) {
                 break;
             }
             bytes -= size_of(entry);

@@ -27,6 +27,7 @@ use super::proposal::{ProposalBatch, Replies};
 use super::read_index::{GrantedReads, ReadRounds};
 use super::{ConsensusError, Install, LeaderSnapshot, Proposal};
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
+use crate::base::memory;
 use crate::state::command::Rejection;
 use crate::state::members::Membership;
 use crate::storage;
@@ -43,7 +44,7 @@ const MAX_IN_FLIGHT: usize = 32;
 /// The most bytes of entries in one append, unless a single entry is larger.
 pub(super) const MAX_MESSAGE_BYTES: u64 = 128 << 10;
 /// The most bytes of uncommitted proposals in raft. More are refused.
-const MAX_UNCOMMITTED_BYTES: u64 = 256 << 20;
+const MAX_UNCOMMITTED_BYTES: usize = 256 << 20;
 
 /// The options of a node.
 #[derive(Clone, Debug)]
@@ -167,7 +168,7 @@ impl Node {
             max_size_per_msg: MAX_MESSAGE_BYTES,
             max_inflight_msgs: MAX_IN_FLIGHT,
             max_committed_size_per_ready: 16 << 20,
-            max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
+            max_uncommitted_size: memory::part(8, MAX_UNCOMMITTED_BYTES) as u64,
             read_only_option: raft::ReadOnlyOption::Safe,
             ..raft::Config::default()
         };
@@ -319,7 +320,7 @@ impl Node {
             for proposal in proposals {
                 bytes += proposal.command.len();
                 // A single larger proposal may wait alone.
-                let has_room = self.queued.len() < MAX_QUEUED && bytes <= MAX_QUEUED_BYTES;
+                let has_room = self.queued.len() < MAX_QUEUED && bytes <= memory::part(16, MAX_QUEUED_BYTES);
                 if has_room || self.queued.is_empty() {
                     self.queued.push_back(proposal);
                 } else {

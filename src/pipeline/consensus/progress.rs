@@ -30,6 +30,8 @@ pub struct Progress {
     flushed_index: AtomicU64,
     disk_full: AtomicBool,
     log_full: AtomicBool,
+    /// Committed entries that are not applied take too much memory.
+    pub(super) apply_is_behind: AtomicBool,
     /// This member is the leader and the only voter, and it has applied everything that was acknowledged. So a
     /// linearizable read needs no ReadIndex round.
     reads_need_no_round: AtomicBool,

@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 
 use super::PersistOptions;
 use crate::base::ids::Revision;
+use crate::base::memory;
 use crate::state::snapshot::StoreSwap;
 use crate::storage::StoreBatch;
 
@@ -49,7 +50,8 @@ struct Queued {
 
 impl Queued {
     fn is_large(&self) -> bool {
-        self.bytes > if self.is_nearly_full { REDUCED_LIMIT_BYTES } else { LARGE_BATCH_BYTES }
+        self.bytes
+            > if self.is_nearly_full { REDUCED_LIMIT_BYTES } else { memory::part(128, LARGE_BATCH_BYTES) }
     }
 
     /// A batch with a compaction never counts as small: its removal can start only after the write.
@@ -58,7 +60,8 @@ impl Queued {
     }
 
     fn is_full(&self) -> bool {
-        self.bytes > if self.is_nearly_full { REDUCED_LIMIT_BYTES } else { MAX_WAITING_BYTES }
+        self.bytes
+            > if self.is_nearly_full { REDUCED_LIMIT_BYTES } else { memory::part(64, MAX_WAITING_BYTES) }
     }
 }
 

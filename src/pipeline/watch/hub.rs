@@ -1,20 +1,21 @@
 //! The synchronous core of the hub, with all watchers. The caller passes in time and events.
 
 mod catch_up;
+mod rounds;
+mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{Ordering, fence};
 use std::time::{Duration, Instant};
 
-use super::collected::{CollectedEvents, Grouping};
+use super::collected::Grouping;
 use super::index::WatcherIndex;
-use super::lazy_event::LazyEvent;
 use super::thread::{Request, StreamCommand, WatchBatch};
 use super::watcher::{StreamId, StreamState, Watcher, WatcherId};
-use super::{ALL_WATCHERS, HubResponse, QueuedResponse, Stats, WatchCreate, WatchRefusal};
+use super::{ALL_WATCHERS, HubResponse, QueuedResponse, Stats};
 use crate::base::ids::Revision;
 use crate::base::reply_queue::Outbox;
-use crate::state::mvcc::{self, Change, Reader};
+use crate::state::mvcc::{self, Reader};
 
 /// Number of watchers that can be served in the time that it takes to wake a thread.
 const FEW_WATCHERS: usize = 16;
@@ -39,7 +40,7 @@ pub struct HubLimits {
     pub watchers_per_slice: usize,
     /// Limit for the changes in one slice. New events wait while a slice is read.
     pub changes_per_slice: usize,
-    /// Limit for the bytes of these changes, with the previous pairs if a watcher wants them.
+    /// Limit for the bytes of these changes, and for those of the events that are collected before a send.
     pub bytes_per_slice: usize,
 }
 
@@ -66,8 +67,12 @@ pub struct Hub {
     watchers: Vec<Option<Watcher>>,
     free: Vec<WatcherId>,
     index: WatcherIndex,
-    /// Watchers that read the store, by the revision they need next.
-    behind: BTreeSet<(Revision, WatcherId)>,
+    /// Streams with watchers that read the store.
+    lagging: BTreeSet<StreamId>,
+    /// Whether the last slice was for the newest watcher, and the stream that had the last of the others.
+    last_slices: (bool, StreamId),
+    /// Watchers of closed streams. They get no events, and are removed a few at a time.
+    closing: Vec<WatcherId>,
     /// Streams with responses that found no room.
     waiting: BTreeSet<StreamId>,
     wants_progress: BTreeSet<WatcherId>,
@@ -92,7 +97,9 @@ impl Hub {
             watchers: Vec::new(),
             free: Vec::new(),
             index: WatcherIndex::default(),
-            behind: BTreeSet::new(),
+            lagging: BTreeSet::new(),
+            last_slices: (true, StreamId(0)),
+            closing: Vec::new(),
             waiting: BTreeSet::new(),
             wants_progress: BTreeSet::new(),
             progress_requests: BTreeMap::new(),
@@ -104,17 +111,24 @@ impl Hub {
 
     /// Whether a watcher that is behind can read its next slice now.
     pub fn can_catch_up(&self) -> bool {
-        self.behind.iter().any(|(_, watcher)| self.has_room(*watcher))
+        self.lagging.iter().any(|stream| self.streams[stream].can_catch_up())
     }
 
     /// Whether there are watchers, but none of them is in sync.
     pub fn all_are_behind(&self) -> bool {
-        !self.behind.is_empty() && self.behind.len() == self.watchers.len() - self.free.len()
+        !self.lagging.is_empty()
+            && self.stats.slow_watchers.load(Ordering::Relaxed)
+                == (self.watchers.len() - self.free.len()) as u64
     }
 
     /// Whether a watcher or a response waits for room in the queue of a stream.
     pub fn is_waiting_for_room(&self) -> bool {
-        !self.behind.is_empty() || !self.waiting.is_empty()
+        !self.lagging.is_empty() || !self.waiting.is_empty()
+    }
+
+    /// Whether the next tick has watchers to remove.
+    pub(super) fn is_closing(&self) -> bool {
+        !self.closing.is_empty()
     }
 
     /// Whether nothing waits, and the last batch had events for few watchers only.
@@ -139,15 +153,19 @@ impl Hub {
             self.handle_missed_changes();
             return Ok(());
         }
-        let mut index = std::mem::take(&mut self.index);
-        let fed = self.collect_events(&mut index, &batch.changes);
-        self.index = index;
-        self.revision = batch.revision;
-        let fed = fed?;
-        self.last_batch_watchers = fed.len();
-        for watcher in self.send_collected_events(fed, Grouping::ByRevision) {
-            self.fall_behind(watcher);
+        let mut changes = batch.changes.as_slice();
+        self.last_batch_watchers = 0;
+        while !changes.is_empty() {
+            let mut index = std::mem::take(&mut self.index);
+            let round = self.collect_events(&mut index, &mut changes);
+            self.index = index;
+            let round = round?;
+            self.last_batch_watchers += round.watchers();
+            for watcher in self.send_round(round, Grouping::ByRevision, StreamId(0)) {
+                self.fall_behind(watcher);
+            }
         }
+        self.revision = batch.revision;
         self.answer_progress();
         Ok(())
     }
@@ -175,13 +193,13 @@ impl Hub {
     /// Handles a request of a stream.
     pub fn request(&mut self, request: Request) {
         let Request { stream, command, slot, _inbox_permit } = request;
-        if self.watchers.len() == self.free.len() {
+        if self.watchers.len() == self.free.len() + self.closing.len() {
             // Without watchers, the hub may have missed changes.
             self.handle_missed_changes();
         }
         match command {
-            StreamCommand::Open { sender, queued_bytes, reply_queue } => {
-                self.streams.insert(stream, StreamState::new(sender, queued_bytes, reply_queue));
+            StreamCommand::Open(state) => {
+                self.streams.insert(stream, *state);
                 self.stats.streams.fetch_add(1, Ordering::Relaxed);
                 // The count must be visible before the stream's watchers read the revision. See `HubInput::publish`.
                 fence(Ordering::SeqCst);
@@ -213,6 +231,7 @@ impl Hub {
 
     /// Tries streams that had no room again, and sends periodic progress notifications.
     pub fn tick(&mut self, now: Instant) {
+        self.remove_some_closing();
         for stream in std::mem::take(&mut self.waiting) {
             self.flush(stream);
         }
@@ -245,179 +264,9 @@ impl Hub {
         for (stream, answers) in told {
             if let Some(stream) = self.streams.get_mut(&stream) {
                 // A stream without room has unread responses anyway.
-                drop(stream.try_send(answers, &mut self.outbox));
+                drop(stream.try_send(answers, 0, &mut self.outbox));
             }
         }
-    }
-
-    fn create(&mut self, stream: StreamId, create: &WatchCreate) -> HubResponse {
-        let revision = self.reader.revision();
-        let refuse = |reason| HubResponse::Refused { reason, revision };
-        if create.start_revision < 0 {
-            return refuse(WatchRefusal::NegativeStart);
-        }
-        let Some(range) = create.range() else {
-            return refuse(WatchRefusal::EmptyRange);
-        };
-        let Some(owner) = self.streams.get_mut(&stream) else {
-            return refuse(WatchRefusal::EmptyRange);
-        };
-        let id = if create.id == 0 {
-            while owner.is_taken(owner.next_id) {
-                owner.next_id += 1;
-            }
-            owner.next_id += 1;
-            owner.next_id - 1
-        } else if owner.is_taken(create.id) {
-            return refuse(WatchRefusal::DuplicateId);
-        } else {
-            create.id
-        };
-        let next = if create.start_revision == 0 { revision.0 + 1 } else { create.start_revision };
-        let watcher = Watcher {
-            stream,
-            id,
-            range,
-            wants: create.wants,
-            start: Revision(create.start_revision),
-            next: Revision(next),
-            in_sync: next > self.revision.0,
-            fed: false,
-            events: CollectedEvents::default(),
-            first: Revision(0),
-        };
-        let slot = self.add(watcher);
-        if let Some(owner) = self.streams.get_mut(&stream) {
-            owner.watchers.insert(id, slot);
-        }
-        HubResponse::Created { id, revision }
-    }
-
-    fn add(&mut self, watcher: Watcher) -> WatcherId {
-        let slot = self.free.pop().unwrap_or(WatcherId(self.watchers.len()));
-        if watcher.in_sync {
-            self.index.insert(&watcher.range, slot);
-        } else {
-            self.behind.insert((watcher.next, slot));
-            self.stats.slow_watchers.fetch_add(1, Ordering::Relaxed);
-        }
-        if watcher.wants.progress {
-            self.restarts_progress |= self.wants_progress.is_empty();
-            self.wants_progress.insert(slot);
-        }
-        if slot.0 == self.watchers.len() {
-            self.watchers.push(Some(watcher));
-        } else {
-            self.watchers[slot.0] = Some(watcher);
-        }
-        self.stats.watchers.fetch_add(1, Ordering::Relaxed);
-        slot
-    }
-
-    /// Removes a watcher. Returns `false` if the stream has none with this id.
-    fn remove(&mut self, stream: StreamId, id: i64) -> bool {
-        let Some(slot) = self.streams.get_mut(&stream).and_then(|owner| owner.watchers.remove(&id)) else {
-            return false;
-        };
-        let Some(watcher) = self.watchers[slot.0].take() else {
-            return false;
-        };
-        if watcher.in_sync {
-            self.index.remove(&watcher.range, slot);
-        } else {
-            self.behind.remove(&(watcher.next, slot));
-            self.stats.slow_watchers.fetch_sub(1, Ordering::Relaxed);
-        }
-        self.wants_progress.remove(&slot);
-        self.free.push(slot);
-        self.stats.watchers.fetch_sub(1, Ordering::Relaxed);
-        true
-    }
-
-    fn close(&mut self, stream: StreamId) {
-        let Some(owner) = self.streams.get(&stream) else {
-            return;
-        };
-        for id in owner.watchers.keys().copied().collect::<Vec<_>>() {
-            self.remove(stream, id);
-        }
-        self.streams.remove(&stream);
-        self.waiting.remove(&stream);
-        self.stats.streams.fetch_sub(1, Ordering::Relaxed);
-    }
-
-    /// Adds the events of `changes` to the watchers in `index`. Returns the watchers that got events.
-    fn collect_events(
-        &mut self,
-        index: &mut WatcherIndex,
-        changes: &[Change],
-    ) -> Result<Vec<WatcherId>, mvcc::Error> {
-        let snapshot = self.reader.snapshot();
-        let (mut fed, mut failed) = (Vec::new(), None);
-        for change in changes {
-            let mut lazy_event = LazyEvent::new(change);
-            index.matching(&change.key, |id| {
-                let watcher = self.watchers[id.0].as_mut().expect("the index has only live watchers");
-                if !watcher.wants(change.kind, change.at.main) {
-                    return;
-                }
-                match lazy_event.event(watcher.wants.previous, &snapshot) {
-                    Ok(event) => {
-                        if watcher.events.is_empty() {
-                            watcher.first = change.at.main;
-                            fed.push(id);
-                        }
-                        watcher.events.push(change.at.main, event);
-                    }
-                    Err(fault) => failed = Some(fault),
-                }
-            });
-        }
-        failed.map_or(Ok(fed), Err)
-    }
-
-    /// Sends the collected events, with one send per stream. Returns the watchers whose stream had no room.
-    fn send_collected_events(&mut self, mut fed: Vec<WatcherId>, grouping: Grouping) -> Vec<WatcherId> {
-        let stream_of = |hub: &Self, id: WatcherId| hub.watchers[id.0].as_ref().map(|watcher| watcher.stream);
-        if fed.len() > 1 {
-            fed.sort_by_key(|id| stream_of(self, *id));
-        }
-        let mut refused = Vec::new();
-        let mut rest = fed.as_slice();
-        while let Some(first) = rest.first() {
-            let stream = stream_of(self, *first);
-            let (group, others) = rest.split_at(rest.partition_point(|id| stream_of(self, *id) == stream));
-            rest = others;
-            let has_room =
-                stream.and_then(|stream| self.streams.get(&stream)).is_some_and(|stream| stream.has_room());
-            let mut answers = Vec::with_capacity(group.len());
-            for id in group {
-                let watcher = self.watcher_mut(*id);
-                watcher.take_events(grouping, &mut answers);
-                watcher.fed |= has_room;
-            }
-            let events: usize = answers.iter().map(QueuedResponse::events).sum();
-            let sent = has_room
-                && stream
-                    .and_then(|stream| self.streams.get_mut(&stream))
-                    .is_some_and(|stream| stream.try_send(answers, &mut self.outbox).is_ok());
-            if sent {
-                self.stats.events_sent.fetch_add(events as u64, Ordering::Relaxed);
-            } else {
-                refused.extend_from_slice(group);
-            }
-        }
-        refused
-    }
-
-    /// Lets a watcher in sync read its undelivered events from the store, beginning with revision `first`.
-    fn fall_behind(&mut self, id: WatcherId) {
-        let watcher = self.watchers[id.0].as_mut().expect("the watcher is live");
-        watcher.in_sync = false;
-        watcher.next = watcher.first;
-        self.index.remove(&watcher.range, id);
-        self.behind.insert((watcher.next, id));
-        self.stats.slow_watchers.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Responds to requests for progress whose revision has been delivered. A stream gets a response only if it has
@@ -430,7 +279,9 @@ impl Hub {
                 let Some(owner) = self.streams.get(&stream) else {
                     continue;
                 };
-                let complete = owner.watchers.values().all(|id| self.is_up_to_date(*id));
+                let have_started = owner.latest_start <= self.revision
+                    || owner.watchers.values().all(|id| self.is_up_to_date(*id));
+                let complete = owner.behind.is_empty() && have_started;
                 if complete && !owner.watchers.is_empty() && owner.has_room() {
                     let answer = HubResponse::Progress { id: ALL_WATCHERS, revision: self.revision };
                     self.push(stream, QueuedResponse { answer, _permit: slot });
@@ -443,11 +294,6 @@ impl Hub {
     /// notifications.
     fn is_up_to_date(&self, id: WatcherId) -> bool {
         self.watchers[id.0].as_ref().is_some_and(|watcher| watcher.in_sync && watcher.start <= self.revision)
-    }
-
-    fn has_room(&self, id: WatcherId) -> bool {
-        let stream = self.watchers[id.0].as_ref().and_then(|watcher| self.streams.get(&watcher.stream));
-        stream.is_some_and(StreamState::has_room)
     }
 
     fn watcher_mut(&mut self, id: WatcherId) -> &mut Watcher {

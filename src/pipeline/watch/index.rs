@@ -1,7 +1,8 @@
-//! Finds the watchers of a key: single keys by hash, and ranges by an interval tree over the distinct ranges. A lookup
-//! does not visit all watchers.
+//! Finds the watchers of a key: single keys by hash, and ranges by interval trees over the distinct ranges. A lookup
+//! does not visit all watchers, and a change does not rebuild all trees.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
 
@@ -12,44 +13,51 @@ type Span = (Bytes, Option<Bytes>);
 
 #[derive(Default)]
 pub(super) struct WatcherIndex {
-    keys: HashMap<Bytes, Vec<WatcherId>>,
-    spans: BTreeMap<Span, Vec<WatcherId>>,
-    /// `None` after the set of distinct ranges has changed. The next lookup builds it again.
-    tree: Option<IntervalTree>,
+    keys: HashMap<Bytes, BTreeSet<WatcherId>>,
+    /// Each span is in `new` or in one tree. It stays there without watchers, until most spans have none.
+    spans: HashMap<Span, BTreeSet<WatcherId>>,
+    unused_spans: usize,
+    /// The next lookup makes a tree of these.
+    new: Vec<Span>,
+    /// Each tree is less than half as large as the one before it.
+    trees: Vec<IntervalTree>,
 }
 
 impl WatcherIndex {
     pub fn insert(&mut self, range: &KeyRange, watcher: WatcherId) {
-        match range {
-            KeyRange::One(key) => self.keys.entry(key.clone()).or_default().push(watcher),
-            KeyRange::Span(from, to) => {
-                let watchers = self.spans.entry((from.clone(), to.clone())).or_default();
-                if watchers.is_empty() {
-                    self.tree = None;
+        let watchers = match range {
+            KeyRange::One(key) => self.keys.entry(key.clone()).or_default(),
+            KeyRange::Span(from, to) => match self.spans.entry((from.clone(), to.clone())) {
+                Entry::Occupied(known) => {
+                    self.unused_spans -= usize::from(known.get().is_empty());
+                    known.into_mut()
                 }
-                watchers.push(watcher);
-            }
-        }
+                Entry::Vacant(place) => {
+                    self.new.push(place.key().clone());
+                    place.insert(BTreeSet::new())
+                }
+            },
+        };
+        watchers.insert(watcher);
     }
 
+    /// Has no effect if the watcher is not in the index.
     pub fn remove(&mut self, range: &KeyRange, watcher: WatcherId) {
+        let was_last = |watchers: &mut BTreeSet<WatcherId>| watchers.remove(&watcher) && watchers.is_empty();
         match range {
             KeyRange::One(key) => {
-                if let Some(watchers) = self.keys.get_mut(key) {
-                    watchers.retain(|other| *other != watcher);
-                    if watchers.is_empty() {
-                        self.keys.remove(key);
-                    }
+                if self.keys.get_mut(key).is_some_and(was_last) {
+                    self.keys.remove(key);
                 }
             }
             KeyRange::Span(from, to) => {
-                let span = (from.clone(), to.clone());
-                if let Some(watchers) = self.spans.get_mut(&span) {
-                    watchers.retain(|other| *other != watcher);
-                    if watchers.is_empty() {
-                        self.spans.remove(&span);
-                        self.tree = None;
-                    }
+                self.unused_spans +=
+                    usize::from(self.spans.get_mut(&(from.clone(), to.clone())).is_some_and(was_last));
+                if self.unused_spans > self.spans.len() / 2 {
+                    self.spans.retain(|_, watchers| !watchers.is_empty());
+                    self.spans.shrink_to_fit();
+                    (self.unused_spans, self.trees, self.new) =
+                        (0, Vec::new(), self.spans.keys().cloned().collect());
                 }
             }
         }
@@ -57,19 +65,25 @@ impl WatcherIndex {
 
     /// Visits every watcher whose range contains `key`.
     pub fn matching(&mut self, key: &[u8], mut visit: impl FnMut(WatcherId)) {
-        for watcher in self.keys.get(key).into_iter().flatten() {
-            visit(*watcher);
+        if let Some(watchers) = self.keys.get(key) {
+            watchers.iter().copied().for_each(&mut visit);
         }
-        if self.spans.is_empty() {
-            return;
+        if !self.new.is_empty() {
+            self.build_tree();
         }
-        let tree = self.tree.get_or_insert_with(|| IntervalTree::new(self.spans.keys().cloned().collect()));
-        let spans = &self.spans;
-        tree.containing(key, &mut |span| {
-            for watcher in spans.get(span).into_iter().flatten() {
-                visit(*watcher);
-            }
-        });
+        for tree in &self.trees {
+            tree.containing(key, &mut |span| self.spans[span].iter().copied().for_each(&mut visit));
+        }
+    }
+
+    fn build_tree(&mut self) {
+        let mut spans = std::mem::take(&mut self.new);
+        while let Some(smaller) = self.trees.pop_if(|last| last.spans.len() <= 2 * spans.len()) {
+            spans.extend(smaller.spans);
+        }
+        // This sort merges runs that are sorted already.
+        spans.sort();
+        self.trees.push(IntervalTree::new(spans));
     }
 }
 
@@ -164,9 +178,12 @@ mod tests {
                 .map(|(number, range)| (WatcherId(number), range))
                 .collect();
             for (watcher, range) in &all {
+                // A span may come back while a tree still has it.
+                index.insert(range, *watcher);
+                index.matching(&key, |_| {});
+                index.remove(range, *watcher);
                 index.insert(range, *watcher);
             }
-            index.matching(&key, |_| {});
             for (watcher, range) in all.iter().take(removed) {
                 index.remove(range, *watcher);
             }

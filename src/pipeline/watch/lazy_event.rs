@@ -14,6 +14,11 @@ impl<'a> LazyEvent<'a> {
         Self { change, plain: None, with_previous: None }
     }
 
+    /// The bytes that were encoded so far.
+    pub fn bytes(&self) -> usize {
+        self.plain.iter().chain(&self.with_previous).map(|event| event.as_bytes().len()).sum()
+    }
+
     /// The encoded event. All watchers share its bytes.
     ///
     /// # Errors

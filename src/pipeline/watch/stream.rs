@@ -8,8 +8,9 @@ use std::task::{Context, Poll};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::thread::{HubEvent, Request, StreamCommand};
-use super::watcher::StreamId;
-use super::{HubStats, QueuedResponse, Stats, WatchCreate, WatchRefusal};
+use super::watcher::{StreamId, StreamState};
+use super::{Delivery, HubStats, QueuedResponse, Stats, WatchCreate, WatchRefusal};
+use crate::base::budget::{Account, Permit};
 use crate::base::inbox::Sender;
 use crate::base::reply_queue::ReplyQueue;
 
@@ -38,19 +39,24 @@ impl HubHandle {
     /// # Errors
     /// When the server is stopping.
     pub async fn open(&self) -> Result<(StreamRequests, StreamResponses), HubStopped> {
+        self.open_for(Account::internal()).await
+    }
+
+    /// Opens a stream whose watchers and events are charged to an account.
+    pub(crate) async fn open_for(
+        &self,
+        account: &Account,
+    ) -> Result<(StreamRequests, StreamResponses), HubStopped> {
         let id = StreamId(self.next_stream.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = mpsc::channel(self.queued_sends);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
         let open = Arc::new(Semaphore::new(MAX_OPEN_REQUESTS));
         let requests = StreamRequests { hub: self.clone(), stream: id, open };
-        let command = StreamCommand::Open {
-            sender,
-            queued_bytes: queued_bytes.clone(),
-            reply_queue: ReplyQueue::current(),
-        };
+        let state = StreamState::new(sender, queued_bytes.clone(), ReplyQueue::current(), account.clone());
+        let command = StreamCommand::Open(Box::new(state));
         self.send(id, command, None).await?;
         let taken = Vec::new().into_iter();
-        Ok((requests, StreamResponses { receiver, taken, uncounted_bytes: 0, queued_bytes }))
+        Ok((requests, StreamResponses { receiver, taken, permit: None, uncounted_bytes: 0, queued_bytes }))
     }
 
     pub fn stats(&self) -> &HubStats {
@@ -130,8 +136,10 @@ impl Drop for StreamRequests {
 
 /// The responses of one stream, in order.
 pub struct StreamResponses {
-    receiver: mpsc::Receiver<Vec<QueuedResponse>>,
+    receiver: mpsc::Receiver<Delivery>,
     taken: std::vec::IntoIter<QueuedResponse>,
+    /// The memory of `taken`.
+    permit: Option<Permit>,
     /// Bytes of taken responses that still count as queued. Updating the shared counter for each response would be
     /// slow.
     uncounted_bytes: usize,
@@ -148,6 +156,9 @@ impl StreamResponses {
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
         loop {
             let next = self.taken.next();
+            if self.taken.len() == 0 {
+                self.permit = None;
+            }
             self.uncounted_bytes += next.as_ref().map_or(0, QueuedResponse::bytes);
             if self.uncounted_bytes >= UNCOUNTED_BYTES || (next.is_none() && self.uncounted_bytes > 0) {
                 self.queued_bytes.fetch_sub(std::mem::take(&mut self.uncounted_bytes), Ordering::Relaxed);
@@ -156,7 +167,9 @@ impl StreamResponses {
                 return Poll::Ready(next);
             }
             match Pin::new(&mut self.receiver).poll_recv(context) {
-                Poll::Ready(Some(answers)) => self.taken = answers.into_iter(),
+                Poll::Ready(Some(Delivery { responses, permit })) => {
+                    (self.taken, self.permit) = (responses.into_iter(), permit)
+                }
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => return Poll::Pending,
             }

@@ -6,18 +6,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::hub::Hub;
-use super::watcher::StreamId;
-use super::{HubHandle, HubOptions, HubStats, QueuedResponse, WatchCreate, WatchRefusal};
+use super::watcher::{StreamId, StreamState};
+use super::{HubHandle, HubOptions, HubStats, WatchCreate, WatchRefusal};
 use crate::base::ids::Revision;
 use crate::base::inbox::{Receiver, Sender, WaitResult, bounded};
-use crate::base::reply_queue::ReplyQueue;
+use crate::base::memory;
 use crate::state::mvcc::{self, Change, Reader};
 
 /// Requests of all streams that wait for the hub.
 const MAX_QUEUED_REQUESTS: usize = 4096;
+/// The most bytes of changes that wait for the hub, unless a single batch is larger.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// Interval at which full streams are tried again.
 const RETRY: Duration = Duration::from_millis(10);
 const IDLE: Duration = Duration::from_secs(1);
@@ -47,18 +49,14 @@ pub(super) enum HubEvent {
     Request(Request),
     /// A received snapshot has replaced the state. The changes in between were never published.
     SnapshotInstalled,
-    /// `apply` has delivered a batch, but some clients had no room for it.
+    /// `apply` has delivered a batch, but some clients had no room for it. Or the inbox had none.
     WorkLeft,
     /// `apply` has ended, so no more changes will come.
     End,
 }
 
 pub(super) enum StreamCommand {
-    Open {
-        sender: mpsc::Sender<Vec<QueuedResponse>>,
-        queued_bytes: Arc<AtomicUsize>,
-        reply_queue: ReplyQueue,
-    },
+    Open(Box<StreamState>),
     Create(WatchCreate),
     Refuse(WatchRefusal),
     Cancel(i64),
@@ -66,12 +64,20 @@ pub(super) enum StreamCommand {
     Close,
 }
 
+/// The batches that wait for the hub.
+#[derive(Default)]
+struct Backlog {
+    bytes: AtomicUsize,
+    /// A batch has found no room.
+    has_gap: AtomicBool,
+}
+
 /// The handle of `apply` to the hub. It never waits.
 pub struct HubInput {
     /// Locked by the thread of the hub during a turn.
     hub: Arc<Mutex<Hub>>,
     events: Sender<HubEvent>,
-    lagged: Arc<AtomicBool>,
+    backlog: Arc<Backlog>,
     stats: Arc<HubStats>,
     queued_batches: usize,
     last: Revision,
@@ -88,9 +94,13 @@ impl HubInput {
         if self.stats.streams.load(Ordering::Relaxed) == 0 {
             return;
         }
+        let bytes = changes.iter().map(|change| change.pair.as_bytes().len()).sum();
+        let has_room =
+            self.backlog.bytes.fetch_add(bytes, Ordering::Relaxed) < memory::part(128, MAX_QUEUED_BYTES);
         let batch = HubEvent::Batch(WatchBatch { after, revision, changes });
-        if self.events.try_send_quietly_below(self.queued_batches, batch).is_err() {
-            self.lagged.store(true, Ordering::Release);
+        let is_sent = has_room && self.events.try_send_quietly_below(self.queued_batches, batch).is_ok();
+        if !is_sent && !self.backlog.has_gap.swap(true, Ordering::AcqRel) {
+            self.events.send_unbounded(HubEvent::WorkLeft);
         }
     }
 
@@ -140,7 +150,7 @@ pub struct HubThread {
     /// Events from the inbox that are not handled yet. Empty between two turns.
     taken: VecDeque<HubEvent>,
     has_ended: bool,
-    lagged: Arc<AtomicBool>,
+    backlog: Arc<Backlog>,
     stats: Arc<HubStats>,
 }
 
@@ -149,13 +159,13 @@ pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, Hub
     let queued_batches = options.limits.queued_batches;
     // Counts requests twice, because the request to close a stream needs no permit.
     let (sender, events) = bounded(queued_batches + 2 * MAX_QUEUED_REQUESTS);
-    let lagged = Arc::new(AtomicBool::new(false));
+    let backlog = Arc::new(Backlog::default());
     let stats = Arc::new(HubStats::default());
     let hub = Arc::new(Mutex::new(Hub::new(reader.clone(), options, stats.clone(), Instant::now())));
     let input = HubInput {
         hub: hub.clone(),
         events: sender.clone(),
-        lagged: lagged.clone(),
+        backlog: backlog.clone(),
         stats: stats.clone(),
         queued_batches,
         last: reader.revision(),
@@ -167,7 +177,7 @@ pub fn connect(reader: Reader, options: HubOptions) -> (HubThread, HubInput, Hub
         queued_sends: options.limits.queued_sends,
         stats: stats.clone(),
     };
-    let thread = HubThread { hub, events, taken: VecDeque::new(), has_ended: false, lagged, stats };
+    let thread = HubThread { hub, events, taken: VecDeque::new(), has_ended: false, backlog, stats };
     (thread, input, handle)
 }
 
@@ -192,7 +202,7 @@ impl HubThread {
     /// The time of the next turn if no event comes, and whether changes can wait until then.
     fn next_turn(&self) -> (Instant, bool) {
         let hub = self.hub.lock();
-        let wait = if hub.can_catch_up() {
+        let wait = if hub.is_closing() || hub.can_catch_up() {
             Duration::ZERO
         } else if hub.is_waiting_for_room() {
             RETRY
@@ -210,6 +220,7 @@ impl HubThread {
     /// A disk error.
     pub fn turn(&mut self, now: Instant) -> Result<(), mvcc::Error> {
         let mut hub = self.hub.lock();
+        self.backlog.bytes.store(0, Ordering::Relaxed);
         self.events.take_now(&mut self.taken);
         self.stats.waiting_batches.store(self.taken.len() as u64, Ordering::Relaxed);
         for event in self.taken.drain(..) {
@@ -222,7 +233,7 @@ impl HubThread {
             }
         }
         self.stats.waiting_batches.store(0, Ordering::Relaxed);
-        if self.lagged.swap(false, Ordering::AcqRel) {
+        if self.backlog.has_gap.swap(false, Ordering::AcqRel) {
             hub.handle_missed_changes();
         }
         hub.tick(now);

@@ -8,13 +8,17 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 
 use super::collected::{CollectedEvents, Grouping, bytes_of};
-use super::{HubResponse, QueuedResponse, WatchOptions};
+use super::{Delivery, HubResponse, QueuedResponse, WatchOptions};
+use crate::base::budget::{Account, Lane, Permit};
 use crate::base::ids::Revision;
 use crate::base::reply_queue::{Outbox, ReplyQueue};
 use crate::state::mvcc::{ChangeKind, KeyRange};
+use crate::wire::EncodedEvent;
 
 /// Limit for the events in the queue of one stream, in bytes.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
+/// Watchers share the bytes of an event. Their stream holds at most this many copies at once.
+const COPIES: usize = 3;
 
 /// The index of a watcher in the hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -42,6 +46,7 @@ pub(super) struct Watcher {
     pub events: CollectedEvents,
     /// The revision of the first of these events.
     pub first: Revision,
+    pub _permit: Permit,
 }
 
 impl Watcher {
@@ -71,7 +76,12 @@ pub(super) struct StreamState {
     /// Ids of watchers that a compaction has ended. As in etcd, an id stays in use until the client cancels it.
     pub ended: BTreeSet<i64>,
     pub next_id: i64,
-    sender: Sender<Vec<QueuedResponse>>,
+    /// Watchers that read the store, by the revision they need next.
+    pub behind: BTreeSet<(Revision, WatcherId)>,
+    /// No watcher has requested a later start.
+    pub latest_start: Revision,
+    pub account: Account,
+    sender: Sender<Delivery>,
     /// Responses to requests that found no room in the queue. Their number is limited by the request permits and by the
     /// number of watchers.
     pending: VecDeque<QueuedResponse>,
@@ -82,12 +92,23 @@ pub(super) struct StreamState {
 
 impl StreamState {
     pub fn new(
-        sender: Sender<Vec<QueuedResponse>>,
+        sender: Sender<Delivery>,
         queued_bytes: Arc<AtomicUsize>,
         reply_queue: ReplyQueue,
+        account: Account,
     ) -> Self {
-        let (watchers, pending) = (BTreeMap::new(), VecDeque::new());
-        Self { watchers, ended: BTreeSet::new(), next_id: 0, sender, pending, queued_bytes, reply_queue }
+        Self {
+            watchers: BTreeMap::new(),
+            ended: BTreeSet::new(),
+            next_id: 0,
+            behind: BTreeSet::new(),
+            latest_start: Revision(0),
+            account,
+            sender,
+            pending: VecDeque::new(),
+            queued_bytes,
+            reply_queue,
+        }
     }
 
     pub fn is_taken(&self, id: i64) -> bool {
@@ -123,8 +144,8 @@ impl StreamState {
         }
         match self.sender.clone().try_reserve_owned() {
             Ok(slot) => {
-                let answers = self.pending.drain(..).collect();
-                outbox.push(&self.reply_queue, move || drop(slot.send(answers)));
+                let delivery = Delivery { responses: self.pending.drain(..).collect(), permit: None };
+                outbox.push(&self.reply_queue, move || drop(slot.send(delivery)));
             }
             Err(TrySendError::Full(_)) => {}
             // The client has disconnected. The request to close the stream will follow.
@@ -132,23 +153,39 @@ impl StreamState {
         }
     }
 
-    /// Whether events may be sent now.
+    /// Whether the queue has room for events.
     pub fn has_room(&self) -> bool {
+        let max_bytes = MAX_QUEUED_BYTES.min(self.account.share_bytes(Lane::Events));
         self.pending.is_empty()
             && self.sender.capacity() > 0
-            && self.queued_bytes.load(Ordering::Relaxed) < MAX_QUEUED_BYTES
+            && self.queued_bytes.load(Ordering::Relaxed) < max_bytes
     }
 
-    /// Sends events if the queue has room.
-    pub fn try_send(&mut self, answers: Vec<QueuedResponse>, outbox: &mut Outbox) -> Result<(), Full> {
+    /// Whether there is room for a slice of changes, in the queue and in memory.
+    pub fn can_catch_up(&self) -> bool {
+        self.has_room() && self.account.has_room_for_events()
+    }
+
+    /// Sends events if there is room. All of them together share `shared_bytes`.
+    pub fn try_send(
+        &mut self,
+        responses: Vec<QueuedResponse>,
+        shared_bytes: usize,
+        outbox: &mut Outbox,
+    ) -> Result<(), Full> {
         if !self.has_room() {
             return Err(Full);
         }
-        let bytes: usize = answers.iter().map(QueuedResponse::bytes).sum();
+        let bytes: usize = responses.iter().map(QueuedResponse::bytes).sum();
+        let events: usize = responses.iter().map(QueuedResponse::events).sum();
+        let memory = bytes.min(COPIES * shared_bytes)
+            + events * size_of::<EncodedEvent>()
+            + size_of_val(&responses[..]);
+        let permit = Some(self.account.take_for_events(memory).ok_or(Full)?);
         match self.sender.clone().try_reserve_owned() {
             Ok(slot) => {
                 self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-                outbox.push(&self.reply_queue, move || drop(slot.send(answers)));
+                outbox.push(&self.reply_queue, move || drop(slot.send(Delivery { responses, permit })));
                 Ok(())
             }
             Err(TrySendError::Full(_)) => Err(Full),
@@ -157,7 +194,7 @@ impl StreamState {
     }
 }
 
-/// A stream's queue has no room.
+/// A stream's queue, or the memory for events, has no room.
 pub(super) struct Full;
 
 impl QueuedResponse {

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::base::yielding;
 
@@ -35,12 +35,13 @@ pub struct Passwords {
 }
 
 /// Each queue and its threads are created for its first password.
-#[derive(Default)]
 struct Queues {
     normal: OnceLock<SyncSender<Job>>,
     flood: OnceLock<SyncSender<Job>>,
     /// Each unfinished job has a clone.
     unfinished: Arc<()>,
+    /// Each unfinished job has a permit, so further callers wait for room.
+    room: Arc<Semaphore>,
 }
 
 impl Queues {
@@ -55,19 +56,22 @@ impl Queues {
 
 impl Passwords {
     pub fn new(cost: u32) -> Self {
-        Self { cost, queues: Arc::default() }
+        let (normal, flood, unfinished) = Default::default();
+        let room = Arc::new(Semaphore::new(MAX_QUEUED));
+        Self { cost, queues: Arc::new(Queues { normal, flood, unfinished, room }) }
     }
 
     async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
+        let permit = self.queues.room.clone().acquire_owned().await;
         let (reply, answer) = oneshot::channel();
         let (queue, unfinished) = (self.queues.next(), self.queues.unfinished.clone());
         let job: Job = Box::new(move || {
             // Skips the work if the client has disconnected.
             let done = (!reply.is_closed()).then(job);
-            drop(unfinished);
+            drop((unfinished, permit));
             drop(done.map(|done| reply.send(done)));
         });
         queue.try_send(job).map_err(|refused| match refused {

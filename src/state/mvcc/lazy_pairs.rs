@@ -1,12 +1,11 @@
 //! Answers that are too large to be held in memory. Their pairs are read in parts while they are sent. Owns the
-//! limits on their memory, for each answer and for all together.
+//! size of these parts.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Error;
 use super::history::PairLocation;
@@ -19,13 +18,6 @@ use super::tree::Tree;
 pub(super) const MAX_LOADED_BYTES: usize = 16 << 20;
 /// The approximate size of a part, in bytes of pairs.
 const PART_BYTES: usize = 1 << 20;
-/// The memory budget for answers whose parts would load the same blocks repeatedly. Such an answer is read at
-/// once, as soon as it has a permit.
-const MEMORY_BUDGET_MIB: u32 = 256;
-/// The longest wait for a permit. After this time, the budget is probably held by clients that do not read. The
-/// answer then continues without a permit, in larger parts.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(3);
-const PART_BYTES_WITHOUT_PERMIT: usize = 16 << 20;
 /// Compactions keep the pairs of an answer for this time, plus one second per MiB. The limit applies to each
 /// part, and to all parts together.
 const PIN_TIME: Duration = Duration::from_secs(30);
@@ -72,30 +64,16 @@ pub struct LazyPairs {
     /// The number of pairs that have been read.
     read: usize,
     needed_memory: Option<usize>,
-    memory_permit: Option<MemoryPermit>,
+    part_bytes: usize,
 }
 
-/// Permission to hold an answer in memory. It returns to the budget when the answer has been sent.
-pub struct MemoryPermit {
-    bytes: usize,
-    _permit: Option<OwnedSemaphorePermit>,
-}
-
-/// The memory budget that all answers share.
-pub(super) fn memory_budget() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(MEMORY_BUDGET_MIB as usize))
-}
+/// The size of the parts in which an answer is read.
+pub struct MemoryPermit(usize);
 
 impl Reader {
-    /// Waits for a permit, first come, first served. Dropping the future ends the wait.
+    #[deprecated(since = "0.2.0", note = "the server takes this memory from its budget, so this never waits")]
     pub async fn memory_permit(&self, bytes: usize) -> MemoryPermit {
-        let wanted =
-            u32::try_from(bytes.div_ceil(1 << 20)).unwrap_or(MEMORY_BUDGET_MIB).min(MEMORY_BUDGET_MIB);
-        let permit = self.shared.memory_budget.clone().acquire_many_owned(wanted);
-        match tokio::time::timeout(PERMIT_TIMEOUT, permit).await {
-            Ok(Ok(permit)) => MemoryPermit { bytes: (wanted as usize) << 20, _permit: Some(permit) },
-            Ok(Err(_)) | Err(_) => MemoryPermit { bytes: PART_BYTES_WITHOUT_PERMIT, _permit: None },
-        }
+        MemoryPermit(bytes)
     }
 }
 
@@ -114,16 +92,32 @@ impl LazyPairs {
         let view = View { tree: Tree::default(), ..View::clone(&snapshot.view) };
         let snapshot = Snapshot { view: Arc::new(view), shared: snapshot.shared.clone() };
         let needed_memory = needed_memory(&locations[longest]);
-        Ok(Self { snapshot, pin, ends, locations, read: 0, needed_memory, memory_permit: None })
+        Ok(Self { snapshot, pin, ends, locations, read: 0, needed_memory, part_bytes: PART_BYTES })
     }
 
-    /// The bytes for which this answer needs a permit. `None` when it can be read in parts.
+    /// The bytes of all pairs, if reading them in small parts would load the same blocks repeatedly.
     pub fn needed_memory(&self) -> Option<usize> {
         self.needed_memory
     }
 
+    #[deprecated(since = "0.2.0", note = "the server chooses the size of parts")]
     pub fn set_permit(&mut self, memory_permit: MemoryPermit) {
-        self.memory_permit = Some(memory_permit);
+        self.set_part_bytes(memory_permit.0);
+    }
+
+    pub(crate) fn set_part_bytes(&mut self, bytes: usize) {
+        self.part_bytes = bytes.max(PART_BYTES);
+    }
+
+    /// The memory of the locations.
+    pub(crate) fn index_bytes(&self) -> usize {
+        self.locations.capacity() * size_of::<PairLocation>()
+    }
+
+    /// The most memory of one part.
+    pub(crate) fn max_part_bytes(&self) -> usize {
+        let largest = self.locations.iter().map(PairLocation::length).max().unwrap_or(0);
+        bytes_of(&self.locations).min(self.part_bytes + largest)
     }
 
     /// Reads the next pairs, after the previous ones were sent. Returns them as encoded fields, and none at the end.
@@ -135,10 +129,9 @@ impl LazyPairs {
         if locations.is_empty() {
             return Ok(Vec::new());
         }
-        let at_once = self.memory_permit.as_ref().map_or(PART_BYTES, |memory_permit| memory_permit.bytes);
         let mut bytes = 0;
         let fits = |location: &&PairLocation| {
-            let fits = bytes < at_once;
+            let fits = bytes < self.part_bytes;
             bytes += location.length();
             fits
         };

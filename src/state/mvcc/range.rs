@@ -1,18 +1,19 @@
 //! Answers a range: selects keys, sorts them, and reads their pairs. Limit, filters, order and count use the
 //! index where they can. Then only the pairs of the answer are read.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 
-use super::Error;
 use super::history::{PairLocation, Version};
 use super::read::Snapshot;
 use super::source::Source;
 use super::tree::Entry;
+use super::{Error, ReadCost};
 use crate::base::ids::Revision;
 use crate::base::yielding::YieldCounter;
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::wire::etcdserverpb::request_op::Request;
-use crate::wire::etcdserverpb::{Compare, RangeRequest, TxnRequest};
+use crate::wire::etcdserverpb::{RangeRequest, TxnRequest};
 use crate::wire::{EncodedKeyValue, KeyValue};
 
 /// The keys that a request selects by `key` and `range_end`.
@@ -71,16 +72,7 @@ impl Snapshot {
 
     /// The same estimate for a read-only transaction. Its compares read keys, too.
     pub fn estimate_txn(&self, request: &TxnRequest) -> u64 {
-        let compares = request.compare.iter().map(|Compare { key, range_end, .. }| {
-            let (key, range_end) = (key.clone(), range_end.clone());
-            self.estimate(&RangeRequest { key, range_end, ..RangeRequest::default() })
-        });
-        let operations = request.success.iter().chain(&request.failure);
-        let ranges = operations.map(|operation| match &operation.request {
-            Some(Request::RequestRange(range)) => self.estimate(range),
-            _ => 0,
-        });
-        compares.chain(ranges).sum()
+        ReadCost::of_txn(self, request).keys
     }
 
     /// Reads the range piece by piece at one revision, in key order. With another sort target, all pairs are
@@ -274,6 +266,16 @@ impl Source<'_> {
         }
     }
 
+    /// The bytes of the pairs that a sort by value reads. Zero if the revision is not available.
+    pub fn sorted_bytes(&self, request: &RangeRequest) -> usize {
+        let Ok(at) = self.resolve(request.revision) else { return 0 };
+        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0 && can_limit_walk(request));
+        let (range, bytes) = (KeyRange::new(&request.key, &request.range_end), Cell::new(0));
+        let add = |_, version: Version| bytes.set(bytes.get() + version.location.length());
+        self.visible(&range, at, limit.map_or(usize::MAX, |limit| limit.saturating_add(1)), add);
+        bytes.get()
+    }
+
     /// The first `limit` keys of the range that exist at `at`, in order.
     pub fn rows<'a>(&'a self, range: &'a KeyRange, at: Revision, limit: usize) -> Vec<Row<'a>> {
         self.visible(range, at, limit, |entry, version| (entry.key(), version))
@@ -407,7 +409,7 @@ fn cut<T>(rows: &mut Vec<T>, limit: usize) -> bool {
 }
 
 /// Whether whole pairs are returned in key order. Then only their locations are needed from the index.
-fn is_plain(request: &RangeRequest) -> bool {
+pub(super) fn is_plain(request: &RangeRequest) -> bool {
     can_limit_walk(request) && request.sort_target() == SortTarget::Key && !request.keys_only
 }
 

@@ -11,6 +11,7 @@ use super::lazy_pairs::{LazyPairs, MAX_LOADED_BYTES, UnreadPairs};
 use super::range::RangeSelection;
 use super::read::Snapshot;
 use super::{CompactionPin, Error, RangeResult, TxnPath};
+use crate::base::budget::SMALL_BYTES;
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::response_op::Response;
 use crate::wire::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnResponse};
@@ -26,6 +27,9 @@ pub enum RangeOutput {
     Lazy(OutgoingMessage, Box<LazyPairs>),
 }
 
+/// Asks whether pairs of this size may be read at once. Otherwise they are read while the response is sent.
+pub(crate) type MayLoad<'a> = &'a mut dyn FnMut(usize) -> bool;
+
 /// The gaps in the response to a transaction, one for each range.
 #[derive(Default)]
 pub(super) struct TxnGaps {
@@ -37,7 +41,8 @@ impl TxnGaps {
     /// Returns the response to the next range, and notes the pairs that it lacks.
     pub fn select(&mut self, snapshot: &Snapshot, request: &RangeRequest) -> Result<RangeResponse, Error> {
         // As in etcd, the inner headers have only the revision.
-        let (response, unread) = snapshot.select(request, &ResponseHeader::default())?;
+        let (response, unread) =
+            snapshot.select(request, &ResponseHeader::default(), &mut |bytes| bytes <= SMALL_BYTES)?;
         self.gaps.push(unread.bytes);
         // Checked for each range, because the locations of the others would take memory in vain.
         checked_len(self.unread.bytes + unread.bytes)?;
@@ -55,12 +60,14 @@ impl TxnGaps {
         self,
         response: TxnResponse,
         snapshot: &Snapshot,
+        may_load: MayLoad<'_>,
         pin: impl FnOnce(Instant) -> Result<CompactionPin, Error>,
     ) -> Result<RangeOutput, Error> {
         if self.unread.locations.is_empty() {
             return Ok(RangeOutput::Complete(Reply::txn(response)?));
         }
-        snapshot.fill_gaps(OutgoingMessage::txn(response, &self.gaps)?, self.unread, pin)
+        let loads = self.unread.bytes <= MAX_LOADED_BYTES && may_load(self.unread.bytes);
+        snapshot.fill_gaps(OutgoingMessage::txn(response, &self.gaps)?, self.unread, loads, pin)
     }
 }
 
@@ -70,13 +77,23 @@ impl Snapshot {
     /// # Errors
     /// Those of `range`, and `TooLong`. Also `Compacted` when a newer compaction was published.
     pub fn answer(&self, request: &RangeRequest, header: &ResponseHeader) -> Result<RangeOutput, Error> {
-        let (response, unread) = self.select(request, header)?;
+        self.answer_within(request, header, &mut |_| true)
+    }
+
+    pub(crate) fn answer_within(
+        &self,
+        request: &RangeRequest,
+        header: &ResponseHeader,
+        may_load: MayLoad<'_>,
+    ) -> Result<RangeOutput, Error> {
+        let (response, unread) = self.select(request, header, may_load)?;
         if unread.locations.is_empty() {
             return Ok(RangeOutput::Complete(Reply::range(response)?));
         }
-        if unread.bytes > LONG_BYTES {
+        let loads = unread.bytes <= MAX_LOADED_BYTES && may_load(unread.bytes);
+        if unread.bytes > LONG_BYTES || !loads {
             let message = OutgoingMessage::range(response, unread.bytes)?;
-            return self.fill_gaps(message, unread, |until| self.pin(until));
+            return self.fill_gaps(message, unread, loads, |until| self.pin(until));
         }
         let mut fields = in_one_buffer(response, &unread);
         self.source().fill(&unread.locations, &mut fields)?;
@@ -88,6 +105,15 @@ impl Snapshot {
     /// # Errors
     /// Those of `answer`.
     pub fn answer_txn(&self, path: &TxnPath<'_>, header: &ResponseHeader) -> Result<RangeOutput, Error> {
+        self.answer_txn_within(path, header, &mut |_| true)
+    }
+
+    pub(crate) fn answer_txn_within(
+        &self,
+        path: &TxnPath<'_>,
+        header: &ResponseHeader,
+        may_load: MayLoad<'_>,
+    ) -> Result<RangeOutput, Error> {
         path.check_ranges(self)?;
         let (mut responses, mut gaps) = (Vec::new(), TxnGaps::default());
         for (operation, _) in &path.operations {
@@ -99,7 +125,7 @@ impl Snapshot {
         }
         let header = Some(ResponseHeader { revision: self.revision().0, ..*header });
         let response = TxnResponse { header, succeeded: path.succeeded, responses };
-        gaps.encode(response, self, |until| self.pin(until))
+        gaps.encode(response, self, may_load, |until| self.pin(until))
     }
 
     /// The response to a range. It has either all of its pairs or none.
@@ -107,6 +133,7 @@ impl Snapshot {
         &self,
         request: &RangeRequest,
         header: &ResponseHeader,
+        may_load: MayLoad<'_>,
     ) -> Result<(RangeResponse, UnreadPairs), Error> {
         let source = self.source();
         let RangeSelection { result, locations } = source.find(request)?;
@@ -119,7 +146,7 @@ impl Snapshot {
             have_lengths &= location.has_length();
         }
         // A gap needs a length. A single pair is cheaper without a gap.
-        if !have_lengths || (locations.len() == 1 && bytes <= MAX_LOADED_BYTES) {
+        if !have_lengths || (locations.len() == 1 && bytes <= MAX_LOADED_BYTES && may_load(bytes)) {
             response.kvs = source.encoded(&locations)?;
             return Ok((response, UnreadPairs::default()));
         }
@@ -130,9 +157,10 @@ impl Snapshot {
         &self,
         mut message: OutgoingMessage,
         unread: UnreadPairs,
+        loads: bool,
         pin: impl FnOnce(Instant) -> Result<CompactionPin, Error>,
     ) -> Result<RangeOutput, Error> {
-        if unread.bytes > MAX_LOADED_BYTES {
+        if !loads {
             return Ok(RangeOutput::Lazy(message, Box::new(LazyPairs::new(self, unread, pin)?)));
         }
         message.add_pairs(self.source().fields(&unread.locations)?.into_buffers());

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::RwLock;
-use tokio::sync::Semaphore;
 
 use super::compaction_hashes::CompactionHashes;
 use super::source::{ReadOptions, Source};
@@ -89,7 +88,6 @@ impl Pairs {
 
 pub(super) struct SharedKeyspace {
     pub view: ArcSwap<View>,
-    pub memory_budget: Arc<Semaphore>,
     pub hashes: CompactionHashes,
 }
 
@@ -215,7 +213,7 @@ impl Reader {
     pub fn read<T>(
         &self,
         mut snapshot: Snapshot,
-        read: impl Fn(&Snapshot) -> Result<T, Error>,
+        mut read: impl FnMut(&Snapshot) -> Result<T, Error>,
     ) -> Result<T, Error> {
         loop {
             match read(&snapshot) {
@@ -289,12 +287,6 @@ impl Snapshot {
             Err(Error::Compacted) => Ok(None),
             Err(error) => Err(error),
         }
-    }
-
-    /// The length of that pair as far as the index knows it, or 0.
-    pub(crate) fn previous_length(&self, key: &[u8], revision: Revision) -> usize {
-        let version = self.view.tree.get(key).and_then(|history| history.at(Revision(revision.0 - 1)));
-        version.map_or(0, |version| version.location.length())
     }
 
     /// Visits the changes in `from..=through`, in order. Returns the last revision that was visited completely.

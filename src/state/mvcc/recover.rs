@@ -12,7 +12,6 @@ use prost::Message;
 use super::Error;
 use super::compaction_hashes::{self, CompactionHashes};
 use super::history::Version;
-use super::lazy_pairs::memory_budget;
 use super::read::{Pairs, SharedKeyspace, SharedOwner, View, WriteBuffer};
 use super::tree::Tree;
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, Operations, REVISION};
@@ -120,11 +119,7 @@ impl Recovery {
         let pairs = Arc::new(Pairs { write_buffer: WriteBuffer::default(), store, pins: Arc::default() });
         let view = View { revision, compacted, tree: self.tree, pairs };
         let hashes = CompactionHashes::of_row(meta.get(compaction_hashes::ROW), compacted)?;
-        let shared = SharedKeyspace {
-            view: ArcSwap::from_pointee(view.clone()),
-            memory_budget: memory_budget(),
-            hashes,
-        };
+        let shared = SharedKeyspace { view: ArcSwap::from_pointee(view.clone()), hashes };
         let keyspace = Keyspace {
             prune_from: scheduled.map(|_| Vec::new()),
             view,

@@ -10,7 +10,7 @@ use super::read::Snapshot;
 use super::source::Source;
 use super::transfer::CompactionPin;
 use super::txn::response_of;
-use super::{Error, RangeOutput, RangeResult, TxnWrite};
+use super::{Error, MayLoad, RangeOutput, RangeResult, ReadCost, TxnWrite};
 use crate::wire::Reply;
 use crate::wire::etcdserverpb::range_request::SortTarget;
 use crate::wire::etcdserverpb::response_op::Response;
@@ -84,7 +84,21 @@ impl UnreadRanges {
     ///
     /// # Errors
     /// `TooLong`, a storage error.
-    pub fn answer(&self, mut response: TxnResponse) -> Result<RangeOutput, Error> {
+    pub fn answer(&self, response: TxnResponse) -> Result<RangeOutput, Error> {
+        self.answer_within(response, &mut |_| true)
+    }
+
+    pub(crate) fn cost(&self) -> ReadCost {
+        let mut cost = ReadCost::default();
+        self.unread.iter().for_each(|(_, snapshot, request)| cost.add_range(snapshot, request));
+        cost
+    }
+
+    pub(crate) fn answer_within(
+        &self,
+        mut response: TxnResponse,
+        may_load: MayLoad<'_>,
+    ) -> Result<RangeOutput, Error> {
         let (mut gaps, mut unread) = (TxnGaps::default(), self.unread.iter().peekable());
         for (number, range) in ranges_of(&mut response).into_iter().enumerate() {
             match unread.next_if(|(its, ..)| *its == number) {
@@ -95,7 +109,7 @@ impl UnreadRanges {
         match self.unread.first() {
             // All snapshots read the same store, and `self.pin` has kept their pairs in it.
             Some((_, snapshot, _)) => {
-                gaps.encode(response, snapshot, |until| Ok(snapshot.pin_unchecked(until)))
+                gaps.encode(response, snapshot, may_load, |until| Ok(snapshot.pin_unchecked(until)))
             }
             None => Ok(RangeOutput::Complete(Reply::txn(response)?)),
         }

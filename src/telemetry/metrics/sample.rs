@@ -47,6 +47,7 @@ impl GaugeSources {
         self.consensus(metrics);
         self.store(metrics);
         self.watches(metrics);
+        memory(metrics);
         let member = format!("{:x}", self.member.0);
         metrics.server_id.with_label_values(&[&member]).set(1);
         metrics.build_info.with_label_values(&[DECKLOG_VERSION]).set(1);
@@ -102,6 +103,15 @@ impl GaugeSources {
         metrics.slow_watchers.set(signed(stats.slow_watchers.load(Ordering::Relaxed)));
         metrics.pending_events.set(signed(stats.waiting_batches.load(Ordering::Relaxed)));
         catch_up(&metrics.events, stats.events_sent.load(Ordering::Relaxed));
+    }
+}
+
+fn memory(metrics: &Metrics) {
+    let Some(budget) = metrics.0.budget.get() else { return };
+    metrics.memory_limit.set(signed(budget.limit() as u64));
+    for pool in budget.usage() {
+        metrics.memory_capacity.with_label_values(&[pool.name]).set(signed(pool.capacity as u64));
+        metrics.memory_used.with_label_values(&[pool.name]).set(signed(pool.used as u64));
     }
 }
 

@@ -81,6 +81,12 @@ table! {
     process_open_files: Gauge = "process_open_fds", "File descriptors open", [], ();
     process_max_files: Gauge = "process_max_fds", "File descriptors allowed", [], ();
     corruption_checks: CounterVec = "decklog_corruption_checks_total", "Comparisons of the members' data; the result is equal, incomplete or different", ["check", "result"], ();
+    memory_limit: Gauge = "decklog_memory_limit_bytes", "Memory that this member may use", [], ();
+    memory_capacity: GaugeVec = "decklog_memory_pool_capacity_bytes", "Size of a pool of memory for clients", ["pool"], ();
+    memory_used: GaugeVec = "decklog_memory_pool_used_bytes", "Memory that clients hold of a pool", ["pool"], ();
+    memory_wait_seconds: HistogramVec = "decklog_memory_wait_seconds", "Time that a call waited for memory; calls without a wait are not counted", ["pool"], (0.001, 4.0, 8);
+    memory_refusals: CounterVec = "decklog_memory_refusals_total", "Calls and watchers refused for lack of memory", ["pool"], ();
+    memory_closed_connections: CounterVec = "decklog_memory_closed_connections_total", "Connections closed because they stopped reading or sending while others waited", ["pool"], ();
     dropped_log_lines: Counter = "decklog_log_lines_dropped_total", "Log lines lost because an output was too slow or failed", [], ();
     certificate_end: GaugeVec = "decklog_certificate_not_after_timestamp_seconds", "Unix time at which a certificate of this server expires", ["certificate"], ();
     build_info: GaugeVec = "decklog_build_info", "Always 1; the label is the version of Decklog", ["version"], ();

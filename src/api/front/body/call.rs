@@ -7,6 +7,7 @@ use std::time::Instant;
 use tonic::Code;
 
 use crate::api::front::in_flight::InFlightGuard;
+use crate::base::budget::Permit;
 use crate::telemetry::metrics::{Metrics, Rpc, RpcKind};
 
 /// An open call. It is counted when this is dropped.
@@ -18,6 +19,7 @@ pub struct Call {
     code: Code,
     /// Held while the call is open.
     _guard: InFlightGuard,
+    permit: Option<Permit>,
 }
 
 impl Call {
@@ -26,7 +28,12 @@ impl Call {
         // A client may cancel a stream at any time. A unary call that its client cancels has failed. etcd counts it
         // under this code, which the usual alerts include.
         let code = if rpc.kind == RpcKind::Unary { Code::Unknown } else { Code::Cancelled };
-        Self { metrics, rpc, began: Instant::now(), code, _guard: guard }
+        Self { metrics, rpc, began: Instant::now(), code, _guard: guard, permit: None }
+    }
+
+    /// Keeps the memory of the call while it is open.
+    pub(crate) fn keep(&mut self, permit: Permit) {
+        self.permit = Some(permit);
     }
 
     /// Notes that the answer begins. If the client leaves from now on, the call counts as cancelled.

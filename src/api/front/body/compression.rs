@@ -70,6 +70,10 @@ impl Decompressed {
         Self { inner, messages: Messages::default(), max_message_bytes }
     }
 
+    pub(super) fn source(&mut self) -> &mut RequestSource {
+        &mut self.inner
+    }
+
     pub fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         loop {
             if let Some((_, length)) = self.messages.next()

@@ -8,7 +8,6 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::api::front::connection_limits::ConnectionLimits;
-use crate::api::front::dispatch::HttpScope;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -54,7 +53,7 @@ fn serve_one(slot: ConnectionSlot, options: ConnectionOptions) -> Served {
         let Some((protocol, stream)) = detect_protocol(stream, &mut close_signal).await? else {
             return Ok(());
         };
-        let stream = batch_writes(stream, true);
+        let (stream, answer) = (batch_writes(stream, true), (answer, Account::internal()));
         match protocol {
             DetectedProtocol::Http2 => serve_http2(stream, answer, options, close_signal).await,
             _ => serve_http1(stream, answer, close_signal).await,

@@ -21,6 +21,8 @@ pub struct CallOptions<'a> {
     pub wants_leader: bool,
     /// The version of the client.
     pub version: Option<&'a HeaderValue>,
+    /// The size of all headers.
+    pub header_bytes: usize,
 }
 
 /// The response to a call that does not run.
@@ -44,6 +46,7 @@ impl<'a> CallOptions<'a> {
         let mut options = Self::default();
         let mut encoding = None;
         for (name, value) in headers {
+            options.header_bytes += name.as_str().len() + value.len();
             match name.as_str() {
                 "grpc-timeout" => options.timeout = Some(read_timeout(value)?),
                 ENCODING => encoding = Some(value.as_bytes()),

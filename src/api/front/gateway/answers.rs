@@ -5,18 +5,20 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
 use http_body::Body;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::Serializer;
-use tokio::task::spawn_blocking;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::error_text;
+use super::long_answer::LongAnswer;
 use crate::api::front::body::ResponseBody;
 use crate::api::front::hang_up::ClientInput;
 use crate::wire::PREFIX_BYTES;
 
-/// Longer messages are converted on a thread for long work.
+/// Longer requests are converted on a thread for long work, and longer answers piece by piece.
 pub(super) const SHORT_BYTES: usize = 64 << 10;
 
 /// See the module.
@@ -36,12 +38,43 @@ impl JsonAnswers {
     /// # Errors
     /// The status of the call at its end, which may be `Ok`.
     pub async fn next(&mut self) -> Result<Vec<u8>, Status> {
-        let (message, kind) = (poll_fn(|context| self.poll_next(context)).await?, self.kind.clone());
-        if message.len() <= SHORT_BYTES {
-            return json(kind, message);
+        let message = poll_fn(|context| self.poll_next(context)).await?;
+        json(self.kind.clone(), message)
+    }
+
+    /// Whether the first answer is too long to be converted at once.
+    ///
+    /// # Errors
+    /// The call has failed.
+    pub async fn is_long(&mut self) -> Result<bool, Status> {
+        loop {
+            if let Some(length) = self.next_length() {
+                return Ok(length > SHORT_BYTES);
+            }
+            match poll_fn(|context| self.poll_fill(context)).await {
+                Err(status) if status.code() == Code::Ok => return Ok(false),
+                filled => filled?,
+            }
         }
-        let long = spawn_blocking(move || json(kind, message)).await;
-        long.unwrap_or_else(|ended| Err(Status::internal(ended.to_string())))
+    }
+
+    /// The JSON of a long answer, which is converted while it is sent. After an error, the text is incomplete.
+    pub fn into_pieces(mut self) -> BoxStream<'static, Bytes> {
+        let mut answer = LongAnswer::new(self.kind.clone(), self.next_length().unwrap_or(0));
+        self.buffer.advance(PREFIX_BYTES);
+        let pieces = stream::poll_fn(move |context| {
+            loop {
+                match answer.convert(&mut self.buffer) {
+                    Ok(text) if text.is_empty() => {}
+                    converted => return Poll::Ready(converted.ok().map(Bytes::from)),
+                }
+                // At the end this reads the trailers, so that the call counts as a success.
+                if ready!(self.poll_fill(context)).is_err() {
+                    return Poll::Ready(None);
+                }
+            }
+        });
+        pieces.boxed()
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
@@ -49,25 +82,36 @@ impl JsonAnswers {
             if let Some(message) = self.take_message() {
                 return Poll::Ready(Ok(message));
             }
-            let frame = match ready!(Pin::new(&mut self.body).poll_frame(context)) {
-                Some(Ok(frame)) => frame,
-                Some(Err(error)) => return Poll::Ready(Err(Status::internal(error.to_string()))),
-                None => return Poll::Ready(Err(Status::ok(""))),
-            };
-            match frame.into_data() {
-                Ok(data) => self.buffer.extend_from_slice(&data),
-                Err(frame) => {
-                    let status = frame.trailers_ref().and_then(Status::from_header_map);
-                    return Poll::Ready(Err(status.unwrap_or_else(|| Status::ok(""))));
-                }
-            }
+            ready!(self.poll_fill(context))?;
         }
+    }
+
+    /// Adds the next bytes to the buffer. The error is the status of the call at its end, which may be `Ok`.
+    fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let frame = match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+            Some(Ok(frame)) => frame,
+            Some(Err(error)) => return Poll::Ready(Err(Status::internal(error.to_string()))),
+            None => return Poll::Ready(Err(Status::ok(""))),
+        };
+        Poll::Ready(match frame.into_data() {
+            Ok(data) => {
+                self.buffer.extend_from_slice(&data);
+                Ok(())
+            }
+            Err(frame) => {
+                Err(frame.trailers_ref().and_then(Status::from_header_map).unwrap_or_else(|| Status::ok("")))
+            }
+        })
+    }
+
+    fn next_length(&self) -> Option<usize> {
+        let [_, length @ ..] = *self.buffer.first_chunk::<PREFIX_BYTES>()?;
+        Some(u32::from_be_bytes(length) as usize)
     }
 
     /// The next message, if it is complete.
     fn take_message(&mut self) -> Option<Bytes> {
-        let [_, length @ ..] = *self.buffer.first_chunk::<PREFIX_BYTES>()?;
-        let length = u32::from_be_bytes(length) as usize;
+        let length = self.next_length()?;
         if self.buffer.len() < PREFIX_BYTES + length {
             return None;
         }
@@ -77,7 +121,7 @@ impl JsonAnswers {
 }
 
 /// Converts a message. Fields have the names of the `.proto` files, and empty ones are omitted.
-fn json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
+pub(super) fn json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let fault = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
     let message = DynamicMessage::decode(kind, message).map_err(|error| fault(&error))?;
     let mut text = Vec::new();
@@ -115,7 +159,7 @@ impl JsonLines {
             Ok(json) => [&b"{\"result\":"[..], &json, b"}\n"].concat(),
             Err(status) => {
                 self.answers = None;
-                if status.code() == tonic::Code::Ok {
+                if status.code() == Code::Ok {
                     return Poll::Ready(None);
                 }
                 format!("{}\n", serde_json::json!({ "error": error_text(&status) })).into_bytes()

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use http::header::{
     AUTHORIZATION, CONNECTION, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
@@ -22,11 +23,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame as WebSocketFrame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 use super::Gateway;
 use super::requests::Input;
 use crate::api::front::body::ResponseBody;
+use crate::base::budget::{Account, Lane};
 
 /// Requests that wait until the call takes them.
 const MAX_QUEUED_REQUESTS: usize = 16;
@@ -109,12 +113,23 @@ impl Gateway {
         };
         let write = async {
             let input: Input = StreamBody::new(ReceiverStream::new(input)).boxed_unsync();
-            let response = self.call_service(&method, input, &head).await;
+            let response = self.call_service(&method, (input, 0), &head).await;
             let mut body = response.unwrap_or_else(|status| super::failed(&status)).into_body();
+            // The pieces of a long unary answer are the fragments of one message.
+            let has_fragments = !method.is_server_streaming() && matches!(body, ResponseBody::Stream(_));
+            let (account, mut kind) = (Account::of(&head.extensions), Data::Text);
+            let lane = if method.is_server_streaming() { Lane::Events } else { Lane::Answers };
             while let Some(Ok(frame)) = body.frame().await {
-                let line = frame.into_data().unwrap_or_default();
-                let text = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
-                answers.send(Message::text(text)).await?;
+                let text = frame.into_data().unwrap_or_default();
+                let _transfer = account.begin_transfer(lane);
+                let message = match has_fragments {
+                    true => fragment(text, std::mem::replace(&mut kind, Data::Continue), false),
+                    false => Message::text(String::from_utf8_lossy(text.trim_ascii_end()).into_owned()),
+                };
+                answers.send(message).await?;
+            }
+            if has_fragments {
+                answers.send(fragment(Bytes::new(), kind, true)).await?;
             }
             answers.close().await
         };
@@ -124,6 +139,10 @@ impl Gateway {
             written = write => Ok(written?),
         }
     }
+}
+
+fn fragment(text: Bytes, kind: Data, is_last: bool) -> Message {
+    Message::Frame(WebSocketFrame::message(text, OpCode::Data(kind), is_last))
 }
 
 /// The token from `Sec-WebSocket-Protocol: Bearer, TOKEN`. Browsers cannot send an `authorization` header with a

@@ -10,6 +10,7 @@ use super::super::proposal::{Proposal, ProposalBatch};
 use super::super::{ConsensusError, Install, LeaderSnapshot};
 use super::{Error, Node};
 use crate::base::ids::{LogIndex, LogPosition, MemberId};
+use crate::base::memory;
 use crate::state::command::{self, Kind, MemberChange};
 use crate::state::members::Membership;
 use crate::wire::log::member_change::Kind as Change;
@@ -216,7 +217,7 @@ impl Node {
             }
             matched < catching_up.through.max(cut) && now < catching_up.since + CATCH_UP_TIMEOUT_TICKS
         });
-        if self.raw.store().bytes() >= MAX_BYTES_FOR_CATCH_UP {
+        if self.raw.store().bytes() >= memory::part(8, MAX_BYTES_FOR_CATCH_UP) {
             // A member that needs an entry before `cut` gets another snapshot.
             self.catching_up.retain(|_, catching_up| catching_up.through >= cut);
         }

@@ -1,37 +1,30 @@
 //! Watchers that are behind. They read the store in slices. Watchers near the same revision share a slice.
+//! Every second slice is for the watcher that is closest to the present. The streams take turns for the others.
 
-use std::ops::ControlFlow;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::atomic::Ordering;
 
 use super::super::collected::Grouping;
 use super::super::index::WatcherIndex;
-use super::super::watcher::WatcherId;
+use super::super::watcher::{StreamId, WatcherId};
 use super::super::{HubResponse, QueuedResponse};
 use super::Hub;
 use crate::base::ids::Revision;
 use crate::state::mvcc;
 
 impl Hub {
-    /// Reads one slice for the watchers that are furthest behind and have room for events.
+    /// Reads one slice for watchers that are behind and have room for events.
     ///
     /// # Errors
     /// A disk error.
     pub fn catch_up(&mut self) -> Result<(), mvcc::Error> {
-        let limits = self.options.limits;
-        let can_read = self.behind.iter().filter(|(_, id)| self.has_room(*id));
-        let group: Vec<_> = can_read.take(limits.watchers_per_slice).copied().collect();
-        let Some((from, _)) = group.first().copied() else {
+        let Some((from, stream)) = self.next_slice() else {
             return Ok(());
         };
-        let mut changes = Vec::new();
-        let mut bytes = 0;
-        let wants_previous = group.iter().any(|(_, id)| self.watcher_mut(*id).wants.previous);
-        let snapshot = self.reader.snapshot();
-        let read = snapshot.changes(from, self.revision, &mut |change| {
+        let (limits, mut changes, mut bytes) = (self.options.limits, Vec::new(), 0);
+        let read = self.reader.snapshot().changes(from, self.revision, &mut |change| {
             bytes += change.pair.as_bytes().len();
-            if wants_previous && !change.created {
-                bytes += snapshot.previous_length(&change.key, change.at.main);
-            }
             changes.push(change);
             let enough = changes.len() >= limits.changes_per_slice || bytes >= limits.bytes_per_slice;
             if enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -39,33 +32,60 @@ impl Hub {
         let through = match read {
             Ok(through) => through,
             Err(mvcc::Error::Compacted) => {
-                self.cancel_compacted(&group);
+                self.cancel_compacted(stream);
                 return Ok(());
             }
             Err(fault) => return Err(fault),
         };
-        let mut index = WatcherIndex::default();
+        // A slice that reaches the present also brings watchers of future revisions in sync.
+        let last = if through < self.revision { through } else { Revision(i64::MAX) };
+        let (group, mut index) = (self.group(stream, from..=last), WatcherIndex::default());
         for (_, id) in &group {
-            index.insert(&self.watcher_mut(*id).range.clone(), *id);
+            index.insert(&self.watcher_mut(*id).range, *id);
         }
-        let fed = self.collect_events(&mut index, &changes)?;
-        let refused = self.send_collected_events(fed, Grouping::BySize(self.revision));
+        let mut rest = changes.as_slice();
+        let round = self.collect_events(&mut index, &mut rest)?;
+        let end = rest.first().map_or(Revision(through.0 + 1), |next| next.at.main);
+        let mut refused = self.send_round(round, Grouping::BySize(self.revision), stream);
+        refused.sort_unstable();
         for (next, id) in group {
-            let undelivered = refused.contains(&id).then(|| self.watcher_mut(id).first);
-            self.advance(id, next, undelivered.unwrap_or(Revision(through.0 + 1)));
+            let undelivered = refused.binary_search(&id).is_ok().then(|| self.watcher_mut(id).first);
+            self.advance(id, next, undelivered.unwrap_or(end));
         }
         Ok(())
     }
 
+    /// The first revision of the next slice, and the stream for which it is read.
+    fn next_slice(&mut self) -> Option<(Revision, StreamId)> {
+        let (was_newest, last) = self.last_slices;
+        let in_turn = self.lagging.range((Excluded(last), Unbounded)).chain(self.lagging.range(..=last));
+        let mut ready =
+            in_turn.map(|id| (*id, &self.streams[id])).filter(|(_, stream)| stream.can_catch_up());
+        let (from, stream) = match was_newest {
+            true => ready.find_map(|(id, stream)| Some((stream.behind.first()?.0, id)))?,
+            false => ready.filter_map(|(id, stream)| Some((stream.behind.last()?.0, id))).max()?,
+        };
+        self.last_slices = (!was_newest, if was_newest { stream } else { last });
+        Some((from, stream))
+    }
+
+    /// Watchers with room whose next revision is in a range, beginning with those of one stream.
+    fn group(&self, first: StreamId, revisions: RangeInclusive<Revision>) -> Vec<(Revision, WatcherId)> {
+        let streams = self.lagging.range(first..).chain(self.lagging.range(..first));
+        let places = (*revisions.start(), WatcherId(0))..=(*revisions.end(), WatcherId(usize::MAX));
+        let with_room = streams.map(|id| &self.streams[id]).filter(|stream| stream.has_room());
+        let watchers = with_room.flat_map(|stream| stream.behind.range(places.clone()));
+        watchers.take(self.options.limits.watchers_per_slice).copied().collect()
+    }
+
     fn advance(&mut self, id: WatcherId, from: Revision, to: Revision) {
         let to = to.max(from);
-        let revision = self.revision;
-        self.behind.remove(&(from, id));
+        let (revision, stream) = (self.revision, self.watcher_mut(id).stream);
+        self.set_behind(stream, (from, id), false);
         let watcher = self.watcher_mut(id);
         watcher.next = to;
         if to <= revision {
-            self.behind.insert((to, id));
-            return;
+            return self.set_behind(stream, (to, id), true);
         }
         watcher.in_sync = true;
         let range = watcher.range.clone();
@@ -73,12 +93,12 @@ impl Hub {
         self.stats.slow_watchers.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Ends the watchers of the group whose next revision was compacted.
-    fn cancel_compacted(&mut self, group: &[(Revision, WatcherId)]) {
+    /// Ends watchers whose next revision was compacted, beginning with those of one stream.
+    fn cancel_compacted(&mut self, first: StreamId) {
         let compacted = self.reader.compacted();
-        for (_, slot) in group.iter().filter(|(next, _)| *next < compacted) {
+        for (_, slot) in self.group(first, Revision(0)..=Revision(compacted.0 - 1)) {
             // The watcher is gone if an earlier response has found its client disconnected.
-            let Some(watcher) = &self.watchers[slot.0] else {
+            let Some(Some(watcher)) = self.watchers.get(slot.0) else {
                 continue;
             };
             let (stream, id) = (watcher.stream, watcher.id);

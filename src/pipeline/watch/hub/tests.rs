@@ -7,9 +7,10 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::*;
+use crate::base::budget::Account;
 use crate::base::ids::LeaseId;
 use crate::base::reply_queue::ReplyQueue;
-use crate::pipeline::watch::{HubLimits, WatchOptions};
+use crate::pipeline::watch::{Delivery, HubLimits, WatchCreate, WatchOptions, WatchRefusal};
 use crate::state::mvcc::{Keyspace, Publication};
 use crate::storage::MemoryStore;
 
@@ -30,11 +31,11 @@ fn batch(publication: Publication) -> WatchBatch {
     WatchBatch { after: Revision(revision.0 - 1), revision, changes }
 }
 
-fn revisions(hub: &mut Hub, answers: &mut mpsc::Receiver<Vec<QueuedResponse>>) -> Vec<i64> {
+fn revisions(hub: &mut Hub, answers: &mut mpsc::Receiver<Delivery>) -> Vec<i64> {
     hub.send();
     let mut revisions = Vec::new();
     while let Ok(queued) = answers.try_recv() {
-        for queued in queued {
+        for queued in queued.responses {
             if let HubResponse::Events { events, .. } = queued.answer {
                 let pairs = events.iter().map(|event| event.decode().expect("an event").kv);
                 let pairs = pairs.map(|pair| pair.expect("each event has a pair").decode().expect("a pair"));
@@ -46,12 +47,20 @@ fn revisions(hub: &mut Hub, answers: &mut mpsc::Receiver<Vec<QueuedResponse>>) -
 }
 
 /// A hub with one watcher of all keys, which starts at the next change.
-fn watched() -> (Keyspace, Hub, mpsc::Receiver<Vec<QueuedResponse>>) {
+fn watched() -> (Keyspace, Hub, mpsc::Receiver<Delivery>) {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let mut hub = Hub::new(keyspace.reader(), OPTIONS, Stats::default(), Instant::now());
     let (sender, answers) = mpsc::channel(8);
     let (queued_bytes, reply_queue) = (Arc::new(AtomicUsize::new(0)), ReplyQueue::current());
-    request(&mut hub, StreamCommand::Open { sender, queued_bytes, reply_queue });
+    request(
+        &mut hub,
+        StreamCommand::Open(Box::new(StreamState::new(
+            sender,
+            queued_bytes,
+            reply_queue,
+            Account::internal().clone(),
+        ))),
+    );
     let range = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
     let create = WatchCreate {
         key: range.0,
@@ -118,7 +127,7 @@ fn a_compacted_watcher_keeps_its_id() {
     hub.send();
     let mut kinds = Vec::new();
     while let Ok(queued) = answers.try_recv() {
-        kinds.extend(queued.iter().filter_map(|queued| match &queued.answer {
+        kinds.extend(queued.responses.iter().filter_map(|queued| match &queued.answer {
             HubResponse::Created { id: 5, .. } => Some("created"),
             HubResponse::Compacted { id: 5, .. } => Some("compacted"),
             HubResponse::Refused { reason: WatchRefusal::DuplicateId, .. } => Some("taken"),

@@ -182,29 +182,19 @@ fn only_small_scattered_pairs_need_memory() {
     assert!(!needs_memory(BLOCK_BYTES, anywhere));
 }
 
-fn waits(memory_permit: Pin<&mut impl Future<Output = MemoryPermit>>) -> bool {
-    memory_permit.poll(&mut Context::from_waker(Waker::noop())).is_pending()
-}
-
-/// Without permits, many clients could each have a whole answer in memory.
-#[tokio::test(start_paused = true)]
-async fn answers_wait_in_order_for_memory_permits() {
+#[test]
+fn memory_decides_the_size_of_parts() {
     let (_store, keyspace) = key_space(0..KEYS);
-    let reader = keyspace.reader();
-    let all = (MEMORY_BUDGET_MIB as usize) << 20;
-    let mut first = lazy(&reader.snapshot(), &everything(0));
-    first.set_permit(reader.memory_permit(all + 1).await);
-    assert_eq!(part(&mut first).len(), KEYS);
-    let mut large = std::pin::pin!(reader.memory_permit(all));
-    let mut small = std::pin::pin!(reader.memory_permit(1));
-    assert!(waits(large.as_mut()));
-    assert!(waits(small.as_mut()));
-    drop(first);
-    let large = large.await;
-    assert_eq!(large.bytes, all);
-    assert!(waits(small.as_mut()), "it waits for the permit before it");
-    // The large answer is never sent. After the longest wait, the small one is read in parts.
-    assert_eq!(small.await.bytes, PART_BYTES_WITHOUT_PERMIT);
+    let snapshot = keyspace.reader().snapshot();
+    let mut whole = lazy(&snapshot, &everything(0));
+    whole.set_part_bytes(usize::MAX / 2);
+    assert_eq!(part(&mut whole).len(), KEYS);
+    for limit in [1, 2] {
+        let page = RangeRequest { limit, ..everything(0) };
+        let answer = snapshot.answer_within(&page, &ResponseHeader::default(), &mut |_| false);
+        let Ok(RangeOutput::Lazy(_, mut lazy)) = answer else { panic!("the pairs were read without memory") };
+        assert_eq!(part(&mut lazy).len(), limit as usize);
+    }
 }
 
 #[test]

@@ -1,0 +1,145 @@
+//! Admits calls to the memory budget. Every open call pays a fixed charge. A large request waits for its memory before
+//! it is read; meanwhile, flow control keeps its rest at the client.
+
+use bytes::Bytes;
+use http::Request;
+use http_body::Body;
+use hyper::body::Incoming;
+use tonic::Status;
+
+use super::body::{MessageStart, RequestBody};
+use super::txn_size::TxnSize;
+use super::unary_calls::take_message;
+use crate::base::budget::{Account, ClientTransfer, Lane, Permit, SMALL_BYTES, WritePermit};
+use crate::base::memory;
+use crate::client_error::ClientError;
+
+/// The memory of a unary call, with a request of up to `TINY_BYTES`; and that of a stream.
+const CALL_BYTES: usize = 4 << 10;
+const STREAM_BYTES: usize = 16 << 10;
+pub const TINY_BYTES: usize = 512;
+/// A large request exists about this many times on its way through the log.
+const COPIES: usize = 3;
+/// A transaction with a longer list is checked against `--max-txn-ops` before it is decoded.
+const LONG_LIST: usize = 1024;
+
+/// Calls that keep leases and the cluster alive, and that tell whether it is.
+const ESSENTIALS: [&str; 5] = [
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/etcdserverpb.KV/Compact",
+    "/etcdserverpb.Maintenance/Alarm",
+    "/etcdserverpb.Maintenance/Status",
+    "/grpc.health.v1.Health/Check",
+];
+
+/// The bytes that a client may send ahead on a stream. With less than 16 GiB of memory, it is smaller than 1 MiB. About
+/// 3000 large requests can then wait, and each needs more round trips.
+pub fn stream_window_bytes() -> usize {
+    memory::part(16 << 10, 1 << 20).max(32 << 10)
+}
+
+/// Charges a call that begins.
+///
+/// # Errors
+/// If open calls fill their pool.
+pub fn open_call(
+    account: &Account,
+    path: &str,
+    is_unary: bool,
+    header_bytes: usize,
+) -> Result<Permit, Status> {
+    let lane = if ESSENTIALS.contains(&path) { Lane::Essentials } else { Lane::Calls };
+    account.take_now(lane, header_bytes + if is_unary { CALL_BYTES } else { STREAM_BYTES })
+}
+
+/// The memory of a request, until its call has an answer.
+pub struct AdmittedRequest {
+    _kept: Permit,
+    /// Only for a large request.
+    large: Option<WritePermit>,
+}
+
+impl AdmittedRequest {
+    /// The call has its outcome.
+    pub fn finish(self) {
+        drop(self.large.map(WritePermit::finish));
+    }
+}
+
+/// The limits and the kind of a unary call.
+#[derive(Clone, Copy)]
+pub struct RequestKind {
+    /// `--max-txn-ops`, for a transaction.
+    pub max_txn_ops: Option<usize>,
+    /// The call waits for other clients, so it must not hold memory for which they wait.
+    pub has_no_end: bool,
+}
+
+/// Waits for the memory of a request, and reads it.
+///
+/// # Errors
+/// Those of the body; and if the request cannot get its memory.
+pub async fn read_request(
+    account: &Account,
+    (body, start): (&mut RequestBody, MessageStart),
+    kind: RequestKind,
+) -> Result<(Bytes, AdmittedRequest), Status> {
+    let mut kept = account.take_now(Lane::Calls, start.length.min(start.received + stream_window_bytes()))?;
+    let mut large = take_if_large(account, start.length).await?;
+    let transfer = account.begin_transfer(Lane::Requests);
+    let message = take_message(body).await?;
+    drop(transfer);
+    if message.len() > start.length.max(SMALL_BYTES) {
+        // The message was compressed.
+        drop(large);
+        kept = account.take_now(Lane::Calls, message.len())?;
+        large = take_if_large(account, message.len()).await?;
+    }
+    let mut kept_bytes = 0;
+    if let Some(max_ops) = kind.max_txn_ops {
+        let size = TxnSize::of(&message);
+        if size.longest_list > max_ops.max(LONG_LIST) {
+            return Err(ClientError::TooManyOps.into());
+        }
+        kept_bytes += size.decoded_bytes();
+    }
+    let large = large.filter(|_| !kind.has_no_end).map(WritePermit::new);
+    kept_bytes += if large.is_none() { message.len() } else { 0 };
+    if !kept.try_resize(kept_bytes) {
+        kept = account.take_now(Lane::Calls, kept_bytes)?;
+    }
+    Ok((message, AdmittedRequest { _kept: kept, large }))
+}
+
+async fn take_if_large(account: &Account, bytes: usize) -> Result<Option<Permit>, Status> {
+    if bytes <= SMALL_BYTES {
+        return Ok(None);
+    }
+    account.take(Lane::Requests, COPIES * bytes).await.map(Some)
+}
+
+/// The memory for reading and converting the body of an HTTP request.
+pub struct AdmittedBody {
+    _call: Permit,
+    _large: Option<(Permit, ClientTransfer)>,
+}
+
+/// Waits for the memory of a body that is not gRPC.
+///
+/// # Errors
+/// If the request cannot get its memory.
+pub async fn admit_body(account: &Account, length: usize) -> Result<AdmittedBody, Status> {
+    let call = account.take_now(Lane::Calls, CALL_BYTES + length.min(stream_window_bytes()))?;
+    let large = take_if_large(account, length).await?;
+    Ok(AdmittedBody {
+        _call: call,
+        _large: large.map(|large| (large, account.begin_transfer(Lane::Requests))),
+    })
+}
+
+/// The length of a request's body, up to `max_bytes`. An unknown length counts as that of a usual large request.
+pub fn body_length(request: &Request<Incoming>, max_bytes: usize) -> usize {
+    const UNKNOWN_BYTES: usize = 1 << 20;
+    let exact = request.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
+    exact.unwrap_or(UNKNOWN_BYTES).min(max_bytes)
+}

@@ -1,0 +1,94 @@
+//! Counts the compares and operations of an encoded transaction. Two bytes can become a hundred times as many when
+//! they are decoded, so their memory is charged first.
+
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+use crate::wire::etcdserverpb::RequestOp;
+
+/// The memory of a decoded operation, in a vector that grows by doubling. A compare takes less.
+const ELEMENT_BYTES: usize = 2 * size_of::<RequestOp>();
+/// The field numbers of a transaction's compares and branches, and that of a nested transaction in an operation.
+const COMPARE: u32 = 1;
+const FAILURE: u32 = 3;
+const NESTED_TXN: u32 = 4;
+/// prost refuses deeper messages.
+const MAX_DEPTH: usize = 50;
+
+/// See the module.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct TxnSize {
+    /// The length of the longest list of the outermost transaction.
+    pub longest_list: usize,
+    elements: usize,
+}
+
+impl TxnSize {
+    /// A malformed message is counted up to its fault, where its decoding ends, too.
+    pub fn of(message: &[u8]) -> Self {
+        Self::within(message, MAX_DEPTH)
+    }
+
+    pub fn decoded_bytes(&self) -> usize {
+        self.elements * ELEMENT_BYTES
+    }
+
+    fn within(txn: &[u8], depth: usize) -> Self {
+        let (mut lists, mut nested) = ([0; 3], 0);
+        for (number, element) in messages(txn).filter(|(number, _)| (COMPARE..=FAILURE).contains(number)) {
+            lists[(number - COMPARE) as usize] += 1;
+            if number != COMPARE && depth > 0 {
+                let txns = messages(element).filter(|(number, _)| *number == NESTED_TXN);
+                nested += txns.map(|(_, txn)| Self::within(txn, depth - 1).elements).sum::<usize>();
+            }
+        }
+        Self {
+            longest_list: lists.into_iter().max().unwrap_or(0),
+            elements: nested + lists.iter().sum::<usize>(),
+        }
+    }
+}
+
+/// The fields that have a length, with their numbers.
+fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        while !rest.is_empty() {
+            let (number, kind) = decode_key(&mut rest).ok()?;
+            if kind != WireType::LengthDelimited {
+                skip_field(kind, number, &mut rest, DecodeContext::default()).ok()?;
+                continue;
+            }
+            let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+            // prost decodes a message that is longer than its field as far as the bytes reach.
+            return Some((number, rest.split_off(..length.min(rest.len()))?));
+        }
+        None
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use prost::Message;
+
+    use super::*;
+    use crate::wire::etcdserverpb::request_op::Request;
+    use crate::wire::etcdserverpb::{Compare, TxnRequest};
+
+    #[test]
+    fn nested_operations_are_counted() {
+        let inner = TxnRequest { failure: vec![RequestOp::default(); 100], ..TxnRequest::default() };
+        let success = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }; 2];
+        let txn = TxnRequest { compare: vec![Compare::default(); 3], success, failure: Vec::new() };
+        assert_eq!(TxnSize::of(&txn.encode_to_vec()), TxnSize { longest_list: 3, elements: 205 });
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_counted(bytes in proptest::collection::vec(prop_oneof![0u8..5, Just(0x12), Just(0x22), any::<u8>()], 0..60)) {
+            let size = TxnSize::of(&bytes);
+            if let Ok(txn) = TxnRequest::decode(bytes.as_slice()) {
+                prop_assert_eq!(size.longest_list, txn.compare.len().max(txn.success.len()).max(txn.failure.len()));
+            }
+        }
+    }
+}

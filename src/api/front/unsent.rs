@@ -1,0 +1,57 @@
+//! Charges the bytes of a response to their connection, from the moment that hyper takes them until they are sent.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+
+use super::body::ResponseBody;
+use crate::base::budget::{Account, Lane, SMALL_BYTES};
+
+/// The memory of a frame in h2 without its bytes. The last frame also keeps its stream.
+const FRAME_BYTES: usize = 1 << 10;
+
+/// See the module.
+pub struct ChargedBody {
+    inner: ResponseBody,
+    account: Account,
+    is_watch: bool,
+}
+
+impl ChargedBody {
+    /// Returns the function that wraps the body of the response to a request for `path`.
+    pub fn wrapper(path: &str, account: &Account) -> impl FnOnce(ResponseBody) -> Self + use<> {
+        let (account, is_watch) = (account.clone(), path.ends_with("/Watch") || path.ends_with("/watch"));
+        move |inner| Self { inner, account, is_watch }
+    }
+
+    fn charge(&self, data: Bytes) -> Bytes {
+        let lane = match data.len() {
+            _ if self.is_watch => Lane::Events,
+            ..=SMALL_BYTES => Lane::Calls,
+            _ => Lane::Answers,
+        };
+        self.account.until_sent(lane, data, FRAME_BYTES)
+    }
+}
+
+impl Body for ChargedBody {
+    type Data = Bytes;
+    type Error = <ResponseBody as Body>::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        Pin::new(&mut self.inner).poll_frame(context).map_ok(|frame| frame.map_data(|data| self.charge(data)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}

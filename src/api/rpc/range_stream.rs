@@ -1,0 +1,120 @@
+//! KV.RangeStream: sends a range in several messages. Each one waits for its memory before it is read.
+
+use std::pin::Pin;
+
+use futures_util::StreamExt;
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::kv::KvService;
+use super::reads;
+use crate::base::budget::{Account, Lane, Permit};
+use crate::state::mvcc::ReadCost;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
+
+/// Pairs in the first message.
+const FIRST_CHUNK_PAIRS: usize = 10;
+/// Messages that are queued for the client.
+const MAX_QUEUED_CHUNKS: usize = 2;
+/// The most memory that a message asks for before it is read.
+const MAX_EXPECTED_BYTES: usize = 2 << 20;
+
+/// A message, and its memory until the connection takes it.
+type Chunk = Result<(pb::RangeStreamResponse, Permit), Status>;
+pub type RangeChunks = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
+
+pub(super) fn check_streamable(request: &pb::RangeRequest) -> Result<(), Status> {
+    // As in etcd, a sort target without a sort order is accepted.
+    let has_default_order = match request.sort_order() {
+        SortOrder::None => true,
+        SortOrder::Ascend => request.sort_target() == SortTarget::Key,
+        SortOrder::Descend => false,
+    };
+    if !has_default_order {
+        return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
+    }
+    let filtered = request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0;
+    if filtered {
+        return Err(Status::unimplemented("RangeStream does not support revision filters"));
+    }
+    Ok(())
+}
+
+/// Reads the range in a task of its own.
+pub(super) fn begin(kv: KvService, account: Account, request: pb::RangeRequest) -> RangeChunks {
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    tokio::spawn(async move {
+        tokio::select! {
+            sent = send_range(&kv, &account, request, &sender) => if let Err(status) = sent {
+                // The send fails only if the client has disconnected.
+                drop(sender.send(Err(status)).await);
+            },
+            () = sender.closed() => {}
+        }
+    });
+    Box::pin(ReceiverStream::new(receiver).map(|chunk| chunk.map(|(message, _permit)| message)))
+}
+
+/// Sends the pairs in several messages, whose size adapts to the request limit. The last message also has the header,
+/// the count and `more`. All messages merged are the response of Range.
+async fn send_range(
+    kv: &KvService,
+    account: &Account,
+    request: pb::RangeRequest,
+    sender: &mpsc::Sender<Chunk>,
+) -> Result<(), Status> {
+    let (limit, count_only, max_bytes) = (request.limit, request.count_only, kv.max_request_bytes);
+    // In any order but that of the keys, all pairs are read at once, as for a sort by value.
+    let is_sorted = request.sort_target() != SortTarget::Key;
+    let sort_target = if is_sorted { SortTarget::Value } else { SortTarget::Key }.into();
+    let cost =
+        ReadCost::of_range(&kv.reader.snapshot(), &pb::RangeRequest { sort_target, ..request.clone() });
+    let cost = reads::with_sorts(account, cost).await?;
+    let _sorted = account.take(Lane::Answers, if is_sorted { cost.bytes } else { 0 }).await?;
+    let snapshot = kv.reader.snapshot();
+    let mut cursor = reads::run(account, cost.keys, move || snapshot.cursor(request)).await?;
+    let summary = cursor.summary(if count_only { 0 } else { limit });
+    let mut pairs = FIRST_CHUNK_PAIRS;
+    loop {
+        let Ok(slot) = sender.reserve().await else { return Ok(()) };
+        let (mut kvs, mut permit) = (Vec::new(), account.permit(Lane::Answers));
+        if !count_only {
+            if !is_sorted {
+                permit.resize(max_bytes.min(MAX_EXPECTED_BYTES)).await?;
+            }
+            let read = move || cursor.next(pairs, max_bytes).map(|kvs| (cursor, kvs));
+            (cursor, kvs) = reads::run(account, pairs as u64, read).await?;
+        }
+        let last = count_only || cursor.is_done();
+        let bytes: usize = kvs.iter().map(|pair| pair.as_bytes().len() + 8).sum();
+        permit.overdraw(bytes);
+        pairs = next_size(pairs, bytes, max_bytes);
+        let mut response = pb::RangeResponse { kvs, ..pb::RangeResponse::default() };
+        if last {
+            response.header = Some(kv.headers.at(summary.revision));
+            response.more = summary.more;
+            response.count = summary.count;
+        }
+        slot.send(Ok((pb::RangeStreamResponse { range_response: Some(response) }, permit)));
+        if last {
+            return Ok(());
+        }
+    }
+}
+
+/// Doubles the number of pairs after a message below half the limit. Halves it after one at the limit or above.
+fn next_size(pairs: usize, bytes: usize, max_bytes: usize) -> usize {
+    if bytes.saturating_mul(2) < max_bytes {
+        pairs.saturating_mul(2)
+    } else if bytes >= max_bytes {
+        (pairs / 2).max(1)
+    } else {
+        pairs
+    }
+}

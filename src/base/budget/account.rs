@@ -1,0 +1,240 @@
+//! A connection's part of the budget: its shares of the pools, its turns, and the memory that waits for its client.
+
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::task::Poll;
+
+use bytes::Bytes;
+use futures_util::task::AtomicWaker;
+use http::Extensions;
+use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard, Semaphore};
+use tonic::Status;
+
+use super::{Allowance, Budget, Lane, Permit};
+
+/// The logins of one connection that may wait for the threads that check passwords.
+const MAX_LOGINS: usize = 4;
+
+/// See the module. Cheap to clone. Each request of the connection has it among its extensions.
+#[derive(Clone)]
+pub(crate) struct Account(pub(super) Arc<Ledger>);
+
+pub(super) struct Ledger {
+    budget: Arc<Budget>,
+    pub number: u64,
+    /// The name in log lines.
+    pub client: String,
+    pub lanes: [LaneState; Lane::ALL.len()],
+    turn: Mutex<()>,
+    wide_write: Mutex<()>,
+    logins: Semaphore,
+    must_close: AtomicBool,
+    connection: AtomicWaker,
+}
+
+pub(super) struct LaneState {
+    pub share: Allowance,
+    /// The number of transfers that wait for the client, and of those that it has completed.
+    pub open_transfers: AtomicUsize,
+    pub done_transfers: AtomicU64,
+}
+
+/// Bytes that the client has to send or to read. Dropping this completes the transfer.
+pub(crate) struct ClientTransfer(Account, Lane);
+
+/// Bytes on their way to the client. hyper holds them after their call has ended.
+struct Unsent {
+    bytes: Bytes,
+    _permit: Permit,
+    _transfer: ClientTransfer,
+}
+
+impl Account {
+    pub fn open(budget: &Arc<Budget>, client: String) -> Self {
+        let lane = |lane| LaneState {
+            share: Allowance::new(budget.pool(lane).share_bytes),
+            open_transfers: AtomicUsize::new(0),
+            done_transfers: AtomicU64::new(0),
+        };
+        let ledger = Arc::new(Ledger {
+            budget: budget.clone(),
+            number: budget.next_account.fetch_add(1, Ordering::Relaxed),
+            client,
+            lanes: Lane::ALL.map(lane),
+            turn: Mutex::new(()),
+            wide_write: Mutex::new(()),
+            logins: Semaphore::new(MAX_LOGINS),
+            must_close: AtomicBool::new(false),
+            connection: AtomicWaker::new(),
+        });
+        budget.accounts.lock().insert(ledger.number, Arc::downgrade(&ledger));
+        Self(ledger)
+    }
+
+    /// The account for members, and for callers inside the process. Its budget has no limit.
+    pub fn internal() -> &'static Self {
+        static INTERNAL: LazyLock<Account> =
+            LazyLock::new(|| Account::open(&Budget::new(usize::MAX / 2, None), String::new()));
+        &INTERNAL
+    }
+
+    /// The account of a request.
+    pub fn of(extensions: &Extensions) -> &Self {
+        extensions.get().unwrap_or_else(|| Self::internal())
+    }
+
+    pub fn budget(&self) -> &Budget {
+        &self.0.budget
+    }
+
+    pub(super) fn share(&self, lane: Lane) -> &Allowance {
+        &self.0.lanes[lane as usize].share
+    }
+
+    /// The most that this connection holds in a lane.
+    pub fn share_bytes(&self, lane: Lane) -> usize {
+        self.share(lane).capacity
+    }
+
+    /// A permit without bytes.
+    pub fn permit(&self, lane: Lane) -> Permit {
+        Permit::empty(self.clone(), lane)
+    }
+
+    /// Waits for memory.
+    ///
+    /// # Errors
+    /// If no request may have this size.
+    pub async fn take(&self, lane: Lane, bytes: usize) -> Result<Permit, Status> {
+        let mut permit = self.permit(lane);
+        permit.resize(bytes).await?;
+        Ok(permit)
+    }
+
+    /// Takes memory of the pool for calls, which has no queue.
+    ///
+    /// # Errors
+    /// If the memory is not free. Clients retry reads and watches after this code.
+    pub fn take_now(&self, lane: Lane, bytes: usize) -> Result<Permit, Status> {
+        let mut permit = self.permit(lane);
+        if permit.try_resize(bytes) {
+            return Ok(permit);
+        }
+        self.check_fit(lane, bytes)?;
+        self.count_refusal(lane);
+        self.budget().note_full(self.budget().pool(lane));
+        Err(Status::unavailable(
+            "decklog: open calls and watchers fill their part of the memory; open fewer at once",
+        ))
+    }
+
+    /// Whether the pool of events has room. The hub never waits: without room, its watchers fall behind.
+    pub fn has_room_for_events(&self) -> bool {
+        let pool = self.budget().pool(Lane::Events);
+        let has_room = pool.main.used() < pool.main.capacity;
+        if !has_room {
+            self.budget().note_full(pool);
+        }
+        has_room
+    }
+
+    /// Takes memory for events, if the connection holds little or the pool has room.
+    pub fn take_for_events(&self, bytes: usize) -> Option<Permit> {
+        let mut permit = self.permit(Lane::Events);
+        if !permit.try_add_light(bytes) {
+            self.has_room_for_events().then(|| permit.overdraw(bytes))?;
+        }
+        Some(permit)
+    }
+
+    /// # Errors
+    /// If no request may have this size.
+    pub fn check_fit(&self, lane: Lane, bytes: usize) -> Result<(), Status> {
+        let max_bytes = self.budget().max_permit_bytes();
+        if bytes <= max_bytes {
+            return Ok(());
+        }
+        self.count_refusal(lane);
+        Err(Status::resource_exhausted(format!(
+            "decklog: the request needs {} MiB of memory, and one request may take {} MiB; \
+             ask for less, or give the member more memory",
+            bytes.div_ceil(1 << 20),
+            max_bytes >> 20
+        )))
+    }
+
+    fn count_refusal(&self, lane: Lane) {
+        if let Some(metrics) = &self.budget().metrics {
+            metrics.refusals.with_label_values(&[lane.pool().name()]).inc();
+        }
+    }
+
+    /// Waits until the other connections of this thread have run. For work that takes more than microseconds.
+    pub async fn turn(&self) -> MutexGuard<'_, ()> {
+        let turn = self.0.turn.lock().await;
+        tokio::task::yield_now().await;
+        turn
+    }
+
+    /// Waits until no other write of this member examines many keys.
+    pub async fn turn_for_wide_write(&self) -> OwnedMutexGuard<()> {
+        let _first_of_connection = self.0.wide_write.lock().await;
+        self.budget().wide_write.clone().lock_owned().await
+    }
+
+    /// Waits until the connection has few other logins.
+    pub async fn turn_for_login(&self) -> impl Send {
+        self.0.logins.acquire().await
+    }
+
+    pub fn begin_transfer(&self, lane: Lane) -> ClientTransfer {
+        self.0.lanes[lane as usize].open_transfers.fetch_add(1, Ordering::Relaxed);
+        ClientTransfer(self.clone(), lane)
+    }
+
+    /// Charges bytes to this account until they are sent.
+    pub fn until_sent(&self, lane: Lane, bytes: Bytes, overhead: usize) -> Bytes {
+        let mut permit = self.permit(lane);
+        if !permit.try_add_light(bytes.len() + overhead) {
+            permit.overdraw(bytes.len() + overhead);
+        }
+        Bytes::from_owner(Unsent { bytes, _permit: permit, _transfer: self.begin_transfer(lane) })
+    }
+
+    /// Returns when the connection must close, because its client keeps memory from others.
+    pub async fn must_close(&self) {
+        poll_fn(|context| {
+            self.0.connection.register(context.waker());
+            if self.0.must_close.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    /// Returns `false` if the connection was told to close before.
+    pub(super) fn close(&self) -> bool {
+        let was_open = !self.0.must_close.swap(true, Ordering::AcqRel);
+        self.0.connection.wake();
+        was_open
+    }
+}
+
+impl Drop for Ledger {
+    fn drop(&mut self) {
+        self.budget.accounts.lock().remove(&self.number);
+    }
+}
+
+impl Drop for ClientTransfer {
+    fn drop(&mut self) {
+        let lane = &self.0.0.lanes[self.1 as usize];
+        lane.done_transfers.fetch_add(1, Ordering::Relaxed);
+        lane.open_transfers.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}

@@ -1,0 +1,114 @@
+//! Watches the pools while calls wait for them. Names the client that holds the most, and closes connections that keep
+//! memory without reading or sending. A blocked response is not polled, so it cannot have a timeout of its own.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::{Account, Budget, Lane, Pool, PoolKind};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A client may pause for this time while the pool is full.
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// The same while only its own calls wait.
+pub(super) const MAX_OWN_PAUSE: Duration = Duration::from_secs(30);
+/// The minimum interval between two warnings about one pool.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+struct Shortage {
+    /// For each account and lane with open transfers: the number of its completed ones, and when that last changed.
+    pauses: HashMap<(u64, usize), (u64, Instant)>,
+    warned_at: [Option<Instant>; PoolKind::ALL.len()],
+}
+
+impl Budget {
+    /// Runs until it is dropped. It sleeps while no call waits.
+    pub async fn watch_shortages(self: Arc<Self>) {
+        let mut shortage = Shortage::default();
+        loop {
+            self.shortage.notified().await;
+            while shortage.check(&self) {
+                sleep(CHECK_INTERVAL).await;
+            }
+        }
+    }
+}
+
+impl Shortage {
+    /// Returns whether any call waits.
+    fn check(&mut self, budget: &Budget) -> bool {
+        let accounts: Vec<_> =
+            budget.accounts.lock().values().filter_map(Weak::upgrade).map(Account).collect();
+        let (earlier, mut any_waits) = (std::mem::take(&mut self.pauses), false);
+        for pool in &budget.pools {
+            let is_full = pool.was_full.swap(false, Ordering::Relaxed) || pool.main.has_waiters();
+            let lanes = || Lane::ALL.into_iter().filter(|lane| lane.pool() == pool.kind);
+            let shares = || accounts.iter().flat_map(|account| lanes().map(move |lane| (account, lane)));
+            if !is_full && !shares().any(|(account, lane)| account.share(lane).has_waiters()) {
+                continue;
+            }
+            any_waits = true;
+            if let Some((account, lane)) = shares().max_by_key(|(account, lane)| account.share(*lane).used())
+            {
+                self.warn(pool, account, account.share(lane).used());
+            }
+            for (account, lane) in shares() {
+                let Some(pause) = self.pause_of(account, lane, &earlier) else { continue };
+                let blocks_itself = account.share(lane).has_waiters() && pause >= MAX_OWN_PAUSE;
+                let blocks_others = is_full && pause >= MAX_PAUSE;
+                if blocks_itself || blocks_others {
+                    close(account, lane, pause);
+                }
+            }
+        }
+        any_waits
+    }
+
+    /// The time since a client last completed a transfer. `None` if it keeps no memory waiting.
+    fn pause_of(
+        &mut self,
+        account: &Account,
+        lane: Lane,
+        earlier: &HashMap<(u64, usize), (u64, Instant)>,
+    ) -> Option<Duration> {
+        let (state, key) = (&account.0.lanes[lane as usize], (account.0.number, lane as usize));
+        if state.open_transfers.load(Ordering::Relaxed) == 0 || state.share.used() <= super::SMALL_BYTES {
+            return None;
+        }
+        let done = state.done_transfers.load(Ordering::Relaxed);
+        let unchanged = earlier.get(&key).filter(|(before, _)| *before == done);
+        let since = unchanged.map_or_else(Instant::now, |(_, since)| *since);
+        self.pauses.insert(key, (done, since));
+        Some(since.elapsed())
+    }
+
+    fn warn(&mut self, pool: &Pool, largest: &Account, bytes: usize) {
+        let warned_at = &mut self.warned_at[pool.kind as usize];
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            let (pool, client) = (pool.kind.name(), &largest.0.client);
+            tracing::warn!(pool, client, bytes, "clients are short of memory; this one holds the most");
+        }
+    }
+}
+
+fn close(account: &Account, lane: Lane, pause: Duration) {
+    if !account.close() {
+        return;
+    }
+    let (pool, client, bytes) = (lane.pool().name(), &account.0.client, account.share(lane).used());
+    if let Some(metrics) = &account.budget().metrics {
+        metrics.closed_connections.with_label_values(&[pool]).inc();
+    }
+    tracing::warn!(
+        pool,
+        client,
+        bytes,
+        ?pause,
+        "closed a connection that stopped reading or sending while others wait"
+    );
+}

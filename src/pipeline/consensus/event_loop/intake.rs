@@ -1,0 +1,117 @@
+//! Decides which entries of other members the loop takes, while the disk is full or `apply` is far behind.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+
+use super::super::node::{CommittedEntry, Error};
+use super::super::{Message, MessageType};
+use super::Loop;
+use crate::base::ids::LogIndex;
+use crate::base::memory;
+use crate::state::command;
+
+/// Bytes of entries in memory above which a follower accepts no more while the disk is full.
+const MAX_BYTES_WHEN_FULL: usize = 64 << 20;
+/// With more bytes of committed entries that are not applied, `apply` is behind.
+const MAX_UNAPPLIED_BYTES: usize = 64 << 20;
+/// The most bytes of other members' proposals that wait for `apply`. Further ones are lost, and time out.
+const MAX_DEFERRED_BYTES: usize = 256 << 20;
+
+/// The entries that wait for `apply`, and the proposals that wait because of them.
+#[derive(Default)]
+pub(super) struct Intake {
+    /// The last index and the bytes of each batch.
+    unapplied: VecDeque<(LogIndex, usize)>,
+    unapplied_bytes: usize,
+    deferred: Vec<Message>,
+    deferred_bytes: usize,
+}
+
+impl Intake {
+    pub fn committed(&mut self, entries: &[CommittedEntry]) {
+        let bytes = entries.iter().map(|entry| entry.data.len()).sum();
+        self.unapplied.extend(entries.last().map(|last| (last.position.index, bytes)));
+        self.unapplied_bytes += bytes;
+    }
+
+    fn is_behind(&self) -> bool {
+        self.unapplied_bytes > memory::part(32, MAX_UNAPPLIED_BYTES)
+    }
+
+    /// Whether the loop must look at `apply` again soon.
+    pub fn is_waiting(&self) -> bool {
+        self.is_behind() || !self.deferred.is_empty()
+    }
+
+    fn defer(&mut self, proposal: Message) {
+        if self.deferred_bytes < memory::part(16, MAX_DEFERRED_BYTES) {
+            self.deferred_bytes += bytes_of(&proposal);
+            self.deferred.push(proposal);
+        }
+    }
+}
+
+impl Loop {
+    /// Publishes whether `apply` is behind. When it has caught up, the deferred proposals continue.
+    pub(super) fn check_apply(&mut self) -> Result<(), Error> {
+        let (intake, applied) = (&mut self.intake, self.progress.applied().index);
+        while let Some(&(index, bytes)) = intake.unapplied.front()
+            && index <= applied
+        {
+            intake.unapplied.pop_front();
+            intake.unapplied_bytes -= bytes;
+        }
+        let is_behind = intake.is_behind();
+        if self.progress.apply_is_behind.load(Ordering::Relaxed) != is_behind {
+            self.progress.apply_is_behind.store(is_behind, Ordering::Relaxed);
+        }
+        if is_behind || intake.deferred.is_empty() {
+            return Ok(());
+        }
+        let mut bytes = 0;
+        // One record of the log must hold them, so the others wait for the next iteration.
+        let fits = |message: &&Message| {
+            let fits = bytes < super::MAX_ITERATION_BYTES;
+            bytes += if fits { bytes_of(message) } else { 0 };
+            fits
+        };
+        let count = intake.deferred.iter().take_while(fits).count();
+        let messages = intake.deferred.drain(..count).collect();
+        intake.deferred_bytes -= bytes;
+        self.take_messages(messages)
+    }
+
+    pub(super) fn take_messages(&mut self, messages: Vec<Message>) -> Result<(), Error> {
+        for message in messages {
+            if self.progress.disk_full() && !self.is_taken_when_full(&message) {
+                tracing::debug!(from = message.from, "the disk is full: dropped entries of a member");
+                continue;
+            }
+            match message.get_msg_type() {
+                MessageType::MsgPropose if self.intake.is_behind() => self.intake.defer(message),
+                // The leader sends them again.
+                MessageType::MsgAppend if self.intake.is_behind() && !message.entries.is_empty() => {}
+                _ => self.node.receive(message)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a message is accepted while the disk is full. Proposals of other members must free space, as those of
+    /// local clients. A follower accepts a leader's entries as long as they fit into memory.
+    fn is_taken_when_full(&self, message: &Message) -> bool {
+        match message.get_msg_type() {
+            MessageType::MsgPropose => {
+                message.entries.iter().all(|entry| command::batch_allowed_when_full(&entry.data))
+            }
+            MessageType::MsgAppend => {
+                message.entries.is_empty() || self.node.log().bytes() < memory::part(8, MAX_BYTES_WHEN_FULL)
+            }
+            _ => true,
+        }
+    }
+}
+
+fn bytes_of(message: &Message) -> usize {
+    message.entries.iter().map(|entry| entry.data.len()).sum()
+}

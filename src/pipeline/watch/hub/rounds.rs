@@ -1,0 +1,123 @@
+//! Collects events for watchers and sends them, in rounds of limited size. Their number is that of the watchers times
+//! that of the changes, so a whole batch might not fit into memory.
+
+use std::sync::atomic::Ordering;
+
+use super::super::QueuedResponse;
+use super::super::collected::{CollectedEvents, Grouping};
+use super::super::index::WatcherIndex;
+use super::super::lazy_event::LazyEvent;
+use super::super::watcher::{StreamId, Watcher, WatcherId};
+use super::Hub;
+use crate::state::mvcc::{self, Change};
+
+/// A round with this many events ends with its revision.
+const MAX_EVENTS: usize = 32 << 10;
+/// A response has whole revisions. So above this number, only `UNLIMITED_WATCHERS` get more than one event. The others
+/// get the revision in a later round.
+const MAX_EVENTS_IN_REVISION: usize = 4 * MAX_EVENTS;
+const UNLIMITED_WATCHERS: usize = 4;
+
+/// The events that are collected and not sent.
+#[derive(Default)]
+pub(super) struct Round {
+    /// The watchers that got events.
+    fed: Vec<WatcherId>,
+    /// Those of them that have lost their events again, and those that never do.
+    deferred: Vec<WatcherId>,
+    unlimited: Vec<WatcherId>,
+    events: usize,
+    /// The bytes of the distinct events.
+    bytes: usize,
+}
+
+impl Round {
+    pub fn watchers(&self) -> usize {
+        self.fed.len()
+    }
+
+    /// Whether a watcher gets one more event. Otherwise it is deferred.
+    fn admits(&mut self, id: WatcherId, watcher: &mut Watcher, change: &Change) -> bool {
+        if watcher.events.is_empty() {
+            watcher.first = change.at.main;
+            self.fed.push(id);
+        } else if self.events >= MAX_EVENTS_IN_REVISION && !self.unlimited.contains(&id) {
+            if self.unlimited.len() == UNLIMITED_WATCHERS {
+                watcher.events = CollectedEvents::default();
+                self.deferred.push(id);
+                return false;
+            }
+            self.unlimited.push(id);
+        }
+        self.events += 1;
+        true
+    }
+}
+
+impl Hub {
+    /// Takes whole revisions from the front of `changes`, and adds their events to the watchers in `index`. Deferred
+    /// watchers leave the index.
+    pub(super) fn collect_events(
+        &mut self,
+        index: &mut WatcherIndex,
+        changes: &mut &[Change],
+    ) -> Result<Round, mvcc::Error> {
+        let snapshot = self.reader.snapshot();
+        let (mut round, mut failed) = (Round::default(), None);
+        while let Some(change) = changes.split_off_first() {
+            let (mut lazy_event, deferred) = (LazyEvent::new(change), round.deferred.len());
+            index.matching(&change.key, |id| {
+                let watcher = self.watchers[id.0].as_mut().expect("the index has only live watchers");
+                if watcher.wants(change.kind, change.at.main) && round.admits(id, watcher, change) {
+                    match lazy_event.event(watcher.wants.previous, &snapshot) {
+                        Ok(event) => watcher.events.push(change.at.main, event),
+                        Err(fault) => failed = Some(fault),
+                    }
+                }
+            });
+            for id in &round.deferred[deferred..] {
+                index.remove(&self.watcher_mut(*id).range, *id);
+            }
+            round.bytes += lazy_event.bytes();
+            let is_full = round.events >= MAX_EVENTS || round.bytes >= self.options.limits.bytes_per_slice;
+            if is_full && changes.first().is_some_and(|next| next.at.main != change.at.main) {
+                break;
+            }
+        }
+        failed.map_or(Ok(round), Err)
+    }
+
+    /// Sends the collected events, with one send per stream. `first` is the first stream that gets memory. Returns the
+    /// watchers that did not get their events.
+    pub(super) fn send_round(&mut self, round: Round, grouping: Grouping, first: StreamId) -> Vec<WatcherId> {
+        let Round { mut fed, deferred: mut refused, bytes, .. } = round;
+        if !refused.is_empty() {
+            fed.retain(|id| !self.watcher_mut(*id).events.is_empty());
+        }
+        let stream_of =
+            |hub: &Self, id: WatcherId| hub.watchers[id.0].as_ref().map_or(first, |watcher| watcher.stream);
+        if fed.len() > 1 {
+            fed.sort_by_key(|id| stream_of(self, *id).0.wrapping_sub(first.0));
+        }
+        let mut rest = fed.as_slice();
+        while let Some(next) = rest.first() {
+            let stream = stream_of(self, *next);
+            let (group, others) = rest.split_at(rest.partition_point(|id| stream_of(self, *id) == stream));
+            rest = others;
+            let mut answers = Vec::with_capacity(group.len());
+            for id in group {
+                let watcher = self.watcher_mut(*id);
+                watcher.take_events(grouping, &mut answers);
+                watcher.fed = true;
+            }
+            let events: usize = answers.iter().map(QueuedResponse::events).sum();
+            let owner = self.streams.get_mut(&stream);
+            if owner.is_some_and(|owner| owner.try_send(answers, bytes, &mut self.outbox).is_ok()) {
+                self.stats.events_sent.fetch_add(events as u64, Ordering::Relaxed);
+            } else {
+                refused.extend_from_slice(group);
+            }
+        }
+        refused
+    }
+}

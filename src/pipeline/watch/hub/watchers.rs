@@ -1,0 +1,157 @@
+//! Adds and removes watchers, and moves them between those in sync and those that are behind.
+
+use std::sync::atomic::Ordering;
+
+use super::super::collected::CollectedEvents;
+use super::super::watcher::{StreamId, Watcher, WatcherId};
+use super::super::{HubResponse, WatchCreate, WatchRefusal};
+use super::{FEW_WATCHERS, Hub};
+use crate::base::budget::Lane;
+use crate::base::ids::Revision;
+
+/// The memory of a watcher without its keys.
+const WATCHER_BYTES: usize = 400;
+const TOO_MANY: &str = "decklog: open calls and watchers fill their part of the memory";
+/// Removing this many watchers takes about half a millisecond.
+const REMOVED_PER_TICK: usize = 1024;
+
+impl Hub {
+    pub(super) fn create(&mut self, stream: StreamId, create: &WatchCreate) -> HubResponse {
+        let revision = self.reader.revision();
+        let refuse = |reason| HubResponse::Refused { reason, revision };
+        if create.start_revision < 0 {
+            return refuse(WatchRefusal::NegativeStart);
+        }
+        let Some(range) = create.range() else {
+            return refuse(WatchRefusal::EmptyRange);
+        };
+        let Some(owner) = self.streams.get_mut(&stream) else {
+            return refuse(WatchRefusal::EmptyRange);
+        };
+        let id = if create.id == 0 {
+            while owner.is_taken(owner.next_id) {
+                owner.next_id += 1;
+            }
+            owner.next_id += 1;
+            owner.next_id - 1
+        } else if owner.is_taken(create.id) {
+            return refuse(WatchRefusal::DuplicateId);
+        } else {
+            create.id
+        };
+        let bytes = WATCHER_BYTES + create.key.len() + create.range_end.len();
+        let Ok(permit) = owner.account.take_now(Lane::Watchers, bytes) else {
+            return refuse(WatchRefusal::NotAllowed { code: tonic::Code::ResourceExhausted, text: TOO_MANY });
+        };
+        owner.latest_start = owner.latest_start.max(Revision(create.start_revision));
+        let next = if create.start_revision == 0 { revision.0 + 1 } else { create.start_revision };
+        let watcher = Watcher {
+            stream,
+            id,
+            range,
+            wants: create.wants,
+            start: Revision(create.start_revision),
+            next: Revision(next),
+            in_sync: next > self.revision.0,
+            fed: false,
+            events: CollectedEvents::default(),
+            first: Revision(0),
+            _permit: permit,
+        };
+        let slot = self.add(watcher);
+        if let Some(owner) = self.streams.get_mut(&stream) {
+            owner.watchers.insert(id, slot);
+        }
+        HubResponse::Created { id, revision }
+    }
+
+    fn add(&mut self, watcher: Watcher) -> WatcherId {
+        let slot = self.free.pop().unwrap_or(WatcherId(self.watchers.len()));
+        if watcher.in_sync {
+            self.index.insert(&watcher.range, slot);
+        } else {
+            self.set_behind(watcher.stream, (watcher.next, slot), true);
+            self.stats.slow_watchers.fetch_add(1, Ordering::Relaxed);
+        }
+        if watcher.wants.progress {
+            self.restarts_progress |= self.wants_progress.is_empty();
+            self.wants_progress.insert(slot);
+        }
+        if slot.0 == self.watchers.len() {
+            self.watchers.push(Some(watcher));
+        } else {
+            self.watchers[slot.0] = Some(watcher);
+        }
+        self.stats.watchers.fetch_add(1, Ordering::Relaxed);
+        slot
+    }
+
+    /// Removes a watcher. Returns `false` if the stream has none with this id.
+    pub(super) fn remove(&mut self, stream: StreamId, id: i64) -> bool {
+        let slot = self.streams.get_mut(&stream).and_then(|owner| owner.watchers.remove(&id));
+        slot.map(|slot| self.free_slot(slot)).is_some()
+    }
+
+    fn free_slot(&mut self, slot: WatcherId) {
+        let watcher = self.watchers[slot.0].take().expect("the id is that of a live watcher");
+        if watcher.in_sync {
+            self.index.remove(&watcher.range, slot);
+        } else {
+            self.set_behind(watcher.stream, (watcher.next, slot), false);
+            self.stats.slow_watchers.fetch_sub(1, Ordering::Relaxed);
+        }
+        self.wants_progress.remove(&slot);
+        self.free.push(slot);
+        self.stats.watchers.fetch_sub(1, Ordering::Relaxed);
+        if self.free.len() == self.watchers.len() {
+            // The memory of a past flood is not in the budget.
+            (self.watchers, self.free, self.index) = Default::default();
+        }
+    }
+
+    pub(super) fn close(&mut self, stream: StreamId) {
+        let Some(owner) = self.streams.remove(&stream) else {
+            return;
+        };
+        self.lagging.remove(&stream);
+        self.waiting.remove(&stream);
+        self.stats.streams.fetch_sub(1, Ordering::Relaxed);
+        let is_small = owner.watchers.len() <= FEW_WATCHERS;
+        for slot in owner.watchers.into_values() {
+            if is_small {
+                self.free_slot(slot);
+            } else {
+                self.watcher_mut(slot).next = Revision(i64::MAX);
+                self.closing.push(slot);
+            }
+        }
+    }
+
+    pub(super) fn remove_some_closing(&mut self) {
+        for slot in self.closing.split_off(self.closing.len().saturating_sub(REMOVED_PER_TICK)) {
+            self.free_slot(slot);
+        }
+    }
+
+    /// Lets a watcher in sync read its undelivered events from the store, beginning with revision `first`.
+    pub(super) fn fall_behind(&mut self, id: WatcherId) {
+        let watcher = self.watchers[id.0].as_mut().expect("the watcher is live");
+        watcher.in_sync = false;
+        watcher.next = watcher.first;
+        self.index.remove(&watcher.range, id);
+        let (stream, next) = (watcher.stream, watcher.next);
+        self.set_behind(stream, (next, id), true);
+        self.stats.slow_watchers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Adds a watcher to those of its stream that are behind, or removes it.
+    pub(super) fn set_behind(&mut self, stream: StreamId, place: (Revision, WatcherId), is_behind: bool) {
+        let Some(owner) = self.streams.get_mut(&stream) else { return };
+        if is_behind {
+            owner.behind.insert(place);
+            self.lagging.insert(stream);
+        } else if owner.behind.remove(&place) && owner.behind.is_empty() {
+            self.lagging.remove(&stream);
+        }
+    }
+}

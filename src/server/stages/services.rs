@@ -1,0 +1,189 @@
+//! Builds the services of a thread from the running stages.
+
+use std::sync::Arc;
+
+use http::Extensions;
+
+use super::{PerThread, Stages, StopSignals};
+use crate::api::front::dispatch::Dispatcher;
+use crate::api::front::handlers::Services;
+use crate::api::front::http::{HttpAccess, HttpEndpoints};
+use crate::api::front::peer_http::PeerEndpoints;
+use crate::api::rpc;
+use crate::cluster::leader::Leader;
+use crate::cluster::peers::PeerService;
+use crate::config::Config;
+use crate::pipeline::consensus::Handle;
+use crate::telemetry::metrics::{GaugeSources, Metrics};
+
+const MEBIBYTE: usize = 1 << 20;
+
+impl Stages {
+    pub(super) fn dispatcher(&self, config: &Config, own: PerThread, ends: StopSignals) -> Dispatcher {
+        let sample = GaugeSources {
+            member: self.data_dir.member(),
+            consensus: own.consensus.clone(),
+            reader: self.reader.clone(),
+            alarms: self.tables.alarms.clone(),
+            auth: self.tables.auth.clone(),
+            watches: self.watches.clone(),
+            quota_bytes: config.limits.quota_bytes,
+        };
+        let http = HttpEndpoints {
+            consensus: own.consensus.clone(),
+            reader: self.reader.clone(),
+            alarms: self.tables.alarms.clone(),
+            metrics: self.metrics.clone(),
+            sample,
+            access: HttpAccess::new(&config.listen.origins, &config.listen.hosts),
+        };
+        let peer = PeerService {
+            peers: self.peers.clone(),
+            consensus_runtime: self.consensus_runtime.clone(),
+            consensus: own.consensus.clone(),
+            members: self.tables.members.clone(),
+            importer: self.importer.clone(),
+            leader: self.leader(config, (&own.consensus, &own.metrics)),
+        };
+        let services = self.services(config, &own);
+        Dispatcher {
+            peer: peer.clone().server(),
+            members: peer,
+            budget: self.budget.clone(),
+            v2: config.listen.v2.then(|| Arc::new(services.v2_api())),
+            services,
+            http,
+            takes_json: config.listen.json,
+            peer_http: PeerEndpoints {
+                cluster: self.data_dir.cluster(),
+                members: self.tables.members.clone(),
+            },
+            metrics: own.metrics,
+            consensus: own.consensus,
+            in_flight: own.in_flight,
+            max_request_bytes: config.limits.max_request_bytes,
+            stopping: ends.stopping,
+            leaderless: ends.leaderless,
+        }
+    }
+
+    pub(super) fn leader(&self, config: &Config, (consensus, metrics): (&Handle, &Metrics)) -> Leader {
+        Leader {
+            own: self.data_dir.member(),
+            consensus: consensus.clone(),
+            leases: self.tables.leases.clone(),
+            members: self.tables.members.clone(),
+            metrics: metrics.clone(),
+            extension: config.raft.election_timeout,
+            strict: config.member.strict_reconfig_check,
+            max_learners: config.member.max_learners,
+        }
+    }
+
+    pub(super) fn leader_client(&self, config: &Config, own: (&Handle, &Metrics)) -> rpc::LeaderClient {
+        rpc::LeaderClient { own: self.leader(config, own), peers: self.peers.clone() }
+    }
+
+    fn guard(&self, config: &Config, consensus: &Handle) -> rpc::Guard {
+        rpc::Guard {
+            auth: self.tables.auth.clone(),
+            leases: self.tables.leases.clone(),
+            consensus: consensus.clone(),
+            tokens: self.tokens.clone(),
+            accepts_certificate_names: config.client_tls.client_cert_auth,
+        }
+    }
+
+    fn maintenance(
+        &self,
+        config: &Config,
+        own: &PerThread,
+        (headers, guard): (rpc::Headers, rpc::Guard),
+    ) -> rpc::MaintenanceService {
+        let (consensus, reader, metrics) = (&own.consensus, &self.reader, &own.metrics);
+        rpc::MaintenanceService {
+            consensus: consensus.clone(),
+            headers,
+            reader: reader.clone(),
+            alarms: self.tables.alarms.clone(),
+            members: self.tables.members.clone(),
+            mailbox: self.mailbox.clone(),
+            quota_bytes: config.limits.quota_bytes,
+            metrics: metrics.clone(),
+            snapshots: self.snapshots.clone(),
+            peers: self.peers.clone(),
+            guard,
+        }
+    }
+
+    pub(super) fn services(&self, config: &Config, own: &PerThread) -> Services {
+        let (consensus, reader, metrics) = (&own.consensus, &self.reader, &own.metrics);
+        let headers = rpc::Headers {
+            cluster: self.data_dir.cluster(),
+            member: self.data_dir.member(),
+            consensus: consensus.clone(),
+            reader: reader.clone(),
+        };
+        let quota = rpc::Quota {
+            reader: reader.clone(),
+            consensus: consensus.clone(),
+            alarms: self.tables.alarms.clone(),
+            member: self.data_dir.member(),
+            limit: config.limits.quota_bytes,
+        };
+        let guard = self.guard(config, consensus);
+        let kv = rpc::KvService {
+            consensus: consensus.clone(),
+            reader: reader.clone(),
+            headers: headers.clone(),
+            quota: quota.clone(),
+            removed_through: self.removed_through.clone(),
+            max_txn_ops: config.limits.max_txn_ops,
+            max_request_bytes: config.limits.max_request_bytes,
+            metrics: metrics.clone(),
+            guard: guard.clone(),
+        };
+        let watch = rpc::WatchService {
+            hub: self.watches.clone(),
+            headers: headers.clone(),
+            max_fragment_bytes: config.limits.max_request_bytes.saturating_add(MEBIBYTE / 2),
+            metrics: metrics.clone(),
+            guard: guard.clone(),
+        };
+        let lease = rpc::LeaseService {
+            consensus: consensus.clone(),
+            headers: headers.clone(),
+            leases: self.tables.leases.clone(),
+            leader: self.leader_client(config, (consensus, metrics)),
+            quota,
+            min_ttl: config.raft.min_lease_ttl(),
+            metrics: metrics.clone(),
+            guard: guard.clone(),
+        };
+        let cluster = rpc::ClusterService {
+            consensus: consensus.clone(),
+            headers: headers.clone(),
+            members: self.tables.members.clone(),
+            leader: self.leader_client(config, (consensus, metrics)),
+        };
+        let hub = self.watches.clone();
+        let queue =
+            rpc::WaitQueues { kv: kv.clone(), lease: lease.clone(), hub, extensions: Extensions::default() };
+        Services {
+            kv,
+            watch,
+            lease,
+            cluster,
+            maintenance: self.maintenance(config, own, (headers.clone(), guard.clone())),
+            auth: rpc::AuthService {
+                headers,
+                guard,
+                passwords: self.passwords.clone(),
+                peers: self.peers.clone(),
+            },
+            lock: rpc::LockService(queue.clone()),
+            election: rpc::ElectionService(queue),
+            health: rpc::HealthService,
+        }
+    }
+}
