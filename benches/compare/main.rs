@@ -8,6 +8,7 @@
 //! cargo bench --bench compare -- --store                  # memory, disk and restart of a full store
 //! cargo bench --bench compare -- --kubernetes             # the load of a control plane
 //! cargo bench --bench compare -- --busy-host              # long work while other programs use all cores
+//! cargo bench --bench compare -- --floods                 # one client floods a server with little memory
 //! cargo bench --bench compare -- --limits                 # limits of Decklog itself, without etcd
 //! ```
 //!
@@ -21,6 +22,7 @@ mod chart;
 mod client;
 mod disk;
 mod empty_server;
+mod floods;
 mod kubernetes;
 mod limits;
 mod load;
@@ -74,6 +76,7 @@ async fn run(options: Options) -> Result<(), String> {
         Mode::ThreeMembers => three_members::measure(&programs, &options).await?,
         Mode::Kubernetes => kubernetes::measure(&programs, &options).await?,
         Mode::BusyHost => busy_host::measure(&programs, &options).await?,
+        Mode::Floods => floods::measure(&programs, &options).await?,
         Mode::Store => store::measure(&programs, &options).await?,
         Mode::Limits | Mode::LimitsInMemory => limits::measure(&programs, &options).await?,
     };

@@ -3,7 +3,7 @@
 use crate::disk;
 use crate::report::Mode;
 
-const KNOWN: &str = "--members 1 or 3, --store, --kubernetes, --busy-host, --limits, --large, --rounds, --seconds, --kills, \
+const KNOWN: &str = "--members 1 or 3, --store, --kubernetes, --busy-host, --floods, --limits, --large, --rounds, --seconds, --kills, \
                      --keys, --rate, --only TEXT, --decklog PROGRAM, --redraw, --write";
 
 pub struct Options {
@@ -51,6 +51,7 @@ impl Options {
                 "--members" => options.mode = mode_of(&value()?)?,
                 "--kubernetes" => options.mode = Mode::Kubernetes,
                 "--busy-host" => options.mode = Mode::BusyHost,
+                "--floods" => options.mode = Mode::Floods,
                 "--store" => options.mode = Mode::Store,
                 "--limits" => options.mode = Mode::Limits,
                 "--large" => options.large = true,

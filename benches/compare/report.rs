@@ -25,18 +25,20 @@ pub enum Mode {
     Store,
     Kubernetes,
     BusyHost,
+    Floods,
     Limits,
     /// The limits that a slow disk would dominate, measured in memory.
     LimitsInMemory,
 }
 
 impl Mode {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::OneMember,
         Self::ThreeMembers,
         Self::Store,
         Self::Kubernetes,
         Self::BusyHost,
+        Self::Floods,
         Self::Limits,
         Self::LimitsInMemory,
     ];
@@ -49,6 +51,7 @@ impl Mode {
             Self::Store => "full-store",
             Self::Kubernetes => "kubernetes",
             Self::BusyHost => "busy-host",
+            Self::Floods => "floods",
             Self::Limits => "limits",
             Self::LimitsInMemory => "limits-in-memory",
         }
@@ -65,6 +68,7 @@ impl Mode {
             Self::Store => "A full store compared with etcd",
             Self::Kubernetes => "The load of a Kubernetes control plane, compared with etcd",
             Self::BusyHost => "Long work on a busy host, compared with etcd",
+            Self::Floods => "Floods from one client, compared with etcd",
             Self::Limits => "Limits of Decklog, on a disk",
             Self::LimitsInMemory => "Limits of Decklog, in memory",
         }
@@ -228,8 +232,8 @@ impl Report {
     fn draw(&self) -> Result<(), String> {
         let table = format!("# {}\n\n{}", self.mode.title(), table::of(self));
         write(&self.mode.path("md"), &table)?;
-        // Limits have no figures of etcd to draw.
-        if matches!(self.mode, Mode::Limits | Mode::LimitsInMemory) {
+        // Limits have no figures of etcd to draw, and floods have no ratios.
+        if matches!(self.mode, Mode::Floods | Mode::Limits | Mode::LimitsInMemory) {
             return Ok(());
         }
         let rows: Vec<_> = self.cases.iter().map(table::Row::of).collect();

@@ -67,7 +67,11 @@ pub fn headlines(reports: &[Report]) -> String {
         let figure = figure(case, pointer);
         format!("| the weakest of all: {name}{measure} ([{page}](benches/results/{page}.md)) | {figure} |\n")
     });
-    format!("{HEAD}{}{weakest}", rows(reports, |name| HEADLINES.contains(&name)))
+    let floods = reports
+        .iter()
+        .find(|report| report.mode == Mode::Floods)
+        .map_or(String::new(), crate::floods::headline);
+    format!("{HEAD}{}{floods}{weakest}", rows(reports, |name| HEADLINES.contains(&name)))
 }
 
 /// The table for docs/performance.md, below the dates and machines of its figures.

@@ -37,6 +37,7 @@ pub fn of(report: &Report) -> String {
     let rows: Vec<Row> = report.cases.iter().map(Row::of).collect();
     let tables = match report.mode {
         Mode::Limits | Mode::LimitsInMemory => limits(report),
+        Mode::Floods => crate::floods::table(report),
         Mode::Store | Mode::BusyHost => {
             let method = if report.mode == Mode::Store { STORE_METHOD } else { BUSY_METHOD };
             format!("Median of {} rounds (smallest to largest). {RATIOS}\n\n{method}\n", report.rounds)

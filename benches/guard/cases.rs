@@ -46,7 +46,7 @@ fn key(number: usize) -> Bytes {
     format!("/registry/pods/namespace-{:03}/pod-{number:06}", number / 1000).into()
 }
 
-fn put(number: usize) -> PutRequest {
+pub fn put(number: usize) -> PutRequest {
     PutRequest { key: key(number), value: vec![b'v'; VALUE_BYTES].into(), ..PutRequest::default() }
 }
 

@@ -9,11 +9,13 @@
 //! cargo test --bench guard                          # compares
 //! cargo test --bench guard -- --write               # renews the baseline
 //! cargo test --bench guard -- --profile apply-put   # where the instructions of one case are
+//! cargo test --bench guard -- --whole-put PROGRAM   # a whole put in another build
 //! ```
 
 mod cases;
 mod counter;
 mod valgrind;
+mod whole_put;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,7 +42,10 @@ fn main() -> ExitCode {
         [] => compare(),
         ["--write"] => write(),
         ["--profile", case] => profile(case),
-        _ => Err(format!("unknown arguments {args:?}: use --write or --profile CASE")),
+        ["--whole-put", program] => directory()
+            .and_then(|directory| whole_put::count(Path::new(program), directory.path()))
+            .map(|count| println!("{} {}", count.case, count.instructions)),
+        _ => Err(format!("unknown arguments {args:?}: use --write, --profile CASE or --whole-put PROGRAM")),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -98,7 +103,9 @@ fn counts() -> Result<Vec<Count>, String> {
     if !cfg!(debug_assertions) || option_env!("CARGO_PROFILE_DEV_OPT_LEVEL") != Some("1") {
         return Err("the baseline needs the profile of the gate: CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --bench guard".to_owned());
     }
-    valgrind::count(&[ALL], directory()?.path())
+    let mut counts = valgrind::count(&[ALL], directory()?.path())?;
+    counts.push(whole_put::count(Path::new(env!("CARGO_BIN_EXE_decklog")), directory()?.path())?);
+    Ok(counts)
 }
 
 fn directory() -> Result<tempfile::TempDir, String> {

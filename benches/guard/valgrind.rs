@@ -41,19 +41,23 @@ pub fn profile(out: &Path, arguments: &[&str], directory: &Path) -> Result<bool,
     Ok(!run(&[], out, arguments, directory)?.is_empty())
 }
 
+/// Valgrind without further options and the program. It writes its counts to `out`.
+pub fn command(out: &Path) -> Command {
+    let mut command = Command::new("valgrind");
+    command.args(["--tool=callgrind", "--quiet"]).arg(format!("--callgrind-out-file={}", out.display()));
+    command.env_clear().envs(ENVIRONMENT).envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    command.stderr(Stdio::inherit());
+    command
+}
+
 fn run(options: &[&str], out: &Path, arguments: &[&str], directory: &Path) -> Result<String, String> {
     let program = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
-    let output = Command::new("valgrind")
-        .args(["--tool=callgrind", "--quiet", "--toggle-collect=*guard_counted*"])
+    let output = command(out)
+        .arg("--toggle-collect=*guard_counted*")
         .args(options)
-        .arg(format!("--callgrind-out-file={}", out.display()))
         .arg(program)
         .args(arguments)
         .arg(directory.join("data"))
-        .env_clear()
-        .envs(ENVIRONMENT)
-        .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
-        .stderr(Stdio::inherit())
         .output()
         .map_err(|error| format!("cannot start valgrind (Debian package `valgrind`): {error}"))?;
     if !output.status.success() {

@@ -3,4 +3,4 @@
 mod compressed;
 mod deadlines;
 mod metrics;
-mod raw_client;
+pub mod raw_client;

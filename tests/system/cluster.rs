@@ -31,6 +31,7 @@ mod metrics;
 mod mixed;
 mod network;
 mod no_false_alarm;
+mod overload;
 mod peer_urls;
 mod recorder;
 mod recovery;

@@ -4,6 +4,7 @@
 mod control_plane;
 mod kubelets;
 mod undo;
+mod lists;
 
 use std::io;
 use std::path::Path;
@@ -202,6 +203,10 @@ impl Store {
     }
 
     async fn start_with(more_flags: &[String]) -> Self {
+        Self::start_customized(|_| ()).await
+    }
+
+    async fn start_customized(customize: fn(&mut Launch)) -> Self {
         let (folder, authority) = tls::authority();
         let mut launches = MEMBERS.map(|_| Launch::new(decklog_program(), &[]));
         let urls = MEMBERS.map(|_| format!("https://127.0.0.1:{}", free_port()));
@@ -227,6 +232,7 @@ impl Store {
                     format!("--{side}client-cert-auth=true"),
                 ]);
             }
+            customize(launch);
         }
         let mut members: Vec<Server> = launches.into_iter().map(Server::begin).collect();
         for member in &mut members {

@@ -5,6 +5,7 @@ pub mod certificates;
 pub mod folders;
 pub mod http_client;
 pub mod libraries;
+pub mod limited;
 pub mod peers;
 pub mod ports;
 pub mod scrape;

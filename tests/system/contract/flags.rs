@@ -26,6 +26,7 @@ const OUR_FLAGS: &[(&str, &str)] = &[
     ("backup-to", ""),
     ("backup-keep", "7d"),
     ("backup-key-file", ""),
+    ("memory-limit", ""),
     ("mix-with-untested-etcd", "false"),
     ("take-over", "false"),
     ("enable-v2", "false"),

@@ -20,7 +20,7 @@ const JOB: &str = "/apis/batch/v1/namespaces/default/jobs/sum";
 const THINGS: &str = "/apis/test.example/v1/namespaces/default/things";
 
 /// Starts a component that connects to the API server as an administrator.
-fn component(program: &Path, api: &Api, flags: &[String]) -> CapturedProcess {
+pub fn component(program: &Path, api: &Api, flags: &[String]) -> CapturedProcess {
     let kubeconfig = api.file("kubeconfig");
     let text = json!({
         "apiVersion": "v1", "kind": "Config", "current-context": "c",

@@ -1,0 +1,169 @@
+//! Compares servers with 512 MiB under the floods of one client: whether they survive, and the p99 of a quiet client.
+//! It needs root for the cgroup.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::load::Load;
+use crate::options::Options;
+use crate::report::{Case, Report, Spread};
+use crate::servers::{Cluster, Kind, Programs, round_order};
+use crate::usage;
+
+const MEMORY_MIB: u32 = 512;
+const FILL: [&str; 7] = ["fill", "--keys", "100000", "--value-size", "1000", "--clients", "200"];
+const QUIET: [&str; 7] = ["put", "--clients", "20", "--connections", "1", "--rate", "100"];
+const METHOD: &str = "One member has 512 MiB and 100 MB of data. One client floods it from a process with low priority. \
+                      A quiet client puts 100 times a second; its latency counts from each scheduled start.";
+
+/// The name of a flood, its number of processes, and their command. `bench` and `ctl` are Decklog's tools.
+const FLOODS: [(&str, usize, &str); 10] = [
+    (NONE, 0, ""),
+    ("5000 small puts at once", 1, "bench put --clients 5000 --connections 2 --keys 1000"),
+    (
+        "1000 puts of 1 MB at once",
+        1,
+        "bench put --clients 1000 --connections 2 --keys 100 --value-size 1000000 --total 2000",
+    ),
+    (
+        "500 pages of 500 keys at once",
+        1,
+        "bench range-many --keys 100000 --limit 500 --clients 500 --connections 2",
+    ),
+    ("200 lists of 10 MB", 1, "bench range-many --keys 10000 --clients 200 --connections 1"),
+    ("20 lists of 100 MB", 1, "bench range-many --keys 100000 --clients 20 --connections 2"),
+    ("20 sorts of 100 MB by value", 20, "ctl get bench/ --prefix --sort-by VALUE --order DESCEND --limit 1"),
+    (
+        "5 lists of 100 MB as JSON",
+        5,
+        r#"curl -s $URL/v3/kv/range -d '{"key":"YmVuY2gv","range_end":"YmVuY2gw"}'"#,
+    ),
+    ("2000 watchers, values of 1 MB", 1, "bench watch-fanout --clients 2000 --value-size 1000000"),
+    (
+        "a put and 20 lists in one transaction",
+        1,
+        "{ echo; echo put x y; yes 'get bench/ --prefix' | head -n 20; echo; echo; } | ctl txn",
+    ),
+];
+const NONE: &str = "none";
+const TOOLS: &str = r#"bench() { exec "$TOOL" bench "$@" --endpoint "$URL" --seconds 60; }; ctl() { exec "$TOOL" ctl --endpoints "$URL" "$@"; }"#;
+
+/// The processes of a flood. Dropping this ends them.
+struct Flood(Vec<Child>);
+
+impl Drop for Flood {
+    fn drop(&mut self) {
+        for child in &mut self.0 {
+            let group = rustix::process::Pid::from_child(child);
+            // This fails if the flood has ended by itself.
+            drop(
+                rustix::process::kill_process_group(group, rustix::process::Signal::KILL)
+                    .map(|()| child.wait()),
+            );
+        }
+    }
+}
+
+/// # Errors
+/// A server does not start, or cannot be filled.
+pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
+    let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let mut cases = Vec::new();
+    for round in 0..options.rounds {
+        for flood in FLOODS.iter().filter(|(name, ..)| options.wants(name)) {
+            for kind in round_order(round) {
+                let program = limited(programs.of(kind), folder.path()).map_err(|error| error.to_string())?;
+                let result = run(&program, &programs.decklog, flood, options.seconds).await?;
+                eprintln!("round {} of {}: {kind:?}, {}: {result}", round + 1, options.rounds, flood.0);
+                Case::named(&mut cases, flood.0, "ms").add(kind, result);
+            }
+        }
+    }
+    Ok(cases)
+}
+
+/// Writes a script that runs the program in a cgroup, and returns its path.
+fn limited(program: &str, folder: &Path) -> std::io::Result<String> {
+    let (script, runner) = (folder.join("server"), concat!(env!("CARGO_MANIFEST_DIR"), "/tests/limited.sh"));
+    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    let (program, runner) = (quoted(program), quoted(runner));
+    std::fs::write(
+        &script,
+        format!("#!/bin/sh\nLIMITED_MIB={MEMORY_MIB} LIMITED_PROGRAM={program} exec {runner} \"$@\"\n"),
+    )?;
+    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))?;
+    Ok(script.display().to_string())
+}
+
+async fn run(
+    program: &str,
+    tool: &str,
+    (_, processes, command): &(&str, usize, &str),
+    seconds: f64,
+) -> Result<Value, String> {
+    let mut cluster = Cluster::start(program, 1, &["--quota-backend-bytes=8000000000"]).await?;
+    Load::new(&cluster, tool, &FILL).seconds(100.0).run()?;
+    let (pid, url) = (cluster.first()?.running()?, cluster.first()?.endpoint());
+    usage::wait_until_idle(pid).await?;
+    let flood = async {
+        let mut shell = Command::new("nice");
+        shell.args(["sh", "-c", &format!("{TOOLS}; {command}")]).env("TOOL", tool).env("URL", url);
+        std::os::unix::process::CommandExt::process_group(
+            shell.stdout(Stdio::null()).stderr(Stdio::null()),
+            0,
+        );
+        let children = (0..*processes).map(|_| shell.spawn()).collect::<Result<_, _>>();
+        let _flood = Flood(children.map_err(|error| format!("cannot start the flood: {error}"))?);
+        tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
+        Ok(())
+    };
+    let quiet = Load::new(&cluster, tool, &QUIET).during(flood).await;
+    Ok(match (cluster.members[0].check_runs(), quiet) {
+        (Err(_), _) => json!({"end": "killed"}),
+        (Ok(()), Err(_)) => json!({"end": "errors"}),
+        (Ok(()), Ok((quiet, ()))) => {
+            json!({"p99_ms": quiet["latency_us"]["p99"].as_f64().map(|us| us / 1e3), "peak_mib": usage::memory_mib(pid)?.1})
+        }
+    })
+}
+
+fn rounds(case: &Case, kind: Kind) -> &[Value] {
+    if kind == Kind::Etcd { &case.etcd } else { &case.decklog }
+}
+
+fn cell(rounds: &[Value]) -> String {
+    let median = |field| Spread::of(rounds.iter().filter_map(|round| round[field].as_f64())).median;
+    let served = Some(median("p99_ms")).filter(|p99| p99.is_finite());
+    let served = served.map(|p99| format!("{p99:.0} ms, {:.0} MiB", median("peak_mib")));
+    let ends = ["killed", "errors"].into_iter().filter_map(|end| {
+        let count = rounds.iter().filter(|round| round["end"] == end).count();
+        (count > 0).then(|| format!("**{end}** in {count} of {}", rounds.len()))
+    });
+    served.into_iter().chain(ends).collect::<Vec<_>>().join("; ")
+}
+
+pub fn table(report: &Report) -> String {
+    let head = format!(
+        "Median of {} rounds of {} s: the p99 of the quiet client, and the server's peak of resident memory.\n\n{METHOD}\n\n\
+         | flood | etcd | Decklog |\n| --- | --- | --- |\n",
+        report.rounds, report.seconds
+    );
+    let row = |case: &Case| format!("| {} | {} | {} |\n", case.name, cell(&case.etcd), cell(&case.decklog));
+    head + &report.cases.iter().map(row).collect::<String>()
+}
+
+/// The row for the README.
+pub fn headline(report: &Report) -> String {
+    let floods = || report.cases.iter().filter(|case| case.name != NONE);
+    let [decklog, etcd] = [Kind::Decklog, Kind::Etcd].map(|kind| {
+        floods().filter(|case| rounds(case, kind).iter().any(|round| round["end"].is_string())).count()
+    });
+    format!(
+        "| [floods](benches/results/floods.md) in 512 MiB that kill the server or fail other clients, of {} | {decklog} / {etcd} |\n",
+        floods().count()
+    )
+}

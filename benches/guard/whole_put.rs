@@ -1,0 +1,127 @@
+//! Counts a whole put in the real program: all its threads, from the bytes of the request to those of the answer.
+//! Two runs differ only in their number of puts, so start and stop cancel out.
+
+use std::error::Error;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use decklog::bench::baseline::Count;
+use prost::Message;
+
+use crate::{cases, valgrind};
+
+const PUTS: [u32; 2] = [200, 1200];
+/// Long intervals keep timers out of the count. The store is written at the stop.
+const FLAGS: [&str; 4] = [
+    "--heartbeat-interval=5000",
+    "--election-timeout=50000",
+    "--backend-batch-interval=1h",
+    "--log-level=error",
+];
+const START_LIMIT: Duration = Duration::from_secs(300);
+const HEADERS: [(&str, &str); 6] = [
+    (":method", "POST"),
+    (":scheme", "http"),
+    (":path", "/etcdserverpb.KV/Put"),
+    (":authority", "localhost"),
+    ("content-type", "application/grpc"),
+    ("te", "trailers"),
+];
+/// Types and flags of HTTP/2 frames.
+const DATA: u8 = 0;
+const HEADER_BLOCK: u8 = 1;
+const SETTINGS: u8 = 4;
+const END_STREAM: u8 = 1;
+const END_HEADERS: u8 = 4;
+
+/// A server that ends when this is dropped.
+struct Server(Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
+}
+
+/// # Errors
+/// The server fails under valgrind.
+pub fn count(program: &Path, directory: &Path) -> Result<Count, String> {
+    let total = |puts| {
+        total(program, &directory.join(format!("puts-{puts}")), puts)
+            .map_err(|error| format!("whole put: {error}"))
+    };
+    let instructions = (total(PUTS[1])? - total(PUTS[0])?) / u64::from(PUTS[1] - PUTS[0]);
+    Ok(Count { case: "whole-put".to_owned(), instructions })
+}
+
+fn total(program: &Path, data: &Path, puts: u32) -> Result<u64, Box<dyn Error>> {
+    let addresses =
+        [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?].map(|port| port.local_addr());
+    let ([client, peer], out) = (addresses, data.with_extension("out"));
+    let (client, peer) = (client?, peer?);
+    let mut command = valgrind::command(&out);
+    command
+        .arg(program)
+        .args(FLAGS)
+        .arg("--data-dir")
+        .arg(data)
+        .arg(format!("--listen-peer-urls=http://{peer}"));
+    command.args(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls=http://{client}")));
+    let mut server = Server(command.stdout(Stdio::null()).spawn()?);
+    let began = Instant::now();
+    let mut socket = loop {
+        match TcpStream::connect(client) {
+            Ok(socket) => break socket,
+            Err(error) if began.elapsed() > START_LIMIT || server.0.try_wait()?.is_some() => {
+                return Err(error.into());
+            }
+            Err(_) => std::thread::park_timeout(Duration::from_millis(100)),
+        }
+    };
+    socket.set_read_timeout(Some(START_LIMIT))?;
+    socket.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat())?;
+    (0..puts).try_for_each(|number| put(&mut socket, number))?;
+    drop(socket);
+    Command::new("kill").arg(server.0.id().to_string()).status()?;
+    server.0.wait()?;
+    let counted = std::fs::read_to_string(out)?;
+    Ok(counted
+        .lines()
+        .find_map(|line| line.strip_prefix("totals: "))
+        .ok_or("valgrind's file has no sum")?
+        .trim()
+        .parse()?)
+}
+
+/// Sends a put in one write, and waits for its answer. A client library would split its writes by chance.
+fn put(socket: &mut TcpStream, number: u32) -> Result<(), Box<dyn Error>> {
+    let literal = |(name, value): (&str, &str)| {
+        [&[0x40, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
+    };
+    // The first request adds its headers to HPACK's table, whose newest entry has the index 62.
+    let indexed = (0..HEADERS.len() as u8).rev().map(|age| 0x80 + 62 + age);
+    let headers = if number == 0 { HEADERS.map(literal).concat() } else { indexed.collect() };
+    let (stream, message) = (2 * number + 1, cases::put(number as usize).encode_to_vec());
+    let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    socket.write_all(
+        &[frame(HEADER_BLOCK, END_HEADERS, stream, &headers), frame(DATA, END_STREAM, stream, &body)]
+            .concat(),
+    )?;
+    let mut has_message = false;
+    loop {
+        let mut head = [0; 9];
+        socket.read_exact(&mut head)?;
+        socket.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize])?;
+        has_message |= head[3] == DATA;
+        if head[3] == HEADER_BLOCK && head[4] & END_STREAM != 0 {
+            return if has_message { Ok(()) } else { Err("a put has failed".into()) };
+        }
+    }
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}

@@ -1,0 +1,162 @@
+//! One client floods a member that has 512 MiB and half a core. Quiet clients must not notice: one has a connection of
+//! its own, and one shares that of the flood. Then the flood hangs up, and all memory must return.
+//! `DECKLOG_FLOODS` picks the floods whose names contain its text. `benches/compare --floods` measures latencies.
+
+mod floods;
+mod quiet;
+mod stalled;
+
+use std::time::Instant;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use futures_util::future::try_join_all;
+
+use super::members::{Cluster, Options, channel};
+use crate::support::scrape::Scrape;
+use crate::support::until::until;
+use crate::support::{http_client, limited, turns};
+use floods::{FLOODS, RunningFlood};
+use quiet::{Operator, QuietClient};
+
+/// The data that floods read: 20 MB.
+const KEYS: usize = 20_000;
+const VALUE_BYTES: usize = 1000;
+
+fn data_key(number: usize) -> bytes::Bytes {
+    format!("data/{number:06}").into()
+}
+
+fn port_of(cluster: &Cluster, member: usize) -> u16 {
+    let port = cluster.urls()[member].rsplit(':').next().and_then(|port| port.parse().ok());
+    port.expect("the URL has a port")
+}
+
+fn scrape(cluster: &Cluster, member: usize) -> Scrape {
+    Scrape::parse(&http_client::get(port_of(cluster, member), "/metrics").body)
+}
+
+async fn start(size: usize) -> Cluster {
+    let options = Options::with_flags(&["--quota-backend-bytes=8000000000", "--bcrypt-cost=4"]);
+    Cluster::start_customized(size, options, |_, launch| limited::limit(launch)).await
+}
+
+async fn fill(cluster: &Cluster) {
+    let mut kv = KvClient::new(channel(&cluster.urls()[0]));
+    for first in (0..KEYS).step_by(100) {
+        let put = |number: usize| {
+            let value = vec![(number % 251) as u8; VALUE_BYTES].into();
+            floods::put_operation(pb::PutRequest { key: data_key(number), value, ..Default::default() })
+        };
+        let success = (first..first + 100).map(put).collect();
+        kv.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("the keys are written");
+    }
+}
+
+async fn wait_for_empty_pools(cluster: &Cluster) {
+    for member in 0..cluster.urls().len() {
+        let is_empty = async || {
+            let scrape = scrape(cluster, member);
+            scrape.sum("decklog_memory_pool_used_bytes") + scrape.sum("etcd_debugging_mvcc_watcher_total")
+                == 0.0
+        };
+        until("all pools are empty", is_empty).await;
+    }
+}
+
+async fn check_floods(size: usize) {
+    let _turn = turns::quiet().await;
+    let mut cluster = start(size).await;
+    fill(&cluster).await;
+    assert_eq!(scrape(&cluster, 0).sum("decklog_memory_limit_bytes"), limited::MEMORY_BYTES as f64);
+    let (leader, wanted) = (cluster.leader().await, std::env::var("DECKLOG_FLOODS").unwrap_or_default());
+    let term = cluster.term(leader).await;
+    for (number, flood) in FLOODS.iter().enumerate().filter(|(_, flood)| flood.name.contains(&wanted)) {
+        // The floods hit the leader and a follower in turn.
+        let (member, began) = ((leader + number % 2) % size, Instant::now());
+        println!("flood at member {member}: {}", flood.name);
+        let (url, port) = (&cluster.urls()[member], port_of(&cluster, member));
+        let closed = || scrape(&cluster, member).sum("decklog_memory_closed_connections_total");
+        let (closed_before, mut running) = (closed(), RunningFlood::prepare(flood, port).await);
+        let mut clients = [
+            QuietClient::begin(channel(url), "own").await,
+            QuietClient::begin(running.channel(), "shared").await,
+        ];
+        let mut operator = Operator::begin(channel(url), port, number as i64 + 1).await;
+        running.begin();
+        let is_done = async || {
+            for client in &mut clients {
+                client.work().await;
+            }
+            operator.work().await & running.has_succeeded() && (!flood.stalls || closed() > closed_before)
+        };
+        until("the flood is served, and an abandoned lease expires", is_done).await;
+        let slowest = clients.each_ref().map(|client| client.slowest);
+        drop((clients, running));
+        let scrapes: Vec<_> = (0..size).map(|member| scrape(&cluster, member)).collect();
+        let memory: Vec<_> =
+            scrapes.iter().map(|it| it.sum("process_resident_memory_bytes") as usize >> 20).collect();
+        println!("  {:?}, resident MiB {memory:?}, slowest quiet steps {slowest:?}", began.elapsed());
+        assert!(memory.iter().all(|mebibytes| *mebibytes < limited::MEMORY_BYTES >> 20));
+        assert_eq!(closed() > closed_before, flood.stalls, "only clients that stall lose their connections");
+        wait_for_empty_pools(&cluster).await;
+        assert_eq!(cluster.term(leader).await, term, "there was an election");
+    }
+    if wanted.is_empty() {
+        assert!(scrape(&cluster, leader).sum("decklog_memory_wait_seconds_count") > 0.0);
+        let log = cluster.log(leader);
+        assert!(
+            log.lines().any(|line| line.contains("this one holds the most") && line.contains("127.0.0.1:")),
+            "{log}"
+        );
+    }
+    // The start replays the log within the same limits.
+    cluster.kill(leader);
+    cluster.launch(leader).await;
+    cluster.put_at(leader, "key", "value").await;
+    check_logins(&cluster).await;
+}
+
+/// More logins than the queue of passwords holds. Quiet clients have no tokens, so this flood comes last.
+async fn check_logins(cluster: &Cluster) {
+    let connect = || AuthClient::new(channel(&cluster.urls()[0]));
+    let (mut auth, root) = (connect(), || "root".to_owned());
+    auth.user_add(pb::AuthUserAddRequest { name: root(), password: root(), ..Default::default() })
+        .await
+        .expect("added");
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: root(), role: root() }).await.expect("granted");
+    auth.auth_enable(pb::AuthEnableRequest {}).await.expect("enabled");
+    let logins = (0..100).flat_map(|_| vec![connect(); 5]).map(async |mut auth| {
+        auth.authenticate(pb::AuthenticateRequest { name: root(), password: root() }).await
+    });
+    try_join_all(logins).await.expect("all logins succeed");
+    drop(auth);
+    wait_for_empty_pools(cluster).await;
+}
+
+#[tokio::test]
+async fn one_member_survives_all_floods() {
+    check_floods(1).await;
+}
+
+#[tokio::test]
+async fn three_members_survive_all_floods() {
+    check_floods(3).await;
+}
+
+#[tokio::test]
+async fn impossible_requests_fail_with_their_cause() {
+    let cluster = Cluster::start_with(1, Options::with_flags(&["--memory-limit=64Mi"])).await;
+    fill(&cluster).await;
+    let mut kv = KvClient::new(channel(&cluster.urls()[0]));
+    let refusal = kv.range(floods::by_value()).await.expect_err("the values exceed a quarter of the memory");
+    assert!(refusal.message().contains("and one request may take 16 MiB"), "{refusal}");
+    let refusal = kv.txn(floods::comparing(128)).await.expect_err("the compares read too much");
+    assert!(refusal.message().contains("would stop all other writes"), "{refusal}");
+    assert_eq!(scrape(&cluster, 0).value("decklog_memory_refusals_total", &[("pool", "answers")]), 1.0);
+    // A list is larger than all pools, but it is read while it is sent.
+    let list =
+        kv.max_decoding_message_size(usize::MAX).range(floods::list(KEYS)).await.expect("the list is sent");
+    assert_eq!(list.get_ref().kvs.len(), KEYS);
+}

@@ -1,0 +1,109 @@
+//! The clients that must not notice a flood. Each of their steps panics if it fails.
+
+use std::time::{Duration, Instant};
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::wire::etcdserverpb::watch_client::WatchClient;
+use futures_util::{StreamExt, stream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use super::floods::create_request;
+use crate::support::http_client;
+
+const TTL: i64 = 5;
+
+async fn grant(channel: &Channel, ttl: i64) -> i64 {
+    let granted = LeaseClient::new(channel.clone()).lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await;
+    granted.expect("the lease is granted").get_ref().id
+}
+
+/// Puts, gets and watches a key, and renews its lease.
+pub struct QuietClient {
+    kv: KvClient<Channel>,
+    key: &'static str,
+    lease: i64,
+    renewals: (mpsc::Sender<pb::LeaseKeepAliveRequest>, Streaming<pb::LeaseKeepAliveResponse>),
+    events: Streaming<pb::WatchResponse>,
+    /// The longest time that `work` took.
+    pub slowest: Duration,
+}
+
+impl QuietClient {
+    pub async fn begin(channel: Channel, key: &'static str) -> Self {
+        let kv = KvClient::new(channel.clone());
+        // Detaches the key from the lease of an earlier client, which will expire.
+        kv.clone()
+            .delete_range(pb::DeleteRangeRequest { key: key.into(), ..Default::default() })
+            .await
+            .expect("deleted");
+        let create = create_request(pb::WatchCreateRequest { key: key.into(), ..Default::default() });
+        let events =
+            WatchClient::new(channel.clone()).watch(stream::iter([create]).chain(stream::pending())).await;
+        let mut events = events.expect("the watch begins").into_inner();
+        assert!(events.message().await.expect("an answer").is_some_and(|answer| answer.created));
+        let (sender, requests) = mpsc::channel(1);
+        let answers = LeaseClient::new(channel.clone()).lease_keep_alive(ReceiverStream::new(requests)).await;
+        let renewals = (sender, answers.expect("the renewals begin").into_inner());
+        Self { kv, key, lease: grant(&channel, TTL).await, renewals, events, slowest: Duration::ZERO }
+    }
+
+    pub async fn work(&mut self) {
+        let began = Instant::now();
+        self.renewals.0.send(pb::LeaseKeepAliveRequest { id: self.lease }).await.expect("the stream is open");
+        let renewed = self.renewals.1.message().await.expect("the renewal succeeds");
+        assert_eq!(renewed.map(|renewed| renewed.ttl), Some(TTL), "the lease has ended");
+        let put = pb::PutRequest { key: self.key.into(), lease: self.lease, ..Default::default() };
+        let revision =
+            self.kv.put(put).await.expect("the put succeeds").get_ref().header.expect("a header").revision;
+        let got = self.kv.range(pb::RangeRequest { key: self.key.into(), ..Default::default() }).await;
+        assert_eq!(got.expect("the get succeeds").get_ref().count, 1);
+        let answer = self.events.message().await.expect("the watch lasts").expect("an event");
+        let pair = answer.events[0].decode().expect("an event").kv.expect("a pair").decode().expect("a pair");
+        assert_eq!(pair.mod_revision, revision);
+        self.slowest = self.slowest.max(began.elapsed());
+    }
+}
+
+/// Probes the member and reads its alarms. Once, it compacts, and it waits for a lease to expire.
+pub struct Operator {
+    channel: Channel,
+    port: u16,
+    compaction: Option<i64>,
+    abandoned_lease: i64,
+}
+
+impl Operator {
+    pub async fn begin(channel: Channel, port: u16, compaction: i64) -> Self {
+        Self { abandoned_lease: grant(&channel, 2).await, channel, port, compaction: Some(compaction) }
+    }
+
+    /// Returns whether the lease has expired.
+    pub async fn work(&mut self) -> bool {
+        for path in ["/livez", "/readyz"] {
+            let port = self.port;
+            let answer =
+                tokio::task::spawn_blocking(move || http_client::get(port, path)).await.expect("an answer");
+            assert_eq!(answer.status, 200, "{path}: {}", answer.body);
+        }
+        MaintenanceClient::new(self.channel.clone())
+            .alarm(pb::AlarmRequest::default())
+            .await
+            .expect("the alarms");
+        let mut leases = LeaseClient::new(self.channel.clone());
+        let left = leases
+            .lease_time_to_live(pb::LeaseTimeToLiveRequest { id: self.abandoned_lease, keys: false })
+            .await;
+        let left = left.expect("the time of a lease").get_ref().ttl;
+        if let Some(revision) = self.compaction.take_if(|_| left < 1) {
+            let compaction = pb::CompactionRequest { revision, physical: false };
+            KvClient::new(self.channel.clone()).compact(compaction).await.expect("the compaction succeeds");
+        }
+        left == -1
+    }
+}

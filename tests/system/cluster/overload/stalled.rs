@@ -1,0 +1,24 @@
+//! Clients that stop reading their answers, or sending their requests.
+
+use bytes::Bytes;
+use http::Request;
+use tokio::net::TcpStream;
+
+/// Begins calls on a new connection, each with these bytes, and reads no answer. Returns when the server has closed the
+/// connection. `ends` says whether the requests are complete.
+pub async fn stall(port: u16, calls: usize, (path, body): (&str, Bytes), ends: bool) {
+    let socket = TcpStream::connect(("127.0.0.1", port)).await.expect("the server listens");
+    let (mut client, connection) = h2::client::handshake(socket).await.expect("the server speaks HTTP/2");
+    let connection = tokio::spawn(connection);
+    let mut open = Vec::new();
+    for _ in 0..calls {
+        client = client.ready().await.expect("the connection is open");
+        let call = Request::post(format!("http://127.0.0.1:{port}{path}"))
+            .header("content-type", "application/grpc");
+        let (answer, mut request) =
+            client.send_request(call.body(()).expect("a request"), false).expect("sent");
+        request.send_data(body.clone(), ends).expect("sent");
+        open.push((answer, request));
+    }
+    drop(connection.await);
+}

@@ -1,0 +1,23 @@
+//! Gives a server the limits of a small container: 512 MiB and half a core.
+
+use std::process::Command;
+
+use super::peers::skip_on_this_machine;
+use super::server::Launch;
+
+pub const MEMORY_BYTES: usize = 512 << 20;
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/limited.sh");
+
+/// Puts the server into a cgroup. If this process may not create one, the server only gets the flag for its memory.
+pub fn limit(launch: &mut Launch) {
+    let limits =
+        [("LIMITED_MIB", (MEMORY_BYTES >> 20).to_string()), ("LIMITED_CPU_PERCENT", "50".to_owned())];
+    let tried = Command::new(SCRIPT).envs(limits.clone()).env("LIMITED_PROGRAM", "true").output();
+    if !tried.is_ok_and(|output| output.status.success()) {
+        skip_on_this_machine("the limits of a container", "this process cannot create a cgroup");
+        return launch.more_flags.push(format!("--memory-limit={MEMORY_BYTES}"));
+    }
+    let program = std::mem::replace(&mut launch.program, SCRIPT.into());
+    launch.variables.extend(limits.map(|(name, value)| (name.into(), value.into())));
+    launch.variables.push(("LIMITED_PROGRAM".into(), program.into()));
+}
