@@ -1,4 +1,4 @@
-//! Compares servers with 512 MiB under the floods of one client: whether they survive, and the p99 of a quiet client.
+//! Compares servers with 512 MiB under the floods of one client. It notes their ends, and the p99 of a quiet client.
 //! It needs root for the cgroup.
 
 use std::os::unix::fs::PermissionsExt;

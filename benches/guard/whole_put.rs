@@ -1,4 +1,4 @@
-//! Counts a whole put in the real program: all its threads, from the bytes of the request to those of the answer.
+//! Counts a whole put in the real program, with all its threads. It lasts from the bytes of the request to those of the answer.
 //! Two runs differ only in their number of puts, so start and stop cancel out.
 
 use std::error::Error;
@@ -63,6 +63,8 @@ fn total(program: &Path, data: &Path, puts: u32) -> Result<u64, Box<dyn Error>> 
     let ([client, peer], out) = (addresses, data.with_extension("out"));
     let (client, peer) = (client?, peer?);
     let mut command = valgrind::command(&out);
+    // At its start, sled spins to calibrate a clock.
+    command.args(["--toggle-collect=*sled::lazy*", "--collect-atstart=yes"]);
     command
         .arg(program)
         .args(FLAGS)

@@ -76,7 +76,7 @@ impl V2Api {
         if !methods.split(',').any(|method| head.method == method) {
             return wrong_method(methods);
         }
-        let mut response = match (self.read_body(body).await, key) {
+        let mut response = match (self.read_body(Account::of(&head.extensions), body).await, key) {
             (Err(error), _) => error.response(),
             (Ok(body), Some(key)) => {
                 self.keys(key, &head, &body, &caller).await.unwrap_or_else(V2Error::response)
@@ -92,8 +92,8 @@ impl V2Api {
         self.kv.max_request_bytes.saturating_mul(FORM_BYTES_PER_BYTE)
     }
 
-    async fn read_body(&self, body: Incoming) -> Result<Bytes, V2Error> {
-        let body = Limited::new(body, self.max_body_bytes()).collect().await;
+    async fn read_body(&self, account: &Account, body: Incoming) -> Result<Bytes, V2Error> {
+        let body = Limited::new(account.receiving(body), self.max_body_bytes()).collect().await;
         body.map(|body| body.to_bytes()).map_err(|error| V2Fault::InvalidForm.of(error))
     }
 

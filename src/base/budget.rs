@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use prometheus::{HistogramVec, IntCounterVec};
 use tokio::sync::Notify;
 
-pub(crate) use account::{Account, ClientTransfer};
+pub(crate) use account::Account;
 use allowance::Allowance;
 pub(crate) use permit::{Permit, WritePermit};
 

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::body::{MessageStart, RequestBody};
 use super::txn_size::TxnSize;
 use super::unary_calls::take_message;
-use crate::base::budget::{Account, ClientTransfer, Lane, Permit, SMALL_BYTES, WritePermit};
+use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
 use crate::base::memory;
 use crate::client_error::ClientError;
 
@@ -86,13 +86,15 @@ pub async fn read_request(
 ) -> Result<(Bytes, AdmittedRequest), Status> {
     let mut kept = account.take_now(Lane::Calls, start.length.min(start.received + stream_window_bytes()))?;
     let mut large = take_if_large(account, start.length).await?;
-    let transfer = account.begin_transfer(Lane::Requests);
-    let message = take_message(body).await?;
-    drop(transfer);
+    if body.is_compressed() && start.length > TINY_BYTES {
+        // These bytes may become megabytes.
+        drop(account.turn().await);
+    }
+    let message = take_message(&mut account.receiving(body)).await?;
     if message.len() > start.length.max(SMALL_BYTES) {
         // The message was compressed.
         drop(large);
-        kept = account.take_now(Lane::Calls, message.len())?;
+        kept.grow_now(message.len())?;
         large = take_if_large(account, message.len()).await?;
     }
     let mut kept_bytes = 0;
@@ -106,7 +108,7 @@ pub async fn read_request(
     let large = large.filter(|_| !kind.has_no_end).map(WritePermit::new);
     kept_bytes += if large.is_none() { message.len() } else { 0 };
     if !kept.try_resize(kept_bytes) {
-        kept = account.take_now(Lane::Calls, kept_bytes)?;
+        kept.grow_now(kept_bytes)?;
     }
     Ok((message, AdmittedRequest { _kept: kept, large }))
 }
@@ -118,23 +120,13 @@ async fn take_if_large(account: &Account, bytes: usize) -> Result<Option<Permit>
     account.take(Lane::Requests, COPIES * bytes).await.map(Some)
 }
 
-/// The memory for reading and converting the body of an HTTP request.
-pub struct AdmittedBody {
-    _call: Permit,
-    _large: Option<(Permit, ClientTransfer)>,
-}
-
-/// Waits for the memory of a body that is not gRPC.
+/// Waits for the memory to read and convert a body that is not gRPC.
 ///
 /// # Errors
 /// If the request cannot get its memory.
-pub async fn admit_body(account: &Account, length: usize) -> Result<AdmittedBody, Status> {
+pub async fn admit_body(account: &Account, length: usize) -> Result<(Permit, Option<Permit>), Status> {
     let call = account.take_now(Lane::Calls, CALL_BYTES + length.min(stream_window_bytes()))?;
-    let large = take_if_large(account, length).await?;
-    Ok(AdmittedBody {
-        _call: call,
-        _large: large.map(|large| (large, account.begin_transfer(Lane::Requests))),
-    })
+    Ok((call, take_if_large(account, length).await?))
 }
 
 /// The length of a request's body, up to `max_bytes`. An unknown length counts as that of a usual large request.

@@ -19,7 +19,7 @@ use prometheus::IntCounter;
 use tonic::{Code, Status};
 
 use super::streamed_body;
-use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES};
+use crate::base::budget::{Permit, SMALL_BYTES};
 use crate::wire::{PREFIX_BYTES, Reply};
 
 pub use call::Call;
@@ -83,8 +83,8 @@ pub struct RequestBody {
     bytes: IntCounter,
     /// Only for streams: closes the body when the call is cancelled, even if the client would send more.
     cancellation: Option<Cancellation>,
-    /// Only for streams: the account, and the memory for the largest message so far. tonic keeps that buffer.
-    buffer: Option<(Account, Option<Permit>, usize)>,
+    /// Only for streams: the memory for the largest message so far. tonic keeps that buffer.
+    buffer: Option<Box<Permit>>,
 }
 
 /// The messages of a request.
@@ -135,9 +135,9 @@ impl RequestBody {
         matches!(self.inner, RequestMessages::Compressed(_))
     }
 
-    /// Charges the large messages of a stream to an account.
-    pub(super) fn charge_to(&mut self, account: Account) {
-        self.buffer = Some((account, None, SMALL_BYTES));
+    /// Charges the large messages of a stream to a permit.
+    pub(super) fn charge_to(&mut self, permit: Permit) {
+        self.buffer = Some(Box::new(permit));
     }
 
     fn is_cancelled(
@@ -165,10 +165,8 @@ impl RequestBody {
         if largest > self.max_message_bytes {
             return Err(too_large(largest, self.max_message_bytes));
         }
-        if let Some((account, permit, bytes)) = &mut self.buffer
-            && largest > *bytes
-        {
-            (*permit, *bytes) = (Some(account.take_now(Lane::Calls, largest)?), largest);
+        if let Some(permit) = self.buffer.as_mut().filter(|_| largest > SMALL_BYTES) {
+            permit.grow_now(largest)?;
         }
         match format {
             0 => Ok(()),

@@ -1,6 +1,5 @@
 //! Serves one connection, from its first byte to its last. A client may be silent before its first request, and between
-//! requests. It is closed by its client, at the server's stop, or for another connection that needs its slot
-//! or its memory.
+//! requests. It is closed by its client, at the server's stop, or when others need its slot or memory.
 
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};

@@ -31,7 +31,7 @@ use super::peer_http::{self, PeerEndpoints};
 use super::unary_calls::{self, Handler, Message};
 use crate::api::rpc::{CallContext, Caller};
 use crate::api::v2::{V2Api, V2Body};
-use crate::base::budget::{Account, Budget};
+use crate::base::budget::{Account, Budget, Lane};
 use crate::base::ids::MemberId;
 use crate::client_error::{ClientError, with_code_of_etcd_3_5};
 use crate::cluster::peers::{PeerService, is_etcd_route};
@@ -310,8 +310,8 @@ impl Dispatcher {
                 guard.allow(handlers::rule_of_stream(request.uri().path()), request.extensions()).await?;
                 // The messages are decompressed already.
                 request.headers_mut().remove(ENCODING);
-                let account = Account::of(request.extensions()).clone();
-                request.body_mut().charge_to(account);
+                let permit = Account::of(request.extensions()).permit(Lane::Calls);
+                request.body_mut().charge_to(permit);
                 Ok(ServiceAnswer::Stream(self.services.stream(request).await))
             }
         }

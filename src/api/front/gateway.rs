@@ -126,14 +126,15 @@ impl Gateway {
         head: &Parts,
     ) -> Result<Response<ResponseBody>, Status> {
         let account = Account::of(&head.extensions);
-        let mut requests = JsonRequests::new(input, method.input(), self.max_json_bytes());
+        let requests = |input| JsonRequests::new(input, method.input(), self.max_json_bytes());
         let messages = if method.is_client_streaming() {
+            let mut requests = requests(input);
             RequestSource::Stream(stream::poll_fn(move |context| requests.poll_next(context)).boxed())
         } else {
             // The call takes memory for the converted message by itself.
-            let _admitted = admit_body(account, length).await?;
+            let _permits = admit_body(account, length).await?;
+            let mut requests = requests(account.receiving(input).boxed_unsync());
             let first = poll_fn(|context| requests.poll_next(context)).await.transpose()?;
-            drop(requests);
             // A request without a body is an empty message.
             RequestSource::Single(Some(first.unwrap_or_else(|| framed(&[]))))
         };

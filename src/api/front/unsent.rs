@@ -12,18 +12,23 @@ use crate::base::budget::{Account, Lane, SMALL_BYTES};
 /// The memory of a frame in h2 without its bytes. The last frame also keeps its stream.
 const FRAME_BYTES: usize = 1 << 10;
 
+/// Larger pieces are sent in slices, so that the progress of a slow client is seen.
+const MAX_SLICE_BYTES: usize = 256 << 10;
+
 /// See the module.
 pub struct ChargedBody {
     inner: ResponseBody,
     account: Account,
     is_watch: bool,
+    /// The rest of a large piece.
+    rest: Bytes,
 }
 
 impl ChargedBody {
     /// Returns the function that wraps the body of the response to a request for `path`.
     pub fn wrapper(path: &str, account: &Account) -> impl FnOnce(ResponseBody) -> Self + use<> {
         let (account, is_watch) = (account.clone(), path.ends_with("/Watch") || path.ends_with("/watch"));
-        move |inner| Self { inner, account, is_watch }
+        move |inner| Self { inner, account, is_watch, rest: Bytes::new() }
     }
 
     fn charge(&self, data: Bytes) -> Bytes {
@@ -33,6 +38,23 @@ impl ChargedBody {
             _ => Lane::Answers,
         };
         self.account.until_sent(lane, data, FRAME_BYTES)
+    }
+
+    fn first_slice(&mut self, piece: Bytes) -> Bytes {
+        let piece = self.charge(piece);
+        if piece.len() <= MAX_SLICE_BYTES {
+            return piece;
+        }
+        self.rest = piece;
+        self.next_slice()
+    }
+
+    fn next_slice(&mut self) -> Bytes {
+        // An empty rest would keep the whole piece.
+        let is_last = self.rest.len() <= MAX_SLICE_BYTES;
+        let slice =
+            if is_last { std::mem::take(&mut self.rest) } else { self.rest.split_to(MAX_SLICE_BYTES) };
+        self.charge(slice)
     }
 }
 
@@ -44,14 +66,19 @@ impl Body for ChargedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        Pin::new(&mut self.inner).poll_frame(context).map_ok(|frame| frame.map_data(|data| self.charge(data)))
+        if !self.rest.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(self.next_slice()))));
+        }
+        Pin::new(&mut self.inner)
+            .poll_frame(context)
+            .map_ok(|frame| frame.map_data(|piece| self.first_slice(piece)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        self.rest.is_empty() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        if self.rest.is_empty() { self.inner.size_hint() } else { SizeHint::default() }
     }
 }

@@ -13,8 +13,9 @@ use super::context::log_administration;
 use super::guard::Guard;
 use super::header::Headers;
 use super::quota::Quota;
-use super::{range_stream, reads, validate, writes};
-use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES};
+use super::writes::{self, Admission};
+use super::{range_stream, reads, validate};
+use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
 use crate::base::ids::Revision;
 use crate::client_error::{ClientError, wrong_outcome};
 use crate::pipeline::consensus::Handle;
@@ -55,9 +56,21 @@ impl KvService {
         self.consensus.read_barrier().await.map_err(client)
     }
 
+    /// The returned permit covers the outcome.
     async fn propose(&self, extensions: &Extensions, kind: Kind) -> Result<(Outcome, Permit), Status> {
         let command = self.guard.command(extensions, kind).await?;
-        writes::propose((&self.consensus, &self.reader), Account::of(extensions), command).await
+        let account = Account::of(extensions);
+        let bytes = match writes::admission(&command, &self.reader)? {
+            Admission::Narrow(bytes) => bytes,
+            Admission::Wide(bytes) => {
+                return Box::pin(writes::propose_wide(self.consensus.clone(), account, command, bytes)).await;
+            }
+        };
+        let permit = WritePermit::new(account.take(Lane::Writes, bytes).await?);
+        match (self.consensus.propose(command).await, permit.finish()) {
+            (Ok(outcome), permit) => Ok((outcome, permit)),
+            (Err(error), _) => Err(client(error)),
+        }
     }
 
     async fn read_txn(&self, extensions: &Extensions, mut request: pb::TxnRequest) -> Result<Reply, Status> {

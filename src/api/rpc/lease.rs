@@ -98,6 +98,10 @@ impl LeaseService {
     }
 }
 
+async fn proposal_permit(extensions: &Extensions) -> Result<WritePermit, Status> {
+    Account::of(extensions).take(Lane::Writes, writes::PROPOSAL_BYTES).await.map(WritePermit::new)
+}
+
 /// A random positive id.
 fn random_id() -> LeaseId {
     LeaseId(rand::random_range(1..=i64::MAX))
@@ -114,8 +118,7 @@ impl Lease for LeaseService {
         if ttl > MAX_TTL {
             return Err(ClientError::LeaseTTLTooLarge.into());
         }
-        let permit =
-            WritePermit::new(Account::of(&extensions).take(Lane::Writes, writes::PROPOSAL_BYTES).await?);
+        let permit = proposal_permit(&extensions).await?;
         let granted = loop {
             let chosen = if id == 0 { random_id() } else { LeaseId(id) };
             match self.grant(chosen, ttl).await {
@@ -142,9 +145,10 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let command = self.guard.command(&extensions, Kind::LeaseRevoke(request)).await?;
-        let outcome =
-            writes::propose((&self.consensus, &self.quota.reader), Account::of(&extensions), command).await?;
-        let (Outcome::LeaseRevoke(mut response), _) = outcome else {
+        let permit = proposal_permit(&extensions).await?;
+        let outcome = self.consensus.propose(command).await;
+        drop(permit.finish());
+        let Outcome::LeaseRevoke(mut response) = outcome.map_err(ClientError::from)? else {
             return Err(wrong_outcome("LeaseRevoke"));
         };
         self.metrics.lease_revoked.inc();

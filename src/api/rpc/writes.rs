@@ -5,7 +5,7 @@ use std::cell::LazyCell;
 
 use tonic::Status;
 
-use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
+use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES};
 use crate::client_error::ClientError;
 use crate::pipeline::consensus::Handle;
 use crate::state::command::{Command, Kind, Outcome};
@@ -86,29 +86,28 @@ impl WriteCost {
     }
 }
 
-/// Proposes a client's command. The returned permit covers the outcome.
-pub(super) async fn propose(
-    (consensus, reader): (&Handle, &Reader),
-    account: &Account,
-    command: Command,
-) -> Result<(Outcome, Permit), Status> {
-    let cost = WriteCost::of(&command, reader);
+/// The kind of a write, with the memory that it needs.
+pub(super) enum Admission {
+    Narrow(usize),
+    Wide(usize),
+}
+
+/// # Errors
+/// If the write would keep `apply` busy for too long.
+pub(super) fn admission(command: &Command, reader: &Reader) -> Result<Admission, Status> {
+    let cost = WriteCost::of(command, reader);
     if cost.compared_keys - cost.largest_compare > MAX_COMPARED_KEYS {
         return Err(Status::resource_exhausted(
             "decklog: the compares of the transaction read too many keys, and would stop all other writes; \
              compare fewer or smaller ranges",
         ));
     }
-    if cost.compared_keys + cost.deleted_keys > MAX_NARROW_KEYS {
-        return Box::pin(propose_wide(consensus.clone(), account, command, cost.memory())).await;
-    }
-    let permit = WritePermit::new(account.take(Lane::Writes, cost.memory()).await?);
-    let outcome = consensus.propose(command).await;
-    let permit = permit.finish();
-    Ok((outcome.map_err(ClientError::from)?, permit))
+    let is_wide = cost.compared_keys + cost.deleted_keys > MAX_NARROW_KEYS;
+    Ok(if is_wide { Admission::Wide(cost.memory()) } else { Admission::Narrow(cost.memory()) })
 }
 
-async fn propose_wide(
+/// Proposes a wide write in its turn. The returned permit covers the outcome.
+pub(super) async fn propose_wide(
     consensus: Handle,
     account: &Account,
     command: Command,

@@ -1,4 +1,4 @@
-//! A connection's part of the budget: its shares of the pools, its turns, and the memory that waits for its client.
+//! A connection's part of the budget: its shares, its turns, and the memory that waits for its client.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -8,6 +8,8 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use http::Extensions;
+use http_body::Body;
+use http_body_util::BodyExt;
 use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard, Semaphore};
 use tonic::Status;
 
@@ -15,6 +17,8 @@ use super::{Allowance, Budget, Lane, Permit};
 
 /// The logins of one connection that may wait for the threads that check passwords.
 const MAX_LOGINS: usize = 4;
+/// A client that sends less at a time makes no progress.
+const MIN_PROGRESS_BYTES: usize = 512;
 
 /// See the module. Cheap to clone. Each request of the connection has it among its extensions.
 #[derive(Clone)]
@@ -115,18 +119,10 @@ impl Account {
     /// Takes memory of the pool for calls, which has no queue.
     ///
     /// # Errors
-    /// If the memory is not free. Clients retry reads and watches after this code.
+    /// If the memory is not free.
     pub fn take_now(&self, lane: Lane, bytes: usize) -> Result<Permit, Status> {
         let mut permit = self.permit(lane);
-        if permit.try_resize(bytes) {
-            return Ok(permit);
-        }
-        self.check_fit(lane, bytes)?;
-        self.count_refusal(lane);
-        self.budget().note_full(self.budget().pool(lane));
-        Err(Status::unavailable(
-            "decklog: open calls and watchers fill their part of the memory; open fewer at once",
-        ))
+        permit.grow_now(bytes).map(|()| permit)
     }
 
     /// Whether the pool of events has room. The hub never waits: without room, its watchers fall behind.
@@ -164,7 +160,7 @@ impl Account {
         )))
     }
 
-    fn count_refusal(&self, lane: Lane) {
+    pub(super) fn count_refusal(&self, lane: Lane) {
         if let Some(metrics) = &self.budget().metrics {
             metrics.refusals.with_label_values(&[lane.pool().name()]).inc();
         }
@@ -191,6 +187,20 @@ impl Account {
     pub fn begin_transfer(&self, lane: Lane) -> ClientTransfer {
         self.0.lanes[lane as usize].open_transfers.fetch_add(1, Ordering::Relaxed);
         ClientTransfer(self.clone(), lane)
+    }
+
+    /// Wraps the body of a request that has its memory. The client must keep sending until the body is dropped.
+    pub fn receiving<B: Body<Data = Bytes>>(
+        &self,
+        body: B,
+    ) -> impl Body<Data = Bytes, Error = B::Error> + use<B> {
+        let mut transfer = self.begin_transfer(Lane::Requests);
+        body.map_frame(move |frame| {
+            if frame.data_ref().is_some_and(|data| data.len() >= MIN_PROGRESS_BYTES) {
+                transfer = transfer.0.begin_transfer(Lane::Requests);
+            }
+            frame
+        })
     }
 
     /// Charges bytes to this account until they are sent.

@@ -35,6 +35,22 @@ impl Permit {
         self.try_add_light(bytes - self.bytes) || self.try_add(bytes - self.bytes)
     }
 
+    /// Grows to at least this size, in the pool for calls.
+    ///
+    /// # Errors
+    /// If the memory is not free. Clients retry reads and watches after this code.
+    pub fn grow_now(&mut self, bytes: usize) -> Result<(), Status> {
+        if bytes <= self.bytes || self.try_resize(bytes) {
+            return Ok(());
+        }
+        self.account.check_fit(self.lane, bytes)?;
+        self.account.count_refusal(self.lane);
+        self.account.budget().note_full(self.account.budget().pool(self.lane));
+        Err(Status::unavailable(
+            "decklog: open calls and watchers fill their part of the memory; open fewer at once",
+        ))
+    }
+
     /// Changes the size, for memory that exists already. Later calls wait longer.
     pub fn overdraw(&mut self, bytes: usize) {
         if bytes <= self.bytes {

@@ -6,7 +6,7 @@ use crate::wire::etcdserverpb::range_request::SortTarget;
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 
-/// The memory for each key that a read selects: as a location, as a row to sort, and as a pair without a value.
+/// The memory of a selected key: as a location, as a row, and as a pair without a value.
 const LOCATION_BYTES: usize = 32;
 const ROW_BYTES: usize = 96;
 const PAIR_BYTES: usize = 256;

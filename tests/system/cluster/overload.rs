@@ -58,7 +58,7 @@ async fn wait_for_empty_pools(cluster: &Cluster) {
     for member in 0..cluster.urls().len() {
         let is_empty = async || {
             let scrape = scrape(cluster, member);
-            scrape.sum("decklog_memory_pool_used_bytes") + scrape.sum("etcd_debugging_mvcc_watcher_total")
+            scrape.total("decklog_memory_pool_used_bytes") + scrape.total("etcd_debugging_mvcc_watcher_total")
                 == 0.0
         };
         until("all pools are empty", is_empty).await;
@@ -69,7 +69,7 @@ async fn check_floods(size: usize) {
     let _turn = turns::quiet().await;
     let mut cluster = start(size).await;
     fill(&cluster).await;
-    assert_eq!(scrape(&cluster, 0).sum("decklog_memory_limit_bytes"), limited::MEMORY_BYTES as f64);
+    assert_eq!(scrape(&cluster, 0).total("decklog_memory_limit_bytes"), limited::MEMORY_BYTES as f64);
     let (leader, wanted) = (cluster.leader().await, std::env::var("DECKLOG_FLOODS").unwrap_or_default());
     let term = cluster.term(leader).await;
     for (number, flood) in FLOODS.iter().enumerate().filter(|(_, flood)| flood.name.contains(&wanted)) {
@@ -77,7 +77,7 @@ async fn check_floods(size: usize) {
         let (member, began) = ((leader + number % 2) % size, Instant::now());
         println!("flood at member {member}: {}", flood.name);
         let (url, port) = (&cluster.urls()[member], port_of(&cluster, member));
-        let closed = || scrape(&cluster, member).sum("decklog_memory_closed_connections_total");
+        let closed = || scrape(&cluster, member).total("decklog_memory_closed_connections_total");
         let (closed_before, mut running) = (closed(), RunningFlood::prepare(flood, port).await);
         let mut clients = [
             QuietClient::begin(channel(url), "own").await,
@@ -96,7 +96,7 @@ async fn check_floods(size: usize) {
         drop((clients, running));
         let scrapes: Vec<_> = (0..size).map(|member| scrape(&cluster, member)).collect();
         let memory: Vec<_> =
-            scrapes.iter().map(|it| it.sum("process_resident_memory_bytes") as usize >> 20).collect();
+            scrapes.iter().map(|it| it.total("process_resident_memory_bytes") as usize >> 20).collect();
         println!("  {:?}, resident MiB {memory:?}, slowest quiet steps {slowest:?}", began.elapsed());
         assert!(memory.iter().all(|mebibytes| *mebibytes < limited::MEMORY_BYTES >> 20));
         assert_eq!(closed() > closed_before, flood.stalls, "only clients that stall lose their connections");
@@ -104,7 +104,7 @@ async fn check_floods(size: usize) {
         assert_eq!(cluster.term(leader).await, term, "there was an election");
     }
     if wanted.is_empty() {
-        assert!(scrape(&cluster, leader).sum("decklog_memory_wait_seconds_count") > 0.0);
+        assert!(scrape(&cluster, leader).total("decklog_memory_wait_seconds") > 0.0);
         let log = cluster.log(leader);
         assert!(
             log.lines().any(|line| line.contains("this one holds the most") && line.contains("127.0.0.1:")),

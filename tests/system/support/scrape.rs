@@ -122,6 +122,12 @@ impl Scrape {
         find(&self.metrics.get(name)?.series, labels)
     }
 
+    /// The sum of all series of a metric.
+    pub fn total(&self, name: &str) -> f64 {
+        let metric = self.metrics.get(name).unwrap_or_else(|| panic!("there is no {name}"));
+        metric.series.iter().map(|(_, value)| value).sum()
+    }
+
     /// The sum of all observations of a histogram without labels.
     pub fn sum(&self, name: &str) -> f64 {
         let metric = self.metrics.get(name).unwrap_or_else(|| panic!("there is no {name}"));

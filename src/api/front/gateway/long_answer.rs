@@ -118,7 +118,7 @@ impl OpenMessage {
     }
 }
 
-/// The bytes of the first field and of the next elements of its list, as far as they are complete and short.
+/// The bytes of the first field, and of the next complete and short elements of its list.
 fn length_of_run(bytes: &[u8], first: &FieldHead) -> usize {
     if first.bytes() > bytes.len() {
         return 0;

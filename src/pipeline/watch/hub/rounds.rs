@@ -1,5 +1,5 @@
-//! Collects events for watchers and sends them, in rounds of limited size. Their number is that of the watchers times
-//! that of the changes, so a whole batch might not fit into memory.
+//! Collects events for watchers and sends them, in rounds of limited size. Each watcher may want each change, so
+//! the events of a whole batch might not fit into memory.
 
 use std::sync::atomic::Ordering;
 

@@ -99,7 +99,7 @@ impl Target {
     ) -> Result<Streaming<pb::WatchResponse>, Status> {
         let (mut left, requests) = (watchers.len(), stream::iter(watchers).map(create_request));
         let mut client = WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut answers = client.watch(requests.chain(stream::pending())).await?.into_inner();
+        let mut answers = client.watch(requests).await?.into_inner();
         while left > 0 {
             let answer = answers.message().await?.expect("the stream is open");
             assert!(!answer.canceled, "{answer:?}");
@@ -321,7 +321,9 @@ async fn expanding_requests(target: Target) {
         assert_eq!(status.1, "etcdserver: too many operations in txn request");
         Ok(())
     });
-    let compressed = || target.kv().send_compressed(CompressionEncoding::Gzip);
+    let compressed = || {
+        target.kv().send_compressed(CompressionEncoding::Gzip).accept_compressed(CompressionEncoding::Gzip)
+    };
     tokio::join!(empty, target.repeat(50, async || compressed().put(put(MEGABYTE / 4)).await));
 }
 

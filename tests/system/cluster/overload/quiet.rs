@@ -7,7 +7,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::watch_client::WatchClient;
-use futures_util::{StreamExt, stream};
+use futures_util::stream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -43,8 +43,7 @@ impl QuietClient {
             .await
             .expect("deleted");
         let create = create_request(pb::WatchCreateRequest { key: key.into(), ..Default::default() });
-        let events =
-            WatchClient::new(channel.clone()).watch(stream::iter([create]).chain(stream::pending())).await;
+        let events = WatchClient::new(channel.clone()).watch(stream::iter([create])).await;
         let mut events = events.expect("the watch begins").into_inner();
         assert!(events.message().await.expect("an answer").is_some_and(|answer| answer.created));
         let (sender, requests) = mpsc::channel(1);

@@ -30,6 +30,7 @@ impl Sample {
             "auto-compaction-mode" => ("revision", &[("auto-compaction-retention", "1000")]),
             "max-concurrent-streams" => ("100", &[]),
             "feature-gates" => ("InitialCorruptCheck=true", &[]),
+            "memory-limit" => ("512MiB", &[]),
             "metrics" => ("extensive", &[]),
             "log-level" => ("debug", &[]),
             "log-format" => ("console", &[]),
