@@ -26,8 +26,7 @@ pub use blocks::fuzzing;
 pub use engine::panics_are_caught_here;
 #[doc(hidden)]
 pub use memory::MemoryStore;
-pub(crate) use store::memory;
-pub(crate) use store::memory_limit::memory as available_memory;
+pub(crate) use store::available_memory;
 pub use store::{DiskStore, DiskStoreOptions};
 
 use crate::base::ids::{FullRevision, LogPosition, Revision};

@@ -12,6 +12,8 @@ static READS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new((available_parallelism().map_or(1, usize::from) / 2).max(2)));
 /// A hash reads the whole store. It would keep a slot of the reads for too long.
 static HASHES: Semaphore = Semaphore::const_new(1);
+/// Scrapes take milliseconds, and must not wait for reads.
+static SCRAPES: Semaphore = Semaphore::const_new(1);
 
 pub(crate) async fn read<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     run(&READS, job).await
@@ -19,6 +21,10 @@ pub(crate) async fn read<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'st
 
 pub(crate) async fn hash<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     run(&HASHES, job).await
+}
+
+pub(crate) async fn scrape<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+    run(&SCRAPES, job).await
 }
 
 async fn run<T: Send + 'static>(

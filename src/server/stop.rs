@@ -118,7 +118,12 @@ impl RunningServer {
             return;
         }
         self.consensus.transfer_leadership(None);
-        wait(HAND_OVER_TIMEOUT, || !self.consensus.status().is_leader).await;
+        // The successor may need this member's vote.
+        let has_successor = || {
+            let status = self.consensus.status();
+            !status.is_leader && status.leader.0 != 0
+        };
+        wait(HAND_OVER_TIMEOUT, has_successor).await;
     }
 
     /// Stops in order. Afterwards the store holds everything that was acknowledged.

@@ -6,7 +6,7 @@
 //! to `blocks`, which gets rows by the trait `BlockRows`. docs/storage.md describes the format.
 
 mod commit;
-pub(super) mod memory_limit;
+mod memory_limit;
 mod opening;
 mod tables;
 #[cfg(test)]
@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-pub(crate) use memory_limit::memory;
+pub(crate) use memory_limit::memory as available_memory;
 
 use super::blocks::{BlockChanges, BlockRows, Blocks, CompactedSlice, OpenBlock};
 use super::engine::{AppliedRow, BallastShare, Engine};
@@ -61,7 +61,7 @@ impl Default for DiskStoreOptions {
 impl DiskStoreOptions {
     /// Options that suit the memory available to this process.
     pub fn for_this_machine() -> Self {
-        let memory = memory::limit().map_or_else(memory_limit::memory, |bytes| bytes as u64);
+        let memory = memory::limit().map_or_else(available_memory, |bytes| bytes as u64);
         let cache_bytes = (memory / CACHE_SHARE).clamp(*CACHE_BYTES.start(), *CACHE_BYTES.end());
         Self { cache_bytes, ..Self::default() }
     }

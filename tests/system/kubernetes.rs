@@ -3,8 +3,8 @@
 
 mod control_plane;
 mod kubelets;
-mod undo;
 mod lists;
+mod undo;
 
 use std::io;
 use std::path::Path;
@@ -203,10 +203,10 @@ impl Store {
     }
 
     async fn start_with(more_flags: &[String]) -> Self {
-        Self::start_customized(|_| ()).await
+        Self::start_customized(|launch| launch.more_flags.extend_from_slice(more_flags)).await
     }
 
-    async fn start_customized(customize: fn(&mut Launch)) -> Self {
+    async fn start_customized(customize: impl Fn(&mut Launch)) -> Self {
         let (folder, authority) = tls::authority();
         let mut launches = MEMBERS.map(|_| Launch::new(decklog_program(), &[]));
         let urls = MEMBERS.map(|_| format!("https://127.0.0.1:{}", free_port()));
@@ -223,7 +223,6 @@ impl Store {
                 format!("--initial-advertise-peer-urls={peer}"),
                 all.clone(),
             ];
-            launch.more_flags.extend_from_slice(more_flags);
             for side in ["", "peer-"] {
                 launch.more_flags.extend([
                     format!("--{side}cert-file={}", authority.file("server.crt")),

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::body::gzip;
 use crate::base::ids::MemberId;
+use crate::base::long_work;
 use crate::base::version::{CLUSTER_VERSION, reported_version};
 use crate::client_error::ClientError;
 use crate::pipeline::consensus::Handle;
@@ -107,7 +108,14 @@ impl HttpEndpoints {
         };
         let (path, query) = (path.as_str(), Query(request.uri().query().unwrap_or_default()));
         if path == "/metrics" {
-            return metrics_answer(self.metrics.text(|metrics| self.sample.take(metrics)), request.headers());
+            let (metrics, sample, asked) =
+                (self.metrics.clone(), self.sample.clone(), request.headers().clone());
+            let scrape = long_work::scrape(move || {
+                metrics_answer(metrics.text(|metrics| sample.take(metrics)), &asked)
+            });
+            return scrape
+                .await
+                .unwrap_or_else(|ended| plain(StatusCode::INTERNAL_SERVER_ERROR, ended.message()));
         }
         let is_known = matches!(path, "/health" | "/livez" | "/readyz")
             || (scope == HttpScope::All && path == "/version")

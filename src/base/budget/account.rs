@@ -135,10 +135,12 @@ impl Account {
         has_room
     }
 
-    /// Takes memory for events, if the connection holds little or the pool has room.
-    pub fn take_for_events(&self, bytes: usize) -> Option<Permit> {
+    /// Takes memory for events, if the connection holds little or the pool has room. `is_light` says that the stream
+    /// holds little, which is enough, too.
+    pub fn take_for_events(&self, bytes: usize, is_light: bool) -> Option<Permit> {
         let mut permit = self.permit(Lane::Events);
-        if !permit.try_add_light(bytes) {
+        let is_reserved = permit.try_add_light(bytes) || (is_light && permit.try_add_reserve(bytes));
+        if !is_reserved {
             self.has_room_for_events().then(|| permit.overdraw(bytes))?;
         }
         Some(permit)

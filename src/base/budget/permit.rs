@@ -99,15 +99,26 @@ impl Permit {
     pub(super) fn try_add_light(&mut self, more: usize) -> bool {
         let (share, pool) = (self.account.share(self.lane), self.account.budget().pool(self.lane));
         let held = share.used() + more;
-        if held <= GUARANTEED_BYTES {
-            pool.reserve.overdraw(more);
-        } else if held > pool.light_bytes || !pool.reserve.try_take(more) {
-            return false;
+        if held > GUARANTEED_BYTES {
+            return held <= pool.light_bytes && self.try_add_reserve(more);
         }
-        share.overdraw(more);
+        pool.reserve.overdraw(more);
+        self.count_reserve(more);
+        true
+    }
+
+    pub(super) fn try_add_reserve(&mut self, more: usize) -> bool {
+        let is_taken = self.account.budget().pool(self.lane).reserve.try_take(more);
+        if is_taken {
+            self.count_reserve(more);
+        }
+        is_taken
+    }
+
+    fn count_reserve(&mut self, more: usize) {
+        self.account.share(self.lane).overdraw(more);
         self.bytes += more;
         self.of_reserve += more;
-        true
     }
 
     fn try_add(&mut self, more: usize) -> bool {

@@ -17,6 +17,8 @@ use crate::wire::EncodedEvent;
 
 /// Limit for the events in the queue of one stream, in bytes.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
+/// A stream with at most this many bytes of events is light.
+const LIGHT_BYTES: usize = 64 << 10;
 /// Watchers share the bytes of an event. Their stream holds at most this many copies at once.
 const COPIES: usize = 3;
 
@@ -81,6 +83,8 @@ pub(super) struct StreamState {
     /// No watcher has requested a later start.
     pub latest_start: Revision,
     pub account: Account,
+    /// Its last events were small, and were sent. It does not wait for the streams that fill the memory.
+    pub is_light: bool,
     sender: Sender<Delivery>,
     /// Responses to requests that found no room in the queue. Their number is limited by the request permits and by the
     /// number of watchers.
@@ -104,6 +108,7 @@ impl StreamState {
             behind: BTreeSet::new(),
             latest_start: Revision(0),
             account,
+            is_light: true,
             sender,
             pending: VecDeque::new(),
             queued_bytes,
@@ -163,7 +168,7 @@ impl StreamState {
 
     /// Whether there is room for a slice of changes, in the queue and in memory.
     pub fn can_catch_up(&self) -> bool {
-        self.has_room() && self.account.has_room_for_events()
+        self.has_room() && (self.is_light || self.account.has_room_for_events())
     }
 
     /// Sends events if there is room. All of them together share `shared_bytes`.
@@ -181,7 +186,10 @@ impl StreamState {
         let memory = bytes.min(COPIES * shared_bytes)
             + events * size_of::<EncodedEvent>()
             + size_of_val(&responses[..]);
-        let permit = Some(self.account.take_for_events(memory).ok_or(Full)?);
+        let is_light = memory + self.queued_bytes.load(Ordering::Relaxed) <= LIGHT_BYTES;
+        let permit = self.account.take_for_events(memory, is_light);
+        self.is_light = is_light && permit.is_some();
+        let permit = Some(permit.ok_or(Full)?);
         match self.sender.clone().try_reserve_owned() {
             Ok(slot) => {
                 self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);

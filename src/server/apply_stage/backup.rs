@@ -5,13 +5,13 @@ use std::path::absolute;
 use super::ApplyStage;
 use crate::archive::{Archive, Moment, records};
 use crate::base::ids::ClusterId;
+use crate::base::memory;
 use crate::cluster::uploader::{Uploader, UploaderParts};
 use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::pipeline::apply::Applier;
 use crate::server::Error;
-use crate::storage;
 
-const MAX_MEMORY_BYTES: u64 = 64 << 20;
+const MAX_MEMORY_BYTES: usize = 64 << 20;
 
 /// A backup whose settings are valid.
 pub struct CheckedBackup {
@@ -51,7 +51,7 @@ impl ApplyStage {
         let (consensus, reader, metrics) =
             (self.consensus.clone(), self.applier.reader(), self.metrics.clone());
         let parts = UploaderParts { archive, keep: config.keep, cluster, consensus, reader, metrics };
-        let memory = (storage::memory() / 32).min(MAX_MEMORY_BYTES) as usize;
+        let memory = memory::part(32, MAX_MEMORY_BYTES);
         self.applier.keep_effects();
         self.backup = Some(Uploader::start(parts, moment(&self.applier), memory)?);
         Ok(self)

@@ -10,8 +10,11 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/limited.sh");
 
 /// Puts the server into a cgroup. If this process may not create one, the server only gets the flag for its memory.
 pub fn limit(launch: &mut Launch) {
-    let limits =
-        [("LIMITED_MIB", (MEMORY_BYTES >> 20).to_string()), ("LIMITED_CPU_PERCENT", "50".to_owned())];
+    // Unoptimized code needs several times the CPU.
+    let cpu_percent =
+        if option_env!("CARGO_PROFILE_DEV_OPT_LEVEL").is_some() || !cfg!(debug_assertions) { 50 } else { 0 };
+    let limits = [("LIMITED_MIB", MEMORY_BYTES >> 20), ("LIMITED_CPU_PERCENT", cpu_percent)];
+    let limits = limits.map(|(name, value)| (name, value.to_string()));
     let tried = Command::new(SCRIPT).envs(limits.clone()).env("LIMITED_PROGRAM", "true").output();
     if !tried.is_ok_and(|output| output.status.success()) {
         skip_on_this_machine("the limits of a container", "this process cannot create a cgroup");

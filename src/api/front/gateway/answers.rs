@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
-use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
 use http_body::Body;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::Serializer;
@@ -74,7 +74,8 @@ impl JsonAnswers {
                 }
             }
         });
-        pieces.boxed()
+        // The other connections of the thread run between two pieces.
+        pieces.then(|piece| tokio::task::yield_now().map(|()| piece)).boxed()
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {

@@ -1,5 +1,6 @@
 //! Watchers that are behind. They read the store in slices. Watchers near the same revision share a slice.
-//! Every second slice is for the watcher that is closest to the present. The streams take turns for the others.
+//! Every second slice is for the watcher that is closest to the present, preferably on a light stream.
+//! The streams take turns for the other slices.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::{ControlFlow, RangeInclusive};
@@ -63,7 +64,12 @@ impl Hub {
             in_turn.map(|id| (*id, &self.streams[id])).filter(|(_, stream)| stream.can_catch_up());
         let (from, stream) = match was_newest {
             true => ready.find_map(|(id, stream)| Some((stream.behind.first()?.0, id)))?,
-            false => ready.filter_map(|(id, stream)| Some((stream.behind.last()?.0, id))).max()?,
+            false => {
+                ready
+                    .filter_map(|(id, stream)| Some((stream.is_light, (stream.behind.last()?.0, id))))
+                    .max()?
+                    .1
+            }
         };
         self.last_slices = (!was_newest, if was_newest { stream } else { last });
         Some((from, stream))
@@ -73,7 +79,7 @@ impl Hub {
     fn group(&self, first: StreamId, revisions: RangeInclusive<Revision>) -> Vec<(Revision, WatcherId)> {
         let streams = self.lagging.range(first..).chain(self.lagging.range(..first));
         let places = (*revisions.start(), WatcherId(0))..=(*revisions.end(), WatcherId(usize::MAX));
-        let with_room = streams.map(|id| &self.streams[id]).filter(|stream| stream.has_room());
+        let with_room = streams.map(|id| &self.streams[id]).filter(|stream| stream.can_catch_up());
         let watchers = with_room.flat_map(|stream| stream.behind.range(places.clone()));
         watchers.take(self.options.limits.watchers_per_slice).copied().collect()
     }

@@ -137,3 +137,68 @@ fn a_compacted_watcher_keeps_its_id() {
     }
     assert_eq!(kinds, ["created", "compacted", "taken", "canceled", "created"]);
 }
+
+/// Opens a stream with watchers of all keys.
+fn open(hub: &mut Hub, stream: u64, watchers: usize, start_revision: i64) -> mpsc::Receiver<Delivery> {
+    let (sender, answers) = mpsc::channel(1 << 16);
+    let state = StreamState::new(sender, Arc::default(), ReplyQueue::current(), Account::internal().clone());
+    let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
+    let create = WatchCreate { key, range_end, start_revision, id: 0, wants: WatchOptions::default() };
+    let creates = std::iter::repeat_n(create, watchers).map(StreamCommand::Create);
+    for command in std::iter::once(StreamCommand::Open(Box::new(state))).chain(creates) {
+        hub.request(Request { stream: StreamId(stream), command, slot: None, _inbox_permit: None });
+    }
+    answers
+}
+
+#[test]
+fn replays_do_not_delay_a_nearly_current_watcher() {
+    let mut keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    (0..5000).for_each(|_| drop(put(&mut keyspace)));
+    let mut hub = Hub::new(keyspace.reader(), OPTIONS, Stats::default(), Instant::now());
+    let _replays: Vec<_> = (1..50).map(|stream| open(&mut hub, stream, 1, 2)).collect();
+    let mut nearly_current = open(&mut hub, 50, 1, 5000);
+    (0..2).for_each(|_| hub.catch_up().expect("read"));
+    assert_eq!(revisions(&mut hub, &mut nearly_current), [5000, 5001]);
+}
+
+#[test]
+fn a_huge_revision_reaches_all_watchers_in_rounds() {
+    const KEYS: usize = 500;
+    const WATCHERS: usize = 400;
+    let mut keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    let mut hub = Hub::new(keyspace.reader(), OPTIONS, Stats::default(), Instant::now());
+    let mut answers = open(&mut hub, 1, WATCHERS, 0);
+    let mut write = keyspace.write();
+    (0..KEYS).for_each(|key| write.put(key.to_string().into(), Bytes::new(), LeaseId(0)));
+    drop(write);
+    hub.batch(&batch(keyspace.publish())).expect("delivered");
+    let mut events = revisions(&mut hub, &mut answers).len();
+    assert!(events < KEYS * WATCHERS / 2, "{events} events at once");
+    while hub.can_catch_up() {
+        hub.catch_up().expect("read");
+        let more = revisions(&mut hub, &mut answers).len();
+        assert!(more.is_multiple_of(KEYS), "a revision was split");
+        events += more;
+    }
+    assert_eq!(events, KEYS * WATCHERS);
+}
+
+#[test]
+fn a_large_stream_closes_over_several_ticks() {
+    let (mut keyspace, mut hub, mut answers) = watched();
+    let _closed = open(&mut hub, 2, 5000, 0);
+    hub.close(StreamId(2));
+    hub.tick(Instant::now());
+    assert!(hub.is_closing());
+    hub.batch(&batch(put(&mut keyspace))).expect("delivered");
+    drop(put(&mut keyspace));
+    hub.handle_missed_changes();
+    while hub.is_closing() || hub.can_catch_up() {
+        hub.tick(Instant::now());
+        hub.catch_up().expect("read");
+    }
+    assert_eq!(revisions(&mut hub, &mut answers), [2, 3]);
+    let counts = [&hub.stats.watchers, &hub.stats.slow_watchers].map(|count| count.load(Ordering::Relaxed));
+    assert_eq!(counts, [1, 0]);
+}

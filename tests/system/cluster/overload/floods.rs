@@ -359,7 +359,10 @@ async fn large_events(target: Target) {
     let watcher = pb::WatchCreateRequest { key: "flood".into(), prev_kv: true, ..Default::default() };
     let watch = async || {
         let mut answers = target.watch(vec![watcher.clone(); 5]).await?;
-        answers.message().await
+        while answers.message().await?.is_some() {
+            target.has_succeeded.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     };
     let puts = async {
         loop {

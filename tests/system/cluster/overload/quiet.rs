@@ -9,6 +9,8 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::watch_client::WatchClient;
 use futures_util::stream;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::interval;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
@@ -17,10 +19,24 @@ use super::floods::create_request;
 use crate::support::http_client;
 
 const TTL: i64 = 5;
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
 async fn grant(channel: &Channel, ttl: i64) -> i64 {
     let granted = LeaseClient::new(channel.clone()).lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await;
     granted.expect("the lease is granted").get_ref().id
+}
+
+async fn renew(channel: Channel, id: i64) {
+    let (sender, requests) = mpsc::channel(1);
+    let answers = LeaseClient::new(channel).lease_keep_alive(ReceiverStream::new(requests)).await;
+    let (mut answers, mut ticks) =
+        (answers.expect("the renewals begin").into_inner(), interval(RENEWAL_INTERVAL));
+    loop {
+        ticks.tick().await;
+        sender.send(pb::LeaseKeepAliveRequest { id }).await.expect("the stream is open");
+        let renewed = answers.message().await.expect("the renewal succeeds");
+        assert_eq!(renewed.map(|renewed| renewed.ttl), Some(TTL), "the lease has ended");
+    }
 }
 
 /// Puts, gets and watches a key, and renews its lease.
@@ -28,7 +44,8 @@ pub struct QuietClient {
     kv: KvClient<Channel>,
     key: &'static str,
     lease: i64,
-    renewals: (mpsc::Sender<pb::LeaseKeepAliveRequest>, Streaming<pb::LeaseKeepAliveResponse>),
+    /// Dropping this ends the renewals.
+    renewals: JoinSet<()>,
     events: Streaming<pb::WatchResponse>,
     /// The longest time that `work` took.
     pub slowest: Duration,
@@ -46,17 +63,14 @@ impl QuietClient {
         let events = WatchClient::new(channel.clone()).watch(stream::iter([create])).await;
         let mut events = events.expect("the watch begins").into_inner();
         assert!(events.message().await.expect("an answer").is_some_and(|answer| answer.created));
-        let (sender, requests) = mpsc::channel(1);
-        let answers = LeaseClient::new(channel.clone()).lease_keep_alive(ReceiverStream::new(requests)).await;
-        let renewals = (sender, answers.expect("the renewals begin").into_inner());
-        Self { kv, key, lease: grant(&channel, TTL).await, renewals, events, slowest: Duration::ZERO }
+        let (lease, mut renewals) = (grant(&channel, TTL).await, JoinSet::new());
+        renewals.spawn(renew(channel, lease));
+        Self { kv, key, lease, renewals, events, slowest: Duration::ZERO }
     }
 
     pub async fn work(&mut self) {
         let began = Instant::now();
-        self.renewals.0.send(pb::LeaseKeepAliveRequest { id: self.lease }).await.expect("the stream is open");
-        let renewed = self.renewals.1.message().await.expect("the renewal succeeds");
-        assert_eq!(renewed.map(|renewed| renewed.ttl), Some(TTL), "the lease has ended");
+        assert!(self.renewals.try_join_next().is_none(), "a renewal has failed");
         let put = pb::PutRequest { key: self.key.into(), lease: self.lease, ..Default::default() };
         let revision =
             self.kv.put(put).await.expect("the put succeeds").get_ref().header.expect("a header").revision;

@@ -8,7 +8,10 @@ use tokio::net::TcpStream;
 /// connection. `ends` says whether the requests are complete.
 pub async fn stall(port: u16, calls: usize, (path, body): (&str, Bytes), ends: bool) {
     let socket = TcpStream::connect(("127.0.0.1", port)).await.expect("the server listens");
-    let (mut client, connection) = h2::client::handshake(socket).await.expect("the server speaks HTTP/2");
+    // With a small window for the connection, h2 itself would close it because of unread frames.
+    let handshake =
+        h2::client::Builder::new().initial_connection_window_size(1 << 30).handshake(socket).await;
+    let (mut client, connection) = handshake.expect("the server speaks HTTP/2");
     let connection = tokio::spawn(connection);
     let mut open = Vec::new();
     for _ in 0..calls {
