@@ -22,10 +22,12 @@ use super::open::{OpenedDataDir, ServerTls, membership_of};
 use super::peer_thread::{PeerServing, PeerThread};
 use super::save_members;
 use super::stop::{FrontEnd, RunningServer, StageEnd};
-use super::tuning::{budget, hub_options, loop_options, persist_metrics, persist_options};
+use super::tuning::{
+    budget, connection_options, hub_options, loop_options, persist_metrics, persist_options,
+};
 use crate::api::front::connection_limits::ConnectionLimits;
 use crate::api::front::in_flight::InFlight;
-use crate::api::front::listener::{self, ConnectionOptions, ServiceListener, Workers};
+use crate::api::front::listener::{self, ServiceListener, Workers};
 use crate::api::rpc;
 use crate::base::budget::Budget;
 use crate::base::ids::{MemberId, Revision};
@@ -220,11 +222,7 @@ impl Stages {
         let (stop, stopping) = watch::channel(false);
         let (tell_leaderless, leaderless) = watch::channel(false);
         let ends = StopSignals { stopping: stopping.clone(), leaderless };
-        let options = ConnectionOptions {
-            max_concurrent_streams: config.listen.max_concurrent_streams,
-            keepalive_interval: config.listen.keepalive_interval,
-            keepalive_timeout: config.listen.keepalive_timeout,
-        };
+        let options = connection_options(config);
         let (for_peers, listeners): (Vec<_>, Vec<_>) =
             listeners.into_iter().partition(|listener| listener.serves.peer && !listener.serves.grpc);
         let for_members = PerThread {
@@ -256,14 +254,9 @@ impl Stages {
             listener::serve(queue, dispatcher, options, stopping.clone())
         })?;
         let accept = |listeners: Vec<ServiceListener>, workers: Workers| {
-            let workers = Arc::new(workers);
-            for listener in listeners {
-                tokio::spawn(listener::accept(
-                    listener,
-                    workers.clone(),
-                    connection_limits.clone(),
-                    stopping.clone(),
-                ));
+            let (workers, limits) = (Arc::new(workers), &connection_limits);
+            for socket in listeners {
+                tokio::spawn(listener::accept(socket, workers.clone(), limits.clone(), stopping.clone()));
             }
         };
         // As in etcd, probes and scrapers are served while the member waits for the others. Clients are not.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::api::front::listener::ConnectionOptions;
 use crate::base::budget::{Budget, BudgetMetrics};
 use crate::base::memory;
 use crate::config::Config;
@@ -36,6 +37,14 @@ pub fn budget(metrics: &Metrics) -> Arc<Budget> {
     let budget = Budget::new(memory::part(1, usize::MAX / 2), Some(counters));
     metrics.show_budget(&budget);
     budget
+}
+
+pub fn connection_options(config: &Config) -> ConnectionOptions {
+    ConnectionOptions {
+        max_concurrent_streams: config.listen.max_concurrent_streams,
+        keepalive_interval: config.listen.keepalive_interval,
+        keepalive_timeout: config.listen.keepalive_timeout,
+    }
 }
 
 pub fn hub_options(config: &Config) -> HubOptions {

@@ -7,7 +7,7 @@ use raft::eraftpb::Entry;
 use super::*;
 use crate::base::ids::{ClusterId, Term};
 use crate::base::reply_queue::ReplyQueue;
-use crate::pipeline::consensus::{BEGINNING, NodeOptions, RaftLog};
+use crate::pipeline::consensus::{BEGINNING, MessageType, NodeOptions, RaftLog};
 use crate::state::command::{Command, Kind, MemberChange};
 use crate::storage::disk::{Disk, MemoryDisk};
 use crate::storage::wal::{Owner, Wal, WalOptions};
@@ -126,7 +126,38 @@ async fn queued_proposals_are_bounded_by_their_bytes() {
             consensus.take_events().expect("handled");
             consensus.step_until_idle().expect("stepped");
         }
+        apply_all(&mut consensus);
     }
+}
+
+fn apply_all(consensus: &mut Loop) {
+    consensus.progress.set_applied(consensus.progress.status().committed);
+    consensus.step_until_idle().expect("stepped");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_essential_proposals_pass_while_apply_is_behind() {
+    let (mut consensus, parts) = loop_of(1);
+    consensus.node.campaign_if_alone().expect("campaigned");
+    consensus.step_until_idle().expect("it leads");
+    let put = |bytes| Kind::Put(pb::PutRequest { value: vec![0; bytes].into(), ..Default::default() });
+    for _ in 0..65 {
+        consensus.node.propose([proposal_of(put(1 << 20))]);
+        consensus.step_until_idle().expect("stepped");
+    }
+    let before = consensus.progress.status().committed.index.0;
+    consensus.take_messages(vec![forwarded_proposal()]).expect("handled");
+    consensus.step_until_idle().expect("stepped");
+    assert_eq!(consensus.progress.status().committed.index.0, before);
+    let mut waiting = std::pin::pin!(parts.handle.propose(put(1).into()));
+    assert!(tokio::time::timeout(Duration::from_millis(100), &mut waiting).await.is_err());
+    assert_eq!(consensus.progress.pending_proposals(), 0);
+    assert!(parts.handle.submit(&Kind::Compact(pb::CompactionRequest::default()).into()).is_ok());
+
+    apply_all(&mut consensus);
+    assert_eq!(consensus.progress.status().committed.index.0, before + 1, "the member's proposal continues");
+    assert!(tokio::time::timeout(Duration::from_millis(100), &mut waiting).await.is_err());
+    assert_eq!(consensus.progress.pending_proposals(), 1, "the client's proposal continues");
 }
 
 /// While events of the last iteration are left, new requests stay in the inbox, which has a limit. Known bug: messages

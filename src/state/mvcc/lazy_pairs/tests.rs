@@ -1,8 +1,5 @@
 //! Large answers: their pairs, their memory, and the effect of compactions.
 
-use std::pin::Pin;
-use std::task::{Context, Waker};
-
 use prost::Message;
 
 use super::*;

@@ -6,6 +6,7 @@ use super::*;
 use crate::base::ids::LeaseId;
 use crate::state::mvcc::Keyspace;
 use crate::storage::MemoryStore;
+use crate::wire::etcdserverpb::Compare;
 
 const KEYS: u16 = 1000;
 
