@@ -141,7 +141,7 @@ impl KvService {
         }
         let is_full = || self.quota.alarms.is_active(pb::AlarmType::Nospace);
         super::moving::check_txn(&self.consensus, &request, is_full)?;
-        let (outcome, _permit) = self.propose(&extensions, Kind::Txn(request)).await?;
+        let (outcome, mut write_permit) = self.propose(&extensions, Kind::Txn(request)).await?;
         let account = Account::of(&extensions);
         match outcome {
             Outcome::Txn(mut response) => {
@@ -158,6 +158,8 @@ impl KvService {
             Outcome::TxnWithUnreadRanges(unread) => {
                 let (mut response, ranges) = *unread;
                 self.headers.fill(&mut response.header);
+                // The wait for the answer must not delay the small writes of this connection.
+                write_permit.try_resize(response.encoded_len());
                 let cost = (self.reader.snapshot(), ranges.cost());
                 let read = move |_: &Reader, _: Snapshot, may_load: MayLoad<'_>| {
                     ranges.answer_within(response, may_load)

@@ -32,7 +32,8 @@ const MAX_COMPARED_KEYS: u64 = 16 << 20;
 struct WriteCost {
     /// Keys and values of puts.
     bytes: usize,
-    reads_ranges: bool,
+    /// `apply` may copy pairs for the answer. It shares a single pair with the store.
+    copies_pairs: bool,
     deleted_keys: u64,
     compared_keys: u64,
     largest_compare: u64,
@@ -71,7 +72,7 @@ impl WriteCost {
         for operation in txn.success.iter().chain(&txn.failure) {
             match &operation.request {
                 Some(Operation::RequestPut(put)) => self.bytes += put.key.len() + put.value.len(),
-                Some(Operation::RequestRange(range)) => self.reads_ranges |= !range.range_end.is_empty(),
+                Some(Operation::RequestRange(range)) => self.copies_pairs |= may_have_several_pairs(range),
                 Some(Operation::RequestDeleteRange(delete)) => self.add_deletion(delete, snapshot),
                 Some(Operation::RequestTxn(nested)) => self.add_txn(nested, snapshot),
                 None => {}
@@ -82,8 +83,12 @@ impl WriteCost {
     /// A large request has taken the memory for its copies before it was read.
     fn memory(&self) -> usize {
         let copies = if self.bytes <= SMALL_BYTES { COPIES * self.bytes } else { 0 };
-        PROPOSAL_BYTES + copies + if self.reads_ranges { RANGES_BYTES } else { 0 }
+        PROPOSAL_BYTES + copies + if self.copies_pairs { RANGES_BYTES } else { 0 }
     }
+}
+
+fn may_have_several_pairs(range: &pb::RangeRequest) -> bool {
+    !range.range_end.is_empty() && !range.count_only && range.limit != 1
 }
 
 /// The kind of a write, with the memory that it needs.

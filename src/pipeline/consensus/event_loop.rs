@@ -169,6 +169,7 @@ impl Loop {
             request_timeout: options.request_timeout,
             leader_loss: 2 * options.election_timeout,
             seconds: request_seconds,
+            usual_seconds: Default::default(),
         });
         let transport = transport(&handle);
         let mut this = Self {

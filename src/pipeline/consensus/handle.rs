@@ -1,12 +1,12 @@
 //! The interface of consensus for all other modules: proposals, linearizable reads, and the status.
 
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use prometheus::HistogramVec;
+use prometheus::{Histogram, HistogramVec};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -53,6 +53,8 @@ pub struct Inner {
     pub(super) leader_loss: Duration,
     /// The seconds that proposals took, by the command's name and whether they had an outcome.
     pub(super) seconds: HistogramVec,
+    /// Those of puts and of transactions with an outcome. Looked up once, because nearly all writes need them.
+    pub(super) usual_seconds: [OnceLock<Histogram>; 2],
 }
 
 impl Deref for Handle {
@@ -70,7 +72,7 @@ impl Handle {
 
     /// A handle for the callers of one thread, with a reference count of its own. `seconds` belongs to this thread.
     pub fn for_one_thread(&self, seconds: HistogramVec) -> Self {
-        Self::new(Inner { seconds, ..Inner::clone(&self.0) })
+        Self::new(Inner { seconds, usual_seconds: Default::default(), ..Inner::clone(&self.0) })
     }
 
     /// Proposes a command and waits for its outcome. By then its effect is durable and visible. While a queue is full,
@@ -93,8 +95,13 @@ impl Handle {
         }
         let has_outcome = matches!(result, Ok(_) | Err(ConsensusError::Rejected(_)));
         let success = if has_outcome { "true" } else { "false" };
-        let seconds = self.seconds.with_label_values(&[command::name(&command), success]);
-        seconds.observe(began.elapsed().as_secs_f64());
+        let find = || self.seconds.with_label_values(&[command::name(&command), success]);
+        let took = began.elapsed().as_secs_f64();
+        match command.kind {
+            Some(Kind::Put(_)) if has_outcome => self.usual_seconds[0].get_or_init(find).observe(took),
+            Some(Kind::Txn(_)) if has_outcome => self.usual_seconds[1].get_or_init(find).observe(took),
+            _ => find().observe(took),
+        }
         result
     }
 

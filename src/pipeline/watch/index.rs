@@ -1,8 +1,8 @@
 //! Finds the watchers of a key: single keys by hash, and ranges by interval trees over the distinct ranges. A lookup
 //! does not visit all watchers, and a change does not rebuild all trees.
 
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 
@@ -15,7 +15,7 @@ type Span = (Bytes, Option<Bytes>);
 pub(super) struct WatcherIndex {
     keys: HashMap<Bytes, BTreeSet<WatcherId>>,
     /// Each span is in `new` or in one tree. It stays there without watchers, until most spans have none.
-    spans: HashMap<Span, BTreeSet<WatcherId>>,
+    spans: BTreeMap<Span, BTreeSet<WatcherId>>,
     unused_spans: usize,
     /// The next lookup makes a tree of these.
     new: Vec<Span>,
@@ -55,7 +55,6 @@ impl WatcherIndex {
                     usize::from(self.spans.get_mut(&(from.clone(), to.clone())).is_some_and(was_last));
                 if self.unused_spans > self.spans.len() / 2 {
                     self.spans.retain(|_, watchers| !watchers.is_empty());
-                    self.spans.shrink_to_fit();
                     (self.unused_spans, self.trees, self.new) =
                         (0, Vec::new(), self.spans.keys().cloned().collect());
                 }
@@ -65,14 +64,18 @@ impl WatcherIndex {
 
     /// Visits every watcher whose range contains `key`.
     pub fn matching(&mut self, key: &[u8], mut visit: impl FnMut(WatcherId)) {
-        if let Some(watchers) = self.keys.get(key) {
-            watchers.iter().copied().for_each(&mut visit);
+        for watcher in self.keys.get(key).into_iter().flatten() {
+            visit(*watcher);
         }
         if !self.new.is_empty() {
             self.build_tree();
         }
         for tree in &self.trees {
-            tree.containing(key, &mut |span| self.spans[span].iter().copied().for_each(&mut visit));
+            tree.containing(key, &mut |span| {
+                for watcher in &self.spans[span] {
+                    visit(*watcher);
+                }
+            });
         }
     }
 

@@ -156,9 +156,6 @@ impl StreamResponses {
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
         loop {
             let next = self.taken.next();
-            if self.taken.len() == 0 {
-                self.permit = None;
-            }
             self.uncounted_bytes += next.as_ref().map_or(0, QueuedResponse::bytes);
             if self.uncounted_bytes >= UNCOUNTED_BYTES || (next.is_none() && self.uncounted_bytes > 0) {
                 self.queued_bytes.fetch_sub(std::mem::take(&mut self.uncounted_bytes), Ordering::Relaxed);
@@ -166,6 +163,7 @@ impl StreamResponses {
             if next.is_some() {
                 return Poll::Ready(next);
             }
+            self.permit = None;
             match Pin::new(&mut self.receiver).poll_recv(context) {
                 Poll::Ready(Some(Delivery { responses, permit })) => {
                     (self.taken, self.permit) = (responses.into_iter(), permit)

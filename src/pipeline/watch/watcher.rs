@@ -171,18 +171,23 @@ impl StreamState {
         self.has_room() && (self.is_light || self.account.has_room_for_events())
     }
 
-    /// Sends events if there is room. All of them together share `shared_bytes`.
+    /// Sends events if there is room, and returns their number. All of them together share `shared_bytes`.
     pub fn try_send(
         &mut self,
         responses: Vec<QueuedResponse>,
         shared_bytes: usize,
         outbox: &mut Outbox,
-    ) -> Result<(), Full> {
+    ) -> Result<usize, Full> {
         if !self.has_room() {
             return Err(Full);
         }
-        let bytes: usize = responses.iter().map(QueuedResponse::bytes).sum();
-        let events: usize = responses.iter().map(QueuedResponse::events).sum();
+        let (mut events, mut bytes) = (0, 0);
+        for response in &responses {
+            if let HubResponse::Events { events: some, .. } = &response.answer {
+                events += some.len();
+                bytes += bytes_of(some);
+            }
+        }
         let memory = bytes.min(COPIES * shared_bytes)
             + events * size_of::<EncodedEvent>()
             + size_of_val(&responses[..]);
@@ -194,10 +199,10 @@ impl StreamState {
             Ok(slot) => {
                 self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
                 outbox.push(&self.reply_queue, move || drop(slot.send(Delivery { responses, permit })));
-                Ok(())
+                Ok(events)
             }
             Err(TrySendError::Full(_)) => Err(Full),
-            Err(TrySendError::Closed(_)) => Ok(()),
+            Err(TrySendError::Closed(_)) => Ok(events),
         }
     }
 }
@@ -210,13 +215,6 @@ impl QueuedResponse {
     pub(super) fn bytes(&self) -> usize {
         match &self.answer {
             HubResponse::Events { events, .. } => bytes_of(events),
-            _ => 0,
-        }
-    }
-
-    pub(super) fn events(&self) -> usize {
-        match &self.answer {
-            HubResponse::Events { events, .. } => events.len(),
             _ => 0,
         }
     }

@@ -3,7 +3,6 @@
 
 use std::sync::atomic::Ordering;
 
-use super::super::QueuedResponse;
 use super::super::collected::{CollectedEvents, Grouping};
 use super::super::index::WatcherIndex;
 use super::super::lazy_event::LazyEvent;
@@ -110,9 +109,8 @@ impl Hub {
                 watcher.take_events(grouping, &mut answers);
                 watcher.fed = true;
             }
-            let events: usize = answers.iter().map(QueuedResponse::events).sum();
             let owner = self.streams.get_mut(&stream);
-            if owner.is_some_and(|owner| owner.try_send(answers, bytes, &mut self.outbox).is_ok()) {
+            if let Some(Ok(events)) = owner.map(|owner| owner.try_send(answers, bytes, &mut self.outbox)) {
                 self.stats.events_sent.fetch_add(events as u64, Ordering::Relaxed);
             } else {
                 refused.extend_from_slice(group);
