@@ -238,7 +238,8 @@ async fn version_has_only_the_fields_of_etcd() {
 async fn peer_paths_are_normalized_like_etcd() {
     let server = Server::start(decklog_program(), &[]).await;
     let port = server.launch.peer_port;
-    assert_eq!(http_client::get(port, "/%6dembers"), http_client::get(port, "/members"));
+    let [escaped, plain] = ["/%6dembers", "/members"].map(|path| http_client::get(port, path));
+    assert_eq!((escaped.status, escaped.body), (200, plain.body));
     let redirect = http_client::get(port, "//members?linearizable=false");
     assert_eq!((redirect.status, redirect.header("location")), (301, Some("/members?linearizable=false")));
     assert_eq!(http_client::get(port, "//none").status, 301);
