@@ -1,6 +1,7 @@
 //! Collects events for watchers and sends them, in rounds of limited size. Each watcher may want each change, so
 //! the events of a whole batch might not fit into memory.
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
 use super::super::collected::{CollectedEvents, Grouping};
@@ -8,13 +9,16 @@ use super::super::index::WatcherIndex;
 use super::super::lazy_event::LazyEvent;
 use super::super::watcher::{StreamId, Watcher, WatcherId};
 use super::Hub;
+use crate::base::memory;
 use crate::state::mvcc::{self, Change};
 
-/// A round with this many events ends with its revision.
-const MAX_EVENTS: usize = 32 << 10;
-/// A response has whole revisions. So above this number, only `UNLIMITED_WATCHERS` get more than one event. The others
+/// The events after which a round ends with its revision: one for each `MEMORY_PER_EVENT` of the memory limit. Larger
+/// rounds put more revisions into each response of a lagging watcher, which saves CPU.
+const EVENTS: RangeInclusive<usize> = 32 << 10..=256 << 10;
+const MEMORY_PER_EVENT: usize = 16 << 10;
+/// A response has whole revisions. So above this multiple, only `UNLIMITED_WATCHERS` get more than one event. The others
 /// get the revision in a later round.
-const MAX_EVENTS_IN_REVISION: usize = 4 * MAX_EVENTS;
+const REVISION_FACTOR: usize = 4;
 const UNLIMITED_WATCHERS: usize = 4;
 
 /// The events that are collected and not sent.
@@ -26,6 +30,7 @@ pub(super) struct Round {
     deferred: Vec<WatcherId>,
     unlimited: Vec<WatcherId>,
     events: usize,
+    max_events: usize,
     /// The bytes of the distinct events.
     bytes: usize,
 }
@@ -40,7 +45,7 @@ impl Round {
         if watcher.events.is_empty() {
             watcher.first = change.at.main;
             self.fed.push(id);
-        } else if self.events >= MAX_EVENTS_IN_REVISION && !self.unlimited.contains(&id) {
+        } else if self.events >= REVISION_FACTOR * self.max_events && !self.unlimited.contains(&id) {
             if self.unlimited.len() == UNLIMITED_WATCHERS {
                 watcher.events = CollectedEvents::default();
                 self.deferred.push(id);
@@ -62,7 +67,9 @@ impl Hub {
         changes: &mut &[Change],
     ) -> Result<Round, mvcc::Error> {
         let snapshot = self.reader.snapshot();
-        let (mut round, mut failed) = (Round::default(), None);
+        let max_events =
+            (memory::limit().unwrap_or(0) / MEMORY_PER_EVENT).clamp(*EVENTS.start(), *EVENTS.end());
+        let (mut round, mut failed) = (Round { max_events, ..Round::default() }, None);
         while let Some(change) = changes.split_off_first() {
             let (mut lazy_event, deferred) = (LazyEvent::new(change), round.deferred.len());
             index.matching(&change.key, |id| {
@@ -78,7 +85,7 @@ impl Hub {
                 index.remove(&self.watcher_mut(*id).range, *id);
             }
             round.bytes += lazy_event.bytes();
-            let is_full = round.events >= MAX_EVENTS || round.bytes >= self.options.limits.bytes_per_slice;
+            let is_full = round.events >= max_events || round.bytes >= self.options.limits.bytes_per_slice;
             if is_full && changes.first().is_some_and(|next| next.at.main != change.at.main) {
                 break;
             }
