@@ -18,14 +18,14 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use super::super::PeerService;
 use super::frames::EtcdStream;
 use crate::base::ids::{LeaseId, MemberId};
-use crate::base::version::reported_version;
+use crate::base::version::{DECKLOG_VERSION, reported_version};
 use crate::client_error::ClientError;
 use crate::state::command::MemberChange;
 use crate::state::command::etcd::EtcdMember;
 use crate::wire::log::member_change::Kind as Change;
 use crate::wire::{etcd_raft, etcdserverpb as pb};
 
-/// In the answer to `/version`. It tells Decklog from etcd.
+/// In the answers to `/version` and to etcd's routes. It tells Decklog from etcd.
 pub(crate) const DECKLOG_HEADER: HeaderName = HeaderName::from_static("x-decklog-version");
 pub(super) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 pub(super) const FROM: HeaderName = HeaderName::from_static("x-server-from");
@@ -93,6 +93,7 @@ impl PeerService {
         };
         let mut answer = answer.unwrap_or_else(|Refusal(status, text)| whole(status, text + "\n"));
         answer.headers_mut().insert(CLUSTER, id_value(self.peers.0.cluster.0));
+        answer.headers_mut().insert(DECKLOG_HEADER, HeaderValue::from_static(DECKLOG_VERSION));
         // A version that etcd cannot parse makes it panic. Its own is safe.
         answer.headers_mut().extend(HeaderValue::from_str(&version).map(|value| (VERSION, value)));
         answer

@@ -20,7 +20,7 @@ use super::bodies::next_bytes;
 use super::client::{PeerUrlClient, SILENCE_LIMIT, describe};
 use super::frames::{EtcdStream, StreamDecoder};
 use super::messages::{UnknownEntryKind, from_etcd, to_etcd};
-use super::routes::{CLUSTER, FROM, PEER_URLS, TO, VERSION, id_value};
+use super::routes::{CLUSTER, DECKLOG_HEADER, FROM, PEER_URLS, TO, VERSION, id_value};
 use crate::base::ids::MemberId;
 use crate::net::Target;
 use crate::pipeline::consensus::{Handle, MessageType};
@@ -213,6 +213,10 @@ impl Session {
         loop {
             let answer = timeout(SILENCE_LIMIT, self.client.open(Method::GET, &path, Body::empty())).await;
             let answer = answer.map_err(|elapsed| broken(elapsed.into()))?.map_err(broken)?;
+            // The program may be replaced between two attempts. Decklog would answer "not found" for ever.
+            if answer.headers().contains_key(DECKLOG_HEADER) {
+                return Err(Status::unavailable("the member runs Decklog now"));
+            }
             match answer.status() {
                 StatusCode::OK => return self.read((peers, consensus), stream, answer.into_body()).await,
                 StatusCode::GONE => return Err(Status::permission_denied(REMOVED)),

@@ -3,6 +3,11 @@
 use std::io::{self, Write};
 use std::net::TcpStream;
 
+use ::decklog::wire::etcdserverpb as pb;
+use pb::cluster_client::ClusterClient;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
 use super::decklog;
 use crate::support::http_client;
 use crate::support::server::{Server, decklog_program};
@@ -56,6 +61,38 @@ async fn an_entry_of_an_unknown_kind_is_reported() {
     let mut member = MixedMember::start().await;
     assert_eq!(member.post(&[APPEND, JOINT_ENTRY].concat()).expect("the member answers"), 204);
     assert!(member.server.wait_for_log("an entry has the kind 2").await);
+}
+
+/// Known bug: a member that became Decklog between two attempts to dial it counted as etcd for ever.
+#[tokio::test]
+async fn a_member_converted_while_dialled_is_recognized() {
+    let mut member = MixedMember::start().await;
+    let converted = MixedMember::start().await;
+    let front = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let url = format!("http://{}", front.local_addr().expect("an address"));
+    // The last answers of etcd. Then Decklog has the port.
+    let replace = async {
+        for answer in [r#"{"etcdserver":"3.5.30"}"#, "{}"] {
+            let (mut socket, _) = front.accept().await.expect("the member connects");
+            assert!(socket.read(&mut [0; 4096]).await.expect("the request is read") > 0);
+            let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{answer}");
+            socket.write_all(answer.as_bytes()).await.expect("the answer is sent");
+        }
+        while let Ok((mut socket, _)) = front.accept().await {
+            let address = ("127.0.0.1", converted.server.launch.peer_port);
+            let mut decklog = tokio::net::TcpStream::connect(address).await.expect("Decklog listens");
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut decklog).await });
+        }
+    };
+    let learner = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner: true };
+    ClusterClient::new(member.server.channel.clone())
+        .member_add(learner)
+        .await
+        .expect("the learner is added");
+    tokio::select! {
+        is_logged = member.server.wait_for_log("the member runs Decklog now") => assert!(is_logged),
+        () = replace => panic!("the port is closed"),
+    }
 }
 
 /// Each request alone is short enough, but the three together are not.
