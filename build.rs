@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const PROTO_FILES: [&str; 10] = [
+const PROTO_FILES: [&str; 11] = [
     "proto/rpc.proto",
     "proto/kv.proto",
     "proto/auth.proto",
@@ -13,6 +13,7 @@ const PROTO_FILES: [&str; 10] = [
     "proto/log.proto",
     "proto/peer.proto",
     "proto/move.proto",
+    "proto/usage.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

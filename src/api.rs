@@ -2,4 +2,5 @@
 
 pub mod front;
 pub mod rpc;
+pub(crate) mod ui;
 pub(crate) mod v2;

@@ -5,6 +5,7 @@ pub mod ids;
 pub mod inbox;
 pub(crate) mod long_work;
 pub(crate) mod memory;
+pub(crate) mod prefix;
 pub mod reply_queue;
 pub mod version;
 pub mod yielding;

@@ -92,6 +92,10 @@ pub struct MemberConfig {
     pub(crate) backup: Option<BackupConfig>,
     /// In bytes. `None` for the limit of the container or the machine.
     pub(crate) memory_limit: Option<u64>,
+    pub(crate) serves_ui: bool,
+    /// The key prefix whose children appear in the metrics.
+    pub(crate) metrics_prefix: Option<String>,
+    pub(crate) clears_nospace_alarm: bool,
     /// Drop all other members from the cluster. Only for a data directory that already holds a member.
     pub force_new_cluster: bool,
     pub max_learners: usize,

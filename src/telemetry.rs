@@ -1,4 +1,5 @@
 //! The metrics and log lines of a running server.
 
+pub(crate) mod load;
 pub mod logging;
 pub mod metrics;

@@ -13,6 +13,7 @@ mod moving;
 mod pflag;
 mod recovery;
 mod table;
+mod usage;
 mod utl;
 
 use std::ffi::OsString;
@@ -27,6 +28,7 @@ use clap::Parser;
 enum Tool {
     Backup,
     Bench,
+    Du,
     Export,
     Ctl,
     Health,
@@ -35,6 +37,7 @@ enum Tool {
     Move,
     Restore,
     Snapshot,
+    Top,
     Utl,
 }
 
@@ -51,6 +54,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
     Some(match Tool::try_parse_from([word]).ok()? {
         Tool::Backup => recovery::backup(args),
         Tool::Bench => bench::run(args),
+        Tool::Du => usage::du(args),
         Tool::Export => convert::export(args),
         Tool::Ctl if std::env::var_os("ETCDCTL_API").is_some_and(|api| api == "2") => ctl_v2::run(args),
         Tool::Ctl => ctl::run(args),
@@ -60,6 +64,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Move => moving::run(args),
         Tool::Restore => recovery::restore(args),
         Tool::Snapshot => backup::run(args),
+        Tool::Top => usage::top(args),
         Tool::Utl => utl::run(args),
     })
 }

@@ -224,7 +224,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub const RPCS: &[(&str, &str, bool, bool)] = include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
 
 pub use generated::{
-    authpb, decklog as log, etcdserverpb, health, membershippb, moving, peer, v3electionpb, v3lockpb,
+    authpb, decklog as log, etcdserverpb, health, membershippb, moving, peer, usage, v3electionpb, v3lockpb,
 };
 
 #[expect(clippy::allow_attributes, clippy::too_many_lines, reason = "generated from proto/")]
@@ -236,6 +236,10 @@ mod generated {
     /// The service behind `decklog move`.
     pub mod moving {
         tonic::include_proto!("decklogmove");
+    }
+    /// The service behind `decklog du` and `decklog top`.
+    pub mod usage {
+        tonic::include_proto!("decklogusage");
     }
     /// Users, roles, permissions.
     pub mod authpb {

@@ -20,6 +20,7 @@ mod quota;
 mod range_stream;
 mod reads;
 mod snapshot;
+mod usage;
 mod validate;
 mod watch;
 mod writes;

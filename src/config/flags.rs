@@ -112,6 +112,7 @@ pub const GROUPS: &[Group] = &[
     Group { name: HEALING_GROUP, flags: own::HEALING },
     Group { name: "Continuous backup (not in etcd)", flags: own::BACKUP },
     Group { name: "Memory (not in etcd)", flags: own::MEMORY },
+    Group { name: "Console and usage (not in etcd)", flags: own::INSIGHT },
     Group { name: "Moving from etcd (not in etcd)", flags: own::MOVING },
     Group { name: "v2 API (not in etcd)", flags: own::V2 },
 ];

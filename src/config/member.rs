@@ -52,6 +52,9 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         mixes_with_untested_etcd: values.bool("mix-with-untested-etcd"),
         backup: super::backup::build(values)?,
         memory_limit: memory_limit(values)?,
+        serves_ui: serves_ui(values)?,
+        metrics_prefix: Some(values.text("metrics-prefix").to_owned()).filter(|prefix| !prefix.is_empty()),
+        clears_nospace_alarm: values.bool("clear-nospace-alarm"),
         promote_when_ready: values.bool("promote-when-ready"),
         force_new_cluster: values.bool("force-new-cluster"),
         max_learners: usize::try_from(values.unsigned("max-learners")).unwrap_or(usize::MAX),
@@ -59,6 +62,14 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         advertise_peer_urls,
         advertise_client_urls,
     })
+}
+
+fn serves_ui(values: &Values) -> Result<bool, Error> {
+    const FLAG: &str = "enable-grpc-gateway";
+    if values.bool("enable-ui") && !values.bool(FLAG) {
+        return Err(values.wrong(FLAG, "the console needs the JSON gateway; turn it on, or use decklog ui"));
+    }
+    Ok(values.bool("enable-ui"))
 }
 
 fn memory_limit(values: &Values) -> Result<Option<u64>, Error> {

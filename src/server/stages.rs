@@ -33,6 +33,7 @@ use crate::base::budget::Budget;
 use crate::base::ids::{MemberId, Revision};
 use crate::base::reply_queue::Outbox;
 use crate::cluster::background;
+use crate::cluster::background::quota::QuotaMonitor;
 use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::net::Tls;
@@ -300,6 +301,19 @@ impl Stages {
         jobs.spawn(self.budget.clone().watch_shortages());
         jobs.spawn(background::tokens::run(self.tables.auth.sessions().clone(), self.tokens.clone()));
         jobs.spawn(save_members::run(self.tables.members.clone(), self.data_dir.known().clone()));
+        let prefix = config.member.metrics_prefix.clone();
+        jobs.spawn(background::usage::run(self.reader.clone(), self.metrics.clone(), prefix));
+        if let Some(quota_bytes) = config.limits.quota_bytes {
+            let monitor = QuotaMonitor {
+                reader: self.reader.clone(),
+                consensus: self.consensus.clone(),
+                alarms: self.tables.alarms.clone(),
+                member: self.data_dir.member(),
+                quota_bytes,
+                disarms: config.member.clears_nospace_alarm,
+            };
+            jobs.spawn(monitor.run());
+        }
         if config.listen.v2 {
             jobs.spawn(self.services(config, &self.for_one_thread()).v2_api().expire_directories());
         }

@@ -18,6 +18,7 @@ use prometheus::{Histogram, IntCounter, Registry};
 use crate::base::budget::Budget;
 use crate::pipeline::consensus::LogTimers;
 use crate::state::mvcc::Operations;
+use crate::telemetry::load::LoadCounter;
 
 pub use rpc::{Rpc, RpcKind, RpcMetrics};
 pub use sample::GaugeSources;
@@ -46,17 +47,18 @@ struct Inner {
     /// The separate metrics of single threads.
     per_thread: Mutex<Vec<Metrics>>,
     budget: OnceLock<Arc<Budget>>,
+    load: LoadCounter,
 }
 
 impl Metrics {
     /// `extensive`: also measure how long each RPC and each answer to a watcher takes.
     pub fn new(extensive: bool) -> Self {
-        let metrics = Self::new_empty(extensive);
+        let metrics = Self::new_empty(extensive, LoadCounter::default());
         metrics.0.rpcs.show_all();
         metrics
     }
 
-    fn new_empty(extensive: bool) -> Self {
+    fn new_empty(extensive: bool, load: LoadCounter) -> Self {
         let registry = Registry::new();
         let table = MetricTable::new(&registry);
         table::register_unused(&registry);
@@ -73,13 +75,14 @@ impl Metrics {
             client_versions: RwLock::default(),
             per_thread: Mutex::default(),
             budget: OnceLock::new(),
+            load,
         }))
     }
 
     /// The same metrics, counted separately for one busy thread. A counter that two cores change in turn costs each of
     /// them as much as a hundred other operations. Only for counters: gauges are set in the original metrics.
     pub fn for_one_thread(&self) -> Self {
-        let own = Self::new_empty(self.0.extensive);
+        let own = Self::new_empty(self.0.extensive, self.0.load.for_one_thread());
         self.0.per_thread.lock().push(own.clone());
         own
     }
@@ -92,6 +95,10 @@ impl Metrics {
     /// Whether the more expensive measurements are on.
     pub fn are_extensive(&self) -> bool {
         self.0.extensive
+    }
+
+    pub(crate) fn load(&self) -> &LoadCounter {
+        &self.0.load
     }
 
     pub fn rpcs(&self) -> &RpcMetrics {

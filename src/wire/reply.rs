@@ -55,6 +55,14 @@ impl Reply {
         Self::Whole(pieces.concat().into())
     }
 
+    /// The length, before anything is sent.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Whole(framed) => framed.len(),
+            Self::Streamed(message) => message.unsent_bytes(),
+        }
+    }
+
     fn whole(message: &impl Message, length: usize) -> Result<Self, MessageTooLong> {
         let prefix = checked_len(length)?;
         let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);

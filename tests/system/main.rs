@@ -36,5 +36,6 @@ mod released;
 mod snapshots;
 mod startup;
 mod tls;
+mod usage;
 mod v2;
 mod watch;

@@ -135,17 +135,12 @@ pub async fn serve(
     };
     let answer = move |request| dispatcher.clone().call(request, serves, &caller);
     let answer = (answer, &account);
-    let served = async {
-        match protocol {
-            DetectedProtocol::Http2 => serve_http2(stream, answer, options, close_signal).await,
-            DetectedProtocol::Http1 | DetectedProtocol::Member => {
-                serve_http1(stream, answer, close_signal).await
-            }
-        }
-    };
+    if protocol == DetectedProtocol::Http2 {
+        return serve_http2(stream, answer, options, close_signal).await;
+    }
     tokio::select! {
         biased;
-        ended = served => ended,
+        ended = serve_http1(stream, answer, close_signal) => ended,
         () = account.must_close() => Ok(()),
     }
 }
@@ -201,15 +196,33 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
     // The builder holds a clone of `Calls`, which would count as an open call.
     drop(builder);
+    let served = async {
+        tokio::select! {
+            biased;
+            ended = output.drive(connection.as_mut()) => return ended,
+            () = close_signal.received() => connection.as_mut().graceful_shutdown(),
+        }
+        tokio::select! {
+            ended = output.drive(connection.as_mut()) => ended,
+            () = close_signal.slot.client_is_gone() => Ok(()),
+        }
+    };
     tokio::select! {
         biased;
-        ended = output.drive(connection.as_mut()) => return ended,
-        () = close_signal.received() => connection.as_mut().graceful_shutdown(),
+        ended = served => return ended,
+        () = account.must_close() => output.try_last_frame(&stalled_frame()),
     }
-    tokio::select! {
-        ended = output.drive(connection.as_mut()) => ended,
-        () = close_signal.slot.client_is_gone() => Ok(()),
-    }
+    Ok(())
+}
+
+/// A GOAWAY frame with the cause, which hyper cannot send. It names the highest stream, because any may have run.
+fn stalled_frame() -> Vec<u8> {
+    const CAUSE: &[u8] =
+        b"decklog: this connection stopped reading or sending while calls waited for its memory";
+    const GOAWAY: u8 = 7;
+    const ENHANCE_YOUR_CALM: u32 = 11;
+    let head = [0, 0, 8 + CAUSE.len() as u8, GOAWAY, 0, 0, 0, 0, 0];
+    [&head[..], &i32::MAX.to_be_bytes(), &ENHANCE_YOUR_CALM.to_be_bytes(), CAUSE].concat()
 }
 
 async fn serve_http1<S: AsyncRead + AsyncWrite + Cork + Unpin + Send + 'static>(

@@ -30,6 +30,7 @@ use super::in_flight::InFlight;
 use super::peer_http::{self, PeerEndpoints};
 use super::unary_calls::{self, Handler, Message};
 use crate::api::rpc::{CallContext, Caller};
+use crate::api::ui;
 use crate::api::v2::{V2Api, V2Body};
 use crate::base::budget::{Account, Budget, Lane};
 use crate::base::ids::MemberId;
@@ -102,6 +103,7 @@ pub struct Dispatcher {
     pub takes_json: bool,
     /// `None` without `--enable-v2`.
     pub(crate) v2: Option<Arc<V2Api>>,
+    pub(crate) serves_ui: bool,
     pub peer_http: PeerEndpoints,
     pub(crate) budget: Arc<Budget>,
     pub metrics: Metrics,
@@ -177,6 +179,12 @@ impl Dispatcher {
         }
         if serves.peer
             && let Some(answer) = self.peer_http.answer(&request)
+        {
+            return ResponseBody::of_http(answer);
+        }
+        if self.serves_ui
+            && serves.http == HttpScope::All
+            && let Some(answer) = ui::answer(&request)
         {
             return ResponseBody::of_http(answer);
         }
@@ -360,8 +368,10 @@ impl Dispatcher {
     /// Refuses the calls that a learner does not answer, of all services. As in etcd, it answers its status, snapshots
     /// and ranges. The KV service then refuses linearizable ranges. Unlike etcd, it also maintains its own store.
     fn check_learner(&self, path: &str) -> Result<(), Status> {
-        const ANSWERED: [&str; 7] = [
+        const ANSWERED: [&str; 9] = [
             "/decklogmove.Move/MoveStatus",
+            "/decklogusage.Usage/Load",
+            "/decklogusage.Usage/Space",
             "/etcdserverpb.Maintenance/Defragment",
             "/etcdserverpb.Maintenance/Hash",
             "/etcdserverpb.Maintenance/HashKV",

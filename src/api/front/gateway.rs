@@ -52,7 +52,7 @@ static METHODS: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::ne
         let method = service.methods().find(|method| method.name() == *name)?;
         Some((*path, method))
     };
-    paths::PATHS.iter().filter_map(method).collect()
+    paths::PATHS.iter().chain(paths::OWN_PATHS).filter_map(method).collect()
 });
 
 /// The path behind the version prefix. `None` if the request is not for the gateway.
@@ -241,7 +241,8 @@ mod tests {
 
     #[test]
     fn every_path_leads_to_a_method() {
-        let mut unknown = paths::PATHS.iter().filter(|(path, ..)| !METHODS.contains_key(path));
+        let mut unknown =
+            paths::PATHS.iter().chain(paths::OWN_PATHS).filter(|(path, ..)| !METHODS.contains_key(path));
         assert_eq!(unknown.next(), None);
     }
 }

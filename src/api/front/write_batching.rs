@@ -9,7 +9,7 @@ use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -69,6 +69,8 @@ struct WriteBatch<S> {
     blocked_read_bytes: usize,
     /// A read was put off. The task must wake itself for it, unless it waits for the client to take bytes.
     wants_to_read: bool,
+    /// The protocol's code has flushed since its last write, so no frame is incomplete.
+    is_between_frames: bool,
 }
 
 /// The handle for the protocol's code, which reads and writes.
@@ -94,6 +96,7 @@ pub fn batch_writes<S>(stream: S, sleeps: bool) -> (BatchedStream<S>, FlushHandl
         read_bytes: 0,
         blocked_read_bytes: 0,
         wants_to_read: false,
+        is_between_frames: false,
     }));
     (BatchedStream(shared.clone()), FlushHandle(shared))
 }
@@ -131,6 +134,16 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
         })
         .await?;
         Ok(poll_fn(|context| self.0.lock().poll_write_rest(context)).await?)
+    }
+
+    /// Writes a last frame, if that is possible without a wait.
+    pub(super) fn try_last_frame(&self, frame: &[u8]) {
+        let mut shared = self.0.lock();
+        if shared.is_between_frames {
+            shared.waiting.extend_from_slice(frame);
+            // The connection closes, whatever the result.
+            drop(shared.poll_write_rest(&mut Context::from_waker(Waker::noop())));
+        }
     }
 }
 
@@ -226,6 +239,7 @@ impl<S: AsyncWrite + Cork + Unpin> AsyncWrite for BatchedStream<S> {
         let mut shared = self.0.lock();
         let taken = shared.poll_take(context, slices);
         shared.has_more |= taken.is_pending();
+        shared.is_between_frames = false;
         taken
     }
 
@@ -233,8 +247,9 @@ impl<S: AsyncWrite + Cork + Unpin> AsyncWrite for BatchedStream<S> {
         true
     }
 
-    /// Does nothing, because `FlushHandle::drive` flushes at the end of the turn.
+    /// Writes nothing, because `FlushHandle::drive` flushes at the end of the turn.
     fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.lock().is_between_frames = true;
         Poll::Ready(Ok(()))
     }
 

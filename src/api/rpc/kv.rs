@@ -14,7 +14,7 @@ use super::guard::Guard;
 use super::header::Headers;
 use super::quota::Quota;
 use super::writes::{self, Admission};
-use super::{range_stream, reads, validate};
+use super::{range_stream, reads, usage, validate};
 use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
 use crate::base::ids::Revision;
 use crate::client_error::{ClientError, wrong_outcome};
@@ -59,8 +59,11 @@ impl KvService {
     /// The returned permit covers the outcome.
     async fn propose(&self, extensions: &Extensions, kind: Kind) -> Result<(Outcome, Permit), Status> {
         let command = self.guard.command(extensions, kind).await?;
+        if let Some(kind) = &command.kind {
+            self.count_write(extensions, kind).await;
+        }
         let account = Account::of(extensions);
-        let bytes = match writes::admission(&command, &self.reader)? {
+        let bytes = match writes::admission(&command, &self.reader) {
             Admission::Narrow(bytes) => bytes,
             Admission::Wide(bytes) => {
                 return Box::pin(writes::propose_wide(self.consensus.clone(), account, command, bytes)).await;
@@ -84,6 +87,7 @@ impl KvService {
         let began = Instant::now();
         let snapshot = self.reader.snapshot();
         let cost = ReadCost::of_txn(&snapshot, &request);
+        let key = usage::first_key(&request).cloned().unwrap_or_default();
         let (compares, ranges) = (request.compare.len(), Arc::new(AtomicUsize::new(0)));
         let (header, read_ranges) = (self.headers.at(snapshot.revision()), ranges.clone());
         let read_txn = move |reader: &Reader, snapshot, may_load: MayLoad<'_>| {
@@ -101,6 +105,7 @@ impl KvService {
         let asked = compares + ranges.load(Ordering::Relaxed);
         let txns = u64::from(asked > 1);
         self.metrics.count_operations(&Operations { ranges: asked as u64, txns, ..Operations::default() });
+        self.count_read(extensions, &key, result.as_ref().map_or(0, Reply::bytes)).await;
         result
     }
 
@@ -118,6 +123,7 @@ impl KvService {
         let began = Instant::now();
         let snapshot = self.reader.snapshot();
         let (cost, header) = (ReadCost::of_range(&snapshot, &request), self.headers.at(snapshot.revision()));
+        let key = request.key.clone();
         let read_range = move |reader: &Reader, snapshot, may_load: MayLoad<'_>| {
             reader.read(snapshot, |snapshot| snapshot.answer_within(&request, &header, may_load))
         };
@@ -125,6 +131,7 @@ impl KvService {
             reads::answer((&self.reader, Account::of(&extensions)), (snapshot, cost), read_range).await;
         self.metrics.ranges.inc();
         self.metrics.range_ended(result.is_ok(), arrived.elapsed(), began.elapsed());
+        self.count_read(&extensions, &key, result.as_ref().map_or(0, Reply::bytes)).await;
         result
     }
 
@@ -189,7 +196,7 @@ impl Kv for KvService {
         self.barrier(request.serializable).await?;
         self.guard.check_read(&extensions, &request.key, &request.range_end).await?;
         self.metrics.ranges.inc();
-        Ok(Response::new(range_stream::begin(self.clone(), Account::of(&extensions).clone(), request)))
+        Ok(Response::new(range_stream::begin(self.clone(), extensions, request)))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use futures_util::StreamExt;
+use http::Extensions;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -14,6 +15,7 @@ use crate::base::budget::{Account, Lane, Permit};
 use crate::state::mvcc::ReadCost;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::wire::usage::Traffic;
 
 /// Pairs in the first message.
 const FIRST_CHUNK_PAIRS: usize = 10;
@@ -47,11 +49,11 @@ pub(super) fn check_streamable(request: &pb::RangeRequest) -> Result<(), Status>
 }
 
 /// Reads the range in a task of its own.
-pub(super) fn begin(kv: KvService, account: Account, request: pb::RangeRequest) -> RangeChunks {
+pub(super) fn begin(kv: KvService, extensions: Extensions, request: pb::RangeRequest) -> RangeChunks {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     tokio::spawn(async move {
         tokio::select! {
-            sent = send_range(&kv, &account, request, &sender) => if let Err(status) = sent {
+            sent = send_range(&kv, &extensions, request, &sender) => if let Err(status) = sent {
                 // The send fails only if the client has disconnected.
                 drop(sender.send(Err(status)).await);
             },
@@ -65,10 +67,11 @@ pub(super) fn begin(kv: KvService, account: Account, request: pb::RangeRequest) 
 /// the count and `more`. All messages merged are the response of Range.
 async fn send_range(
     kv: &KvService,
-    account: &Account,
+    extensions: &Extensions,
     request: pb::RangeRequest,
     sender: &mpsc::Sender<Chunk>,
 ) -> Result<(), Status> {
+    let (account, key) = (Account::of(extensions), request.key.clone());
     let (limit, count_only, max_bytes) = (request.limit, request.count_only, kv.max_request_bytes);
     // In any order but that of the keys, all pairs are read at once, as for a sort by value.
     let is_sorted = request.sort_target() != SortTarget::Key;
@@ -94,6 +97,12 @@ async fn send_range(
         let last = count_only || cursor.is_done();
         let bytes: usize = kvs.iter().map(|pair| pair.as_bytes().len() + 8).sum();
         permit.overdraw(bytes);
+        kv.count(
+            extensions,
+            &key,
+            Traffic { reads: last.into(), read_bytes: bytes as i64, ..Traffic::default() },
+        )
+        .await;
         pairs = next_size(pairs, bytes, max_bytes);
         let mut response = pb::RangeResponse { kvs, ..pb::RangeResponse::default() };
         if last {

@@ -24,8 +24,6 @@ const RANGES_BYTES: usize = 256 << 10;
 const MAX_NARROW_KEYS: u64 = 1000;
 /// Reading a value takes as long as examining this many keys.
 const KEYS_PER_VALUE: u64 = 16;
-/// The limit for the compares of a transaction, without its largest one. `apply` needs about a second for that.
-const MAX_COMPARED_KEYS: u64 = 16 << 20;
 
 /// The cost of a write in `apply`.
 #[derive(Default)]
@@ -36,7 +34,6 @@ struct WriteCost {
     copies_pairs: bool,
     deleted_keys: u64,
     compared_keys: u64,
-    largest_compare: u64,
 }
 
 type LazySnapshot<'a> = LazyCell<Snapshot, &'a dyn Fn() -> Snapshot>;
@@ -65,9 +62,8 @@ impl WriteCost {
     fn add_txn(&mut self, txn: &pb::TxnRequest, snapshot: &LazySnapshot<'_>) {
         for compare in txn.compare.iter().filter(|compare| !compare.range_end.is_empty()) {
             let reads_values = matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
-            let keys = snapshot.estimate_compare(compare) * if reads_values { KEYS_PER_VALUE } else { 1 };
-            self.compared_keys += keys;
-            self.largest_compare = self.largest_compare.max(keys);
+            self.compared_keys +=
+                snapshot.estimate_compare(compare) * if reads_values { KEYS_PER_VALUE } else { 1 };
         }
         for operation in txn.success.iter().chain(&txn.failure) {
             match &operation.request {
@@ -97,18 +93,10 @@ pub(super) enum Admission {
     Wide(usize),
 }
 
-/// # Errors
-/// If the write would keep `apply` busy for too long.
-pub(super) fn admission(command: &Command, reader: &Reader) -> Result<Admission, Status> {
+pub(super) fn admission(command: &Command, reader: &Reader) -> Admission {
     let cost = WriteCost::of(command, reader);
-    if cost.compared_keys - cost.largest_compare > MAX_COMPARED_KEYS {
-        return Err(Status::resource_exhausted(
-            "decklog: the compares of the transaction read too many keys, and would stop all other writes; \
-             compare fewer or smaller ranges",
-        ));
-    }
     let is_wide = cost.compared_keys + cost.deleted_keys > MAX_NARROW_KEYS;
-    Ok(if is_wide { Admission::Wide(cost.memory()) } else { Admission::Narrow(cost.memory()) })
+    if is_wide { Admission::Wide(cost.memory()) } else { Admission::Narrow(cost.memory()) }
 }
 
 /// Proposes a wide write in its turn. The returned permit covers the outcome.

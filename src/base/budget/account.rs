@@ -32,6 +32,7 @@ pub(super) struct Ledger {
     pub lanes: [LaneState; Lane::ALL.len()],
     turn: Mutex<()>,
     wide_write: Mutex<()>,
+    scan: Mutex<()>,
     logins: Semaphore,
     must_close: AtomicBool,
     connection: AtomicWaker,
@@ -68,6 +69,7 @@ impl Account {
             lanes: Lane::ALL.map(lane),
             turn: Mutex::new(()),
             wide_write: Mutex::new(()),
+            scan: Mutex::new(()),
             logins: Semaphore::new(MAX_LOGINS),
             must_close: AtomicBool::new(false),
             connection: AtomicWaker::new(),
@@ -179,6 +181,11 @@ impl Account {
     pub async fn turn_for_wide_write(&self) -> OwnedMutexGuard<()> {
         let _first_of_connection = self.0.wide_write.lock().await;
         self.budget().wide_write.clone().lock_owned().await
+    }
+
+    /// Waits until the connection has no other report of usage.
+    pub async fn turn_for_scan(&self) -> MutexGuard<'_, ()> {
+        self.0.scan.lock().await
     }
 
     /// Waits until the connection has few other logins.

@@ -25,6 +25,22 @@ pub(super) const MEMORY: &[Flag] = &[honoured(
     "Memory that this member may use, such as 512MiB; by default the limit of its container, or the machine's memory",
 )];
 
+pub(super) const INSIGHT: &[Flag] = &[
+    honoured("enable-ui", Bool, "false", "Serve the web console at /ui on the client URLs"),
+    honoured(
+        "metrics-prefix",
+        Text,
+        "",
+        "Show space and load for the children of this key prefix in /metrics, which needs no login",
+    ),
+    honoured(
+        "clear-nospace-alarm",
+        Bool,
+        "false",
+        "Disarm this member's NOSPACE alarm when the store is below 90 % of its quota again",
+    ),
+];
+
 pub(super) const MOVING: &[Flag] = &[
     honoured(
         "mix-with-untested-etcd",

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use crate::wire::{etcdserverpb as pb, moving};
+use crate::wire::{etcdserverpb as pb, moving, usage};
 
 /// A request with one response.
 pub(crate) trait UnaryCall: Message {
@@ -120,4 +120,16 @@ impl UnaryCall for moving::SetMixedRequest {
     const PATH: &str = "/decklogmove.Move/SetMixed";
     // Setting a mode twice does no harm.
     const IS_REPEATABLE: bool = true;
+}
+
+impl UnaryCall for usage::SpaceRequest {
+    type Response = usage::SpaceResponse;
+    const PATH: &str = "/decklogusage.Usage/Space";
+    const IS_REPEATABLE: bool = READ;
+}
+
+impl UnaryCall for usage::LoadRequest {
+    type Response = usage::LoadResponse;
+    const PATH: &str = "/decklogusage.Usage/Load";
+    const IS_REPEATABLE: bool = READ;
 }

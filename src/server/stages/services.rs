@@ -53,6 +53,7 @@ impl Stages {
             v2: config.listen.v2.then(|| Arc::new(services.v2_api())),
             services,
             http,
+            serves_ui: config.member.serves_ui,
             takes_json: config.listen.json,
             peer_http: PeerEndpoints {
                 cluster: self.data_dir.cluster(),

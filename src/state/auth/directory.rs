@@ -7,6 +7,7 @@ use prost::Message;
 
 use super::permissions::{Access, Permissions};
 use super::{AuthError, Identity, ROOT};
+use crate::base::prefix::Span;
 use crate::storage::{Error, Store, Table, TableWrite};
 use crate::wire::authpb::permission::Type;
 use crate::wire::authpb::{Permission, Role, User, UserAddOptions};
@@ -192,6 +193,15 @@ impl UserDirectory {
             || self.has_role(&identity.user, ROOT)
             || permissions.is_some_and(|permissions| permissions.allow(key, range_end, access));
         if is_allowed { Ok(()) } else { Err(AuthError::PermissionDenied) }
+    }
+
+    /// The keys that the caller may read, as sorted spans that do not overlap.
+    pub(crate) fn readable(&self, identity: &Identity) -> Result<Vec<Span>, AuthError> {
+        self.check_user(identity)?;
+        if !self.is_enabled || self.has_role(&identity.user, ROOT) {
+            return Ok(vec![Span::default()]);
+        }
+        Ok(self.permissions.get(&identity.user).map(Permissions::readable).unwrap_or_default().to_vec())
     }
 
     /// Checks that the caller has the role root.

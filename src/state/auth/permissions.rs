@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::base::prefix::Span;
 use crate::wire::authpb::Permission;
 use crate::wire::authpb::permission::Type;
 
@@ -11,9 +12,6 @@ pub enum Access {
     Read,
     Write,
 }
-
-/// A range of keys: its first key and its end. `None` means no end.
-type Span = (Bytes, Option<Bytes>);
 
 /// Sorted spans that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -76,6 +74,10 @@ impl Permissions {
             Spans::of(wanted.map(|permission| span(&permission.key, &permission.range_end)).collect())
         };
         Self { read: of(Type::Write), write: of(Type::Read) }
+    }
+
+    pub fn readable(&self) -> &[Span] {
+        &self.read.0
     }
 
     pub fn allow(&self, key: &Bytes, range_end: &Bytes, access: Access) -> bool {

@@ -1,7 +1,10 @@
 //! Evaluates the compares of a transaction on the state before it. Owns etcd's rules for missing keys, ranges
 //! and unset targets. Changes nothing.
 
+mod sweep;
+
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -10,7 +13,10 @@ use super::{Error, RangeResult, Snapshot, TxnWrite};
 use crate::base::ids::Revision;
 use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::wire::etcdserverpb::{Compare, RangeRequest};
+use crate::wire::etcdserverpb::{Compare, RangeRequest, TxnRequest};
+
+/// The compares of ranges that a transaction evaluates one by one. Further ones share one pass over the keys.
+const MAX_SINGLE_RANGES: usize = 2;
 
 /// A state that a transaction can read: a reader's snapshot, or the command that is being applied.
 pub trait Readable {
@@ -111,14 +117,52 @@ pub fn all_hold(state: &impl Readable, compares: &[Compare]) -> Result<bool, Err
     Ok(true)
 }
 
+/// Evaluates the compares of a transaction, and of those nested in it. However many there are, it reads a key at most
+/// four times. Otherwise one request could occupy `apply` for minutes.
+pub(super) struct Judge<'a> {
+    txn: &'a TxnRequest,
+    ranges: usize,
+    /// The addresses of the compares of ranges that fail.
+    failed: Option<BTreeSet<*const Compare>>,
+}
+
+impl<'a> Judge<'a> {
+    pub fn new(txn: &'a TxnRequest) -> Self {
+        Self { txn, ranges: 0, failed: None }
+    }
+
+    pub fn all_hold(&mut self, state: &impl Readable, compares: &'a [Compare]) -> Result<bool, Error> {
+        for compare in compares {
+            let is_range = !compare.range_end.is_empty();
+            self.ranges += usize::from(is_range);
+            if self.ranges > MAX_SINGLE_RANGES && self.failed.is_none() {
+                self.failed = Some(sweep::failed_ranges(state, self.txn)?);
+            }
+            let holds = match &self.failed {
+                Some(failed) if is_range => !failed.contains(&std::ptr::from_ref(compare)),
+                _ => holds(state, compare)?,
+            };
+            if !holds {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
 fn holds(state: &impl Readable, compare: &Compare) -> Result<bool, Error> {
     let range = KeyRange::new(&compare.key, &compare.range_end);
-    let target = compare.target();
-    let values = matches!(target, CompareTarget::Value | CompareTarget::Lease);
-    let all_hold = state.all_pairs(&range, values, &|pair| pair_holds(compare, pair))?;
-    // A missing key has no value to compare. All its other fields count as 0.
-    Ok(all_hold
-        .unwrap_or_else(|| target != CompareTarget::Value && pair_holds(compare, &KeyValue::default())))
+    let all_hold = state.all_pairs(&range, needs_values(compare), &|pair| pair_holds(compare, pair))?;
+    Ok(all_hold.unwrap_or_else(|| holds_without_keys(compare)))
+}
+
+fn needs_values(compare: &Compare) -> bool {
+    matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease)
+}
+
+/// A missing key has no value to compare. All its other fields count as 0.
+fn holds_without_keys(compare: &Compare) -> bool {
+    compare.target() != CompareTarget::Value && pair_holds(compare, &KeyValue::default())
 }
 
 fn pair_holds(compare: &Compare, pair: &KeyValue) -> bool {

@@ -1,7 +1,8 @@
 //! The reads of a transaction: the path through its compares, and the ranges on that path. Read-only
 //! transactions and those that are being applied share this code.
 
-use super::{Error, RangeResult, Readable, all_hold};
+use super::compare::Judge;
+use super::{Error, RangeResult, Readable};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request;
 
@@ -16,12 +17,20 @@ impl<'a> TxnPath<'a> {
     /// # Errors
     /// A storage error.
     pub fn choose(state: &impl Readable, request: &'a pb::TxnRequest) -> Result<Self, Error> {
-        let succeeded = all_hold(state, &request.compare)?;
+        Self::choose_by(&mut Judge::new(request), state, request)
+    }
+
+    fn choose_by(
+        judge: &mut Judge<'a>,
+        state: &impl Readable,
+        request: &'a pb::TxnRequest,
+    ) -> Result<Self, Error> {
+        let succeeded = judge.all_hold(state, &request.compare)?;
         let branch = if succeeded { &request.success } else { &request.failure };
         let mut operations = Vec::with_capacity(branch.len());
         for operation in branch {
             let nested = match &operation.request {
-                Some(Request::RequestTxn(nested)) => Some(Self::choose(state, nested)?),
+                Some(Request::RequestTxn(nested)) => Some(Self::choose_by(judge, state, nested)?),
                 _ => None,
             };
             operations.push((operation, nested));

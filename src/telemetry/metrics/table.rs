@@ -72,6 +72,9 @@ table! {
     backup_failures: Counter = "decklog_backup_failures_total", "Failed attempts to read or write the backup", [], ();
     backup_gaps: Counter = "decklog_backup_gaps_total", "Gaps in the backup that this member has left or found", [], ();
     backup_unsaved_seconds: Gauge = "decklog_backup_unsaved_seconds", "Age of the oldest write that the backup cannot restore yet", [], ();
+    prefix_keys: GaugeVec = "decklog_prefix_keys", "Keys with a prefix", ["prefix"], ();
+    prefix_bytes: GaugeVec = "decklog_prefix_bytes", "Stored bytes with a prefix, live or history", ["prefix", "kind"], ();
+    prefix_calls: GaugeVec = "decklog_prefix_recent_calls", "Reads and writes of a prefix in the last minute", ["prefix", "kind"], ();
     disk_full: Gauge = "decklog_disk_full", "1 while writes are refused because a disk is full", [], ();
     process_cpu_seconds: FloatCounter = "process_cpu_seconds_total", "CPU time used, in seconds", [], ();
     process_memory: Gauge = "process_resident_memory_bytes", "Resident memory", [], ();

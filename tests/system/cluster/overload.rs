@@ -152,11 +152,19 @@ async fn impossible_requests_fail_with_their_cause() {
     let mut kv = KvClient::new(channel(&cluster.urls()[0]));
     let refusal = kv.range(floods::by_value()).await.expect_err("the values exceed a quarter of the memory");
     assert!(refusal.message().contains("and one request may take 16 MiB"), "{refusal}");
-    let refusal = kv.txn(floods::comparing(128)).await.expect_err("the compares read too much");
-    assert!(refusal.message().contains("would stop all other writes"), "{refusal}");
     assert_eq!(scrape(&cluster, 0).value("decklog_memory_refusals_total", &[("pool", "answers")]), 1.0);
     // A list is larger than all pools, but it is read while it is sent.
     let list =
         kv.max_decoding_message_size(usize::MAX).range(floods::list(KEYS)).await.expect("the list is sent");
     assert_eq!(list.get_ref().kvs.len(), KEYS);
+}
+
+#[tokio::test]
+async fn a_stalled_client_is_told_the_cause() {
+    let cluster = Cluster::start_with(1, Options::with_flags(&["--memory-limit=64Mi"])).await;
+    // The first bytes of requests of 1 MiB. Together, the connections fill the pool.
+    let begun = || ("/etcdserverpb.KV/Put", bytes::Bytes::from_static(&[0, 0, 16, 0, 0, 10]));
+    let clients = (0..4).map(|_| Box::pin(stalled::stall(port_of(&cluster, 0), 2, begun(), false)));
+    let (cause, ..) = futures_util::future::select_all(clients).await;
+    assert!(cause.contains("this connection stopped reading or sending"), "{cause}");
 }

@@ -4,6 +4,7 @@
 mod calls;
 mod logins;
 mod tokens;
+mod usage;
 
 use std::collections::BTreeSet;
 use std::path::Path;

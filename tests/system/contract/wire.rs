@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::contract::tables::{assert_same, table, text};
 
 /// Packages that are not etcd's: log entries, messages between members, and gRPC's health service.
-const OTHER_PACKAGES: [&str; 4] = ["decklog", "decklogmove", "decklogpeer", "grpc.health.v1"];
+const OTHER_PACKAGES: [&str; 5] = ["decklog", "decklogmove", "decklogpeer", "decklogusage", "grpc.health.v1"];
 
 #[test]
 fn wire_format_matches_etcd() {

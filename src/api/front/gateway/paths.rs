@@ -53,3 +53,10 @@ pub const PATHS: &[(&str, &str, &str)] = &[
     ("election/observe", "v3electionpb.Election", "Observe"),
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
+
+/// The paths of Decklog's own services.
+pub(super) const OWN_PATHS: &[(&str, &str, &str)] = &[
+    ("move/status", "decklogmove.Move", "MoveStatus"),
+    ("usage/load", "decklogusage.Usage", "Load"),
+    ("usage/space", "decklogusage.Usage", "Space"),
+];

@@ -204,7 +204,7 @@ pub fn by_value() -> pb::RangeRequest {
 }
 
 /// A put after compares that read all values.
-pub fn comparing(compares: usize) -> pb::TxnRequest {
+fn comparing(compares: usize) -> pb::TxnRequest {
     let compare = pb::Compare {
         result: CompareResult::NotEqual.into(),
         target: CompareTarget::Value.into(),
@@ -233,7 +233,7 @@ async fn lists_in_writes(target: Target) {
 }
 
 async fn wide_compares(target: Target) {
-    target.repeat(200, async || target.kv().txn(comparing(1)).await).await;
+    target.repeat(200, async || target.kv().txn(comparing(128)).await).await;
 }
 
 async fn lists(target: Target) {

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use http::Request;
 use tokio::net::TcpStream;
 
-/// Begins calls on a new connection, each with these bytes, and reads no answer. Returns when the server has closed the
-/// connection. `ends` says whether the requests are complete.
-pub async fn stall(port: u16, calls: usize, (path, body): (&str, Bytes), ends: bool) {
+/// Begins calls on a new connection, each with these bytes, and reads no answer. Returns the error with which the
+/// connection ends. `ends` says whether the requests are complete.
+pub async fn stall(port: u16, calls: usize, (path, body): (&str, Bytes), ends: bool) -> String {
     let socket = TcpStream::connect(("127.0.0.1", port)).await.expect("the server listens");
     // With a small window for the connection, h2 itself would close it because of unread frames.
     let handshake =
@@ -23,5 +23,5 @@ pub async fn stall(port: u16, calls: usize, (path, body): (&str, Bytes), ends: b
         request.send_data(body.clone(), ends).expect("sent");
         open.push((answer, request));
     }
-    drop(connection.await);
+    connection.await.expect("no panic").err().map(|error| error.to_string()).unwrap_or_default()
 }

@@ -1,0 +1,86 @@
+//! Moves the window of the load, and puts space and load by prefix into the metrics.
+
+use std::collections::BTreeSet;
+
+use prometheus::IntGaugeVec;
+use prometheus::core::Collector;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::base::long_work;
+use crate::base::prefix::{self, Span};
+use crate::state::mvcc::Reader;
+use crate::telemetry::load;
+use crate::telemetry::metrics::Metrics;
+use crate::wire::usage::Traffic;
+
+/// The most prefixes in a metric. The others are summed up under an empty label.
+const MAX_PREFIXES: usize = 50;
+
+/// Runs until it is dropped. The metrics show the children of `parent`.
+pub(crate) async fn run(reader: Reader, metrics: Metrics, parent: Option<String>) {
+    let mut ticks = interval(load::SLICE);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut shown = None;
+    loop {
+        ticks.tick().await;
+        metrics.load().end_slice();
+        let Some(parent) = parent.clone() else { continue };
+        let (reader, metrics, now) =
+            (reader.clone(), metrics.clone(), (reader.revision(), reader.compacted()));
+        let has_changed = shown.replace(now) != Some(now);
+        let show = move || {
+            if has_changed {
+                show_space(&reader, &metrics, parent.as_bytes());
+            }
+            show_load(&metrics, parent.as_bytes());
+        };
+        if let Err(error) = long_work::read(show).await {
+            tracing::debug!(%error, "cannot show the prefixes");
+        }
+    }
+}
+
+fn show_space(reader: &Reader, metrics: &Metrics, parent: &[u8]) {
+    let space = reader.snapshot().space(parent, &[Span::default()], MAX_PREFIXES);
+    let (mut keys, mut bytes) = (Vec::new(), Vec::new());
+    for share in space.children.iter().chain(&space.others) {
+        let name = prefix::text(&share.prefix);
+        bytes.push((vec![name.clone(), "live".to_owned()], share.live_bytes));
+        bytes.push((vec![name.clone(), "history".to_owned()], share.history_bytes));
+        keys.push((vec![name], share.keys));
+    }
+    replace(&metrics.prefix_keys, &keys);
+    replace(&metrics.prefix_bytes, &bytes);
+}
+
+fn show_load(metrics: &Metrics, parent: &[u8]) {
+    let mut rows = metrics.load().recent().prefixes(parent, |_| true).into_iter();
+    let named = rows
+        .by_ref()
+        .take(MAX_PREFIXES)
+        .map(|row| (prefix::text(&row.prefix), row.traffic.unwrap_or_default()));
+    let (mut named, mut others): (Vec<_>, _) = (named.collect(), Traffic::default());
+    rows.filter_map(|row| row.traffic).for_each(|traffic| load::add(&mut others, &traffic));
+    named.push((String::new(), others));
+    let series = |(name, traffic): (String, Traffic)| {
+        [
+            (vec![name.clone(), "read".to_owned()], traffic.reads),
+            (vec![name, "write".to_owned()], traffic.writes),
+        ]
+    };
+    replace(&metrics.prefix_calls, &named.into_iter().flat_map(series).collect::<Vec<_>>());
+}
+
+/// Sets all series, and drops those of other prefixes. After a reset, a scrape could find none.
+fn replace(gauges: &IntGaugeVec, series: &[(Vec<String>, i64)]) {
+    series.iter().for_each(|(labels, value)| gauges.with_label_values(labels).set(*value));
+    let names: BTreeSet<&str> = series.iter().map(|(labels, _)| labels[0].as_str()).collect();
+    for known in gauges.collect().iter().flat_map(|family| family.get_metric()) {
+        let labels: std::collections::HashMap<_, _> =
+            known.get_label().iter().map(|label| (label.name(), label.value())).collect();
+        if !names.contains(labels["prefix"]) {
+            // The series was just found, so it exists.
+            drop(gauges.remove(&labels));
+        }
+    }
+}

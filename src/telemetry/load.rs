@@ -1,0 +1,245 @@
+//! Counts the traffic of the last minute, by key prefix and by client.
+//!
+//! Each thread counts on its own, so cores share nothing. A tally has a bounded number of rows: as it fills, new
+//! prefixes get shorter, and new connections count for their host.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::base::prefix;
+use crate::wire::usage::{ClientLoad, PrefixLoad, Traffic};
+
+/// How often `LoadCounter::end_slice` must be called.
+pub(crate) const SLICE: Duration = Duration::from_secs(5);
+const SLICES: usize = 12;
+/// The parts of a key that are counted, as in `/registry/pods/default/`, and those that are shown by default.
+const COUNTED_PARTS: usize = 3;
+const SHOWN_PARTS: usize = 2;
+const MAX_PREFIX_BYTES: usize = 128;
+/// Each time a tally gains this number of rows, new ones get coarser.
+const ROWS_PER_STEP: usize = 128;
+/// A connection with fewer calls in the minute is shown as part of its host.
+const MIN_CALLS: i64 = 10;
+
+/// The counter of one thread. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct LoadCounter {
+    own: Arc<Mutex<Tally>>,
+    window: Arc<Mutex<Window>>,
+}
+
+struct Window {
+    threads: Vec<Arc<Mutex<Tally>>>,
+    /// With their beginnings. The last one is still open.
+    slices: VecDeque<(Instant, Tally)>,
+}
+
+#[derive(Default)]
+struct Tally {
+    prefixes: BTreeMap<Box<[u8]>, Traffic>,
+    /// Port 0 is the sum of a host's connections. `None` is the sum of all without an address.
+    clients: BTreeMap<Option<SocketAddr>, (String, Traffic)>,
+}
+
+/// The traffic of the last minute.
+pub(crate) struct RecentLoad {
+    pub time: Duration,
+    tally: Tally,
+}
+
+impl Default for LoadCounter {
+    fn default() -> Self {
+        let own = Arc::default();
+        let slices = [(Instant::now(), Tally::default())].into();
+        Self { window: Arc::new(Mutex::new(Window { threads: vec![Arc::clone(&own)], slices })), own }
+    }
+}
+
+impl LoadCounter {
+    pub fn for_one_thread(&self) -> Self {
+        let own = Arc::default();
+        self.window.lock().threads.push(Arc::clone(&own));
+        Self { own, window: self.window.clone() }
+    }
+
+    /// Returns whether the client is new in this slice. It then needs `name_user`.
+    pub fn count(&self, key: &[u8], client: Option<SocketAddr>, traffic: &Traffic) -> bool {
+        let mut own = self.own.lock();
+        own.add_prefix(&key[..key.len().min(MAX_PREFIX_BYTES)], traffic, ROWS_PER_STEP);
+        own.add_client(client, ("", traffic), ROWS_PER_STEP)
+    }
+
+    pub fn name_user(&self, client: Option<SocketAddr>, user: String) {
+        if let Some(row) = self.own.lock().clients.get_mut(&client) {
+            row.0 = user;
+        }
+    }
+
+    pub fn end_slice(&self) {
+        let mut window = self.window.lock();
+        window.collect();
+        if window.slices.len() > SLICES {
+            window.slices.pop_front();
+        }
+        window.slices.push_back((Instant::now(), Tally::default()));
+    }
+
+    pub fn recent(&self) -> RecentLoad {
+        let (mut window, mut tally) = (self.window.lock(), Tally::default());
+        window.collect();
+        window.slices.iter().for_each(|(_, slice)| tally.merge(slice, usize::MAX));
+        RecentLoad { time: window.slices[0].0.elapsed(), tally }
+    }
+}
+
+impl Window {
+    fn collect(&mut self) {
+        let Some((_, open)) = self.slices.back_mut() else { return };
+        for thread in &self.threads {
+            let counted = std::mem::take(&mut *thread.lock());
+            open.merge(&counted, 4 * ROWS_PER_STEP);
+        }
+    }
+}
+
+impl Tally {
+    fn merge(&mut self, other: &Self, rows_per_step: usize) {
+        other.prefixes.iter().for_each(|(prefix, traffic)| self.add_prefix(prefix, traffic, rows_per_step));
+        for (client, (user, traffic)) in &other.clients {
+            self.add_client(*client, (user, traffic), rows_per_step);
+        }
+    }
+
+    fn add_prefix(&mut self, key: &[u8], traffic: &Traffic, rows_per_step: usize) {
+        if let Some(row) = self.prefixes.get_mut(prefix::first_parts(key, COUNTED_PARTS)) {
+            return add(row, traffic);
+        }
+        let parts = COUNTED_PARTS.saturating_sub(self.prefixes.len() / rows_per_step);
+        add(self.prefixes.entry(prefix::first_parts(key, parts).into()).or_default(), traffic);
+    }
+
+    /// Returns whether the client got a new row of its own.
+    fn add_client(
+        &mut self,
+        client: Option<SocketAddr>,
+        (user, traffic): (&str, &Traffic),
+        rows_per_step: usize,
+    ) -> bool {
+        if let Some(row) = self.clients.get_mut(&client) {
+            add(&mut row.1, traffic);
+            return false;
+        }
+        let name = match self.clients.len() / rows_per_step {
+            0 | 1 => client,
+            2 => client.map(host),
+            _ => None,
+        };
+        let user = if name == client { user } else { "" };
+        add(
+            &mut self.clients.entry(name).or_insert_with(|| (user.to_owned(), Traffic::default())).1,
+            traffic,
+        );
+        name == client
+    }
+}
+
+impl RecentLoad {
+    /// The children of `parent`, the busiest first. Without a parent, the first parts of all keys.
+    pub fn prefixes(&self, parent: &[u8], is_visible: impl Fn(&[u8]) -> bool) -> Vec<PrefixLoad> {
+        let mut sums = BTreeMap::new();
+        for (counted, traffic) in &self.tally.prefixes {
+            if counted.starts_with(parent) && is_visible(counted) {
+                let name = match parent {
+                    [] => prefix::first_parts(counted, SHOWN_PARTS),
+                    _ => prefix::child(counted, parent.len()),
+                };
+                add(sums.entry(name).or_default(), traffic);
+            }
+        }
+        let row =
+            |(name, traffic)| PrefixLoad { prefix: Bytes::copy_from_slice(name), traffic: Some(traffic) };
+        busiest_first(sums).map(row).collect()
+    }
+
+    /// The busiest first.
+    pub fn clients(&self) -> Vec<ClientLoad> {
+        let mut sums = BTreeMap::new();
+        for (client, (user, traffic)) in &self.tally.clients {
+            let is_small = traffic.reads + traffic.writes < MIN_CALLS;
+            add(sums.entry((if is_small { client.map(host) } else { *client }, user)).or_default(), traffic);
+        }
+        let row = |((client, user), traffic): ((Option<SocketAddr>, &String), _)| {
+            let address = match client {
+                Some(client) if client.port() == 0 => client.ip().to_string(),
+                Some(client) => client.to_string(),
+                None => "others".to_owned(),
+            };
+            ClientLoad { address, user: user.clone(), traffic: Some(traffic) }
+        };
+        busiest_first(sums).map(row).collect()
+    }
+}
+
+/// For the order, a call weighs as much as 4 KiB. So one large list comes before many small calls.
+fn busiest_first<K>(sums: BTreeMap<K, Traffic>) -> impl Iterator<Item = (K, Traffic)> {
+    let mut rows: Vec<_> = sums.into_iter().collect();
+    rows.sort_by_key(|(_, it)| Reverse(((it.reads + it.writes) << 12) + it.read_bytes + it.written_bytes));
+    rows.into_iter()
+}
+
+fn host(client: SocketAddr) -> SocketAddr {
+    SocketAddr::new(client.ip(), 0)
+}
+
+pub(crate) fn add(sum: &mut Traffic, traffic: &Traffic) {
+    sum.reads += traffic.reads;
+    sum.writes += traffic.writes;
+    sum.read_bytes += traffic.read_bytes;
+    sum.written_bytes += traffic.written_bytes;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WRITE: Traffic = Traffic { reads: 0, writes: 1, read_bytes: 0, written_bytes: 9 };
+
+    fn writes(traffic: Option<Traffic>) -> i64 {
+        traffic.expect("each row has traffic").writes
+    }
+
+    #[test]
+    fn traffic_leaves_after_a_minute() {
+        let counter = LoadCounter::default();
+        counter.for_one_thread().count(b"/a/b/c/d", None, &WRITE);
+        (0..SLICES).for_each(|_| counter.end_slice());
+        let rows = counter.recent().prefixes(b"", |_| true);
+        assert_eq!(rows, [PrefixLoad { prefix: "/a/b/".into(), traffic: Some(WRITE) }]);
+        counter.end_slice();
+        assert_eq!(counter.recent().prefixes(b"", |_| true), []);
+    }
+
+    #[test]
+    fn endless_names_get_coarser_rows_and_lose_nothing() {
+        let counter = LoadCounter::default();
+        for number in 0..100_000_u32 {
+            let client = SocketAddr::from(((number / 2).to_be_bytes(), number as u16));
+            counter.count(
+                format!("/{}/{}/{number}/key", number / 100, number / 10).as_bytes(),
+                Some(client),
+                &WRITE,
+            );
+        }
+        let recent = counter.recent();
+        let (prefixes, clients) = (recent.prefixes(b"", |_| true), recent.clients());
+        assert!(recent.tally.prefixes.len().max(recent.tally.clients.len()) <= 3 * ROWS_PER_STEP + 2);
+        assert_eq!(prefixes.iter().map(|row| writes(row.traffic)).sum::<i64>(), 100_000);
+        assert_eq!(clients.iter().map(|row| writes(row.traffic)).sum::<i64>(), 100_000);
+    }
+}

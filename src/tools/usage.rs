@@ -1,0 +1,151 @@
+//! `decklog du` and `decklog top`: who fills the store, and who loads it.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::process::ExitCode;
+
+use bytes::Bytes;
+use clap::{Args, Parser};
+use futures_util::future::join_all;
+use tonic::Code;
+
+use crate::base::prefix;
+use crate::net::client::{self, ConnectionArguments, EtcdClient};
+use crate::tools::console;
+use crate::tools::table::size;
+use crate::wire::usage::{LoadRequest, LoadResponse, Share, SpaceRequest, Traffic};
+
+/// Show keys, live bytes and history for the children of a prefix, the largest first.
+#[derive(Parser)]
+#[command(name = "decklog du", bin_name = "decklog du")]
+struct Du {
+    #[command(flatten)]
+    query: Query,
+    /// Print sizes in bytes.
+    #[arg(long)]
+    bytes: bool,
+}
+
+/// Show the busiest prefixes and clients of the last minute, for each endpoint.
+#[derive(Parser)]
+#[command(name = "decklog top", bin_name = "decklog top")]
+struct Top {
+    #[command(flatten)]
+    query: Query,
+}
+
+#[derive(Args)]
+struct Query {
+    /// Such as /registry/pods/. Without it, an overview of all keys.
+    prefix: Option<OsString>,
+    /// Most rows in a list.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(i64).range(1..=1000))]
+    limit: i64,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+pub(crate) fn du(args: Vec<OsString>) -> ExitCode {
+    let du = Du::parse_from(std::iter::once("decklog du".into()).chain(args));
+    run("du", &du.query, async |client| du.show(&client).await)
+}
+
+pub(crate) fn top(args: Vec<OsString>) -> ExitCode {
+    let Top { query } = Top::parse_from(std::iter::once("decklog top".into()).chain(args));
+    run("top", &query, async |client| {
+        let request = LoadRequest { prefix: query.prefix(), limit: query.limit };
+        let ask = async |endpoint: String| {
+            (async { client.only(&endpoint)?.call(request.clone()).await }.await, endpoint)
+        };
+        let mut code = ExitCode::SUCCESS;
+        for (load, endpoint) in join_all(client.endpoints().into_iter().map(ask)).await {
+            let shown = match load {
+                Ok(load) => console::print(&describe_load(&endpoint, &load)),
+                Err(error) => console::print_error(&format!("decklog top: {endpoint}: {}", explain(&error))),
+            };
+            code = if shown == ExitCode::SUCCESS { code } else { shown };
+        }
+        Ok(code)
+    })
+}
+
+fn run(
+    name: &str,
+    query: &Query,
+    show: impl AsyncFnOnce(EtcdClient) -> Result<ExitCode, client::Error>,
+) -> ExitCode {
+    let work = async { show(query.connection.client(console::ask_password).await?).await };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let shown = runtime.map_err(|error| error.to_string());
+    let shown = shown.and_then(|runtime| runtime.block_on(work).map_err(|error| explain(&error)));
+    shown.unwrap_or_else(|error| console::print_error(&format!("decklog {name}: {error}")))
+}
+
+fn explain(error: &client::Error) -> String {
+    match error {
+        client::Error::Refused(status) if status.code() == Code::Unimplemented => {
+            "this member runs etcd or an older Decklog, which cannot report usage".to_owned()
+        }
+        error => error.to_string(),
+    }
+}
+
+impl Query {
+    fn prefix(&self) -> Bytes {
+        self.prefix.clone().unwrap_or_default().into_vec().into()
+    }
+}
+
+impl Du {
+    async fn show(&self, client: &EtcdClient) -> Result<ExitCode, client::Error> {
+        let (prefix, limit) = (self.query.prefix(), self.query.limit);
+        let mut space = client.call(SpaceRequest { overview: prefix.is_empty(), prefix, limit }).await?;
+        // People leave out the last slash.
+        if let ([only], Some(typed)) = (&space.children[..], &self.query.prefix)
+            && space.other_children == 0
+            && only.prefix.strip_suffix(b"/") == Some(typed.as_encoded_bytes())
+        {
+            space = client.call(SpaceRequest { prefix: only.prefix.clone(), limit, overview: false }).await?;
+        }
+        let amount = |bytes: i64| if self.bytes { bytes.to_string() } else { size(bytes.unsigned_abs()) };
+        let row = |share: &Share, name: &str| {
+            format!(
+                "{:>10} {:>11} {:>11}  {name}\n",
+                share.keys,
+                amount(share.live_bytes),
+                amount(share.history_bytes)
+            )
+        };
+        let mut text = format!("{:>10} {:>11} {:>11}  PREFIX\n", "KEYS", "LIVE", "HISTORY");
+        text.extend(space.children.iter().map(|share| row(share, &prefix::text(&share.prefix))));
+        if space.other_children > 0 {
+            text += &row(&space.others.unwrap_or_default(), &format!("({} more)", space.other_children));
+        }
+        Ok(console::print(&(text + &row(&space.total.unwrap_or_default(), "(total)"))))
+    }
+}
+
+fn describe_load(endpoint: &str, load: &LoadResponse) -> String {
+    let head = |name| format!("\n{:>9} {:>9} {:>9} {:>9}  {name}\n", "READS", "READ", "WRITES", "WRITTEN");
+    let row = |traffic: Option<Traffic>, name: &str| {
+        let Traffic { reads, writes, read_bytes, written_bytes } = traffic.unwrap_or_default();
+        let [read, written] = [read_bytes, written_bytes].map(|bytes| size(bytes.unsigned_abs()));
+        format!("{reads:>9} {read:>9} {writes:>9} {written:>9}  {}\n", name.trim_end())
+    };
+    let mut text = format!("{endpoint}, in the last {:.0} s\n{}", load.seconds, head("PREFIX"));
+    for prefix in &load.prefixes {
+        let name =
+            if prefix.prefix.is_empty() { "(no slash)".to_owned() } else { prefix::text(&prefix.prefix) };
+        text += &row(prefix.traffic, &name);
+    }
+    if !load.clients.is_empty() {
+        text += &head("CLIENT");
+    }
+    for client in &load.clients {
+        text += &row(
+            client.traffic,
+            &format!("{} {}", client.address.escape_debug(), client.user.escape_debug()),
+        );
+    }
+    text + "\n"
+}
