@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 /// The keys from the first up to the second, which is excluded. Without a second key, there is no end.
-pub(crate) type Span = (Bytes, Option<Bytes>);
+pub(crate) type KeySpan = (Bytes, Option<Bytes>);
 
 /// The keys that begin with `prefix`.
-pub(crate) fn span(prefix: &[u8]) -> Span {
+pub(crate) fn span(prefix: &[u8]) -> KeySpan {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
     (Bytes::copy_from_slice(prefix), last.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat().into()))
 }

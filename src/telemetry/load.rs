@@ -1,6 +1,6 @@
 //! Counts the traffic of the last minute, by key prefix and by client.
 //!
-//! Each thread counts on its own, so cores share nothing. A tally has a bounded number of rows: as it fills, new
+//! Each thread counts on its own, so cores share nothing. A tally has a bounded number of rows. As it fills, new
 //! prefixes get shorter, and new connections count for their host.
 
 use std::cmp::Reverse;

@@ -22,6 +22,7 @@ use crate::telemetry::load::LoadCounter;
 
 pub use rpc::{Rpc, RpcKind, RpcMetrics};
 pub use sample::GaugeSources;
+use table::InternalMetrics;
 pub use table::MetricTable;
 pub use text::CONTENT_TYPE;
 
@@ -37,6 +38,7 @@ pub struct Metrics(Arc<Inner>);
 struct Inner {
     registry: Registry,
     table: MetricTable,
+    internal: InternalMetrics,
     rpcs: RpcMetrics,
     /// Looked up once, because every range needs them.
     range_success: Histogram,
@@ -66,6 +68,7 @@ impl Metrics {
         let range_success = table.range_seconds.with_label_values(&["true"]);
         let range_request_success = table.request_seconds.with_label_values(&["Range", "true"]);
         Self(Arc::new(Inner {
+            internal: InternalMetrics::new(&registry),
             registry,
             table,
             rpcs,
@@ -99,6 +102,10 @@ impl Metrics {
 
     pub(crate) fn load(&self) -> &LoadCounter {
         &self.0.load
+    }
+
+    pub(crate) fn internal(&self) -> &InternalMetrics {
+        &self.0.internal
     }
 
     pub fn rpcs(&self) -> &RpcMetrics {

@@ -1,4 +1,4 @@
-//! Who fills the store and who loads it: the API, `decklog du`, `decklog top`, metrics, and warnings about the quota.
+//! Space and load by prefix: the API, `decklog du`, `decklog top`, metrics, and warnings about the quota.
 
 use std::process::Command;
 

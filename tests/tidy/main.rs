@@ -45,6 +45,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/config/file.rs",
             "src/config/help.rs",
             "src/telemetry/logging/output.rs",
+            "src/telemetry/logging/output/",
             "src/tools/inspect.rs",
             "src/tools/backup/",
             "src/tools/recovery/",

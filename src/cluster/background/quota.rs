@@ -6,7 +6,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::base::ids::MemberId;
 use crate::base::long_work;
-use crate::base::prefix::{self, Span};
+use crate::base::prefix::{self, KeySpan};
 use crate::pipeline::consensus::Handle;
 use crate::state::alarm::Alarms;
 use crate::state::command::Kind;
@@ -54,7 +54,7 @@ impl QuotaMonitor {
 
     async fn warn(&self, percent: u64) {
         let reader = self.reader.clone();
-        let scan = move || reader.snapshot().space_overview(&[], &[Span::default()], NAMED_PREFIXES);
+        let scan = move || reader.snapshot().space_overview(&[], &[KeySpan::default()], NAMED_PREFIXES);
         let Ok(space) = long_work::read(scan).await else { return };
         let describe = |share: &Share| {
             format!("{} ({} bytes)", prefix::text(&share.prefix), share.live_bytes + share.history_bytes)

@@ -7,7 +7,7 @@ use prometheus::core::Collector;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::base::long_work;
-use crate::base::prefix::{self, Span};
+use crate::base::prefix::{self, KeySpan};
 use crate::state::mvcc::Reader;
 use crate::telemetry::load;
 use crate::telemetry::metrics::Metrics;
@@ -41,7 +41,7 @@ pub(crate) async fn run(reader: Reader, metrics: Metrics, parent: Option<String>
 }
 
 fn show_space(reader: &Reader, metrics: &Metrics, parent: &[u8]) {
-    let space = reader.snapshot().space(parent, &[Span::default()], MAX_PREFIXES);
+    let space = reader.snapshot().space(parent, &[KeySpan::default()], MAX_PREFIXES);
     let (mut keys, mut bytes) = (Vec::new(), Vec::new());
     for share in space.children.iter().chain(&space.others) {
         let name = prefix::text(&share.prefix);
@@ -49,8 +49,8 @@ fn show_space(reader: &Reader, metrics: &Metrics, parent: &[u8]) {
         bytes.push((vec![name.clone(), "history".to_owned()], share.history_bytes));
         keys.push((vec![name], share.keys));
     }
-    replace(&metrics.prefix_keys, &keys);
-    replace(&metrics.prefix_bytes, &bytes);
+    replace(&metrics.internal().prefix_keys, &keys);
+    replace(&metrics.internal().prefix_bytes, &bytes);
 }
 
 fn show_load(metrics: &Metrics, parent: &[u8]) {
@@ -68,7 +68,7 @@ fn show_load(metrics: &Metrics, parent: &[u8]) {
             (vec![name, "write".to_owned()], traffic.writes),
         ]
     };
-    replace(&metrics.prefix_calls, &named.into_iter().flat_map(series).collect::<Vec<_>>());
+    replace(&metrics.internal().prefix_calls, &named.into_iter().flat_map(series).collect::<Vec<_>>());
 }
 
 /// Sets all series, and drops those of other prefixes. After a reset, a scrape could find none.

@@ -38,6 +38,7 @@ struct State {
 
 impl BackupMonitor {
     pub fn start(buffer: Arc<EntryBuffer>, metrics: Metrics) -> io::Result<Self> {
+        metrics.internal().backup_enabled.set(1);
         let monitor = Self { buffer, metrics, state: Arc::default() };
         let own = monitor.clone();
         Builder::new().name("backup-monitor".to_owned()).spawn(move || own.run())?;

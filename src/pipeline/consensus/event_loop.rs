@@ -442,6 +442,7 @@ impl Loop {
         }
         self.next_tick = now + self.options.tick;
         self.node.tick();
+        *self.progress.lags.lock() = self.node.lags();
         self.progress.set_log_full(self.node.log().is_full());
         let (applied, flushed) = (self.progress.applied().index, self.progress.flushed());
         self.node.cut_log(applied, flushed, self.options.catch_up_entries)

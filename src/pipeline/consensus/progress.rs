@@ -54,6 +54,8 @@ pub struct Progress {
     leader_since: Mutex<Option<Instant>>,
     /// Readers that wait for an entry to be applied. Behind a lock, because consensus adds them and apply takes them.
     granted: Mutex<Vec<GrantedReads>>,
+    /// See `lags`. Behind a lock, which is taken once per tick and once per scrape.
+    pub(super) lags: Mutex<Vec<(MemberId, u64)>>,
     /// The applied membership.
     members: OnceLock<Members>,
 }
@@ -87,6 +89,11 @@ impl Progress {
     /// Called once, at the start.
     pub(crate) fn set_members(&self, members: &Members) {
         self.members.get_or_init(|| members.clone());
+    }
+
+    /// The number of committed entries that each other member lacked at the last tick. Only a leader knows them.
+    pub(crate) fn lags(&self) -> Vec<(MemberId, u64)> {
+        self.lags.lock().clone()
     }
 
     /// See `Membership::mixed`.

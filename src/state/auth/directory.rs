@@ -7,7 +7,7 @@ use prost::Message;
 
 use super::permissions::{Access, Permissions};
 use super::{AuthError, Identity, ROOT};
-use crate::base::prefix::Span;
+use crate::base::prefix::KeySpan;
 use crate::storage::{Error, Store, Table, TableWrite};
 use crate::wire::authpb::permission::Type;
 use crate::wire::authpb::{Permission, Role, User, UserAddOptions};
@@ -196,10 +196,10 @@ impl UserDirectory {
     }
 
     /// The keys that the caller may read, as sorted spans that do not overlap.
-    pub(crate) fn readable(&self, identity: &Identity) -> Result<Vec<Span>, AuthError> {
+    pub(crate) fn readable(&self, identity: &Identity) -> Result<Vec<KeySpan>, AuthError> {
         self.check_user(identity)?;
         if !self.is_enabled || self.has_role(&identity.user, ROOT) {
-            return Ok(vec![Span::default()]);
+            return Ok(vec![KeySpan::default()]);
         }
         Ok(self.permissions.get(&identity.user).map(Permissions::readable).unwrap_or_default().to_vec())
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::base::prefix::Span;
+use crate::base::prefix::KeySpan;
 use crate::wire::authpb::Permission;
 use crate::wire::authpb::permission::Type;
 
@@ -15,7 +15,7 @@ pub enum Access {
 
 /// Sorted spans that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Spans(Vec<Span>);
+struct Spans(Vec<KeySpan>);
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -25,7 +25,7 @@ pub struct Permissions {
 }
 
 /// The keys that a request names. A single key ends at the next possible key.
-fn span(key: &Bytes, range_end: &Bytes) -> Span {
+fn span(key: &Bytes, range_end: &Bytes) -> KeySpan {
     let end = match range_end.as_ref() {
         [] => Some([key.as_ref(), &[0]].concat().into()),
         [0] => None,
@@ -44,9 +44,9 @@ fn is_before(end: Option<&Bytes>, other: Option<&Bytes>) -> bool {
 }
 
 impl Spans {
-    fn of(mut spans: Vec<Span>) -> Self {
+    fn of(mut spans: Vec<KeySpan>) -> Self {
         spans.sort();
-        let mut merged: Vec<Span> = Vec::with_capacity(spans.len());
+        let mut merged: Vec<KeySpan> = Vec::with_capacity(spans.len());
         for (from, to) in spans {
             match merged.last_mut() {
                 Some((_, last)) if !is_before(last.as_ref(), Some(&from)) => {
@@ -60,7 +60,7 @@ impl Spans {
         Self(merged)
     }
 
-    fn covers(&self, (from, to): &Span) -> bool {
+    fn covers(&self, (from, to): &KeySpan) -> bool {
         let behind = self.0.partition_point(|(begin, _)| begin <= from);
         let Some((_, end)) = behind.checked_sub(1).map(|place| &self.0[place]) else { return false };
         is_before(Some(from), end.as_ref()) && !is_before(end.as_ref(), to.as_ref())
@@ -76,7 +76,7 @@ impl Permissions {
         Self { read: of(Type::Write), write: of(Type::Read) }
     }
 
-    pub fn readable(&self) -> &[Span] {
+    pub fn readable(&self) -> &[KeySpan] {
         &self.read.0
     }
 
@@ -101,7 +101,7 @@ mod tests {
         prop_oneof![Just(Bytes::new()), Just(Bytes::from_static(b"\0")), key()]
     }
 
-    fn contains((from, to): &Span, key: &[u8]) -> bool {
+    fn contains((from, to): &KeySpan, key: &[u8]) -> bool {
         from.as_ref() <= key && to.as_ref().is_none_or(|to| key < to.as_ref())
     }
 

@@ -9,7 +9,7 @@ use super::history::Version;
 use super::read::Snapshot;
 use super::tree::Entry;
 use crate::base::ids::Revision;
-use crate::base::prefix::{self, Span};
+use crate::base::prefix::{self, KeySpan};
 use crate::base::yielding::YieldCounter;
 use crate::wire::usage::{Share, SpaceResponse};
 
@@ -22,7 +22,7 @@ const OVERVIEW_LEVELS: usize = 2;
 
 impl Snapshot {
     /// The `limit` largest children of `prefix`. Only keys in `spans` count, which are sorted and do not overlap.
-    pub(crate) fn space(&self, prefix: &[u8], spans: &[Span], limit: usize) -> SpaceResponse {
+    pub(crate) fn space(&self, prefix: &[u8], spans: &[KeySpan], limit: usize) -> SpaceResponse {
         let (first, end) = prefix::span(prefix);
         let (mut largest, steps) = (Largest::new(limit), YieldCounter::new(true));
         let mut child: Option<(&[u8], Share)> = None;
@@ -48,7 +48,7 @@ impl Snapshot {
     }
 
     /// Like `space`, but a child that takes nine tenths is replaced by its own children.
-    pub(crate) fn space_overview(&self, prefix: &[u8], spans: &[Span], limit: usize) -> SpaceResponse {
+    pub(crate) fn space_overview(&self, prefix: &[u8], spans: &[KeySpan], limit: usize) -> SpaceResponse {
         let (mut space, mut parent_bytes) = (self.space(prefix, spans, limit), prefix.len());
         for _ in 0..OVERVIEW_LEVELS {
             let (Some(total), Some(first)) = (&space.total, space.children.first()) else { break };

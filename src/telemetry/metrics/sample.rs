@@ -83,6 +83,11 @@ impl GaugeSources {
         catch_up(&metrics.heartbeat_send_failures, progress.failed_heartbeats());
         metrics.log_write_bytes.set(signed(progress.log_bytes()));
         metrics.disk_full.set(i64::from(progress.is_out_of_space()));
+        let peer_lag = &metrics.internal().peer_lag;
+        peer_lag.reset();
+        for (peer, entries) in progress.lags() {
+            peer_lag.with_label_values(&[format!("{:x}", peer.0)]).set(signed(entries));
+        }
     }
 
     fn store(&self, metrics: &Metrics) {

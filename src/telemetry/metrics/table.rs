@@ -40,13 +40,14 @@ macro_rules! make {
 }
 
 macro_rules! table {
-    ($($field:ident: $type:ident = $name:literal, $help:literal, [$($label:literal),*], $buckets:tt;)*) => {
-        /// The metrics that the server counts or sets.
-        pub struct MetricTable {
+    ($(#[$doc:meta])* $visibility:vis struct $table:ident;
+     $($field:ident: $type:ident = $name:literal, $help:literal, [$($label:literal),*], $buckets:tt;)*) => {
+        $(#[$doc])*
+        $visibility struct $table {
             $(#[doc = $help] pub $field: $type,)*
         }
 
-        impl MetricTable {
+        impl $table {
             pub(super) fn new(registry: &Registry) -> Self {
                 $(let $field = make!($type, $name, $help, [$($label),*], $buckets);
                   register(registry, &$field);)*
@@ -69,12 +70,21 @@ fn buckets(name: &str, help: &str, (start, factor, count): (f64, f64, usize)) ->
 }
 
 table! {
-    backup_failures: Counter = "decklog_backup_failures_total", "Failed attempts to read or write the backup", [], ();
-    backup_gaps: Counter = "decklog_backup_gaps_total", "Gaps in the backup that this member has left or found", [], ();
-    backup_unsaved_seconds: Gauge = "decklog_backup_unsaved_seconds", "Age of the oldest write that the backup cannot restore yet", [], ();
+    /// The metrics that are not among the library's public fields. New ones belong here.
+    pub(crate) struct InternalMetrics;
+    backup_enabled: Gauge = "decklog_backup_enabled", "1 when this member has a continuous backup", [], ();
+    peer_lag: GaugeVec = "decklog_peer_lag_entries", "Committed entries that a peer lacks; only the leader has this metric", ["To"], ();
     prefix_keys: GaugeVec = "decklog_prefix_keys", "Keys with a prefix", ["prefix"], ();
     prefix_bytes: GaugeVec = "decklog_prefix_bytes", "Stored bytes with a prefix, live or history", ["prefix", "kind"], ();
     prefix_calls: GaugeVec = "decklog_prefix_recent_calls", "Reads and writes of a prefix in the last minute", ["prefix", "kind"], ();
+}
+
+table! {
+    /// The metrics that the server counts or sets.
+    pub struct MetricTable;
+    backup_failures: Counter = "decklog_backup_failures_total", "Failed attempts to read or write the backup", [], ();
+    backup_gaps: Counter = "decklog_backup_gaps_total", "Gaps in the backup that this member has left or found", [], ();
+    backup_unsaved_seconds: Gauge = "decklog_backup_unsaved_seconds", "Age of the oldest write that the backup cannot restore yet", [], ();
     disk_full: Gauge = "decklog_disk_full", "1 while writes are refused because a disk is full", [], ();
     process_cpu_seconds: FloatCounter = "process_cpu_seconds_total", "CPU time used, in seconds", [], ();
     process_memory: Gauge = "process_resident_memory_bytes", "Resident memory", [], ();

@@ -173,6 +173,13 @@ impl Node {
         Some(matched.saturating_mul(100) / self.raw.raft.raft_log.last_index().max(1))
     }
 
+    /// See `Progress::lags`.
+    pub(crate) fn lags(&self) -> Vec<(MemberId, u64)> {
+        let raft = &self.raw.raft;
+        let others = raft.prs().iter().filter(|(id, _)| self.is_leader() && **id != raft.id);
+        others.map(|(id, of)| (MemberId(*id), raft.raft_log.committed.saturating_sub(of.matched))).collect()
+    }
+
     /// A member that needs a snapshot, because the log no longer has its next entry. One snapshot is made at a time.
     pub fn take_snapshot_request(&mut self) -> Option<MemberId> {
         let wanted = self.raw.mut_store().take_snapshot_request()?;
