@@ -142,6 +142,12 @@ impl Dispatcher {
             {
                 return Box::pin(std::future::ready(ResponseBody::of_http(*answer)));
             }
+            if serves.http == HttpScope::All
+                && self.serves_ui
+                && let Err(answer) = self.http.access.check_origin(&request)
+            {
+                return Box::pin(std::future::ready(ResponseBody::of_http(*answer)));
+            }
             let is_call = serves.http == HttpScope::All && request.method() != Method::OPTIONS;
             let path = request.uri().path();
             if is_call && self.takes_json && gateway::path_of(path).is_some() {

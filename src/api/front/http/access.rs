@@ -37,6 +37,21 @@ impl HttpAccess {
         allows(&self.origins, origin.to_str().ok()?).then(|| origin.clone())
     }
 
+    /// Refuses the pages of other sites, unless `--cors` names them. A member with the console needs this, because
+    /// browsers reach it, perhaps with a client certificate. `*` is the default of the flag, and names no site.
+    ///
+    /// # Errors
+    /// The answer to such a page.
+    pub(crate) fn check_origin<B>(&self, request: &Request<B>) -> Result<(), Box<HttpResponse>> {
+        let is_named =
+            |origin: &HeaderValue| self.origins.iter().any(|named| named != ANY && named == origin);
+        if foreign_origin(request).is_none_or(is_named) {
+            return Ok(());
+        }
+        let text = "with --enable-ui, pages of other sites are refused; name their origin in --cors\n";
+        Err(Box::new(plain(StatusCode::FORBIDDEN, text)))
+    }
+
     /// Protects from DNS rebinding, in which a page's own host name leads to this server. With TLS, the certificate
     /// does not match such a name.
     ///
@@ -56,6 +71,24 @@ impl HttpAccess {
         let text = format!("the host {name:?} is not allowed; add it to --host-whitelist, or use TLS\n");
         Err(Box::new(plain(StatusCode::MISDIRECTED_REQUEST, &text)))
     }
+}
+
+/// The origin of the page that has sent a request, if that is another site. Browsers name it in each request that can
+/// write, or whose answer the page can read.
+fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
+    let (headers, authority) = (request.headers(), request.uri().authority());
+    let origin = headers.get(ORIGIN)?;
+    let is_own = match headers.get("sec-fetch-site") {
+        // Browsers send this only over TLS and to loopback. It stays true behind a proxy that changes the host.
+        Some(site) => site == "same-origin",
+        None => {
+            let host = headers.get(HOST).and_then(|host| host.to_str().ok());
+            let host = host.or(authority.map(|authority| authority.as_str()));
+            let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+            site.is_some_and(|(_, site)| Some(site) == host)
+        }
+    };
+    (!is_own).then_some(origin)
 }
 
 /// Lets pages of an origin read an answer.
