@@ -25,6 +25,7 @@ mod number;
 mod setting;
 mod signing;
 mod size;
+mod telemetry;
 mod tls;
 mod url;
 mod values;
@@ -39,6 +40,7 @@ pub(crate) use duration::parse as parse_duration;
 pub use ids::new_member as new_member_id;
 pub use setting::Setting;
 pub use signing::{SIGNING_METHODS, SigningKind, SigningMethod};
+pub(crate) use telemetry::{AuditConfig, RotationConfig, TelemetryConfig, TracingConfig};
 pub use tls::{AllowedNames, CertificateSource, KeyPair, NamedFile, Protocol, TlsConfig};
 pub use url::{BindAddress, Url, UrlError};
 
@@ -90,6 +92,7 @@ pub struct MemberConfig {
     pub promote_when_ready: bool,
     pub(crate) mixes_with_untested_etcd: bool,
     pub(crate) backup: Option<BackupConfig>,
+    pub(crate) telemetry: TelemetryConfig,
     /// In bytes. `None` for the limit of the container or the machine.
     pub(crate) memory_limit: Option<u64>,
     pub(crate) serves_ui: bool,

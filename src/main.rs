@@ -46,7 +46,7 @@ fn fail(error: &dyn std::error::Error) -> ExitCode {
 }
 
 fn serve(config: config::Config) -> Result<(), Box<dyn std::error::Error>> {
-    logging::begin(&config.log)?;
+    logging::begin_for(&config)?;
     process::abort_on_panic(logging::print_exit_reason);
     process::use_small_pages();
     let max_open_files = process::use_all_files()?;

@@ -7,6 +7,7 @@ mod certificates;
 mod consensus_thread;
 pub(crate) mod convert;
 mod front_threads;
+mod observers;
 mod open;
 mod peer_thread;
 pub mod process;
@@ -143,6 +144,7 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
         TokenConfig::Jwt(jwt) => Tokens::Jwt(Arc::new(Jwt::load(jwt)?)),
     };
     let backup = CheckedBackup::of(&config)?;
+    let observers = observers::open(&config)?;
     let listeners = open::listeners(&config.listen, &server_tls)?;
     let metrics = Metrics::new(config.extensive_metrics);
     let early = StartupProbes::begin(&listeners, &metrics)?;
@@ -158,7 +160,7 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;
     }
-    let stages = stages::start(&config, opened, (server_tls, tokens, backup))?;
+    let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers)?;
     drop(early);
     stages.serve(&config, listeners, ConnectionLimits::within(max_open_files, memory_limit)).await
 }

@@ -107,7 +107,7 @@ impl V2Api {
         let (path, request) = (NodePath::parse(key)?, KeyRequest::parse(head, body)?);
         let mut permit = Account::of(&head.extensions).permit(Lane::Answers);
         loop {
-            let user = self.log_in(&head.headers, caller).await?;
+            let user = self.log_in(head, caller).await?;
             let event = match &request {
                 KeyRequest::Wait(wait) => {
                     let (index, events) = self.clone().wait(&user, path, *wait).await?;

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use super::Error;
 use super::values::Values;
-use super::{Error, flags};
 
 /// A backup needs a base for each such period, so shorter ones would only make bases.
 const MIN_KEEP: Duration = Duration::from_secs(1);
@@ -93,9 +93,7 @@ impl fmt::Display for BackupLocation {
 pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
     let (to, keep, key_file) = ("backup-to", "backup-keep", "backup-key-file");
     if !values.is_given(to) {
-        let is_changed =
-            |name: &&'static str| flags::find(name).is_some_and(|flag| values.text(name) != flag.default);
-        return match [keep, key_file].into_iter().find(is_changed) {
+        return match [keep, key_file].into_iter().find(|flag| values.is_changed(flag)) {
             Some(flag) => Err(values.wrong(flag, format!("it needs {}", values.setting(flag).sibling(to)))),
             None => Ok(None),
         };

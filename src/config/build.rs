@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::values::Values;
 use super::{
     AutoCompaction, Config, Discovery, Error, LimitConfig, ListenConfig, LogConfig, RaftConfig,
-    StorageConfig, Url, WarnConfig, auth, corruption, duration, member, tls,
+    StorageConfig, Url, WarnConfig, auth, corruption, duration, member, telemetry, tls,
 };
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -53,6 +53,8 @@ pub fn build(
     if member.initial.len() > 1 {
         listen.check_separate_addresses()?;
     }
+    let without_effect = telemetry::warnings(&values);
+    values.warnings.extend(without_effect);
     let raft = raft(&values)?;
     let limits = limits(&mut values)?;
     Ok(Config {

@@ -111,6 +111,7 @@ pub const GROUPS: &[Group] = &[
     Group { name: "Unsafe feature", flags: UNSAFE_FEATURE },
     Group { name: HEALING_GROUP, flags: own::HEALING },
     Group { name: "Continuous backup (not in etcd)", flags: own::BACKUP },
+    Group { name: "Audit log (not in etcd)", flags: own::AUDIT },
     Group { name: "Memory (not in etcd)", flags: own::MEMORY },
     Group { name: "Console and usage (not in etcd)", flags: own::INSIGHT },
     Group { name: "Moving from etcd (not in etcd)", flags: own::MOVING },
@@ -300,22 +301,42 @@ const LOGGING: &[Flag] = &[
     ),
     honoured("log-level", Text, "info", "Lowest level to log: debug, info, warn, error, panic or fatal"),
     honoured("log-format", Text, "json", "Format of log lines: json or console"),
-    ignored("enable-log-rotation", Bool, "false", "Decklog does not rotate log files; use logrotate"),
-    ignored(
+    honoured("enable-log-rotation", Bool, "false", "Rotate the files of --log-outputs and --audit-log"),
+    honoured(
         "log-rotation-config-json",
         Text,
         "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}",
-        "Decklog does not rotate log files; use logrotate",
+        "Size of a file in MiB; days and number of old files to keep, 0 is all; local time in their names; gzip",
     ),
-    ignored("warning-unary-request-duration", Duration, "300ms", "slow requests appear only in the metrics"),
+    honoured(
+        "warning-unary-request-duration",
+        Duration,
+        "300ms",
+        "Duration above which a slow request is logged; 0 is 300ms",
+    ),
 ];
 
 const DISTRIBUTED_TRACING: &[Flag] = &[
-    ignored("enable-distributed-tracing", Bool, "false", "distributed tracing is not supported"),
-    ignored("distributed-tracing-address", Text, "localhost:4317", "distributed tracing is not supported"),
-    ignored("distributed-tracing-service-name", Text, "etcd", "distributed tracing is not supported"),
-    ignored("distributed-tracing-instance-id", Text, "", "distributed tracing is not supported"),
-    ignored("distributed-tracing-sampling-rate", Unsigned, "0", "distributed tracing is not supported"),
+    honoured(
+        "enable-distributed-tracing",
+        Bool,
+        "false",
+        "Send traces of calls to an OpenTelemetry collector",
+    ),
+    honoured(
+        "distributed-tracing-address",
+        Text,
+        "localhost:4317",
+        "Host and port of the collector, which takes OTLP over gRPC without TLS",
+    ),
+    honoured("distributed-tracing-service-name", Text, "etcd", "Name of the service in traces"),
+    honoured("distributed-tracing-instance-id", Text, "", "Name of this member in traces"),
+    honoured(
+        "distributed-tracing-sampling-rate",
+        Unsigned,
+        "0",
+        "Traced calls per million; a client that sends a trace context decides by itself",
+    ),
 ];
 
 const FEATURES: &[Flag] = &[

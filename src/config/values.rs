@@ -10,7 +10,8 @@ use super::{Error, Url, duration, form, hint, number};
 /// Flags that only the first start of a member reads, as in etcd. All discovery flags are of this kind, too.
 const FIRST_START_ONLY: [&str; 3] = ["initial-cluster", "initial-cluster-state", "initial-cluster-token"];
 /// Any text is valid here, so mistakes only get a warning.
-const FREE_TEXT: [&str; 5] = ["name", "data-dir", "wal-dir", "backup-to", "initial-cluster-token"];
+const FREE_TEXT: [&str; 6] =
+    ["name", "data-dir", "wal-dir", "backup-to", "audit-log", "initial-cluster-token"];
 /// Elsewhere an empty text means the default.
 const MAY_BE_EMPTY: [&str; 2] = ["name", "initial-cluster-token"];
 /// etcd 3.6 refuses this flag together with its successor. Other deprecated flags override theirs.
@@ -131,6 +132,11 @@ impl Values {
 
     pub fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
+    }
+
+    /// Whether a flag has another value than its default.
+    pub fn is_changed(&self, name: &'static str) -> bool {
+        flags::find(name).is_some_and(|flag| !is_default(flag, self.text(name)))
     }
 
     /// The origin of a flag's value. For a default: how the user could set it.

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
+use crate::api::front::dispatch::Observers;
 use crate::archive::records;
+use crate::base::ids::MemberId;
 use crate::base::inbox::{Receiver, WaitResult};
 use crate::base::reply_queue::Outbox;
 use crate::cluster::peers::Peers;
@@ -23,6 +25,7 @@ use crate::server::turn::{ApplyTurn, Error};
 use crate::state::command::{self, CommandResult};
 use crate::state::snapshot::SnapshotSource;
 use crate::storage::datadir::Format;
+use crate::telemetry::audit::AppliedChanges;
 use crate::telemetry::metrics::Metrics;
 
 pub use alarm_log::AlarmLog;
@@ -54,9 +57,20 @@ pub struct ApplyStage {
     /// The format of the data directory.
     pub format: Format,
     pub backup: Option<Uploader>,
+    pub audit: Option<Box<AppliedChanges>>,
 }
 
 impl ApplyStage {
+    /// Begins the audit log, if there is one.
+    pub fn with_audit(mut self, observers: &Observers, member: MemberId) -> Self {
+        if let Some(log) = &observers.audit {
+            log.begin(member, self.applier.revision());
+            self.applier.keep_effects();
+            self.audit = Some(Box::new(AppliedChanges::new(log.clone(), member)));
+        }
+        self
+    }
+
     /// Runs until consensus has ended and every committed entry is applied.
     ///
     /// # Errors
@@ -106,8 +120,11 @@ impl ApplyStage {
     }
 
     fn install(&mut self, install: Install) {
-        let index = install.position.index.0;
+        let (index, before) = (install.position.index.0, self.applier.revision());
         self.next_turn().install(install);
+        if let Some(audit) = &self.audit {
+            audit.log.skip(before, self.applier.revision());
+        }
         if let Some(uploader) = &self.backup {
             uploader.skip_to(backup::moment(&self.applier));
         }
@@ -119,6 +136,11 @@ impl ApplyStage {
         let (began, commands) = (Instant::now(), entries.len());
         // Taken before the answers, so that a restore to a time has every write that was acknowledged by then.
         let time = self.backup.as_ref().map(|_| records::now());
+        let mut audit = self.audit.take();
+        if let Some(audit) = &mut audit {
+            let new = entries.iter().filter(|entry| entry.position.index > self.applier.position().index);
+            audit.begin(self.applier.revision(), new.map(|entry| &entry.data));
+        }
         let turn = self.next_turn();
         let mut last = began;
         let apply_seconds = &turn.metrics.apply_seconds;
@@ -134,10 +156,16 @@ impl ApplyStage {
             });
             seconds.observe((now - last).as_secs_f64());
             (last, before) = (now, Some((kind, seconds)));
+            if let Some(audit) = &mut audit {
+                audit.add(outcome);
+            }
         };
         turn.apply(entries, &mut count)?;
-        if let Some((uploader, time)) = self.backup.as_ref().zip(time) {
-            uploader.record(&self.applier.take_effects(), time);
+        self.audit = audit;
+        if self.backup.is_some() || self.audit.is_some() {
+            let effects = self.applier.take_effects();
+            self.backup.iter().zip(time).for_each(|(uploader, time)| uploader.record(&effects, time));
+            self.audit.iter_mut().for_each(|audit| audit.end(&effects.changes));
         }
         if has_alarms {
             self.alarm_log.log_changes();

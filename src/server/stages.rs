@@ -26,6 +26,7 @@ use super::tuning::{
     budget, connection_options, hub_options, loop_options, persist_metrics, persist_options,
 };
 use crate::api::front::connection_limits::ConnectionLimits;
+use crate::api::front::dispatch::Observers;
 use crate::api::front::in_flight::InFlight;
 use crate::api::front::listener::{self, ServiceListener, Workers};
 use crate::api::rpc;
@@ -72,6 +73,7 @@ pub struct Stages {
     passwords: Passwords,
     budget: Arc<Budget>,
     metrics: Metrics,
+    observers: Observers,
     threads: Vec<JoinHandle<()>>,
     ended: mpsc::Receiver<StageEnd>,
 }
@@ -98,6 +100,7 @@ pub fn start(
     config: &Config,
     opened: OpenedDataDir,
     (server_tls, tokens, backup): (ServerTls, Tokens, Option<CheckedBackup>),
+    observers: Observers,
 ) -> Result<Stages, Error> {
     let OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed } =
         opened;
@@ -134,8 +137,9 @@ pub fn start(
         format: data_dir.format().clone(),
         alarm_log: AlarmLog::new(tables.alarms.clone(), reader.clone(), config.limits.quota_bytes),
         backup: None,
+        audit: None,
     };
-    let apply = apply.with_backup(backup, data_dir.cluster())?;
+    let apply = apply.with_backup(backup, data_dir.cluster())?.with_audit(&observers, data_dir.member());
     let (options, rounds, (ends, ended)) = (persist_options(config), mailbox.clone(), mpsc::channel(4));
     let threads = vec![
         stage("consensus", &ends, raft_thread, |consensus| consensus.run().map_err(text))?,
@@ -162,6 +166,7 @@ pub fn start(
         passwords: Passwords::new(config.auth.bcrypt_cost),
         budget: budget(&metrics),
         metrics,
+        observers,
         threads,
         ended,
     })
@@ -283,6 +288,8 @@ impl Stages {
             leases: self.tables.leases,
             members: self.tables.members,
             mailbox: self.mailbox,
+            reader: self.reader,
+            observers: self.observers,
             threads: self.threads,
             ended: self.ended,
         })

@@ -8,14 +8,16 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::Error;
 use super::bootstrap::already_bootstrapped;
+use super::{Error, observers};
+use crate::api::front::dispatch::Observers;
 use crate::api::front::in_flight::InFlight;
 use crate::cluster::background;
 use crate::pipeline::consensus::{Handle, Stopper};
 use crate::pipeline::persist::Mailbox;
 use crate::state::lease::Leases;
 use crate::state::members::Members;
+use crate::state::mvcc::Reader;
 use crate::storage::datadir::DataDir;
 
 /// How long open requests may take to finish.
@@ -75,6 +77,8 @@ pub struct RunningServer {
     pub(super) leases: Leases,
     pub(super) members: Members,
     pub(super) mailbox: Arc<Mailbox>,
+    pub(super) reader: Reader,
+    pub(super) observers: Observers,
     pub(super) threads: Vec<JoinHandle<()>>,
     pub(super) ended: mpsc::Receiver<StageEnd>,
 }
@@ -148,6 +152,7 @@ impl RunningServer {
         let mut fronts = self.front.threads;
         fronts.push(self.peer_thread);
         wait(CONNECTION_GRACE, || fronts.iter().all(JoinHandle::is_finished)).await;
+        observers::finish(self.observers, self.reader.revision()).await;
         while let Ok(end) = self.ended.try_recv() {
             if end.result.is_err() {
                 return Err(StageEnd::why(Some(end)));

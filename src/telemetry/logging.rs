@@ -17,13 +17,14 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::config::LogConfig;
+use crate::config::{Config, LogConfig, RotationConfig};
 use journal::Journal;
-use line::{LineFormat, Origin};
-use output::{LogFile, LogOutput};
-use queue::LineQueue;
+use line::LineFormat;
 
+pub(crate) use line::Origin;
+pub(crate) use output::{FileAccess, LogFile, LogOutput};
 pub use queue::dropped_lines;
+pub(crate) use queue::{LineQueue, LossReport};
 
 /// How long a process that ends waits for an output to take its last lines.
 const LAST_LINES_LIMIT: Duration = Duration::from_secs(2);
@@ -46,11 +47,23 @@ pub enum Error {
     Thread(io::Error),
 }
 
-/// Starts logging. A second call in the same process changes nothing.
+/// Starts logging, without rotation. A second call in the same process changes nothing.
 ///
 /// # Errors
 /// When an output cannot be opened.
 pub fn begin(config: &LogConfig) -> Result<(), Error> {
+    start(config, None)
+}
+
+/// The same for a server, whose configuration may ask for rotation.
+///
+/// # Errors
+/// When an output cannot be opened.
+pub fn begin_for(server: &Config) -> Result<(), Error> {
+    start(&server.log, server.member.telemetry.rotation)
+}
+
+fn start(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Error> {
     if OUTPUTS.get().is_some() {
         return Ok(());
     }
@@ -63,7 +76,7 @@ pub fn begin(config: &LogConfig) -> Result<(), Error> {
     }
     let mut outputs = BTreeMap::new();
     for name in names {
-        outputs.insert(name.to_owned(), open(name)?.start(format).map_err(Error::Thread)?);
+        outputs.insert(name.to_owned(), open(name, rotation)?.start(format).map_err(Error::Thread)?);
     }
     let level = match config.level.as_str() {
         "debug" => LevelFilter::DEBUG,
@@ -106,15 +119,16 @@ pub fn print_exit_reason(text: &str) {
     }
 }
 
-fn open(name: &str) -> Result<LogOutput, Error> {
+fn open(name: &str, rotation: Option<RotationConfig>) -> Result<LogOutput, Error> {
     match name {
         STDERR => Ok(LogOutput::Stderr(io::stderr())),
         "stdout" => Ok(LogOutput::Stdout(io::stdout())),
         "systemd/journal" => Journal::open().map(LogOutput::Journal).map_err(Error::Journal),
-        path => match LogFile::open(Path::new(path.strip_prefix("file://").unwrap_or(path))) {
-            Ok(file) => Ok(LogOutput::File(file)),
-            Err(source) => Err(Error::File { path: path.to_owned(), source }),
-        },
+        name => {
+            let path = Path::new(name.strip_prefix("file://").unwrap_or(name));
+            let file = LogFile::open(path, FileAccess::Usual, rotation);
+            file.map(LogOutput::File).map_err(|source| Error::File { path: name.to_owned(), source })
+        }
     }
 }
 

@@ -3,6 +3,8 @@
 
 mod journal;
 mod outputs;
+mod rotation;
+mod slow_calls;
 
 use std::env;
 use std::fs::{self, File};

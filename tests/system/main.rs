@@ -5,6 +5,7 @@
 mod support;
 
 mod answers;
+mod audit;
 mod authority;
 mod auto_compaction;
 mod bench;
@@ -36,6 +37,7 @@ mod released;
 mod snapshots;
 mod startup;
 mod tls;
+mod traces;
 mod usage;
 mod v2;
 mod watch;

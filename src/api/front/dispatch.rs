@@ -1,14 +1,16 @@
 //! Dispatches each request to its handler, by path. gRPC calls on HTTP/2 go to the services. Other requests go to the
 //! JSON gateway, the v2 API or the HTTP endpoints.
 
+mod audited_http;
+mod observation;
 mod options;
 
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
@@ -37,13 +39,17 @@ use crate::base::ids::MemberId;
 use crate::client_error::{ClientError, with_code_of_etcd_3_5};
 use crate::cluster::peers::{PeerService, is_etcd_route};
 use crate::pipeline::consensus::Handle;
+use crate::telemetry::audit::CallEnding;
 use crate::telemetry::metrics::{Metrics, RpcKind};
+use crate::telemetry::phases::CallPhase;
 use crate::wire::Reply;
 use crate::wire::peer::peer_server::PeerServer;
+use observation::{Observation, UnaryRequest};
 use options::{CallOptions, CallRefusal};
 
 pub use super::body::{Call, Cancellation, Compressed, Decompressed, gzip};
 pub use super::http::HttpScope;
+pub(crate) use observation::Observers;
 
 /// A gRPC message may be this much longer than the request size that `--max-request-bytes` sets. The value is etcd's.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
@@ -107,6 +113,7 @@ pub struct Dispatcher {
     pub peer_http: PeerEndpoints,
     pub(crate) budget: Arc<Budget>,
     pub metrics: Metrics,
+    pub(crate) observers: Observers,
     pub consensus: Handle,
     /// Serves members: `peer` their gRPC calls, and `members` their streams of raft messages.
     pub peer: PeerServer<PeerService>,
@@ -130,9 +137,9 @@ impl Dispatcher {
     ) -> ResponseFuture {
         let is_grpc = is_grpc(&request);
         if serves.peer && is_grpc && request.uri().path().starts_with(PEER_SERVICE) {
-            Box::pin(self.peer(request, caller.address))
+            Box::pin(self.peer(request, caller.clone()))
         } else if serves.peer && is_etcd_route(request.uri().path()) {
-            Box::pin(async move { self.members.answer_etcd(request).await.map(ResponseBody::uncounted) })
+            Box::pin(self.etcd_peer(request, caller.clone()))
         } else if serves.grpc && is_grpc {
             Box::pin(self.grpc(request.map(RequestSource::client), caller.clone()))
         } else {
@@ -140,6 +147,7 @@ impl Dispatcher {
                 && !caller.is_secure
                 && let Err(answer) = self.http.access.check_host(&request)
             {
+                self.audit_refusal(&request, caller, "the host is not in --host-whitelist");
                 return Box::pin(std::future::ready(ResponseBody::of_http(*answer)));
             }
             if serves.http == HttpScope::All
@@ -166,12 +174,27 @@ impl Dispatcher {
     async fn peer(
         self: Arc<Self>,
         mut request: Request<Incoming>,
-        address: Option<SocketAddr>,
+        caller: Arc<Caller>,
     ) -> Response<ResponseBody> {
-        if let Some(address) = address {
+        let mut audited = self.audit_peer(&mut request, &caller);
+        if let Some(address) = caller.address {
             request.extensions_mut().insert(address);
         }
         let Ok(response) = self.peer.clone().call(request.map(tonic::body::Body::new)).await;
+        // An error is in the headers, and a success in the trailers.
+        let error = Status::from_header_map(response.headers());
+        audited.end(error.as_ref().map_or(CallEnding::OK, CallEnding::of_error));
+        response.map(ResponseBody::uncounted)
+    }
+
+    async fn etcd_peer(
+        self: Arc<Self>,
+        mut request: Request<Incoming>,
+        caller: Arc<Caller>,
+    ) -> Response<ResponseBody> {
+        let mut audited = self.audit_peer(&mut request, &caller);
+        let response = self.members.answer_etcd(request).await;
+        audited.end(CallEnding::of_http(response.status()));
         response.map(ResponseBody::uncounted)
     }
 
@@ -204,6 +227,7 @@ impl Dispatcher {
         caller: Arc<Caller>,
     ) -> Response<ResponseBody> {
         if self.services.auth.guard.certificate_user(&caller).is_some() {
+            self.audit_refusal(&request, &caller, CERTIFICATE_REFUSED.trim_end());
             return ResponseBody::of_http(plain(StatusCode::BAD_REQUEST, CERTIFICATE_REFUSED));
         }
         let origin = self.http.access.origin(request.headers());
@@ -218,9 +242,10 @@ impl Dispatcher {
     async fn v2(
         self: Arc<Self>,
         api: Arc<V2Api>,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         caller: Arc<Caller>,
     ) -> Response<ResponseBody> {
+        let mut audited = self.audit_v2(&mut request, &caller);
         let _guard = self.in_flight.enter();
         let origin = self.http.access.origin(request.headers());
         let client = request.extensions().get::<ClientInput>().cloned();
@@ -245,6 +270,7 @@ impl Dispatcher {
                 }
             }),
         };
+        audited.end(CallEnding::of_http(response.status()));
         allow_origin(origin, response.headers_mut());
         response
     }
@@ -252,7 +278,7 @@ impl Dispatcher {
     /// Answers a gRPC call, from a client or from the gateway.
     async fn grpc(
         self: Arc<Self>,
-        request: Request<RequestSource>,
+        mut request: Request<RequestSource>,
         caller: Arc<Caller>,
     ) -> Response<ResponseBody> {
         let path = request.uri().path();
@@ -262,10 +288,16 @@ impl Dispatcher {
         let has_no_end = rpc.kind == RpcKind::BidiStream || CALLS_WITHOUT_END.contains(&path);
         let guard = if has_no_end { InFlight::uncounted() } else { self.in_flight.enter() };
         let mut call = Call::begin(self.metrics.clone(), rpc, guard);
+        let mut observation = Observation::new(&self, &caller, call.began);
+        observation.begin(&mut request);
+        if self.services.auth.guard.auth.is_enabled() {
+            observation.token = token_header(request.headers()).cloned();
+        }
         let CallOptions { timeout, is_compressed, wants_leader, version, .. } =
             match self.options(&request, &mut call) {
                 Ok(options) => options,
                 Err(refusal) => {
+                    observation.end(Err(&refusal.status));
                     return fail(call, refusal, is_before_3_6(request.headers().get("client-api-version")));
                 }
             };
@@ -279,10 +311,15 @@ impl Dispatcher {
             let requests = RequestMessages::new(body, is_compressed, max_message_bytes);
             RequestBody::new(requests, &call, max_message_bytes, request_cancellation)
         });
-        let token = self.services.auth.guard.auth.is_enabled().then(|| token_of(request.headers())).flatten();
-        request.extensions_mut().insert(CallContext { caller, token, deadline });
-        let answer = cancellation.before(pin!(self.answer(request))).await;
-        let response = match answer.and_then(|answer| answer) {
+        let token = observation.token.as_ref().and_then(token_text);
+        request.extensions_mut().insert(CallContext { caller: caller.clone(), token, deadline });
+        let answer = {
+            let mut answer = pin!(self.answer(request, &mut observation.request));
+            let measured = poll_fn(|context| observation.clock.measure(|| answer.as_mut().poll(context)));
+            cancellation.before(pin!(measured)).await.and_then(|answer| answer)
+        };
+        observation.end(answer.as_ref());
+        let response = match answer {
             Ok(ServiceAnswer::Message(reply)) => ResponseBody::of_reply(reply, call, cancellation),
             Ok(ServiceAnswer::Stream(response)) => {
                 let (parts, body) = response.into_parts();
@@ -307,16 +344,27 @@ impl Dispatcher {
         cancellation
     }
 
-    async fn answer(&self, mut request: Request<RequestBody>) -> Result<ServiceAnswer, Status> {
+    /// `observed` gets the parts of a unary request as they become known.
+    async fn answer(
+        &self,
+        mut request: Request<RequestBody>,
+        observed: &mut UnaryRequest,
+    ) -> Result<ServiceAnswer, Status> {
         let guard = &self.services.auth.guard;
-        match handlers::unary(request.uri().path()) {
-            Some((rule, handler)) => {
+        match handlers::unary_row(request.uri().path()) {
+            Some(&(path, rule, handler)) => {
+                observed.path = Some(path);
                 guard.allow(rule, request.extensions()).await?;
+                let receiving = CallPhase::Receive.enter();
                 let start = request.body_mut().start().await;
+                let received = |message: &Bytes| {
+                    drop(receiving);
+                    observed.message = Some(message.clone());
+                };
                 let reply = if start.length <= TINY_BYTES && !request.body().is_compressed() {
-                    unary_calls::call(&self.services, handler, request).await
+                    unary_calls::call_observed(&self.services, handler, request, received).await
                 } else {
-                    Box::pin(self.answer_admitted(handler, request, start)).await
+                    Box::pin(self.answer_admitted(handler, (request, start), received)).await
                 };
                 reply.map(ServiceAnswer::Message)
             }
@@ -335,8 +383,8 @@ impl Dispatcher {
     async fn answer_admitted(
         &self,
         handler: Handler<Services>,
-        request: Request<RequestBody>,
-        start: MessageStart,
+        (request, start): (Request<RequestBody>, MessageStart),
+        received: impl FnOnce(&Bytes),
     ) -> Result<Reply, Status> {
         let path = request.uri().path();
         let max_txn_ops = (path == TXN).then_some(self.services.kv.max_txn_ops);
@@ -344,6 +392,7 @@ impl Dispatcher {
         let (Parts { extensions, .. }, mut body) = request.into_parts();
         let (message, admitted) =
             admission::read_request(Account::of(&extensions), (&mut body, start), kind).await?;
+        received(&message);
         let reply = handler(&self.services, Message::new(message, extensions)).await;
         admitted.finish();
         reply
@@ -391,8 +440,12 @@ impl Dispatcher {
 }
 
 /// The client's token. gRPC clients send it as `token`, and HTTP clients as `authorization`.
-fn token_of(headers: &HeaderMap) -> Option<String> {
-    let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION))?.to_str().ok()?;
+fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get("token").or_else(|| headers.get(AUTHORIZATION))
+}
+
+fn token_text(header: &HeaderValue) -> Option<String> {
+    let token = header.to_str().ok()?;
     Some(token.strip_prefix("Bearer ").unwrap_or(token).to_owned())
 }
 

@@ -115,7 +115,11 @@ const UNARY: &[(&str, Rule, Handler<Services>)] = &[
 
 /// The access rule and the handler of a unary call. `None` for a stream.
 pub fn unary(path: &str) -> Option<(Rule, Handler<Services>)> {
-    UNARY.iter().find(|(known, ..)| *known == path).map(|(_, rule, handler)| (*rule, *handler))
+    unary_row(path).map(|(_, rule, handler)| (*rule, *handler))
+}
+
+pub(super) fn unary_row(path: &str) -> Option<&'static (&'static str, Rule, Handler<Services>)> {
+    UNARY.iter().find(|(known, ..)| *known == path)
 }
 
 /// The access rule of a stream.

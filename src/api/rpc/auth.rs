@@ -13,6 +13,7 @@ use crate::client_error::{ClientError, wrong_outcome};
 use crate::cluster::peers::Peers;
 use crate::state::auth::{Identity, PasswordError, Passwords, ROOT, UserDirectory};
 use crate::state::command::{AuthChange, Kind, Outcome};
+use crate::telemetry::phases::CallPhase;
 use crate::wire::authpb::permission::Type;
 use crate::wire::authpb::{Permission, UserAddOptions};
 use crate::wire::etcdserverpb as pb;
@@ -79,6 +80,7 @@ impl AuthService {
         }
         let kind = Kind::Auth(AuthChange { kind: Some(change) });
         let command = self.guard.command(request.extensions(), kind).await?;
+        let _phase = CallPhase::Consensus.enter();
         match self.guard.consensus.propose(command).await.map_err(ClientError::from)? {
             Outcome::Auth => Ok(Some(self.headers.now())),
             _ => Err(wrong_outcome(rpc)),
@@ -107,6 +109,7 @@ impl AuthService {
 
     /// Waits until this member has applied every change that any member has acknowledged.
     async fn wait_for_latest(&self) -> Result<(), Status> {
+        let _phase = CallPhase::ReadIndex.enter();
         Ok(self.guard.consensus.read_barrier().await.map_err(ClientError::from)?)
     }
 

@@ -14,6 +14,7 @@ use crate::config::new_member_id;
 use crate::pipeline::consensus::Handle;
 use crate::state::command::MemberChange;
 use crate::state::members::Members;
+use crate::telemetry::phases::CallPhase;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::cluster_server::Cluster;
 use crate::wire::log::member_change::Kind as Change;
@@ -96,6 +97,7 @@ impl Cluster for ClusterService {
 
 impl ClusterService {
     async fn change(&self, kind: Change) -> Result<Vec<pb::Member>, Status> {
+        let _phase = CallPhase::Consensus.enter();
         self.leader.change(MemberChange { kind: Some(kind), ..MemberChange::default() }).await
     }
 }

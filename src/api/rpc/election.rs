@@ -10,6 +10,8 @@ use tonic::{Request, Response, Status};
 use super::queue::{WaitQueues, pair};
 use crate::base::ids::Revision;
 use crate::pipeline::watch::WatchOptions;
+use crate::telemetry::audit::{AuditLevel, AuditedCall, CallEnding};
+use crate::telemetry::subject::CallSubject;
 use crate::wire::v3electionpb as pb;
 use crate::wire::v3electionpb::election_server::Election;
 use crate::wire::{EncodedKeyValue, EventType};
@@ -74,6 +76,8 @@ impl Election for ElectionService {
         request: Request<pb::LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let (queue, pb::LeaderRequest { name }) = self.0.for_request(request);
+        let audited = AuditedCall::of(&queue.extensions).cloned();
+        audited.iter().for_each(|audited| audited.set_subject(CallSubject::of_queue(&name)));
         let service = Self(queue);
         let (sender, leaders) = mpsc::channel(MAX_QUEUED_LEADERS);
         tokio::spawn(async move {
@@ -82,6 +86,9 @@ impl Election for ElectionService {
                 () = sender.closed() => Ok(()),
             };
             if let Err(status) = ended {
+                if let Some(audited) = audited {
+                    audited.record(AuditLevel::Refusals, CallEnding::of_error(&status), CallSubject::default);
+                }
                 // The client may have disconnected in the meantime.
                 drop(sender.send(Err(status)).await);
             }

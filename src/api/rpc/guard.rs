@@ -18,6 +18,8 @@ use crate::state::auth::{
 };
 use crate::state::command::{Command, Kind};
 use crate::state::lease::Leases;
+use crate::telemetry::audit::AuditedCall;
+use crate::telemetry::phases::CallPhase;
 
 /// Random letters in a simple token, as in etcd.
 const TOKEN_LETTERS: usize = 16;
@@ -60,14 +62,16 @@ impl Guard {
             return Ok(extensions.get::<Identity>().cloned().unwrap_or_default());
         };
         let found = |user: &str| Identity { user: user.to_owned(), revision: self.auth.now().revision() };
-        let Some(token) = &context.token else {
-            return Ok(self.certificate_user(&context.caller).map_or_else(Identity::default, found));
+        let identity = match (&context.token, &self.tokens) {
+            (None, _) => Some(self.certificate_user(&context.caller).map_or_else(Identity::default, found)),
+            (Some(token), Tokens::Jwt(jwt)) => jwt.check(token),
+            (Some(token), Tokens::Simple { ttl }) => self.session_user(token, *ttl).await,
         };
-        let identity = match &self.tokens {
-            Tokens::Jwt(jwt) => jwt.check(token),
-            Tokens::Simple { ttl } => self.session_user(token, *ttl).await,
-        };
-        identity.ok_or(AuthError::InvalidToken)
+        let identity = identity.ok_or(AuthError::InvalidToken)?;
+        if let Some(audited) = AuditedCall::of(extensions) {
+            audited.set_user(&identity.user);
+        }
+        Ok(identity)
     }
 
     /// The user that a client's certificate names.
@@ -109,6 +113,7 @@ impl Guard {
         }
         let letters = rand::rng().sample_iter(Alphabetic).take(TOKEN_LETTERS).map(char::from);
         let token = format!("{}.{}", letters.collect::<String>(), self.consensus.status().committed.index.0);
+        let _phase = CallPhase::Consensus.enter();
         self.consensus.propose(identity.clone().login(token.clone())).await.map_err(ClientError::from)?;
         Ok(token)
     }
@@ -134,7 +139,9 @@ impl Guard {
         if !self.auth.is_enabled() {
             return Ok(());
         }
+        let phase = CallPhase::ReadIndex.enter();
         Box::pin(self.consensus.read_barrier()).await.map_err(ClientError::from)?;
+        drop(phase);
         self.allow(rule, extensions).await
     }
 

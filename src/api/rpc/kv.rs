@@ -21,7 +21,10 @@ use crate::client_error::{ClientError, wrong_outcome};
 use crate::pipeline::consensus::Handle;
 use crate::state::command::{Kind, Outcome};
 use crate::state::mvcc::{MayLoad, Operations, ReadCost, Reader, Snapshot, TxnPath};
+use crate::telemetry::audit::{AuditedCall, AuditedWrite};
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::phases::CallPhase;
+use crate::telemetry::subject::CallSubject;
 use crate::wire::Reply;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::kv_server::Kv;
@@ -53,6 +56,7 @@ impl KvService {
         if serializable {
             return Ok(());
         }
+        let _phase = CallPhase::ReadIndex.enter();
         self.consensus.read_barrier().await.map_err(client)
     }
 
@@ -66,14 +70,24 @@ impl KvService {
         let bytes = match writes::admission(&command, &self.reader) {
             Admission::Narrow(bytes) => bytes,
             Admission::Wide(bytes) => {
-                return Box::pin(writes::propose_wide(self.consensus.clone(), account, command, bytes)).await;
+                let (audited, _phase) =
+                    (AuditedWrite::begin(extensions, &command), CallPhase::Consensus.enter());
+                let result =
+                    Box::pin(writes::propose_wide(self.consensus.clone(), account, command, bytes)).await;
+                audited.end(&result);
+                return result;
             }
         };
+        let phase = CallPhase::Memory.enter();
         let permit = WritePermit::new(account.take(Lane::Writes, bytes).await?);
-        match (self.consensus.propose(command).await, permit.finish()) {
+        drop(phase);
+        let (audited, _phase) = (AuditedWrite::begin(extensions, &command), CallPhase::Consensus.enter());
+        let result = match (self.consensus.propose(command).await, permit.finish()) {
             (Ok(outcome), permit) => Ok((outcome, permit)),
             (Err(error), _) => Err(client(error)),
-        }
+        };
+        audited.end(&result);
+        result
     }
 
     async fn read_txn(&self, extensions: &Extensions, mut request: pb::TxnRequest) -> Result<Reply, Status> {
@@ -191,6 +205,9 @@ impl Kv for KvService {
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let (_, extensions, request) = request.into_parts();
+        if let Some(audited) = AuditedCall::of(&extensions) {
+            audited.set_subject(CallSubject::of_range(&request));
+        }
         validate::range(&request)?;
         range_stream::check_streamable(&request)?;
         self.barrier(request.serializable).await?;
@@ -238,9 +255,11 @@ impl Kv for KvService {
         let (physical, revision) = (request.physical, Revision(request.revision));
         // A compaction is essential, so it does not wait for memory.
         let command = self.guard.command(&extensions, Kind::Compact(request)).await?;
+        let phase = CallPhase::Consensus.enter();
         let Outcome::Compact(mut response) = self.consensus.propose(command).await.map_err(client)? else {
             return Err(wrong_outcome("Compact"));
         };
+        drop(phase);
         if physical {
             let mut removed = self.removed_through.clone();
             if removed.wait_for(|through| *through >= revision).await.is_err() {

@@ -21,7 +21,10 @@ use crate::pipeline::consensus::{ConsensusError, Handle};
 use crate::state::auth::Access;
 use crate::state::command::{Kind, Outcome, Rejection};
 use crate::state::lease::{Leases, MAX_TTL};
+use crate::telemetry::audit::{AuditLevel, AuditedCall, CallEnding};
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::phases::CallPhase;
+use crate::telemetry::subject::CallSubject;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::lease_server::Lease;
 
@@ -50,6 +53,7 @@ impl LeaseService {
     async fn grant(&self, id: LeaseId, ttl: i64) -> Result<pb::LeaseGrantResponse, ConsensusError> {
         let ttl = ttl.max(self.min_ttl);
         let request = pb::LeaseGrantRequest { id: id.0, ttl };
+        let _phase = CallPhase::Consensus.enter();
         match self.consensus.propose(Kind::LeaseGrant(request).into()).await? {
             Outcome::LeaseGrant(response) => Ok(response),
             _ => Err(ConsensusError::Rejected(Rejection::UnknownCommand)),
@@ -93,12 +97,19 @@ impl LeaseService {
         request: Result<pb::LeaseKeepAliveRequest, Status>,
     ) -> Result<LeaseId, Status> {
         let id = request.inspect_err(|status| count_failure(&self.metrics, "lease-keepalive", status))?.id;
-        self.guard.check_leases(extensions, &[id], Access::Write).await?;
-        Ok(LeaseId(id))
+        let allowed = self.guard.check_leases(extensions, &[id], Access::Write).await;
+        if let Err(status) = &allowed
+            && let Some(audited) = AuditedCall::of(extensions)
+        {
+            let subject = || CallSubject::default().with_id("lease", id);
+            audited.record(AuditLevel::Refusals, CallEnding::of_error(status), subject);
+        }
+        allowed.map(|()| LeaseId(id))
     }
 }
 
 async fn proposal_permit(extensions: &Extensions) -> Result<WritePermit, Status> {
+    let _phase = CallPhase::Memory.enter();
     Account::of(extensions).take(Lane::Writes, writes::PROPOSAL_BYTES).await.map(WritePermit::new)
 }
 
@@ -146,6 +157,7 @@ impl Lease for LeaseService {
         let (_, extensions, request) = request.into_parts();
         let command = self.guard.command(&extensions, Kind::LeaseRevoke(request)).await?;
         let permit = proposal_permit(&extensions).await?;
+        let _phase = CallPhase::Consensus.enter();
         let outcome = self.consensus.propose(command).await;
         drop(permit.finish());
         let Outcome::LeaseRevoke(mut response) = outcome.map_err(ClientError::from)? else {

@@ -24,6 +24,7 @@ use crate::state::command::{Kind, Outcome};
 use crate::state::members::Members;
 use crate::state::mvcc::{HashKv, Reader};
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::phases::CallPhase;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::downgrade_request::DowngradeAction;
@@ -80,6 +81,7 @@ impl Maintenance for MaintenanceService {
                 alarms: Vec::new(),
             }));
         }
+        let _phase = CallPhase::Consensus.enter();
         let outcome = self.consensus.propose(Kind::Alarm(request).into()).await;
         let Outcome::Alarm(mut response) = outcome.map_err(ClientError::from)? else {
             return Err(wrong_outcome("Alarm"));

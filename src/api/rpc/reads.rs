@@ -7,6 +7,7 @@ use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES};
 use crate::base::long_work;
 use crate::client_error::read_error_status;
 use crate::state::mvcc::{self, LazyPairs, MayLoad, RangeOutput, ReadCost, Reader, Snapshot};
+use crate::telemetry::phases::CallPhase;
 use crate::wire::{OutgoingMessage, Reply};
 
 /// A read of more keys waits for its connection's turn.
@@ -59,7 +60,9 @@ async fn answer_large(
 ) -> Result<Reply, Status> {
     let ReadCost { keys, bytes, .. } = with_sorts(account, cost).await?;
     let pair_bytes = if bytes == 0 { 0 } else { (keys as usize * USUAL_PAIR_BYTES).min(PART_BYTES) };
+    let phase = CallPhase::Memory.enter();
     let mut permit = account.take(Lane::Answers, bytes + pair_bytes).await?;
+    drop(phase);
     let (output, permit) = run(account, keys, move || {
         let output = read(&reader, reader.snapshot(), &mut |pairs| permit.try_resize(bytes + pairs))?;
         Ok((output, permit))

@@ -20,7 +20,9 @@ use crate::pipeline::watch::{
     ALL_WATCHERS, HubHandle, HubResponse, QueuedResponse, StreamRequests, StreamResponses, WatchCreate,
     WatchOptions, WatchRefusal,
 };
+use crate::telemetry::audit::{AuditLevel, AuditedCall, CallEnding};
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::subject::CallSubject;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::watch_create_request::FilterType;
 use crate::wire::etcdserverpb::watch_request::RequestUnion;
@@ -95,7 +97,14 @@ async fn forward_requests(
                 let create = to_create(create);
                 // As in the hub, an empty key means the smallest key.
                 let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
-                match guard.check_read(&extensions, &key, &create.range_end).await {
+                let allowed = guard.check_read(&extensions, &key, &create.range_end).await;
+                if let Some(audited) = AuditedCall::of(&extensions) {
+                    let refusal = allowed.err().map(Status::from);
+                    let ending = refusal.as_ref().map_or(CallEnding::OK, CallEnding::of_error);
+                    let subject = || CallSubject::default().with_range("watch", &key, &create.range_end);
+                    audited.record(AuditLevel::WithReads, ending, subject);
+                }
+                match allowed {
                     Ok(()) => requests.create(create).await,
                     Err(error) => requests.refuse(error.into()).await,
                 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use http::HeaderMap;
 use http::header::AUTHORIZATION;
+use http::request::Parts;
 use tonic::{Request, Status};
 
 use super::V2Api;
@@ -17,11 +17,14 @@ use super::node::{KEYS, NodePath};
 use crate::api::rpc::Caller;
 use crate::client_error::ClientError;
 use crate::state::auth::{Access, Identity, ROOT, UserDirectory};
+use crate::telemetry::audit::AuditedCall;
 
 /// A caller that has logged in. Its identity is empty while authentication is off.
 pub(super) struct V2User {
     identity: Identity,
     users: Arc<UserDirectory>,
+    /// It names the real user in the audit lines of the v3 calls.
+    audited: Option<AuditedCall>,
 }
 
 /// The kinds of node that a user may read or change at one path.
@@ -33,19 +36,20 @@ pub(super) struct NodeRights {
 
 impl V2Api {
     /// As in etcd, a password overrides the client certificate.
-    pub(super) async fn log_in(&self, headers: &HeaderMap, caller: &Caller) -> Result<V2User, Status> {
-        let guard = &self.auth.guard;
+    pub(super) async fn log_in(&self, head: &Parts, caller: &Caller) -> Result<V2User, Status> {
+        let (guard, audited) = (&self.auth.guard, AuditedCall::of(&head.extensions).cloned());
         let users = guard.auth.now();
         if !users.is_enabled() {
-            return Ok(V2User { identity: Identity::default(), users });
+            return Ok(V2User { identity: Identity::default(), users, audited });
         }
-        let (user, password) = match headers.get(AUTHORIZATION) {
+        let (user, password) = match head.headers.get(AUTHORIZATION) {
             Some(header) => {
                 let (user, password) = basic(header.as_bytes()).ok_or(ClientError::AuthFailed)?;
                 (user, Some(password))
             }
             None => (guard.certificate_user(caller).ok_or(ClientError::UserEmpty)?.to_owned(), None),
         };
+        audited.iter().for_each(|audited| audited.set_user(&user));
         // A lagging member would accept an old password.
         self.barrier().await?;
         let users = guard.auth.now();
@@ -56,13 +60,17 @@ impl V2Api {
             }
             self.auth.check_password(&users, &user, &password, &caller.to_string()).await?;
         }
-        Ok(V2User { identity: Identity { user, revision: users.revision() }, users })
+        Ok(V2User { identity: Identity { user, revision: users.revision() }, users, audited })
     }
 
     /// The user for the server's own work.
     pub(super) fn own_user(&self) -> V2User {
         let users = self.auth.guard.auth.now();
-        V2User { identity: Identity { user: ROOT.to_owned(), revision: users.revision() }, users }
+        V2User {
+            identity: Identity { user: ROOT.to_owned(), revision: users.revision() },
+            users,
+            audited: None,
+        }
     }
 
     pub(super) async fn barrier(&self) -> Result<(), Status> {
@@ -102,6 +110,9 @@ impl V2User {
     pub fn checked_request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
         request.extensions_mut().insert(Identity { user: ROOT.to_owned(), revision: self.identity.revision });
+        if let Some(audited) = &self.audited {
+            request.extensions_mut().insert(audited.clone());
+        }
         request
     }
 }

@@ -31,7 +31,7 @@ impl V2Api {
         caller: &Caller,
     ) -> Response<V2Body> {
         let answer = async {
-            let user = self.log_in(&head.headers, caller).await?;
+            let user = self.log_in(head, caller).await?;
             if matches!(head.method, Method::GET | Method::HEAD) {
                 return self.describe(path);
             }

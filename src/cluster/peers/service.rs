@@ -22,6 +22,8 @@ use crate::state::command::MemberChange;
 use crate::state::members::Members;
 use crate::state::snapshot::Importer;
 use crate::storage::datadir::Incarnation;
+use crate::telemetry::audit::AuditedCall;
+use crate::telemetry::subject::CallSubject;
 use crate::wire::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
@@ -272,6 +274,9 @@ impl Peer for PeerService {
         request: Request<MemberChange>,
     ) -> Result<Response<pb::ChangeMembersReply>, Status> {
         let from = hello_of(request.metadata())?.from;
+        if let Some(audited) = AuditedCall::of(request.extensions()) {
+            audited.set_subject(CallSubject::of_member_change(request.get_ref()).with_id("via", from));
+        }
         tracing::info!(
             rpc = "ChangeMembers",
             from = %format!("{from:x}"),

@@ -18,6 +18,17 @@ pub(super) const BACKUP: &[Flag] = &[
     honoured("backup-keep", Text, "7d", "How long each moment can be restored from the backup"),
     honoured("backup-key-file", Text, "", "Encrypt the backup with the first key in this file"),
 ];
+
+pub(super) const AUDIT: &[Flag] = &[
+    honoured(
+        "audit-log",
+        Text,
+        "",
+        "File that gets a JSON line for each write, login and refusal; or stdout",
+    ),
+    honoured("audit-log-reads", Bool, "false", "Also record reads and new watchers in the audit log"),
+];
+
 pub(super) const MEMORY: &[Flag] = &[honoured(
     "memory-limit",
     Text,

@@ -60,6 +60,7 @@ impl Stages {
                 members: self.tables.members.clone(),
             },
             metrics: own.metrics,
+            observers: self.observers.clone(),
             consensus: own.consensus,
             in_flight: own.in_flight,
             max_request_bytes: config.limits.max_request_bytes,

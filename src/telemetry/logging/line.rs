@@ -1,11 +1,14 @@
 //! Formats a log line: a JSON object with etcd's field names, or text for a console. No value can break the line.
 
 use std::fmt::{self, Write};
+use std::io;
 
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+
+use super::queue::LossReport;
 
 /// Room for most lines without a second allocation.
 const USUAL_BYTES: usize = 512;
@@ -35,14 +38,18 @@ impl LineFormat {
         event.record(&mut line);
         line.end()
     }
+}
 
-    /// The line that reports dropped lines.
-    pub fn dropped(self, origin: Origin, lines: u64) -> String {
-        let mut line = Line::begin(self, origin);
+impl LossReport for LineFormat {
+    fn gap(&self, origin: Origin, lines: u64) -> String {
+        let mut line = Line::begin(*self, origin);
         line.text("message", format_args!("log lines are missing here: this output was too slow, or failed"));
         line.plain("lines", lines);
         line.end()
     }
+
+    /// The log has no other place to report its own failure.
+    fn failure(&self, _: &io::Error) {}
 }
 
 /// Escapes control characters, so that a text can neither end its line nor control a terminal.

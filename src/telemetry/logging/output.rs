@@ -1,10 +1,12 @@
 //! The outputs of the log. Each has its own thread, so an output that is stuck or full does not delay the others.
 
-use std::fs::{self, File};
+mod file;
+mod rotation;
+
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::thread::Builder;
 use std::time::Duration;
@@ -12,8 +14,9 @@ use std::time::Duration;
 use rustix::io::Errno;
 
 use super::journal::Journal;
-use super::line::LineFormat;
-use super::queue::{LineQueue, Lines};
+use super::queue::{LineQueue, Lines, LossReport};
+
+pub use file::{FileAccess, LogFile};
 
 /// The pause after a failed write. A full disk may have space again by then.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -30,8 +33,8 @@ impl LogOutput {
     ///
     /// # Errors
     /// When the thread cannot be started.
-    pub fn start(self, format: LineFormat) -> io::Result<Arc<LineQueue>> {
-        let queue = Arc::new(LineQueue::new(format));
+    pub fn start(self, report: impl LossReport + 'static) -> io::Result<Arc<LineQueue>> {
+        let queue = Arc::new(LineQueue::new(Box::new(report)));
         let lines = queue.clone();
         Builder::new().name("log".to_owned()).spawn(move || self.run(&lines))?;
         Ok(queue)
@@ -46,6 +49,9 @@ impl LogOutput {
             queue.take(&mut lines);
             self.follow();
             for (line, origin) in lines.iter() {
+                if let Self::File(file) = &mut self {
+                    file.make_room(line.len());
+                }
                 match &self {
                     Self::Journal(journal) if journal.send(origin, line).is_ok() => {}
                     _ => self.write(line, queue),
@@ -56,13 +62,18 @@ impl LogOutput {
 
     /// Tries until the whole line is written.
     fn write(&mut self, line: &str, queue: &LineQueue) {
-        let mut rest = line.as_bytes();
+        let (mut rest, mut has_failed) = (line.as_bytes(), false);
         while !rest.is_empty() {
             match rustix::io::write(self.fd(), rest) {
                 Ok(length @ 1..) => rest = &rest[length..],
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => queue.pause(RETRY_INTERVAL),
-                Ok(0) | Err(_) => {
+                failed => {
+                    if !std::mem::replace(&mut has_failed, true) {
+                        queue
+                            .report
+                            .failure(&failed.map_or_else(Into::into, |_| io::ErrorKind::WriteZero.into()));
+                    }
                     queue.fail();
                     queue.pause(RETRY_INTERVAL);
                     // The old file has the beginning of the line, so the new one gets the whole line.
@@ -78,7 +89,7 @@ impl LogOutput {
         match self {
             Self::Stderr(stderr) => stderr.as_fd(),
             Self::Stdout(stdout) => stdout.as_fd(),
-            Self::File(log) => log.file.as_fd(),
+            Self::File(log) => log.fd(),
             Self::Journal(journal) => journal.stderr.as_fd(),
         }
     }
@@ -86,35 +97,6 @@ impl LogOutput {
     /// Follows a rotation of a log file. Returns whether lines go to a new file from now on.
     fn follow(&mut self) -> bool {
         if let Self::File(log) = self { log.follow() } else { false }
-    }
-}
-
-pub struct LogFile {
-    path: PathBuf,
-    file: File,
-}
-
-impl LogFile {
-    /// # Errors
-    /// When it cannot be opened or made.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        // Opening a named pipe waits for a reader, unless it is opened for reading, too.
-        let is_pipe = fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo());
-        let file = File::options().create(true).append(true).read(is_pipe).open(path)?;
-        Ok(Self { path: path.to_owned(), file })
-    }
-
-    /// Opens the path again when it names another file, or none, after a rotation. Returns whether it did.
-    fn follow(&mut self) -> bool {
-        let place = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
-        if fs::metadata(&self.path).map(place).ok() == self.file.metadata().map(place).ok() {
-            return false;
-        }
-        match Self::open(&self.path) {
-            Ok(new) => *self = new,
-            Err(_keeps_the_old_one) => return false,
-        }
-        true
     }
 }
 

@@ -3,13 +3,14 @@
 //! The queue of tracing-appender is bounded by lines, not bytes. When a disk is full, it leaves half a line, and does
 //! not report missing lines.
 
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use tracing::Level;
 
-use super::line::{LineFormat, Origin};
+use super::line::Origin;
 
 /// Lines beyond this are dropped.
 const MAX_BYTES: usize = 4 << 20;
@@ -24,6 +25,14 @@ static DROPPED: AtomicU64 = AtomicU64::new(0);
 /// How many lines were dropped; one for each output that misses it.
 pub fn dropped_lines() -> u64 {
     DROPPED.load(Ordering::Relaxed)
+}
+
+/// Reports the trouble of an output.
+pub trait LossReport: Send + Sync {
+    /// The line that takes the place of dropped lines.
+    fn gap(&self, origin: Origin, lines: u64) -> String;
+    /// The output has begun to fail. Its lines wait until the queue is full.
+    fn failure(&self, error: &io::Error);
 }
 
 /// Whole lines in their order.
@@ -54,7 +63,7 @@ impl Lines {
 }
 
 pub struct LineQueue {
-    format: LineFormat,
+    pub(super) report: Box<dyn LossReport>,
     state: Mutex<State>,
     /// Wakes the writer: there is something to take.
     filled: Condvar,
@@ -74,8 +83,8 @@ struct State {
 }
 
 impl LineQueue {
-    pub fn new(format: LineFormat) -> Self {
-        Self { format, state: Mutex::default(), filled: Condvar::new(), finishing: Condvar::new() }
+    pub fn new(report: Box<dyn LossReport>) -> Self {
+        Self { report, state: Mutex::default(), filled: Condvar::new(), finishing: Condvar::new() }
     }
 
     /// Never waits for the output. When the queue is full, all lines are dropped until the writer takes those that
@@ -91,7 +100,7 @@ impl LineQueue {
             state.dropped += 1;
             DROPPED.fetch_add(1, Ordering::Relaxed);
         } else {
-            state.report_dropped(self.format);
+            state.report_dropped(&*self.report);
             state.waiting.push(origin, line);
         }
         drop(state);
@@ -107,7 +116,7 @@ impl LineQueue {
         while state.waiting.ends.is_empty() && state.dropped == 0 {
             self.filled.wait(&mut state);
         }
-        state.report_dropped(self.format);
+        state.report_dropped(&*self.report);
         state.writing = true;
         std::mem::swap(&mut state.waiting, written);
     }
@@ -138,10 +147,10 @@ impl LineQueue {
 }
 
 impl State {
-    fn report_dropped(&mut self, format: LineFormat) {
+    fn report_dropped(&mut self, report: &dyn LossReport) {
         if self.dropped > 0 {
             let origin = Origin { level: Level::WARN, module: module_path!(), line: line!() };
-            self.waiting.push(origin, &format.dropped(origin, self.dropped));
+            self.waiting.push(origin, &report.gap(origin, self.dropped));
             self.dropped = 0;
         }
     }

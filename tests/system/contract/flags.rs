@@ -26,6 +26,8 @@ const OUR_FLAGS: &[(&str, &str)] = &[
     ("backup-to", ""),
     ("backup-keep", "7d"),
     ("backup-key-file", ""),
+    ("audit-log", ""),
+    ("audit-log-reads", "false"),
     ("memory-limit", ""),
     ("enable-ui", "false"),
     ("metrics-prefix", ""),
@@ -103,6 +105,7 @@ fn an_explicit_default_changes_nothing() {
 fn zero_means_the_default_as_in_etcd() {
     for (flag, zero) in [
         ("watch-progress-notify-interval", "0s"),
+        ("warning-unary-request-duration", "0s"),
         ("compaction-batch-limit", "0"),
         ("max-concurrent-streams", "0"),
     ] {

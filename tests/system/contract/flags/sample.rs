@@ -17,6 +17,8 @@ const SECURE: &str = "https://127.0.0.1:23790";
 /// Without an https URL a certificate has no effect.
 const CLIENT_URLS: [(&str, &str); 2] = [("listen-client-urls", SECURE), ("advertise-client-urls", SECURE)];
 const DISCOVERY: [(&str, &str); 2] = [("discovery-endpoints", "a:1"), ("discovery-token", "b")];
+const LOG_FILE: (&str, &str) = ("log-outputs", "other");
+const TRACING: [(&str, &str); 1] = [("enable-distributed-tracing", "true")];
 const PEER_URLS: (&str, &str) = ("listen-peer-urls", SECURE);
 
 impl Sample {
@@ -35,6 +37,11 @@ impl Sample {
             "log-level" => ("debug", &[]),
             "log-format" => ("console", &[]),
             "log-outputs" => ("stdout", &[]),
+            "enable-log-rotation" => ("true", &[LOG_FILE]),
+            "log-rotation-config-json" => ("{\"maxsize\":1}", &[LOG_FILE, ("enable-log-rotation", "true")]),
+            "audit-log-reads" => ("true", &[("audit-log", "other")]),
+            "distributed-tracing-address" => ("sample:1", &TRACING),
+            name if name.starts_with("distributed-tracing-") => (by_kind(flag), &TRACING),
             "cert-file" => ("sample", &[("key-file", "other"), CLIENT_URLS[0], CLIENT_URLS[1]]),
             "key-file" => ("sample", &[("cert-file", "other"), CLIENT_URLS[0], CLIENT_URLS[1]]),
             "trusted-ca-file" | "client-crl-file" => {

@@ -1,0 +1,74 @@
+//! The audit of the v2 API, of the peer port, and of refused HTTP requests.
+
+use http::{Method, Request};
+
+use super::Dispatcher;
+use super::observation::{address, method_of};
+use crate::api::front::http::path;
+use crate::api::rpc::Caller;
+use crate::telemetry::audit::{AuditLevel, AuditedCall, CallEnding, CallOrigin};
+use crate::telemetry::subject::{CallSubject, shortened};
+
+/// The requests of other members that change the membership, or that move all data.
+const PEER_CHANGES: [&str; 5] = [
+    "/decklogpeer.Peer/ChangeMembers",
+    "/decklogpeer.Peer/Snapshot",
+    "/decklogpeer.Peer/State",
+    "/members/promote/",
+    "/raft/snapshot",
+];
+
+/// An open request. If this is dropped before its end, the client has gone.
+pub(super) struct AuditedRequest(Option<(AuditedCall, AuditLevel)>);
+
+impl Dispatcher {
+    pub(super) fn audit_v2<B>(&self, request: &mut Request<B>, caller: &Caller) -> AuditedRequest {
+        let Some(call) = self.begin_http("v2", request, caller) else { return AuditedRequest(None) };
+        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+        request.extensions_mut().insert(call.clone());
+        AuditedRequest(Some((call, if is_read { AuditLevel::WithReads } else { AuditLevel::Always })))
+    }
+
+    pub(super) fn audit_peer<B>(&self, request: &mut Request<B>, caller: &Caller) -> AuditedRequest {
+        let Some(log) = &self.observers.audit else { return AuditedRequest(None) };
+        let path = request.uri().path();
+        let is_change = PEER_CHANGES.iter().any(|change| path.starts_with(change));
+        let name = if path.starts_with(super::PEER_SERVICE) { method_of(path) } else { path };
+        let call = AuditedCall::begin(log, origin("peer", name, caller));
+        request.extensions_mut().insert(call.clone());
+        AuditedRequest(Some((call, if is_change { AuditLevel::Always } else { AuditLevel::Refusals })))
+    }
+
+    /// Records a request that reaches no service.
+    pub(super) fn audit_refusal<B>(&self, request: &Request<B>, caller: &Caller, why: &str) {
+        if let Some(call) = self.begin_http("http", request, caller) {
+            call.write_line(CallEnding::denied(why), CallSubject::default());
+        }
+    }
+
+    /// The query is left out, because it may have values.
+    fn begin_http<B>(&self, api: &'static str, request: &Request<B>, caller: &Caller) -> Option<AuditedCall> {
+        let log = self.observers.audit.as_ref()?;
+        let path = path(request).unwrap_or_else(|_redirect| request.uri().path().to_owned());
+        Some(AuditedCall::begin(log, origin(api, &format!("{} {path}", request.method()), caller)))
+    }
+}
+
+impl AuditedRequest {
+    pub fn end(&mut self, ending: CallEnding<'_>) {
+        if let Some((call, level)) = self.0.take() {
+            call.record(level, ending, CallSubject::default);
+        }
+    }
+}
+
+impl Drop for AuditedRequest {
+    fn drop(&mut self) {
+        self.end(CallEnding::CANCELLED);
+    }
+}
+
+pub(super) fn origin(api: &'static str, call: &str, caller: &Caller) -> CallOrigin {
+    let certificate = caller.certificate.as_ref().map(|certificate| certificate.common_name.clone());
+    CallOrigin { api, call: shortened(call).to_owned(), address: address(caller), certificate }
+}

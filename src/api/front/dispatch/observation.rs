@@ -1,0 +1,244 @@
+//! Observes a gRPC call for the log of slow calls, the audit log and the traces. A fast call without the last two only
+//! keeps its encoded request and reads the clock.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use http::{Extensions, HeaderValue, Request};
+use prost::Message;
+use tonic::{Code, Status};
+
+use super::audited_http::origin;
+use super::{CALLS_WITHOUT_END, Dispatcher, ServiceAnswer, token_text};
+use crate::api::front::body::RequestSource;
+use crate::api::rpc::{CallContext, Caller};
+use crate::telemetry::audit::{AuditLevel, AuditLog, AuditedCall, CallEnding};
+use crate::telemetry::phases::PhaseClock;
+use crate::telemetry::slow_calls::{SlowCall, SlowCalls};
+use crate::telemetry::subject::CallSubject;
+use crate::telemetry::traces::{CallSpan, Traces};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::{PREFIX_BYTES, Reply};
+
+/// The records that a member keeps of its calls. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Observers {
+    pub slow_calls: SlowCalls,
+    pub audit: Option<AuditLog>,
+    pub traces: Option<Traces>,
+}
+
+/// An open call. If this is dropped before its end, the client has gone.
+pub(super) struct Observation<'a> {
+    dispatcher: &'a Dispatcher,
+    caller: &'a Arc<Caller>,
+    /// The header with the auth token.
+    pub token: Option<HeaderValue>,
+    pub clock: PhaseClock,
+    pub request: UnaryRequest,
+    details: Option<Box<Details>>,
+    has_ended: bool,
+}
+
+/// The parts of a unary request that are known so far.
+#[derive(Default)]
+pub(super) struct UnaryRequest {
+    pub path: Option<&'static str>,
+    pub message: Option<Bytes>,
+}
+
+/// Only with an audit log, or for a sampled call.
+struct Details {
+    method: String,
+    audited: Option<AuditedCall>,
+    span: Option<CallSpan>,
+}
+
+/// The response of Range or Txn, without its pairs.
+#[derive(Message)]
+struct ReadOutline {
+    #[prost(message, optional, tag = "1")]
+    header: Option<pb::ResponseHeader>,
+    #[prost(int64, tag = "4")]
+    count: i64,
+}
+
+impl<'a> Observation<'a> {
+    #[inline]
+    pub fn new(dispatcher: &'a Dispatcher, caller: &'a Arc<Caller>, began: Instant) -> Self {
+        let (clock, request) = (PhaseClock::new(began), UnaryRequest::default());
+        Self { dispatcher, caller, token: None, clock, request, details: None, has_ended: false }
+    }
+
+    /// Begins the audit and the span, if these are on.
+    #[inline]
+    pub fn begin(&mut self, request: &mut Request<RequestSource>) {
+        let Observers { audit, traces, .. } = &self.dispatcher.observers;
+        if audit.is_some() || traces.is_some() {
+            self.begin_details(request);
+        }
+    }
+
+    #[inline]
+    pub fn end(&mut self, answer: Result<&ServiceAnswer, &Status>) {
+        self.has_ended = true;
+        self.clock.end_wait();
+        let took = self.clock.began.elapsed();
+        if took > self.dispatcher.observers.slow_calls.threshold || self.details.is_some() {
+            self.record(answer, took);
+        }
+    }
+
+    #[cold]
+    fn begin_details(&mut self, request: &mut Request<RequestSource>) {
+        let Observers { audit, traces, .. } = &self.dispatcher.observers;
+        let path = request.uri().path();
+        let span = traces.as_ref().and_then(|traces| traces.begin(path, request.headers()));
+        if span.is_some() {
+            self.clock.keep_intervals();
+        } else if audit.is_none() {
+            return;
+        }
+        let method = method_of(path).to_owned();
+        let api = if matches!(request.body(), RequestSource::Client(..)) { "grpc" } else { "json" };
+        let audited = audit.as_ref().map(|log| AuditedCall::begin(log, origin(api, &method, self.caller)));
+        if let Some(audited) = &audited {
+            request.extensions_mut().insert(audited.clone());
+        }
+        self.details = Some(Box::new(Details { method, audited, span }));
+    }
+
+    #[cold]
+    fn record(&mut self, answer: Result<&ServiceAnswer, &Status>, took: Duration) {
+        // A stream that fails at once has its error in the headers.
+        let of_stream = match answer {
+            Ok(ServiceAnswer::Stream(response)) => Status::from_header_map(response.headers()),
+            _ => None,
+        };
+        let error = answer.err().or(of_stream.as_ref()).filter(|status| status.code() != Code::Ok);
+        let reply = if let Ok(ServiceAnswer::Message(reply)) = answer { Some(reply) } else { None };
+        let slow_calls = &self.dispatcher.observers.slow_calls;
+        if let Some(path) = self.request.path
+            && took > slow_calls.threshold
+            && !CALLS_WITHOUT_END.contains(&path)
+        {
+            slow_calls.log(|| self.slow_call(path, took, (reply, error)));
+        }
+        let Some(details) = self.details.take() else { return };
+        let Details { method, audited, span } = *details;
+        if let Some(audited) = audited {
+            self.audit(&audited, &method, (reply, error));
+        }
+        if let Some(mut span) = span {
+            span.set("client.address", address(self.caller));
+            if let Some((key, range_end)) = self.subject(&method).first_range() {
+                span.set("key", key.into_owned());
+                span.set("range_end", range_end.into_owned());
+            }
+            span.end(&self.clock, error);
+        }
+    }
+
+    fn slow_call<'b>(
+        &self,
+        path: &'b str,
+        took: Duration,
+        (reply, error): (Option<&Reply>, Option<&'b Status>),
+    ) -> SlowCall<'b> {
+        let method = method_of(path);
+        let outline = reply.filter(|_| method == "Range").and_then(decoded::<ReadOutline>);
+        SlowCall {
+            path,
+            took,
+            phases: self.clock.describe(took),
+            remote: address(self.caller),
+            user: self.user(),
+            content: self.subject(method).summary(),
+            request_bytes: self.request.message.as_ref().map_or(0, Bytes::len),
+            response_bytes: reply.map_or(0, Reply::bytes).saturating_sub(PREFIX_BYTES),
+            response_count: outline.map(|outline| outline.count),
+            error: error.map(Status::message),
+        }
+    }
+
+    fn audit(&self, audited: &AuditedCall, method: &str, (reply, error): (Option<&Reply>, Option<&Status>)) {
+        let (ending, message) = (error.map_or(CallEnding::OK, CallEnding::of_error), &self.request.message);
+        if !audited.needs_line(ending, || AuditLevel::of(method, message.as_ref())) {
+            return;
+        }
+        if method == "Authenticate" {
+            let login = message.clone().and_then(|message| pb::AuthenticateRequest::decode(message).ok());
+            audited.set_user(&login.unwrap_or_default().name);
+        } else if !audited.has_user() {
+            audited.set_user(&self.user().unwrap_or_default());
+        }
+        let subject = self.subject(method);
+        audited.write_line(
+            ending,
+            if let Some(reply) = reply { with_reply(subject, method, reply) } else { subject },
+        );
+    }
+
+    fn subject(&self, method: &str) -> CallSubject {
+        self.request
+            .message
+            .as_ref()
+            .map(|message| CallSubject::of_request(method, message))
+            .unwrap_or_default()
+    }
+
+    /// Identifies the caller again. Only an unknown token would need a wait.
+    fn user(&self) -> Option<String> {
+        let (caller, token) = (self.caller.clone(), self.token.as_ref().and_then(token_text));
+        let mut extensions = Extensions::new();
+        extensions.insert(CallContext { caller, token, deadline: None });
+        // The guard needs the runtime, which is gone when a stopping server drops its calls.
+        tokio::runtime::Handle::try_current().ok()?;
+        let identity = self.dispatcher.services.auth.guard.identify(&extensions).now_or_never()?;
+        identity.ok().map(|identity| identity.user).filter(|user| !user.is_empty())
+    }
+}
+
+impl Drop for Observation<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.end(Err(&Status::cancelled("context canceled")));
+        }
+    }
+}
+
+/// The address of a client, for people.
+pub(super) fn address(caller: &Caller) -> String {
+    caller.address.map_or_else(|| "unix socket".to_owned(), |address| address.to_string())
+}
+
+pub(super) fn method_of(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+/// Adds the facts that only the response has.
+fn with_reply(subject: CallSubject, method: &str, reply: &Reply) -> CallSubject {
+    match method {
+        "Range" | "Txn" => match decoded::<ReadOutline>(reply).and_then(|outline| outline.header) {
+            Some(header) => subject.with("read_revision", header.revision),
+            None => subject,
+        },
+        "LeaseGrant" => {
+            subject.with_id("lease", decoded::<pb::LeaseGrantResponse>(reply).unwrap_or_default().id)
+        }
+        "MemberAdd" => {
+            let member = decoded::<pb::MemberAddResponse>(reply).and_then(|added| added.member);
+            subject.with_id("member", member.unwrap_or_default().id)
+        }
+        _ => subject,
+    }
+}
+
+/// `None` for a long reply, which is encoded while it is sent.
+fn decoded<M: Message + Default>(reply: &Reply) -> Option<M> {
+    let Reply::Whole(framed) = reply else { return None };
+    M::decode(framed.get(PREFIX_BYTES..)?).ok()
+}

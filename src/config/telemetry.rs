@@ -1,0 +1,180 @@
+//! The flags for slow requests, log rotation, distributed tracing and the audit log. Reads no file.
+
+use std::path::absolute;
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use super::Error;
+use super::values::Values;
+
+const DEFAULT_SLOW_REQUEST: Duration = Duration::from_millis(300);
+const DEFAULT_FILE_MEBIBYTES: u64 = 100;
+const MAX_SAMPLING_RATE: u64 = 1_000_000;
+
+const ROTATION: &str = "enable-log-rotation";
+const ROTATION_JSON: &str = "log-rotation-config-json";
+/// The fields of lumberjack, the library that rotates etcd's log.
+const ROTATION_FIELDS: [&str; 5] = ["maxsize", "maxage", "maxbackups", "localtime", "compress"];
+const TRACING: &str = "enable-distributed-tracing";
+const ADDRESS: &str = "distributed-tracing-address";
+const SERVICE_NAME: &str = "distributed-tracing-service-name";
+const INSTANCE_ID: &str = "distributed-tracing-instance-id";
+const SAMPLING_RATE: &str = "distributed-tracing-sampling-rate";
+const AUDIT: &str = "audit-log";
+const AUDIT_READS: &str = "audit-log-reads";
+
+/// The records that a member keeps of its calls.
+#[derive(Clone, Debug)]
+pub(crate) struct TelemetryConfig {
+    /// A unary call that takes longer is logged.
+    pub slow_request: Duration,
+    pub rotation: Option<RotationConfig>,
+    pub tracing: Option<TracingConfig>,
+    pub audit: Option<AuditConfig>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RotationConfig {
+    pub max_bytes: u64,
+    /// 0 keeps old files of any age.
+    pub max_days: u64,
+    /// 0 keeps any number of old files.
+    pub max_files: u64,
+    pub is_local_time: bool,
+    pub compresses: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct TracingConfig {
+    pub collector: http::Uri,
+    pub service_name: String,
+    pub instance_id: Option<String>,
+    /// From 0 to 1. It applies to calls without a trace context.
+    pub sampled_share: f64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct AuditConfig {
+    /// `stdout`, `stderr` or a path.
+    pub output: String,
+    pub has_reads: bool,
+}
+
+pub(super) fn build(values: &Values) -> Result<TelemetryConfig, Error> {
+    Ok(TelemetryConfig {
+        slow_request: match values.duration("warning-unary-request-duration") {
+            Duration::ZERO => DEFAULT_SLOW_REQUEST,
+            duration => duration,
+        },
+        rotation: values.bool(ROTATION).then(|| rotation(values)).transpose()?,
+        tracing: values.bool(TRACING).then(|| tracing(values)).transpose()?,
+        audit: audit(values)?,
+    })
+}
+
+/// Names the settings that have no effect. etcd accepts them, too.
+pub(super) fn warnings(values: &Values) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let tracing = [ADDRESS, SERVICE_NAME, INSTANCE_ID, SAMPLING_RATE].map(|flag| (flag, TRACING));
+    for (flag, switch) in tracing.into_iter().chain([(ROTATION_JSON, ROTATION)]) {
+        if values.is_changed(flag) && !values.bool(switch) {
+            warnings.push(format!("{} has no effect: it needs --{switch}", values.setting(flag)));
+        }
+    }
+    if values.bool(ROTATION) {
+        if log_files(values).chain(file(values.text(AUDIT))).next().is_none() {
+            warnings.push(format!("{} has no effect: --log-outputs names no file", values.setting(ROTATION)));
+        }
+        let fields = rotation_fields(values).unwrap_or_default();
+        for name in fields.keys().filter(|name| !ROTATION_FIELDS.contains(&name.as_str())) {
+            let (setting, known) = (values.setting(ROTATION_JSON), ROTATION_FIELDS.join(", "));
+            warnings.push(format!("{name:?} in {setting} has no effect: the fields are {known}"));
+        }
+    }
+    warnings
+}
+
+/// The path of an output, if it is a file.
+fn file(output: &str) -> Option<&str> {
+    let is_file = !matches!(output, "" | "-" | "default" | "stderr" | "stdout" | "systemd/journal");
+    is_file.then(|| output.strip_prefix("file://").unwrap_or(output))
+}
+
+fn log_files(values: &Values) -> impl Iterator<Item = &str> {
+    values.text("log-outputs").split(',').map(str::trim).filter_map(file)
+}
+
+/// As in Go, capitals in the names do not matter, and `null` is no value.
+fn rotation_fields(values: &Values) -> Result<Map<String, Value>, Error> {
+    let fields: Map<String, Value> = serde_json::from_str(values.text(ROTATION_JSON)).map_err(|error| {
+        values.wrong(ROTATION_JSON, format!("it must be JSON such as {{\"maxsize\": 100}} ({error})"))
+    })?;
+    let given = fields.into_iter().filter(|(_, value)| !value.is_null());
+    Ok(given.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect())
+}
+
+fn rotation(values: &Values) -> Result<RotationConfig, Error> {
+    let fields = rotation_fields(values)?;
+    let wrong = |name, form| values.wrong(ROTATION_JSON, format!("{name} must be {form}, without quotes"));
+    let number = |name| {
+        fields.get(name).map_or(Some(0), Value::as_u64).ok_or_else(|| wrong(name, "a whole number from 0 up"))
+    };
+    let switch = |name| {
+        fields.get(name).map_or(Some(false), Value::as_bool).ok_or_else(|| wrong(name, "true or false"))
+    };
+    let mebibytes = Some(number("maxsize")?).filter(|size| *size > 0).unwrap_or(DEFAULT_FILE_MEBIBYTES);
+    Ok(RotationConfig {
+        max_bytes: mebibytes.saturating_mul(1 << 20),
+        max_days: number("maxage")?,
+        max_files: number("maxbackups")?,
+        is_local_time: switch("localtime")?,
+        compresses: switch("compress")?,
+    })
+}
+
+fn tracing(values: &Values) -> Result<TracingConfig, Error> {
+    let rate = values.unsigned(SAMPLING_RATE);
+    if rate > MAX_SAMPLING_RATE {
+        return Err(values.wrong(SAMPLING_RATE, "it counts calls per million, so it must be at most 1000000"));
+    }
+    let address = values.text(ADDRESS).trim();
+    let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
+    // As in Go, an address without a host is on this machine.
+    let host = if address.starts_with(':') { "localhost" } else { "" };
+    let collector = format!("http://{host}{address}").parse::<http::Uri>().ok();
+    let collector = collector.filter(|uri| uri.port().is_some() && uri.path() == "/").ok_or_else(|| {
+        values.wrong(
+            ADDRESS,
+            "it must be a host and a port, such as localhost:4317; traces are sent without TLS",
+        )
+    })?;
+    Ok(TracingConfig {
+        collector,
+        service_name: values.text(SERVICE_NAME).to_owned(),
+        instance_id: values.is_given(INSTANCE_ID).then(|| values.text(INSTANCE_ID).to_owned()),
+        sampled_share: rate as f64 / MAX_SAMPLING_RATE as f64,
+    })
+}
+
+fn audit(values: &Values) -> Result<Option<AuditConfig>, Error> {
+    let has_reads = values.bool(AUDIT_READS);
+    let output = match (values.text(AUDIT), file(values.text(AUDIT))) {
+        ("", _) if has_reads => {
+            let missing = values.setting(AUDIT_READS).sibling(AUDIT);
+            return Err(values.wrong(AUDIT_READS, format!("it needs {missing}")));
+        }
+        ("", _) => return Ok(None),
+        // Kubernetes names the standard output with a dash.
+        ("stdout" | "-", _) | (_, Some("/dev/stdout")) => "stdout",
+        ("stderr", _) | (_, Some("/dev/stderr")) => "stderr",
+        ("true" | "false", _) | (_, None) => {
+            return Err(values.wrong(AUDIT, "it must be the path of a file, stdout or stderr"));
+        }
+        (_, Some(path)) if log_files(values).any(|other| absolute(other).ok() == absolute(path).ok()) => {
+            return Err(values.wrong(AUDIT, "--log-outputs names this file, too; choose another one"));
+        }
+        (_, Some(path)) => path,
+    };
+    Ok(Some(AuditConfig { output: output.to_owned(), has_reads }))
+}

@@ -1,0 +1,126 @@
+//! The `applied` lines. They report changes whose caller is on another member, has gone, or is the server itself.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use prost::Message;
+use serde::Serialize;
+
+use super::{AuditLog, line};
+use crate::base::ids::{MemberId, Revision};
+use crate::state::auth::ROOT;
+use crate::state::command::{self, Command, CommandResult, Kind, Outcome};
+use crate::storage::StoredChange;
+use crate::telemetry::subject::CallSubject;
+use crate::wire::KeyValue;
+use crate::wire::etcdserverpb::alarm_request::AlarmAction;
+use crate::wire::log::auth_change::Kind as AuthKind;
+
+/// The keys of the v2 API. It proposes as root for all its users.
+const V2_PREFIX: &str = "/v2/";
+
+/// The changes of the apply thread's current turn.
+pub(crate) struct AppliedChanges {
+    pub log: AuditLog,
+    own: MemberId,
+    /// The commands that will be applied, each with the member that proposed it. In etcd's entries that is 0.
+    commands: VecDeque<(MemberId, Command)>,
+    changes: Vec<(MemberId, AppliedLine)>,
+    /// The revision after the last command.
+    revision: Revision,
+}
+
+#[derive(Serialize)]
+struct AppliedLine {
+    call: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    via: Option<String>,
+    #[serde(flatten)]
+    subject: CallSubject,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<i64>,
+}
+
+impl AppliedChanges {
+    pub fn new(log: AuditLog, own: MemberId) -> Self {
+        Self { log, own, commands: VecDeque::new(), changes: Vec::new(), revision: Revision(0) }
+    }
+
+    /// Begins a turn with the data of the entries that it will apply.
+    pub fn begin<'a>(&mut self, revision: Revision, entries: impl Iterator<Item = &'a Bytes>) {
+        self.revision = revision;
+        // An entry that cannot be decoded stops the server when it is applied.
+        for batch in entries.filter_map(|data| command::decode(0, data).ok()) {
+            let proposer = MemberId(batch.proposer);
+            self.commands.extend(batch.commands.into_iter().map(|command| (proposer, command)));
+        }
+    }
+
+    /// Takes the result of the next command.
+    pub fn add(&mut self, result: &CommandResult) {
+        let Some((proposer, command)) = self.commands.pop_front() else { return };
+        let (Some(kind), Ok(outcome)) = (&command.kind, result) else { return };
+        let revision = revision_of(outcome).filter(|revision| *revision > self.revision);
+        if revision.is_none() && !is_administration(kind) {
+            return;
+        }
+        self.revision = revision.unwrap_or(self.revision);
+        let subject = CallSubject::of_outcome(kind, outcome);
+        // Only the leader's own commands are bound to a term.
+        let is_expiry = matches!(kind, Kind::LeaseRevoke(_)) && command.only_in_term != 0;
+        let call = if is_expiry { "LeaseExpiry" } else { command::name(&command) };
+        let is_v2 = || subject.first_range().is_some_and(|(key, _)| key.starts_with(V2_PREFIX));
+        let user = command.requester.map(|by| by.user).filter(|user| user != ROOT || !is_v2());
+        let via = (proposer.0 != 0).then(|| format!("{:x}", proposer.0));
+        let revision = revision.map(|revision| revision.0);
+        self.changes.push((proposer, AppliedLine { call, user, via, subject, revision }));
+    }
+
+    /// Ends the turn. `stored` has its changes of keys, in order.
+    pub fn end(&mut self, stored: &[StoredChange]) {
+        for (proposer, mut change) in self.changes.drain(..) {
+            let Some(revision) = change.revision.map(Revision) else {
+                self.log.write(&line("applied", &change));
+                continue;
+            };
+            // The end of a lease does not name its keys.
+            if !change.subject.changes_keys {
+                let first = stored.partition_point(|stored| stored.at.main < revision);
+                let deleted = stored[first..].iter().take_while(|stored| stored.at.main == revision);
+                for pair in deleted.filter_map(|stored| KeyValue::decode(stored.pair.clone()).ok()) {
+                    change.subject.add_deleted_key(&pair.key);
+                }
+            }
+            let line = line("applied", &change);
+            if change.subject.changes_keys && [self.own, MemberId(0)].contains(&proposer) {
+                self.log.0.unclaimed.lock().offer(revision, line, |line| self.log.write(line));
+            } else {
+                self.log.write(&line);
+            }
+        }
+    }
+}
+
+/// The revision after a command that may change keys.
+pub(super) fn revision_of(outcome: &Outcome) -> Option<Revision> {
+    let header = match outcome {
+        Outcome::Put(response) => response.header,
+        Outcome::DeleteRange(response) => response.header,
+        Outcome::Txn(response) => response.header,
+        Outcome::TxnWithUnreadRanges(unread) => unread.0.header,
+        Outcome::LeaseRevoke(response) => response.header,
+        _ => None,
+    };
+    header.map(|header| Revision(header.revision))
+}
+
+fn is_administration(kind: &Kind) -> bool {
+    match kind {
+        Kind::Compact(_) | Kind::MemberChange(_) | Kind::Downgrade(_) => true,
+        Kind::Alarm(request) => request.action() != AlarmAction::Get,
+        Kind::Auth(change) => !matches!(change.kind, Some(AuthKind::Login(_))),
+        _ => false,
+    }
+}

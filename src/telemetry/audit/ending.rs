@@ -1,0 +1,66 @@
+//! The result of a call, in the four words of the audit log.
+
+use http::StatusCode;
+use serde::Serialize;
+use tonic::{Code, Status};
+
+use crate::client_error::ClientError;
+use crate::telemetry::subject::shortened;
+
+/// Errors that refuse a user, under gRPC codes that other errors have, too.
+const REFUSALS: [ClientError; 3] =
+    [ClientError::UserEmpty, ClientError::AuthFailed, ClientError::AuthOldRevision];
+
+/// See the module.
+#[derive(Clone, Copy, Serialize)]
+pub(crate) struct CallEnding<'a> {
+    pub(super) result: AuditResult,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'a str>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum AuditResult {
+    Ok,
+    /// The caller lacks a valid login or a permission.
+    Denied,
+    /// The call had no effect.
+    Failed,
+    /// The call may have had its effect, or may still have it.
+    Unknown,
+}
+
+impl<'a> CallEnding<'a> {
+    pub const OK: Self = Self { result: AuditResult::Ok, error: None };
+    /// The client has gone, or its deadline has passed.
+    pub const CANCELLED: Self = Self { result: AuditResult::Unknown, error: Some("context canceled") };
+
+    pub fn of_error(status: &'a Status) -> Self {
+        let is = |error: &ClientError| error.text() == status.message();
+        let result = match status.code() {
+            Code::PermissionDenied | Code::Unauthenticated => AuditResult::Denied,
+            _ if REFUSALS.iter().any(is) => AuditResult::Denied,
+            _ if is(&ClientError::NoLeader) || is(&ClientError::Unhealthy) => AuditResult::Failed,
+            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => AuditResult::Unknown,
+            _ => AuditResult::Failed,
+        };
+        Self { result, error: Some(shortened(status.message())) }
+    }
+
+    /// Only the status is used, because the errors of the v2 API quote values.
+    pub fn of_http(status: StatusCode) -> Self {
+        let result = match status {
+            _ if status.is_success() => return Self::OK,
+            StatusCode::UNAUTHORIZED => AuditResult::Denied,
+            _ if status.is_server_error() => AuditResult::Unknown,
+            _ => AuditResult::Failed,
+        };
+        Self { result, error: status.canonical_reason() }
+    }
+
+    /// A refusal before the request was looked at.
+    pub fn denied(why: &'a str) -> Self {
+        Self { result: AuditResult::Denied, error: Some(why) }
+    }
+}

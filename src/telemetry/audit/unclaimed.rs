@@ -1,0 +1,127 @@
+//! Decides which line reports a revision. The apply thread offers a line for each one. The caller of a write knows
+//! more, and claims its revision if it learns the outcome. An offered line waits for all writes that may still claim it.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use crate::base::ids::Revision;
+
+/// Above this, the oldest lines stop waiting. A revision may then have two lines.
+const MAX_HELD_BYTES: usize = 4 << 20;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Unclaimed {
+    next_ticket: u64,
+    /// The tickets of writes without an end.
+    open: BTreeSet<u64>,
+    /// In the order of their revisions.
+    held: VecDeque<Offer>,
+    held_bytes: usize,
+    claimed: BTreeSet<Revision>,
+}
+
+struct Offer {
+    revision: Revision,
+    line: String,
+    /// Writes from this ticket on began after the change.
+    later_ticket: u64,
+}
+
+impl Unclaimed {
+    /// Returns the ticket of a write that is about to be proposed.
+    pub fn begin(&mut self) -> u64 {
+        self.open.insert(self.next_ticket);
+        self.next_ticket += 1;
+        self.next_ticket - 1
+    }
+
+    /// Ends a write. `write` gets the lines that nothing can claim any more.
+    pub fn end(&mut self, ticket: u64, claim: Option<Revision>, write: impl FnMut(&str)) {
+        self.open.remove(&ticket);
+        self.claimed.extend(claim);
+        self.release(write);
+    }
+
+    pub fn offer(&mut self, revision: Revision, line: String, write: impl FnMut(&str)) {
+        self.held_bytes += line.len();
+        self.held.push_back(Offer { revision, line, later_ticket: self.next_ticket });
+        self.release(write);
+    }
+
+    pub fn release_all(&mut self, write: impl FnMut(&str)) {
+        self.open.clear();
+        self.release(write);
+    }
+
+    fn release(&mut self, mut write: impl FnMut(&str)) {
+        let oldest = self.open.first().copied().unwrap_or(u64::MAX);
+        while let Some(Offer { revision, line, later_ticket }) = self.held.front() {
+            let is_claimed = self.claimed.contains(revision);
+            if !is_claimed && oldest < *later_ticket && self.held_bytes <= MAX_HELD_BYTES {
+                return;
+            }
+            if !is_claimed {
+                write(line);
+            }
+            // This also removes claims that came too late.
+            while self.claimed.first().is_some_and(|claimed| claimed <= revision) {
+                self.claimed.pop_first();
+            }
+            self.held_bytes -= line.len();
+            self.held.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// Writes begin, are applied, are offered and end in any order. Some end without their outcome.
+        #[test]
+        fn each_revision_gets_exactly_one_line(steps in proptest::collection::vec((0..5, 0..8usize), 0..200)) {
+            let (mut unclaimed, mut lines) = (Unclaimed::default(), Vec::<i64>::new());
+            let (mut writes, mut applied, mut offered) = (Vec::<(u64, Option<Revision>)>::new(), 0, 0);
+            let drain = std::iter::repeat_n((2, 0), 200).chain(std::iter::repeat_n((3, 0), 200));
+            for (step, place) in steps.into_iter().chain(drain) {
+                let mut write = |line: &str| lines.push(line.parse().expect("a number"));
+                match step {
+                    0 => writes.push((unclaimed.begin(), None)),
+                    1 => {
+                        applied += 1;
+                        if let Some((_, outcome @ None)) = writes.get_mut(place) {
+                            *outcome = Some(Revision(applied));
+                        }
+                    }
+                    2 if offered < applied => {
+                        offered += 1;
+                        unclaimed.offer(Revision(offered), offered.to_string(), write);
+                    }
+                    3 | 4 if place < writes.len() => {
+                        let (ticket, outcome) = writes.remove(place);
+                        let claim = outcome.filter(|_| step == 3);
+                        claim.iter().for_each(|claim| write(&claim.0.to_string()));
+                        unclaimed.end(ticket, claim, write);
+                    }
+                    _ => {}
+                }
+            }
+            lines.sort_unstable();
+            prop_assert_eq!(lines, (1..=applied).collect::<Vec<_>>());
+            prop_assert!(unclaimed.claimed.is_empty() && unclaimed.held_bytes == 0);
+        }
+    }
+
+    #[test]
+    fn a_stuck_write_holds_only_limited_memory() {
+        let (mut unclaimed, mut written) = (Unclaimed::default(), 0);
+        unclaimed.begin();
+        for revision in 1..=10 {
+            unclaimed.offer(Revision(revision), " ".repeat(MAX_HELD_BYTES / 4), |_| written += 1);
+        }
+        assert_eq!(written, 6);
+    }
+}

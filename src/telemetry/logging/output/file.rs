@@ -1,0 +1,120 @@
+//! A log file. It follows a rotation by another program, and rotates itself if that is configured.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::rotation::Rotation;
+use crate::config::RotationConfig;
+
+const OWNER_ONLY: u32 = 0o600;
+/// The pause after a rotation has failed. Lines go to the old file meanwhile.
+const ROTATION_PAUSE: Duration = Duration::from_secs(60);
+/// `last_line` reads this many bytes.
+const TAIL_BYTES: u64 = 4 << 10;
+
+/// The users that may read a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum FileAccess {
+    /// An existing file keeps its mode.
+    Usual,
+    /// Also an existing file is closed to all others.
+    Owner,
+}
+
+pub struct LogFile {
+    path: PathBuf,
+    file: File,
+    access: FileAccess,
+    /// The mode of a new file, before the umask.
+    mode: u32,
+    bytes: u64,
+    rotation: Option<Rotation>,
+    rotation_failed: Option<Instant>,
+}
+
+impl LogFile {
+    /// # Errors
+    /// When it cannot be opened or made.
+    pub(crate) fn open(
+        path: &Path,
+        access: FileAccess,
+        rotation: Option<RotationConfig>,
+    ) -> io::Result<Self> {
+        // As in etcd, rotation makes the folder, and a new file is private.
+        if let Some(folder) = path.parent().filter(|_| rotation.is_some()) {
+            fs::create_dir_all(folder)?;
+        }
+        let mode = if access == FileAccess::Owner || rotation.is_some() { OWNER_ONLY } else { 0o666 };
+        let file = open(path, access, mode)?;
+        let rotation = rotation.map(|config| Rotation::start(path, config)).transpose()?;
+        let bytes = file.metadata()?.len();
+        Ok(Self { path: path.to_owned(), file, access, mode, bytes, rotation, rotation_failed: None })
+    }
+
+    /// The last line, or its end if it is long. `None` if the file is empty or cannot be read again.
+    pub fn last_line(&self) -> Option<String> {
+        let metadata = self.file.metadata().ok().filter(fs::Metadata::is_file)?;
+        let (mut file, mut tail) = (File::open(&self.path).ok()?, Vec::new());
+        file.seek(SeekFrom::Start(metadata.len().saturating_sub(TAIL_BYTES))).ok()?;
+        file.take(TAIL_BYTES).read_to_end(&mut tail).ok()?;
+        String::from_utf8_lossy(&tail).lines().next_back().map(str::to_owned)
+    }
+
+    pub(super) fn fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+
+    /// Opens the path again when it names another file, or none, after a rotation. Returns whether it did.
+    pub(super) fn follow(&mut self) -> bool {
+        let place = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        let is_moved = fs::metadata(&self.path).map(place).ok() != self.file.metadata().map(place).ok();
+        // After an error, lines go to the old file.
+        let is_new = is_moved && open(&self.path, self.access, self.mode).map(|new| self.file = new).is_ok();
+        // Another program may also have truncated the file.
+        self.bytes = self.file.metadata().map_or(0, |metadata| metadata.len());
+        is_new
+    }
+
+    /// Counts a line that will be written. Rotates the file first if it would become too large.
+    pub(super) fn make_room(&mut self, line_bytes: usize) {
+        if let Some(rotation) = &self.rotation
+            && self.bytes > 0
+            && self.bytes + line_bytes as u64 > rotation.max_bytes()
+            && self.rotation_failed.is_none_or(|failed| failed.elapsed() > ROTATION_PAUSE)
+        {
+            match rotation.move_aside() {
+                Ok(mode) => {
+                    self.mode = mode;
+                    self.follow();
+                }
+                Err(error) => {
+                    tracing::warn!(file = %self.path.display(), %error, "cannot rotate a log file");
+                    self.rotation_failed = Some(Instant::now());
+                }
+            }
+            if let Some(rotation) = &self.rotation {
+                rotation.clean_up();
+            }
+        }
+        self.bytes += line_bytes as u64;
+    }
+}
+
+fn open(path: &Path, access: FileAccess, mode: u32) -> io::Result<File> {
+    // Opening a named pipe waits for a reader, unless it is opened for reading, too.
+    let is_pipe = fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo());
+    let file = File::options().create(true).append(true).read(is_pipe).mode(mode).open(path)?;
+    let metadata = file.metadata()?;
+    if access == FileAccess::Owner && metadata.is_file() && metadata.mode() & 0o077 != 0 {
+        file.set_permissions(Permissions::from_mode(OWNER_ONLY)).map_err(|error| {
+            io::Error::other(format!(
+                "other users have access to it, and its mode cannot be changed: {error}"
+            ))
+        })?;
+    }
+    Ok(file)
+}

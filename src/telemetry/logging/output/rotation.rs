@@ -1,0 +1,134 @@
+//! Moves full log files aside, and compresses or deletes old ones. Names and rules are those of lumberjack, which etcd
+//! uses: `etcd.log` becomes `etcd-2026-01-31T23-59-59.999.log`. The crates for rotation have other names.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::Builder;
+
+use chrono::{Local, NaiveDateTime, TimeDelta, Utc};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+use crate::config::RotationConfig;
+
+const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
+const COMPRESSED: &str = ".gz";
+
+/// The rotation of one file.
+pub struct Rotation {
+    files: OldFiles,
+    /// Wakes the thread that cleans up. Compression takes seconds, and lines must not wait for it.
+    wake: SyncSender<()>,
+}
+
+#[derive(Clone)]
+struct OldFiles {
+    /// The current file.
+    path: PathBuf,
+    /// The parts of a name before and after its time.
+    prefix: String,
+    extension: String,
+    config: RotationConfig,
+}
+
+impl Rotation {
+    /// Also cleans up after earlier runs.
+    pub(super) fn start(path: &Path, config: RotationConfig) -> io::Result<Self> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let (stem, extension) = name.split_at(name.rfind('.').unwrap_or(name.len()));
+        let (prefix, extension) = (format!("{stem}-"), extension.to_owned());
+        let files = OldFiles { path: std::path::absolute(path)?, prefix, extension, config };
+        let ((wake, woken), own) = (sync_channel(1), files.clone());
+        Builder::new().name("log-rotation".to_owned()).spawn(move || {
+            for () in std::iter::once(()).chain(woken) {
+                if let Err(error) = own.clean_up() {
+                    tracing::warn!(file = %own.path.display(), %error, "cannot clean up rotated log files");
+                }
+            }
+        })?;
+        Ok(Self { files, wake })
+    }
+
+    pub(super) fn max_bytes(&self) -> u64 {
+        self.files.config.max_bytes
+    }
+
+    /// Gives the current file the name of an old one. Returns its mode.
+    pub(super) fn move_aside(&self) -> io::Result<u32> {
+        let metadata = fs::symlink_metadata(&self.files.path)?;
+        if !metadata.is_file() {
+            return Err(io::Error::other("it is a link, a pipe or a device; name the file itself"));
+        }
+        let mut time = self.files.now();
+        while ["", COMPRESSED].iter().any(|suffix| self.files.path_at(time, suffix).exists()) {
+            time += TimeDelta::milliseconds(1);
+        }
+        fs::rename(&self.files.path, self.files.path_at(time, ""))?;
+        Ok(metadata.mode() & 0o777)
+    }
+
+    /// Returns at once.
+    pub(super) fn clean_up(&self) {
+        // If the channel is full, the thread will run again anyway.
+        self.wake.try_send(()).unwrap_or_default();
+    }
+}
+
+impl OldFiles {
+    fn now(&self) -> NaiveDateTime {
+        if self.config.is_local_time { Local::now().naive_local() } else { Utc::now().naive_utc() }
+    }
+
+    fn path_at(&self, time: NaiveDateTime, suffix: &str) -> PathBuf {
+        let Self { prefix, extension, .. } = self;
+        self.path.with_file_name(format!("{prefix}{}{extension}{suffix}", time.format(TIME_FORMAT)))
+    }
+
+    /// The times of the old files, newest first.
+    fn times(&self) -> io::Result<Vec<NaiveDateTime>> {
+        let mut times = Vec::new();
+        for entry in fs::read_dir(self.path.parent().unwrap_or(&self.path))? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            let time = [COMPRESSED, ""].iter().find_map(|suffix| {
+                let time = name.strip_prefix(&self.prefix)?.strip_suffix(suffix)?;
+                NaiveDateTime::parse_from_str(time.strip_suffix(&self.extension)?, TIME_FORMAT).ok()
+            });
+            times.extend(time);
+        }
+        times.sort_unstable_by(|one, other| other.cmp(one));
+        times.dedup();
+        Ok(times)
+    }
+
+    fn clean_up(&self) -> io::Result<()> {
+        let (RotationConfig { max_days, max_files, compresses, .. }, now) = (self.config, self.now());
+        let mut result = Ok(());
+        // The oldest come first, because compression needs the space of the deleted ones.
+        for (newer, time) in self.times()?.into_iter().enumerate().rev() {
+            let is_old = u64::try_from((now - time).num_days()).is_ok_and(|days| days >= max_days);
+            let (plain, compressed) = (self.path_at(time, ""), self.path_at(time, COMPRESSED));
+            if (max_files > 0 && newer as u64 >= max_files) || (max_days > 0 && is_old) {
+                for path in [plain, compressed].iter().filter(|path| path.exists()) {
+                    result = result.and(fs::remove_file(path));
+                }
+            } else if compresses && plain.exists() {
+                result = result.and(compress(&plain, &compressed));
+            }
+        }
+        result
+    }
+}
+
+/// The plain file is deleted last. After a crash, the next start compresses it again.
+fn compress(plain: &Path, compressed: &Path) -> io::Result<()> {
+    let mut source = File::open(plain)?;
+    let mode = source.metadata()?.mode() & 0o777;
+    let target = File::options().write(true).create(true).truncate(true).mode(mode).open(compressed)?;
+    let mut encoder = GzEncoder::new(target, Compression::default());
+    let written = io::copy(&mut source, &mut encoder).and_then(|_| encoder.finish()?.sync_all());
+    fs::remove_file(if written.is_ok() { plain } else { compressed })?;
+    written
+}

@@ -1,0 +1,100 @@
+//! Logs slow calls, with etcd's message and field names. A stalled disk makes all calls slow, so the lines are limited.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
+
+/// A member logs at most `MAX_LINES` slow calls in this time.
+const WINDOW: Duration = Duration::from_secs(10);
+const MAX_LINES: u32 = 20;
+
+/// See the module. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct SlowCalls {
+    /// A call that takes longer is slow.
+    pub threshold: Duration,
+    /// Behind a lock, which only slow calls take.
+    window: Arc<Mutex<Window>>,
+}
+
+struct Window {
+    began: Instant,
+    lines: u32,
+    /// Slow calls without a line, since the last line.
+    skipped: u64,
+}
+
+/// The facts of a slow call.
+pub(crate) struct SlowCall<'a> {
+    pub path: &'a str,
+    pub took: Duration,
+    pub phases: String,
+    pub remote: String,
+    pub user: Option<String>,
+    /// The keys and options of the request, without values.
+    pub content: String,
+    pub request_bytes: usize,
+    pub response_bytes: usize,
+    /// The number of keys in a range.
+    pub response_count: Option<i64>,
+    pub error: Option<&'a str>,
+}
+
+impl SlowCalls {
+    pub fn new(threshold: Duration) -> Self {
+        let window = Window { began: Instant::now(), lines: 0, skipped: 0 };
+        Self { threshold, window: Arc::new(Mutex::new(window)) }
+    }
+
+    /// Logs a slow call, or only counts it. The facts are collected only for a line.
+    pub fn log<'a>(&self, facts: impl FnOnce() -> SlowCall<'a>) {
+        let Some(skipped) = self.window.lock().admit(Instant::now()) else { return };
+        let call = facts();
+        let began = SystemTime::now().checked_sub(call.took).unwrap_or_else(SystemTime::now);
+        tracing::warn!(
+            message = "request stats",
+            "start time" = %humantime::format_rfc3339_micros(began),
+            "time spent" = ?call.took,
+            "time spent in" = call.phases,
+            remote = call.remote,
+            user = call.user,
+            "response type" = call.path,
+            "request size" = call.request_bytes,
+            "response count" = call.response_count,
+            "response size" = call.response_bytes,
+            "request content" = call.content,
+            error = call.error,
+            skipped = Some(skipped).filter(|skipped| *skipped > 0),
+        );
+    }
+}
+
+impl Window {
+    /// The number of skipped calls before this one. `None` if it is skipped itself.
+    fn admit(&mut self, now: Instant) -> Option<u64> {
+        if now.duration_since(self.began) >= WINDOW {
+            (self.began, self.lines) = (now, 0);
+        }
+        if self.lines == MAX_LINES {
+            self.skipped += 1;
+            return None;
+        }
+        self.lines += 1;
+        Some(std::mem::take(&mut self.skipped))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_line_counts_the_skipped_calls() {
+        let began = Instant::now();
+        let mut window = Window { began, lines: 0, skipped: 0 };
+        let lines: Vec<_> = (0..1000).filter_map(|_| window.admit(began + WINDOW / 2)).collect();
+        assert_eq!(lines, [0; MAX_LINES as usize]);
+        assert_eq!([window.admit(began + WINDOW), window.admit(began + WINDOW)], [Some(980), Some(0)]);
+    }
+}

@@ -1,0 +1,153 @@
+//! Distributed tracing. A sampled call becomes a span, with a child for each of its waits. The SDK of OpenTelemetry
+//! sends them in batches from its own thread, and drops spans when 2048 are waiting.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use http::HeaderMap;
+use opentelemetry::propagation::{Extractor, TextMapPropagator};
+use opentelemetry::trace::{
+    Span as _, SpanBuilder, SpanKind, Status as SpanStatus, TraceContextExt, TracerProvider,
+};
+use opentelemetry::{Context, KeyValue};
+use opentelemetry_otlp::{ExporterBuildError, WithTonicConfig};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span, SpanData, SpanExporter};
+use tonic::transport::Endpoint;
+use tonic::{Code, Status};
+
+use crate::config::TracingConfig;
+use crate::telemetry::phases::PhaseClock;
+
+/// The time limit for a connection to the collector, and for each batch.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a server that stops waits for the collector.
+const LAST_SPANS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// See the module. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Traces {
+    provider: SdkTracerProvider,
+    tracer: SdkTracer,
+}
+
+/// The span of a sampled call.
+pub(crate) struct CallSpan {
+    span: Span,
+    tracer: SdkTracer,
+}
+
+impl Traces {
+    /// The connection to the collector begins with the first batch, on the runtime of the caller.
+    pub fn start(config: &TracingConfig) -> Result<Self, ExporterBuildError> {
+        let endpoint = Endpoint::from(config.collector.clone());
+        let channel = endpoint.connect_timeout(EXPORT_TIMEOUT).timeout(EXPORT_TIMEOUT).connect_lazy();
+        let inner = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_channel(channel).build()?;
+        let instance = config.instance_id.clone().map(|id| KeyValue::new("service.instance.id", id));
+        let resource =
+            Resource::builder().with_service_name(config.service_name.clone()).with_attributes(instance);
+        let provider = SdkTracerProvider::builder()
+            .with_batch_exporter(Exporter { inner, is_failing: AtomicBool::new(false) })
+            .with_resource(resource.build())
+            // As in etcd, the rate applies only to calls without a trace context.
+            .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(config.sampled_share))))
+            .build();
+        Ok(Self { tracer: provider.tracer("decklog"), provider })
+    }
+
+    /// Begins the span of a gRPC call. `None` if the call is not sampled.
+    pub fn begin(&self, path: &str, headers: &HeaderMap) -> Option<CallSpan> {
+        let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &Metadata(headers));
+        let name = path.trim_start_matches('/');
+        let builder = SpanBuilder::from_name(name.to_owned()).with_kind(SpanKind::Server);
+        let mut span = Some(builder.start_with_context(&self.tracer, &parent)).filter(Span::is_recording)?;
+        span.set_attributes([
+            KeyValue::new("rpc.system.name", "grpc"),
+            KeyValue::new("rpc.method", name.to_owned()),
+        ]);
+        Some(CallSpan { span, tracer: self.tracer.clone() })
+    }
+
+    /// Sends the last spans. It blocks, and the runtime of `start` must run meanwhile.
+    pub fn finish(&self) {
+        if let Err(error) = self.provider.shutdown_with_timeout(LAST_SPANS_TIMEOUT) {
+            tracing::warn!(%error, "cannot send the last traces");
+        }
+    }
+}
+
+impl CallSpan {
+    pub fn set(&mut self, name: &'static str, value: impl Into<opentelemetry::Value>) {
+        self.span.set_attribute(KeyValue::new(name, value));
+    }
+
+    pub fn end(mut self, clock: &PhaseClock, error: Option<&Status>) {
+        let (now, wall_clock) = (Instant::now(), SystemTime::now());
+        let time = |at: Instant| wall_clock.checked_sub(now - at).unwrap_or(wall_clock);
+        let parent = Context::new().with_remote_span_context(self.span.span_context().clone());
+        for (phase, from, to) in clock.intervals() {
+            let child = SpanBuilder::from_name(phase.name()).with_start_time(time(*from));
+            child.start_with_context(&self.tracer, &parent).end_with_timestamp(time(*to));
+        }
+        self.set("rpc.response.status_code", code_name(error.map_or(Code::Ok, Status::code)));
+        if let Some(error) = error.filter(|error| is_server_fault(error.code())) {
+            self.span.set_status(SpanStatus::error(error.message().to_owned()));
+        }
+        self.span.end_with_timestamp(wall_clock);
+    }
+}
+
+/// The name in gRPC's specification, such as `DEADLINE_EXCEEDED`.
+fn code_name(code: Code) -> String {
+    let mut name = String::new();
+    for letter in format!("{code:?}").chars() {
+        name.extend((letter.is_ascii_uppercase() && !name.is_empty()).then_some('_'));
+        name.push(letter.to_ascii_uppercase());
+    }
+    name
+}
+
+/// By the conventions of OpenTelemetry, only these codes mark the span of a gRPC server as failed.
+fn is_server_fault(code: Code) -> bool {
+    use Code::{DataLoss, DeadlineExceeded, Internal, Unavailable, Unimplemented, Unknown};
+    matches!(code, Unknown | DeadlineExceeded | Unimplemented | Internal | Unavailable | DataLoss)
+}
+
+struct Metadata<'a>(&'a HeaderMap);
+
+impl Extractor for Metadata<'_> {
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key)?.to_str().ok()
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        self.0.keys().map(http::HeaderName::as_str).collect()
+    }
+}
+
+/// Logs the beginning and the end of an outage. The SDK would log nothing, or each batch.
+#[derive(Debug)]
+struct Exporter {
+    inner: opentelemetry_otlp::SpanExporter,
+    is_failing: AtomicBool,
+}
+
+impl SpanExporter for Exporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let result = self.inner.export(batch).await;
+        match (&result, self.is_failing.swap(result.is_err(), Ordering::Relaxed)) {
+            (Err(error), false) => {
+                tracing::warn!(%error, "cannot send traces; check --distributed-tracing-address");
+            }
+            (Ok(()), true) => tracing::info!("traces are sent again"),
+            _ => {}
+        }
+        result
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.inner.set_resource(resource);
+    }
+}

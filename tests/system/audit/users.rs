@@ -1,0 +1,179 @@
+//! Logins, refusals and administration, with authentication on.
+
+use std::fs;
+use std::process::Command;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use decklog::net::WireProtocol;
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::auth_client::AuthClient;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::wire::etcdserverpb::watch_request::RequestUnion;
+use decklog::wire::v3electionpb::LeaderRequest;
+use decklog::wire::v3electionpb::election_client::ElectionClient;
+use decklog::wire::v3lockpb::LockRequest;
+use decklog::wire::v3lockpb::lock_client::LockClient;
+use serde_json::json;
+use tonic::Request;
+
+use super::{FLAG, SECRET, count, expect, lines, put, range, send_form};
+use crate::support::captured::CapturedProcess;
+use crate::support::http_client;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::LIMIT;
+use crate::tls::{authority, client_tls, exchange, with_tls};
+
+const PREPARATIONS: [&str; 8] = [
+    "user add root:secret",
+    "user grant-role root root",
+    "role add own",
+    "role grant-permission own readwrite --prefix own/",
+    "role grant-permission own readwrite --prefix /v2/keys/own",
+    "user add app:secret",
+    "user grant-role app own",
+    "auth enable",
+];
+
+async fn start(mut launch: Launch) -> Server {
+    launch.more_flags.extend([FLAG, "--bcrypt-cost=4"].map(str::to_owned));
+    let server = Server::launch(launch).await;
+    let etcdctl = server.launch.folder.path().join("etcdctl");
+    std::os::unix::fs::symlink(decklog_program(), &etcdctl).expect("the folder exists");
+    for args in PREPARATIONS {
+        let mut command = Command::new(&etcdctl);
+        command.arg(format!("--endpoints={}", server.launch.client_url())).arg("--command-timeout=60s");
+        let output = CapturedProcess::run(command.args(args.split(' ')), "", LIMIT).expect("it ends");
+        assert_eq!(output.code, Some(0), "{args}: {output:?}");
+    }
+    server
+}
+
+async fn log_in(server: &Server, name: &str, password: &str) -> Option<String> {
+    let login = pb::AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+    Some(AuthClient::new(server.channel.clone()).authenticate(login).await.ok()?.into_inner().token)
+}
+
+fn with<M>(token: &str, message: M) -> Request<M> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
+    request
+}
+
+#[tokio::test]
+async fn logins_and_administration_are_recorded_without_secrets() {
+    let server = start(Launch::new(decklog_program(), &["--warning-unary-request-duration=1ns"])).await;
+    assert_eq!(log_in(&server, "app", "another secret").await, None);
+    let token = log_in(&server, "root", SECRET).await.expect("the password is correct");
+    let hashed_password = BASE64_STANDARD.encode(SECRET);
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "app".to_owned(),
+        password: String::new(),
+        hashed_password,
+    };
+    AuthClient::new(server.channel.clone())
+        .user_change_password(with(&token, change))
+        .await
+        .expect("allowed");
+    let mut maintenance = MaintenanceClient::new(server.channel.clone());
+    drop(maintenance.snapshot(with(&token, pb::SnapshotRequest {})).await.expect("root may"));
+    let launch = server.stop().await;
+    let (lines, granted) =
+        (lines(launch.folder.path()), json!([{"op": "grant", "key": "own/", "range_end": "own0"}]));
+    for pattern in [
+        json!({"call": "UserAdd", "user": null, "target_user": "app", "result": "ok"}),
+        json!({"call": "UserGrantRole", "target_user": "app", "role": "own"}),
+        json!({"call": "RoleGrantPermission", "role": "own", "permission": "READWRITE", "keys": granted}),
+        json!({"event": "call", "call": "AuthEnable", "result": "ok"}),
+        json!({"call": "Authenticate", "user": "app", "result": "denied"}),
+        json!({"call": "Authenticate", "user": "root", "result": "ok"}),
+        json!({"event": "call", "call": "UserChangePassword", "user": "root", "target_user": "app"}),
+        json!({"event": "applied", "call": "AuthUserChangePassword", "user": "root", "target_user": "app"}),
+        json!({"call": "Snapshot", "user": "root", "result": "ok"}),
+    ] {
+        assert_eq!(count(&lines, &pattern), 1, "{pattern}: {lines:#?}");
+    }
+    // All calls were slow, so the usual log has seen the same requests.
+    let log = launch.log();
+    assert!(
+        log.lines().any(|line| line.contains("request stats") && line.contains(r#""user":"root""#)),
+        "{log}"
+    );
+    let both = log + &fs::read_to_string(launch.folder.path().join("audit.log")).expect("it exists");
+    assert!([&token, SECRET, super::SECRET_BASE64].iter().all(|secret| !both.contains(secret)), "{both}");
+}
+
+#[tokio::test]
+async fn refused_calls_and_messages_name_their_user() {
+    let server = start(Launch::new(decklog_program(), &[])).await;
+    let (channel, folder) = (|| server.channel.clone(), server.launch.folder.path());
+    let root = log_in(&server, "root", SECRET).await.expect("the password is correct");
+    let app = log_in(&server, "app", SECRET).await.expect("the password is correct");
+    let (mut kv, mut leases) = (KvClient::new(channel()), LeaseClient::new(channel()));
+    leases.lease_grant(with(&root, pb::LeaseGrantRequest { id: 10, ttl: 600 })).await.expect("granted");
+    kv.put(with(&root, pb::PutRequest { lease: 10, ..put("other") })).await.expect("root may");
+    kv.put(with(&app, put("own/a"))).await.expect("the role allows it");
+    expect(folder, json!({"call": "Put", "user": "app", "keys": [{"key": "own/a"}], "revision": 3})).await;
+    kv.put(put("other")).await.expect_err("there is no token");
+    kv.put(with("secret.1", put("other"))).await.expect_err("the token is unknown");
+    for error in ["etcdserver: user name is empty", "etcdserver: invalid auth token"] {
+        expect(folder, json!({"call": "Put", "user": null, "result": "denied", "error": error})).await;
+    }
+    kv.put(with(&app, put("other"))).await.expect_err("refused");
+    kv.range(with(&app, range("other"))).await.expect_err("refused");
+    kv.range_stream(with(&app, range("other"))).await.expect_err("refused");
+    let create = pb::WatchCreateRequest { key: "other".into(), ..Default::default() };
+    let watch =
+        tokio_stream::iter([pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);
+    let _watching = WatchClient::new(channel()).watch(with(&app, watch)).await.expect("the stream opens");
+    let lock = LockRequest { name: "other".into(), lease: 10 };
+    LockClient::new(channel()).lock(with(&app, lock)).await.expect_err("refused");
+    let _observing =
+        ElectionClient::new(channel()).observe(with(&app, LeaderRequest { name: "other".into() })).await;
+    for call in ["Put", "Range", "RangeStream", "Watch", "Lock", "Observe"] {
+        expect(folder, json!({"call": call, "user": "app", "keys": [{"key": "other"}], "result": "denied"}))
+            .await;
+    }
+    let renewal = tokio_stream::iter([pb::LeaseKeepAliveRequest { id: 10 }]);
+    let _renewing = leases.lease_keep_alive(with(&app, renewal)).await;
+    expect(folder, json!({"call": "LeaseKeepAlive", "user": "app", "lease": "a", "result": "denied"})).await;
+    kv.compact(with(&app, pb::CompactionRequest::default())).await.expect_err("refused");
+    MaintenanceClient::new(channel())
+        .snapshot(with(&app, pb::SnapshotRequest {}))
+        .await
+        .expect_err("refused");
+    for call in ["Compact", "Snapshot"] {
+        expect(folder, json!({"call": call, "user": "app", "result": "denied"})).await;
+    }
+}
+
+#[tokio::test]
+async fn http_requests_name_their_real_user() {
+    let (_certificates, authority) = authority();
+    let ca = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    let flags = [ca.as_str(), "--client-cert-auth", "--enable-v2", "--host-whitelist=127.0.0.1"];
+    let (launch, url) = with_tls(decklog_program(), &authority, &flags);
+    let server = start(launch).await;
+    let folder = server.launch.folder.path();
+    for (login, call, status, result) in [
+        ("app:secret", "PUT /v2/keys/own", 201, "ok"),
+        ("app:secret", "PUT /v2/keys/other", 401, "denied"),
+        ("app:secret", "DELETE /v2/members/1", 401, "denied"),
+        ("app:another secret", "GET /v2/keys/own", 401, "denied"),
+    ] {
+        let header = format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(login));
+        assert_eq!(send_form(&server, call, &header, "value=secret"), status, "{call}");
+        expect(folder, json!({"api": "v2", "call": call, "user": "app", "result": result})).await;
+    }
+    let request = b"POST /v3/kv/put HTTP/1.1\r\nHost: other.example\r\nConnection: close\r\n\r\n";
+    assert_eq!(http_client::raw(server.launch.client_port, request).expect("an answer").status, 421);
+    expect(folder, json!({"call": "POST /v3/kv/put", "certificate": null, "result": "denied"})).await;
+    exchange(&url, &client_tls(&authority, "client"), (WireProtocol::Http1, request))
+        .await
+        .expect("an answer");
+    expect(folder, json!({"call": "POST /v3/kv/put", "certificate": "client", "result": "denied"})).await;
+    assert_eq!(count(&lines(server.stop().await.folder.path()), &json!({"user": "root"})), 0);
+}

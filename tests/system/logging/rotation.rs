@@ -1,0 +1,93 @@
+//! `--enable-log-rotation`, with the same files for etcd and Decklog.
+
+use std::fs;
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use flate2::read::GzDecoder;
+
+use super::{READY, count, parse_lines};
+use crate::support::peers::peer_or_skip;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::wait_for_sync;
+
+const OTHER_FILES: [&str; 2] = ["other-2001-01-01T00-00-00.000.log", "server-notes.log"];
+
+/// The sorted names. The time of this run is replaced by `NOW`.
+fn names(folder: &Path) -> Vec<String> {
+    let name = |file: std::io::Result<fs::DirEntry>| {
+        let mut name = file.expect("a file").file_name().into_string().expect("UTF-8");
+        let time = name.get(7..30).map(|time| chrono::NaiveDateTime::parse_from_str(time, "%FT%H-%M-%S%.3f"));
+        if time
+            .and_then(Result::ok)
+            .is_some_and(|time| (chrono::Utc::now().naive_utc() - time).num_hours() == 0)
+        {
+            name.replace_range(7..30, "NOW");
+        }
+        name
+    };
+    let mut names: Vec<_> = fs::read_dir(folder).expect("the folder exists").map(name).collect();
+    names.sort_unstable();
+    names
+}
+
+/// Starts a server whose log file is full, and waits for these old files.
+async fn rotate(program: &Path, config: &str, expected: &[&str]) {
+    let config = format!("--log-rotation-config-json={config}");
+    let launch = Launch::new(program, &["--log-outputs=logs/server.log", "--enable-log-rotation", &config]);
+    let (folder, full) = (launch.folder.path().join("logs"), "{}\n".repeat((1 << 20) / 3));
+    fs::create_dir(&folder).expect("the folder is new");
+    for old in ["server-2001-01-01T00-00-00.000.log.gz", "server-2002-01-01T00-00-00.000.log"]
+        .iter()
+        .chain(&OTHER_FILES)
+    {
+        fs::write(folder.join(old), "").expect("the folder exists");
+    }
+    fs::write(folder.join("server.log"), &full).expect("the folder exists");
+    fs::set_permissions(folder.join("server.log"), fs::Permissions::from_mode(0o640)).expect("it exists");
+    let server = Server::launch(launch).await;
+    let mut expected = [expected, &OTHER_FILES, &["server.log"]].concat();
+    expected.sort_unstable();
+    wait_for_sync(|| (names(&folder) == expected).then_some(())).await;
+    let _launch = server.stop().await;
+    assert_eq!(names(&folder), expected, "{} {config}", program.display());
+    let files = fs::read_dir(&folder).expect("it exists").map(|file| file.expect("a file").path());
+    let newest =
+        files.filter(|file| file.to_string_lossy().contains("/server-2")).max().expect("an old file");
+    let mut content = fs::read(&newest).expect("it exists");
+    if newest.extension().is_some_and(|extension| extension == "gz") {
+        GzDecoder::new(&std::mem::take(&mut content)[..]).read_to_end(&mut content).expect("valid gzip");
+    }
+    assert!(content == full.as_bytes());
+    for file in [newest, folder.join("server.log")] {
+        assert_eq!(fs::metadata(file).expect("it exists").permissions().mode() & 0o777, 0o640);
+    }
+    assert!(count(&parse_lines(&fs::read_to_string(folder.join("server.log")).expect("text")), READY) > 0);
+}
+
+#[tokio::test]
+async fn rotation_keeps_the_same_files_as_etcd() {
+    let etcd = peer_or_skip("rotation_keeps_the_same_files_as_etcd", "etcd");
+    for program in etcd.as_deref().into_iter().chain([decklog_program()]) {
+        let compressed = ["server-2002-01-01T00-00-00.000.log.gz", "server-NOW.log.gz"];
+        tokio::join!(
+            rotate(program, r#"{"maxsize": 1, "maxbackups": 2, "compress": true}"#, &compressed),
+            rotate(program, r#"{"MaxSize": 1, "MaxAge": 7, "unknown": 1}"#, &["server-NOW.log"]),
+        );
+    }
+}
+
+#[tokio::test]
+async fn settings_without_effect_get_a_warning() {
+    let flags = ["--enable-log-rotation", r#"--log-rotation-config-json={"max_size":1}"#];
+    let flags = [flags[0], flags[1], "--distributed-tracing-instance-id=a"];
+    let log = Server::start(decklog_program(), &flags).await.stop().await.log();
+    for warning in [
+        "--enable-log-rotation has no effect: --log-outputs names no file",
+        r#""max_size" in --log-rotation-config-json has no effect: the fields are maxsize, maxage, maxbackups, localtime, compress"#,
+        "--distributed-tracing-instance-id has no effect: it needs --enable-distributed-tracing",
+    ] {
+        assert_eq!(count(&parse_lines(&log), warning), 1, "{log}");
+    }
+}
