@@ -13,6 +13,7 @@ mod moving;
 mod pflag;
 mod recovery;
 mod table;
+mod ui;
 mod usage;
 mod utl;
 
@@ -38,6 +39,7 @@ enum Tool {
     Restore,
     Snapshot,
     Top,
+    Ui,
     Utl,
 }
 
@@ -65,6 +67,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Restore => recovery::restore(args),
         Tool::Snapshot => backup::run(args),
         Tool::Top => usage::top(args),
+        Tool::Ui => ui::run(args),
         Tool::Utl => utl::run(args),
     })
 }

@@ -1,10 +1,89 @@
-//! Serves the files of the web console.
+//! The web console at `/ui`. Its files are part of the program, and hold no data. The page calls the JSON gateway with
+//! the rights of its user. `decklog ui` serves the same files.
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::header::{
+    ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, LOCATION, REFERRER_POLICY,
+    X_CONTENT_TYPE_OPTIONS,
+};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 
-/// `None` for a path that is not the console's.
-pub(crate) fn answer<B>(_request: &Request<B>) -> Option<Response<Full<Bytes>>> {
-    None
+/// Tells the page the endpoints and the user of `decklog ui`. A member has neither.
+pub(crate) const SESSION: &str = "/ui/session.json";
+pub(crate) const JSON: &str = "application/json";
+pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
+
+/// The page loads only its own files, calls only its own server, and cannot be framed. Trusted types make the browser
+/// refuse to parse a string as HTML.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+                      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+                      require-trusted-types-for 'script'; trusted-types 'none'";
+
+/// The name, media type and content of each file.
+macro_rules! files {
+    ($($kind:literal: $($name:literal)+;)+) => {
+        &[$($(($name, $kind, include_str!(concat!("ui/", $name)))),+),+]
+    };
+}
+
+const FILES: &[(&str, &str, &str)] = files! {
+    "text/html; charset=utf-8": "index.html";
+    "image/svg+xml": "icon.svg";
+    "text/css; charset=utf-8": "base.css" "pages.css";
+    "text/javascript; charset=utf-8":
+        "api.js" "browser.js" "bytes.js" "chart.js" "cluster.js" "diff.js" "dom.js" "edit.js" "format.js"
+        "history.js" "key.js" "keys.js" "leases.js" "listing.js" "live.js" "load.js" "main.js" "metrics.js"
+        "protobuf.js" "rights.js" "space.js" "tree.js" "treemap.js" "users.js" "value.js";
+};
+
+/// The answer of a member with the console. `None` if the request is for another handler.
+pub(crate) fn answer<B>(request: &Request<B>) -> Option<Response<Full<Bytes>>> {
+    if request.uri().path() == SESSION {
+        return Some(response(StatusCode::OK, JSON, "{}"));
+    }
+    file(request)
+}
+
+/// A file of the page. `None` if the path names none.
+pub(crate) fn file<B>(request: &Request<B>) -> Option<Response<Full<Bytes>>> {
+    let name = match request.uri().path() {
+        "/ui" => return Some(redirect()),
+        "/ui/" => "index.html",
+        path => path.strip_prefix("/ui/")?,
+    };
+    let (_, kind, content) = FILES.iter().find(|(known, ..)| *known == name)?;
+    Some(match *request.method() {
+        Method::GET | Method::HEAD => response(StatusCode::OK, kind, *content),
+        _ => with(response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n"), ALLOW, "GET, HEAD"),
+    })
+}
+
+/// Leads from `/` or `/ui` to the page. A relative location also works behind a proxy that adds a prefix.
+pub(crate) fn redirect() -> Response<Full<Bytes>> {
+    with(response(StatusCode::FOUND, TEXT, ""), LOCATION, "ui/")
+}
+
+/// A response with the headers that protect the page.
+pub(crate) fn response(
+    status: StatusCode,
+    kind: &'static str,
+    body: impl Into<Bytes>,
+) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(body.into()));
+    *response.status_mut() = status;
+    let headers = [
+        (CONTENT_TYPE, kind),
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (REFERRER_POLICY, "same-origin"),
+        // After an upgrade, old and new files must not mix.
+        (CACHE_CONTROL, "no-store"),
+    ];
+    headers.into_iter().fold(response, |response, (name, value)| with(response, name, value))
+}
+
+fn with<B>(mut response: Response<B>, name: HeaderName, value: &'static str) -> Response<B> {
+    response.headers_mut().insert(name, HeaderValue::from_static(value));
+    response
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::select_ok;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use http::Response;
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use prost::Message;
@@ -22,8 +23,8 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::net::Target;
 use crate::net::login::{self, Token, with_token};
+use crate::net::{HttpConnection, Target};
 use crate::wire::RawCodec;
 pub(crate) use arguments::ConnectionArguments;
 pub(crate) use calls::{NamedMessage, StreamedCall, UnaryCall};
@@ -124,6 +125,20 @@ impl EtcdClient {
         &self.settings
     }
 
+    /// The name of the login, or else that of the client certificate. A given token is not examined.
+    pub(crate) fn user(&self) -> Option<String> {
+        match &self.settings.identity {
+            ClientIdentity::User { name, .. } => Some(name.clone()),
+            ClientIdentity::Anonymous => self.settings.channel.common_name(),
+            ClientIdentity::Token(_) => None,
+        }
+    }
+
+    /// Whether all endpoints use TLS.
+    pub(crate) fn is_secure(&self) -> bool {
+        self.endpoints.iter().all(|(_, target)| target.is_secure())
+    }
+
     /// Tries each endpoint once, unless there is a connection. Unlike a call, it does not wait for a server to start.
     pub(crate) async fn connect(&self) -> Result<ClientSession, Error> {
         if let Some(session) = self.state.lock().session.clone() {
@@ -172,6 +187,17 @@ impl EtcdClient {
         Ok(ResponseStream { first: first.map(decode).transpose()?, rest })
     }
 
+    /// Gets a path by HTTP from the endpoint that has the calls.
+    pub(crate) async fn get(&self, path: &str, max_bytes: usize) -> Result<Response<Bytes>, Error> {
+        let fetch = async {
+            let (endpoint, target) = &self.endpoints[self.connect().await?.place];
+            let failed = |error| Error::Unreachable(format!("{endpoint} does not serve {path}: {error}"));
+            let connection = HttpConnection::open(target, self.settings.channel.tls()).await;
+            connection.map_err(failed)?.get(path, max_bytes).await.map_err(failed)
+        };
+        self.within_limit(fetch).await
+    }
+
     /// Gives other work, such as reading a stream, the time limit of a call.
     pub(crate) async fn within_limit<T, E: From<Error>>(
         &self,
@@ -181,7 +207,13 @@ impl EtcdClient {
         timeout(limit, work).await.unwrap_or_else(|_elapsed| Err(self.give_up(None).into()))
     }
 
-    async fn unary(&self, path: &'static str, message: Bytes, is_repeatable: bool) -> Result<Bytes, Error> {
+    /// A call with an encoded message. See `UnaryCall` for the arguments.
+    pub(crate) async fn unary(
+        &self,
+        path: &'static str,
+        message: Bytes,
+        is_repeatable: bool,
+    ) -> Result<Bytes, Error> {
         let (bytes, max) = (message.len(), self.settings.max_request_bytes);
         if bytes > max {
             let text = format!("trying to send message larger than max ({bytes} vs. {max})");

@@ -57,6 +57,12 @@ impl ChannelOptions {
         self.tls.as_ref().unwrap_or_else(|| &DEFAULT)
     }
 
+    /// The name in the client certificate.
+    pub(super) fn common_name(&self) -> Option<String> {
+        let (_, certificate) = self.tls.as_ref()?.own_certificates().into_iter().next()?;
+        Some(certificate.common_name)
+    }
+
     async fn stream(&self, target: &Target) -> io::Result<Stream> {
         target.connect_with(|| self.tls(), WireProtocol::Http2).await.map_err(|error| explain(error, target))
     }

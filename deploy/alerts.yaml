@@ -1,0 +1,94 @@
+# Alert rules for Prometheus: name this file in `rule_files`. docs/troubleshooting.md has causes and remedies.
+# Each cluster needs its own `job`. The rules with etcd's metrics also cover members that still run etcd.
+groups:
+  - name: decklog
+    rules:
+      - alert: DecklogMemberIsDown
+        expr: up == 0 and on (job, instance) last_over_time(decklog_build_info[1d])
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot reach {{ $labels.instance }}."
+      - alert: DecklogHasNoLeader
+        expr: etcd_server_has_leader == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has no leader, so it serves no writes. Check the other members."
+      - alert: DecklogMemberIsLost
+        expr: etcd_network_active_peers == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has no connection to member {{ $labels.Remote }}."
+      - alert: DecklogLeaderChangesOften
+        expr: increase(etcd_server_leader_changes_seen_total[15m]) > 3
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has seen more than 3 leaders in 15 minutes. Check disks and network."
+      - alert: DecklogProposalsFail
+        expr: rate(etcd_server_proposals_failed_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Writes keep failing on {{ $labels.instance }}."
+      - alert: DecklogAlarmIsActive
+        expr: max by (job, alarm_type) (etcd_debugging_server_alarms) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The alarm {{ $labels.alarm_type }} is active, and writes are refused."
+      - alert: DecklogMembersDiffer
+        expr: decklog_corruption_checks_total{result="different"} > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has found a member with other data. Compare them, and replace it."
+      - alert: DecklogDiskIsSlow
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.01
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "More than 1 % of the log's flushes on {{ $labels.instance }} take over 10 ms."
+      - alert: DecklogQuotaIsNear
+        # Without a quota, its metric is -1.
+        expr: etcd_mvcc_db_total_size_in_use_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota. Run decklog du."
+      - alert: DecklogDiskIsFull
+        expr: decklog_disk_full == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full, and writes are refused."
+      - alert: DecklogBackupIsBehind
+        expr: max by (job) (decklog_backup_unsaved_seconds) > 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup lacks the writes of the last {{ $value | humanizeDuration }}."
+      - alert: DecklogBackupHasGap
+        expr: increase(decklog_backup_gaps_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Some moments of the last hour cannot be restored. The log of {{ $labels.instance }} says why."
+      - alert: DecklogCertificateExpires
+        expr: decklog_certificate_not_after_timestamp_seconds - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.certificate }} of {{ $labels.instance }} has less than 14 days left."
+      - alert: DecklogClientsWaitForMemory
+        expr: rate(decklog_memory_wait_seconds_sum[5m]) > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Calls wait for the pool {{ $labels.pool }} on {{ $labels.instance }}. Its log names the client."
+      - alert: DecklogCallsAreRefused
+        expr: rate(decklog_memory_refusals_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses calls, because the pool {{ $labels.pool }} is full."
+      - alert: DecklogLogLinesAreLost
+        expr: increase(decklog_log_lines_dropped_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} drops log lines, because an output is too slow or has failed."

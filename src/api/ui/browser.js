@@ -1,0 +1,121 @@
+// The tree of one prefix and its live changes. The changes keep the tree current.
+
+import { quote } from "./bytes.js";
+import { badge, card, h, messageOf, patch, pause, route, table } from "./dom.js";
+import { count, number, size } from "./format.js";
+import { follow } from "./live.js";
+import { within } from "./rights.js";
+import { Folder } from "./tree.js";
+
+const MAX_CHANGES = 50;
+const DRAW_MS = 300;
+
+export class Browser {
+  end = new AbortController();
+  feed = h("div", "feed");
+  /** @type {{ time: Date, key: Bytes, revision: number, bytes: number, kind: string }[]} */
+  #changes = [];
+  #watch = new AbortController();
+  #state = "";
+
+  /**
+   * @param {Bytes} prefix @param {Promise<KeyRange[]>} readable @param {HTMLInputElement} live
+   * @param {(key?: Bytes) => void} onChange Without a key, any may have changed.
+   */
+  constructor(prefix, readable, live, onChange) {
+    this.prefix = prefix;
+    this.readable = readable;
+    this.live = live;
+    this.onChange = onChange;
+    this.root = new Folder({ readable, signal: this.end.signal, href: (key) => this.href(key) }, prefix, 0);
+    this.listed = this.root.refresh();
+    this.follow();
+    this.#keepFresh();
+  }
+
+  /** @param {Bytes} [key] */
+  href(key) {
+    return route("keys", { ...(this.prefix && { prefix: quote(this.prefix) }), ...(key && { key: quote(key) }) });
+  }
+
+  /** Starts or ends the watch, as the switch says. */
+  async follow() {
+    this.#watch.abort();
+    this.#watch = new AbortController();
+    const signal = AbortSignal.any([this.end.signal, this.#watch.signal]);
+    this.#report(this.live.checked ? "" : "Paused.");
+    if (!this.live.checked) return;
+    const began = () => {
+      this.#report("");
+      this.root.invalidate();
+      this.onChange();
+    };
+    try {
+      const ranges = within(await this.readable, this.prefix);
+      if (
+        await follow(
+          ranges,
+          { began, changed: (event) => this.#add(event), failed: (text) => this.#report(text) },
+          signal,
+        )
+      ) {
+        this.live.checked = false;
+        this.#report("Paused, because these keys change too fast. Search for a longer prefix.");
+      }
+    } catch (error) {
+      this.#report(messageOf(error));
+    }
+  }
+
+  /** @param {string} state */
+  #report(state) {
+    this.#state = state;
+    this.live.title = state;
+    this.live.parentElement?.classList.toggle("warn", state !== "");
+  }
+
+  /** @param {WatchEvent} event */
+  #add({ type, kv }) {
+    const key = atob(kv.key);
+    const kind = type === "DELETE" ? "deleted" : kv.version === "1" ? "created" : "changed";
+    this.root.notice(key, kind !== "changed");
+    this.#changes.unshift({
+      time: new Date(),
+      key,
+      revision: number(kv.mod_revision),
+      bytes: atob(kv.value ?? "").length,
+      kind,
+    });
+    this.#changes.splice(MAX_CHANGES);
+    this.onChange(key);
+  }
+
+  async #keepFresh() {
+    let nextListing = 0;
+    while (!this.end.signal.aborted) {
+      // Rows must not move while the user points at one.
+      if (!this.feed.querySelector("a:hover, a:focus")) patch(this.feed, this.#table());
+      await this.listed;
+      const began = Date.now();
+      if (began > nextListing) {
+        await this.root.refresh();
+        // Listings take at most a tenth of the time.
+        nextListing = began + Math.max(10 * (Date.now() - began), 1000);
+      }
+      await pause(DRAW_MS);
+    }
+  }
+
+  #table() {
+    const rows = this.#changes.map(({ time, key, revision, bytes, kind }) => [
+      h("span", "muted", time.toLocaleTimeString("en-GB")),
+      badge(kind, kind === "deleted" ? "bad" : kind === "created" ? "good" : ""),
+      h("a", { className: "mono", href: this.href(key) }, quote(key)),
+      kind === "deleted" ? "" : size(bytes),
+      count(revision),
+    ]);
+    const titles = ["Seen", "Change", "Key", ">Size", ">Revision"];
+    const empty = "Changes appear here as they happen. Choose a key to see its value and history.";
+    return card("Live changes", this.#state !== "" && h("p", "note warn", this.#state), table(titles, rows, empty));
+  }
+}

@@ -1,0 +1,207 @@
+// The page "Cluster": health, members, and charts of the member that answers.
+
+import { call, DENIED, metricsText, survey, UNIMPLEMENTED, unless } from "./api.js";
+import { chart, MAX_SPAN_MS } from "./chart.js";
+import { badge, card, h, heading, messageOf, meter, note, polled, problem, table, tile } from "./dom.js";
+import { count, duration, hexId, number, percent, plural, rounded, size } from "./format.js";
+import { Scrape } from "./metrics.js";
+
+/**
+ * @typedef {object} Cluster
+ * @property {Member[]} members
+ * @property {MemberStatus} own The status of the member that answers.
+ * @property {MoveStatus | undefined} move Missing for etcd.
+ * @property {Survey} answers
+ * @property {Scrape} scrape
+ */
+
+// The limits of the alert rules in deploy/.
+const QUOTA_WARNING = 0.8;
+const BACKUP_WARNING_SECONDS = 60;
+const CERTIFICATE_WARNING_SECONDS = 14 * 86400;
+
+const REQUEST_SECONDS = "etcd_server_request_duration_seconds";
+const ALARMS = new Map([
+  ["NOSPACE", "Writes are refused. Delete keys, compact, and run etcdctl alarm disarm."],
+  ["CORRUPT", "The members' data differs. Compare it, and replace the member that differs."],
+]);
+
+/** The charts keep their points while other pages are shown. @type {import("./chart.js").Point[]} */
+let points = [];
+/** @type {Scrape | undefined} */
+let previous;
+
+/** @type {Page} */
+export function showCluster(_params, signal) {
+  const draw = async () => {
+    const [{ members = [] }, own, move, answers, text] = await Promise.all([
+      call("cluster/member/list", {}, signal),
+      call("maintenance/status", {}, signal),
+      call("move/status", {}, signal).catch(unless(UNIMPLEMENTED)).catch(unless(DENIED)),
+      survey(signal),
+      metricsText(signal).catch((error) => new Error(`No metrics: ${messageOf(error)}`)),
+    ]);
+    const scrape = new Scrape(typeof text === "string" ? text : "");
+    answers[own.header.member_id ?? ""] = { status: own, move };
+    const cluster = { members, own, move, answers, scrape };
+    const name = nameOf(cluster, own.header.member_id);
+    return [
+      heading("Cluster", h("span", "muted", `${hexId(own.header.cluster_id)}, as member ${name} sees it`)),
+      h("div", "stack fault", ...faults(cluster).map(problem)),
+      h("div", "tiles", ...[health, keys, quota, backup, certificate, moving].map((draw) => draw(cluster))),
+      typeof text === "string" ? charts(scrape) : note(text.message),
+      memberTable(cluster),
+    ];
+  };
+  return { view: polled(signal, 2000, draw) };
+}
+
+/** @param {Cluster} cluster @param {string | undefined} id */
+function nameOf({ members }, id) {
+  return members.find((member) => member.ID === id)?.name || hexId(id);
+}
+
+/** The status has the alarms, too. On etcd, each request for the list of alarms would write to the log. @param {Cluster} cluster */
+function faults(cluster) {
+  const found = (cluster.own.errors ?? []).map((error) => {
+    const alarm = error.match(/alarm:\s*(\w+)/)?.[1];
+    const member = nameOf(cluster, error.match(/memberID:\s*(\d+)/)?.[1]);
+    return alarm ? `Alarm ${alarm} on member ${member}. ${ALARMS.get(alarm) ?? ""}` : error;
+  });
+  return cluster.scrape.sum("decklog_disk_full") ? [...found, "The disk is full. Writes are refused."] : found;
+}
+
+/** By the member's own answer, or else by the connection to it. @param {Cluster} cluster @param {Member} member */
+function isReachable({ answers, scrape }, { ID }) {
+  return Boolean(answers[ID]?.status || scrape.sum("etcd_network_active_peers", ({ Remote }) => Remote === hexId(ID)));
+}
+
+/** @param {Cluster} cluster */
+function health(cluster) {
+  const { members, own } = cluster;
+  const reachable = members.filter((member) => isReachable(cluster, member)).length;
+  let [text, tone] = reachable < members.length ? ["Degraded", "warn"] : ["Healthy", "good"];
+  if (faults(cluster).length) [text, tone] = ["Alarm", "bad"];
+  if (!own.leader) [text, tone] = ["No leader", "bad"];
+  const alarms = tone === "bad" ? "" : ", no alarms";
+  return tile("Health", h("span", tone, text), `${reachable} of ${plural(members.length, "member")}${alarms}`);
+}
+
+/** @param {Cluster} cluster */
+function keys({ own, scrape }) {
+  const total = scrape.sum("etcd_debugging_mvcc_keys_total");
+  return tile("Keys", total === undefined ? "–" : count(total), `revision ${count(number(own.header.revision))}`);
+}
+
+/** Decklog's quota counts the bytes in use, and etcd's the whole file. @param {Cluster} cluster */
+function quota({ own, move, scrape }) {
+  const used = number(move ? own.dbSizeInUse : own.dbSize);
+  const limit = scrape.sum("etcd_server_quota_backend_bytes") ?? 0;
+  if (limit <= 0) return tile("Quota", size(used), "no known limit");
+  const tone = used > QUOTA_WARNING * limit ? "warn" : "";
+  return tile(
+    "Quota",
+    h("span", tone, percent(used / limit)),
+    `${size(used)} of ${size(limit)}`,
+    meter(used / limit, tone),
+  );
+}
+
+/** @param {Cluster} cluster */
+function backup({ move, scrape }) {
+  const seconds = scrape.sum("decklog_backup_unsaved_seconds");
+  if (seconds === undefined) return tile("Backup", "–", move ? "unknown" : "etcd has no continuous backup");
+  if (!seconds && !scrape.sum("decklog_backup_enabled")) return tile("Backup", "Off", "--backup-to turns it on");
+  const age = h(
+    "span",
+    seconds > BACKUP_WARNING_SECONDS ? "bad" : "",
+    seconds ? `${duration(seconds)} behind` : "Current",
+  );
+  return tile("Backup", age, seconds ? "the oldest unsaved write" : "less than a second behind");
+}
+
+/** @param {Cluster} cluster */
+function certificate({ move, scrape }) {
+  const [first] = scrape.all("decklog_certificate_not_after_timestamp_seconds").sort((a, b) => a.value - b.value);
+  if (!first) return tile("Certificate", "–", move ? "this member reports none" : "etcd does not report it");
+  const left = first.value - Date.now() / 1000;
+  const figure = h("span", left < CERTIFICATE_WARNING_SECONDS ? "bad" : "", left > 0 ? duration(left) : "Expired");
+  return tile(
+    "Certificate",
+    figure,
+    `${first.labels.certificate}, until ${new Date(first.value * 1000).toISOString().slice(0, 10)}`,
+  );
+}
+
+/** @param {Cluster} cluster */
+function moving({ own, move, answers }) {
+  const mixed = Object.values(answers).find((answer) => answer.move?.mixed)?.move?.mixed;
+  if (mixed) return tile("Move", h("span", "warn", "In progress"), `members may run etcd ${mixed}`);
+  return move ? tile("Move", "None", "all members run Decklog") : tile("Move", "None", `this is etcd ${own.version}`);
+}
+
+/** The committed entries that a member lacks, if they are known. @param {Cluster} cluster @param {Member} member */
+function lag({ own, answers, scrape }, { ID }) {
+  if (ID === own.leader) return 0;
+  const byLeader = scrape.sum("decklog_peer_lag_entries", ({ To }) => To === hexId(ID));
+  const [status, leader] = [answers[ID]?.status, answers[own.leader ?? ""]?.status];
+  return byLeader ?? (status && leader && Math.max(number(leader.raftIndex) - number(status.raftAppliedIndex), 0));
+}
+
+/** @param {Cluster} cluster */
+function memberTable(cluster) {
+  const { members, own, answers } = cluster;
+  const sorted = members.toSorted((a, b) => (a.name ?? "").localeCompare(b.name ?? ""));
+  const rows = sorted.map((member) => {
+    const { status, move, error } = answers[member.ID] ?? {};
+    const entries = lag(cluster, member);
+    const state = isReachable(cluster, member) ? badge("up", "good") : badge("unreachable", "bad");
+    return [
+      h("strong", "", member.name ?? "not started"),
+      h("span", "mono muted", hexId(member.ID)),
+      member.ID === own.leader ? badge("leader", "accent") : badge(member.isLearner ? "learner" : "follower"),
+      h("span", { title: error ?? "" }, state),
+      h("span", "mono", member.clientURLs?.join(", ")),
+      status ? (move ? `Decklog ${move.decklog_version}` : `etcd ${status.version}`) : "–",
+      status ? size(number(status.dbSize)) : "–",
+      entries === undefined ? "–" : plural(entries, "entry", "entries"),
+    ];
+  });
+  const titles = ["Name", "Id", "Role", "State", "Client URLs", "Program", ">On disk", ">Lag"];
+  const lacksLag = own.leader !== undefined && members.some((member) => lag(cluster, member) === undefined);
+  const hint = "The leader's console shows the lag of all members. decklog ui asks each member that it can reach.";
+  return card("Members", table(titles, rows), lacksLag && note(hint));
+}
+
+/** @param {Scrape} now @param {Scrape} before */
+function measure(now, before) {
+  const rate = (/** @type {string[]} */ ...methods) =>
+    (now.increase(before, "grpc_server_started_total", ({ grpc_method }) => methods.includes(grpc_method)) * 1000) /
+    (now.time - before.time);
+  const mean = (/** @type {string[]} */ ...types) =>
+    now.mean(before, REQUEST_SECONDS, ({ type }) => types.includes(type));
+  return {
+    Ranges: rate("Range", "RangeStream"),
+    Transactions: rate("Txn"),
+    "Puts and deletions": rate("Put", "DeleteRange"),
+    Reads: mean("Range", "ReadonlyTxn"),
+    Writes: mean("Put", "DeleteRange", "Txn"),
+    "Log flushes": now.mean(before, "etcd_disk_wal_fsync_duration_seconds"),
+  };
+}
+
+/** Latencies are means, because most requests end within the first bucket of the histogram. @param {Scrape} scrape */
+function charts(scrape) {
+  if (previous && scrape.continues(previous)) points.push({ time: scrape.time, values: measure(scrape, previous) });
+  else points = [];
+  points = points.filter(({ time }) => time > scrape.time - MAX_SPAN_MS);
+  previous = scrape;
+  // etcd 3.5 does not time its requests.
+  const timed = scrape.all(`${REQUEST_SECONDS}_count`).length ? ["Reads", "Writes", "Log flushes"] : ["Log flushes"];
+  return h(
+    "div",
+    "halves",
+    chart("Requests per second", ["Ranges", "Transactions", "Puts and deletions"], points, rounded),
+    chart("Mean latency", timed, points, duration),
+  );
+}

@@ -1,0 +1,98 @@
+// The versions of a key since the last compaction, the newest first. Each shows its differences from the one before.
+
+import { OUT_OF_RANGE, range, unless, watch } from "./api.js";
+import { diffView } from "./diff.js";
+import { badge, button, fill, h, load, note, problem } from "./dom.js";
+import { putBack } from "./edit.js";
+import { count, number, size } from "./format.js";
+import { comparable, valueView } from "./value.js";
+
+const VERSIONS_PER_PAGE = 10;
+const MAX_DELETIONS = 20;
+const COMPACTED = "Older versions were compacted.";
+
+/** @param {Bytes} key @param {KeyValue | undefined} present @param {() => void} onWrite @param {AbortSignal} signal */
+export function historyView(key, present, onWrite, signal) {
+  let isSearching = false;
+
+  /** The pair before a change. `undefined` after a compaction. @param {string} revision */
+  const before = async (revision) => {
+    const request = { key: btoa(key), revision: String(BigInt(revision) - 1n) };
+    return (await range(request, signal).catch(unless(OUT_OF_RANGE)))?.kvs?.[0];
+  };
+
+  /** A page of versions, and the way to the older ones. @param {KeyValue | undefined} newest @returns {Promise<Content[]>} */
+  const versions = async (newest) => {
+    const shown = [];
+    let pair = newest;
+    while (pair && shown.length < VERSIONS_PER_PAGE) {
+      if (pair.version === "1") {
+        const created = number(pair.mod_revision);
+        const search = !isSearching && onDemand("Look for earlier deletions", async () => [deletions(created)]);
+        return [...shown, version(pair), search];
+      }
+      const older = await before(pair.mod_revision);
+      shown.push(version(pair, older));
+      pair = older;
+    }
+    return [...shown, pair ? onDemand("Show older versions", () => versions(pair)) : note(COMPACTED)];
+  };
+
+  /** @param {KeyValue} pair @param {KeyValue} [older] */
+  const version = (pair, older) => {
+    const value = atob(pair.value ?? "");
+    const title = h(
+      "div",
+      "row",
+      h("strong", "", `Revision ${count(number(pair.mod_revision))}`),
+      h("span", "muted grow", `version ${count(number(pair.version))}, ${size(value.length)}`),
+      pair === present
+        ? badge("current", "accent")
+        : button("Put this version back", () => putBack(pair, present, onWrite)),
+    );
+    const body = older ? diffView(...comparable(atob(older.value ?? ""), value)) : valueView(value, { name: "" });
+    return h("article", "version stack", title, body);
+  };
+
+  /** Only a watch finds deletions. It reads the history of all keys, and does not say when it is through. @param {number} until */
+  const deletions = (until) => {
+    isSearching = true;
+    const [found, state] = [h("div", "stack"), h("div", "", note("Deletions since the last compaction appear here."))];
+    const search = async (/** @type {string} */ start_revision) => {
+      for await (const { compact_revision, events = [] } of watch(
+        [{ key: btoa(key), start_revision, filters: ["NOPUT"] }],
+        signal,
+      )) {
+        if (compact_revision) return compact_revision;
+        for (const { kv } of events.filter((event) => number(event.kv.mod_revision) < until)) {
+          const title = h(
+            "div",
+            "row",
+            h("strong", "", `Revision ${count(number(kv.mod_revision))}`),
+            badge("deleted", "bad"),
+          );
+          const older = onDemand("Show the versions before it", async () => versions(await before(kv.mod_revision)));
+          found.prepend(h("div", "stack", h("article", "version", title), older));
+          found.children[MAX_DELETIONS]?.remove();
+        }
+      }
+    };
+    (async () => {
+      for (let start = await search("1"); start; ) start = await search(start);
+    })().catch((error) => fill(state, problem(error)));
+    return h("div", "stack", found, state);
+  };
+
+  return present ? load(h("div", "stack"), versions(present)) : deletions(Number.POSITIVE_INFINITY);
+}
+
+/** A button that gives way to its content. @param {string} label @param {() => Promise<Content[]>} content */
+function onDemand(label, content) {
+  const place = h("div", { className: "stack", tabIndex: -1 });
+  const show = () => {
+    place.focus({ preventScroll: true });
+    load(place, content());
+  };
+  place.append(button(label, show, "more"));
+  return place;
+}

@@ -1,0 +1,115 @@
+// One key, with its value or its history.
+
+import { range } from "./api.js";
+import { quote } from "./bytes.js";
+import { button, choice, fill, h, note, patch, pause, problem, route } from "./dom.js";
+import { edit, remove } from "./edit.js";
+import { count, hexId, number, size } from "./format.js";
+import { historyView } from "./history.js";
+import { valueView } from "./value.js";
+
+/** A key that changes all the time is read again at this interval. */
+const READ_MS = 1000;
+
+export class KeyView {
+  end = new AbortController();
+  #actions = h("div", "row");
+  #facts = h("div", "", note("Loading…"));
+  #body = h("div", "stack");
+  /** Ends the work of the shown tab. */
+  #tabEnd = new AbortController();
+  #tab = "";
+  /** The form in which the user wants to see the value. */
+  #form = { name: "" };
+  /** `null` before the first read, and `undefined` if the key does not exist. @type {KeyValue | undefined | null} */
+  #pair = null;
+  #isStale = false;
+
+  /** @param {Bytes} key @param {string} back The address without this key. @param {(key: Bytes) => void} onWrite */
+  constructor(key, back, onWrite) {
+    this.key = key;
+    this.onWrite = onWrite;
+    const tabs = choice(["Value", "History"], (tab) => {
+      this.#tab = tab;
+      this.#drawBody();
+    });
+    tabs.className = "tabs";
+    const close = h("a", { href: back, className: "close", ariaLabel: "Close", title: "Close" }, "×");
+    const title = h("div", "row title", h("h2", "mono grow", quote(key)), this.#actions, close);
+    this.element = h("section", "card stack", title, this.#facts, tabs, this.#body);
+    this.#keepFresh();
+  }
+
+  /** @param {Bytes} [changed] Without a key, any may have changed. */
+  notice(changed = this.key) {
+    this.#isStale ||= changed === this.key;
+  }
+
+  async #keepFresh() {
+    await this.#read();
+    while (!this.end.signal.aborted) {
+      if (this.#isStale) await this.#read();
+      await pause(READ_MS);
+    }
+  }
+
+  async #read() {
+    this.#isStale = false;
+    try {
+      const { kvs } = await range({ key: btoa(this.key) }, this.end.signal);
+      const [old, pair] = [this.#pair, kvs?.[0]];
+      patch(this.#facts, pair ? facts(pair) : note("This key does not exist."));
+      if (old !== null && old?.mod_revision === pair?.mod_revision) return;
+      this.#pair = pair;
+      if (!old || !pair) this.#drawActions();
+      // A history stays as it is while the user reads it.
+      if (old === null || this.#tab === "Value") this.#drawBody();
+      else if (!this.#body.querySelector(".newer")) {
+        this.#body.prepend(button("The key has changed. Show its newest versions", () => this.#drawBody(), "newer"));
+      }
+    } catch (error) {
+      patch(this.#facts, problem(error));
+    }
+  }
+
+  #written = async () => {
+    await this.#read();
+    this.#drawBody();
+    this.onWrite(this.key);
+  };
+
+  #drawActions() {
+    const withPair = (/** @type {typeof edit} */ act) => () => this.#pair && act(this.#pair, this.#written);
+    const buttons = [button("Edit", withPair(edit)), button("Delete", withPair(remove), "bad")];
+    fill(this.#actions, ...(this.#pair ? buttons : []));
+  }
+
+  #drawBody() {
+    const pair = this.#pair;
+    if (pair === null) return;
+    this.#tabEnd.abort();
+    this.#tabEnd = new AbortController();
+    const signal = AbortSignal.any([this.end.signal, this.#tabEnd.signal]);
+    if (this.#tab === "History") fill(this.#body, historyView(this.key, pair, this.#written, signal));
+    else
+      fill(
+        this.#body,
+        pair ? valueView(atob(pair.value ?? ""), this.#form) : note("Its history may have older values."),
+      );
+  }
+}
+
+/** @param {KeyValue} pair */
+function facts({ value = "", version, create_revision, mod_revision, lease }) {
+  const fact = (/** @type {string} */ name, /** @type {Content} */ is) =>
+    h("div", "", h("dt", "", name), h("dd", "", is));
+  return h(
+    "dl",
+    "facts",
+    fact("Size", size(atob(value).length)),
+    fact("Version", count(number(version))),
+    fact("Created at revision", count(number(create_revision))),
+    fact("Changed at revision", count(number(mod_revision))),
+    fact("Lease", lease ? h("a", { className: "mono", href: route("leases", { id: lease }) }, hexId(lease)) : "none"),
+  );
+}

@@ -1,0 +1,74 @@
+// The page "Keys": the search and the tree on one side. On the other side is a key, or the live changes.
+
+import { Browser } from "./browser.js";
+import { quote, unquote } from "./bytes.js";
+import { button, fill, h, route } from "./dom.js";
+import { create } from "./edit.js";
+import { KeyView } from "./key.js";
+import { readableRanges } from "./rights.js";
+import { moveByKey } from "./tree.js";
+
+const TYPING_MS = 250;
+
+/** @type {Page} */
+export function showKeys(first, signal) {
+  const readable = readableRanges(signal);
+  const search = h("input", {
+    type: "search",
+    placeholder: "Search by prefix",
+    ariaLabel: "Prefix",
+    spellcheck: false,
+  });
+  const live = h("input", { type: "checkbox", checked: true, onchange: () => browser?.follow() });
+  const tree = h("nav", { className: "tree", ariaLabel: "Keys", onkeydown: (event) => moveByKey(tree, event) });
+  const detail = h("div", "detail");
+  /** @type {Browser | undefined} */
+  let browser;
+  /** @type {KeyView | undefined} */
+  let chosen;
+
+  /** @param {Bytes} key */
+  const written = async (key) => {
+    browser?.root.notice(key, true);
+    await browser?.root.refresh();
+    location.hash = browser?.href(key) ?? "";
+  };
+  /** @type {PageUpdate} */
+  const update = (params) => {
+    const [prefix, key] = ["prefix", "key"].map((name) => unquote(params.get(name) ?? ""));
+    if (browser?.prefix !== prefix) {
+      browser?.end.abort();
+      browser = new Browser(prefix, readable, live, (changed) => chosen?.notice(changed));
+      if (unquote(search.value) !== prefix) search.value = quote(prefix);
+      fill(tree, browser.root.element);
+    }
+    const { root, listed, feed } = browser;
+    chosen?.end.abort();
+    chosen = key ? new KeyView(key, browser.href(), written) : undefined;
+    fill(detail, chosen?.element ?? feed);
+    for (const marked of tree.querySelectorAll("[aria-current]")) marked.ariaCurrent = null;
+    if (key) listed.then(() => (chosen?.key === key ? root.reveal(key) : undefined));
+  };
+
+  let typing = 0;
+  search.oninput = () => {
+    clearTimeout(typing);
+    typing = setTimeout(() => location.replace(route("keys", { prefix: search.value })), TYPING_MS);
+  };
+  search.onkeydown = ({ key }) => {
+    if (key === "ArrowDown") /** @type {HTMLElement | null} */ (tree.querySelector(".node"))?.focus();
+    if (key === "Enter" && search.value) {
+      clearTimeout(typing);
+      location.hash = route("keys", { prefix: search.value, key: search.value });
+    }
+  };
+  signal.onabort = () => {
+    clearTimeout(typing);
+    browser?.end.abort();
+    chosen?.end.abort();
+  };
+  const add = button("New key", () => create(browser?.prefix ?? "", written));
+  const tools = h("div", "row", h("h1", "grow", "Keys"), h("label", "row", live, "Live"), add);
+  update(first);
+  return { view: h("div", "stack", h("section", "card stack", tools, search, tree), detail), update };
+}

@@ -1,0 +1,46 @@
+// The page "Leases": the time that each lease has left, and its keys.
+
+import { call } from "./api.js";
+import { badge, h, heading, keyLink, meter, paged, polled, route, table } from "./dom.js";
+import { count, duration, hexId, number, plural } from "./format.js";
+
+const KEYS_IN_LIST = 3;
+const KEYS_OF_ONE = 200;
+
+/** @type {Page} */
+export function showLeases(params, signal) {
+  const only = params.get("id");
+  const draw = async () => {
+    const { leases = [] } = only ? { leases: [{ ID: only }] } : await call("lease/leases", {}, signal);
+    // The server's order changes with each renewal.
+    const ids = leases.map(({ ID }) => ID).sort();
+    const { items, links } = paged(ids, "leases", params, "page");
+    const rows = await Promise.all(items.map((id) => row(id, only ? KEYS_OF_ONE : KEYS_IN_LIST, signal)));
+    const titles = ["Lease", "Time left", ">", ">Granted", "Keys"];
+    return [
+      heading(
+        "Leases",
+        only ? h("a", { href: route("leases") }, "Show all") : h("span", "muted", plural(ids.length, "lease")),
+      ),
+      h("section", "card", table(titles, rows, "No leases."), links),
+    ];
+  };
+  return { view: polled(signal, 5000, draw) };
+}
+
+/** @param {string} id @param {number} maxKeys @param {AbortSignal} signal */
+async function row(id, maxKeys, signal) {
+  const { TTL, grantedTTL, keys = [] } = await call("lease/timetolive", { ID: id, keys: true }, signal);
+  const link = h("a", { className: "mono whole", href: route("leases", { id }) }, hexId(id));
+  const [left, granted] = [number(TTL), number(grantedTTL)];
+  if (left < 0) return [link, badge("ended"), "", "", ""];
+  const shown = keys.map(atob).sort().slice(0, maxKeys);
+  const rest = keys.length > maxKeys && h("span", "muted", `and ${count(keys.length - maxKeys)} more`);
+  return [
+    link,
+    meter(left / granted),
+    duration(left),
+    duration(granted),
+    h("div", "lines", ...shown.map(keyLink), rest),
+  ];
+}

@@ -1,0 +1,47 @@
+// The live changes of some keys. A watch costs the server and takes one of the browser's few connections.
+// So it runs only while the tab is visible, and stops under a flood.
+
+import { watch } from "./api.js";
+import { rangeFields } from "./bytes.js";
+import { messageOf, pause } from "./dom.js";
+
+/** A flood is more than this in a second. Each event counts as its value and a kilobyte. */
+const FLOOD_BYTES = 8 << 20;
+
+/**
+ * @typedef {object} Listener
+ * @property {() => void} began Changes before this call were not reported.
+ * @property {(event: WatchEvent) => void} changed
+ * @property {(message: string) => void} failed Another attempt follows.
+ */
+
+/**
+ * Returns at the signal, or with `true` after a flood.
+ * @param {KeyRange[]} ranges @param {Listener} listener @param {AbortSignal} signal
+ */
+export async function follow(ranges, listener, signal) {
+  while (ranges.length && !signal.aborted) {
+    const hidden = new AbortController();
+    const end = AbortSignal.any([signal, hidden.signal]);
+    document.addEventListener("visibilitychange", () => hidden.abort(), { signal: end });
+    let [second, bytes] = [Date.now(), 0];
+    try {
+      for await (const { created, compact_revision, events = [] } of watch(ranges.map(rangeFields), end)) {
+        if (compact_revision) break;
+        if (created) listener.began();
+        if (Date.now() - second > 1000) [second, bytes] = [Date.now(), 0];
+        for (const event of events) {
+          listener.changed(event);
+          bytes += 1024 + (event.kv.value?.length ?? 0);
+        }
+        if (bytes > FLOOD_BYTES) return true;
+      }
+    } catch (error) {
+      if (!end.aborted) listener.failed(messageOf(error));
+    } finally {
+      hidden.abort();
+    }
+    await pause(1000);
+  }
+  return false;
+}

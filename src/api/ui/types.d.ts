@@ -1,0 +1,71 @@
+// The messages of the JSON gateway, as far as the console reads them. Only the type checker needs this file.
+// The gateway omits empty fields. Numbers of 64 bits are decimal strings, and bytes are base64.
+
+/** A byte string: each character is one byte. Such strings sort as keys do. */
+type Bytes = string;
+/** The keys from `from` up to, but without, `to`. */
+type KeyRange = { from: Bytes; to: Bytes };
+type Content = Node | string | false | undefined;
+/** Draws a page, which works until the signal. With `update`, the page stays when its parameters change. */
+type Page = (params: URLSearchParams, signal: AbortSignal) => { view: HTMLElement; update?: PageUpdate };
+type PageUpdate = (params: URLSearchParams) => void;
+
+type Header = { member_id?: string; cluster_id?: string; revision?: string };
+type KeyValue = {
+  key: string;
+  value?: string;
+  create_revision?: string;
+  mod_revision: string;
+  version?: string;
+  lease?: string;
+};
+type WatchEvent = { type?: "DELETE"; kv: KeyValue };
+type WatchResponse = {
+  created?: boolean;
+  canceled?: boolean;
+  cancel_reason?: string;
+  compact_revision?: string;
+  events?: WatchEvent[];
+};
+type Member = { ID: string; name?: string; clientURLs?: string[]; isLearner?: boolean };
+type MemberStatus = {
+  header: Header;
+  version: string;
+  leader?: string;
+  raftIndex?: string;
+  raftTerm?: string;
+  raftAppliedIndex?: string;
+  dbSize?: string;
+  dbSizeInUse?: string;
+  errors?: string[];
+};
+type MoveStatus = { decklog_version?: string; mixed?: string };
+type Permission = { permType?: "WRITE" | "READWRITE"; key?: string; range_end?: string };
+type Share = { prefix?: string; keys?: string; live_bytes?: string; history_bytes?: string };
+type Traffic = { reads?: string; writes?: string; read_bytes?: string; written_bytes?: string };
+
+/** The response of each path behind `/v3/`. */
+type Responses = {
+  "auth/authenticate": { token: string };
+  "auth/role/get": { perm?: Permission[] };
+  "auth/role/list": { roles?: string[] };
+  "auth/status": { enabled?: boolean };
+  "auth/user/get": { roles?: string[] };
+  "auth/user/list": { users?: string[] };
+  "cluster/member/list": { members?: Member[] };
+  "kv/range": { header: Header; kvs?: KeyValue[]; more?: boolean; count?: string };
+  "kv/txn": { succeeded?: boolean };
+  "lease/leases": { leases?: { ID: string }[] };
+  "lease/timetolive": { TTL?: string; grantedTTL?: string; keys?: string[] };
+  "maintenance/status": MemberStatus;
+  "move/status": MoveStatus;
+  "usage/load": {
+    seconds?: number;
+    prefixes?: { prefix?: string; traffic?: Traffic }[];
+    clients?: { address?: string; user?: string; traffic?: Traffic }[];
+  };
+  "usage/space": { total?: Share; children?: Share[]; others?: Share; other_children?: string };
+};
+
+/** The answers of the members to `decklog ui`, by their ids. */
+type Survey = Record<string, { status?: MemberStatus; move?: MoveStatus; error?: string }>;

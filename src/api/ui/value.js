@@ -1,0 +1,132 @@
+// The forms of a value: a Kubernetes object, JSON, text and hex.
+
+import { toArray, toHex, toText } from "./bytes.js";
+import { button, choice, fill, h, note } from "./dom.js";
+import { kubernetesFields } from "./protobuf.js";
+
+/** @typedef {import("./protobuf.js").Field} Field */
+/** @typedef {{ name: string, text: () => string, draw?: () => HTMLElement }} Form */
+
+/** Longer texts are shown on request, and without colours. */
+const SHORT_CHARACTERS = 100_000;
+const MAX_INDENT = 32;
+const MAX_FIELDS = 500;
+const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[^\s"{}[\],:]+|\S/g;
+
+/** The forms that a value has, the most readable first. @param {Bytes} value @returns {Form[]} */
+function formsOf(value) {
+  const [fields, text] = [kubernetesFields(value), toText(value)];
+  /** @type {Form[]} */
+  const forms = [];
+  if (fields)
+    forms.push({ name: "Kubernetes", text: () => outline(fields), draw: () => h("div", "code", ...fieldTree(fields)) });
+  if (text !== undefined && isJson(text))
+    forms.push({ name: "JSON", text: () => indent(text), draw: () => coloured(indent(text)) });
+  if (text !== undefined) forms.push({ name: "Text", text: () => text });
+  return [...forms, { name: "Hex", text: () => hexDump(value) }];
+}
+
+/** @param {Bytes} value @param {{ name: string }} wanted The form that the user has chosen last. */
+export function valueView(value, wanted) {
+  if (!value) return note("The value is empty.");
+  const [forms, body] = [formsOf(value), h("div")];
+  const show = (/** @type {string} */ name) => {
+    const form = forms.find((one) => one.name === name) ?? forms[0];
+    wanted.name = name;
+    fill(body, form.draw?.() ?? plain(form.text()));
+  };
+  const names = forms.map(({ name }) => name);
+  const tools = [choice(names, show, wanted.name), h("span", "grow"), button("Download", () => download(value))];
+  return h("div", "stack", h("div", "row", ...tools), body);
+}
+
+/** Two values as texts, in the best form that shows their difference. @param {Bytes} old @param {Bytes} fresh @returns {[string, string]} */
+export function comparable(old, fresh) {
+  const others = formsOf(fresh);
+  for (const form of old === fresh ? [] : formsOf(old)) {
+    const [before, after] = [form.text(), others.find(({ name }) => name === form.name)?.text()];
+    if (after !== undefined && before !== after) return [before, after];
+  }
+  return ["", ""];
+}
+
+/** @param {string} text */
+function plain(text) {
+  const view = h("pre", "code", text.slice(0, SHORT_CHARACTERS));
+  if (text.length > SHORT_CHARACTERS) view.append(button("Show the rest", () => fill(view, text), "more"));
+  return view;
+}
+
+/** @param {string} text */
+function isJson(text) {
+  try {
+    return JSON.parse(text) instanceof Object;
+  } catch {
+    return false;
+  }
+}
+
+/** Changes only white space. Parsing and printing would round large numbers. @param {string} json */
+function indent(json) {
+  let [depth, text] = [0, ""];
+  const newLine = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
+  for (const [token] of json.matchAll(JSON_TOKEN)) {
+    const step = Number(token === "{" || token === "[") - Number(token === "}" || token === "]");
+    depth += step;
+    if (step < 0) text += newLine();
+    text += token === ":" ? ": " : token;
+    if (step > 0 || token === ",") text += newLine();
+  }
+  return text;
+}
+
+/** @param {string} json */
+function coloured(json) {
+  if (json.length > SHORT_CHARACTERS) return plain(json);
+  const view = h("pre", "code");
+  let end = 0;
+  for (const { 0: token, index } of json.matchAll(JSON_TOKEN)) {
+    if (!/^["\w-]/.test(token)) continue;
+    const kind = json[index + token.length] === ":" ? "label" : token.startsWith('"') ? "string" : "literal";
+    view.append(json.slice(end, index), h("span", kind, token));
+    end = index + token.length;
+  }
+  view.append(json.slice(end));
+  return view;
+}
+
+/** @param {Bytes} value */
+function hexDump(value) {
+  const lines = [];
+  for (let at = 0; at < value.length; at += 16) {
+    const bytes = value.slice(at, at + 16);
+    lines.push(`${at.toString(16).padStart(8, "0")}  ${toHex(bytes).padEnd(47)}  ${bytes.replace(/[^ -~]/g, ".")}`);
+  }
+  return lines.join("\n");
+}
+
+/** @param {Field[]} fields @returns {string} */
+function outline(fields, margin = "") {
+  const line = (/** @type {Field} */ { name, value = "", children }) =>
+    children
+      ? `${margin}${name}:\n${outline(children, `${margin}  `)}`
+      : `${margin}${name}: ${value.replaceAll("\n", `\n${margin}  `)}`;
+  return fields.map(line).join("\n");
+}
+
+/** @param {Field[]} fields @returns {HTMLElement[]} */
+function fieldTree(fields) {
+  const shown = fields.slice(0, MAX_FIELDS).map(({ name, value, children }) => {
+    const label = h("span", /^\d+$/.test(name) ? "muted" : "label", name);
+    if (!children) return h("div", "field", label, h("span", "", value));
+    return h("details", { open: name !== "managedFields" }, h("summary", "", label), ...fieldTree(children));
+  });
+  return fields.length > MAX_FIELDS ? [...shown, note("Further fields are not shown.")] : shown;
+}
+
+/** @param {Bytes} value */
+function download(value) {
+  const href = URL.createObjectURL(new Blob([toArray(value)], { type: "application/octet-stream" }));
+  h("a", { href, download: "value" }).click();
+  URL.revokeObjectURL(href);
+}

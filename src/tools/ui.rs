@@ -1,0 +1,149 @@
+//! `decklog ui`: serves the console on loopback, for a cluster of Decklog or etcd.
+//!
+//! The page acts with the credentials of the flags. So each request for data needs the secret from the printed link.
+//! It travels in a header, which the pages of other sites cannot set. Other local users do not know it.
+
+mod relay;
+mod survey;
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::io;
+use std::net::Ipv4Addr;
+use std::process::ExitCode;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use bytes::Bytes;
+use clap::Parser;
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rand::distr::{Alphanumeric, SampleString};
+use serde_json::json;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::task::{LocalSet, spawn_local};
+use tonic::body::Body;
+
+use crate::api::ui::{self, JSON, TEXT};
+use crate::net::client::{self, ConnectionArguments, EtcdClient};
+use crate::tools::console;
+use survey::MemberClients;
+
+const SECRET_HEADER: &str = "decklog-secret";
+const SECRET_LETTERS: usize = 32;
+/// Further connections wait. A browser opens six.
+const MAX_CONNECTIONS: usize = 256;
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const MAX_METRICS_BYTES: usize = 16 << 20;
+const NO_SECRET: &str = "Open the whole link that decklog ui has printed. Each start prints a new one.\n";
+
+/// Serve the web console on this machine, for a cluster of Decklog or etcd. Prints its link, and runs until it is
+/// stopped.
+#[derive(Parser)]
+#[command(name = "decklog ui", bin_name = "decklog ui")]
+struct Arguments {
+    /// Port on 127.0.0.1. By default, any free one.
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    port: u16,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Client(#[from] client::Error),
+    #[error(transparent)]
+    Runtime(#[from] io::Error),
+    #[error("cannot listen on 127.0.0.1:{0}: {1}; choose another --port")]
+    Listen(u16, io::Error),
+}
+
+struct Site {
+    secret: String,
+    client: EtcdClient,
+    members: MemberClients,
+}
+
+/// Runs `decklog ui` with the arguments after its name.
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
+    let arguments = Arguments::parse_from(std::iter::once("decklog ui".into()).chain(args));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let served = runtime.map(|runtime| LocalSet::new().block_on(&runtime, serve(arguments)));
+    served
+        .unwrap_or_else(|error| Err(error.into()))
+        .unwrap_or_else(|error| console::print_error(&format!("decklog ui: {error}")))
+}
+
+async fn serve(Arguments { port, connection }: Arguments) -> Result<ExitCode, Error> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+    let listener = listener.map_err(|error| Error::Listen(port, error))?;
+    let client = connection.client(console::ask_password).await?;
+    client.within_limit(client.connect()).await?;
+    let secret = Alphanumeric.sample_string(&mut rand::rng(), SECRET_LETTERS);
+    let link = format!("http://{}/ui/#secret={secret}", listener.local_addr()?);
+    if console::print(&format!("Open {link}\nKeep the link private: it has your rights.\n"))
+        != ExitCode::SUCCESS
+    {
+        return Ok(ExitCode::FAILURE);
+    }
+    let site = Rc::new(Site { secret, client, members: MemberClients::default() });
+    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    loop {
+        let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let Ok((socket, _)) = listener.accept().await else {
+            // The client has gone, or file descriptors are short.
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let site = site.clone();
+        spawn_local(async move {
+            let service = service_fn(|request| async { Ok::<_, Infallible>(site.answer(request).await) });
+            // With a timer, hyper closes connections that send no request.
+            let mut server = http1::Builder::new();
+            let served = server.timer(TokioTimer::new()).serve_connection(TokioIo::new(socket), service);
+            // Browsers hang up at any time.
+            drop((served.await, place));
+        });
+    }
+}
+
+impl Site {
+    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
+        if let Some(file) = ui::file(&request) {
+            return file.map(Body::new);
+        }
+        let whole = match (request.method(), request.uri().path()) {
+            (_, "/") => ui::redirect(),
+            _ if !self.admits(&request) => ui::response(StatusCode::FORBIDDEN, TEXT, NO_SECRET),
+            (&Method::POST, _) => return relay::answer(&self.client, request).await,
+            (&Method::GET, "/metrics") => self.metrics().await,
+            (&Method::GET, "/ui/members.json") => relay::response(self.members.survey(&self.client).await),
+            (&Method::GET, ui::SESSION) => {
+                let session = json!({ "endpoints": self.client.endpoints(), "user": self.client.user() });
+                ui::response(StatusCode::OK, JSON, session.to_string())
+            }
+            _ => ui::response(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"),
+        };
+        whole.map(Body::new)
+    }
+
+    fn admits(&self, request: &Request<Incoming>) -> bool {
+        let given = request.headers().get(SECRET_HEADER);
+        given.is_some_and(|given| verify_slices_are_equal(given.as_bytes(), self.secret.as_bytes()).is_ok())
+    }
+
+    async fn metrics(&self) -> Response<Full<Bytes>> {
+        match self.client.get("/metrics", MAX_METRICS_BYTES).await {
+            Ok(answer) => ui::response(answer.status(), TEXT, answer.into_body()),
+            Err(error) => ui::response(StatusCode::BAD_GATEWAY, TEXT, error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Turns the JSON calls of the page into gRPC calls, in the format of the JSON gateway. The cluster's own gateway may be
+//! off, and it refuses client certificates that name a user. Only the calls that the page makes are passed on.
+
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http::{Request, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use hyper::body::Incoming;
+use prost::Message;
+use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
+use serde_json::{Value, json};
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::api::front::encode_json;
+use crate::api::ui::{self, JSON};
+use crate::net::client::{self, EtcdClient, StreamedCall};
+use crate::wire::DESCRIPTORS;
+use crate::wire::etcdserverpb::WatchRequest;
+
+const TXN: &str = "/etcdserverpb.KV/Txn";
+/// The unary calls, by their paths in the gateway. All but `TXN` only read.
+const CALLS: [(&str, &str); 14] = [
+    ("/v3/auth/role/get", "/etcdserverpb.Auth/RoleGet"),
+    ("/v3/auth/role/list", "/etcdserverpb.Auth/RoleList"),
+    ("/v3/auth/status", "/etcdserverpb.Auth/AuthStatus"),
+    ("/v3/auth/user/get", "/etcdserverpb.Auth/UserGet"),
+    ("/v3/auth/user/list", "/etcdserverpb.Auth/UserList"),
+    ("/v3/cluster/member/list", "/etcdserverpb.Cluster/MemberList"),
+    ("/v3/kv/range", "/etcdserverpb.KV/Range"),
+    ("/v3/kv/txn", TXN),
+    ("/v3/lease/leases", "/etcdserverpb.Lease/LeaseLeases"),
+    ("/v3/lease/timetolive", "/etcdserverpb.Lease/LeaseTimeToLive"),
+    ("/v3/maintenance/status", "/etcdserverpb.Maintenance/Status"),
+    ("/v3/move/status", "/decklogmove.Move/MoveStatus"),
+    ("/v3/usage/load", "/decklogusage.Usage/Load"),
+    ("/v3/usage/space", "/decklogusage.Usage/Space"),
+];
+
+/// Answers a POST.
+pub(super) async fn answer(client: &EtcdClient, request: Request<Incoming>) -> Response<Body> {
+    let (head, body) = request.into_parts();
+    // Base64 makes bytes longer.
+    let body = Limited::new(body, client.settings().max_request_bytes.saturating_mul(2)).collect().await;
+    let answer = match (head.uri.path(), body) {
+        (_, Err(error)) => Err(invalid(format!("cannot read the request: {error}; see --max-request-bytes"))),
+        ("/v3/watch", Ok(body)) => match watch(client, &body.to_bytes()).await {
+            Ok(lines) => return ui::response(StatusCode::OK, JSON, "").map(|_empty| lines),
+            Err(status) => Err(status),
+        },
+        (path, Ok(body)) => call(client, path, &body.to_bytes()).await,
+    };
+    response(answer).map(Body::new)
+}
+
+/// Makes the unary call that has this path in the gateway.
+pub(super) async fn call(client: &EtcdClient, path: &str, request: &[u8]) -> Result<Value, Status> {
+    let known = CALLS.iter().find(|(known, _)| *known == path);
+    let (_, rpc) = known.ok_or_else(|| Status::not_found("the console does not make this call"))?;
+    let method = method(rpc)?;
+    let request = encode_json(&method.input(), request).map_err(invalid)?;
+    let answer = client.unary(rpc, request.into(), *rpc != TXN).await.map_err(status_of)?;
+    to_json(&method, &answer)
+}
+
+/// The page reads the code of an error from the body.
+pub(super) fn response(answer: Result<Value, Status>) -> Response<Full<Bytes>> {
+    match answer {
+        Ok(answer) => ui::response(StatusCode::OK, JSON, answer.to_string()),
+        Err(status) => ui::response(StatusCode::BAD_REQUEST, JSON, error_json(&status).to_string()),
+    }
+}
+
+pub(super) fn status_of(error: client::Error) -> Status {
+    match error {
+        client::Error::Refused(status) => status,
+        other => Status::unavailable(other.to_string()),
+    }
+}
+
+/// Requests and responses are lines. The stream ends with its first error.
+async fn watch(client: &EtcdClient, lines: &[u8]) -> Result<Body, Status> {
+    let method = method(WatchRequest::PATH)?;
+    let read = |line: &[u8]| {
+        let request = encode_json(&method.input(), line).map_err(invalid)?;
+        WatchRequest::decode(request.as_slice()).map_err(invalid)
+    };
+    let mut requests = lines.trim_ascii().split(|byte| *byte == b'\n').map(read);
+    let first = requests.next().expect("a split has at least one part")?;
+    let others: Vec<_> = requests.collect::<Result<_, _>>()?;
+    let more = || stream::iter(others.clone()).chain(stream::pending()).boxed();
+    let responses = client.open(first, more).await.map_err(status_of)?;
+    let lines = stream::unfold(Some((responses, method)), |open| async move {
+        let (mut responses, method) = open?;
+        let next = responses.next().await.map_err(status_of).transpose()?;
+        let (line, open) = match next.and_then(|next| to_json(&method, &next.encode_to_vec())) {
+            Ok(result) => (json!({ "result": result }), Some((responses, method))),
+            Err(status) => (json!({ "error": error_json(&status) }), None),
+        };
+        Some((Ok::<_, Infallible>(Frame::data(Bytes::from(format!("{line}\n")))), open))
+    });
+    Ok(Body::new(StreamBody::new(lines)))
+}
+
+fn method(rpc: &str) -> Result<MethodDescriptor, Status> {
+    static POOL: LazyLock<DescriptorPool> =
+        LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build"));
+    let found = rpc.trim_start_matches('/').split_once('/').and_then(|(service, name)| {
+        POOL.get_service_by_name(service)?.methods().find(|method| method.name() == name)
+    });
+    found.ok_or_else(|| Status::unimplemented(format!("unknown method {rpc}")))
+}
+
+fn to_json(method: &MethodDescriptor, answer: &[u8]) -> Result<Value, Status> {
+    let fault = |error: &dyn Display| Status::internal(error.to_string());
+    let answer = DynamicMessage::decode(method.output(), answer).map_err(|error| fault(&error))?;
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    answer.serialize_with_options(serde_json::value::Serializer, &options).map_err(|error| fault(&error))
+}
+
+fn error_json(status: &Status) -> Value {
+    json!({ "code": i32::from(status.code()), "message": status.message() })
+}
+
+fn invalid(error: impl Display) -> Status {
+    Status::invalid_argument(error.to_string())
+}

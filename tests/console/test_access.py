@@ -1,0 +1,160 @@
+"""The console has the rights of its user and no more. Other sites and other local users have none."""
+
+import subprocess
+
+from .browser import PageTest
+from .servers import DECKLOG, Member, encoded, fetch, free_port
+
+PUT = {"success": [{"request_put": {"key": encoded("planted")}}]}
+
+
+def add_users(member: Member, *flags: str) -> None:
+    """ann may change `paint/` and read `shared/a` up to `shared/c`."""
+    for command in (
+        "put paint/colour blue",
+        "put shared/b seen",
+        "put shared/c hidden",
+        "put vault/key hidden",
+        "user add root:secret",
+        "user grant-role root root",
+        "role add painters",
+        "role grant-permission painters readwrite paint/ --prefix",
+        "role grant-permission painters read shared/a shared/c",
+        "user add ann:sesame",
+        "user grant-role ann painters",
+        "auth enable",
+    ):
+        member.ctl(*flags, *command.split())
+
+
+class Access(PageTest):
+    def log_in(self, user: str, password: str) -> None:
+        self.type("[name=user]", user)
+        self.type("[name=password]", password)
+        self.click("Log in")
+
+    def expect_rights_of_ann(self) -> None:
+        self.click("Keys")
+        self.see_all(["paint/ 1", "shared/ 1"], ".node")
+        self.click("shared/", ".node")
+        self.click("b", ".node")
+        self.click("Edit")
+        self.click("Save")
+        self.see("permission denied", "dialog")
+        self.confirm("Cancel")
+        self.type("[type=search]", "vault/key\n")
+        self.see("permission denied", ".detail")
+        self.click("Space")
+        self.see("paint/", "td")
+        self.assertNotIn("vault", self.texts("main")[0])
+        self.click("Users")
+        self.see_all(
+            ["ann painters", "painters read, write prefix paint/ read from shared/a until shared/c"], "tbody tr"
+        )
+
+    def test_a_login_has_its_own_rights(self) -> None:
+        member = self.machine.member("--bcrypt-cost=4")
+        add_users(member)
+        self.driver.get(member.page)
+        self.log_in("ann", "wrong")
+        self.see("authentication failed", ".problem")
+        self.log_in("ann", "sesame")
+        self.see("Healthy")
+        self.expect_rights_of_ann()
+        self.assertEqual(self.driver.get_cookies(), [])
+        self.click("Log out")
+        self.log_in("root", "secret")
+        self.see("root root", "tr")
+        # A new password ends the token.
+        member.ctl("--user=root:secret", "user", "passwd", "root", "--interactive=false", stdin="new\n")
+        self.click("Keys")
+        self.find("[name=password]")
+
+    def test_ui_acts_as_its_certificate(self) -> None:
+        authority, _ = self.machine.certificate("ca")
+        certificate, key = self.machine.certificate("server", days=5)
+        flags = [f"--cert-file={certificate}", f"--key-file={key}", f"--trusted-ca-file={authority}"]
+        [member] = self.machine.cluster("a", *flags, "--client-cert-auth", "--bcrypt-cost=4", scheme="https")
+        certificate, key = self.machine.certificate("ann")
+        flags = [f"--cacert={authority}", f"--cert={certificate}", f"--key={key}"]
+        add_users(member, *flags)
+        self.driver.get(self.machine.ui(member, *flags))
+        self.see("5 days", ".tile .bad")
+        self.assertNotIn("secret", self.driver.current_url)
+        self.expect_rights_of_ann()
+
+    def test_ui_renews_its_login(self) -> None:
+        [member] = self.machine.cluster("a", "--bcrypt-cost=4")
+        add_users(member)
+        self.driver.get(self.machine.ui(member))
+        self.see("Start decklog ui again with --user")
+        self.driver.get(self.machine.ui(member, "--user=ann:sesame"))
+        self.click("Keys")
+        self.see_all(["paint/ 1", "shared/ 1"], ".node")
+        member.ctl("--user=root:secret", "put", "shared/a", "new")
+        self.see_all(["paint/ 1", "shared/ 2"], ".node")
+        member.ctl("--user=root:secret", "user", "passwd", "ann", "--interactive=false", stdin="sesame\n")
+        self.click("Users")
+        self.see("ann painters", "tr")
+
+    def test_ui_refuses_requests_without_its_secret(self) -> None:
+        [member] = self.machine.cluster("a")
+        site, secret = self.machine.ui(member).split("/ui/#secret=")
+        self.assertNotIn(secret, self.machine.ui(member))
+        for given in ({}, *({"decklog-secret": wrong} for wrong in ("", secret[:-1], f"{secret}x", "x" * len(secret)))):
+            for path, body in [("/v3/kv/txn", PUT), ("/v3/watch", {}), ("/metrics", None), ("/ui/members.json", None)]:
+                self.assertEqual(fetch(site + path, body, given).status, 403, path)
+        preflight = fetch(f"{site}/v3/kv/txn", None, {"origin": "http://other.example"}, "OPTIONS")
+        self.assertEqual((preflight.status, preflight.headers["access-control-allow-origin"]), (403, None))
+        self.assertIsNone(member.get("planted"))
+        self.driver.get(site)
+        self.see("Open the whole link")
+
+        admitted = {"decklog-secret": secret}
+        for path, invalid, cause in [
+            ("/v3/cluster/member/remove", {}, b"does not make this call"),
+            ("/v3/kv/range", [], b"expected"),
+            ("/v3/watch", "", b"expected"),
+        ]:
+            self.assertIn(cause, fetch(site + path, invalid, admitted).body)
+        self.assertEqual(fetch(f"{site}/v3/kv/txn", PUT, admitted).status, 200)
+        self.assertEqual(member.get("planted"), b"")
+
+    def test_ui_says_why_it_cannot_start(self) -> None:
+        [member] = self.machine.cluster("a", "--bcrypt-cost=4")
+        add_users(member)
+        for flags, cause in [
+            ([f"--endpoints=127.0.0.1:{free_port()}"], "cannot be reached"),
+            ([f"--endpoints={member.url}", "--user=ann:wrong"], "authentication failed"),
+            ([f"--endpoints={member.url}", f"--port={member.url.rsplit(':')[-1]}"], "choose another --port"),
+        ]:
+            ended = subprocess.run([DECKLOG, "ui", *flags], capture_output=True, text=True, timeout=60, check=False)
+            self.assertEqual((ended.returncode, ended.stdout), (1, ""))
+            self.assertIn(cause, ended.stderr)
+
+    def test_pages_of_other_sites_cannot_write(self) -> None:
+        member = self.machine.member("--enable-v2", "--cors=https://friend.example")
+        # Any page on another port is of another site.
+        [other] = self.machine.cluster("b")
+        self.driver.get(f"{other.url}/version")
+        script = "return fetch(arguments[0], {method: 'POST', mode: 'no-cors', body: JSON.stringify(arguments[1])})"
+        self.driver.execute_script(f"{script}.then(() => 1)", f"{member.url}/v3/kv/txn", PUT)
+        for origin in ("null", "http://other.example", f"{member.url}0"):
+            for path in ("/v3/kv/txn", "/v2/keys/planted"):
+                self.assertEqual(fetch(member.url + path, PUT, {"origin": origin}).status, 403)
+        self.assertIsNone(member.get("planted"))
+        for origin in (member.url, "https://friend.example"):
+            self.assertEqual(fetch(f"{member.url}/v3/kv/txn", PUT, {"origin": origin}).status, 200)
+        self.assertEqual(fetch(f"{other.url}/v3/kv/txn", PUT, {"origin": "http://other.example"}).status, 200)
+
+    def test_files_need_the_flag_and_have_a_policy(self) -> None:
+        probes = f"http://127.0.0.1:{free_port()}"
+        member = self.machine.member(f"--listen-metrics-urls={probes}")
+        [plain] = self.machine.cluster("b")
+        for url in (plain.page, f"{probes}/ui/", f"{member.peer_url}/ui/", f"{member.page}tsconfig.json"):
+            self.assertEqual(fetch(url).status, 404, url)
+        self.assertEqual(fetch(member.page, {}).status, 405)
+        policy = fetch(member.page).headers["content-security-policy"]
+        self.assertNotIn("unsafe", policy)
+        for rule in ("default-src 'none'", "frame-ancestors 'none'", "require-trusted-types-for 'script'"):
+            self.assertIn(rule, policy)

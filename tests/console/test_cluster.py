@@ -1,0 +1,76 @@
+"""The page "Cluster"."""
+
+import re
+
+from .browser import PageTest
+from .servers import PEERS, Member, encoded, fetch, until
+
+
+def is_leader(member: Member) -> bool:
+    status = member.call("maintenance/status", {})
+    return bool(status.get("leader") == status["header"]["member_id"])
+
+
+class ClusterPage(PageTest):
+    def test_members_and_faults_are_shown(self) -> None:
+        backup = f"--backup-to={self.machine.folder / 'backup'}"
+        members = self.machine.cluster("abc", "--enable-ui", backup, "--peer-auto-tls", "--quota-backend-bytes=1000000")
+        leader = until("leader", lambda: next(filter(is_leader, members), None))
+        lost = next(member for member in members if member is not leader)
+        self.driver.get(f"{leader.url}/ui")
+        self.see("Healthy 3 of 3 members, no alarms", ".tile")
+        self.see("Backup Current", ".tile")
+        self.see("of 977 KiB", ".tile")
+        self.see(f"leader up {leader.url} Decklog", "tr")
+        self.assertRegex(" ".join(self.texts(".tile")), r"Certificate 36\d days")
+
+        self.machine.kill(lost.name)
+        self.see("Degraded 2 of 3 members", ".tile")
+
+        def shows(pattern: str, selector: str) -> bool:
+            leader.put("key", "value")
+            return any(re.search(pattern, text) for text in self.texts(selector))
+
+        until("lag", lambda: shows(rf"unreachable {lost.url} .* [1-9][\d,]* entr", "tr"))
+        until("rate", lambda: shows(r"Puts and deletions [1-9]", ".legend"))
+        until("latency", lambda: shows(r"Writes [\d.]+ m?s", ".legend"))
+
+        fetch(f"{leader.url}/v3/kv/put", {"key": encoded("large"), "value": encoded("x" * 1_100_000)})
+        self.see(f"Alarm NOSPACE on member {leader.name}.", ".problem")
+        self.machine.kill(leader.name)
+        self.see("does not answer", ".problem")
+
+    def test_a_move_is_shown(self) -> None:
+        member = self.machine.member()
+        self.driver.get(member.page)
+        self.see("Backup Off", ".tile")
+        self.see("Move None", ".tile")
+        member.tool("move", "back", "--to=3.5")
+        self.see("In progress members may run etcd 3.5.0", ".tile")
+
+    def test_all_pages_work_on_etcd(self) -> None:
+        members = self.machine.cluster("ab", "--enable-grpc-gateway=false", program=PEERS / "etcd")
+        for key, value in [("app/colour", "blue"), ("app/colour", "red"), ("app/size", "1"), ("other", "1")]:
+            members[0].ctl("put", key, value)
+        lease = members[0].ctl("lease", "grant", "600").split()[1]
+        self.driver.get(self.machine.ui(members[0]))
+        self.see("Healthy 2 of 2 members", ".tile")
+        self.see(f"up {members[1].url} etcd 3.5", "tr")
+        self.see("Log flushes", ".legend")
+        self.click("Load")
+        self.see("etcd does not report")
+        self.click("Leases")
+        self.see(lease, "td")
+        self.click("Users")
+        self.see("authentication is off")
+        self.click("Space")
+        self.see("app/ 66.7 % 2", "tr")
+        self.click("app/", "td a")
+        self.click("colour", "td a")
+        self.click("History")
+        self.see_all(["- blue", "+ red"], "del, ins")
+        self.click("Put this version back")
+        self.confirm("Put back")
+        self.assertEqual(members[0].ctl("get", "app/colour"), "app/colour\nblue\n")
+        members[0].ctl("del", "app/size")
+        self.see_all(["app/colour"], ".node")

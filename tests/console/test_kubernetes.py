@@ -1,0 +1,49 @@
+"""The pages on the data of a real kube-apiserver."""
+
+from .browser import PageTest
+
+MAPS = "/api/v1/namespaces/shop/configmaps"
+
+
+class Kubernetes(PageTest):
+    def test_objects_space_and_load_are_readable(self) -> None:
+        member = self.machine.member()
+        send = self.machine.kubernetes(member)
+        namespace = send("POST", "/api/v1/namespaces", {"metadata": {"name": "shop"}})
+        owner = {"apiVersion": "v1", "kind": "Namespace", "name": "shop", "uid": namespace["metadata"]["uid"]}
+        metadata = {
+            "name": "web",
+            "labels": {"app": "web"},
+            "annotations": {"note": "für alle"},
+            "finalizers": ["example.com/keep"],
+            "ownerReferences": [{**owner, "controller": True}],
+        }
+        made = send("POST", MAPS, {"metadata": metadata, "data": {"colour": "blue", "large": "x" * 300_000}})
+        send("PATCH", f"{MAPS}/web?fieldManager=painter", {"data": {"colour": "red"}})
+        event = {"metadata": {"name": "seen"}, "involvedObject": {"namespace": "shop"}}
+        send("POST", "/api/v1/namespaces/shop/events", event)
+
+        self.driver.get(f"{member.page}#/space")
+        self.see("configmaps/", "tbody tr:first-child")
+        for name in ("configmaps/", "shop/", "web"):
+            self.click(name, ".treemap a")
+        self.see("apiVersion v1 kind ConfigMap metadata name web namespace shop", ".code")
+        self.see(f"uid {made['metadata']['uid']} creationTimestamp {made['metadata']['creationTimestamp']}", ".code")
+        self.see("labels app web annotations note für alle ownerReferences kind Namespace name shop", ".code")
+        self.see("controller true finalizers example.com/keep", ".code")
+        self.see("2 1 colour 2 red", ".code")
+        self.click("History")
+        self.see("2: blue", "del")
+        self.see("manager: painter", "ins")
+        self.click("Put this version back")
+        self.see("goes past the API server", "dialog")
+        self.confirm("Put back")
+        self.assertEqual(send("GET", f"{MAPS}/web", None)["data"]["colour"], "blue")
+
+        self.click("Load")
+        self.see("127.0.0.1", "td")
+        self.click("/registry/clusterroles/", "td a")
+        self.see("Busiest in /registry/clusterroles/")
+        self.click("Leases")
+        self.click("/registry/events/shop/seen")
+        self.see("kind Event", ".code")

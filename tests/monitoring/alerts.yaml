@@ -1,0 +1,59 @@
+# For `promtool test rules`: each alert fires on the sick member, and none on the healthy one.
+rule_files: [../../deploy/alerts.yaml]
+tests:
+  - name: a sick member
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a"}', values: 1 0x20 }
+      - { series: 'decklog_build_info{instance="a"}', values: 1 stale }
+      - { series: etcd_server_has_leader, values: 0x20 }
+      - { series: etcd_network_active_peers, values: 0x20 }
+      - { series: etcd_server_leader_changes_seen_total, values: 0+1x20 }
+      - { series: etcd_server_proposals_failed_total, values: 0+1x20 }
+      - { series: etcd_debugging_server_alarms, values: 1x20 }
+      - { series: 'decklog_corruption_checks_total{result="different"}', values: 1x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{le="0.008"}', values: 0+90x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{le="0.016"}', values: 0+100x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}', values: 0+100x20 }
+      - { series: etcd_mvcc_db_total_size_in_use_in_bytes, values: 81x20 }
+      - { series: etcd_server_quota_backend_bytes, values: 100x20 }
+      - { series: decklog_disk_full, values: 1x20 }
+      - { series: decklog_backup_unsaved_seconds, values: 61x20 }
+      - { series: decklog_backup_gaps_total, values: 0 1x20 }
+      - { series: decklog_certificate_not_after_timestamp_seconds, values: 1200000x20 }
+      - { series: decklog_memory_wait_seconds_sum, values: 0+90x20 }
+      - { series: decklog_memory_refusals_total, values: 0+1x20 }
+      - { series: decklog_log_lines_dropped_total, values: 0+1x20 }
+    promql_expr_test:
+      - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
+        eval_time: 20m
+        exp_samples: [{ value: 16 }]
+  - name: a healthy member, one without a quota, and another program that is down
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a"}', values: 1x20 }
+      - { series: 'up{instance="other"}', values: 0x20 }
+      - { series: 'decklog_build_info{instance="a"}', values: 1x20 }
+      - { series: etcd_server_has_leader, values: 1x19 0 }
+      - { series: etcd_network_active_peers, values: 1x20 }
+      - { series: etcd_server_leader_changes_seen_total, values: 1x10 2x10 }
+      - { series: etcd_server_proposals_failed_total, values: 0x17 3x2 }
+      - { series: 'decklog_corruption_checks_total{result="equal"}', values: 0+1x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{le="0.008"}', values: 0+995x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{le="0.016"}', values: 0+1000x20 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}', values: 0+1000x20 }
+      - { series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="a"}', values: 79x20 }
+      - { series: 'etcd_server_quota_backend_bytes{instance="a"}', values: 100x20 }
+      - { series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="b"}', values: 79x20 }
+      - { series: 'etcd_server_quota_backend_bytes{instance="b"}', values: -1x20 }
+      - { series: decklog_disk_full, values: 0x20 }
+      - { series: decklog_backup_unsaved_seconds, values: 3x20 }
+      - { series: decklog_backup_gaps_total, values: 1x20 }
+      - { series: decklog_certificate_not_after_timestamp_seconds, values: 1300000x20 }
+      - { series: decklog_memory_wait_seconds_sum, values: 0+30x20 }
+      - { series: decklog_memory_refusals_total, values: 5x20 }
+      - { series: decklog_log_lines_dropped_total, values: 5x20 }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples: []
