@@ -31,9 +31,9 @@ if command -v strip >/dev/null; then strip -o "$work/$name/decklog" "$binary"; e
 chmod 0755 "$work/$name/decklog"
 for link in etcd etcdctl etcdutl; do ln -s decklog "$work/$name/$link"; done
 cp "$root"/{README.md,CHANGELOG.md,SECURITY.md,LICENSE} "$work/$name/"
-cp "$root"/docs/*.md "$work/$name/docs/"
+cp "$root"/docs/*.{md,png} "$work/$name/docs/"
 cp "$root"/benches/results/*.{md,svg} "$work/$name/benches/results/"
-cp "$root"/deploy/{compose.yaml,decklog.service,files.sh,image.sh,Dockerfile,etcd.Dockerfile} "$work/$name/deploy/"
+cp "$root"/deploy/{alerts.yaml,dashboard.json,compose.yaml,decklog.service,files.sh,image.sh,Dockerfile,etcd.Dockerfile} "$work/$name/deploy/"
 # The same files always give the same archive.
 tar --sort=name --owner=0 --group=0 --numeric-owner --mtime="@${SOURCE_DATE_EPOCH:-0}" -C "$work" -cf - "$name" |
   gzip -n9 >"$folder/$name.tar.gz"

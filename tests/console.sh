@@ -19,4 +19,4 @@ if [[ -x $web/bin/biome ]]; then
 else
   echo "SKIPPED types and style of the console: micromamba is missing"
 fi
-"$DECKLOG_PEERS/selenium/bin/python" -m unittest discover --verbose -s console -t . "${@:2}"
+exec "$DECKLOG_PEERS/selenium/bin/python" -m unittest discover --verbose -s console -t . "${@:2}"

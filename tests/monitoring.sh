@@ -13,4 +13,4 @@ console/install.sh "$DECKLOG_PEERS"
 
 "$DECKLOG_PEERS/bin/promtool" check rules ../deploy/alerts.yaml
 "$DECKLOG_PEERS/bin/promtool" test rules monitoring/alerts.yaml
-python3 -m unittest discover --verbose -s monitoring -t .
+exec python3 -m unittest discover --verbose -s monitoring -t .

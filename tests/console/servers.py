@@ -1,9 +1,12 @@
 """Real programs on loopback: members of Decklog or etcd, `decklog ui`, and kube-apiserver."""
 
+import atexit
 import base64
+import itertools
 import json
 import os
 import re
+import signal
 import socket
 import ssl
 import subprocess
@@ -13,7 +16,7 @@ import unittest
 import urllib.error
 import urllib.request
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from email.message import Message
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -22,26 +25,31 @@ DECKLOG = os.environ["DECKLOG"]
 PEERS = Path(os.environ["DECKLOG_PEERS"]) / "bin"
 LIMIT_SECONDS = 60
 
+# Browsers refuse some lower ports, and outgoing connections take higher ones. Each run begins elsewhere.
+PORTS = itertools.count(11000 + os.getpid() % 30 * 200)
+
 Found = TypeVar("Found")
+
+# A stopped run ends its servers, too.
+signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
 def until(what: str, find: Callable[[], Found | None]) -> Found:
     """Waits for a result that counts as true. A server that does not answer yet gives none."""
     deadline = time.monotonic() + LIMIT_SECONDS
     while time.monotonic() < deadline:
-        try:
+        with suppress(OSError):
             if found := find():
                 return found
-        except OSError:
-            pass
         time.sleep(0.05)
     raise AssertionError(f"no {what} within {LIMIT_SECONDS} s")
 
 
 def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    while True:
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port := next(PORTS)))
+            return port
 
 
 def encoded(data: str | bytes) -> str:
@@ -105,6 +113,7 @@ class Machine(ExitStack):
 
     def __init__(self) -> None:
         super().__init__()
+        atexit.register(self.close)
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 

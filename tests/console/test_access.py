@@ -1,9 +1,10 @@
 """The console has the rights of its user and no more. Other sites and other local users have none."""
 
+import json
 import subprocess
 
 from .browser import PageTest
-from .servers import DECKLOG, Member, encoded, fetch, free_port
+from .servers import DECKLOG, PEERS, Member, encoded, fetch, free_port
 
 PUT = {"success": [{"request_put": {"key": encoded("planted")}}]}
 
@@ -83,12 +84,22 @@ class Access(PageTest):
         self.assertNotIn("secret", self.driver.current_url)
         self.expect_rights_of_ann()
 
-    def test_ui_renews_its_login(self) -> None:
-        [member] = self.machine.cluster("a", "--bcrypt-cost=4")
+    def test_ui_sends_credentials_only_over_tls(self) -> None:
+        plain = f"http://127.0.0.1:{free_port()}"
+        member = Member("a", "https")
+        urls = [f"--listen-client-urls={member.url},{plain}", f"--advertise-client-urls={plain}"]
+        self.machine.cluster("a", "--auto-tls", *urls)
+        site, secret = self.machine.ui(member, "--insecure-skip-tls-verify").split("#secret=")
+        answers = json.loads(fetch(f"{site}members.json", None, {"decklog-secret": secret}).body)
+        self.assertEqual(list(answers.values()), [{"error": f"{plain} has no TLS, so it gets no credentials"}])
+
+    def test_ui_renews_its_login_on_etcd(self) -> None:
+        [member] = self.machine.cluster("a", "--bcrypt-cost=4", program=PEERS / "etcd")
         add_users(member)
         self.driver.get(self.machine.ui(member))
         self.see("Start decklog ui again with --user")
         self.driver.get(self.machine.ui(member, "--user=ann:sesame"))
+        self.see("only to the role root")
         self.click("Keys")
         self.see_all(["paint/ 1", "shared/ 1"], ".node")
         member.ctl("--user=root:secret", "put", "shared/a", "new")

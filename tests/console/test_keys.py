@@ -146,7 +146,7 @@ class KeysPage(PageTest):
         values = {
             "cut": b"k8s\0\x0a\xff\xff\xff\xff\x7f",
             "deep": b"[" * 1000 + b"]" * 1000,
-            "long": os.urandom(1_400_000),
+            "long": bytes(range(256)) * 5500,
         }
         for (key, value), form in zip(values.items(), ["Hex", "JSON", "Hex"], strict=True):
             self.member.put(key, b"")
@@ -157,7 +157,7 @@ class KeysPage(PageTest):
             self.click("History")
             self.find("ins")
 
-    def test_the_keyboard_reaches_a_value(self) -> None:
+    def test_the_keyboard_reaches_a_value_and_the_theme(self) -> None:
         self.member.put_all(["a/x", "b/y"])
         self.open()
         self.see_all(["a/ 1", "b/ 1"], ".node")
@@ -168,3 +168,8 @@ class KeysPage(PageTest):
         self.see("The value is empty.")
         ActionChains(self.driver).send_keys(Keys.LEFT, Keys.LEFT).perform()
         self.see_all(["a/ 1", "b/ 1"], ".node")
+        light = self.find("html").value_of_css_property("background-color")
+        self.find(".theme").send_keys(Keys.ENTER)
+        self.driver.refresh()
+        self.find(".theme")
+        self.assertNotEqual(self.find("html").value_of_css_property("background-color"), light)

@@ -40,10 +40,12 @@ class Kubernetes(PageTest):
         self.confirm("Put back")
         self.assertEqual(send("GET", f"{MAPS}/web", None)["data"]["colour"], "blue")
 
+        for _ in range(50):
+            send("GET", "/api/v1/namespaces/shop/events/seen", None)
         self.click("Load")
         self.see("127.0.0.1", "td")
-        self.click("/registry/clusterroles/", "td a")
-        self.see("Busiest in /registry/clusterroles/")
+        self.click("/registry/events/", "td a")
+        self.see("/registry/events/shop/", "td")
         self.click("Leases")
         self.click("/registry/events/shop/seen")
         self.see("kind Event", ".code")

@@ -45,20 +45,15 @@ export class Browser {
     const signal = AbortSignal.any([this.end.signal, this.#watch.signal]);
     this.#report(this.live.checked ? "" : "Paused.");
     if (!this.live.checked) return;
-    const began = () => {
-      this.#report("");
+    // After a failure, the next listing also renews the login of `decklog ui`.
+    const interrupted = (/** @type {string} */ cause) => {
+      this.#report(cause);
       this.root.invalidate();
       this.onChange();
     };
     try {
       const ranges = within(await this.readable, this.prefix);
-      if (
-        await follow(
-          ranges,
-          { began, changed: (event) => this.#add(event), failed: (text) => this.#report(text) },
-          signal,
-        )
-      ) {
+      if (await follow(ranges, { interrupted, changed: (event) => this.#add(event) }, signal)) {
         this.live.checked = false;
         this.#report("Paused, because these keys change too fast. Search for a longer prefix.");
       }

@@ -36,11 +36,12 @@ export function showCluster(_params, signal) {
   const draw = async () => {
     const [{ members = [] }, own, move, answers, text] = await Promise.all([
       call("cluster/member/list", {}, signal),
-      call("maintenance/status", {}, signal),
-      call("move/status", {}, signal).catch(unless(UNIMPLEMENTED)).catch(unless(DENIED)),
+      call("maintenance/status", {}, signal).catch(unless(DENIED)),
+      call("move/status", {}, signal).catch(unless(UNIMPLEMENTED)),
       survey(signal),
       metricsText(signal).catch((error) => new Error(`No metrics: ${messageOf(error)}`)),
     ]);
+    if (!own) return [heading("Cluster"), note("etcd shows its status only to the role root. The other pages work.")];
     const scrape = new Scrape(typeof text === "string" ? text : "");
     answers[own.header.member_id ?? ""] = { status: own, move };
     const cluster = { members, own, move, answers, scrape };

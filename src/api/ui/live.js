@@ -10,9 +10,8 @@ const FLOOD_BYTES = 8 << 20;
 
 /**
  * @typedef {object} Listener
- * @property {() => void} began Changes before this call were not reported.
+ * @property {(cause: string) => void} interrupted Changes may be missing. The cause is empty when a watch has begun.
  * @property {(event: WatchEvent) => void} changed
- * @property {(message: string) => void} failed Another attempt follows.
  */
 
 /**
@@ -28,7 +27,7 @@ export async function follow(ranges, listener, signal) {
     try {
       for await (const { created, compact_revision, events = [] } of watch(ranges.map(rangeFields), end)) {
         if (compact_revision) break;
-        if (created) listener.began();
+        if (created) listener.interrupted("");
         if (Date.now() - second > 1000) [second, bytes] = [Date.now(), 0];
         for (const event of events) {
           listener.changed(event);
@@ -37,7 +36,7 @@ export async function follow(ranges, listener, signal) {
         if (bytes > FLOOD_BYTES) return true;
       }
     } catch (error) {
-      if (!end.aborted) listener.failed(messageOf(error));
+      if (!end.aborted) listener.interrupted(messageOf(error));
     } finally {
       hidden.abort();
     }

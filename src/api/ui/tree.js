@@ -75,9 +75,9 @@ export class Folder {
       this.#draw(children);
       const more = this.#footer.querySelector("button") ?? button("Show more", () => this.#showMore(), "more");
       if (!hasMore || !more.isConnected) fill(this.#footer, hasMore ? more : !children.length && note("No keys."));
-      // A folder without siblings offers no choice.
-      const [only] = this.#rows;
-      if (wasEmpty && children.length === 1 && children[0].isFolder) await this.#toggle(...only);
+      // A single folder offers no choice.
+      const folders = [...this.#rows].filter(([, row]) => row.keys);
+      if (wasEmpty && folders.length === 1) await this.#toggle(...folders[0]);
     } catch (error) {
       this.#isStale = true;
       fill(this.#footer, problem(error));
