@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 use crate::support::peers::peer_or_skip;
 use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
-use crate::support::until::until;
+use crate::support::until::{until, wait_for_sync};
 
 const PUT: &str = "etcdserverpb.KV/Put";
 
@@ -106,12 +106,14 @@ async fn calls_are_sampled_as_in_etcd() {
             for parent in [None, Some((0, "01")), Some((1, "00")), Some((2, "01"))] {
                 put(&server, parent).await;
             }
-            until("the last span arrives", async || {
-                receiver.spans(PUT).iter().any(|span| span.trace_id == [2; 16])
+            until("the spans arrive", async || {
+                let spans = receiver.spans(PUT);
+                spans.len() > roots && spans.iter().any(|span| span.trace_id == [2; 16])
             })
             .await;
             let spans = receiver.spans(PUT);
-            let parents: Vec<_> = spans.iter().map(|span| span.parent_span_id.clone()).collect();
+            let mut parents: Vec<_> = spans.iter().map(|span| span.parent_span_id.clone()).collect();
+            parents.sort_unstable();
             assert_eq!(parents, [vec![vec![]; roots], vec![vec![2; 8]]].concat(), "{}", program.display());
             assert!(spans.iter().all(|span| span.kind() == SpanKind::Server));
             // Older versions of etcd follow older conventions.
@@ -135,8 +137,8 @@ async fn spans_arrive_after_an_outage_of_the_collector() {
     let receiver = Receiver::start(port).await;
     put(&server, Some((2, "01"))).await;
     assert!(server.wait_for_log("traces are sent again").await);
-    until("the span arrives", async || !receiver.spans(PUT).is_empty()).await;
-    let (call, waits) = (receiver.spans(PUT).remove(0), receiver.spans("consensus"));
+    let call = wait_for_sync(|| receiver.spans(PUT).into_iter().find(|span| span.trace_id == [2; 16])).await;
+    let (call, waits) = (call.expect("the span arrives"), receiver.spans("consensus"));
     assert_eq!(text(&call.attributes, "key").as_deref(), Some("key"));
     assert!(waits.iter().any(|wait| wait.parent_span_id == call.span_id && wait.trace_id == [2; 16]));
     assert!(!format!("{:?}", receiver.0.lock()).contains("secret"));

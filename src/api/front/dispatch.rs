@@ -154,6 +154,7 @@ impl Dispatcher {
                 && self.serves_ui
                 && let Err(answer) = self.http.access.check_origin(&request)
             {
+                self.audit_refusal(&request, caller, "the origin is not in --cors");
                 return Box::pin(std::future::ready(ResponseBody::of_http(*answer)));
             }
             let is_call = serves.http == HttpScope::All && request.method() != Method::OPTIONS;

@@ -47,7 +47,7 @@ impl LogOutput {
         }
         loop {
             queue.take(&mut lines);
-            self.follow();
+            self.wait_for_file(queue);
             for (line, origin) in lines.iter() {
                 if let Self::File(file) = &mut self {
                     file.make_room(line.len());
@@ -57,6 +57,21 @@ impl LogOutput {
                     _ => self.write(line, queue),
                 }
             }
+        }
+    }
+
+    /// Follows a rotation. If the old file is deleted, it tries until the new one is open.
+    fn wait_for_file(&mut self, queue: &LineQueue) {
+        let Self::File(log) = self else { return };
+        let mut has_failed = false;
+        while let Err(error) = log.follow()
+            && log.is_deleted()
+        {
+            if !std::mem::replace(&mut has_failed, true) {
+                queue.report.failure(&error);
+            }
+            queue.fail();
+            queue.pause(RETRY_INTERVAL);
         }
     }
 
@@ -96,7 +111,7 @@ impl LogOutput {
 
     /// Follows a rotation of a log file. Returns whether lines go to a new file from now on.
     fn follow(&mut self) -> bool {
-        if let Self::File(log) = self { log.follow() } else { false }
+        if let Self::File(log) = self { log.follow().unwrap_or(false) } else { false }
     }
 }
 

@@ -79,6 +79,21 @@ async fn a_full_disk_leaves_a_counted_gap() {
 }
 
 #[tokio::test]
+async fn lines_wait_while_the_folder_is_missing() {
+    let launch = Launch::new(decklog_program(), &["--audit-log=logs/audit.log"]);
+    let folder = launch.folder.path().join("logs");
+    fs::create_dir(&folder).expect("the folder is new");
+    let mut server = Server::launch(launch).await;
+    expect(&folder, json!({"event": "start"})).await;
+    fs::remove_dir_all(&folder).expect("the folder exists");
+    write(&server, "a").await;
+    assert!(server.wait_for_log("cannot write the audit log").await);
+    fs::create_dir(&folder).expect("the folder is missing");
+    until("the file is back", async || folder.join("audit.log").exists()).await;
+    expect(&folder, json!({"revision": 2})).await;
+}
+
+#[tokio::test]
 async fn rotated_files_are_private_and_complete() {
     let rotation = ["--enable-log-rotation", r#"--log-rotation-config-json={"maxsize":1}"#];
     let launch = Launch::new(decklog_program(), &[FLAG, rotation[0], rotation[1]]);

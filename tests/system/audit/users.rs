@@ -154,7 +154,8 @@ async fn refused_calls_and_messages_name_their_user() {
 async fn http_requests_name_their_real_user() {
     let (_certificates, authority) = authority();
     let ca = format!("--trusted-ca-file={}", authority.file("ca.crt"));
-    let flags = [ca.as_str(), "--client-cert-auth", "--enable-v2", "--host-whitelist=127.0.0.1"];
+    let flags =
+        [ca.as_str(), "--client-cert-auth", "--enable-v2", "--enable-ui", "--host-whitelist=127.0.0.1"];
     let (launch, url) = with_tls(decklog_program(), &authority, &flags);
     let server = start(launch).await;
     let folder = server.launch.folder.path();
@@ -168,6 +169,8 @@ async fn http_requests_name_their_real_user() {
         assert_eq!(send_form(&server, call, &header, "value=secret"), status, "{call}");
         expect(folder, json!({"api": "v2", "call": call, "user": "app", "result": result})).await;
     }
+    assert_eq!(send_form(&server, "POST /v3/kv/txn", "Origin: http://other.example\r\n", "{}"), 403);
+    expect(folder, json!({"api": "http", "call": "POST /v3/kv/txn", "result": "denied"})).await;
     let request = b"POST /v3/kv/put HTTP/1.1\r\nHost: other.example\r\nConnection: close\r\n\r\n";
     assert_eq!(http_client::raw(server.launch.client_port, request).expect("an answer").status, 421);
     expect(folder, json!({"call": "POST /v3/kv/put", "certificate": null, "result": "denied"})).await;

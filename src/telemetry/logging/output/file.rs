@@ -69,38 +69,46 @@ impl LogFile {
     }
 
     /// Opens the path again when it names another file, or none, after a rotation. Returns whether it did.
-    pub(super) fn follow(&mut self) -> bool {
+    ///
+    /// # Errors
+    /// The path cannot be opened. Lines still go to the old file.
+    pub(super) fn follow(&mut self) -> io::Result<bool> {
         let place = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
         let is_moved = fs::metadata(&self.path).map(place).ok() != self.file.metadata().map(place).ok();
-        // After an error, lines go to the old file.
-        let is_new = is_moved && open(&self.path, self.access, self.mode).map(|new| self.file = new).is_ok();
+        if is_moved {
+            self.file = open(&self.path, self.access, self.mode)?;
+        }
         // Another program may also have truncated the file.
         self.bytes = self.file.metadata().map_or(0, |metadata| metadata.len());
-        is_new
+        Ok(is_moved)
+    }
+
+    /// Whether the open file has no name any more. Its lines would be lost without a trace.
+    pub(super) fn is_deleted(&self) -> bool {
+        self.file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.nlink() == 0)
     }
 
     /// Counts a line that will be written. Rotates the file first if it would become too large.
     pub(super) fn make_room(&mut self, line_bytes: usize) {
-        if let Some(rotation) = &self.rotation
-            && self.bytes > 0
-            && self.bytes + line_bytes as u64 > rotation.max_bytes()
-            && self.rotation_failed.is_none_or(|failed| failed.elapsed() > ROTATION_PAUSE)
-        {
-            match rotation.move_aside() {
-                Ok(mode) => {
-                    self.mode = mode;
-                    self.follow();
-                }
-                Err(error) => {
-                    tracing::warn!(file = %self.path.display(), %error, "cannot rotate a log file");
-                    self.rotation_failed = Some(Instant::now());
-                }
-            }
-            if let Some(rotation) = &self.rotation {
-                rotation.clean_up();
-            }
+        if let Err(error) = self.rotate_before(line_bytes as u64) {
+            tracing::warn!(file = %self.path.display(), %error, "cannot rotate a log file");
+            self.rotation_failed = Some(Instant::now());
         }
         self.bytes += line_bytes as u64;
+    }
+
+    fn rotate_before(&mut self, line_bytes: u64) -> io::Result<()> {
+        if let Some(rotation) = &self.rotation
+            && self.bytes > 0
+            && self.bytes + line_bytes > rotation.max_bytes()
+            && self.rotation_failed.is_none_or(|failed| failed.elapsed() > ROTATION_PAUSE)
+        {
+            self.mode = rotation.move_aside()?;
+            // After an error the old file is still in use, and must not be compressed.
+            self.follow()?;
+            self.rotation.iter().for_each(Rotation::clean_up);
+        }
+        Ok(())
     }
 }
 
