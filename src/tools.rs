@@ -13,7 +13,7 @@ mod moving;
 mod pflag;
 mod recovery;
 mod table;
-mod ui;
+mod ui_server;
 mod usage;
 mod utl;
 
@@ -67,7 +67,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Restore => recovery::restore(args),
         Tool::Snapshot => backup::run(args),
         Tool::Top => usage::top(args),
-        Tool::Ui => ui::run(args),
+        Tool::Ui => ui_server::run(args),
         Tool::Utl => utl::run(args),
     })
 }

@@ -30,11 +30,11 @@ impl MemberClients {
     }
 
     async fn ask(&self, client: &EtcdClient, member: &Member) -> Value {
-        let mut failure = "it has no client URL".to_owned();
+        let (id, mut failure) = (member.id.to_string(), "it has no client URL".to_owned());
         for url in &member.client_ur_ls {
             match self.ask_at(client, url).await {
                 // A URL on loopback may lead to another server here.
-                Ok(answer) if answer["status"]["header"]["member_id"] != member.id.to_string() => {
+                Ok(answer) if answer["status"]["header"]["member_id"] != id => {
                     failure = format!("another member answers at {url}");
                 }
                 Ok(answer) => return answer,
