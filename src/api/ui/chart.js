@@ -43,7 +43,7 @@ export function chart(title, names, points, format) {
     }
     return runs.flatMap((run) => [
       svg("path", { class: `area color-${place}`, d: `M${run[0][0]},100 ${run.join(" ")} V100` }),
-      svg("path", { class: `line color-${place}`, d: `M${run.join(" ")} h0` }),
+      svg("path", { class: `line ${run.length > 1 ? "" : "dot"} color-${place}`, d: `M${run.join(" ")} h0` }),
     ]);
   });
   const grid = svg("path", { class: "grid", d: "M0,0H100M0,50H100M0,100H100" });

@@ -93,7 +93,8 @@ async fn watch(client: &EtcdClient, lines: &[u8]) -> Result<Body, Status> {
     let mut requests = lines.trim_ascii().split(|byte| *byte == b'\n').map(read);
     let first = requests.next().expect("a split has at least one part")?;
     let others: Vec<_> = requests.collect::<Result<_, _>>()?;
-    let more = || stream::iter(others.clone()).chain(stream::pending()).boxed();
+    // A watch continues after its last request. With open requests, it would outlive the page.
+    let more = || stream::iter(others.clone()).boxed();
     let responses = client.open(first, more).await.map_err(status_of)?;
     let lines = stream::unfold(Some((responses, method)), |open| async move {
         let (mut responses, method) = open?;
