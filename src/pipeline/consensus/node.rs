@@ -10,6 +10,7 @@ mod elections;
 mod log_space;
 mod mixed;
 mod read_index;
+mod responses;
 mod steps;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -141,6 +142,8 @@ pub struct Node {
     withheld: VecDeque<Entry>,
     /// The newest commit index received from a leader.
     leader_commit: u64,
+    /// Term and index of the last response that accepted an append.
+    last_accepted: (u64, u64),
     /// Members that install a snapshot. The log keeps the entries that they need next.
     catching_up: BTreeMap<MemberId, CatchUp>,
     /// The first tick at which another snapshot may be made.
@@ -193,6 +196,7 @@ impl Node {
             changes: VecDeque::new(),
             withheld: VecDeque::new(),
             leader_commit: 0,
+            last_accepted: (0, 0),
             catching_up: BTreeMap::new(),
             next_snapshot: 0,
             leader_lost_since: None,
@@ -286,8 +290,12 @@ impl Node {
         if self.receive_change(&message) {
             return Ok(());
         }
+        let brings_only_commit = self.brings_only_commit(&message);
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft refused a message");
+        }
+        if kind == MessageType::MsgAppend {
+            self.drop_repeated_response(brings_only_commit);
         }
         let is_leaders = matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat);
         if is_leaders && (term, from) == (self.raw.raft.term, self.raw.raft.leader_id) {

@@ -4,6 +4,7 @@
 mod checks;
 mod elections;
 mod read_index;
+mod responses;
 
 use std::sync::Arc;
 
