@@ -66,11 +66,23 @@ impl Outbox {
         let ReplyQueue(Some(shared)) = to else {
             return delivery();
         };
-        let known = self.batches.iter_mut().find(|(known, _)| Arc::ptr_eq(known, shared));
-        match known {
-            Some((_, replies)) => replies.push(Box::new(delivery)),
-            None => self.batches.push((shared.clone(), vec![Box::new(delivery)])),
+        self.batch_for(shared).push(Box::new(delivery));
+    }
+
+    /// Takes over the replies of another outbox.
+    pub(crate) fn append(&mut self, other: &mut Self) {
+        for (shared, replies) in &mut other.batches {
+            self.batch_for(shared).append(replies);
         }
+    }
+
+    fn batch_for(&mut self, shared: &Arc<Queue>) -> &mut Vec<Delivery> {
+        let known = self.batches.iter().position(|(known, _)| Arc::ptr_eq(known, shared));
+        let place = known.unwrap_or_else(|| {
+            self.batches.push((shared.clone(), Vec::new()));
+            self.batches.len() - 1
+        });
+        &mut self.batches[place].1
     }
 
     /// Sends all collected replies. Each thread is woken once.

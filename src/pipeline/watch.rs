@@ -7,6 +7,7 @@ mod collected;
 mod hub;
 mod index;
 mod lazy_event;
+mod shared_events;
 mod stream;
 mod thread;
 mod watcher;
@@ -19,6 +20,7 @@ use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 
 pub use hub::{Hub, HubLimits, HubOptions};
+pub(crate) use shared_events::SharedEvents;
 pub use stream::{HubHandle, StreamRequests, StreamResponses};
 pub use thread::{HubInput, HubThread, WatchBatch, connect};
 
@@ -107,6 +109,8 @@ pub enum HubResponse {
 #[derive(Debug)]
 pub struct QueuedResponse {
     pub answer: HubResponse,
+    /// The events of `answer`, which then has none itself. `StreamResponses::poll_next` puts them back.
+    pub(crate) shared: Option<Arc<SharedEvents>>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 

@@ -86,9 +86,11 @@ impl ApplyTurn<'_> {
             replies.answer(outcomes, self.outbox);
         }
         self.progress.answer_granted(self.outbox);
-        self.outbox.send();
-        if let Some(changes) = undelivered {
-            self.hub.deliver(revision, changes).map_err(apply::Error::from)?;
+        match undelivered {
+            Some(changes) => {
+                self.hub.deliver_after(self.outbox, revision, changes).map_err(apply::Error::from)?
+            }
+            None => self.outbox.send(),
         }
         Ok(())
     }

@@ -71,6 +71,38 @@ impl WatchPiece {
         header: impl FnOnce(Revision) -> ResponseHeader,
     ) -> Result<(), Status> {
         let bytes = events.iter().map(|event| event.as_bytes().len() + EVENT_OVERHEAD_BYTES).sum::<usize>();
+        let begin = self.begin_events((id, revision), bytes, header);
+        put_events(events, &mut self.bytes);
+        self.end(begin)
+    }
+
+    /// Encodes events for `add_event_fields`.
+    pub(crate) fn event_fields(events: &[EncodedEvent]) -> Vec<u8> {
+        let mut fields = Vec::with_capacity(encoding::message::encoded_len_repeated(EVENTS, events));
+        put_events(events, &mut fields);
+        fields
+    }
+
+    /// Like `add_events`.
+    pub(crate) fn add_event_fields(
+        &mut self,
+        id: i64,
+        revision: Revision,
+        fields: &[u8],
+        header: impl FnOnce(Revision) -> ResponseHeader,
+    ) -> Result<(), Status> {
+        let begin = self.begin_events((id, revision), fields.len(), header);
+        self.bytes.extend_from_slice(fields);
+        self.end(begin)
+    }
+
+    #[inline]
+    fn begin_events(
+        &mut self,
+        (id, revision): (i64, Revision),
+        bytes: usize,
+        header: impl FnOnce(Revision) -> ResponseHeader,
+    ) -> usize {
         let begin = self.begin(bytes + MESSAGE_OVERHEAD_BYTES);
         match &self.header {
             Some((last, place)) if last.revision == revision.0 => {
@@ -87,10 +119,7 @@ impl WatchPiece {
         if id != 0 {
             encoding::int64::encode(WATCH_ID, &id, &mut self.bytes);
         }
-        for event in events {
-            encoding::message::encode(EVENTS, event, &mut self.bytes);
-        }
-        self.end(begin)
+        begin
     }
 
     pub fn into_bytes(self) -> Bytes {
@@ -114,6 +143,12 @@ impl WatchPiece {
     }
 }
 
+fn put_events(events: &[EncodedEvent], out: &mut Vec<u8>) {
+    for event in events {
+        encoding::message::encode(EVENTS, event, out);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Buf;
@@ -133,23 +168,23 @@ mod tests {
                     prop_oneof![Just(0), any::<i64>()],
                     0i64..3,
                     proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..200), 0..4),
-                    any::<bool>(),
+                    0..3,
                 ),
                 0..8,
             ),
         ) {
             let (mut piece, mut expected) = (WatchPiece::default(), Vec::new());
-            for (watch_id, revision, events, is_whole) in answers {
+            for (watch_id, revision, events, way) in answers {
                 let revision = Revision(revision);
                 let events: Vec<_> =
                     events.into_iter().map(|event| EncodedEvent::from_encoded(event.into())).collect();
-                if !is_whole {
-                    piece.add_events(watch_id, revision, &events, header).expect("the message is short");
-                }
                 let message = WatchResponse { header: Some(header(revision)), watch_id, events, ..Default::default() };
-                if is_whole {
-                    piece.add(&message).expect("the message is short");
-                }
+                let added = match way {
+                    0 => piece.add(&message),
+                    1 => piece.add_events(watch_id, revision, &message.events, header),
+                    _ => piece.add_event_fields(watch_id, revision, &WatchPiece::event_fields(&message.events), header),
+                };
+                added.expect("the message is short");
                 expected.push(message.encode_to_vec());
             }
             let mut bytes = piece.into_bytes();

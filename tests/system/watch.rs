@@ -1,4 +1,4 @@
-//! Watches whose client sends no further requests, and progress notifications.
+//! Watches whose client sends no further requests, watchers that share a replay, and progress notifications.
 
 use std::time::Instant;
 
@@ -33,6 +33,52 @@ async fn watch_continues_after_the_last_request() {
     assert_eq!(server.metric(OPEN_STREAMS), 1.0);
     drop(answers);
     until("the stream ends with its client", async || server.metric(OPEN_STREAMS) == 0.0).await;
+}
+
+/// Equal watchers share the encoded events of a replay. Those that differ in one option must not.
+#[tokio::test]
+async fn watchers_that_replay_together_get_their_own_events() {
+    const PUTS: i64 = 300;
+    let server = Server::start(decklog_program(), &[]).await;
+    let mut kv = KvClient::new(server.channel.clone());
+    for number in 0..PUTS {
+        let key = if number % 2 == 0 { "a" } else { "b" }.into();
+        kv.put(pb::PutRequest { key, value: vec![0; 20_000].into(), ..Default::default() })
+            .await
+            .expect("put");
+    }
+    let plain = pb::WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() };
+    let kinds = [
+        plain.clone(),
+        pb::WatchCreateRequest { fragment: true, ..plain.clone() },
+        pb::WatchCreateRequest { prev_kv: true, ..plain.clone() },
+        pb::WatchCreateRequest { start_revision: 4, ..plain.clone() },
+        pb::WatchCreateRequest { range_end: "c".into(), ..plain },
+    ];
+    let creates = [&kinds[..]; 4].concat();
+    let requests = creates.clone().into_iter().map(RequestUnion::CreateRequest);
+    let requests =
+        tokio_stream::iter(requests.map(|create| pb::WatchRequest { request_union: Some(create) }));
+    let mut answers =
+        WatchClient::new(server.channel.clone()).watch(requests).await.expect("a stream").into_inner();
+    let revisions = |create: &pb::WatchCreateRequest| {
+        (create.start_revision..PUTS + 2).step_by(if create.range_end.is_empty() { 2 } else { 1 })
+    };
+    let mut expected: Vec<_> = creates.iter().map(revisions).collect();
+    while expected.iter().any(|left| left.clone().next().is_some()) {
+        let answer = answers.message().await.expect("an answer").expect("the stream is open");
+        let watcher = usize::try_from(answer.watch_id).expect("the id is that of a watcher");
+        for event in answer.events {
+            let event = event.decode().expect("an event");
+            let revision = event.kv.expect("a pair").decode().expect("a pair").mod_revision;
+            assert_eq!(Some(revision), expected[watcher].next(), "watcher {watcher}");
+            assert_eq!(
+                event.prev_kv.is_some(),
+                creates[watcher].prev_kv && revision > 2,
+                "watcher {watcher}"
+            );
+        }
+    }
 }
 
 /// The interval is exact. A check once a second would delay the notifications.

@@ -165,10 +165,10 @@ impl WatchResponses {
                 }
                 continue;
             }
-            match self.responses.poll_next(context) {
-                Poll::Ready(Some(QueuedResponse { answer, .. })) => {
+            match self.responses.poll_shared(context) {
+                Poll::Ready(Some(response)) => {
                     piece.expect_messages(1 + self.responses.buffered());
-                    if let Err(status) = self.add(answer, &mut piece) {
+                    if let Err(status) = self.add(response, &mut piece) {
                         return Poll::Ready(Some(Err(status)));
                     }
                 }
@@ -182,10 +182,16 @@ impl WatchResponses {
         Poll::Ready(Some(Ok(piece.into_bytes())))
     }
 
-    fn add(&mut self, answer: HubResponse, piece: &mut WatchPiece) -> Result<(), Status> {
+    fn add(&mut self, response: QueuedResponse, piece: &mut WatchPiece) -> Result<(), Status> {
         if !self.metrics.are_extensive() {
-            return self.encode(answer, piece);
+            return match (&response.shared, &response.answer) {
+                (None, _) => self.encode(response.answer, piece),
+                (Some(shared), HubResponse::Events { id, revision, fragments: false, .. }) => piece
+                    .add_event_fields(*id, *revision, shared.fields(), |revision| self.headers.at(revision)),
+                (Some(_), _) => self.encode(response.unshare().answer, piece),
+            };
         }
+        let answer = response.unshare().answer;
         let (began, metrics) = (Instant::now(), self.metrics.clone());
         let (seconds, events) = match &answer {
             HubResponse::Events { events, .. } => (&metrics.watch_events_seconds, events.len()),

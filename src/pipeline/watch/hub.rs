@@ -190,6 +190,12 @@ impl Hub {
         self.outbox.send();
     }
 
+    /// Like `send`, but `replies` go first.
+    pub(super) fn send_after(&mut self, replies: &mut Outbox) {
+        replies.append(&mut self.outbox);
+        replies.send();
+    }
+
     /// Handles a request of a stream.
     pub fn request(&mut self, request: Request) {
         let Request { stream, command, slot, _inbox_permit } = request;
@@ -206,17 +212,17 @@ impl Hub {
             }
             StreamCommand::Create(create) => {
                 let answer = self.create(stream, &create);
-                self.push(stream, QueuedResponse { answer, _permit: slot });
+                self.push(stream, QueuedResponse::new(answer, slot));
             }
             StreamCommand::Refuse(reason) => {
                 let answer = HubResponse::Refused { reason, revision: self.reader.revision() };
-                self.push(stream, QueuedResponse { answer, _permit: slot });
+                self.push(stream, QueuedResponse::new(answer, slot));
             }
             StreamCommand::Cancel(id) => {
                 let had_ended = self.streams.get_mut(&stream).is_some_and(|owner| owner.ended.remove(&id));
                 if had_ended || self.remove(stream, id) {
                     let answer = HubResponse::Canceled { id, revision: self.reader.revision() };
-                    self.push(stream, QueuedResponse { answer, _permit: slot });
+                    self.push(stream, QueuedResponse::new(answer, slot));
                 }
             }
             StreamCommand::Progress => {
@@ -257,7 +263,7 @@ impl Hub {
             let quiet = !std::mem::take(&mut watcher.fed);
             let (stream, answer) = (watcher.stream, HubResponse::Progress { id: watcher.id, revision });
             if quiet && self.is_up_to_date(id) {
-                told.entry(stream).or_default().push(QueuedResponse { answer, _permit: None });
+                told.entry(stream).or_default().push(QueuedResponse::new(answer, None));
             }
         }
         // One send per stream, because a stream may have more watchers than its queue has room for sends.
@@ -284,7 +290,7 @@ impl Hub {
                 let complete = owner.behind.is_empty() && have_started;
                 if complete && !owner.watchers.is_empty() && owner.has_room() {
                     let answer = HubResponse::Progress { id: ALL_WATCHERS, revision: self.revision };
-                    self.push(stream, QueuedResponse { answer, _permit: slot });
+                    self.push(stream, QueuedResponse::new(answer, slot));
                 }
             }
         }

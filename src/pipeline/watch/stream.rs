@@ -2,13 +2,13 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::thread::{HubEvent, Request, StreamCommand};
-use super::watcher::{StreamId, StreamState};
+use super::watcher::{StreamId, StreamState, Unread};
 use super::{Delivery, HubStats, QueuedResponse, Stats, WatchCreate, WatchRefusal};
 use crate::base::budget::{Account, Permit};
 use crate::base::inbox::Sender;
@@ -49,14 +49,14 @@ impl HubHandle {
     ) -> Result<(StreamRequests, StreamResponses), HubStopped> {
         let id = StreamId(self.next_stream.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = mpsc::channel(self.queued_sends);
-        let queued_bytes = Arc::new(AtomicUsize::new(0));
+        let unread = Arc::new(Unread::default());
         let open = Arc::new(Semaphore::new(MAX_OPEN_REQUESTS));
         let requests = StreamRequests { hub: self.clone(), stream: id, open };
-        let state = StreamState::new(sender, queued_bytes.clone(), ReplyQueue::current(), account.clone());
+        let state = StreamState::new(sender, unread.clone(), ReplyQueue::current(), account.clone());
         let command = StreamCommand::Open(Box::new(state));
         self.send(id, command, None).await?;
         let taken = Vec::new().into_iter();
-        Ok((requests, StreamResponses { receiver, taken, permit: None, uncounted_bytes: 0, queued_bytes }))
+        Ok((requests, StreamResponses { receiver, taken, permit: None, uncounted_bytes: 0, unread }))
     }
 
     pub fn stats(&self) -> &HubStats {
@@ -143,7 +143,7 @@ pub struct StreamResponses {
     /// Bytes of taken responses that still count as queued. Updating the shared counter for each response would be
     /// slow.
     uncounted_bytes: usize,
-    queued_bytes: Arc<AtomicUsize>,
+    unread: Arc<Unread>,
 }
 
 impl StreamResponses {
@@ -154,11 +154,16 @@ impl StreamResponses {
 
     /// The next response; `None` when the hub has closed the stream.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
+        self.poll_shared(context).map(|next| next.map(QueuedResponse::unshare))
+    }
+
+    /// Like `poll_next`, but events may be shared with other responses.
+    pub(crate) fn poll_shared(&mut self, context: &mut Context<'_>) -> Poll<Option<QueuedResponse>> {
         loop {
             let next = self.taken.next();
             self.uncounted_bytes += next.as_ref().map_or(0, QueuedResponse::bytes);
             if self.uncounted_bytes >= UNCOUNTED_BYTES || (next.is_none() && self.uncounted_bytes > 0) {
-                self.queued_bytes.fetch_sub(std::mem::take(&mut self.uncounted_bytes), Ordering::Relaxed);
+                self.unread.bytes.fetch_sub(std::mem::take(&mut self.uncounted_bytes), Ordering::Relaxed);
             }
             if next.is_some() {
                 return Poll::Ready(next);
@@ -166,6 +171,7 @@ impl StreamResponses {
             self.permit = None;
             match Pin::new(&mut self.receiver).poll_recv(context) {
                 Poll::Ready(Some(Delivery { responses, permit })) => {
+                    self.unread.responses.fetch_sub(responses.len(), Ordering::Relaxed);
                     (self.taken, self.permit) = (responses.into_iter(), permit)
                 }
                 Poll::Ready(None) => return Poll::Ready(None),

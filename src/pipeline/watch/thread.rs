@@ -14,6 +14,7 @@ use super::{HubHandle, HubOptions, HubStats, WatchCreate, WatchRefusal};
 use crate::base::ids::Revision;
 use crate::base::inbox::{Receiver, Sender, WaitResult, bounded};
 use crate::base::memory;
+use crate::base::reply_queue::Outbox;
 use crate::state::mvcc::{self, Change, Reader};
 
 /// Requests of all streams that wait for the hub.
@@ -110,6 +111,16 @@ impl HubInput {
     /// # Errors
     /// A disk error.
     pub fn deliver(&mut self, revision: Revision, changes: Vec<Change>) -> Result<(), mvcc::Error> {
+        self.deliver_after(&mut Outbox::default(), revision, changes)
+    }
+
+    /// Like `deliver`, but sends `replies` first. A thread that gets a reply and an event is woken once.
+    pub(crate) fn deliver_after(
+        &mut self,
+        replies: &mut Outbox,
+        revision: Revision,
+        changes: Vec<Change>,
+    ) -> Result<(), mvcc::Error> {
         if self.stats.streams.load(Ordering::Relaxed) > 0
             && let Some(mut hub) = self.hub.try_lock()
             && self.events.is_empty()
@@ -117,12 +128,13 @@ impl HubInput {
         {
             let after = std::mem::replace(&mut self.last, revision);
             hub.batch(&WatchBatch { after, revision, changes })?;
-            hub.send();
+            hub.send_after(replies);
             if hub.is_waiting_for_room() {
                 self.events.send_unbounded(HubEvent::WorkLeft);
             }
             return Ok(());
         }
+        replies.send();
         self.publish(revision, changes);
         Ok(())
     }

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 
 use super::collected::{CollectedEvents, Grouping, bytes_of};
-use super::{Delivery, HubResponse, QueuedResponse, WatchOptions};
+use super::{Delivery, Events, HubResponse, QueuedResponse, SharedEvents, WatchOptions};
 use crate::base::budget::{Account, Lane, Permit};
 use crate::base::ids::Revision;
 use crate::base::reply_queue::{Outbox, ReplyQueue};
@@ -17,6 +18,8 @@ use crate::wire::EncodedEvent;
 
 /// Limit for the events in the queue of one stream, in bytes.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
+/// With more unread responses, the watchers of a stream fall behind. They then get several revisions in one response.
+const MAX_QUEUED_RESPONSES: usize = 1024;
 /// A stream with at most this many bytes of events is light.
 const LIGHT_BYTES: usize = 64 << 10;
 /// Watchers share the bytes of an event. Their stream holds at most this many copies at once.
@@ -65,9 +68,24 @@ impl Watcher {
         let (id, fragments) = (self.id, self.wants.fragments);
         self.events.take(grouping, |revision, events| {
             let answer = HubResponse::Events { id, revision, events, fragments };
-            answers.push(QueuedResponse { answer, _permit: None });
+            answers.push(QueuedResponse::new(answer, None));
         });
     }
+
+    /// A response with events that other watchers get, too.
+    pub fn share(&self, revision: Revision, events: &Arc<SharedEvents>) -> QueuedResponse {
+        let (id, fragments) = (self.id, self.wants.fragments);
+        let answer = HubResponse::Events { id, revision, events: Events::new(), fragments };
+        QueuedResponse { answer, shared: Some(events.clone()), _permit: None }
+    }
+}
+
+/// The content of a stream's queue.
+#[derive(Default)]
+pub(super) struct Unread {
+    /// Of events.
+    pub bytes: AtomicUsize,
+    pub responses: AtomicUsize,
 }
 
 /// Limit for the ids of ended watchers that a stream remembers.
@@ -89,7 +107,7 @@ pub(super) struct StreamState {
     /// Responses to requests that found no room in the queue. Their number is limited by the request permits and by the
     /// number of watchers.
     pending: VecDeque<QueuedResponse>,
-    queued_bytes: Arc<AtomicUsize>,
+    unread: Arc<Unread>,
     /// Delivers responses on the thread that serves the stream. All responses use it, which keeps them in order.
     reply_queue: ReplyQueue,
 }
@@ -97,7 +115,7 @@ pub(super) struct StreamState {
 impl StreamState {
     pub fn new(
         sender: Sender<Delivery>,
-        queued_bytes: Arc<AtomicUsize>,
+        unread: Arc<Unread>,
         reply_queue: ReplyQueue,
         account: Account,
     ) -> Self {
@@ -111,7 +129,7 @@ impl StreamState {
             is_light: true,
             sender,
             pending: VecDeque::new(),
-            queued_bytes,
+            unread,
             reply_queue,
         }
     }
@@ -149,6 +167,7 @@ impl StreamState {
         }
         match self.sender.clone().try_reserve_owned() {
             Ok(slot) => {
+                self.unread.responses.fetch_add(self.pending.len(), Ordering::Relaxed);
                 let delivery = Delivery { responses: self.pending.drain(..).collect(), permit: None };
                 outbox.push(&self.reply_queue, move || drop(slot.send(delivery)));
             }
@@ -163,7 +182,8 @@ impl StreamState {
         let max_bytes = MAX_QUEUED_BYTES.min(self.account.share_bytes(Lane::Events));
         self.pending.is_empty()
             && self.sender.capacity() > 0
-            && self.queued_bytes.load(Ordering::Relaxed) < max_bytes
+            && self.unread.responses.load(Ordering::Relaxed) < MAX_QUEUED_RESPONSES
+            && self.unread.bytes.load(Ordering::Relaxed) < max_bytes
     }
 
     /// Whether there is room for a slice of changes, in the queue and in memory.
@@ -181,23 +201,25 @@ impl StreamState {
         if !self.has_room() {
             return Err(Full);
         }
-        let (mut events, mut bytes) = (0, 0);
+        let (mut events, mut own_events, mut bytes) = (0, 0, 0);
         for response in &responses {
-            if let HubResponse::Events { events: some, .. } = &response.answer {
-                events += some.len();
-                bytes += bytes_of(some);
+            if let HubResponse::Events { events: own, .. } = &response.answer {
+                events += response.shared.as_ref().map_or(own.len(), |shared| shared.events.len());
+                own_events += own.len();
+                bytes += response.bytes();
             }
         }
         let memory = bytes.min(COPIES * shared_bytes)
-            + events * size_of::<EncodedEvent>()
+            + own_events * size_of::<EncodedEvent>()
             + size_of_val(&responses[..]);
-        let is_light = memory + self.queued_bytes.load(Ordering::Relaxed) <= LIGHT_BYTES;
+        let is_light = memory + self.unread.bytes.load(Ordering::Relaxed) <= LIGHT_BYTES;
         let permit = self.account.take_for_events(memory, is_light);
         self.is_light = is_light && permit.is_some();
         let permit = Some(permit.ok_or(Full)?);
         match self.sender.clone().try_reserve_owned() {
             Ok(slot) => {
-                self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+                self.unread.bytes.fetch_add(bytes, Ordering::Relaxed);
+                self.unread.responses.fetch_add(responses.len(), Ordering::Relaxed);
                 outbox.push(&self.reply_queue, move || drop(slot.send(Delivery { responses, permit })));
                 Ok(events)
             }
@@ -211,10 +233,23 @@ impl StreamState {
 pub(super) struct Full;
 
 impl QueuedResponse {
+    pub(super) fn new(answer: HubResponse, permit: Option<OwnedSemaphorePermit>) -> Self {
+        Self { answer, shared: None, _permit: permit }
+    }
+
+    /// Puts the shared events into the answer.
+    pub(crate) fn unshare(mut self) -> Self {
+        if let (Some(shared), HubResponse::Events { events, .. }) = (self.shared.take(), &mut self.answer) {
+            events.clone_from(&shared.events);
+        }
+        self
+    }
+
     /// Bytes of its events.
     pub(super) fn bytes(&self) -> usize {
-        match &self.answer {
-            HubResponse::Events { events, .. } => bytes_of(events),
+        match (&self.shared, &self.answer) {
+            (Some(shared), _) => shared.bytes,
+            (None, HubResponse::Events { events, .. }) => bytes_of(events),
             _ => 0,
         }
     }

@@ -2,17 +2,18 @@
 //! Every second slice is for the watcher that is closest to the present, preferably on a light stream.
 //! The streams take turns for the other slices.
 
+use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::atomic::Ordering;
 
 use super::super::collected::Grouping;
 use super::super::index::WatcherIndex;
-use super::super::watcher::{StreamId, WatcherId};
+use super::super::watcher::{StreamId, Watcher, WatcherId};
 use super::super::{HubResponse, QueuedResponse};
 use super::Hub;
 use crate::base::ids::Revision;
-use crate::state::mvcc;
+use crate::state::mvcc::{self, KeyRange};
 
 impl Hub {
     /// Reads one slice for watchers that are behind and have room for events.
@@ -41,13 +42,17 @@ impl Hub {
         // A slice that reaches the present also brings watchers of future revisions in sync.
         let last = if through < self.revision { through } else { Revision(i64::MAX) };
         let (group, mut index) = (self.group(stream, from..=last), WatcherIndex::default());
-        for (_, id) in &group {
-            index.insert(&self.watcher_mut(*id).range, *id);
+        let cohorts = self.cohorts(&group);
+        for cohort in &cohorts {
+            index.insert(&self.watcher_mut(cohort[0]).range, cohort[0]);
         }
-        let mut rest = changes.as_slice();
-        let round = self.collect_events(&mut index, &mut rest)?;
+        let (mut rest, grouping) = (changes.as_slice(), Grouping::BySize(self.revision));
+        let mut round = self.collect_events(&mut index, &mut rest)?;
+        for cohort in cohorts.iter().filter(|cohort| cohort.len() > 1) {
+            self.share_events(&mut round, grouping, cohort[0], &cohort[1..]);
+        }
         let end = rest.first().map_or(Revision(through.0 + 1), |next| next.at.main);
-        let mut refused = self.send_round(round, Grouping::BySize(self.revision), stream);
+        let mut refused = self.send_round(round, grouping, stream);
         refused.sort_unstable();
         for (next, id) in group {
             let undelivered = refused.binary_search(&id).is_ok().then(|| self.watcher_mut(id).first);
@@ -84,6 +89,23 @@ impl Hub {
         watchers.take(self.options.limits.watchers_per_slice).copied().collect()
     }
 
+    /// Splits a group into the watchers that want the same events. Only the first of each collects them.
+    fn cohorts(&self, group: &[(Revision, WatcherId)]) -> Vec<Vec<WatcherId>> {
+        let mut cohorts: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (_, id) in group {
+            let Some(Watcher { range, wants, next, .. }) = &self.watchers[id.0] else { continue };
+            let range = match range {
+                KeyRange::One(key) => (key, None),
+                KeyRange::Span(from, to) => (from, Some(to)),
+            };
+            cohorts
+                .entry((range, next, [wants.no_put, wants.no_delete, wants.previous]))
+                .or_default()
+                .push(*id);
+        }
+        cohorts.into_values().collect()
+    }
+
     fn advance(&mut self, id: WatcherId, from: Revision, to: Revision) {
         let to = to.max(from);
         let (revision, stream) = (self.revision, self.watcher_mut(id).stream);
@@ -112,10 +134,7 @@ impl Hub {
             if let Some(owner) = self.streams.get_mut(&stream) {
                 owner.ended(id);
             }
-            self.push(
-                stream,
-                QueuedResponse { answer: HubResponse::Compacted { id, compacted }, _permit: None },
-            );
+            self.push(stream, QueuedResponse::new(HubResponse::Compacted { id, compacted }, None));
         }
     }
 }

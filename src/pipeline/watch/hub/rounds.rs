@@ -1,14 +1,18 @@
 //! Collects events for watchers and sends them, in rounds of limited size. Each watcher may want each change, so
 //! the events of a whole batch might not fit into memory.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::super::SharedEvents;
 use super::super::collected::{CollectedEvents, Grouping};
 use super::super::index::WatcherIndex;
 use super::super::lazy_event::LazyEvent;
 use super::super::watcher::{StreamId, Watcher, WatcherId};
 use super::Hub;
+use crate::base::ids::Revision;
 use crate::base::memory;
 use crate::state::mvcc::{self, Change};
 
@@ -29,6 +33,8 @@ pub(super) struct Round {
     /// Those of them that have lost their events again, and those that never do.
     deferred: Vec<WatcherId>,
     unlimited: Vec<WatcherId>,
+    /// The responses of watchers that have no events of their own.
+    shared: BTreeMap<WatcherId, Vec<(Revision, Arc<SharedEvents>)>>,
     events: usize,
     max_events: usize,
     /// The bytes of the distinct events.
@@ -93,12 +99,36 @@ impl Hub {
         failed.map_or(Ok(round), Err)
     }
 
+    /// Gives `others` what the round has collected for the watcher `first`.
+    pub(super) fn share_events(
+        &mut self,
+        round: &mut Round,
+        grouping: Grouping,
+        first: WatcherId,
+        others: &[WatcherId],
+    ) {
+        let (watcher, mut responses) = (self.watcher_mut(first), Vec::new());
+        let from = watcher.first;
+        if watcher.events.is_empty() {
+            if round.deferred.contains(&first) {
+                round.deferred.extend(others);
+            }
+        } else {
+            watcher.events.take(grouping, |revision, events| {
+                responses.push((revision, Arc::new(SharedEvents::new(events))))
+            });
+            round.fed.extend(others);
+            round.shared.extend(others.iter().chain([&first]).map(|id| (*id, responses.clone())));
+        }
+        others.iter().for_each(|id| self.watcher_mut(*id).first = from);
+    }
+
     /// Sends the collected events, with one send per stream. `first` is the first stream that gets memory. Returns the
     /// watchers that did not get their events.
     pub(super) fn send_round(&mut self, round: Round, grouping: Grouping, first: StreamId) -> Vec<WatcherId> {
-        let Round { mut fed, deferred: mut refused, bytes, .. } = round;
+        let Round { mut fed, deferred: mut refused, shared, bytes, .. } = round;
         if !refused.is_empty() {
-            fed.retain(|id| !self.watcher_mut(*id).events.is_empty());
+            fed.retain(|id| shared.contains_key(id) || !self.watcher_mut(*id).events.is_empty());
         }
         let stream_of =
             |hub: &Self, id: WatcherId| hub.watchers[id.0].as_ref().map_or(first, |watcher| watcher.stream);
@@ -113,7 +143,12 @@ impl Hub {
             let mut answers = Vec::with_capacity(group.len());
             for id in group {
                 let watcher = self.watcher_mut(*id);
-                watcher.take_events(grouping, &mut answers);
+                match shared.get(id) {
+                    Some(shared) => {
+                        answers.extend(shared.iter().map(|(at, events)| watcher.share(*at, events)))
+                    }
+                    None => watcher.take_events(grouping, &mut answers),
+                }
                 watcher.fed = true;
             }
             let owner = self.streams.get_mut(&stream);

@@ -1,7 +1,6 @@
 //! Tests that drive the hub by hand, for cases that cannot be caused from outside, such as a lost batch.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -51,12 +50,12 @@ fn watched() -> (Keyspace, Hub, mpsc::Receiver<Delivery>) {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let mut hub = Hub::new(keyspace.reader(), OPTIONS, Stats::default(), Instant::now());
     let (sender, answers) = mpsc::channel(8);
-    let (queued_bytes, reply_queue) = (Arc::new(AtomicUsize::new(0)), ReplyQueue::current());
+    let (unread, reply_queue) = (Arc::default(), ReplyQueue::current());
     request(
         &mut hub,
         StreamCommand::Open(Box::new(StreamState::new(
             sender,
-            queued_bytes,
+            unread,
             reply_queue,
             Account::internal().clone(),
         ))),
