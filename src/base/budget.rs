@@ -114,7 +114,12 @@ struct Pool {
 impl Pool {
     fn new(kind: PoolKind, limit: usize) -> Self {
         let bytes = kind.bytes(limit);
-        let share_bytes = if kind == PoolKind::Calls { bytes / 4 * 3 } else { bytes / 4 };
+        let share_bytes = match kind {
+            PoolKind::Calls => bytes / 4 * 3,
+            // The writes in flight set the time of a round through the stages, which all other writes wait for.
+            PoolKind::Writes => bytes / 16,
+            _ => bytes / 4,
+        };
         Self {
             kind,
             main: Allowance::new(bytes / 4 * 3),
