@@ -1,11 +1,11 @@
-//! Compares one member with one of etcd under the load of a Kubernetes control plane.
+//! Compares Decklog with etcd under the load of a Kubernetes control plane.
 
 use serde_json::{Value, json};
 
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Programs, round_order};
+use crate::servers::{AUTO_TLS, Cluster, PEER_AUTO_TLS, Programs, round_order};
 use crate::store::QUOTA;
 use crate::usage;
 
@@ -16,7 +16,10 @@ struct Run {
     figures: &'static [(&'static str, &'static str, &'static str, f64)],
 }
 
-const RUNS: [Run; 5] = [
+/// A run with this flag has three members, with TLS on all connections.
+const SECURE: &str = "--insecure-skip-tls-verify";
+
+const RUNS: [Run; 6] = [
     Run {
         args: &["kube", "--nodes", "1000", "--seconds", "30"],
         figures: &[
@@ -28,6 +31,15 @@ const RUNS: [Run; 5] = [
                 1.0 / usage::MIB,
             ),
         ],
+    },
+    Run {
+        args: &["kube", "--nodes", "1000", "--seconds", "30", SECURE],
+        figures: &[(
+            "1000 nodes on three members with TLS, CPU of all in 30 s",
+            "ms",
+            "/steady/server_cpu_seconds",
+            1e3,
+        )],
     },
     Run {
         args: &["kube", "--objects", "200000", "--object-size", "2000", "--seconds", "1"],
@@ -89,7 +101,10 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
         for round in 0..options.rounds {
             eprintln!("round {} of {}: {}", round + 1, options.rounds, args.join(" "));
             for kind in round_order(round) {
-                let cluster = Cluster::start(programs.of(kind), 1, &[QUOTA]).await?;
+                let cluster = match args.contains(&SECURE) {
+                    true => Cluster::start(programs.of(kind), 3, &[QUOTA, AUTO_TLS, PEER_AUTO_TLS]).await?,
+                    false => Cluster::start(programs.of(kind), 1, &[QUOTA]).await?,
+                };
                 let result = run(&cluster, &programs.decklog, args)?;
                 for case in &mut found {
                     let figure = figures.iter().find(|(name, ..)| *name == case.name);

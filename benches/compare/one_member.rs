@@ -30,6 +30,19 @@ const CASES: &[(&str, &[&str])] = &[
     ("lease keep-alive, 1000 clients", &["lease-keepalive", "--clients", "1000", "--connections", "100"]),
     ("watch fan-out, 1000 watchers on 10 streams", &["watch-fanout", "--clients", "1000", "--streams", "10"]),
     (
+        "watch burst, 1000 watchers, 10 writers of 4 bytes that do not wait",
+        &[
+            "watch-fanout",
+            "--clients=1000",
+            "--streams=10",
+            "--writers=10",
+            "--ahead=1000",
+            "--read-rate=10000",
+            "--key-size=32",
+            "--value-size=4",
+        ],
+    ),
+    (
         "put to 10 000 watched keys",
         &["watch-keys", "--clients", "10000", "--streams", "100", "--writers", "100"],
     ),

@@ -13,6 +13,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// This flag serves clients over TLS. Health and metrics stay available without TLS for the bench itself.
 pub const AUTO_TLS: &str = "--auto-tls";
+pub const PEER_AUTO_TLS: &str = "--peer-auto-tls";
 /// The number of log lines to print when a member ends early.
 const LAST_LINES: usize = 5;
 
@@ -116,8 +117,9 @@ impl Member {
     /// Prepares a member without starting it, because its cluster is not known yet.
     fn new(program: &str, name: &str, extra_flags: &[String], machine: Machine) -> Result<Self, String> {
         let (client_port, peer_port) = free_ports().map_err(|error| error.to_string())?;
+        let scheme = if extra_flags.iter().any(|flag| flag == PEER_AUTO_TLS) { "https" } else { "http" };
         let (client, peer) =
-            (format!("http://127.0.0.1:{client_port}"), format!("http://127.0.0.1:{peer_port}"));
+            (format!("http://127.0.0.1:{client_port}"), format!("{scheme}://127.0.0.1:{peer_port}"));
         let folder = format!("decklog-compare-{}-{client_port}", std::process::id());
         let directory = machine.directory().join(folder);
         let mut args = vec![

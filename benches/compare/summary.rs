@@ -8,6 +8,7 @@ const P50: &str = "/latency_us/p50";
 /// The name of a row, its report, the beginning of its case's name, and the JSON pointer to its figure.
 const ROWS: &[(&str, Mode, &str, &str)] = &[
     ("put, 1000 clients, CPU", Mode::OneMember, "put, 1000 clients", CPU),
+    ("put, one client, CPU", Mode::OneMember, "put, 1 client", CPU),
     ("txn-put, 1000 clients, CPU", Mode::OneMember, "txn-put, 1000 clients", CPU),
     ("linearizable get, 1000 clients, CPU", Mode::OneMember, "range, linearizable, 1000 clients", CPU),
     ("serializable get, 1000 clients, CPU", Mode::OneMember, "range, serializable, 1000 clients", CPU),
@@ -19,6 +20,7 @@ const ROWS: &[(&str, Mode, &str, &str)] = &[
         "watch fan-out, 1000",
         CPU,
     ),
+    ("watch burst of tiny values, CPU per event", Mode::OneMember, "watch burst", CPU),
     ("10 000 watchers on distinct keys, CPU per put", Mode::OneMember, "put to 10 000 watched keys", CPU),
     ("put p99, 1000 clients", Mode::OneMember, "put, 1000 clients", P99),
     ("put p50, one client", Mode::OneMember, "put, 1 client", P50),
@@ -34,6 +36,12 @@ const ROWS: &[(&str, Mode, &str, &str)] = &[
     ),
     ("data folder on disk, full store", Mode::Store, "data folder", ONCE),
     ("Kubernetes, 1000 nodes, CPU", Mode::Kubernetes, "1000 nodes in steady state, CPU", ONCE),
+    (
+        "Kubernetes, 1000 nodes, three members with TLS, CPU of all",
+        Mode::Kubernetes,
+        "1000 nodes on three",
+        ONCE,
+    ),
     ("Kubernetes, 1000 nodes, memory", Mode::Kubernetes, "1000 nodes in steady state, resident", ONCE),
     ("Kubernetes, 100 puts a second, bytes written", Mode::Kubernetes, "100 puts", ONCE),
     ("Kubernetes, list of 200 000 pods, CPU", Mode::Kubernetes, "list of", ONCE),

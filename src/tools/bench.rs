@@ -134,6 +134,16 @@ pub struct BenchOptions {
     pub user: UserArguments,
 }
 
+/// Drives a server and reports throughput, latencies, errors and the server's CPU time.
+#[derive(Parser)]
+#[command(name = "decklog bench", after_help = KUBE_HELP)]
+struct Arguments {
+    #[command(flatten)]
+    options: BenchOptions,
+    #[command(flatten)]
+    lag: watching::WatcherLag,
+}
+
 /// Runs the tool with the arguments after `bench`.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     let driven = if args.first().is_some_and(|first| first == "kube") {
@@ -144,8 +154,8 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     driven.unwrap_or_else(|code| code)
 }
 
-fn run_case(options: BenchOptions) -> Result<ExitCode, ExitCode> {
-    let result = block_on(drive::drive(&options))?;
+fn run_case(Arguments { options, lag }: Arguments) -> Result<ExitCode, ExitCode> {
+    let result = block_on(drive::drive(&options, lag))?;
     let text = if options.json { result.json().to_string() } else { result.text() };
     Ok(print(&text, result.operations()))
 }

@@ -19,6 +19,7 @@ use super::connections::{self, Client};
 use super::cpu::{self, UsageCounters};
 use super::report::{LoadReport, Tally};
 use super::steering::Steering;
+use super::watching::WatcherLag;
 use super::{BenchOptions, Case, watching};
 use crate::wire::etcdserverpb as pb;
 
@@ -108,7 +109,10 @@ impl LoadRun {
 
 /// # Errors
 /// When the server cannot be reached, a key cannot be filled, or a watch cannot be created.
-pub async fn drive(options: &BenchOptions) -> Result<LoadReport, Box<dyn std::error::Error>> {
+pub(super) async fn drive(
+    options: &BenchOptions,
+    lag: WatcherLag,
+) -> Result<LoadReport, Box<dyn std::error::Error>> {
     let fill_options = |options: BenchOptions| BenchOptions {
         case: Case::Fill,
         total: Some(options.keys),
@@ -118,24 +122,25 @@ pub async fn drive(options: &BenchOptions) -> Result<LoadReport, Box<dyn std::er
         ..options
     };
     if options.case == Case::Fill {
-        return run(fill_options(options.clone())).await;
+        return run(fill_options(options.clone()), lag).await;
     }
     if options.fill {
         let filled =
-            run(fill_options(BenchOptions { clients: FILL_CLIENTS, rate: None, ..options.clone() })).await?;
+            run(fill_options(BenchOptions { clients: FILL_CLIENTS, rate: None, ..options.clone() }), lag)
+                .await?;
         if let Some(error) = filled.tally.errors.into_keys().next() {
             return Err(format!("cannot fill the store: {error}").into());
         }
     }
-    run(options.clone()).await
+    run(options.clone(), lag).await
 }
 
-async fn run(options: BenchOptions) -> Result<LoadReport, Box<dyn std::error::Error>> {
+async fn run(options: BenchOptions, lag: WatcherLag) -> Result<LoadReport, Box<dyn std::error::Error>> {
     let shared = Arc::new(LoadRun::new(options));
     let options = &shared.options;
     let mut tasks = JoinSet::new();
     if matches!(options.case, Case::WatchFanout | Case::WatchKeys) {
-        watching::spawn(&shared, &mut tasks).await?;
+        watching::spawn(&shared, lag, &mut tasks).await?;
         return measure(&shared, tasks).await;
     }
     for (number, client) in (0..).zip(connections::clients(options, options.clients.max(1)).await?) {

@@ -1,6 +1,7 @@
 //! The cases with watchers, and the puts for them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -14,15 +15,30 @@ use super::connections::{self, Client};
 use super::drive::LoadRun;
 use super::report::Tally;
 
+/// Responses that a stream with `--read-rate` reads between two pauses.
+const RESPONSES_PER_PAUSE: u32 = 50;
+
+/// Options that let the watchers of watch-fanout and watch-keys fall behind.
+#[derive(Clone, Copy, clap::Args)]
+pub(super) struct WatcherLag {
+    /// Puts whose events may be missing. Up to this number, writers do not wait for the watchers.
+    #[arg(long, default_value_t = 0)]
+    ahead: u32,
+    /// Responses that a watch stream reads per second at most. etcd's Go client is much slower than this tool.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    read_rate: Option<u32>,
+}
+
 /// Opens the streams and starts the puts for watch-fanout and watch-keys.
 ///
 /// A put starts when all watchers have the events of an earlier put. So every server delivers the same number of
-/// events for each put. No server can get ahead of its own watchers, or of what this tool can read.
+/// events for each put. A server gets at most `ahead` puts ahead of its watchers.
 ///
 /// # Errors
 /// When the server cannot be reached, or a watch cannot be created.
-pub async fn spawn(
+pub(super) async fn spawn(
     shared: &Arc<LoadRun>,
+    WatcherLag { ahead, read_rate }: WatcherLag,
     tasks: &mut JoinSet<Tally>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let options = &shared.options;
@@ -30,17 +46,34 @@ pub async fn spawn(
     let is_fan_out = options.case == Case::WatchFanout;
     let events_per_put = u32::try_from(if is_fan_out { watchers } else { 1 })?;
     let writers = options.writers.max(1);
-    let window = Arc::new(Semaphore::new(writers * events_per_put as usize));
+    let window = Arc::new(Semaphore::new(
+        writers.max(ahead as usize).saturating_mul(events_per_put as usize).min(Semaphore::MAX_PERMITS),
+    ));
     let streams = options.streams.unwrap_or(watchers).clamp(1, watchers);
     for (number, client) in connections::clients(options, streams).await?.into_iter().enumerate() {
         let requests = RequestGenerator::new(options, 0);
         let keys = (number..watchers).step_by(streams).map(|key| if is_fan_out { 0 } else { key as u64 });
         let events = watch(client, keys.map(|key| requests.watch(key)).collect()).await?;
-        tasks.spawn(count_events(shared.clone(), events, window.clone()));
+        tasks.spawn(count_events(shared.clone(), events, window.clone(), read_rate));
     }
-    for (number, client) in (1..).zip(connections::clients(options, writers).await?) {
-        let requests = RequestGenerator::new(options, number);
-        tasks.spawn(put_watched(shared.clone(), (client, requests), (window.clone(), events_per_put)));
+    let shared = shared.clone();
+    let write = async move {
+        let (options, mut tally) = (&shared.options, Tally::default());
+        let clients = connections::clients(options, writers).await;
+        let clients = clients.inspect_err(|error| tally.failed(&Status::unavailable(error.to_string())));
+        let puts = (1..).zip(clients.unwrap_or_default()).map(|(number, client)| {
+            let requests = RequestGenerator::new(options, number);
+            put_watched(shared.clone(), (client, requests), (window.clone(), events_per_put))
+        });
+        puts.collect::<JoinSet<_>>().join_all().await.iter().for_each(|writer| tally.add(writer));
+        tally
+    };
+    if ahead == 0 {
+        tasks.spawn(write);
+    } else {
+        // On the thread of the watchers, each put would still wait until the events are read.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        tasks.spawn_blocking(move || runtime.block_on(write));
     }
     Ok(())
 }
@@ -61,8 +94,9 @@ async fn count_events(
     shared: Arc<LoadRun>,
     mut events: tonic::Streaming<Bytes>,
     window: Arc<Semaphore>,
+    read_rate: Option<u32>,
 ) -> Tally {
-    let mut tally = Tally::default();
+    let (mut tally, mut responses) = (Tally::default(), 0);
     let stopped = shared.stopped();
     tokio::pin!(stopped);
     loop {
@@ -76,6 +110,10 @@ async fn count_events(
                 let count = events_in(&message);
                 shared.count_events(&mut tally, count as u64);
                 window.add_permits(count);
+                responses = (responses + 1) % RESPONSES_PER_PAUSE;
+                if let (Some(rate), 0) = (read_rate, responses) {
+                    tokio::time::sleep(Duration::from_secs(RESPONSES_PER_PAUSE.into()) / rate).await;
+                }
             }
             Ok(None) => return tally,
             Err(status) => {
@@ -103,8 +141,13 @@ async fn put_watched(
         // Each event returns a permit.
         permits.expect("the semaphore is never closed").forget();
         let (path, message) = requests.next();
-        let due = shared.due().await;
-        match client.unary(path, message).await {
+        let put = async { (shared.due().await, client.unary(path, message).await) };
+        let (due, answer) = tokio::select! {
+            biased;
+            put = put => put,
+            () = &mut stopped => return tally,
+        };
+        match answer {
             Ok(_) if shared.options.case == Case::WatchKeys => shared.count(&mut tally, due.elapsed()),
             Ok(_) => {}
             Err(status) => {
