@@ -4,7 +4,8 @@ ARG RUST_IMAGE=rust:1.95-bookworm
 FROM ${RUST_IMAGE} AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked && deploy/files.sh /image target/release/decklog
+RUN rustup component add llvm-tools || true
+RUN program=$(deploy/optimize.sh) && deploy/files.sh /image "$program"
 
 FROM scratch
 COPY --from=build /image/root/ /

@@ -14,8 +14,7 @@ die() { echo "release.sh: $*" >&2; exit 1; }
 if [ $# -ge 1 ]; then
   binary=$1
 else
-  cargo build --release --locked --manifest-path "$root/Cargo.toml"
-  binary=${CARGO_TARGET_DIR:-$root/target}/release/decklog
+  binary=$("$root/deploy/optimize.sh")
 fi
 folder=${2:-${CARGO_TARGET_DIR:-$root/target}/package}
 [ -x "$binary" ] || die "$binary is not executable"

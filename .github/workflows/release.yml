@@ -19,8 +19,9 @@ jobs:
     container: rust:1.95-bookworm # its C library decides which glibc the archive needs
     steps:
       - uses: actions/checkout@v4
+      - run: rustup component add llvm-tools
       - run: deploy/release.sh
-      - run: tests/first_session.sh target/release/decklog
+      - run: tests/first_session.sh target/optimized/*/release/decklog
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.arch }}

@@ -1,0 +1,90 @@
+#!/usr/bin/env bash
+# Builds the program for archives and images, guided by a profile, and prints its path. It builds twice. In between,
+# `decklog bench` trains the first build on one member, and on three with TLS. They listen only on loopback.
+#
+# It needs the llvm-profdata of rustc's LLVM: `rustup component add llvm-tools`, or conda-forge's llvm-tools in PATH.
+# Without it, this is a plain release build.
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+target=${CARGO_TARGET_DIR:-$root/target}
+say() { echo "optimize.sh: $*" >&2; }
+build() { cargo build --release --locked --manifest-path "$root/Cargo.toml" "$@" >&2; }
+
+host=$(rustc -vV | sed -n 's/^host: //p')
+llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+profdata=
+for candidate in "$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata" "llvm-profdata-$llvm" llvm-profdata; do
+  if [[ $("$candidate" merge --version 2>/dev/null) == *"LLVM version $llvm."* ]]; then
+    profdata=$candidate
+    break
+  fi
+done
+if [[ -z $profdata ]]; then
+  say "there is no llvm-profdata of LLVM $llvm, so this build has no profile; rustup component add llvm-tools installs it"
+  build
+  echo "$target/release/decklog"
+  exit
+fi
+
+work=$(mktemp -d)
+members=()
+trap 'kill "${members[@]}" 2>/dev/null || true; wait; rm -rf "$work"' EXIT
+mkdir -p "$target/optimized"
+target=$(cd "$target/optimized" && pwd)
+program=$target/$host/release/decklog
+# The server's own variables would change the training.
+unset "${!ETCD@}"
+
+# With --target, build scripts get no flags. Both builds need equal settings, or the names in the profile differ.
+build_with() {
+  CARGO_PROFILE_RELEASE_DEBUG=false RUSTFLAGS="${RUSTFLAGS:-} $1" build --target "$host" --target-dir "$target"
+}
+# Only servers write profiles.
+tool() { LLVM_PROFILE_FILE=/dev/null "$program" "$@"; }
+
+start() { # start SCHEME MEMBERS
+  local net=127.$((RANDOM % 250 + 1)).$((RANDOM % 250)) cluster='' member
+  endpoints=()
+  for member in $(seq "$2"); do cluster+=,m$member=$1://$net.$member:23800; done
+  for member in $(seq "$2"); do
+    local client=$1://$net.$member:23790 peer=$1://$net.$member:23800
+    endpoints+=("--endpoint=$client")
+    LLVM_PROFILE_FILE=$work/%p.profraw "$program" --name="m$member" --data-dir="$work/$1-$member" --log-level=error \
+      --listen-client-urls="$client" --advertise-client-urls="$client" --auto-tls --peer-auto-tls \
+      --listen-peer-urls="$peer" --initial-advertise-peer-urls="$peer" --initial-cluster="${cluster#,}" >&2 &
+    members+=($!)
+  done
+  for member in "${endpoints[@]}"; do
+    tool ctl --endpoints="${member#*=}" --insecure-skip-tls-verify --command-timeout=60s put ready yes >/dev/null
+  done
+}
+
+train() {
+  local load
+  for load in 'put --clients=1' 'put --clients=1000 --connections=100' 'txn-put' 'mixed --fill' 'range --clients=1000' \
+    'range-many --clients=4 --limit=500' 'lease-keepalive' 'watch-latency --clients=1' \
+    'watch-keys --clients=1000 --streams=10 --writers=50' 'watch-fanout --clients=1000 --streams=10' \
+    'watch-fanout --clients=1000 --streams=10 --writers=10 --ahead=1000 --read-rate=10000 --value-size=4' \
+    'kube --churn=200'; do
+    # shellcheck disable=SC2086 # a load has several words
+    tool bench $load "${endpoints[@]}" --insecure-skip-tls-verify --warm-up=0 --seconds=1.5 >/dev/null
+  done
+  # A member writes its profile when it stops.
+  kill "${members[@]}"
+  wait "${members[@]}"
+  members=()
+}
+
+build_with -Cprofile-generate
+say "training"
+start http 1
+train
+start https 3
+train
+"$profdata" merge --output="$work/merged" "$work"/*.profraw
+# Cargo sees only the name of the profile, so the name follows the content.
+profile=$target/$(sha256sum <"$work/merged" | cut -c1-16).profdata
+rm -f "$target"/*.profdata
+mv "$work/merged" "$profile"
+build_with "-Cprofile-use=$profile"
+echo "$program"
