@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use decklog::wire::etcdserverpb::StatusRequest;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -21,8 +21,12 @@ use super::until::{LIMIT, wait_for, wait_for_sync};
 const LAST_LINES: usize = 40;
 const SIGTERM: i32 = 15;
 
+/// `DECKLOG_PROGRAM` names another build than that of the tests.
 pub fn decklog_program() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_decklog"))
+    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
+        std::env::var_os("DECKLOG_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_decklog").into()).into()
+    });
+    &PROGRAM
 }
 
 /// The program, flags, ports and folder of a server. The same member can start again with them.
