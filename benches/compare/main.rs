@@ -67,7 +67,7 @@ async fn run(options: Options) -> Result<(), String> {
     if options.redraw {
         return report::redraw();
     }
-    let measured = usage::environment()?;
+    let measured = usage::environment(&options.decklog)?;
     // Otherwise the system would write the output of a build during a measurement.
     rustix::fs::sync();
     let programs = Programs { etcd: servers::find_etcd()?, decklog: options.decklog.clone() };

@@ -16,16 +16,18 @@ fn read(path: &str) -> Result<String, String> {
     std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))
 }
 
-/// The date, the machine, and its load in the last minute.
-pub fn environment() -> Result<String, String> {
+/// The date, the build, the machine, and its load in the last minute.
+pub fn environment(program: &str) -> Result<String, String> {
     let day = std::process::Command::new("date").args(["--utc", "+%F"]).output();
     let day = day.map_err(|error| format!("date: {error}"))?.stdout;
     let cpus = read("/proc/cpuinfo")?;
     let models = cpus.lines().filter_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let models: Vec<&str> = models.map(|(_, model)| model).collect();
     let load = read("/proc/loadavg")?;
+    // deploy/optimize.sh has this folder.
+    let build = if program.contains("/optimized/") { "shipped build" } else { "plain build" };
     Ok(format!(
-        "{}, {} x {}; load average before it {}",
+        "{}, {build}, {} x {}; load average before it {}",
         String::from_utf8_lossy(&day).trim(),
         models.len(),
         models.first().unwrap_or(&"?"),
