@@ -5,7 +5,8 @@
 #   deploy/release.sh                  builds decklog-VERSION-linux-ARCH.tar.gz and SHA256SUMS in target/package
 #   deploy/release.sh BINARY FOLDER    packs an existing binary into another folder
 #
-# The build machine decides which glibc the binary needs. The last line of the output names that version.
+# deploy/optimize.sh builds the binary, guided by a profile. The build machine decides which glibc the binary needs.
+# The last line of the output names that version.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 

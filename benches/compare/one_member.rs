@@ -5,6 +5,10 @@ use crate::options::Options;
 use crate::report::Case;
 use crate::servers::{AUTO_TLS, Cluster, Programs, round_order};
 
+/// A burst runs to its end. In a fixed time, the reading of buffered responses would hide what the server sends later.
+const BURST: &str = "--total=5000000";
+const MAX_BURST_SECONDS: f64 = 60.0;
+
 /// The name in the table, and the arguments of `decklog bench`.
 const CASES: &[(&str, &[&str])] = &[
     ("put, 1 client", &["put", "--clients", "1", "--connections", "1"]),
@@ -37,6 +41,8 @@ const CASES: &[(&str, &[&str])] = &[
             "--streams=10",
             "--writers=10",
             "--ahead=1000",
+            "--warm-up=0",
+            BURST,
             "--read-rate=10000",
             "--key-size=32",
             "--value-size=4",
@@ -62,7 +68,8 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
                 let is_secure = args.contains(&"--insecure-skip-tls-verify");
                 let flags: &[&str] = if is_secure { &[AUTO_TLS] } else { &[] };
                 let cluster = Cluster::start(programs.of(kind), 1, flags).await?;
-                let load = Load::new(&cluster, &programs.decklog, args).seconds(options.seconds);
+                let seconds = if args.contains(&BURST) { MAX_BURST_SECONDS } else { options.seconds };
+                let load = Load::new(&cluster, &programs.decklog, args).seconds(seconds);
                 case.add(kind, load.run()?);
             }
         }
