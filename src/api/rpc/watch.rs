@@ -57,13 +57,14 @@ impl WatchService {
         let (open, responses_closed) = oneshot::channel();
         let (fault_sender, fault) = oneshot::channel();
         let guard = (self.guard.clone(), extensions);
-        tokio::spawn(forward_requests(
-            (incoming, requests),
-            guard,
-            responses_closed,
-            fault_sender,
-            metrics.clone(),
-        ));
+        let forward = forward_requests((incoming, requests), guard, fault_sender, metrics.clone());
+        tokio::spawn(async move {
+            // A request may wait for a response to be taken, which never happens after the client has gone.
+            tokio::select! {
+                _ = responses_closed => {}
+                () = forward => {}
+            }
+        });
         let (headers, max_fragment_bytes) = (self.headers.clone(), self.max_fragment_bytes);
         let fragments = VecDeque::new();
         Ok(WatchResponses { responses, headers, max_fragment_bytes, metrics, fragments, fault, _open: open })
@@ -71,21 +72,17 @@ impl WatchService {
 }
 
 /// Passes requests to the hub. A client may close its side of the stream early. As in etcd, its watchers then live
-/// until the responses are dropped, which ends `responses_closed`. An unreadable request ends the responses with its error.
+/// until the responses are dropped. An unreadable request ends the responses with its error.
 async fn forward_requests(
     (mut incoming, requests): (Streaming<pb::WatchRequest>, StreamRequests),
     (guard, extensions): (Guard, Extensions),
-    responses_closed: oneshot::Receiver<Infallible>,
     fault: oneshot::Sender<Status>,
     metrics: Metrics,
 ) {
     loop {
         let request = match incoming.message().await {
             Ok(Some(request)) => request,
-            Ok(None) => {
-                let Err(_gone) = responses_closed.await;
-                return;
-            }
+            Ok(None) => return std::future::pending().await,
             Err(status) => {
                 count_failure(&metrics, "watch", &status);
                 // The send fails only if the responses have been dropped.
