@@ -41,13 +41,21 @@ pub(crate) struct ChannelOptions {
     pub(crate) dial_timeout: Duration,
     /// The silence after which a call pings its server, and the time limit for the answer.
     pub(crate) keepalive: Option<(Duration, Duration)>,
+    pub(crate) stream_window_bytes: u32,
 }
 
 impl ChannelOptions {
     pub(crate) fn of_flags(flags: &TlsArguments) -> Result<Self, Error> {
         let asks_for_tls = flags.asks_for_tls();
         let tls = asks_for_tls.then(|| flags.load()).transpose()?;
-        Ok(Self { tls, asks_for_tls, server_name: None, dial_timeout: DIAL_TIMEOUT, keepalive: None })
+        Ok(Self {
+            tls,
+            asks_for_tls,
+            server_name: None,
+            dial_timeout: DIAL_TIMEOUT,
+            keepalive: None,
+            stream_window_bytes: WINDOW_BYTES,
+        })
     }
 
     pub(crate) fn tls(&self) -> &Tls {
@@ -82,7 +90,7 @@ impl ChannelOptions {
         let endpoint = Endpoint::from_shared(format!("http://{}", target.authority()));
         let mut endpoint = endpoint
             .map_err(io::Error::other)?
-            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_stream_window_size(self.stream_window_bytes)
             .initial_connection_window_size(WINDOW_BYTES);
         if let Some((silence, limit)) = self.keepalive {
             endpoint = endpoint.http2_keep_alive_interval(silence).keep_alive_timeout(limit);

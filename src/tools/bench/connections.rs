@@ -133,7 +133,16 @@ fn unavailable(error: tonic::transport::Error) -> Status {
 /// # Errors
 /// When a server cannot be reached.
 pub async fn clients(options: &BenchOptions, count: usize) -> Result<Vec<Client>, Error> {
-    let mut connected = connect(&options.endpoints, &options.tls, options.connections.max(1)).await?;
+    clients_with(ChannelOptions::of_flags(&options.tls)?, options, count).await
+}
+
+/// Like `clients`, with other options for the connections.
+pub(super) async fn clients_with(
+    channel: ChannelOptions,
+    options: &BenchOptions,
+    count: usize,
+) -> Result<Vec<Client>, Error> {
+    let mut connected = connect_with(channel, &options.endpoints, options.connections.max(1)).await?;
     if let Some(first) = connected.first()
         && let Some(token) = options.user.log_in(&first.channel).await?
     {
@@ -147,7 +156,15 @@ pub async fn clients(options: &BenchOptions, count: usize) -> Result<Vec<Client>
 /// # Errors
 /// When a server cannot be reached.
 pub async fn connect(endpoints: &[String], tls: &TlsArguments, count: usize) -> Result<Vec<Client>, Error> {
-    let (options, mut clients) = (ChannelOptions::of_flags(tls)?, Vec::new());
+    connect_with(ChannelOptions::of_flags(tls)?, endpoints, count).await
+}
+
+async fn connect_with(
+    options: ChannelOptions,
+    endpoints: &[String],
+    count: usize,
+) -> Result<Vec<Client>, Error> {
+    let mut clients = Vec::new();
     for endpoint in endpoints.iter().cycle().take(count) {
         clients.push(Client { channel: options.connect(&options.target(endpoint)?).await?, token: None });
     }

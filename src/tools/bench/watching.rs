@@ -14,9 +14,12 @@ use super::cases::{self, RequestGenerator};
 use super::connections::{self, Client};
 use super::drive::LoadRun;
 use super::report::Tally;
+use crate::net::client::ChannelOptions;
 
 /// Responses that a stream with `--read-rate` reads between two pauses.
 const RESPONSES_PER_PAUSE: u32 = 50;
+/// The bytes that such a stream takes ahead. With the usual window, the server would not notice that it is slow.
+const SLOW_WINDOW_BYTES: u32 = 1 << 20;
 
 /// Options that let the watchers of watch-fanout and watch-keys fall behind.
 #[derive(Clone, Copy, clap::Args)]
@@ -50,7 +53,13 @@ pub(super) async fn spawn(
         writers.max(ahead as usize).saturating_mul(events_per_put as usize).min(Semaphore::MAX_PERMITS),
     ));
     let streams = options.streams.unwrap_or(watchers).clamp(1, watchers);
-    for (number, client) in connections::clients(options, streams).await?.into_iter().enumerate() {
+    let mut channel = ChannelOptions::of_flags(&options.tls)?;
+    if read_rate.is_some() {
+        channel.stream_window_bytes = SLOW_WINDOW_BYTES;
+    }
+    for (number, client) in
+        connections::clients_with(channel, options, streams).await?.into_iter().enumerate()
+    {
         let requests = RequestGenerator::new(options, 0);
         let keys = (number..watchers).step_by(streams).map(|key| if is_fan_out { 0 } else { key as u64 });
         let events = watch(client, keys.map(|key| requests.watch(key)).collect()).await?;
