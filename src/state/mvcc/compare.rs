@@ -117,8 +117,8 @@ pub fn all_hold(state: &impl Readable, compares: &[Compare]) -> Result<bool, Err
     Ok(true)
 }
 
-/// Evaluates the compares of a transaction, and of those nested in it. However many there are, it reads a key at most
-/// four times. Otherwise one request could occupy `apply` for minutes.
+/// Evaluates the compares of a transaction, and of those nested in it. Its compares of ranges together read a key at
+/// most four times. Otherwise one request could occupy `apply` for minutes.
 pub(super) struct Judge<'a> {
     txn: &'a TxnRequest,
     ranges: usize,
