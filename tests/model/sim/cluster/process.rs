@@ -244,9 +244,14 @@ impl Process {
         granted
     }
 
-    /// Runs until the member is idle, or with a slow disk until the first flush.
-    pub fn run(&mut self, outgoing: &mut Outgoing, is_slow: bool) -> Result<RunOutput, Stopped> {
-        let mut output = RunOutput::default();
+    /// Runs until the member is idle, or with a slow disk until the first flush. `output` also has the work before a
+    /// stop.
+    pub fn run(
+        &mut self,
+        outgoing: &mut Outgoing,
+        is_slow: bool,
+        output: &mut RunOutput,
+    ) -> Result<(), Stopped> {
         // Once per run, as in the server's loop: raft learns of applied entries late.
         self.node.applied(self.applier.position().index);
         self.start_queued();
@@ -261,14 +266,14 @@ impl Process {
             if self.disks.log.is_syncing() {
                 self.unfinished = Some(step);
                 output.is_flushing = true;
-                return Ok(output);
+                return Ok(());
             }
-            self.finish(step, &mut output);
+            self.finish(step, output);
         }
-        self.send_snapshots(&mut output);
+        self.send_snapshots(output);
         let alone = self.node.is_only_voter() && self.node.is_leader();
         self.reads_need_no_round = alone && self.applier.position().term == self.node.term();
-        Ok(output)
+        Ok(())
     }
 
     /// Completes a slow flush.

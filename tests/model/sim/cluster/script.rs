@@ -9,7 +9,7 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::log::member_change::Kind as Change;
 
 use super::disks::Disks;
-use super::process::{Answer, ELECTION_TICKS, InitialCluster, Outgoing, Process};
+use super::process::{Answer, ELECTION_TICKS, InitialCluster, Outgoing, Process, RunOutput};
 
 /// See the module. The ids of the members begin with 1.
 pub struct Script {
@@ -56,7 +56,7 @@ impl Script {
     pub fn run(&mut self, id: u64) -> Vec<Message> {
         let mut outgoing = Outgoing::new(&self.disks[Self::index(id)]);
         if let Some(process) = &mut self.processes[Self::index(id)] {
-            process.run(&mut outgoing, false).expect("no fault is injected here");
+            process.run(&mut outgoing, false, &mut RunOutput::default()).expect("no fault is injected here");
         }
         outgoing.messages
     }

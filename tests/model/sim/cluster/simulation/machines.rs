@@ -7,7 +7,7 @@ use decklog::ids::MemberId;
 use rand::Rng;
 
 use super::super::process::{
-    InitialCluster, Outgoing, Process, RunOutput, SnapshotInTransit, StartError, Stopped,
+    Applied, InitialCluster, Outgoing, Process, RunOutput, SnapshotInTransit, StartError,
 };
 use super::{Simulation, TICK, index_of};
 
@@ -116,27 +116,26 @@ impl Simulation {
         let is_slow = machine.slow_until > self.now;
         let mut outgoing = Outgoing::new(&machine.disks);
         let Some(process) = &mut machine.process else { return };
-        let mut result = process.run(&mut outgoing, is_slow);
-        if machine.disks.log.failed_call().is_some() {
-            // Some failed calls do not end the member, but the machine has stopped.
-            result = Err(Stopped);
-        }
+        let mut output = RunOutput::default();
+        let result = process.run(&mut outgoing, is_slow, &mut output);
+        // Some failed calls do not end the member, but the machine has stopped.
+        let has_stopped = result.is_err() || machine.disks.log.failed_call().is_some();
         for message in outgoing.messages {
             self.send(index, message);
         }
-        match result {
-            Ok(output) => {
-                if output.is_flushing {
-                    self.coverage.count("slow flush");
-                    let (from, to) = self.machines[index].slow;
-                    let ends = self.now + self.random.random_range(from..to);
-                    self.machines[index].flush_ends = Some(ends);
-                    self.machines[index].delayed = outgoing.delayed;
-                }
-                self.record(index, output);
-            }
-            Err(Stopped) => self.crash(index),
+        if has_stopped {
+            // Clients may have the replies and events of these entries.
+            self.record_applied(output.applied);
+            return self.crash(index);
         }
+        if output.is_flushing {
+            self.coverage.count("slow flush");
+            let (from, to) = self.machines[index].slow;
+            let ends = self.now + self.random.random_range(from..to);
+            self.machines[index].flush_ends = Some(ends);
+            self.machines[index].delayed = outgoing.delayed;
+        }
+        self.record(index, output);
     }
 
     fn end_flush(&mut self, index: usize) {
@@ -151,14 +150,18 @@ impl Simulation {
         self.record(index, output);
     }
 
-    /// Records and checks the results of a run.
-    fn record(&mut self, index: usize, output: RunOutput) {
-        for applied in output.applied {
+    fn record_applied(&mut self, entries: Vec<Applied>) {
+        for applied in entries {
             for command in self.committed.applied(self.seed, applied) {
                 self.check_applied(&command);
                 self.check_tokens(&command.command);
             }
         }
+    }
+
+    /// Records and checks the results of a run.
+    fn record(&mut self, index: usize, output: RunOutput) {
+        self.record_applied(output.applied);
         for snapshot in output.snapshots {
             self.sent += 1;
             self.coverage.count("snapshot sent");
