@@ -58,9 +58,12 @@ macro_rules! confirmed {
     };
 }
 
-/// All unary calls, with their access rules. The search is linear, so the most frequent calls come first.
+/// The path of a unary call, its access rule and its handler.
+pub(super) type UnaryRow = (&'static str, Rule, Handler<Services>);
+
+/// All unary calls. The search is linear, so the most frequent calls come first.
 #[rustfmt::skip]
-const UNARY: &[(&str, Rule, Handler<Services>)] = &[
+const UNARY: &[UnaryRow] = &[
     ("/etcdserverpb.KV/Put", Rule::ByRequest, by_service!(kv.put)),
     ("/etcdserverpb.KV/Range", Rule::ByRequest, |services, message| Box::pin(async move { services.kv.answer_range(message.decode()?).await })),
     ("/etcdserverpb.KV/Txn", Rule::ByRequest, |services, message| Box::pin(async move { services.kv.answer_txn(message.decode()?).await })),
@@ -118,7 +121,7 @@ pub fn unary(path: &str) -> Option<(Rule, Handler<Services>)> {
     unary_row(path).map(|(_, rule, handler)| (*rule, *handler))
 }
 
-pub(super) fn unary_row(path: &str) -> Option<&'static (&'static str, Rule, Handler<Services>)> {
+pub(super) fn unary_row(path: &str) -> Option<&'static UnaryRow> {
     UNARY.iter().find(|(known, ..)| *known == path)
 }
 

@@ -41,37 +41,14 @@ impl Message {
 ///
 /// # Errors
 /// Those of the handler, and of a body without a complete message.
-pub fn call<S, B>(
-    services: &S,
-    handler: Handler<S>,
-    request: Request<B>,
-) -> impl Future<Output = Result<Reply, Status>>
+pub async fn call<S, B>(services: &S, handler: Handler<S>, request: Request<B>) -> Result<Reply, Status>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<BoxError>,
 {
-    call_observed(services, handler, request, |_| ())
-}
-
-/// The same, but `received` sees the message before the handler does.
-#[expect(clippy::manual_async_fn, reason = "an async function would hold the request twice")]
-pub(super) fn call_observed<S, B>(
-    services: &S,
-    handler: Handler<S>,
-    mut request: Request<B>,
-    received: impl FnOnce(&Bytes),
-) -> impl Future<Output = Result<Reply, Status>>
-where
-    B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<BoxError>,
-{
-    async move {
-        let bytes = take_message(request.body_mut()).await?;
-        received(&bytes);
-        // Drop the headers now. Clients choose their size, and the handler does not need them.
-        let extensions = request.into_parts().0.extensions;
-        handler(services, Message { bytes, extensions }).await
-    }
+    let (head, mut body) = request.into_parts();
+    let bytes = take_message(&mut body).await?;
+    handler(services, Message { bytes, extensions: head.extensions }).await
 }
 
 /// Calls a method of a service trait.

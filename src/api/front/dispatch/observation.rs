@@ -10,8 +10,9 @@ use http::{Extensions, HeaderValue, Request};
 use prost::Message;
 use tonic::{Code, Status};
 
+use super::Dispatcher;
 use super::audited_http::origin;
-use super::{CALLS_WITHOUT_END, Dispatcher, ServiceAnswer, token_text};
+use super::grpc::{CALLS_WITHOUT_END, ServiceAnswer, token_text};
 use crate::api::front::body::RequestSource;
 use crate::api::rpc::{CallContext, Caller};
 use crate::telemetry::audit::{AuditLevel, AuditLog, AuditedCall, CallEnding};
@@ -31,9 +32,9 @@ pub(crate) struct Observers {
 }
 
 /// An open call. If this is dropped before its end, the client has gone.
-pub(super) struct Observation<'a> {
-    dispatcher: &'a Dispatcher,
-    caller: &'a Arc<Caller>,
+pub(super) struct Observation {
+    pub dispatcher: Arc<Dispatcher>,
+    caller: Arc<Caller>,
     /// The header with the auth token.
     pub token: Option<HeaderValue>,
     pub clock: PhaseClock,
@@ -65,9 +66,9 @@ struct ReadOutline {
     count: i64,
 }
 
-impl<'a> Observation<'a> {
+impl Observation {
     #[inline]
-    pub fn new(dispatcher: &'a Dispatcher, caller: &'a Arc<Caller>, began: Instant) -> Self {
+    pub fn new(dispatcher: Arc<Dispatcher>, caller: Arc<Caller>, began: Instant) -> Self {
         let (clock, request) = (PhaseClock::new(began), UnaryRequest::default());
         Self { dispatcher, caller, token: None, clock, request, details: None, has_ended: false }
     }
@@ -103,7 +104,7 @@ impl<'a> Observation<'a> {
         }
         let method = method_of(path).to_owned();
         let api = if matches!(request.body(), RequestSource::Client(..)) { "grpc" } else { "json" };
-        let audited = audit.as_ref().map(|log| AuditedCall::begin(log, origin(api, &method, self.caller)));
+        let audited = audit.as_ref().map(|log| AuditedCall::begin(log, origin(api, &method, &self.caller)));
         if let Some(audited) = &audited {
             request.extensions_mut().insert(audited.clone());
         }
@@ -132,7 +133,7 @@ impl<'a> Observation<'a> {
             self.audit(&audited, &method, (reply, error));
         }
         if let Some(mut span) = span {
-            span.set("client.address", address(self.caller));
+            span.set("client.address", address(&self.caller));
             if let Some((key, range_end)) = self.subject(&method).first_range() {
                 span.set("key", key.into_owned());
                 span.set("range_end", range_end.into_owned());
@@ -153,7 +154,7 @@ impl<'a> Observation<'a> {
             path,
             took,
             phases: self.clock.describe(took),
-            remote: address(self.caller),
+            remote: address(&self.caller),
             user: self.user(),
             content: self.subject(method).summary(),
             request_bytes: self.request.message.as_ref().map_or(0, Bytes::len),
@@ -201,7 +202,7 @@ impl<'a> Observation<'a> {
     }
 }
 
-impl Drop for Observation<'_> {
+impl Drop for Observation {
     #[inline]
     fn drop(&mut self) {
         if !self.has_ended {

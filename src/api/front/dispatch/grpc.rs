@@ -1,0 +1,291 @@
+//! A gRPC call, from its headers to its response. The headers are read and dropped before the call's future is made.
+//! A small future saves CPU. It is copied when it is boxed, and is loaded again after each wait.
+
+use std::future::{poll_fn, ready};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use http::header::AUTHORIZATION;
+use http::{Extensions, HeaderMap, HeaderValue, Request, Response};
+use http_body_util::Full;
+use tonic::Status;
+
+use super::observation::{Observation, UnaryRequest};
+use super::options::{CallOptions, CallRefusal};
+use super::{Dispatcher, ResponseFuture};
+use crate::api::front::admission::{self, AdmittedRequest, RequestKind, TINY_BYTES};
+use crate::api::front::body::{
+    Call, Cancellation, Compressed, ENCODING, MessageStart, RequestBody, RequestMessages, RequestSource,
+    ResponseBody,
+};
+use crate::api::front::end_signal::EndSignal;
+use crate::api::front::handlers::{self, UnaryRow};
+use crate::api::front::in_flight::InFlight;
+use crate::api::front::unary_calls::{Message, take_message};
+use crate::api::rpc::{CallContext, Caller};
+use crate::base::budget::{Account, Lane};
+use crate::base::ids::MemberId;
+use crate::client_error::{ClientError, with_code_of_etcd_3_5};
+use crate::telemetry::metrics::{Metrics, RpcKind};
+use crate::telemetry::phases::CallPhase;
+use crate::wire::Reply;
+
+const TXN: &str = "/etcdserverpb.KV/Txn";
+/// Unary calls that wait for other clients, and streams that last as long as the client wants. The server's stop does
+/// not wait for them.
+pub(super) const CALLS_WITHOUT_END: [&str; 4] = [
+    "/grpc.health.v1.Health/Watch",
+    "/v3lockpb.Lock/Lock",
+    "/v3electionpb.Election/Campaign",
+    "/v3electionpb.Election/Observe",
+];
+
+/// The answer of a service to a call.
+pub(super) enum ServiceAnswer {
+    Message(Reply),
+    Stream(Response<tonic::body::Body>),
+}
+
+/// A call whose headers are accepted.
+struct OpenCall {
+    observation: Observation,
+    call: Call,
+    cancellation: Cancellation,
+    is_compressed: bool,
+    is_old_client: bool,
+}
+
+impl OpenCall {
+    fn run_unary(
+        mut self,
+        row: &'static UnaryRow,
+        extensions: Extensions,
+        mut body: RequestBody,
+    ) -> ResponseFuture {
+        Box::pin(async move {
+            let Observation { dispatcher, clock, request, .. } = &mut self.observation;
+            let answer = {
+                let mut answer = pin!(dispatcher.answer_unary(row, (extensions, &mut body), request));
+                let measured = poll_fn(|context| clock.measure(|| answer.as_mut().poll(context)));
+                self.cancellation.before(pin!(measured)).await
+            };
+            self.respond(answer.flatten().map(ServiceAnswer::Message))
+        })
+    }
+
+    fn run_stream(mut self, request: Request<RequestBody>) -> ResponseFuture {
+        Box::pin(async move {
+            let Observation { dispatcher, clock, .. } = &mut self.observation;
+            let answer = {
+                let mut answer = pin!(dispatcher.answer_stream(request));
+                let measured = poll_fn(|context| clock.measure(|| answer.as_mut().poll(context)));
+                self.cancellation.before(pin!(measured)).await
+            };
+            self.respond(answer.flatten().map(ServiceAnswer::Stream))
+        })
+    }
+
+    #[inline]
+    fn respond(mut self, answer: Result<ServiceAnswer, Status>) -> Response<ResponseBody> {
+        self.observation.end(answer.as_ref());
+        let Self { call, cancellation, .. } = self;
+        let response = match answer {
+            Ok(ServiceAnswer::Message(reply)) => ResponseBody::of_reply(reply, call, cancellation),
+            Ok(ServiceAnswer::Stream(response)) => {
+                let (parts, body) = response.into_parts();
+                let body = ResponseBody::grpc(body, &parts.headers, call, cancellation);
+                Response::from_parts(parts, body)
+            }
+            Err(status) => return fail(call, status.into(), self.is_old_client),
+        };
+        if self.is_compressed { Compressed::answer(response) } else { response }
+    }
+}
+
+impl Dispatcher {
+    /// Answers a gRPC call, from a client or from the gateway.
+    pub(super) fn grpc(
+        self: Arc<Self>,
+        mut request: Request<RequestSource>,
+        caller: Arc<Caller>,
+    ) -> ResponseFuture {
+        let path = request.uri().path();
+        let Some(rpc) = self.metrics.rpcs().find(path) else {
+            return Box::pin(ready(refuse(unknown(path, &self.metrics).into())));
+        };
+        let row = handlers::unary_row(path);
+        let has_no_end = rpc.kind == RpcKind::BidiStream || CALLS_WITHOUT_END.contains(&path);
+        let guard = if has_no_end { InFlight::uncounted() } else { self.in_flight.enter() };
+        let mut call = Call::begin(self.metrics.clone(), rpc, guard);
+        let mut observation = Observation::new(self, caller.clone(), call.began);
+        observation.begin(&mut request);
+        let this = &*observation.dispatcher;
+        if this.services.auth.guard.auth.is_enabled() {
+            observation.token = token_header(request.headers()).cloned();
+        }
+        let CallOptions { timeout, is_compressed, wants_leader, version, .. } =
+            match this.options(&request, &mut call) {
+                Ok(options) => options,
+                Err(refusal) => {
+                    observation.end(Err(&refusal.status));
+                    let is_old_client = is_before_3_6(request.headers().get("client-api-version"));
+                    return Box::pin(ready(fail(call, refusal, is_old_client)));
+                }
+            };
+        let is_old_client = is_before_3_6(version);
+        let deadline = timeout.and_then(|timeout| call.began.checked_add(timeout));
+        let stream_cancellation = || this.stream_cancellation(deadline, wants_leader);
+        let cancellation = if has_no_end { stream_cancellation() } else { Cancellation::at(deadline) };
+        let token = observation.token.as_ref().and_then(token_text);
+        request.extensions_mut().insert(CallContext { caller, token, deadline });
+        let ((head, source), max_bytes) = (request.into_parts(), this.max_message_bytes());
+        let messages = RequestMessages::new(source, is_compressed, max_bytes);
+        let body = RequestBody::new(messages, &call, max_bytes, has_no_end.then(stream_cancellation));
+        let open = OpenCall { observation, call, cancellation, is_compressed, is_old_client };
+        match row {
+            Some(row) => open.run_unary(row, head.extensions, body),
+            None => open.run_stream(Request::from_parts(head, body)),
+        }
+    }
+
+    fn stream_cancellation(&self, deadline: Option<Instant>, wants_leader: bool) -> Cancellation {
+        let mut cancellation = Cancellation::at(deadline);
+        cancellation.add(EndSignal::new(self.stopping.clone()), ClientError::Stopped);
+        if wants_leader {
+            cancellation.add(EndSignal::new(self.leaderless.clone()), ClientError::NoLeader);
+        }
+        cancellation
+    }
+
+    /// `observed` gets the parts of the request as they become known.
+    async fn answer_unary(
+        &self,
+        &(path, rule, handler): &'static UnaryRow,
+        (extensions, body): (Extensions, &mut RequestBody),
+        observed: &mut UnaryRequest,
+    ) -> Result<Reply, Status> {
+        observed.path = Some(path);
+        self.services.auth.guard.allow(rule, &extensions).await?;
+        let receiving = CallPhase::Receive.enter();
+        let start = body.start().await;
+        let (message, admitted) = if start.length <= TINY_BYTES && !body.is_compressed() {
+            (take_message(body).await?, None)
+        } else {
+            let (message, admitted) = Box::pin(self.admit(path, &extensions, (body, start))).await?;
+            (message, Some(admitted))
+        };
+        drop(receiving);
+        observed.message = Some(message.clone());
+        let reply = handler(&self.services, Message::new(message, extensions)).await;
+        admitted.into_iter().for_each(AdmittedRequest::finish);
+        reply
+    }
+
+    /// Reads a request that needs memory of its own.
+    async fn admit(
+        &self,
+        path: &str,
+        extensions: &Extensions,
+        body: (&mut RequestBody, MessageStart),
+    ) -> Result<(Bytes, AdmittedRequest), Status> {
+        let max_txn_ops = (path == TXN).then_some(self.services.kv.max_txn_ops);
+        let kind = RequestKind { max_txn_ops, has_no_end: CALLS_WITHOUT_END.contains(&path) };
+        admission::read_request(Account::of(extensions), body, kind).await
+    }
+
+    async fn answer_stream(
+        &self,
+        mut request: Request<RequestBody>,
+    ) -> Result<Response<tonic::body::Body>, Status> {
+        let rule = handlers::rule_of_stream(request.uri().path());
+        self.services.auth.guard.allow(rule, request.extensions()).await?;
+        // The messages are decompressed already.
+        request.headers_mut().remove(ENCODING);
+        let permit = Account::of(request.extensions()).permit(Lane::Calls);
+        request.body_mut().charge_to(permit);
+        Ok(self.services.stream(request).await)
+    }
+
+    /// Reads and checks the options in a call's headers, in etcd's order. Then it charges the call.
+    fn options<'a>(
+        &self,
+        request: &'a Request<RequestSource>,
+        call: &mut Call,
+    ) -> Result<CallOptions<'a>, CallRefusal> {
+        let options = CallOptions::of(request.headers())?;
+        self.check_learner(request.uri().path())?;
+        let version = options.version.map_or(Ok("unknown"), |value| std::str::from_utf8(value.as_bytes()));
+        let version = version.map_err(|error| {
+            tracing::debug!(%error, "client version is not UTF-8");
+            Status::from(ClientError::InvalidClientAPIVersion)
+        })?;
+        self.metrics.count_client(call.rpc.kind, version);
+        if options.wants_leader && self.consensus.status().leader == MemberId(0) {
+            return Err(Status::from(ClientError::NoLeader).into());
+        }
+        let (account, is_unary) = (Account::of(request.extensions()), call.rpc.kind == RpcKind::Unary);
+        call.keep(admission::open_call(account, request.uri().path(), is_unary, options.header_bytes)?);
+        Ok(options)
+    }
+
+    /// Refuses the calls that a learner does not answer, of all services. As in etcd, it answers its status, snapshots
+    /// and ranges. The KV service then refuses linearizable ranges. Unlike etcd, it also maintains its own store.
+    fn check_learner(&self, path: &str) -> Result<(), Status> {
+        const ANSWERED: [&str; 9] = [
+            "/decklogmove.Move/MoveStatus",
+            "/decklogusage.Usage/Load",
+            "/decklogusage.Usage/Space",
+            "/etcdserverpb.Maintenance/Defragment",
+            "/etcdserverpb.Maintenance/Hash",
+            "/etcdserverpb.Maintenance/HashKV",
+            "/etcdserverpb.Maintenance/Status",
+            "/etcdserverpb.Maintenance/Snapshot",
+            "/etcdserverpb.KV/Range",
+        ];
+        let is_refused = !ANSWERED.contains(&path) && self.consensus.status().is_learner;
+        if is_refused { Err(ClientError::NotSupportedForLearner.into()) } else { Ok(()) }
+    }
+}
+
+/// The client's token. gRPC clients send it as `token`, and HTTP clients as `authorization`.
+fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get("token").or_else(|| headers.get(AUTHORIZATION))
+}
+
+pub(super) fn token_text(header: &HeaderValue) -> Option<String> {
+    let token = header.to_str().ok()?;
+    Some(token.strip_prefix("Bearer ").unwrap_or(token).to_owned())
+}
+
+/// Whether etcd's Go client has sent a version up to 3.5.
+fn is_before_3_6(version: Option<&HeaderValue>) -> bool {
+    version.is_some_and(|version| matches!(version.as_bytes(), [b'3', b'.', b'0'..=b'5']))
+}
+
+/// Ends a call with an error, under the code that its client knows.
+fn fail(call: Call, mut refusal: CallRefusal, is_old_client: bool) -> Response<ResponseBody> {
+    if is_old_client {
+        refusal.status = with_code_of_etcd_3_5(refusal.status);
+    }
+    call.ended_with(refusal.status.code());
+    refuse(refusal)
+}
+
+fn refuse(CallRefusal { status, http }: CallRefusal) -> Response<ResponseBody> {
+    let mut response = status.into_http().map(|_: tonic::body::Body| ResponseBody::Http(Full::default()));
+    *response.status_mut() = http;
+    response
+}
+
+/// The error of Go's gRPC for an unknown path.
+fn unknown(path: &str, metrics: &Metrics) -> Status {
+    match path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) {
+        Some((service, method)) if metrics.rpcs().has_service(service) => {
+            Status::unimplemented(format!("unknown method {method} for service {service}"))
+        }
+        Some((service, _)) => Status::unimplemented(format!("unknown service {service}")),
+        None => Status::unimplemented(format!("malformed method name: {path:?}")),
+    }
+}
