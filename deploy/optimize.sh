@@ -39,8 +39,8 @@ unset "${!ETCD@}"
 build_with() {
   CARGO_PROFILE_RELEASE_DEBUG=false RUSTFLAGS="${RUSTFLAGS:-} $1" build --target "$host" --target-dir "$target"
 }
-# Only servers write profiles.
-tool() { LLVM_PROFILE_FILE=/dev/null "$program" "$@"; }
+# The tools write profiles, too. Code that is missing in the profile counts as cold, and becomes slower.
+export LLVM_PROFILE_FILE=$work/%m.profraw
 
 start() { # start SCHEME MEMBERS
   local net=127.$((RANDOM % 250 + 1)).$((RANDOM % 250)) cluster='' member
@@ -49,13 +49,13 @@ start() { # start SCHEME MEMBERS
   for member in $(seq "$2"); do
     local client=$1://$net.$member:23790 peer=$1://$net.$member:23800
     endpoints+=("--endpoint=$client")
-    LLVM_PROFILE_FILE=$work/%p.profraw "$program" --name="m$member" --data-dir="$work/$1-$member" --log-level=error \
+    "$program" --name="m$member" --data-dir="$work/$1-$member" --log-level=error \
       --listen-client-urls="$client" --advertise-client-urls="$client" --auto-tls --peer-auto-tls \
       --listen-peer-urls="$peer" --initial-advertise-peer-urls="$peer" --initial-cluster="${cluster#,}" >&2 &
     members+=($!)
   done
   for member in "${endpoints[@]}"; do
-    tool ctl --endpoints="${member#*=}" --insecure-skip-tls-verify --command-timeout=60s put ready yes >/dev/null
+    "$program" ctl --endpoints="${member#*=}" --insecure-skip-tls-verify --command-timeout=60s put ready yes >/dev/null
   done
 }
 
@@ -67,7 +67,7 @@ train() {
     'watch-fanout --clients=1000 --streams=10 --writers=10 --ahead=1000 --read-rate=10000 --value-size=4' \
     'kube --churn=200'; do
     # shellcheck disable=SC2086 # a load has several words
-    tool bench $load "${endpoints[@]}" --insecure-skip-tls-verify --warm-up=0 --seconds=1.5 >/dev/null
+    "$program" bench $load "${endpoints[@]}" --insecure-skip-tls-verify --warm-up=0 --seconds=1.5 >/dev/null
   done
   # A member writes its profile when it stops.
   kill "${members[@]}"
