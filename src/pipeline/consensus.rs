@@ -26,6 +26,7 @@ use crate::state::members::Membership;
 use crate::state::snapshot::ReceivedSnapshot;
 
 pub use connections::{ConnectionGuard, Connections};
+pub(crate) use event_loop::DirectApply;
 #[cfg(test)]
 pub(crate) use event_loop::tests::idle_loop;
 pub use event_loop::{Committed, Loop, LoopOptions, LoopParts, Stopper, Transport};

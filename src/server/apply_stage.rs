@@ -1,10 +1,10 @@
-//! The apply thread: waits for committed entries, gathers them into turns, and measures these. The order within a turn
-//! is in `turn`. The rules of the state machine are in `apply`.
+//! The apply stage: runs and measures turns, installs and captures snapshots. `thread` decides where and when. The
+//! order within a turn is in `turn`. The rules of the state machine are in `apply`.
 
 mod alarm_log;
 mod backup;
+mod thread;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,11 @@ use tokio::sync::oneshot;
 use crate::api::front::dispatch::Observers;
 use crate::archive::records;
 use crate::base::ids::MemberId;
-use crate::base::inbox::{Receiver, WaitResult};
 use crate::base::reply_queue::Outbox;
 use crate::cluster::peers::Peers;
 use crate::cluster::uploader::Uploader;
 use crate::pipeline::apply::Applier;
-use crate::pipeline::consensus::{Committed, CommittedEntry, Handle, Install, Progress};
+use crate::pipeline::consensus::{CommittedEntry, Handle, Install, Progress};
 use crate::pipeline::persist::Mailbox;
 use crate::pipeline::watch::HubInput;
 use crate::server::turn::{ApplyTurn, Error};
@@ -30,20 +29,16 @@ use crate::telemetry::metrics::Metrics;
 
 pub use alarm_log::AlarmLog;
 pub use backup::CheckedBackup;
+pub use thread::ApplyThread;
 
-/// A turn takes further batches while it has fewer entries than this.
-const MAX_ENTRIES_PER_TURN: usize = 512;
 /// Time limit for reading out a snapshot, plus one second for each `CAPTURE_BYTES_PER_SECOND` of its size. Compactions
 /// wait for the snapshot, so there must be a limit. After it, the transfer starts again.
 const CAPTURE_TIME: Duration = Duration::from_secs(600);
 const CAPTURE_BYTES_PER_SECOND: u64 = 1 << 20;
-/// Pause between turns without entries, while the index is pruned for a compaction.
-const PRUNE_PAUSE: Duration = Duration::from_millis(1);
 
-/// The state of the apply thread, and its connections to the other stages.
+/// The state machine, and its connections to the other stages.
 pub struct ApplyStage {
     pub applier: Applier,
-    pub committed: Receiver<Committed>,
     pub mailbox: Arc<Mailbox>,
     pub hub: HubInput,
     pub outbox: Outbox,
@@ -71,42 +66,7 @@ impl ApplyStage {
         self
     }
 
-    /// Runs until consensus has ended and every committed entry is applied.
-    ///
-    /// # Errors
-    /// See `Error`.
-    pub fn run(&mut self) -> Result<(), Error> {
-        let mut batches = VecDeque::new();
-        self.alarm_log.log_changes();
-        loop {
-            let until = self.applier.is_pruning().then(|| Instant::now() + PRUNE_PAUSE);
-            match self.committed.take(&mut batches, until) {
-                WaitResult::Items => {
-                    while let Some(first) = batches.pop_front() {
-                        match first {
-                            Committed::Entries(entries) => {
-                                self.turn(fill_turn(entries, &mut batches))?;
-                            }
-                            Committed::Install(install) => self.install(install),
-                            Committed::TakeSnapshot(member) => {
-                                let capture = capture(&self.applier);
-                                self.peers.offer_snapshot(&self.consensus, member, capture);
-                            }
-                            Committed::ProvideSnapshot(reply) => {
-                                give_snapshot(reply, || capture(&self.applier));
-                            }
-                        }
-                    }
-                }
-                WaitResult::TimedOut => self.turn(Vec::new())?,
-                WaitResult::Closed => break,
-            }
-        }
-        self.backup.iter().for_each(Uploader::finish);
-        Ok(())
-    }
-
-    fn next_turn(&mut self) -> ApplyTurn<'_> {
+    fn next_turn(&mut self, more_is_queued: bool) -> ApplyTurn<'_> {
         ApplyTurn {
             applier: &mut self.applier,
             mailbox: &self.mailbox,
@@ -115,13 +75,13 @@ impl ApplyStage {
             progress: &self.progress,
             metrics: &self.metrics,
             format: Some(&self.format),
-            more_is_queued: !self.committed.is_empty(),
+            more_is_queued,
         }
     }
 
     fn install(&mut self, install: Install) {
         let (index, before) = (install.position.index.0, self.applier.revision());
-        self.next_turn().install(install);
+        self.next_turn(false).install(install);
         if let Some(audit) = &self.audit {
             audit.log.skip(before, self.applier.revision());
         }
@@ -132,7 +92,7 @@ impl ApplyStage {
         tracing::info!(index, "installed a received snapshot");
     }
 
-    fn turn(&mut self, entries: Vec<CommittedEntry>) -> Result<(), Error> {
+    fn turn(&mut self, entries: Vec<CommittedEntry>, more_is_queued: bool) -> Result<(), Error> {
         let (began, commands) = (Instant::now(), entries.len());
         // Taken before the answers, so that a restore to a time has every write that was acknowledged by then.
         let time = self.backup.as_ref().map(|_| records::now());
@@ -141,7 +101,7 @@ impl ApplyStage {
             let new = entries.iter().filter(|entry| entry.position.index > self.applier.position().index);
             audit.begin(self.applier.revision(), new.map(|entry| &entry.data));
         }
-        let turn = self.next_turn();
+        let turn = self.next_turn(more_is_queued);
         let mut last = began;
         let apply_seconds = &turn.metrics.apply_seconds;
         // Most commands are of the same kind as the previous one, so its histogram is reused.
@@ -194,17 +154,6 @@ fn give_snapshot<T>(reply: oneshot::Sender<T>, capture: impl FnOnce() -> T) {
         // The request may also be cancelled at this moment.
         drop(reply.send(capture()));
     }
-}
-
-/// Adds the entries of the following batches until the turn is full.
-fn fill_turn(mut entries: Vec<CommittedEntry>, batches: &mut VecDeque<Committed>) -> Vec<CommittedEntry> {
-    while entries.len() < MAX_ENTRIES_PER_TURN
-        && let Some(Committed::Entries(more)) = batches.front_mut()
-    {
-        entries.append(more);
-        batches.pop_front();
-    }
-    entries
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::io;
 use tokio::runtime::{Builder, Handle};
 
 use super::thread_runtime::ThreadRuntime;
-use crate::pipeline::consensus::{Error, Loop};
+use crate::pipeline::consensus::{DirectApply, Error, Loop};
 
 /// The consensus loop, before and after it runs.
 pub struct ConsensusThread {
@@ -17,6 +17,11 @@ impl ConsensusThread {
     pub fn new(consensus: Loop) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         Ok(Self { runtime: runtime.into(), consensus: Some(consensus) })
+    }
+
+    pub fn with_direct_apply(mut self, apply: DirectApply) -> Self {
+        self.consensus.as_mut().expect("it has not run").set_direct_apply(apply);
+        self
     }
 
     /// The runtime for tasks that read messages from other members.

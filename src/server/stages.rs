@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::Error;
-use super::apply_stage::{AlarmLog, ApplyStage, CheckedBackup};
+use super::apply_stage::{AlarmLog, ApplyStage, ApplyThread, CheckedBackup};
 use super::certificates;
 use super::consensus_thread::ConsensusThread;
 use super::front_threads;
@@ -125,7 +125,6 @@ pub fn start(
     let (persist, removed_through) = Persist::new(parts, compaction_is_open);
     let apply = ApplyStage {
         applier: Applier::new(state, applied),
-        committed,
         mailbox: mailbox.clone(),
         hub: hub_input,
         outbox: Outbox::default(),
@@ -140,6 +139,8 @@ pub fn start(
         audit: None,
     };
     let apply = apply.with_backup(backup, data_dir.cluster())?.with_audit(&observers, data_dir.member());
+    let apply = ApplyThread::new(apply, committed);
+    let raft_thread = raft_thread.with_direct_apply(apply.direct_apply());
     let (options, rounds, (ends, ended)) = (persist_options(config), mailbox.clone(), mpsc::channel(4));
     let threads = vec![
         stage("consensus", &ends, raft_thread, |consensus| consensus.run().map_err(text))?,

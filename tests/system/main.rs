@@ -32,6 +32,7 @@ mod logging;
 mod manifests;
 mod operating;
 mod peer_calls;
+mod quiet_member;
 mod range_stream;
 mod released;
 mod snapshots;

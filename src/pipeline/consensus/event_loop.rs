@@ -4,6 +4,7 @@
 //!
 //! The loop is a task. Other tasks of its thread read the messages of other members, which need wake no other thread.
 
+mod handover;
 mod intake;
 
 use std::collections::VecDeque;
@@ -26,6 +27,8 @@ use crate::base::reply_queue::Outbox;
 use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
 use intake::Intake;
+
+pub(crate) use handover::DirectApply;
 
 /// Requests that may wait for the loop. More are refused, and their callers try again.
 pub(super) const MAX_QUEUED_REQUESTS: usize = 16 * 1024;
@@ -118,6 +121,7 @@ pub struct Loop {
     committed: Sender<Committed>,
     /// Work that waits for space in apply's queue.
     backlog: VecDeque<Committed>,
+    direct_apply: Option<DirectApply>,
     intake: Intake,
     /// Replies to readers that are not sent yet.
     outbox: Outbox,
@@ -182,6 +186,7 @@ impl Loop {
             read_queue,
             committed,
             backlog: VecDeque::new(),
+            direct_apply: None,
             intake: Intake::default(),
             outbox: Outbox::default(),
             progress,
@@ -322,7 +327,7 @@ impl Loop {
             self.backlog.extend(step.install.map(Committed::Install));
             if !step.committed.is_empty() {
                 self.intake.committed(&step.committed);
-                self.backlog.push_back(Committed::Entries(step.committed));
+                self.hand_over(step.committed);
             }
             self.pass_to_apply();
             self.start_queued();
@@ -359,17 +364,6 @@ impl Loop {
         }
         // The replies do not wait for the next flush.
         self.outbox.send();
-    }
-
-    fn pass_to_apply(&mut self) {
-        while self.committed.has_room()
-            && let Some(batch) = self.backlog.pop_front()
-        {
-            // This fails only when apply has ended. Apply has logged the reason, and the process is stopping.
-            if self.committed.try_send(batch).is_err() {
-                break;
-            }
-        }
     }
 
     fn wake_at(&self) -> Instant {

@@ -75,6 +75,11 @@ pub struct StoreWork {
 }
 
 impl Mailbox {
+    /// Whether `put` would wait.
+    pub(crate) fn is_full(&self) -> bool {
+        self.waiting.lock().is_full()
+    }
+
     /// Merges a batch into the waiting one. `compact` is the compaction that the batch contains.
     pub fn put(&self, batch: StoreBatch, compact: Option<Revision>) {
         let mut waiting = self.waiting.lock();

@@ -335,3 +335,22 @@ async fn a_single_voter_serves_each_reader_at_once() {
         assert_eq!(reader.await.expect("no panic"), Ok(()));
     }
 }
+
+#[test]
+fn only_a_quiet_single_voter_applies_entries_itself() {
+    let is_queued = |voters, bytes, has_events| {
+        let (mut consensus, parts) = loop_of(voters);
+        consensus.set_direct_apply(Box::new(|_| None));
+        if has_events {
+            parts.handle.transfer_leadership(None);
+        }
+        let (data, replies) = (vec![0; bytes].into(), Default::default());
+        consensus.hand_over(vec![CommittedEntry { position: BEGINNING, data, replies }]);
+        consensus.pass_to_apply();
+        !parts.committed.is_empty()
+    };
+    assert!(!is_queued(1, 100, false));
+    assert!(is_queued(2, 100, false), "it must send heartbeats");
+    assert!(is_queued(1, 1 << 20, false), "the entry is large");
+    assert!(is_queued(1, 100, true), "it has other work");
+}

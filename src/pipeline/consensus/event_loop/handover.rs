@@ -1,0 +1,41 @@
+//! Hands committed entries to `apply`: through its queue, or in a quiet moment by running its turn on this thread.
+
+use super::super::node::CommittedEntry;
+use super::{Committed, Loop};
+
+/// A larger entry is worth the wake-up, because the next flush can run meanwhile.
+const MAX_DIRECT_BYTES: usize = 32 << 10;
+
+/// Applies entries on the calling thread, if `apply` is idle. Returns the batch for `apply`'s queue: the same entries,
+/// or an empty batch that only wakes it.
+pub(crate) type DirectApply = Box<dyn FnMut(Vec<CommittedEntry>) -> Option<Vec<CommittedEntry>> + Send>;
+
+impl Loop {
+    pub(crate) fn set_direct_apply(&mut self, apply: DirectApply) {
+        self.direct_apply = Some(apply);
+    }
+
+    /// Only a single voter applies entries itself. A turn may read the disk, and late heartbeats would cost others an
+    /// election.
+    pub(super) fn hand_over(&mut self, entries: Vec<CommittedEntry>) {
+        let is_small = matches!(&entries[..], [entry] if entry.data.len() <= MAX_DIRECT_BYTES);
+        let is_quiet =
+            is_small && self.node.is_only_voter() && self.taken.is_empty() && self.events.is_empty();
+        let queued = match &mut self.direct_apply {
+            Some(apply) if is_quiet => apply(entries),
+            _ => Some(entries),
+        };
+        self.backlog.extend(queued.map(Committed::Entries));
+    }
+
+    pub(super) fn pass_to_apply(&mut self) {
+        while self.committed.has_room()
+            && let Some(batch) = self.backlog.pop_front()
+        {
+            // This fails only when apply has ended. Apply has logged the reason, and the process is stopping.
+            if self.committed.try_send(batch).is_err() {
+                break;
+            }
+        }
+    }
+}

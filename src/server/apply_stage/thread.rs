@@ -1,0 +1,114 @@
+//! The apply thread: waits for committed entries and gathers them into turns. While it sleeps, the consensus thread may
+//! run a turn instead, which saves waking it. A lock gives the stage one owner at a time.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::{ApplyStage, capture, give_snapshot};
+use crate::base::inbox::{Receiver, WaitResult};
+use crate::cluster::uploader::Uploader;
+use crate::pipeline::consensus::{Committed, CommittedEntry, DirectApply};
+use crate::server::turn::Error;
+
+/// A turn takes further batches while it has fewer entries than this.
+const MAX_ENTRIES_PER_TURN: usize = 512;
+/// Pause between turns without entries, while the index is pruned for a compaction.
+const PRUNE_PAUSE: Duration = Duration::from_millis(1);
+
+/// See the module.
+pub struct ApplyThread {
+    committed: Receiver<Committed>,
+    shared: Arc<Mutex<SharedStage>>,
+}
+
+struct SharedStage {
+    stage: ApplyStage,
+    /// The thread has nothing to do until its queue gets work.
+    is_idle: bool,
+    /// The error of a turn on the consensus thread.
+    failure: Option<Error>,
+}
+
+impl ApplyThread {
+    pub fn new(stage: ApplyStage, committed: Receiver<Committed>) -> Self {
+        Self { committed, shared: Arc::new(Mutex::new(SharedStage { stage, is_idle: false, failure: None })) }
+    }
+
+    /// The function by which the consensus thread runs a turn. It does not keep the stage alive.
+    pub fn direct_apply(&self) -> DirectApply {
+        let shared = Arc::downgrade(&self.shared);
+        Box::new(move |entries| match shared.upgrade().as_deref().and_then(Mutex::try_lock) {
+            Some(mut shared) => shared.try_turn(entries),
+            None => Some(entries),
+        })
+    }
+
+    /// Runs until consensus has ended and every committed entry is applied.
+    ///
+    /// # Errors
+    /// See `Error`.
+    pub fn run(&mut self) -> Result<(), Error> {
+        let (mut batches, mut shared) = (VecDeque::new(), self.shared.lock());
+        shared.stage.alarm_log.log_changes();
+        loop {
+            let until = shared.stage.applier.is_pruning().then(|| Instant::now() + PRUNE_PAUSE);
+            shared.is_idle = until.is_none();
+            drop(shared);
+            let taken = self.committed.take(&mut batches, until);
+            shared = self.shared.lock();
+            shared.is_idle = false;
+            shared.failure.take().map_or(Ok(()), Err)?;
+            match taken {
+                WaitResult::Items => self.run_batches(&mut shared.stage, &mut batches)?,
+                WaitResult::TimedOut => shared.stage.turn(Vec::new(), false)?,
+                WaitResult::Closed => break,
+            }
+        }
+        shared.stage.backup.iter().for_each(Uploader::finish);
+        Ok(())
+    }
+
+    fn run_batches(&self, stage: &mut ApplyStage, batches: &mut VecDeque<Committed>) -> Result<(), Error> {
+        while let Some(first) = batches.pop_front() {
+            match first {
+                Committed::Entries(entries) => {
+                    stage.turn(fill_turn(entries, batches), !self.committed.is_empty())?;
+                }
+                Committed::Install(install) => stage.install(install),
+                Committed::TakeSnapshot(member) => {
+                    stage.peers.offer_snapshot(&stage.consensus, member, capture(&stage.applier));
+                }
+                Committed::ProvideSnapshot(reply) => give_snapshot(reply, || capture(&stage.applier)),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SharedStage {
+    /// See `DirectApply`. Earlier entries may still be in the thread's queue, and a full mailbox would be a wait.
+    fn try_turn(&mut self, entries: Vec<CommittedEntry>) -> Option<Vec<CommittedEntry>> {
+        let next = self.stage.applier.position().index.0 + 1;
+        let is_next = entries.first().is_some_and(|entry| entry.position.index.0 == next);
+        if !self.is_idle || !is_next || self.stage.mailbox.is_full() {
+            return Some(entries);
+        }
+        self.failure = self.stage.turn(entries, false).err();
+        self.is_idle = self.failure.is_none() && !self.stage.applier.is_pruning();
+        (!self.is_idle).then(Vec::new)
+    }
+}
+
+/// Adds the entries of the following batches until the turn is full.
+fn fill_turn(mut entries: Vec<CommittedEntry>, batches: &mut VecDeque<Committed>) -> Vec<CommittedEntry> {
+    while entries.len() < MAX_ENTRIES_PER_TURN
+        && let Some(Committed::Entries(more)) = batches.front_mut()
+    {
+        entries.append(more);
+        batches.pop_front();
+    }
+    entries
+}
