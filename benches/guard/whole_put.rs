@@ -63,8 +63,9 @@ fn total(program: &Path, data: &Path, puts: u32) -> Result<u64, Box<dyn Error>> 
     let ([client, peer], out) = (addresses, data.with_extension("out"));
     let (client, peer) = (client?, peer?);
     let mut command = valgrind::command(&out);
-    // At its start, sled spins to calibrate a clock.
-    command.args(["--toggle-collect=*sled::lazy*", "--collect-atstart=yes"]);
+    // At its start, sled's threads spin while one of them initializes a value. Valgrind runs one thread at a time, so
+    // without fair turns a spinning thread can starve that one.
+    command.args(["--toggle-collect=*sled::lazy*", "--collect-atstart=yes", "--fair-sched=yes"]);
     command
         .arg(program)
         .args(FLAGS)
