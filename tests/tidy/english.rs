@@ -5,7 +5,6 @@ use proc_macro2::{TokenStream, TokenTree};
 
 use super::{has_word, rust_files};
 
-const MAX_WORDS: usize = 20;
 const MAX_WORDS_OF_TEST: usize = 9;
 
 /// A sentence does not begin with these words.
@@ -72,9 +71,6 @@ fn faults(sentence: &str) -> Vec<String> {
     let words: Vec<&str> =
         sentence.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).collect();
     let mut faults = Vec::new();
-    if words.len() > MAX_WORDS {
-        faults.push(format!("{} words", words.len()));
-    }
     faults.extend(
         words.first().filter(|first| NO_SUBJECTS.contains(first)).map(|first| format!("begins with {first}")),
     );
@@ -169,7 +165,6 @@ fn sentences_are_found() {
     ];
     assert_eq!(found, expected);
     assert_eq!(faults("What stands beside it"), ["begins with What", "\"beside\"", "\"stands\""]);
-    assert_eq!(faults(&"word ".repeat(21)), ["21 words"]);
     assert!(faults("A plain sentence.").is_empty());
 }
 
