@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use crate::api::front::dispatch::Observers;
 use crate::archive::records;
-use crate::base::ids::MemberId;
+use crate::base::ids::{LogIndex, MemberId};
 use crate::base::reply_queue::Outbox;
 use crate::cluster::peers::Peers;
 use crate::cluster::uploader::Uploader;
@@ -51,6 +51,9 @@ pub struct ApplyStage {
     pub alarm_log: AlarmLog,
     /// The format of the data directory.
     pub format: Format,
+    /// The end of the raft log at the start. Entries up to here may have been acknowledged before the start, so the
+    /// time at which they are applied says nothing about them.
+    pub replayed_through: LogIndex,
     pub backup: Option<Uploader>,
     pub audit: Option<Box<AppliedChanges>>,
 }

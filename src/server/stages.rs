@@ -31,7 +31,7 @@ use crate::api::front::in_flight::InFlight;
 use crate::api::front::listener::{self, ServiceListener, Workers};
 use crate::api::rpc;
 use crate::base::budget::Budget;
-use crate::base::ids::{MemberId, Revision};
+use crate::base::ids::{LogIndex, MemberId, Revision};
 use crate::base::reply_queue::Outbox;
 use crate::cluster::background;
 use crate::cluster::background::quota::QuotaMonitor;
@@ -107,6 +107,7 @@ pub fn start(
     let (reader, write_buffer, applied) =
         (state.keyspace.reader(), state.keyspace.write_buffer(), store.applied());
     let tables = state.tables.clone();
+    let replayed_through = LogIndex(raft::Storage::last_index(node.log()).expect("the log is in memory"));
     let (peer_thread, peers, raft_thread, parts) =
         consensus(config, node, (&data_dir, removed, &tables), (&metrics, &server_tls.peers))?;
     let LoopParts { handle: consensus, stopper, committed } = parts;
@@ -135,6 +136,7 @@ pub fn start(
         warn_after: config.warn.apply,
         format: data_dir.format().clone(),
         alarm_log: AlarmLog::new(tables.alarms.clone(), reader.clone(), config.limits.quota_bytes),
+        replayed_through,
         backup: None,
         audit: None,
     };
