@@ -1,6 +1,7 @@
 //! Small parts that every module may use.
 
 pub(crate) mod budget;
+pub(crate) mod etcd_url;
 pub mod ids;
 pub mod inbox;
 pub(crate) mod long_work;

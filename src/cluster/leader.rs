@@ -207,6 +207,9 @@ impl Leader {
             self.check_promotion(id).await?;
         }
         change.kind = change.kind.map(change::validated).transpose()?;
+        if self.members.now().mixed().is_some() {
+            change.kind.iter().try_for_each(change::check_for_etcd)?;
+        }
         self.check_quorum(&change)?;
         change.max_learners = Some(self.max_learners as u64);
         let outcome = self.consensus.change_members(change).await;

@@ -2,6 +2,7 @@
 
 use tonic::Status;
 
+use crate::base::etcd_url::etcd_can_parse;
 use crate::client_error::ClientError;
 use crate::config::Url;
 use crate::wire::etcdserverpb as pb;
@@ -41,6 +42,16 @@ pub fn validated(change: Change) -> Result<Change, Status> {
         }
         Change::Remove(_) | Change::Promote(_) | Change::Mixed(_) => change,
     })
+}
+
+/// Checks a change for a cluster whose members may run etcd.
+///
+/// # Errors
+/// `MemberBadURLs`.
+pub(super) fn check_for_etcd(change: &Change) -> Result<(), ClientError> {
+    let (Change::Add(member) | Change::Update(member)) = change else { return Ok(()) };
+    let is_valid = member.peer_ur_ls.iter().all(|url| etcd_can_parse(url));
+    if is_valid { Ok(()) } else { Err(ClientError::MemberBadURLs) }
 }
 
 #[cfg(test)]

@@ -48,3 +48,43 @@ async fn members_of_both_kinds_join_and_leave() {
     assert_eq!(list_members(cluster, 3).await.len(), 3);
     assert_eq!(list_members(cluster, 3).await, list_members(cluster, 2).await);
 }
+
+/// etcd panics when it applies such a URL, and again at each start.
+#[tokio::test]
+async fn urls_that_etcd_cannot_parse_are_refused() {
+    const INVALID: &str = "etcdserver: given member URLs are invalid";
+    let Some(mut mixed) = Mixed::start("odd peer URLs in a mixed cluster", &[]).await else { return };
+    mixed.cluster.stop(0).await;
+    mixed.take_over(0).await;
+    let cluster = &mixed.cluster;
+    let refused = [
+        "http://[::1%lo]:1",
+        "http://a b@127.0.0.1:1",
+        "http://%zz@127.0.0.1:1",
+        "http://é@127.0.0.1:1",
+        "unix://a b:1",
+        "unix://a:b",
+        "unix://a%41:1",
+        "unix:///nowhere/50%",
+        "unix:///nowhere/a\tb",
+    ];
+    for leader in [0, 1] {
+        cluster.transfer_leadership_to(leader).await;
+        for url in refused {
+            for asked in [1, 0] {
+                let added = add_member(cluster, asked, url, true).await;
+                assert_eq!(added.expect_err(url).message(), INVALID, "{url}");
+            }
+            let update = pb::MemberUpdateRequest { id: cluster.id(2), peer_ur_ls: vec![url.to_owned()] };
+            assert_eq!(
+                cluster_client(cluster, 0).member_update(update).await.expect_err(url).message(),
+                INVALID
+            );
+        }
+    }
+    let odd = ["http://[::1%25lo]:1", "http://a%41:b@127.0.0.1:1", "unix://a:1", "unix:///nowhere/a b%25"];
+    let members = add_member(cluster, 0, &odd.join(","), true).await.expect("the learner is added");
+    for member in 0..3 {
+        assert_eq!(list_members(cluster, member).await.len(), members.len());
+    }
+}
