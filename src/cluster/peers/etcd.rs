@@ -3,6 +3,10 @@
 //! While the cluster is mixed, a link first asks its member which program it runs. If that is etcd, the link runs a
 //! `Session` until the member is lost. As in etcd, each side receives on two streams that it has dialled. Messages for
 //! a member that has not dialled are posted one by one.
+//!
+//! While authentication is on, the two programs must not serve together. A member then only follows a leader that runs
+//! etcd: it does not vote, lead or forward requests. It cannot leave altogether, because only the log can tell it that
+//! authentication is off again. To raft, the other messages are lost, which is safe.
 
 mod bodies;
 mod calls;
@@ -20,19 +24,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use tonic::Status;
 
 use super::Peers;
 use crate::base::ids::MemberId;
-use crate::base::version::etcd_cannot_mix;
+use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
+use crate::pipeline::consensus::MessageType;
 use crate::storage::datadir::DataDir;
 use crate::wire::peer as pb;
 
 use bodies::RequestRoom;
 pub(super) use calls::ask_members;
+use client::ReportedVersions;
 pub(super) use client::version_at;
 pub(super) use frames::fuzz;
 pub(crate) use routes::{DECKLOG_HEADER, is_etcd_route};
 use session::Session;
+
+const AUTHENTICATION_IS_ON: &str = "etcd cannot mix with Decklog: authentication is on; disable it at the leader, or \
+                                    convert all members to the same program";
+/// The messages that pass in each direction while this member only follows.
+const TO_FOLLOWER: [u32; 2] = [MessageType::MsgAppend as u32, MessageType::MsgHeartbeat as u32];
+const FROM_FOLLOWER: [u32; 2] =
+    [MessageType::MsgAppendResponse as u32, MessageType::MsgHeartbeatResponse as u32];
 
 /// The members that run etcd.
 pub(super) struct EtcdMembers {
@@ -80,7 +94,26 @@ impl Peers {
 
     /// Queues the messages if the member runs etcd, and tells whether all had room. Otherwise it leaves them.
     pub(super) fn send_to_etcd(&self, to: MemberId, messages: &mut Vec<pb::RaftMessage>) -> Option<bool> {
-        Some(self.session(to)?.push(std::mem::take(messages)))
+        let (session, count) = (self.session(to)?, messages.len());
+        let mut messages = std::mem::take(messages);
+        if self.only_follows_etcd() {
+            messages.retain(|message| FROM_FOLLOWER.contains(&message.kind));
+        }
+        let is_complete = messages.len() == count;
+        Some(session.push(messages) && is_complete)
+    }
+
+    /// See the module.
+    fn only_follows_etcd(&self) -> bool {
+        self.0.tables.auth.is_enabled()
+    }
+
+    /// The session for anything that a mere follower does not send.
+    fn full_session(&self, member: MemberId) -> Result<Arc<Session>, Status> {
+        if self.only_follows_etcd() {
+            return Err(Status::unavailable(AUTHENTICATION_IS_ON));
+        }
+        self.session(member).ok_or_else(|| Status::unavailable("the member is not connected"))
     }
 
     fn session(&self, member: MemberId) -> Option<Arc<Session>> {
@@ -92,13 +125,17 @@ impl Peers {
     ///
     /// # Errors
     /// Cause and remedy.
-    fn check_mixing(&self, version: &str) -> Result<(), String> {
+    fn check_mixing(
+        &self,
+        ReportedVersions { server: version, cluster }: &ReportedVersions,
+    ) -> Result<(), String> {
+        // Either side may be replaying the time before an upgrade. The higher version is the present one.
         let members = self.0.tables.members.now();
+        let known = members.mixed().into_iter().chain(cluster.as_deref());
+        let cluster = known.filter_map(etcd_cluster_version).max();
         let cause = if !self.may_meet_etcd() {
             "the move to Decklog is finished; convert that member with decklog import".to_owned()
-        } else if self.0.tables.auth.is_enabled() {
-            "authentication is on; disable it, or convert all members to the same program".to_owned()
-        } else if let Some(why) = etcd_cannot_mix(version, members.mixed())
+        } else if let Some(why) = etcd_cannot_mix(version, cluster.as_deref())
             && !self.0.etcd.allows_untested.load(Ordering::Relaxed)
         {
             format!("{why}; convert all members to the same program, or risk --mix-with-untested-etcd")

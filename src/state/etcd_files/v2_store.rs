@@ -96,6 +96,11 @@ pub(super) fn write_snap_file(
     write().map_err(|source| Error::io(&path, source))
 }
 
+/// The members in the data of a raft snapshot, with the cluster version as `mixed`. `None` if they are invalid.
+pub(crate) fn members_in_v2_store(data: &[u8]) -> Option<Membership> {
+    serde_json::from_slice::<V2Store>(data).ok()?.members()
+}
+
 pub(super) fn snap_path(folder: &Path, position: LogPosition) -> PathBuf {
     folder.join(format!("{:016x}-{:016x}.snap", position.term.0, position.index.0))
 }

@@ -1,7 +1,10 @@
 //! Clusters in which some members run real etcd, and others Decklog. `DECKLOG_PEERS` decides the version of etcd.
+//! Some tests also run with the oldest etcd that may mix.
 
+mod authentication;
 mod limits;
 mod membership;
+mod oldest;
 mod posts;
 mod round_trip;
 
@@ -19,6 +22,7 @@ use tonic::Code;
 
 use crate::cluster::leases::grant;
 use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::membership::list_members;
 use crate::cluster::tls::{authority, certificates, use_https};
 use crate::support::certificates::Authority;
 use crate::support::peers::peer_or_skip;
@@ -34,22 +38,26 @@ struct Mixed {
 
 impl Mixed {
     async fn start(test: &str, flags: &[&str]) -> Option<Self> {
-        let mixed = Self::start_unchecked(peer_or_skip(test, "etcd")?, flags).await;
+        Some(Self::start_checked(peer_or_skip(test, "etcd")?, flags).await)
+    }
+
+    async fn start_checked(etcd: PathBuf, flags: &[&str]) -> Self {
+        let mixed = Self::start_unchecked(etcd, 3, flags).await;
         // etcd's first leader stores the cluster version a moment after its election.
         until("the cluster can mix", async || {
             decklog(&["move", "check", "--endpoints", &mixed.cluster.urls()[0]]).await.0
         })
         .await;
-        Some(mixed)
+        mixed
     }
 
-    async fn start_unchecked(etcd: PathBuf, flags: &[&str]) -> Self {
+    async fn start_unchecked(etcd: PathBuf, size: usize, flags: &[&str]) -> Self {
         let authority = authority();
         let mut options = Options { program: etcd.clone(), ..Options::without_reconfig_check(0) };
         options
             .flags
             .extend(certificates(&authority.1).into_iter().chain(flags.iter().map(ToString::to_string)));
-        let cluster = Cluster::start_customized(3, options, |_, launch| use_https(launch)).await;
+        let cluster = Cluster::start_customized(size, options, |_, launch| use_https(launch)).await;
         Self { cluster, etcd, _authority: authority }
     }
 
@@ -120,6 +128,23 @@ fn etcd_version(etcd: &Path) -> String {
     text.split_whitespace().nth(2).expect("it begins with `etcd Version:`").to_owned()
 }
 
+/// A copy of real etcd 3.5 that reports another version of the same length.
+fn etcd_as(etcd: &Path, version: &str, folder: &Path) -> PathBuf {
+    // Another process writes the copy. A file that this one had open could be busy in its other children.
+    let own = etcd_version(etcd).replace('.', "\\.");
+    let (script, copy) =
+        (format!("sed 's/{own}/{version}/g' \"$0\" >\"$1\" && chmod +x \"$1\""), folder.join("etcd"));
+    let copied = Command::new("sh").args(["-c", &script]).arg(etcd).arg(&copy).env("LC_ALL", "C").status();
+    assert!(copied.expect("sh starts").success());
+    copy
+}
+
+/// Real etcd, if its version is 3.5.
+fn etcd_3_5_or_skip(test: &str) -> Option<PathBuf> {
+    let etcd = peer_or_skip(test, "etcd").filter(|etcd| etcd_version(etcd).starts_with("3.5."));
+    etcd.or_else(|| peer_or_skip(test, "etcd-oldest"))
+}
+
 /// The TTLs of leases after their renewal. etcd begins its response only after the first request.
 async fn renew(cluster: &Cluster, member: usize, ids: &[i64]) -> Vec<i64> {
     let mut ttls = Vec::new();
@@ -146,7 +171,11 @@ async fn decklog(args: &[&str]) -> (bool, String) {
 
 #[tokio::test]
 async fn each_kind_of_leader_serves_reads_and_leases() {
-    let Some(mut mixed) = Mixed::start("leases in a mixed cluster", &[]).await else { return };
+    let Some(mixed) = Mixed::start("leases in a mixed cluster", &[]).await else { return };
+    check_reads_and_leases(mixed).await;
+}
+
+async fn check_reads_and_leases(mut mixed: Mixed) {
     let version = mixed.cluster.status(0).await.version;
     mixed.cluster.stop(0).await;
     mixed.take_over(0).await;
@@ -180,13 +209,17 @@ async fn each_kind_of_leader_serves_reads_and_leases() {
 
 #[tokio::test]
 async fn snapshots_pass_in_both_directions() {
-    let Some(mut mixed) = Mixed::start("snapshots in a mixed cluster", &["--snapshot-count=100"]).await
-    else {
+    let Some(mixed) = Mixed::start("snapshots in a mixed cluster", &["--snapshot-count=100"]).await else {
         return;
     };
-    mixed.cluster.stop(0).await;
-    mixed.take_over(0).await;
-    for (leader, laggard, line) in [(1, 0, "receiving a snapshot"), (0, 1, "applied snapshot")] {
+    check_snapshots(mixed, 0).await;
+}
+
+/// Member `ours` moves to Decklog. It gets a snapshot from member 1, and sends one back.
+async fn check_snapshots(mut mixed: Mixed, ours: usize) {
+    mixed.cluster.stop(ours).await;
+    mixed.take_over(ours).await;
+    for (leader, laggard, line) in [(1, ours, "receiving a snapshot"), (ours, 1, "applied snapshot")] {
         let cluster = &mut mixed.cluster;
         cluster.transfer_leadership_to(leader).await;
         cluster.kill(laggard);
@@ -217,6 +250,7 @@ async fn snapshots_pass_in_both_directions() {
         cluster.launch(laggard).await;
         cluster.wait_until_equal().await;
         cluster.wait_for_log(laggard, line).await;
+        assert_eq!(list_members(cluster, laggard).await, list_members(cluster, leader).await);
         cluster.kill(laggard);
         cluster.launch(laggard).await;
         cluster.transfer_leadership_to(laggard).await;

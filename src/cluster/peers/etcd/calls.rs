@@ -83,8 +83,7 @@ impl Peers {
     }
 
     async fn post(&self, to: MemberId, path: &str, body: Bytes) -> Result<Response<Bytes>, Status> {
-        let session = self.session(to).ok_or_else(|| Status::unavailable("the member is not connected"))?;
-        session.client.call(Method::POST, path, body).await.map_err(broken)
+        self.full_session(to)?.client.call(Method::POST, path, body).await.map_err(broken)
     }
 }
 

@@ -18,6 +18,12 @@ use crate::net::{HttpConnection, Target, Tls};
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(5);
 const MAX_IDLE_CONNECTIONS: usize = 32;
 
+/// The versions that a member of etcd reports.
+pub(in crate::cluster::peers) struct ReportedVersions {
+    pub server: String,
+    pub cluster: Option<String>,
+}
+
 pub(super) struct PeerUrlClient {
     target: Target,
     tls: Tls,
@@ -69,11 +75,14 @@ impl PeerUrlClient {
     }
 }
 
-/// The version of the etcd at a peer URL. `None` for Decklog and other programs.
+/// The versions of the etcd at a peer URL. `None` for Decklog and other programs.
 ///
 /// # Errors
 /// Why there was no answer.
-pub(in crate::cluster::peers) async fn version_at(target: &Target, tls: &Tls) -> io::Result<Option<String>> {
+pub(in crate::cluster::peers) async fn version_at(
+    target: &Target,
+    tls: &Tls,
+) -> io::Result<Option<ReportedVersions>> {
     let client = PeerUrlClient::new(target, tls, HeaderMap::new());
     let answer = client.call(Method::GET, "/version", Bytes::new()).await?;
     let versions: serde_json::Value = serde_json::from_slice(answer.body()).unwrap_or_default();
@@ -81,7 +90,8 @@ pub(in crate::cluster::peers) async fn version_at(target: &Target, tls: &Tls) ->
     // Earlier releases of Decklog lack the header, but also this route.
     let is_etcd = version.is_some()
         && client.call(Method::GET, "/raft/probing", Bytes::new()).await?.status().is_success();
-    Ok(version.filter(|_| is_etcd).map(str::to_owned))
+    let cluster = versions["etcdcluster"].as_str().map(str::to_owned);
+    Ok(version.filter(|_| is_etcd).map(|server| ReportedVersions { server: server.to_owned(), cluster }))
 }
 
 /// The status and the text of an answer that was not expected.

@@ -16,6 +16,8 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use super::super::PeerService;
+use super::AUTHENTICATION_IS_ON;
+use super::client::ReportedVersions;
 use super::frames::EtcdStream;
 use crate::base::ids::{LeaseId, MemberId};
 use crate::base::version::{DECKLOG_VERSION, reported_version};
@@ -84,7 +86,9 @@ impl PeerService {
         let own = reported_version(self.members.now().mixed()).to_owned();
         let version =
             request.headers().get(VERSION).and_then(|value| value.to_str().ok()).map_or(own, str::to_owned);
-        let answer = match self.peers.check_mixing(&version) {
+        let session = id_of(request.headers(), &FROM).and_then(|from| self.peers.session(MemberId(from)));
+        let cluster = session.and_then(|session| session.versions.cluster.clone());
+        let answer = match self.peers.check_mixing(&ReportedVersions { server: version.clone(), cluster }) {
             Ok(()) => self.route(request).await,
             Err(why) => {
                 self.log_refusal(request.headers(), &why);
@@ -136,6 +140,10 @@ impl PeerService {
                 let from = self.sender(&head.headers, StatusCode::FORBIDDEN)?;
                 self.accept_snapshot(from, self.import_from_etcd(from, body)).await?;
                 Ok(no_content())
+            }
+            // The other calls are for a leader.
+            (Method::POST, ..) if self.peers.only_follows_etcd() => {
+                Err(Refusal(StatusCode::PRECONDITION_FAILED, format!("decklog: {AUTHENTICATION_IS_ON}")))
             }
             (Method::POST, LEASES, _) => {
                 let pb::LeaseKeepAliveRequest { id } = requests.decode(body).await?;

@@ -17,10 +17,11 @@ use tonic::body::Body;
 use super::super::handshake::broken;
 use super::super::{MAX_BATCH_MESSAGES, Peers, REMOVED};
 use super::bodies::next_bytes;
-use super::client::{PeerUrlClient, SILENCE_LIMIT, describe};
+use super::client::{PeerUrlClient, ReportedVersions, SILENCE_LIMIT, describe};
 use super::frames::{EtcdStream, StreamDecoder};
 use super::messages::{UnknownEntryKind, from_etcd, to_etcd};
 use super::routes::{CLUSTER, DECKLOG_HEADER, FROM, PEER_URLS, TO, VERSION, id_value};
+use super::{AUTHENTICATION_IS_ON, TO_FOLLOWER};
 use crate::base::ids::MemberId;
 use crate::net::Target;
 use crate::pipeline::consensus::{Handle, MessageType};
@@ -42,7 +43,7 @@ type Queued = (Bytes, OwnedSemaphorePermit);
 
 pub(super) struct Session {
     member: MemberId,
-    pub version: String,
+    pub versions: ReportedVersions,
     pub client: PeerUrlClient,
     /// In the order of `EtcdStream::BOTH`.
     outlets: [Outlet; 2],
@@ -71,13 +72,13 @@ impl Peers {
     pub(in crate::cluster::peers) async fn run_etcd_session(
         &self,
         consensus: &Handle,
-        (member, target, version): (MemberId, &Target, String),
+        (member, target, versions): (MemberId, &Target, ReportedVersions),
         connected: impl FnOnce(),
     ) -> Result<Infallible, Status> {
-        self.check_mixing(&version).map_err(Status::failed_precondition)?;
-        let client = PeerUrlClient::new(target, &self.0.tls, self.headers_for(member, &version));
+        self.check_mixing(&versions).map_err(Status::failed_precondition)?;
+        let client = PeerUrlClient::new(target, &self.0.tls, self.headers_for(member, &versions.server));
         let ((first, messages), (second, appends)) = (Outlet::new(), Outlet::new());
-        let session = Arc::new(Session { member, version, client, outlets: [first, second] });
+        let session = Arc::new(Session { member, versions, client, outlets: [first, second] });
         self.0.etcd.sessions.lock().insert(member, session.clone());
         let _listed = Listed(self, session.clone());
         connected();
@@ -86,6 +87,7 @@ impl Peers {
             ended = session.write(self, EtcdStream::Appends, appends) => ended,
             ended = session.dial(self, consensus, EtcdStream::Messages) => ended,
             ended = session.dial(self, consensus, EtcdStream::Appends) => ended,
+            ended = session.watch_limits(self) => ended,
         }
     }
 
@@ -100,7 +102,15 @@ impl Peers {
     }
 
     /// Hands messages of etcd to consensus. To raft, one that cannot be translated is lost.
-    pub(super) fn deliver_from_etcd(&self, consensus: &Handle, from: MemberId, messages: Vec<EtcdMessage>) {
+    pub(super) fn deliver_from_etcd(
+        &self,
+        consensus: &Handle,
+        from: MemberId,
+        mut messages: Vec<EtcdMessage>,
+    ) {
+        if self.only_follows_etcd() {
+            messages.retain(|message| TO_FOLLOWER.contains(&message.kind));
+        }
         let report = |why: &UnknownEntryKind| {
             tracing::error!(from = %format!("{:x}", from.0), %why, "dropped a message of etcd");
         };
@@ -159,6 +169,20 @@ impl Session {
         receiver
     }
 
+    /// Logs when this member begins and ceases to be a mere follower.
+    async fn watch_limits(&self, peers: &Peers) -> Result<Infallible, Status> {
+        let (peer, mut was_limited) = (format!("{:x}", self.member.0), false);
+        loop {
+            let is_limited = peers.only_follows_etcd();
+            match (std::mem::replace(&mut was_limited, is_limited), is_limited) {
+                (false, true) => tracing::warn!(peer, why = AUTHENTICATION_IS_ON, "only following a member"),
+                (true, false) => tracing::info!(peer, "authentication is off: mixing with a member again"),
+                _ => {}
+            }
+            sleep(ALIVE_INTERVAL).await;
+        }
+    }
+
     async fn write(
         &self,
         peers: &Peers,
@@ -168,7 +192,7 @@ impl Session {
         let sent = peers.0.metrics.peer_sent_bytes.with_label_values(&[&format!("{:x}", self.member.0)]);
         loop {
             let first = timeout(ALIVE_INTERVAL, queue.recv()).await.ok().flatten();
-            peers.check_mixing(&self.version).map_err(Status::failed_precondition)?;
+            peers.check_mixing(&self.versions).map_err(Status::failed_precondition)?;
             let body = self.outlets[stream as usize].stream.lock().clone().filter(|body| !body.is_closed());
             let mut frames = BytesMut::new();
             match (&body, first) {

@@ -1,5 +1,6 @@
 //! Snapshots to and from etcd. Each is one request: raft's message with its length, then etcd's database file.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -22,13 +23,17 @@ use super::frames::{EtcdStream, StreamDecoder};
 use super::routes::SNAPSHOT;
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::pipeline::consensus::{LeaderSnapshot, Message, MessageType};
-use crate::state::etcd_files::{self, Export, Restore};
+use crate::state::etcd_files::{self, Export, Restore, minor_version};
 use crate::state::members::Membership;
 use crate::state::snapshot::{self, IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
 use crate::storage::disk::private_file;
-use crate::wire::etcd_raft::{self, EtcdSnapshot};
+use crate::wire::etcd_raft::{self, ConfState, EtcdSnapshot};
 
 const PIECE_BYTES: usize = 1 << 20;
+/// From this version on, etcd keeps the members in its database up to date.
+const MEMBERS_IN_DATABASE: (u32, u32) = (3, 6);
+
+type ConversionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Deletes a file when it is dropped.
 struct Temporary(PathBuf);
@@ -47,9 +52,7 @@ impl Peers {
         message: Message,
         state: SnapshotSource,
     ) -> Result<(), Status> {
-        let session = self
-            .session(MemberId(message.to))
-            .ok_or_else(|| Status::unavailable("the member is not connected"))?;
+        let session = self.full_session(MemberId(message.to))?;
         let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
         let reading = tokio::task::spawn_blocking(move || read_pieces(&message, state, &read));
         let (taken, receiver) = mpsc::channel(1);
@@ -111,7 +114,8 @@ impl PeerService {
                 return Err(Status::invalid_argument("it has no message"));
             }
         };
-        let metadata = message.snapshot.unwrap_or_default().metadata;
+        let snapshot = message.snapshot.unwrap_or_default();
+        let metadata = &snapshot.metadata;
         let is_sane = [message.term, metadata.term, metadata.index]
             .iter()
             .all(|number| (1..=i64::MAX as u64).contains(number));
@@ -123,8 +127,7 @@ impl PeerService {
         let incoming = self.importer.begin().map_err(|error| Status::unavailable(error.to_string()))?;
         let (path, (queue, waiting)) =
             (self.peers.0.etcd.snapshot_file.clone(), mpsc::channel(MAX_QUEUED_PIECES));
-        let position = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
-        let converting = tokio::task::spawn_blocking(move || convert(&path, waiting, (incoming, position)));
+        let converting = tokio::task::spawn_blocking(move || convert(&path, waiting, incoming, &snapshot));
         let mut next = Some(decoder.received.freeze());
         // The converting thread returns the error if it takes no more.
         while queue.send(next.clone()).await.is_ok() && next.is_some() {
@@ -143,8 +146,9 @@ impl PeerService {
 fn convert(
     path: &Path,
     mut pieces: mpsc::Receiver<Option<Bytes>>,
-    (incoming, announced): (IncomingSnapshot, LogPosition),
-) -> Result<ReceivedSnapshot, Box<dyn std::error::Error + Send + Sync>> {
+    incoming: IncomingSnapshot,
+    snapshot: &EtcdSnapshot,
+) -> Result<ReceivedSnapshot, ConversionError> {
     let mut file = private_file().truncate(true).open(path)?;
     let temporary = Temporary(path.to_owned());
     while let Some(piece) = pieces.blocking_recv().ok_or("the connection is lost")? {
@@ -153,7 +157,34 @@ fn convert(
     let database = Restore::open(path, None)?;
     drop(temporary);
     let cluster = database.cluster()?;
+    let metadata = &snapshot.metadata;
+    let announced = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
     // After a restart, etcd's database may be ahead of the entries that it has applied again.
-    let position = if cluster.position.index > announced.index { cluster.position } else { announced };
-    Ok(database.fill(incoming, position, &cluster.members)?)
+    let is_ahead = cluster.position.index > announced.index;
+    if cluster.members.mixed().and_then(minor_version) >= Some(MEMBERS_IN_DATABASE) {
+        let position = if is_ahead { cluster.position } else { announced };
+        return Ok(database.fill(incoming, position, &cluster.members)?);
+    }
+    if is_ahead {
+        return Err("its database is newer than its members; the leader will send another one".into());
+    }
+    let members = members_in_message(snapshot)?;
+    let version = members.mixed().or(cluster.members.mixed()).map(str::to_owned);
+    Ok(database.fill(incoming, announced, &members.with_mixed(version))?)
+}
+
+/// The members as etcd 3.5 knows them. Its database misses promotions and new URLs before 3.5.20, and may keep removed
+/// members before 3.5.26.
+fn members_in_message(snapshot: &EtcdSnapshot) -> Result<Membership, ConversionError> {
+    let stored = etcd_files::members_in_v2_store(&snapshot.data).ok_or("its members are invalid")?;
+    let ConfState { voters, learners, .. } = &snapshot.metadata.conf_state;
+    let mut members = stored.list();
+    let in_raft: BTreeSet<_> = voters.iter().chain(learners).collect();
+    if !members.iter().map(|member| &member.id).eq(in_raft) {
+        return Err("the leader lists other members than its raft counts; replace the leader".into());
+    }
+    // Raft decides who votes. Before 3.5.31, the update of a learner makes it a voter only in the list.
+    members.iter_mut().for_each(|member| member.is_learner = learners.contains(&member.id));
+    let version = stored.mixed().map(str::to_owned);
+    Ok(Membership::new(members).with_removed(stored.removed().collect()).with_mixed(version))
 }

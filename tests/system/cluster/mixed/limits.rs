@@ -1,35 +1,21 @@
 //! Members that must not work together: an untested etcd, and one that returned to etcd during a finish.
 
-use std::process::Command;
-
 use decklog::wire::moving::SetMixedRequest;
 use decklog::wire::moving::move_client::MoveClient;
 
-use super::{Mixed, decklog, etcd_version};
+use super::{Mixed, decklog, etcd_3_5_or_skip, etcd_as};
 use crate::cluster::lost_store::put_several;
 use crate::cluster::members::{Acknowledged, channel};
 use crate::cluster::network::Link;
-use crate::support::peers::{peer_or_skip, skip_on_this_machine};
 use crate::support::until::until;
 
 /// A copy of real etcd gets an older version number of the same length.
 #[tokio::test]
 async fn an_untested_etcd_needs_the_flag() {
-    const TEST: &str = "an_untested_etcd_needs_the_flag";
-    let Some(etcd) = peer_or_skip(TEST, "etcd") else { return };
-    let (version, folder) = (etcd_version(&etcd), tempfile::tempdir().expect("a temporary folder"));
-    if !version.starts_with("3.5.") {
-        return skip_on_this_machine(TEST, "only etcd 3.5 has untested patches");
-    }
-    // Another process writes the copy. A file that this one had open could be busy in its other children.
-    let script =
-        format!("sed 's/{}/3.5.25/g' \"$0\" >\"$1\" && chmod +x \"$1\"", version.replace('.', "\\."));
-    let old = folder.path().join("etcd");
-    let copied = Command::new("sh").args(["-c", &script]).arg(etcd).arg(&old).env("LC_ALL", "C").status();
-    assert!(copied.expect("sh starts").success());
-
-    let mut mixed = Mixed::start_unchecked(old, &[]).await;
-    mixed.wait_for_refusal("check", &["it runs etcd 3.5.25, but only etcd 3.5.26", "short stop"]).await;
+    let Some(etcd) = etcd_3_5_or_skip("an_untested_etcd_needs_the_flag") else { return };
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let mut mixed = Mixed::start_unchecked(etcd_as(&etcd, "3.5.15", folder.path()), 3, &[]).await;
+    mixed.wait_for_refusal("check", &["it runs etcd 3.5.15, but only etcd 3.5.16", "short stop"]).await;
     let mut acknowledged = Acknowledged::new();
     mixed.cluster.stop(0).await;
     put_several(&mixed.cluster, 1, "without the flag", &mut acknowledged).await;

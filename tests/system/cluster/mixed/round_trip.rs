@@ -41,10 +41,14 @@ async fn keep_alive(urls: Vec<String>, id: i64) {
 
 #[tokio::test]
 async fn a_round_trip_under_faults_keeps_etcds_guarantees() {
+    let Some(mixed) = Mixed::start("a round trip through Decklog", &[]).await else { return };
+    check_round_trip(mixed).await;
+}
+
+pub(super) async fn check_round_trip(mut mixed: Mixed) {
     let seed = number_from_env("DECKLOG_CLUSTER_SEED").unwrap_or_else(rand::random);
     println!("DECKLOG_CLUSTER_SEED={seed}");
     let mut random = SmallRng::seed_from_u64(seed);
-    let Some(mut mixed) = Mixed::start("a round trip through Decklog", &[]).await else { return };
     let load = Load::begin(&mixed.cluster, seed);
     load.recorder.has_etcd.store(true, Ordering::Relaxed);
     let lease = grant(&mixed.cluster, 0, LEASE_SECONDS).await;
