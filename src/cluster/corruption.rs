@@ -8,7 +8,6 @@ mod compactions;
 mod comparison;
 pub(crate) mod route;
 
-use std::future::pending;
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -19,6 +18,7 @@ use crate::config::CorruptionConfig;
 use crate::net::Tls;
 use crate::pipeline::consensus::Handle;
 use crate::state::alarm::Alarms;
+use crate::state::auth::Auth;
 use crate::state::command::Kind;
 use crate::state::members::Members;
 use crate::state::mvcc::Reader;
@@ -27,8 +27,12 @@ use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::{AlarmRequest, AlarmType, Member};
 use comparison::{Comparison, VoteResult};
 
-/// The time between the checks of each member, while etcd's members may be present.
+/// The default time between the checks of each member, while etcd's members may be present.
 const MIXED_INTERVAL: Duration = Duration::from_secs(60);
+/// etcd applies no write while it hashes. So larger data is compared by the hashes of compactions, unless
+/// `--corrupt-check-time` asks for more.
+const MAX_MIXED_BYTES: u64 = 16 << 20;
+const AUTHENTICATION_POLL: Duration = Duration::from_secs(1);
 /// An alarm names this member if no majority shows which one is wrong, as in etcd.
 const WHOLE_CLUSTER: MemberId = MemberId(0);
 
@@ -67,6 +71,7 @@ pub(crate) struct CorruptionChecks {
     pub reader: Reader,
     pub members: Members,
     pub alarms: Alarms,
+    pub auth: Auth,
     pub tls: Tls,
     pub metrics: Metrics,
 }
@@ -85,19 +90,33 @@ impl CorruptionChecks {
             return differs;
         }
         may_serve.notify_one();
-        let is_responsible = || self.is_mixed() || self.consensus.status().is_leader;
         tokio::select! {
-            differs = self.repeat(MIXED_INTERVAL, || self.is_mixed()) => differs,
-            differs = self.repeat(self.config.interval, is_responsible) => differs,
+            differs = self.check_periodically() => differs,
+            differs = self.check_after_authentication() => differs,
             differs = self.check_compactions() => differs,
         }
     }
 
-    /// Checks after each pause of `interval`, if `is_due`. Never for an interval of zero.
-    async fn repeat(&self, interval: Duration, is_due: impl Fn() -> bool) -> DataDiffers {
-        if interval.is_zero() {
-            return pending().await;
+    async fn check_periodically(&self) -> DataDiffers {
+        if self.config.interval.is_zero() {
+            let is_cheap = || self.is_mixed() && self.reader.sizes().in_use <= MAX_MIXED_BYTES;
+            return self.repeat(MIXED_INTERVAL, is_cheap).await;
         }
+        self.repeat(self.config.interval, || self.is_responsible()).await
+    }
+
+    /// etcd's versions check rights differently. So entries from a time with authentication may have had other effects.
+    async fn check_after_authentication(&self) -> DataDiffers {
+        let mut was_on = false;
+        let has_ended = move || {
+            let is_on = self.auth.is_enabled();
+            std::mem::replace(&mut was_on, is_on) && !is_on && self.is_mixed()
+        };
+        self.repeat(AUTHENTICATION_POLL, has_ended).await
+    }
+
+    /// Checks after each pause of `interval`, if `is_due`.
+    async fn repeat(&self, interval: Duration, mut is_due: impl FnMut() -> bool) -> DataDiffers {
         loop {
             sleep(interval).await;
             if is_due()
@@ -183,6 +202,11 @@ impl CorruptionChecks {
 
     fn others(&self) -> Vec<Member> {
         self.members.list().into_iter().filter(|member| member.id != self.own.0).collect()
+    }
+
+    /// In a mixed cluster, the leader may run etcd.
+    fn is_responsible(&self) -> bool {
+        self.is_mixed() || self.consensus.status().is_leader
     }
 
     fn is_mixed(&self) -> bool {

@@ -1,6 +1,6 @@
 //! The check after compactions. Each compaction hashes the data that it passes anyway, so the leader only exchanges
 //! these numbers. Where they differ, a comparison of the present data decides. They may differ without any fault, if
-//! the compaction left no key and a member has not applied it yet.
+//! the compaction left no key and a member has not applied it yet. In a mixed cluster, each member of Decklog checks.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -27,14 +27,27 @@ impl CorruptionChecks {
         let mut newest: Option<CompactionCheck> = None;
         loop {
             sleep(self.config.compaction_interval).await;
-            let own = self.reader.newest_compaction_hash().filter(|_| self.consensus.status().is_leader);
-            let Some(own) = own else { continue };
+            let Some(own) = self.hash_to_compare().await else { continue };
             newest.take_if(|check| check.own != own);
             let check = newest.get_or_insert(CompactionCheck { own, done: BTreeSet::new() });
             if let Err(differs) = self.check_compaction(check).await {
                 return differs;
             }
         }
+    }
+
+    async fn hash_to_compare(&self) -> Option<HashKv> {
+        let newest = self.reader.newest_compaction_hash().filter(|_| self.is_responsible())?;
+        if !self.is_mixed() {
+            return Some(newest);
+        }
+        // Without a kept hash of its newest compaction, etcd reads all its data, and applies no write meanwhile. For an
+        // earlier compaction, it answers with the kept hash or with an error.
+        let (reader, previous) = (self.reader.clone(), newest.compacted.0);
+        if previous <= 0 {
+            return None;
+        }
+        tokio::task::spawn_blocking(move || reader.hash_kv(previous)).await.ok()?.ok()
     }
 
     async fn check_compaction(&self, check: &mut CompactionCheck) -> Result<(), DataDiffers> {

@@ -26,6 +26,7 @@ impl Stages {
             reader: self.reader.clone(),
             members: self.tables.members.clone(),
             alarms: self.tables.alarms.clone(),
+            auth: self.tables.auth.clone(),
             tls: self.server_tls.peers.clone(),
             metrics: self.metrics.clone(),
         };
