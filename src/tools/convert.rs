@@ -1,6 +1,7 @@
 //! `decklog import` and `decklog export`: convert the data directory of a stopped member from etcd, and back.
 
 use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -8,7 +9,7 @@ use clap::{Args, Parser};
 
 use crate::config::{self, Config, Invocation};
 use crate::server::convert::{self, Conversion, Converted};
-use crate::storage::datadir;
+use crate::storage::datadir::{self, Places};
 use crate::tools::console;
 
 /// Convert the data directory of a stopped member of etcd 3.4 to 3.7 for Decklog. The old data is kept.
@@ -60,26 +61,31 @@ enum Error {
 /// Runs `decklog import` with the arguments after its name.
 pub(crate) fn import(args: Vec<OsString>) -> ExitCode {
     let ImportOptions { directory } = Parser::parse_from(std::iter::once("import".into()).chain(args));
-    directory.run("Decklog", convert::import)
+    directory.run("Decklog", datadir::owner(&directory.data_dir), convert::import)
 }
 
 /// Runs `decklog export` with the arguments after its name.
 pub(crate) fn export(args: Vec<OsString>) -> ExitCode {
     let ExportOptions { directory, to } = Parser::parse_from(std::iter::once("export".into()).chain(args));
     let version = to.map(|minor| format!("{minor}.0"));
-    directory.run("etcd", |conversion| convert::export(conversion, version.as_deref()))
+    // After a take-over by root, Decklog's files are root's. The export then gives its files to the owner of `member/`.
+    let identity = Places::of(&directory.data_dir, None).identity();
+    let owner = identity.metadata().ok().map(|found| found.uid());
+    directory.run("etcd", owner, |conversion| convert::export(conversion, version.as_deref()))
 }
 
 impl Directory {
+    /// `owner` is the user as whom Decklog runs.
     fn run(
         &self,
         program: &str,
+        owner: Option<u32>,
         convert: impl FnOnce(&Conversion<'_>) -> Result<Converted, convert::Error>,
     ) -> ExitCode {
         let report = |line: &str| {
             console::print_error(line);
         };
-        let converted = self.check_owner().and_then(|()| self.config()).and_then(|config| {
+        let converted = check_owner(owner).and_then(|()| self.config()).and_then(|config| {
             Ok(convert(&Conversion { config: &config, is_dry_run: self.dry_run, report: &report })?)
         });
         let path = self.data_dir.display();
@@ -93,18 +99,18 @@ impl Directory {
         }
     }
 
-    fn check_owner(&self) -> Result<(), Error> {
-        match datadir::owner(&self.data_dir) {
-            Some(owner @ 1..) if rustix::process::geteuid().is_root() => Err(Error::OtherOwner(owner)),
-            _ => Ok(()),
-        }
-    }
-
     /// The default configuration of a server, with these directories.
     fn config(&self) -> Result<Config, Error> {
         let Invocation::Serve(config) = config::load(Vec::new(), &[], &|_| false)? else {
             unreachable!("only flags ask for a text");
         };
         Ok(Config { data_dir: self.data_dir.clone(), wal_dir: self.wal_dir.clone(), ..*config })
+    }
+}
+
+fn check_owner(owner: Option<u32>) -> Result<(), Error> {
+    match owner {
+        Some(owner @ 1..) if rustix::process::geteuid().is_root() => Err(Error::OtherOwner(owner)),
+        _ => Ok(()),
     }
 }
