@@ -1,5 +1,7 @@
 //! `decklog move`: guides the move of a running cluster from etcd to Decklog, and back.
 
+mod hashes;
+mod obstacles;
 mod survey;
 
 use std::ffi::OsString;
@@ -9,7 +11,7 @@ use std::time::Duration;
 use clap::{Args, Parser};
 use tokio::time::{Instant, sleep};
 
-use crate::base::version::etcd_cannot_mix;
+use crate::base::version::oldest_mixing_etcd;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
 use crate::tools::{console, table};
 use crate::wire::etcdserverpb as pb;
@@ -18,6 +20,10 @@ use survey::{MemberState, Survey};
 
 const SHORT_STOP: &str =
     "To move with a short stop instead: stop all members, then start each one as Decklog with --take-over.\n";
+const HIDDEN_V2_DATA: &str = "This check cannot see data of the v2 API while that API is off. If there is any, the \
+                              take-over refuses and changes nothing; then start etcd again.\n";
+const NOT_COMPARED: &str =
+    "The data was not compared, because etcd pauses its writes for that. Add --hash to do it.\n";
 /// How long the members get to apply a change of the mode.
 const CHANGE_LIMIT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -29,7 +35,13 @@ enum Step {
     /// Tell whether Decklog and etcd can be members of this cluster together.
     Check(Cluster),
     /// Show which program each member runs. Fails unless the next member may stop.
-    Status(Cluster),
+    Status {
+        /// Compare the data also if that pauses the writes of etcd.
+        #[arg(long)]
+        hash: bool,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
     /// End the mixing, when all members run Decklog.
     Finish(Cluster),
     /// Let members return to etcd after a finish.
@@ -79,86 +91,124 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 impl Step {
     async fn run(&self) -> Result<Verdict, Error> {
         let (Self::Check(cluster)
-        | Self::Status(cluster)
+        | Self::Status { cluster, .. }
         | Self::Finish(cluster)
         | Self::Back { cluster, .. }) = self;
         let client = cluster.connection.client(console::ask_password).await?;
-        let survey = Survey::of(&client).await?;
+        let mut survey = Survey::of(&client).await?;
         let text = match self {
-            Self::Check(_) => return Ok(check(&survey)),
-            Self::Status(_) => return Ok(status(&survey)),
+            Self::Check(_) => return check(&mut survey).await,
+            Self::Status { hash, .. } => {
+                let compares_data = *hash || !survey.hashing_pauses_writes();
+                return status(&mut survey, compares_data).await;
+            }
             Self::Finish(_) => {
-                set_mixed(&client, &survey, "").await?;
+                set_mixed(&client, &mut survey, "").await?;
                 "The move is finished. To return to etcd, begin with decklog move back.\n".to_owned()
             }
             Self::Back { to, .. } => {
-                set_mixed(&client, &survey, &format!("{to}.0")).await?;
-                let how = match survey.has_authentication
-                    || etcd_cannot_mix(&format!("{to}.{}", u32::MAX), None).is_some()
-                {
-                    true => "The two programs cannot mix here: stop all members, then",
-                    false => "One member at a time: stop it,",
-                };
-                format!("Members can return to etcd {to}. {how} run decklog export DIR, and start etcd.\n")
+                set_mixed(&client, &mut survey, &format!("{to}.0")).await?;
+                format!("Members can return to etcd {to}. {}", way_back(&survey, to))
             }
         };
         Ok(Verdict(text, true))
     }
 }
 
-fn check(survey: &Survey) -> Verdict {
-    let (faults, limits) = (survey.faults(), survey.limits());
-    if faults.is_empty() && limits.is_empty() {
-        let next = "The cluster can mix. One member at a time: stop etcd, start Decklog with --take-over, \
-                    and run decklog move status.\n";
-        return Verdict(members_table(survey) + next, true);
+async fn check(survey: &mut Survey) -> Result<Verdict, Error> {
+    let (mut faults, limits) =
+        ([survey.faults(), survey.obstacles_to_take_over().await].concat(), survey.limits());
+    if faults.is_empty() {
+        faults.extend(survey.compare_data().await?);
     }
-    let remedy = if limits.is_empty() { "Mend this first.\n" } else { SHORT_STOP };
-    Verdict(
-        format!(
-            "{}The cluster cannot mix:\n{}{remedy}",
-            members_table(survey),
-            list(&[faults, limits].concat())
-        ),
-        false,
-    )
+    let (mut text, can_mix) = (members_table(survey), faults.is_empty() && limits.is_empty());
+    if faults.is_empty() && survey.states().any(MemberState::may_have_v2_data) {
+        text += HIDDEN_V2_DATA;
+    }
+    text += match can_mix {
+        true => {
+            "The cluster can mix. One member at a time: stop etcd, start Decklog with --take-over, and run decklog \
+             move status.\n"
+        }
+        false => "The cluster cannot mix:\n",
+    };
+    for (reasons, remedy) in [(faults, "Mend this first.\n"), (limits, SHORT_STOP)] {
+        if !reasons.is_empty() {
+            text += &(list(&reasons) + remedy);
+        }
+    }
+    Ok(Verdict(text, can_mix))
 }
 
-fn status(survey: &Survey) -> Verdict {
+/// Operators repeat this until it succeeds. So the checks that read all data run only when all others have passed.
+async fn status(survey: &mut Survey, compares_data: bool) -> Result<Verdict, Error> {
+    let modes: Vec<_> =
+        survey.states().filter_map(|state| Some(state.decklog.as_ref()?.mixed.clone())).collect();
+    let (is_finished, has_etcd) = (modes.iter().any(String::is_empty), modes.len() < survey.states().count());
     let mut faults = survey.faults();
+    if survey.has_authentication && has_etcd && !modes.is_empty() {
+        faults.push("authentication is on, so only one of the programs serves: disable it".to_owned());
+    }
+    if faults.is_empty() && !is_finished {
+        faults = survey.obstacles_to_export().await?;
+    }
+    if faults.is_empty() && compares_data {
+        faults.extend(survey.compare_data().await?);
+    }
     if survey.voters() < 3 {
         faults.push("with fewer than three voters, the cluster pauses while one is down".to_owned());
     }
-    let mixed = |state: &MemberState| state.decklog.as_ref().map(|decklog| !decklog.mixed.is_empty());
-    let stage = if survey.states().any(|state| mixed(state) == Some(false)) {
-        "The move is finished: all members must run Decklog.\n"
-    } else if faults.is_empty() && survey.states().all(|state| mixed(state) == Some(true)) {
-        "All members run Decklog. Run decklog move finish, or export a member to return to etcd.\n"
+    let stage = if is_finished {
+        "The move is finished: all members must run Decklog.\n".to_owned()
+    } else if modes.len() == survey.members.len() {
+        let back = way_back(survey, &modes[0]);
+        format!("All members run Decklog. Run decklog move finish, or return to etcd.\n{back}")
     } else {
-        "Members may run etcd or Decklog.\n"
+        "The move is not finished.\n".to_owned()
     };
-    let next = match faults.is_empty() {
-        true => "The next member may stop.\n".to_owned(),
-        false => format!("Stop no member now:\n{}", list(&faults)),
+    let next = match (faults.is_empty(), compares_data) {
+        (true, true) => "The next member may stop.\n".to_owned(),
+        (true, false) => format!("{NOT_COMPARED}The next member may stop.\n"),
+        (false, _) => format!("Stop no member now:\n{}", list(&faults)),
     };
-    Verdict(members_table(survey) + stage + &next, faults.is_empty())
+    Ok(Verdict(members_table(survey) + &stage + &next, faults.is_empty()))
+}
+
+/// The steps by which members return to etcd with this cluster version.
+fn way_back(survey: &Survey, version: &str) -> String {
+    const STEPS: &str = "run decklog export DIR, and start etcd";
+    let cause = match oldest_mixing_etcd(version) {
+        _ if survey.has_authentication => "Authentication is on",
+        None => "This version of etcd is too old",
+        Some(oldest) if oldest.ends_with(".0") => {
+            return format!("One member at a time: stop it, {STEPS}.\n");
+        }
+        Some(oldest) => {
+            return format!(
+                "One member at a time: stop it, {STEPS}. With an etcd before {oldest}, stop all members first.\n"
+            );
+        }
+    };
+    format!("{cause}, so the two programs cannot mix: stop all members, then {STEPS}.\n")
 }
 
 /// Changes the mode, and waits until every member has all entries of the old form.
-async fn set_mixed(client: &EtcdClient, survey: &Survey, mixed: &str) -> Result<(), Error> {
+async fn set_mixed(client: &EtcdClient, survey: &mut Survey, mixed: &str) -> Result<(), Error> {
     let mut faults = survey.faults();
-    let etcd = survey
-        .members
-        .iter()
-        .filter(|member| member.state.as_ref().is_ok_and(|state| state.decklog.is_none()));
-    faults.extend(etcd.map(|member| format!("member {} runs etcd", member.name)));
+    let etcd = survey.answered().filter(|(_, state)| state.decklog.is_none());
+    faults.extend(etcd.map(|(member, _)| format!("member {} runs etcd", member.name)));
+    if faults.is_empty() && !mixed.is_empty() {
+        faults = survey.obstacles_to_export().await?;
+    }
+    if faults.is_empty() {
+        faults.extend(survey.compare_data().await?);
+    }
     if !faults.is_empty() {
         return Err(Error::NotReady(faults));
     }
     client.call(SetMixedRequest { mixed: mixed.to_owned() }).await?;
     let deadline = Instant::now() + CHANGE_LIMIT;
-    let states = || survey.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?)));
-    for (member, state) in states().filter(|(member, _)| !member.is_learner) {
+    for (member, state) in survey.answered().filter(|(member, _)| !member.is_learner) {
         while state.client.call(MoveStatusRequest {}).await?.mixed != mixed {
             if Instant::now() > deadline {
                 return Err(Error::NotApplied(member.name.clone()));
@@ -169,10 +219,10 @@ async fn set_mixed(client: &EtcdClient, survey: &Survey, mixed: &str) -> Result<
         state.client.call(pb::AlarmRequest::default()).await?;
     }
     let mut last = 0;
-    for (_, state) in states() {
+    for state in survey.states() {
         last = last.max(state.client.call(pb::StatusRequest {}).await?.raft_applied_index);
     }
-    for (member, state) in states() {
+    for (member, state) in survey.answered() {
         if !survey::applies(&state.client, last, deadline).await? {
             return Err(Error::NotApplied(member.name.clone()));
         }

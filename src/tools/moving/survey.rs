@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
@@ -15,10 +15,8 @@ use crate::wire::moving::{MoveStatusRequest, MoveStatusResponse};
 
 /// How long a member may need for the entries that another one has applied.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
-/// A hash reads all data.
-const HASH_LIMIT: Duration = Duration::from_secs(300);
-/// A compaction between the hashes of two members spoils an attempt.
-const HASH_ATTEMPTS: usize = 3;
+/// For a call that reads all data.
+pub(super) const READ_ALL_LIMIT: Duration = Duration::from_secs(300);
 
 pub(super) struct Survey {
     pub members: Vec<SurveyedMember>,
@@ -30,6 +28,7 @@ pub(super) struct SurveyedMember {
     /// For a terminal.
     pub name: String,
     pub is_learner: bool,
+    pub peer_urls: Vec<String>,
     /// The error says why the member cannot be asked.
     pub state: Result<MemberState, String>,
 }
@@ -40,13 +39,16 @@ pub(super) struct MemberState {
     /// `None` for etcd.
     pub decklog: Option<MoveStatusResponse>,
     is_in_sync: bool,
-    /// At the same revision and compaction for all members.
+    /// It has other members, roles or peer URLs than the member that was asked first.
+    lists_others: bool,
+    /// After `compare_data`. At the same revision and compaction for all members.
     pub hash: Option<u32>,
 }
 
 impl Survey {
     pub async fn of(client: &EtcdClient) -> Result<Self, Error> {
-        let listed = client.call(pb::MemberListRequest::default()).await?.members;
+        let list = client.call(pb::MemberListRequest::default()).await?;
+        let (listed, cluster_id) = (list.members, list.header.unwrap_or_default().cluster_id);
         let has_authentication = match client.call(pb::AuthStatusRequest {}).await {
             Ok(status) => status.enabled,
             // etcd 3.4, which cannot mix anyway.
@@ -61,11 +63,12 @@ impl Survey {
                 member.name.escape_debug().to_string()
             },
             is_learner: member.is_learner,
-            state: MemberState::of(client, member).await,
+            peer_urls: member.peer_ur_ls.clone(),
+            state: MemberState::find(client, cluster_id, member).await,
         }));
         let mut survey = Self { members: members.await, has_authentication };
         survey.members.sort_by(|one, other| one.name.cmp(&other.name));
-        survey.compare().await?;
+        survey.compare_with(&listed).await?;
         Ok(survey)
     }
 
@@ -73,76 +76,59 @@ impl Survey {
         self.members.iter().filter_map(|member| member.state.as_ref().ok())
     }
 
+    pub fn answered(&self) -> impl Iterator<Item = (&SurveyedMember, &MemberState)> {
+        self.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?)))
+    }
+
     pub fn voters(&self) -> usize {
         self.members.iter().filter(|member| !member.is_learner).count()
     }
 
-    /// Waits for members that lag, and hashes the voters at one revision.
-    async fn compare(&mut self) -> Result<(), Error> {
+    /// Waits for members that lag, and compares their lists of members.
+    async fn compare_with(&mut self, listed: &[pb::Member]) -> Result<(), Error> {
         let last = self.states().map(|state| state.status.raft_applied_index).max().unwrap_or(0);
         let deadline = Instant::now() + CATCH_UP_LIMIT;
-        let mut states: Vec<_> =
-            self.members.iter_mut().filter_map(|member| member.state.as_mut().ok()).collect();
-        for state in &mut states {
+        for member in &mut self.members {
+            let Ok(state) = &mut member.state else { continue };
             state.is_in_sync = applies(&state.client, last, deadline).await?;
-        }
-        states.retain(|state| state.is_in_sync && !state.status.is_learner);
-        for attempt in 0..HASH_ATTEMPTS {
-            let mut revisions = BTreeSet::new();
-            for state in &states {
-                revisions.extend(
-                    state.client.call(pb::StatusRequest {}).await?.header.map(|header| header.revision),
-                );
-            }
-            // Without writes, the revision may be the compacted one. etcd hashes that only as the newest.
-            let revision = revisions.first().copied().filter(|_| attempt + 1 < HASH_ATTEMPTS).unwrap_or(0);
-            let hashes = join_all(states.iter().map(|state| hash(&state.client, revision))).await;
-            let at: BTreeSet<_> = hashes.iter().map(|hash| hash.map(|(at, _)| at)).collect();
-            if at.len() == 1 && !at.contains(&None) {
-                for (state, hash) in states.iter_mut().zip(hashes) {
-                    state.hash = hash.map(|(_, hash)| hash);
-                }
-                break;
-            }
+            // A learner refuses to list the members.
+            state.lists_others = state.status.is_learner != member.is_learner
+                || !member.is_learner
+                    && roles(&state.client.call(pb::MemberListRequest::default()).await?.members)
+                        != roles(listed);
         }
         Ok(())
     }
 
-    /// The reasons why no member should stop now.
+    /// The reasons why no member should stop now, apart from different data.
     pub fn faults(&self) -> Vec<String> {
-        let mut faults = Vec::new();
-        for SurveyedMember { name, state, is_learner, .. } in &self.members {
+        let fault = |SurveyedMember { name, state, .. }: &SurveyedMember| {
             let fault = match state {
                 Err(why) => format!("does not answer: {why}"),
                 Ok(state) if !state.status.errors.is_empty() => {
                     format!("reports {:?}", state.status.errors.join(", "))
                 }
                 Ok(state) if !state.is_in_sync => "lags behind the others".to_owned(),
-                Ok(state) if state.hash.is_none() && !is_learner => {
-                    "could not be compared with the others".to_owned()
+                Ok(state) if state.lists_others => {
+                    "disagrees about the members: run etcdctl member list at each, and replace the one that differs"
+                        .to_owned()
                 }
-                Ok(_) => continue,
+                Ok(_) => return None,
             };
-            faults.push(format!("member {name} {fault}"));
-        }
-        if self.states().filter_map(|state| state.hash).collect::<BTreeSet<_>>().len() > 1 {
-            faults.push("the members have different data: replace the one whose hash differs".to_owned());
-        }
-        faults
+            Some(format!("member {name} {fault}"))
+        };
+        self.members.iter().filter_map(fault).collect()
     }
 
     /// The reasons why etcd and Decklog cannot be members together.
     pub fn limits(&self) -> Vec<String> {
         let versions: BTreeSet<_> = self.states().map(|state| state.status.version.as_str()).collect();
         let minors: BTreeSet<_> = versions.iter().map(|version| etcd_cluster_version(version)).collect();
-        let is_downgrading =
-            self.states().any(|state| state.status.downgrade_info.as_ref().is_some_and(|info| info.enabled));
         let limits = [
             (self.voters() < 3, "it has fewer than three voters, so it pauses while one is down"),
             (self.members.len() > self.voters(), "it has a learner: promote or remove it"),
             (self.has_authentication, "authentication is on, and etcd's versions check rights differently"),
             (minors.len() > 1, "its members run different minor versions: finish that upgrade"),
-            (is_downgrading, "a downgrade is enabled: finish or cancel it"),
         ];
         let limits = limits.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned());
         let untested = versions.iter().filter_map(|version| {
@@ -153,18 +139,32 @@ impl Survey {
 }
 
 impl MemberState {
-    async fn of(cluster: &EtcdClient, member: &pb::Member) -> Result<Self, String> {
-        let mut why = "it has never started".to_owned();
+    /// Members may advertise `localhost`, or one URL for all. Then only the given endpoints lead to them.
+    async fn find(cluster: &EtcdClient, cluster_id: u64, member: &pb::Member) -> Result<Self, String> {
+        let ask = async |url: &str| {
+            let state = Self::at(cluster, url).await.map_err(|error| error.to_string())?;
+            let header = state.status.header.unwrap_or_default();
+            match (header.cluster_id, header.member_id) == (cluster_id, member.id) {
+                true => Ok(state),
+                false => Err(format!("another member answers at {url:?}")),
+            }
+        };
+        let mut why = None;
         for url in &member.client_ur_ls {
-            match Self::at(cluster, url).await {
-                Ok(state) if state.status.header.is_some_and(|header| header.member_id == member.id) => {
-                    return Ok(state);
-                }
-                Ok(_) => why = format!("another member answers at {url:?}"),
-                Err(error) => why = error.to_string(),
+            match ask(url).await {
+                Ok(state) => return Ok(state),
+                Err(error) => why = Some(error),
             }
         }
-        Err(why)
+        let why = why.ok_or("it has never started")?;
+        let mut given = cluster.endpoints();
+        given.retain(|endpoint| !member.client_ur_ls.contains(endpoint));
+        if !given.is_empty()
+            && let Ok((state, _)) = select_ok(given.iter().map(|url| Box::pin(ask(url)))).await
+        {
+            return Ok(state);
+        }
+        Err(format!("{why}; if it runs, add its URL to --endpoints"))
     }
 
     async fn at(cluster: &EtcdClient, url: &str) -> Result<Self, Error> {
@@ -174,15 +174,13 @@ impl MemberState {
             Err(Error::Refused(status)) if status.code() == Code::Unimplemented => None,
             answer => Some(answer?),
         };
-        Ok(Self { client, status, decklog, is_in_sync: false, hash: None })
+        Ok(Self { client, status, decklog, is_in_sync: false, lists_others: false, hash: None })
     }
 }
 
-/// The hash, after its revision and its compacted revision.
-async fn hash(member: &EtcdClient, revision: i64) -> Option<((i64, i64), u32)> {
-    let answer = member.with_limit(Some(HASH_LIMIT)).call(pb::HashKvRequest { revision }).await.ok()?;
-    let revision = if revision == 0 { answer.header?.revision } else { revision };
-    Some(((revision, answer.compact_revision), answer.hash))
+/// The parts of a member list that raft depends on.
+fn roles(members: &[pb::Member]) -> BTreeSet<(u64, bool, BTreeSet<&String>)> {
+    members.iter().map(|member| (member.id, member.is_learner, member.peer_ur_ls.iter().collect())).collect()
 }
 
 /// Whether a member applies this entry before the deadline.

@@ -1,0 +1,123 @@
+//! Finds the things that would fail a conversion, or the member after it, while all members still run.
+
+use futures_util::StreamExt;
+use http::StatusCode;
+use serde_json::Value;
+
+use super::survey::{MemberState, READ_ALL_LIMIT, Survey};
+use crate::base::etcd_url::etcd_can_parse;
+use crate::client_error::ClientError;
+use crate::net::client::Error;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::downgrade_request::DowngradeAction;
+
+const MEBIBYTE: u64 = 1 << 20;
+const MAX_V2_LIST_BYTES: usize = 16 << 20;
+/// etcd's file must fit into this share of the quota, because it grows with the next writes.
+const QUOTA_PERCENT: u64 = 90;
+/// Page headers and unused ends of pages make etcd's file less than this many times as large as Decklog's data.
+const MAX_GROWTH: u64 = 5;
+/// Decklog reports the size of its store, which may lack this much of the newest data.
+const MAX_UNSTORED_BYTES: u64 = 64 * MEBIBYTE;
+
+impl Survey {
+    /// The faults that concern members of etcd before their take-over.
+    pub async fn obstacles_to_take_over(&self) -> Vec<String> {
+        let mut faults = Vec::from_iter(self.downgrade().await);
+        for (member, state) in self.answered().filter(|(_, state)| state.may_have_v2_data()) {
+            faults.extend(state.v2_fault().await.map(|fault| format!("member {} {fault}", member.name)));
+        }
+        faults
+    }
+
+    /// The faults that concern members of Decklog before their export.
+    pub async fn obstacles_to_export(&self) -> Result<Vec<String>, Error> {
+        let mut faults = Vec::new();
+        for member in &self.members {
+            faults.extend(member.peer_urls.iter().filter(|url| !etcd_can_parse(url)).map(|url| {
+                format!(
+                    "etcd cannot parse the peer URL {url:?} of member {}: change it with etcdctl member update, and \
+                     write a % as %25",
+                    member.name
+                )
+            }));
+        }
+        faults.extend(self.quota_fault().await?);
+        Ok(faults)
+    }
+
+    async fn downgrade(&self) -> Option<String> {
+        let enabled = || "a downgrade is enabled: finish or cancel it".to_owned();
+        if self.states().any(|state| state.status.downgrade_info.as_ref().is_some_and(|info| info.enabled)) {
+            return Some(enabled());
+        }
+        // The status of etcd 3.5 has no such field. A validation changes nothing.
+        if !self.states().all(|state| state.status.version.starts_with("3.5.")) {
+            return None;
+        }
+        let voter = self.states().find(|state| state.decklog.is_none() && !state.status.is_learner)?;
+        let request =
+            pb::DowngradeRequest { action: DowngradeAction::Validate.into(), version: "3.4".to_owned() };
+        let error = voter.client.call(request).await.err()?.to_string();
+        Some(match error == ClientError::DowngradeInProcess.text() {
+            true => enabled(),
+            false => format!("etcd does not tell whether a downgrade is enabled: {error}"),
+        })
+    }
+
+    /// Decklog counts only the data against the quota, but etcd counts its whole file.
+    async fn quota_fault(&self) -> Result<Option<String>, Error> {
+        // A member without a quota reports -1, and etcd 3.5 reports none.
+        let quotas = self.states().filter_map(|state| u64::try_from(state.status.db_size_quota).ok());
+        let quota = quotas.filter(|quota| *quota > 0).min();
+        let decklog = self.states().find(|state| state.decklog.is_some() && !state.status.is_learner);
+        let (Some(quota), Some(decklog)) = (quota, decklog) else { return Ok(None) };
+        let (room, stored) = (quota / 100 * QUOTA_PERCENT, decklog.status.db_size_in_use.unsigned_abs());
+        if stored.saturating_add(MAX_UNSTORED_BYTES).saturating_mul(MAX_GROWTH) <= room {
+            return Ok(None);
+        }
+        let needed = decklog.size_in_etcd().await?;
+        Ok((needed > room).then(|| {
+            format!(
+                "etcd would need {} MiB for this data, which is above {QUOTA_PERCENT} % of the quota of {} MiB, and \
+                 would soon raise NOSPACE: compact, or raise --quota-backend-bytes on all members; twice that size \
+                 leaves room",
+                needed.div_ceil(MEBIBYTE),
+                quota / MEBIBYTE
+            )
+        }))
+    }
+}
+
+impl MemberState {
+    /// etcd 3.6 does not start with such data.
+    pub fn may_have_v2_data(&self) -> bool {
+        self.decklog.is_none() && ["3.4.", "3.5."].iter().any(|minor| self.status.version.starts_with(minor))
+    }
+
+    /// `None` if the member does not serve the v2 API at this URL.
+    async fn v2_fault(&self) -> Option<String> {
+        let answer = self.client.get("/v2/keys", MAX_V2_LIST_BYTES).await.ok()?;
+        if ![StatusCode::OK, StatusCode::UNAUTHORIZED].contains(&answer.status()) {
+            return None;
+        }
+        let list: Value = serde_json::from_slice(answer.body()).ok()?;
+        Some(match list["node"]["nodes"][0]["key"].as_str() {
+            Some(key) => format!(
+                "has data of the v2 API, such as {key:?}, which cannot be converted: delete it, and restart etcd \
+                 without --enable-v2"
+            ),
+            None => "serves the v2 API, whose writes Decklog would not store: restart it without --enable-v2"
+                .to_owned(),
+        })
+    }
+
+    /// A snapshot of Decklog is the file that an export writes. Its first piece tells the size.
+    async fn size_in_etcd(&self) -> Result<u64, Error> {
+        let client = self.client.with_limit(Some(READ_ALL_LIMIT));
+        let mut pieces =
+            client.open(pb::SnapshotRequest {}, || futures_util::stream::empty().boxed()).await?;
+        let first = pieces.next().await?.ok_or_else(|| Error::Broken("the snapshot is empty".to_owned()))?;
+        Ok(first.remaining_bytes.saturating_add(first.blob.len() as u64))
+    }
+}
