@@ -34,7 +34,7 @@ use tonic::body::Body;
 use crate::api::ui::{self, JSON, TEXT};
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
 use crate::tools::console;
-use survey::MemberClients;
+use survey::{MemberClients, Trusted};
 
 const SECRET_HEADER: &str = "decklog-secret";
 const SECRET_LETTERS: usize = 32;
@@ -52,6 +52,10 @@ struct Arguments {
     /// Port on 127.0.0.1. By default, any free one.
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     port: u16,
+    /// Also send the password or token to the client URLs of all members, even without verified TLS. Do not use this
+    /// through a tunnel.
+    #[arg(long)]
+    cluster: bool,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -82,7 +86,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         .unwrap_or_else(|error| console::print_error(&format!("decklog ui: {error}")))
 }
 
-async fn serve(Arguments { port, connection }: Arguments) -> Result<ExitCode, Error> {
+async fn serve(Arguments { port, cluster, connection }: Arguments) -> Result<ExitCode, Error> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| Error::Listen(port, error))?;
     let client = connection.client(console::ask_password).await?;
@@ -94,7 +98,12 @@ async fn serve(Arguments { port, connection }: Arguments) -> Result<ExitCode, Er
     {
         return Ok(ExitCode::FAILURE);
     }
-    let site = Rc::new(Site { secret, client, members: MemberClients::default() });
+    let trusted = match (cluster, connection.tls.insecure_skip_tls_verify) {
+        (true, _) => Trusted::AllMembers,
+        (false, false) => Trusted::VerifiedServers,
+        (false, true) => Trusted::Endpoints,
+    };
+    let site = Rc::new(Site { secret, client, members: MemberClients::new(trusted) });
     let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");

@@ -1,4 +1,7 @@
 //! Asks each member for its status, at the client URLs that it advertises. The page never chooses an address.
+//!
+//! Such a URL may lead to a stranger: through a tunnel, `localhost` is the user's own machine. A member's id is no secret,
+//! so only TLS or the user can vouch for a server.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,22 +12,37 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::relay::{call, status_of};
-use crate::net::client::EtcdClient;
+use crate::net::client::{ClientIdentity, EtcdClient};
 use crate::wire::etcdserverpb::{Member, MemberListRequest};
 
 /// The page waits this long for a member that does not answer.
 const MEMBER_LIMIT: Duration = Duration::from_secs(2);
 
+/// The servers that may get the password or the token. Each includes those before it.
+#[derive(Clone, Copy)]
+pub(super) enum Trusted {
+    Endpoints,
+    /// The servers whose certificate is checked.
+    VerifiedServers,
+    AllMembers,
+}
+
 /// A client for each client URL of the last survey, so that connections and logins last.
-#[derive(Default)]
-pub(super) struct MemberClients(RefCell<BTreeMap<String, EtcdClient>>);
+pub(super) struct MemberClients {
+    trusted: Trusted,
+    clients: RefCell<BTreeMap<String, EtcdClient>>,
+}
 
 impl MemberClients {
+    pub(super) fn new(trusted: Trusted) -> Self {
+        Self { trusted, clients: RefCell::default() }
+    }
+
     /// The answers by member id: `status` and `move`, or `error`.
     pub(super) async fn survey(&self, client: &EtcdClient) -> Result<Value, Status> {
         let members = client.call(MemberListRequest::default()).await.map_err(status_of)?.members;
         let is_advertised = |url: &String| members.iter().any(|member| member.client_ur_ls.contains(url));
-        self.0.borrow_mut().retain(|url, _| is_advertised(url));
+        self.clients.borrow_mut().retain(|url, _| is_advertised(url));
         let ask = async |member: &Member| (member.id.to_string(), self.ask(client, member).await);
         Ok(Value::Object(join_all(members.iter().map(ask)).await.into_iter().collect()))
     }
@@ -45,17 +63,38 @@ impl MemberClients {
     }
 
     async fn ask_at(&self, client: &EtcdClient, url: &str) -> Result<Value, Status> {
-        let known = self.0.borrow().get(url).cloned();
+        self.check_trust(client, url)?;
+        let known = self.clients.borrow().get(url).cloned();
         let own =
             known.map_or_else(|| client.only(url), Ok).map_err(status_of)?.with_limit(Some(MEMBER_LIMIT));
-        if client.is_secure() && !own.is_secure() {
-            return Err(Status::failed_precondition(format!("{url} has no TLS, so it gets no credentials")));
-        }
-        self.0.borrow_mut().insert(url.to_owned(), own.clone());
+        self.clients.borrow_mut().insert(url.to_owned(), own.clone());
         own.within_limit(own.connect()).await.map_err(status_of)?;
         let status = call(&own, "/v3/maintenance/status", b"{}").await?;
         // etcd does not have this call.
         let moving = call(&own, "/v3/move/status", b"{}").await.ok();
         Ok(json!({ "status": status, "move": moving }))
+    }
+
+    fn check_trust(&self, client: &EtcdClient, url: &str) -> Result<(), Status> {
+        let settings = client.settings();
+        let target = settings.channel.target(url).map_err(status_of)?;
+        if client.is_secure() && !target.is_secure() {
+            return Err(Status::failed_precondition(format!("{url} has no TLS, so it gets no credentials")));
+        }
+        let is_named =
+            |endpoint: &String| settings.channel.target(endpoint).is_ok_and(|named| named == target);
+        let is_trusted = match self.trusted {
+            Trusted::Endpoints => false,
+            Trusted::VerifiedServers => target.is_secure(),
+            Trusted::AllMembers => true,
+        };
+        // A client certificate gives a server nothing that it could use.
+        let has_secret = !matches!(settings.identity, ClientIdentity::Anonymous);
+        if has_secret && !is_trusted && !client.endpoints().iter().any(is_named) {
+            return Err(Status::failed_precondition(format!(
+                "{url} has no verified TLS, so it gets no credentials; add it to --endpoints, or use --cluster"
+            )));
+        }
+        Ok(())
     }
 }
