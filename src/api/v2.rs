@@ -21,6 +21,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
+use percent_encoding::percent_decode_str;
 use tokio::sync::Mutex;
 
 use crate::api::rpc::{AuthService, Caller, ClusterService, KvService, LeaseService};
@@ -104,6 +105,10 @@ impl V2Api {
         body: &[u8],
         caller: &Caller,
     ) -> Result<Response<V2Body>, V2Error> {
+        // In `key`, such bytes have become U+FFFD, so different keys would be one.
+        if percent_decode_str(head.uri.path()).decode_utf8().is_err() {
+            return Err(V2Fault::InvalidField.of("a key must be UTF-8"));
+        }
         let (path, request) = (NodePath::parse(key)?, KeyRequest::parse(head, body)?);
         let mut permit = Account::of(&head.extensions).permit(Lane::Answers);
         loop {

@@ -9,7 +9,7 @@ use futures_util::{TryStreamExt, stream};
 use tokio::time::MissedTickBehavior;
 
 use super::V2Api;
-use super::error::V2Error;
+use super::error::{V2Error, V2Fault};
 use super::node::{KEYS, NodePath};
 use super::txn::{delete, delete_all, is_absent, modified_at, put, range};
 use crate::wire::etcdserverpb as pb;
@@ -47,13 +47,11 @@ impl V2Api {
     }
 
     async fn expire_due(&self) -> Result<(), V2Error> {
-        let user = self.own_user();
         let ranges = [TIMERS, ENTRIES].map(|prefix| range(NodePath::default().subtree(prefix)));
-        let counts = ranges.clone().map(|range| pb::RangeRequest { count_only: true, ..range });
-        if matches!(self.read(&user, counts).await?.counts[..], [timers, entries] if timers == entries) {
+        if self.have_equal_counts(ranges.clone())? {
             return Ok(());
         }
-        let pairs = self.read(&user, ranges).await?.pairs;
+        let pairs = self.read(&self.own_user(), ranges).await?.pairs;
         let timers: HashSet<_> =
             pairs.iter().filter_map(|pair| pair.key.strip_prefix(TIMERS.as_bytes())).collect();
         let mut due = Vec::new();
@@ -67,6 +65,16 @@ impl V2Api {
         stream::iter(due)
             .try_for_each_concurrent(MAX_DELETIONS_IN_FLIGHT, |(path, revision)| self.expire(path, revision))
             .await
+    }
+
+    /// Reads the index directly, because the KV service would count each check as the load of a client.
+    fn have_equal_counts(&self, ranges: [pb::RangeRequest; 2]) -> Result<bool, V2Error> {
+        let snapshot = self.kv.reader.snapshot();
+        let [first, second] = ranges.map(|range| {
+            let counted = snapshot.range(&pb::RangeRequest { count_only: true, ..range });
+            counted.map(|counted| counted.count).map_err(|error| V2Fault::Internal.of(error))
+        });
+        Ok(first? == second?)
     }
 
     /// The directory and its entry were written at `revision`. The compares protect one that was refreshed since.

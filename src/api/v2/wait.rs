@@ -51,15 +51,10 @@ impl V2Api {
         if wait.is_recursive {
             rights.check(true)?;
         }
-        let (compacted, index) = (self.kv.reader.compacted().0, self.kv.reader.revision().0);
-        let start_revision =
-            if wait.since == 0 { index + 1 } else { i64::try_from(wait.since).unwrap_or(i64::MAX) };
-        // An event also needs the revision before its own.
-        if start_revision <= compacted {
-            let cause =
-                format!("the requested history has been cleared [{}/{start_revision}]", compacted + 1);
-            return Err(V2Fault::IndexCleared.at(index, cause));
-        }
+        let index = self.kv.reader.revision().0;
+        let since = if wait.since == 0 { index + 1 } else { i64::try_from(wait.since).unwrap_or(i64::MAX) };
+        let is_watched_alone = |node: &TreeNode| rights.allows(node.dir) && !(node.dir && wait.is_recursive);
+        let start_revision = self.start_revision(&path, since, is_watched_alone).await?;
         let range_end = if wait.is_recursive { path.subtree(KEYS).1 } else { after(&path.dir_key()) };
         let wants = WatchOptions { previous: true, ..WatchOptions::default() };
         let create = WatchCreate { key: path.file_key(), range_end, start_revision, id: 0, wants };
@@ -86,6 +81,35 @@ impl V2Api {
             Some((event.line(), waiter.wait.is_stream.then_some(waiter)))
         });
         Ok((index, lines.boxed()))
+    }
+
+    /// The revision at which a wait for the changes from `since` on begins. It may skip compacted revisions if its
+    /// node was the same in all of them. That is unknown for the children of a directory, and for a missing node.
+    async fn start_revision(
+        &self,
+        path: &NodePath,
+        since: i64,
+        is_watched_alone: impl Fn(&TreeNode) -> bool,
+    ) -> Result<i64, V2Error> {
+        loop {
+            let compacted = self.kv.reader.compacted().0;
+            // An event also needs the revision before its own.
+            if since > compacted {
+                return Ok(since);
+            }
+            match self.look_up(&self.own_user(), path, compacted).await {
+                Ok((Lookup::Found(node), _)) if is_watched_alone(&node) && node.modified_index < since => {
+                    return Ok(compacted + 1);
+                }
+                Ok((_, index)) => {
+                    let cause = format!("the requested history has been cleared [{}/{since}]", compacted + 1);
+                    return Err(V2Fault::IndexCleared.at(index, cause));
+                }
+                // Another compaction has come between.
+                Err(error) if error.is(ClientError::Compacted) => {}
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// The event of a revision that has deleted `path`, perhaps with a directory above it.

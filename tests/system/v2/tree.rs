@@ -57,6 +57,53 @@ async fn streams_skip_hidden_keys_and_end_with_clients() {
     assert_eq!(body(&ask(port, "GET /keys/d?wait=true&waitIndex=2"))["errorCode"], 401);
 }
 
+/// python-etcd's lock waits like this, and repeats its request after error 401.
+#[tokio::test]
+async fn waits_for_unchanged_files_outlive_a_compaction() {
+    let server = start().await;
+    let port = server.launch.client_port;
+    for path in ["/lock/holder", "/changed", "/changed", "/lock/gone"] {
+        ask(port, &format!("PUT /keys{path} value=1"));
+    }
+    ask(port, "DELETE /keys/lock/gone");
+    assert_eq!(http_client::post(port, "/v3/kv/compaction", r#"{"revision":6}"#).status, 200);
+    for missed in ["/changed?waitIndex=4", "/lock/gone?waitIndex=6", "/lock?waitIndex=3&recursive=true"] {
+        assert_eq!(body(&ask(port, &format!("GET /keys{missed}&wait=true")))["errorCode"], 401, "{missed}");
+    }
+    let wait = "GET /keys/lock/holder?wait=true&waitIndex=3";
+    let mut waiting = send(port, wait, "");
+    assert!(read_through(&mut waiting, "\r\n\r\n").starts_with("HTTP/1.1 200"));
+    ask(port, "DELETE /keys/lock/holder");
+    assert!(read_through(&mut waiting, "}\n").contains(r#"{"action":"delete","node":{"key":"/lock/holder""#));
+    // A client that comes after the release gets it, too.
+    assert_eq!(body(&ask(port, wait))["node"]["modifiedIndex"], 7);
+}
+
+#[tokio::test]
+async fn keys_that_are_not_utf8_are_refused() {
+    let server = start().await;
+    let port = server.launch.client_port;
+    assert_eq!(ask(port, "PUT /keys/u/%EF%BF%BD value=kept").status, 201);
+    for line in ["PUT /keys/u/%ff value=1", "GET /keys/u/%fe", "DELETE /keys/u/%ff", "POST /keys/%c3 value=1"]
+    {
+        assert_eq!(body(&ask(port, line))["cause"], "a key must be UTF-8", "{line}");
+    }
+    assert_eq!(body(&ask(port, "GET /keys/u/%EF%BF%BD"))["node"]["value"], "kept");
+}
+
+#[tokio::test]
+async fn an_idle_member_reports_no_load() {
+    let server = start().await;
+    let port = server.launch.client_port;
+    // The end of a lease shows that many checks for expired directories have passed.
+    assert_eq!(http_client::post(port, "/v3/lease/grant", r#"{"TTL":1}"#).status, 200);
+    until("the lease expires", async || server.metric("etcd_debugging_server_lease_expired_total") > 0.0)
+        .await;
+    assert_eq!(server.metric("etcd_mvcc_range_total"), 0.0);
+    let load = http_client::post(port, "/v3/usage/load", "{}");
+    assert!(load.status == 200 && !load.body.contains("reads"), "{}", load.body);
+}
+
 #[tokio::test]
 async fn deep_keys_and_large_values_are_refused() {
     let server = start().await;
