@@ -6,12 +6,13 @@
 mod applied;
 mod call;
 mod ending;
+mod refusals;
 mod unclaimed;
 
 use std::fmt::Write;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
@@ -23,6 +24,8 @@ use crate::base::ids::{MemberId, Revision};
 use crate::base::version::DECKLOG_VERSION;
 use crate::config::{AuditConfig, RotationConfig};
 use crate::telemetry::logging::{FileAccess, LineQueue, LogFile, LogOutput, LossReport, Origin};
+use crate::telemetry::subject::CallSubject;
+use refusals::{RefusalLimit, SkippedCalls};
 use unclaimed::Unclaimed;
 
 pub(crate) use applied::AppliedChanges;
@@ -34,6 +37,14 @@ const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(5);
 const USUAL: Origin = Origin { level: Level::INFO, module: module_path!(), line: 0 };
 /// Lines of this level have extra room in a full queue.
 const IMPORTANT: Origin = Origin { level: Level::ERROR, ..USUAL };
+
+/// The queue of the audit log that this process has opened last, for the metrics.
+static QUEUE: Mutex<Weak<LineQueue>> = Mutex::new(Weak::new());
+
+/// Whether there is an audit log that cannot be written.
+pub(crate) fn is_failing() -> bool {
+    QUEUE.lock().upgrade().is_some_and(|queue| queue.is_failing())
+}
 
 /// See the module. Cheap to clone.
 #[derive(Clone)]
@@ -48,6 +59,8 @@ struct Inner {
     has_history: bool,
     /// Behind a lock, because the apply thread and the callers of writes meet here.
     unclaimed: Mutex<Unclaimed>,
+    /// Behind a lock, because calls end on several threads.
+    refusals: Mutex<RefusalLimit>,
 }
 
 impl AuditLog {
@@ -66,12 +79,14 @@ impl AuditLog {
             }
         };
         let queue = output.start(AuditLoss)?;
+        *QUEUE.lock() = Arc::downgrade(&queue);
         Ok(Self(Arc::new(Inner {
             queue,
             has_reads: config.has_reads,
             previous,
             has_history,
             unclaimed: Mutex::default(),
+            refusals: Mutex::default(),
         })))
     }
 
@@ -102,16 +117,48 @@ impl AuditLog {
     /// Writes the last line of a run that has stopped in order. It blocks until then, but not if the output fails.
     pub fn finish(&self, revision: Revision) {
         self.0.unclaimed.lock().release_all(|line| self.write(line));
+        self.report_skipped(self.0.refusals.lock().take());
         self.note("stop", &json!({ "revision": revision.0 }));
         self.0.queue.finish(Instant::now() + LAST_LINES_TIMEOUT);
+        if let lines @ 1.. = self.0.queue.unwritten_lines() {
+            tracing::error!(
+                lines,
+                "the audit log loses its last lines, because its output fails or is too slow"
+            );
+        }
     }
 
     fn note(&self, event: &'static str, fields: &Value) {
         self.0.queue.push(IMPORTANT, &line(event, fields));
     }
 
-    fn write(&self, line: &str) {
-        self.0.queue.push(USUAL, line);
+    fn write(&self, record: &str) {
+        self.report_skipped(self.0.refusals.lock().take_if_due(Instant::now()));
+        self.0.queue.push_record(USUAL, record);
+    }
+
+    /// Writes the line of a call without an effect, unless it would take the room of other lines.
+    fn write_optional(&self, line: &str, address: &str) {
+        if self.0.queue.has_spare_room() { self.write(line) } else { self.leave_out(address) }
+    }
+
+    /// The same for a caller without a login, whose lines are also limited over time.
+    fn write_limited(&self, line: &str, address: &str) {
+        let is_admitted = self.0.refusals.lock().admit(line.len(), Instant::now());
+        if is_admitted { self.write_optional(line, address) } else { self.leave_out(address) }
+    }
+
+    fn leave_out(&self, address: &str) {
+        let mut refusals = self.0.refusals.lock();
+        refusals.skip(address);
+        self.report_skipped(refusals.take_if_due(Instant::now()));
+    }
+
+    fn report_skipped(&self, skipped: Option<SkippedCalls>) {
+        if let Some(SkippedCalls { calls, hosts }) = skipped {
+            let reason = "there were too many calls without an effect";
+            self.note("gap", &json!({ "reason": reason, "calls": calls, "hosts": hosts }));
+        }
     }
 }
 
@@ -125,6 +172,25 @@ impl LossReport for AuditLoss {
     fn failure(&self, error: &io::Error) {
         tracing::error!(%error, "cannot write the audit log; its lines are lost when its queue is full");
     }
+}
+
+/// The lines of one call or change. If its keys need several lines, each has all other fields and the number of its part.
+fn record(event: &'static str, head: &impl Serialize, subject: CallSubject, tail: &impl Serialize) -> String {
+    #[derive(Serialize)]
+    struct Part<'a, H, T> {
+        #[serde(flatten)]
+        head: &'a H,
+        #[serde(flatten)]
+        subject: CallSubject,
+        #[serde(flatten)]
+        tail: &'a T,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        part: Option<usize>,
+    }
+    let parts = subject.into_parts();
+    let is_divided = parts.len() > 1;
+    let part = |(number, subject)| Part { head, subject, tail, part: is_divided.then_some(number) };
+    (1..).zip(parts).map(|numbered| line(event, &part(numbered))).collect()
 }
 
 /// A line with the present time.

@@ -18,9 +18,12 @@ use crate::wire::etcdserverpb::response_op::Response as Answer;
 
 /// Longer keys and texts are cut.
 const MAX_TEXT_BYTES: usize = 1 << 10;
-/// Further keys are only counted.
+/// The keys of one line. Further keys are only counted, unless they have changed.
 const MAX_KEYS: usize = 1000;
 const MAX_KEY_BYTES: usize = 256 << 10;
+/// The keys of a brief subject, and the length of each.
+const BRIEF_KEYS: usize = 4;
+const BRIEF_KEY_BYTES: usize = 256;
 
 /// See the module. It is serialized as the fields of a JSON object.
 #[derive(Clone, Default)]
@@ -31,6 +34,8 @@ pub(crate) struct CallSubject {
     fields: Vec<(&'static str, Value)>,
     /// It has a put, or a deletion that is not known to be empty.
     pub changes_keys: bool,
+    /// The operations have run, so each change is kept.
+    is_outcome: bool,
 }
 
 /// One operation on a key or a range.
@@ -41,6 +46,8 @@ struct KeyUse {
     range_end: Bytes,
     lease: i64,
     deleted: Option<i64>,
+    /// The key or the end was longer than it is here.
+    is_cut: bool,
 }
 
 impl CallSubject {
@@ -64,12 +71,12 @@ impl CallSubject {
     }
 
     pub fn add_deleted_key(&mut self, key: &Bytes) {
-        self.add_range("delete", key, &Bytes::new());
+        self.keys.push(KeyUse { operation: "delete", key: key.clone(), ..KeyUse::default() });
     }
 
     /// The operations that a command has executed. Of a transaction, these are the chosen branches.
     pub fn of_outcome(kind: &Kind, outcome: &Outcome) -> Self {
-        let mut subject = Self::default();
+        let mut subject = Self { is_outcome: true, ..Self::default() };
         let (txn, response) = match (kind, outcome) {
             (Kind::Txn(txn), Outcome::Txn(response)) => (txn, response),
             (Kind::Txn(txn), Outcome::TxnWithUnreadRanges(unread)) => (txn, &unread.0),
@@ -92,17 +99,38 @@ impl CallSubject {
         Some((String::from_utf8_lossy(cut(&first.key)), String::from_utf8_lossy(cut(&first.range_end))))
     }
 
-    /// JSON with only the first keys.
-    pub fn summary(mut self) -> String {
-        const SHOWN_KEYS: usize = 4;
-        self.omitted_keys += self.keys.len().saturating_sub(SHOWN_KEYS);
-        self.keys.truncate(SHOWN_KEYS);
-        serde_json::to_string(&self).expect("all names are texts")
+    /// Only the beginnings of the first keys.
+    pub fn brief(&self) -> Self {
+        let keys: Vec<_> = self.keys.iter().take(BRIEF_KEYS).map(KeyUse::brief).collect();
+        let omitted_keys = self.omitted_keys + self.keys.len() - keys.len();
+        Self { keys, omitted_keys, fields: self.fields.clone(), ..*self }
+    }
+
+    /// The brief subject as JSON.
+    pub fn summary(&self) -> String {
+        serde_json::to_string(&self.brief()).expect("all names are texts")
+    }
+
+    /// Divides the keys among subjects that each fit in a line. There is at least one.
+    pub fn into_parts(mut self) -> Vec<Self> {
+        let (mut parts, mut bytes) = (Vec::new(), 0);
+        for used in std::mem::take(&mut self.keys) {
+            if self.keys.len() == MAX_KEYS || bytes + used.bytes() > MAX_KEY_BYTES {
+                let next = Self { fields: self.fields.clone(), ..Self::default() };
+                parts.push(std::mem::replace(&mut self, next));
+                bytes = 0;
+            }
+            bytes += used.bytes();
+            self.keys.push(used);
+        }
+        parts.push(self);
+        parts
     }
 
     fn add(&mut self, used: KeyUse) {
-        self.key_bytes += cut(&used.key).len() + cut(&used.range_end).len();
-        if self.keys.len() < MAX_KEYS && self.key_bytes <= MAX_KEY_BYTES {
+        self.key_bytes += used.bytes();
+        let has_changed = self.is_outcome && (used.operation == "put" || used.deleted > Some(0));
+        if has_changed || (self.keys.len() < MAX_KEYS && self.key_bytes <= MAX_KEY_BYTES) {
             self.keys.push(used);
         } else {
             self.omitted_keys += 1;
@@ -121,7 +149,7 @@ impl CallSubject {
     fn add_deletion(&mut self, delete: &pb::DeleteRangeRequest, deleted: Option<i64>) {
         self.changes_keys |= deleted != Some(0);
         let (key, range_end) = (delete.key.clone(), delete.range_end.clone());
-        self.add(KeyUse { operation: "delete", key, range_end, lease: 0, deleted });
+        self.add(KeyUse { operation: "delete", key, range_end, deleted, ..KeyUse::default() });
     }
 
     fn add_compares(&mut self, txn: &pb::TxnRequest) {
@@ -167,6 +195,21 @@ impl CallSubject {
     }
 }
 
+impl KeyUse {
+    fn bytes(&self) -> usize {
+        cut(&self.key).len() + cut(&self.range_end).len()
+    }
+
+    fn brief(&self) -> Self {
+        let beginning = |bytes: &Bytes| match std::str::from_utf8(bytes) {
+            Ok(text) => bytes.slice(..first_bytes(text, BRIEF_KEY_BYTES).len()),
+            Err(_) => bytes.slice(..bytes.len().min(BRIEF_KEY_BYTES)),
+        };
+        let is_cut = self.key.len().max(self.range_end.len()) > BRIEF_KEY_BYTES;
+        Self { key: beginning(&self.key), range_end: beginning(&self.range_end), is_cut, ..*self }
+    }
+}
+
 impl Serialize for CallSubject {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
@@ -195,7 +238,7 @@ impl Serialize for KeyUse {
                 Err(_) => map.serialize_entry(other_name, &BASE64_STANDARD.encode(cut(bytes)))?,
             }
         }
-        if self.key.len().max(self.range_end.len()) > MAX_TEXT_BYTES {
+        if self.is_cut || self.key.len().max(self.range_end.len()) > MAX_TEXT_BYTES {
             map.serialize_entry("truncated", &true)?;
         }
         if self.lease != 0 {
@@ -210,7 +253,11 @@ impl Serialize for KeyUse {
 
 /// The beginning of a text whose length a client has chosen.
 pub(crate) fn shortened(text: &str) -> &str {
-    (0..=MAX_TEXT_BYTES.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    first_bytes(text, MAX_TEXT_BYTES)
+}
+
+fn first_bytes(text: &str, max_bytes: usize) -> &str {
+    (0..=max_bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 fn cut(key: &[u8]) -> &[u8] {

@@ -1,7 +1,8 @@
-//! The audit log of one member: each way in, and keys that could break a line. `users` has logins and refusals, and
-//! `gaps` the bad days. `cluster/audit.rs` has changes that come from other members.
+//! The audit log of one member: each way in, and keys that could break a line. `users` has logins and refusals,
+//! `limits` large calls, and `gaps` the bad days. `cluster/audit.rs` has changes that come from other members.
 
 mod gaps;
+mod limits;
 mod users;
 
 use std::fs;

@@ -5,9 +5,11 @@ use decklog::wire::etcdserverpb::{LeaseKeepAliveRequest, LeaseTimeToLiveRequest,
 use decklog::wire::log::MemberChange;
 use decklog::wire::log::member_change::Kind as Change;
 use decklog::wire::peer::peer_client::PeerClient;
+use serde_json::json;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::audit;
 use crate::support::server::{Server, decklog_program};
 
 const UNUSED_URL: &str = "http://127.0.0.1:9";
@@ -105,4 +107,16 @@ async fn callers_that_are_no_members_are_refused() {
         log.lines().any(|line| line.contains("administrative request") && line.contains(&change)),
         "{log}"
     );
+}
+
+#[tokio::test]
+async fn refused_peers_are_denied_in_the_audit_log() {
+    let server = Server::start(decklog_program(), &[audit::FLAG]).await;
+    let mut caller = Caller::of(&server).await;
+    for error in ["the caller is not a known member", "cluster ID mismatch"] {
+        assert_eq!(caller.change(1, Change::Add(learner(7, UNUSED_URL))).await, Err(error.to_owned()));
+        let line = json!({"api": "peer", "call": "ChangeMembers", "result": "denied", "error": error});
+        audit::expect(server.launch.folder.path(), line).await;
+        caller.cluster ^= 1;
+    }
 }

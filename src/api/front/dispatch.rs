@@ -160,7 +160,7 @@ impl Dispatcher {
         let Ok(response) = self.peer.clone().call(request.map(tonic::body::Body::new)).await;
         // An error is in the headers, and a success in the trailers.
         let error = Status::from_header_map(response.headers());
-        audited.end(error.as_ref().map_or(CallEnding::OK, CallEnding::of_error));
+        audited.end_peer_call(error.as_ref());
         response.map(ResponseBody::uncounted)
     }
 
@@ -171,7 +171,7 @@ impl Dispatcher {
     ) -> Response<ResponseBody> {
         let mut audited = self.audit_peer(&mut request, &caller);
         let response = self.members.answer_etcd(request).await;
-        audited.end(CallEnding::of_http(response.status()));
+        audited.end_etcd_request(response.status());
         response.map(ResponseBody::uncounted)
     }
 

@@ -49,7 +49,7 @@ impl V2Api {
             }
             None => (guard.certificate_user(caller).ok_or(ClientError::UserEmpty)?.to_owned(), None),
         };
-        audited.iter().for_each(|audited| audited.set_user(&user));
+        audited.iter().for_each(|audited| audited.claim_user(&user));
         // A lagging member would accept an old password.
         self.barrier().await?;
         let users = guard.auth.now();
@@ -60,6 +60,7 @@ impl V2Api {
             }
             self.auth.check_password(&users, &user, &password, &caller.to_string()).await?;
         }
+        audited.iter().for_each(|audited| audited.set_user(&user));
         Ok(V2User { identity: Identity { user, revision: users.revision() }, users, audited })
     }
 

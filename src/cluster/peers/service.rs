@@ -34,6 +34,8 @@ use crate::wire::peer::peer_server::{Peer, PeerServer};
 /// How long this member waits to learn the latest membership before it answers. Shorter than the asking member waits.
 const CATCH_UP: Duration = Duration::from_secs(1);
 const NOT_A_MEMBER: &str = "the caller is not a known member";
+const OTHER_CLUSTER: &str = "cluster ID mismatch";
+const OTHER_MEMBER: &str = "member ID mismatch";
 
 /// See the module. Cheap to clone.
 #[derive(Clone)]
@@ -58,6 +60,12 @@ impl PeerService {
     /// The gRPC service.
     pub fn server(self) -> PeerServer<Self> {
         PeerServer::new(self).max_decoding_message_size(MAX_CALL_BYTES)
+    }
+
+    /// Whether an error refuses the caller, although its code does not say so. The code tells a member whether to try
+    /// again.
+    pub(crate) fn is_refusal(status: &Status) -> bool {
+        [NOT_A_MEMBER, REFUSED_BY_LEARNER, OTHER_CLUSTER, OTHER_MEMBER].contains(&status.message())
     }
 
     /// Identifies the caller by its headers, and checks it.
@@ -150,7 +158,7 @@ impl PeerService {
                 ours = %format!("{own:x}"),
                 "refused a member of another cluster: cluster ID mismatch"
             );
-            return Err(Status::failed_precondition("cluster ID mismatch"));
+            return Err(Status::failed_precondition(OTHER_CLUSTER));
         }
         if hello.to != self.peers.0.member.0 {
             let own = self.peers.0.member.0;
@@ -161,7 +169,7 @@ impl PeerService {
                 ours = %format!("{own:x}"),
                 "refused a member that expected another one here: ignored streaming request; ID mismatch"
             );
-            return Err(Status::failed_precondition("member ID mismatch"));
+            return Err(Status::failed_precondition(OTHER_MEMBER));
         }
         // No incarnation is noted for the own id, so any caller could use it.
         if from == self.peers.0.member {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use serde::Serialize;
 
-use super::{AuditLog, line};
+use super::{AuditLog, record};
 use crate::base::ids::{MemberId, Revision};
 use crate::state::auth::ROOT;
 use crate::state::command::{self, Command, CommandResult, Kind, Outcome};
@@ -25,20 +25,31 @@ pub(crate) struct AppliedChanges {
     own: MemberId,
     /// The commands that will be applied, each with the member that proposed it. In etcd's entries that is 0.
     commands: VecDeque<(MemberId, Command)>,
-    changes: Vec<(MemberId, AppliedLine)>,
+    changes: Vec<Change>,
     /// The revision after the last command.
     revision: Revision,
 }
 
+struct Change {
+    proposer: MemberId,
+    cause: Cause,
+    subject: CallSubject,
+    effect: Effect,
+}
+
+/// The fields before the subject.
 #[derive(Serialize)]
-struct AppliedLine {
+struct Cause {
     call: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     user: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     via: Option<String>,
-    #[serde(flatten)]
-    subject: CallSubject,
+}
+
+/// The fields behind the subject.
+#[derive(Serialize)]
+struct Effect {
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<i64>,
 }
@@ -74,30 +85,31 @@ impl AppliedChanges {
         let is_v2 = || subject.first_range().is_some_and(|(key, _)| key.starts_with(V2_PREFIX));
         let user = command.requester.map(|by| by.user).filter(|user| user != ROOT || !is_v2());
         let via = (proposer.0 != 0).then(|| format!("{:x}", proposer.0));
-        let revision = revision.map(|revision| revision.0);
-        self.changes.push((proposer, AppliedLine { call, user, via, subject, revision }));
+        let effect = Effect { revision: revision.map(|revision| revision.0) };
+        self.changes.push(Change { proposer, cause: Cause { call, user, via }, subject, effect });
     }
 
     /// Ends the turn. `stored` has its changes of keys, in order.
     pub fn end(&mut self, stored: &[StoredChange]) {
-        for (proposer, mut change) in self.changes.drain(..) {
-            let Some(revision) = change.revision.map(Revision) else {
-                self.log.write(&line("applied", &change));
+        for Change { proposer, cause, mut subject, effect } in self.changes.drain(..) {
+            let Some(revision) = effect.revision.map(Revision) else {
+                self.log.write(&record("applied", &cause, subject, &effect));
                 continue;
             };
             // The end of a lease does not name its keys.
-            if !change.subject.changes_keys {
+            if !subject.changes_keys {
                 let first = stored.partition_point(|stored| stored.at.main < revision);
                 let deleted = stored[first..].iter().take_while(|stored| stored.at.main == revision);
                 for pair in deleted.filter_map(|stored| KeyValue::decode(stored.pair.clone()).ok()) {
-                    change.subject.add_deleted_key(&pair.key);
+                    subject.add_deleted_key(&pair.key);
                 }
             }
-            let line = line("applied", &change);
-            if change.subject.changes_keys && [self.own, MemberId(0)].contains(&proposer) {
-                self.log.0.unclaimed.lock().offer(revision, line, |line| self.log.write(line));
+            let may_be_claimed = subject.changes_keys && [self.own, MemberId(0)].contains(&proposer);
+            let lines = record("applied", &cause, subject, &effect);
+            if may_be_claimed {
+                self.log.0.unclaimed.lock().offer(revision, lines, |lines| self.log.write(lines));
             } else {
-                self.log.write(&line);
+                self.log.write(&lines);
             }
         }
     }

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::applied::revision_of;
 use super::ending::{AuditResult, CallEnding};
-use super::{AuditLog, line};
+use super::{AuditLog, record};
 use crate::base::ids::Revision;
 use crate::state::command::{Command, Kind, Outcome};
 use crate::telemetry::subject::{CallSubject, shortened};
@@ -43,7 +43,7 @@ const READS: &[&str] = &[
 /// The methods for health checks, and streams whose messages are recorded one by one.
 const ROUTINE: [&str; 4] = ["Check", "List", "Watch", "LeaseKeepAlive"];
 
-/// The calls of a kind that get a line. A refusal always gets one.
+/// The calls of a kind that get a line. A refusal gets one at every level.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AuditLevel {
     Always,
@@ -61,6 +61,9 @@ pub(crate) struct CallOrigin {
     /// The Common Name of the client's certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
+    /// Authentication was on when the call began, and applies to its port.
+    #[serde(skip)]
+    pub needs_login: bool,
 }
 
 /// A call on its way through the services. Cheap to clone.
@@ -77,9 +80,31 @@ struct Inner {
 #[derive(Default)]
 struct Notes {
     user: Option<String>,
+    /// The client has named the user, and its password is not accepted yet.
+    is_claim: bool,
     subject: Option<CallSubject>,
     /// The result of the last write, which has a line of its own. `Unknown` while it is open.
     write: Option<AuditResult>,
+}
+
+/// The fields of a line before its subject.
+#[derive(Serialize)]
+struct Sender<'a> {
+    #[serde(flatten)]
+    origin: &'a CallOrigin,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    claimed_user: Option<String>,
+}
+
+/// The fields of a line behind its subject.
+#[derive(Serialize)]
+struct Effect<'a> {
+    #[serde(flatten)]
+    ending: CallEnding<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<i64>,
 }
 
 /// A proposed change of keys. If it is dropped before its end, its outcome is recorded as unknown.
@@ -117,9 +142,16 @@ impl AuditedCall {
         extensions.get()
     }
 
-    /// Names the user. For a login, that is the name which the client claims.
+    /// Names the user that a password, a token or a certificate has proven.
     pub fn set_user(&self, user: &str) {
-        self.0.notes.lock().user = Some(shortened(user).to_owned()).filter(|user| !user.is_empty());
+        let mut notes = self.0.notes.lock();
+        (notes.user, notes.is_claim) = (name(user), false);
+    }
+
+    /// Names the user of a login that has not succeeded yet. Any client can send any name.
+    pub fn claim_user(&self, user: &str) {
+        let mut notes = self.0.notes.lock();
+        (notes.user, notes.is_claim) = (name(user), true);
     }
 
     pub fn has_user(&self) -> bool {
@@ -158,27 +190,36 @@ impl AuditedCall {
     /// Writes the line. A subject that a service has named replaces this one.
     pub fn write_line(&self, ending: CallEnding<'_>, subject: CallSubject) {
         let named = self.0.notes.lock().subject.clone();
-        self.write(ending, &named.unwrap_or(subject), None);
+        self.write(ending, named.unwrap_or(subject), None);
     }
 
-    fn write(&self, ending: CallEnding<'_>, subject: &CallSubject, revision: Option<Revision>) {
-        #[derive(Serialize)]
-        struct CallLine<'a> {
-            #[serde(flatten)]
-            origin: &'a CallOrigin,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            user: Option<String>,
-            #[serde(flatten)]
-            subject: &'a CallSubject,
-            #[serde(flatten)]
-            ending: CallEnding<'a>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            revision: Option<i64>,
+    fn write(&self, mut ending: CallEnding<'_>, subject: CallSubject, revision: Option<Revision>) {
+        let Inner { log, origin, notes } = &*self.0;
+        let (user, is_claim, has_proposed) = {
+            let notes = notes.lock();
+            (notes.user.clone(), notes.is_claim, notes.write.is_some())
+        };
+        let has_login = user.is_some() && !is_claim;
+        let (user, claimed_user) =
+            if is_claim && ending.result != AuditResult::Denied { (None, user) } else { (user, None) };
+        // A request does nothing before its password is accepted.
+        if is_claim && ending.result == AuditResult::Unknown {
+            ending.result = AuditResult::Failed;
         }
-        let (user, revision) = (self.0.notes.lock().user.clone(), revision.map(|revision| revision.0));
-        self.0
-            .log
-            .write(&line("call", &CallLine { origin: &self.0.origin, user, subject, ending, revision }));
+        let is_stranger = origin.needs_login && !has_login;
+        let may_have_effect = match ending.result {
+            AuditResult::Ok => !is_stranger || revision.is_some(),
+            AuditResult::Unknown => !is_stranger && (has_login || has_proposed),
+            AuditResult::Denied | AuditResult::Failed => false,
+        };
+        let sender = Sender { origin, user, claimed_user };
+        let effect = Effect { ending, revision: revision.map(|revision| revision.0) };
+        let lines = |subject| record("call", &sender, subject, &effect);
+        match (may_have_effect, has_login) {
+            (true, _) => log.write(&lines(subject)),
+            (false, true) => log.write_optional(&lines(subject.brief()), &origin.address),
+            (false, false) => log.write_limited(&lines(subject.brief()), &origin.address),
+        }
     }
 }
 
@@ -224,7 +265,11 @@ impl OpenWrite {
         let revision = outcome.and_then(revision_of).filter(|_| subject.changes_keys);
         let Inner { log, notes, .. } = &*self.call.0;
         notes.lock().write = Some(ending.result);
-        self.call.write(ending, &subject, revision);
+        self.call.write(ending, subject, revision);
         log.0.unclaimed.lock().end(self.ticket, revision, |line| log.write(line));
     }
+}
+
+fn name(user: &str) -> Option<String> {
+    Some(shortened(user).to_owned()).filter(|user| !user.is_empty())
 }

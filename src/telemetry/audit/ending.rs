@@ -61,6 +61,6 @@ impl<'a> CallEnding<'a> {
 
     /// A refusal before the request was looked at.
     pub fn denied(why: &'a str) -> Self {
-        Self { result: AuditResult::Denied, error: Some(why) }
+        Self { result: AuditResult::Denied, error: Some(shortened(why)) }
     }
 }

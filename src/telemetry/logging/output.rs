@@ -56,6 +56,7 @@ impl LogOutput {
                     Self::Journal(journal) if journal.send(origin, line).is_ok() => {}
                     _ => self.write(line, queue),
                 }
+                queue.count_written();
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::pipeline::watch::HubHandle;
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
 use crate::state::mvcc::Reader;
-use crate::telemetry::logging;
+use crate::telemetry::{audit, logging};
 use crate::wire::etcdserverpb::AlarmType;
 
 /// etcd's feature gates with their stages, and whether the server behaves as with the gate. `corruption` sets its two.
@@ -65,6 +65,7 @@ impl GaugeSources {
             metrics.alarms.with_label_values(&[owner.as_str(), alarm.alarm().as_str_name()]).set(1);
         }
         catch_up(&metrics.dropped_log_lines, logging::dropped_lines());
+        metrics.internal().audit_log_failing.set(i64::from(audit::is_failing()));
         process::take(metrics);
     }
 

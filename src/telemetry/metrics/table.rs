@@ -72,6 +72,7 @@ fn buckets(name: &str, help: &str, (start, factor, count): (f64, f64, usize)) ->
 table! {
     /// The metrics that are not among the library's public fields. New ones belong here.
     pub(crate) struct InternalMetrics;
+    audit_log_failing: Gauge = "decklog_audit_log_failing", "1 while the audit log cannot be written", [], ();
     backup_enabled: Gauge = "decklog_backup_enabled", "1 when this member has a continuous backup", [], ();
     peer_lag: GaugeVec = "decklog_peer_lag_entries", "Committed entries that a peer lacks; only the leader has this metric", ["To"], ();
     prefix_keys: GaugeVec = "decklog_prefix_keys", "Keys with a prefix", ["prefix"], ();

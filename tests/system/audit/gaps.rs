@@ -94,6 +94,31 @@ async fn lines_wait_while_the_folder_is_missing() {
 }
 
 #[tokio::test]
+async fn a_failing_output_shows_in_metrics_and_stop() {
+    let launch = Launch::new(decklog_program(), &["--audit-log=logs/audit.log"]);
+    let folder = launch.folder.path().join("logs");
+    fs::create_dir(&folder).expect("the folder is new");
+    let server = Server::launch(launch).await;
+    let gauge_is = async |value| {
+        until("the gauge has changed", async || server.metric("decklog_audit_log_failing") == value).await;
+    };
+    expect(&folder, json!({"event": "start"})).await;
+    fs::remove_dir_all(&folder).expect("the folder exists");
+    write(&server, "kept").await;
+    gauge_is(1.0).await;
+    fs::create_dir(&folder).expect("the folder is missing");
+    gauge_is(0.0).await;
+    fs::remove_dir_all(&folder).expect("the folder exists");
+    for key in ["a", "b", "c"] {
+        write(&server, key).await;
+    }
+    let log = server.stop().await.log();
+    // The fourth line is that of the stop.
+    let is_report = |line: &str| line.contains("loses its last lines") && line.contains(r#""lines":4"#);
+    assert!(log.lines().any(is_report), "{log}");
+}
+
+#[tokio::test]
 async fn rotated_files_are_private_and_complete() {
     let rotation = ["--enable-log-rotation", r#"--log-rotation-config-json={"maxsize":1}"#];
     let launch = Launch::new(decklog_program(), &[FLAG, rotation[0], rotation[1]]);

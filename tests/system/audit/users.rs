@@ -1,7 +1,9 @@
 //! Logins, refusals and administration, with authentication on.
 
 use std::fs;
+use std::future::poll_fn;
 use std::process::Command;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -17,14 +19,18 @@ use decklog::wire::v3electionpb::LeaderRequest;
 use decklog::wire::v3electionpb::election_client::ElectionClient;
 use decklog::wire::v3lockpb::LockRequest;
 use decklog::wire::v3lockpb::lock_client::LockClient;
+use futures_util::future::join;
 use serde_json::json;
+use tokio::time::timeout;
 use tonic::Request;
+use tonic::body::Body;
+use tower_service::Service;
 
 use super::{FLAG, SECRET, count, expect, lines, put, range, send_form};
 use crate::support::captured::CapturedProcess;
 use crate::support::http_client;
 use crate::support::server::{Launch, Server, decklog_program};
-use crate::support::until::LIMIT;
+use crate::support::until::{LIMIT, until};
 use crate::tls::{authority, client_tls, exchange, with_tls};
 
 const PREPARATIONS: [&str; 8] = [
@@ -38,7 +44,7 @@ const PREPARATIONS: [&str; 8] = [
     "auth enable",
 ];
 
-async fn start(mut launch: Launch) -> Server {
+pub(super) async fn start(mut launch: Launch) -> Server {
     launch.more_flags.extend([FLAG, "--bcrypt-cost=4"].map(str::to_owned));
     let server = Server::launch(launch).await;
     let etcdctl = server.launch.folder.path().join("etcdctl");
@@ -52,12 +58,12 @@ async fn start(mut launch: Launch) -> Server {
     server
 }
 
-async fn log_in(server: &Server, name: &str, password: &str) -> Option<String> {
+pub(super) async fn log_in(server: &Server, name: &str, password: &str) -> Option<String> {
     let login = pb::AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
     Some(AuthClient::new(server.channel.clone()).authenticate(login).await.ok()?.into_inner().token)
 }
 
-fn with<M>(token: &str, message: M) -> Request<M> {
+pub(super) fn with<M>(token: &str, message: M) -> Request<M> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
     request
@@ -179,4 +185,36 @@ async fn http_requests_name_their_real_user() {
         .expect("an answer");
     expect(folder, json!({"call": "POST /v3/kv/put", "certificate": "client", "result": "denied"})).await;
     assert_eq!(count(&lines(server.stop().await.folder.path()), &json!({"user": "root"})), 0);
+}
+
+#[tokio::test]
+async fn an_unchecked_name_is_only_a_claim() {
+    let server = start(Launch::new(decklog_program(), &["--enable-v2"])).await;
+    let (root, folder) = (log_in(&server, "root", SECRET).await, server.launch.folder.path());
+    // The check of any password against this hash takes about a second, so the clients leave before its end.
+    let hashed_password = BASE64_STANDARD.encode(format!("$2a$14${}", ".".repeat(53)));
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "app".to_owned(),
+        password: String::new(),
+        hashed_password,
+    };
+    let mut auth = AuthClient::new(server.channel.clone());
+    auth.user_change_password(with(&root.expect("the password is correct"), change)).await.expect("root may");
+    let claims = |call: &str| {
+        let claim = json!({"call": call, "user": null, "claimed_user": "app", "result": "failed"});
+        count(&lines(folder), &claim) > 0
+    };
+    let mut patience = Duration::ZERO;
+    until("both logins were given up", async || {
+        patience = (patience + Duration::from_millis(20)).min(Duration::from_millis(200));
+        let delete = http::Request::delete(format!("{}/v2/keys/own", server.launch.client_url()))
+            .header("authorization", format!("Basic {}", BASE64_STANDARD.encode("app:guess")));
+        let mut channel = server.channel.clone();
+        poll_fn(|context| channel.poll_ready(context)).await.expect("the server listens");
+        let delete = channel.call(delete.body(Body::empty()).expect("the request is valid"));
+        drop(timeout(patience, join(delete, log_in(&server, "app", "guess"))).await);
+        claims("DELETE /v2/keys/own") && claims("Authenticate")
+    })
+    .await;
+    assert_eq!(count(&lines(folder), &json!({"user": "app", "result": "unknown"})), 0);
 }

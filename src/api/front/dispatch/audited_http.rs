@@ -1,11 +1,13 @@
 //! The audit of the v2 API, of the peer port, and of refused HTTP requests.
 
-use http::{Method, Request};
+use http::{Method, Request, StatusCode};
+use tonic::Status;
 
 use super::Dispatcher;
 use super::observation::{address, method_of};
 use crate::api::front::http::path;
 use crate::api::rpc::Caller;
+use crate::cluster::peers::PeerService;
 use crate::telemetry::audit::{AuditLevel, AuditedCall, CallEnding, CallOrigin};
 use crate::telemetry::subject::{CallSubject, shortened};
 
@@ -34,7 +36,10 @@ impl Dispatcher {
         let path = request.uri().path();
         let is_change = PEER_CHANGES.iter().any(|change| path.starts_with(change));
         let name = if path.starts_with(super::PEER_SERVICE) { method_of(path) } else { path };
-        let call = AuditedCall::begin(log, origin("peer", name, caller));
+        let call = AuditedCall::begin(
+            log,
+            CallOrigin { needs_login: false, ..self.call_origin("peer", name, caller) },
+        );
         request.extensions_mut().insert(call.clone());
         AuditedRequest(Some((call, if is_change { AuditLevel::Always } else { AuditLevel::Refusals })))
     }
@@ -46,15 +51,44 @@ impl Dispatcher {
         }
     }
 
+    pub(super) fn call_origin(&self, api: &'static str, call: &str, caller: &Caller) -> CallOrigin {
+        let certificate = caller.certificate.as_ref().map(|certificate| certificate.common_name.clone());
+        let needs_login = self.services.auth.guard.auth.is_enabled();
+        CallOrigin {
+            api,
+            call: shortened(call).to_owned(),
+            address: address(caller),
+            certificate,
+            needs_login,
+        }
+    }
+
     /// The query is left out, because it may have values.
     fn begin_http<B>(&self, api: &'static str, request: &Request<B>, caller: &Caller) -> Option<AuditedCall> {
         let log = self.observers.audit.as_ref()?;
         let path = path(request).unwrap_or_else(|_redirect| request.uri().path().to_owned());
-        Some(AuditedCall::begin(log, origin(api, &format!("{} {path}", request.method()), caller)))
+        Some(AuditedCall::begin(log, self.call_origin(api, &format!("{} {path}", request.method()), caller)))
     }
 }
 
 impl AuditedRequest {
+    /// Ends a gRPC call on the peer port.
+    pub fn end_peer_call(&mut self, error: Option<&Status>) {
+        self.end(match error {
+            None => CallEnding::OK,
+            Some(status) if PeerService::is_refusal(status) => CallEnding::denied(status.message()),
+            Some(status) => CallEnding::of_error(status),
+        });
+    }
+
+    /// Ends a request in etcd's protocol on the peer port.
+    pub fn end_etcd_request(&mut self, status: StatusCode) {
+        self.end(match status {
+            StatusCode::FORBIDDEN | StatusCode::GONE => CallEnding::denied("removed member"),
+            status => CallEnding::of_http(status),
+        });
+    }
+
     pub fn end(&mut self, ending: CallEnding<'_>) {
         if let Some((call, level)) = self.0.take() {
             call.record(level, ending, CallSubject::default);
@@ -66,9 +100,4 @@ impl Drop for AuditedRequest {
     fn drop(&mut self) {
         self.end(CallEnding::CANCELLED);
     }
-}
-
-pub(super) fn origin(api: &'static str, call: &str, caller: &Caller) -> CallOrigin {
-    let certificate = caller.certificate.as_ref().map(|certificate| certificate.common_name.clone());
-    CallOrigin { api, call: shortened(call).to_owned(), address: address(caller), certificate }
 }

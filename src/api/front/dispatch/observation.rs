@@ -11,7 +11,6 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::Dispatcher;
-use super::audited_http::origin;
 use super::grpc::{CALLS_WITHOUT_END, ServiceAnswer, token_text};
 use crate::api::front::body::RequestSource;
 use crate::api::rpc::{CallContext, Caller};
@@ -104,7 +103,8 @@ impl Observation {
         }
         let method = method_of(path).to_owned();
         let api = if matches!(request.body(), RequestSource::Client(..)) { "grpc" } else { "json" };
-        let audited = audit.as_ref().map(|log| AuditedCall::begin(log, origin(api, &method, &self.caller)));
+        let origin = || self.dispatcher.call_origin(api, &method, &self.caller);
+        let audited = audit.as_ref().map(|log| AuditedCall::begin(log, origin()));
         if let Some(audited) = &audited {
             request.extensions_mut().insert(audited.clone());
         }
@@ -171,7 +171,8 @@ impl Observation {
         }
         if method == "Authenticate" {
             let login = message.clone().and_then(|message| pb::AuthenticateRequest::decode(message).ok());
-            audited.set_user(&login.unwrap_or_default().name);
+            let name = login.unwrap_or_default().name;
+            if error.is_none() { audited.set_user(&name) } else { audited.claim_user(&name) }
         } else if !audited.has_user() {
             audited.set_user(&self.user().unwrap_or_default());
         }

@@ -1,0 +1,89 @@
+//! Limits the lines of calls that have no login and change nothing. Otherwise a stranger could fill the disk, or push
+//! the real lines out of the rotated files. A `gap` line counts the calls that are left out.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// About a thousand lines may come at once.
+const BURST_BYTES: u32 = 256 << 10;
+/// After that, each byte takes this long: about 5 MiB in a day.
+const BYTE_TIME: Duration = Duration::from_millis(16);
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// The calls of further hosts are only in the sum.
+const MAX_HOSTS: usize = 8;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct RefusalLimit {
+    /// The time at which the whole burst is available again.
+    restored: Option<Instant>,
+    reported: Option<Instant>,
+    skipped: SkippedCalls,
+}
+
+/// The calls without a line, since the last report.
+#[derive(Default)]
+pub(super) struct SkippedCalls {
+    pub calls: u64,
+    pub hosts: BTreeMap<String, u64>,
+}
+
+impl RefusalLimit {
+    /// Whether a line of this length may be written.
+    pub fn admit(&mut self, bytes: usize, now: Instant) -> bool {
+        let cost = BYTE_TIME * u32::try_from(bytes).unwrap_or(u32::MAX);
+        let restored = self.restored.map_or(now, |restored| restored.max(now)) + cost;
+        let fits = restored <= now + BYTE_TIME * BURST_BYTES;
+        if fits {
+            self.restored = Some(restored);
+        }
+        fits
+    }
+
+    /// Counts a call that gets no line.
+    pub fn skip(&mut self, address: &str) {
+        let host = address.rsplit_once(':').map_or(address, |(host, _port)| host);
+        let SkippedCalls { calls, hosts } = &mut self.skipped;
+        *calls += 1;
+        if hosts.len() < MAX_HOSTS || hosts.contains_key(host) {
+            *hosts.entry(host.to_owned()).or_default() += 1;
+        }
+    }
+
+    /// The first skipped call is reported at once, so that the file shows the gap also after a crash.
+    pub fn take_if_due(&mut self, now: Instant) -> Option<SkippedCalls> {
+        if self.reported.is_some_and(|reported| now < reported + REPORT_INTERVAL) {
+            return None;
+        }
+        self.take().inspect(|_| self.reported = Some(now))
+    }
+
+    pub fn take(&mut self) -> Option<SkippedCalls> {
+        (self.skipped.calls > 0).then(|| std::mem::take(&mut self.skipped))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_day_of_refusals_writes_a_few_mebibytes() {
+        let (mut limit, began) = (RefusalLimit::default(), Instant::now());
+        let (mut lines, mut counted, mut reports) = (0, 0, 0);
+        for second in 0..86_400 {
+            let now = began + Duration::from_secs(second);
+            if limit.admit(1024, now) {
+                lines += 1;
+            } else {
+                limit.skip(&format!("10.0.0.{}:1", second % 100));
+            }
+            if let Some(skipped) = limit.take_if_due(now) {
+                assert!(skipped.hosts.len() <= MAX_HOSTS);
+                (counted, reports) = (counted + skipped.calls, reports + 1);
+            }
+        }
+        assert!((5 << 10..6 << 10).contains(&lines) && reports <= 24 * 60, "{lines} {reports}");
+        assert_eq!(lines + counted + limit.take().unwrap_or_default().calls, 86_400);
+    }
+}
