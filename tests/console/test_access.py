@@ -1,10 +1,12 @@
 """The console has the rights of its user and no more. Other sites and other local users have none."""
 
 import json
+import socket
 import subprocess
+from typing import Any
 
 from .browser import PageTest
-from .servers import DECKLOG, PEERS, Member, encoded, fetch, free_port
+from .servers import DECKLOG, PEERS, Member, encoded, fetch, free_port, until
 
 PUT = {"success": [{"request_put": {"key": encoded("planted")}}]}
 
@@ -28,6 +30,16 @@ def add_users(member: Member, *flags: str) -> None:
         member.ctl(*flags, *command.split())
 
 
+def survey(link: str) -> list[Any]:
+    """The answers of the members to `decklog ui`."""
+    site, secret = link.split("#secret=")
+    return list(json.loads(fetch(f"{site}members.json", None, {"decklog-secret": secret}).body).values())
+
+
+def expect_all_answers(link: str) -> None:
+    until("status of all members", lambda: all("status" in answer for answer in survey(link)))
+
+
 class Access(PageTest):
     def log_in(self, user: str, password: str) -> None:
         self.type("[name=user]", user)
@@ -39,10 +51,8 @@ class Access(PageTest):
         self.see_all(["paint/ 1", "shared/ 1"], ".node")
         self.click("shared/", ".node")
         self.click("b", ".node")
-        self.click("Edit")
-        self.click("Save")
-        self.see("permission denied", "dialog")
-        self.confirm("Cancel")
+        self.see("read only", ".title")
+        self.assertEqual(self.texts(".title button"), [])
         self.type("[type=search]", "vault/key\n")
         self.see("permission denied", ".detail")
         self.click("Space")
@@ -89,9 +99,100 @@ class Access(PageTest):
         member = Member("a", "https")
         urls = [f"--listen-client-urls={member.url},{plain}", f"--advertise-client-urls={plain}"]
         self.machine.cluster("a", "--auto-tls", *urls)
-        site, secret = self.machine.ui(member, "--insecure-skip-tls-verify").split("#secret=")
-        answers = json.loads(fetch(f"{site}members.json", None, {"decklog-secret": secret}).body)
-        self.assertEqual(list(answers.values()), [{"error": f"{plain} has no TLS, so it gets no credentials"}])
+        for flags in ([], ["--cluster"]):
+            answers = survey(self.machine.ui(member, "--insecure-skip-tls-verify", *flags))
+            self.assertEqual(answers, [{"error": f"{plain} has no TLS, so it gets no credentials"}])
+
+    def test_ui_sends_no_password_to_unnamed_servers(self) -> None:
+        """As through a tunnel, another program listens at the advertised URLs."""
+        stranger = self.enterContext(socket.create_server(("127.0.0.1", free_port())))
+        stranger.setblocking(False)
+        urls = [f"{scheme}://127.0.0.1:{stranger.getsockname()[1]}" for scheme in ("http", "https")]
+        [member] = self.machine.cluster("a", "--bcrypt-cost=4", f"--advertise-client-urls={','.join(urls)}")
+        add_users(member)
+        token = member.call("auth/authenticate", {"name": "root", "password": "secret"})["token"]
+        for login in ("--user=root:secret", f"--auth-jwt-token={token}"):
+            [answer] = survey(self.machine.ui(member, login, "--insecure-skip-tls-verify"))
+            self.assertRaises(BlockingIOError, stranger.accept)
+            self.assertIn("so it gets no credentials; add it to --endpoints, or use --cluster", answer["error"])
+
+    def test_ui_logs_in_at_named_and_verified_members(self) -> None:
+        first, second = self.machine.cluster("ab", "--bcrypt-cost=4")
+        add_users(first)
+        self.driver.get(self.machine.ui(first, "--user=root:secret"))
+        self.see(f"No details of b: {second.url} has no verified TLS", ".note")
+        for flag in ("--cluster", f"--endpoints={second.url.removeprefix('http://')}"):
+            expect_all_answers(self.machine.ui(first, "--user=root:secret", flag))
+
+        authority, _ = self.machine.certificate("ca")
+        certificate, key = self.machine.certificate("server")
+        member, other = Member("c", "https"), f"https://127.0.0.1:{free_port()}"
+        urls = [f"--listen-client-urls={member.url},{other}", f"--advertise-client-urls={other}"]
+        self.machine.cluster("c", f"--cert-file={certificate}", f"--key-file={key}", "--bcrypt-cost=4", *urls)
+        add_users(member, f"--cacert={authority}")
+        expect_all_answers(self.machine.ui(member, "--user=root:secret", f"--cacert={authority}"))
+
+    def test_ui_keeps_its_login_without_a_quorum(self) -> None:
+        first, second, last = self.machine.cluster("abc", "--bcrypt-cost=4")
+        add_users(first)
+        others = f"--endpoints={second.url},{last.url}"
+        self.driver.get(self.machine.ui(first, "--user=ann:sesame", others))
+        self.click("Keys")
+        self.see_all(["paint/ 1", "shared/ 1"], ".node")
+        self.click("Cluster")
+        # This write shows that the last member has applied the login.
+        last.ctl("--user=root:secret", "put", "paint/last", "1")
+        self.see("Healthy 3 of 3 members", ".tile")
+        for member in (first, second):
+            self.machine.kill(member.name)
+        self.see("No leader", ".tile")
+        self.click("Keys")
+        self.see_all(["paint/ 2", "shared/ 1"], ".node")
+
+    def test_an_edit_outlives_its_login(self) -> None:
+        member = self.machine.member("--bcrypt-cost=4")
+        add_users(member)
+        self.driver.get(f"{member.page}#/keys?key=paint/colour")
+        self.log_in("ann", "sesame")
+        self.click("Edit")
+        self.type("textarea", "red")
+        # A new password ends the token.
+        member.ctl("--user=root:secret", "user", "passwd", "ann", "--interactive=false", stdin="new\n")
+        self.click("Save")
+        self.log_in("ann", "sesame")
+        self.see("authentication failed", "dialog .login")
+        self.log_in("ann", "new")
+        self.see("logged in again", "dialog")
+        self.confirm("Save")
+        self.see_all(["red"], ".code")
+
+        self.click("Edit")
+        member.ctl("--user=root:secret", "role", "grant-permission", "painters", "read", "paint/", "--prefix")
+        self.click("Save")
+        self.see("permission denied", "dialog")
+
+    def test_pages_cause_no_refusals_of_their_own(self) -> None:
+        audit = self.machine.folder / "audit.log"
+        member = self.machine.member("--bcrypt-cost=4", f"--audit-log={audit}")
+        member.put("vault/leased", "hidden", member.call("lease/grant", {"TTL": 600})["ID"])
+        add_users(member)
+        self.driver.get(self.machine.ui(member, "--user=ann:sesame"))
+        for page, text in [
+            ("Keys", "paint/"),
+            ("Space", "shared/"),
+            ("Load", "Busiest"),
+            ("Users", "ann painters"),
+            ("Leases", "A lease has keys that you may not read"),
+        ]:
+            self.click(page, "nav a")
+            self.see(text, "main")
+
+        def refused() -> list[str]:
+            lines = map(json.loads, audit.read_text().splitlines())
+            return [line["call"] for line in lines if line.get("result") == "denied"]
+
+        until("the refusal of the leases", lambda: "LeaseLeases" in refused())
+        self.assertEqual(refused(), ["LeaseLeases"])
 
     def test_ui_renews_its_login_on_etcd(self) -> None:
         [member] = self.machine.cluster("a", "--bcrypt-cost=4", program=PEERS / "etcd")

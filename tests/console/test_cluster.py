@@ -73,7 +73,7 @@ class ClusterPage(PageTest):
         self.confirm("Put back")
         self.assertEqual(members[0].ctl("get", "app/colour"), "app/colour\nblue\n")
         members[0].ctl("del", "app/size")
-        self.see_all(["app/colour"], ".node")
+        self.see_all(["colour"], ".node")
         self.click("Users")
         metrics = f"{members[0].url}/metrics"
         until("end of the watch", lambda: b"etcd_debugging_mvcc_watch_stream_total 0" in fetch(metrics).body)

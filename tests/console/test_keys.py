@@ -30,7 +30,7 @@ class KeysPage(PageTest):
         self.see("0000199", ".node")
         self.assertEqual(len(self.texts(".node")), 206)
         self.type("[type=search]", "/big/004999")
-        self.see_all([f"/big/004999{digit}" for digit in range(10)], ".node")
+        self.see_all([f"004999{digit}" for digit in range(10)], ".node")
         script = "return performance.getEntriesByType('resource').filter((e) => e.name.includes('/v3/'))"
         self.assertLess(sum(entry["decodedBodySize"] for entry in self.driver.execute_script(script)), 1_000_000)
 
@@ -84,6 +84,81 @@ class KeysPage(PageTest):
         self.type("dialog input", "bin\\xff")
         self.confirm("Create")
         self.assertEqual(self.member.get(b"bin\xff"), b"")
+
+    def test_an_edit_survives_a_conflict_and_escape(self) -> None:
+        self.member.put("colour", "blue")
+        self.open("colour")
+        self.click("Edit")
+        self.type("textarea", "red")
+        ActionChains(self.driver).send_keys(Keys.ESCAPE, Keys.ESCAPE).perform()
+        self.see("Your changes are not saved", "dialog")
+        self.member.put("colour", "green")
+        self.click("Save")
+        self.see_all(["- green", "+ red"], "dialog :is(del, ins)")
+        self.member.put("colour", "yellow")
+        self.click("Overwrite it")
+        self.see_all(["- yellow", "+ red"], "dialog :is(del, ins)")
+        self.assertEqual(self.member.get("colour"), b"yellow")
+        self.member.ctl("del", "colour")
+        self.click("Overwrite it")
+        self.confirm("Create it again")
+        self.see_all(["red"], ".code")
+
+        self.click("Edit")
+        self.type("textarea", "black")
+        ActionChains(self.driver).send_keys(Keys.ESCAPE).perform()
+        self.confirm("Discard them")
+        self.assertEqual(self.member.get("colour"), b"red")
+
+    def test_configuration_files_keep_their_form(self) -> None:
+        for key, value in {"windows": "a\r\nb", "mixed": "a\r\nb\n", "json": '{"id":12345678901234567890}'}.items():
+            self.member.put(key, value)
+        self.open("windows")
+        self.click("Edit")
+        self.find("textarea").send_keys("\nc")
+        self.confirm("Save")
+        self.assertEqual(self.member.get("windows"), b"a\r\nb\r\nc")
+
+        self.click("mixed", ".node")
+        self.see("mixed", ".title")
+        self.click("Edit")
+        self.see("line ends of different kinds", "dialog")
+        self.confirm("Cancel")
+
+        self.click("json", ".node")
+        self.see("json", ".title")
+        self.click("Edit")
+        self.click("Indent JSON")
+        self.confirm("Save")
+        indented = b'{\n  "id": 12345678901234567890\n}'
+        self.assertEqual(self.member.get("json"), indented)
+        self.see("Version 2", ".facts")
+        self.click("Edit")
+        self.type("textarea", '{"broken": ')
+        self.click("Save")
+        self.see("The old value is JSON", "dialog")
+        self.assertEqual(self.member.get("json"), indented)
+        self.confirm("Write it anyway")
+        self.assertEqual(self.member.get("json"), b'{"broken": ')
+
+    def test_invisible_characters_are_shown(self) -> None:
+        self.member.put("a b", "plain \u202edesrever")
+        self.member.put_all(["a b ", "a\u00a0b"])
+        self.open("a b")
+        self.see_all(["a b", "a b\\x20", "a\\xc2\\xa0b"], ".node")
+        self.see_all(["plain ⟨U+202E⟩desrever"], ".code")
+
+    def test_an_object_has_a_limit_on_all_levels(self) -> None:
+        def field(number: int, content: bytes) -> bytes:
+            """The length has three bytes, which protobuf allows for any length."""
+            size = len(content)
+            return bytes([number << 3 | 2, size & 127 | 128, size >> 7 & 127 | 128, size >> 14]) + content
+
+        wide = field(2, b"\x08\x01" * 200) * 200
+        self.member.put("wide", b"k8s\0" + field(1, field(2, b"Wide")) + field(2, wide))
+        self.open("wide")
+        self.see("Further fields are not shown.", ".code > .note")
+        self.assertLess(self.driver.execute_script("return document.querySelectorAll('.code *').length"), 20_000)
 
     def test_an_edit_keeps_all_other_bytes(self) -> None:
         for key, value in {"binary": bytes(range(256)), "windows": b"a\r\nb", "marked": b"\xef\xbb\xbf\na"}.items():

@@ -4,8 +4,12 @@
 export const DENIED = 7;
 export const OUT_OF_RANGE = 11;
 export const UNIMPLEMENTED = 12;
+export const UNAVAILABLE = 14;
 
 const NEEDS_LOGIN = /(user name is empty|invalid auth token|revision of auth store is old)$/;
+/** The errors of a member's login when most members are down. */
+const NO_QUORUM = /no leader|request timed out/;
+const QUORUM_HINT = "A new login needs a quorum, so most members must run.";
 
 export class ApiError extends Error {
   /** @param {string} message */
@@ -39,7 +43,9 @@ export async function connect() {
 /** @param {string} name @param {string} password */
 export async function logIn(name, password) {
   logOut();
-  const { token } = await call("auth/authenticate", { name, password });
+  const { token } = await call("auth/authenticate", { name, password }).catch((error) => {
+    throw NO_QUORUM.test(error.message) ? new ApiError(`${error.message}. ${QUORUM_HINT}`, error.code) : error;
+  });
   sessionStorage.setItem("token", token);
   sessionStorage.setItem("user", name);
   session.user = name;
@@ -70,6 +76,9 @@ export function unless(code) {
   };
 }
 
+/** A watch reports this only by its text. @param {unknown} error */
+export const isDenied = (error) => error instanceof ApiError && error.message.endsWith("permission denied");
+
 /** @param {AbortSignal} signal */
 export async function metricsText(signal) {
   return (await send("../metrics", undefined, signal)).text();
@@ -86,6 +95,7 @@ export async function survey(signal) {
  */
 export async function* watch(watchers, signal) {
   const requests = watchers.map((watcher) => JSON.stringify({ create_request: watcher }));
+  const token = sessionStorage.getItem("token");
   const { body } = await send("../v3/watch", requests.join("\n"), signal);
   const reader = body?.pipeThrough(new TextDecoderStream()).getReader();
   try {
@@ -97,8 +107,8 @@ export async function* watch(watchers, signal) {
       for (const line of lines) {
         /** @type {{ result?: WatchResponse, error?: { message: string, code: number } }} */
         const { result = {}, error } = JSON.parse(line);
-        if (error) throw refusal(error.message, error.code);
-        if (result.canceled && !result.compact_revision) throw refusal(result.cancel_reason ?? "canceled");
+        if (error) throw refusal(token, error.message, error.code);
+        if (result.canceled && !result.compact_revision) throw refusal(token, result.cancel_reason ?? "canceled");
         yield result;
       }
     }
@@ -128,11 +138,11 @@ async function send(url, body, signal) {
   const answer = await response.json();
   // A stream wraps its error.
   const { message, code } = answer.message === undefined ? answer.error : answer;
-  throw refusal(message, code);
+  throw refusal(token, message, code);
 }
 
-/** @param {string} message */
-function refusal(message, code = 0) {
-  if (NEEDS_LOGIN.test(message)) session.onRefused();
+/** @param {string | null} token The token of the request. A login may have replaced it since. @param {string} message */
+function refusal(token, message, code = 0) {
+  if (NEEDS_LOGIN.test(message) && token === sessionStorage.getItem("token")) session.onRefused();
   return new ApiError(message, code);
 }

@@ -27,7 +27,10 @@ export class Browser {
     this.readable = readable;
     this.live = live;
     this.onChange = onChange;
-    this.root = new Folder({ readable, signal: this.end.signal, href: (key) => this.href(key) }, prefix, 0);
+    /** @type {import("./tree.js").Tree} */
+    const tree = { readable, signal: this.end.signal, href: (key) => this.href(key) };
+    // The search field shows the folders of the prefix.
+    this.root = new Folder(tree, prefix, prefix.lastIndexOf("/") + 1);
     this.listed = this.root.refresh();
     this.follow();
     this.#keepFresh();

@@ -42,13 +42,23 @@ export function fromHex(text) {
   return digits.replace(/../g, (pair) => String.fromCharCode(Number.parseInt(pair, 16)));
 }
 
-/** One line that `unquote` turns into the same bytes. Invisible characters become `\xNN`. @param {Bytes} bytes */
+/**
+ * One line that `unquote` turns into the same bytes. Invisible characters become `\xNN`, and so do spaces at its ends.
+ * @param {Bytes} bytes
+ */
 export function quote(bytes) {
   const escaped = (/** @type {Bytes} */ some) => `\\x${toHex(some, "\\x")}`;
   const doubled = bytes.replaceAll("\\", "\\\\");
   const text = toText(doubled);
-  if (text === undefined) return doubled.replace(/[^ -~]+/g, escaped);
-  return text.replace(/[\p{C}\p{Zl}\p{Zp}]+/gu, (found) => escaped(fromText(found)));
+  if (text === undefined) return doubled.replace(/[^ -~]+|^ | $/g, escaped);
+  return text.replace(/(?:(?! )[\p{C}\p{Z}])+|^ | $/gu, (found) => escaped(fromText(found)));
+}
+
+/** Names the characters that reorder the text around them, or that hide in it. @param {string} text */
+export function revealed(text) {
+  const name = (/** @type {string} */ found) =>
+    `⟨U+${found.charCodeAt(0).toString(16).toUpperCase().padStart(4, "0")}⟩`;
+  return text.replace(/[\p{Bidi_Control}\u200b\u2060\ufeff]/gu, name);
 }
 
 /** @param {string} text @returns {Bytes} */

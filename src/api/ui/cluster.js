@@ -171,7 +171,10 @@ function memberTable(cluster) {
   const titles = ["Name", "Id", "Role", "State", "Client URLs", "Program", ">On disk", ">Lag"];
   const lacksLag = own.leader !== undefined && members.some((member) => lag(cluster, member) === undefined);
   const hint = "The leader's console shows the lag of all members. decklog ui asks each member that it can reach.";
-  return card("Members", table(titles, rows), lacksLag && note(hint));
+  // A member that runs, but was not asked or gave no answer.
+  const unasked = sorted.filter((member) => answers[member.ID]?.error && isReachable(cluster, member));
+  const causes = unasked.map(({ ID }) => note(`No details of ${nameOf(cluster, ID)}: ${answers[ID].error}`));
+  return card("Members", table(titles, rows), lacksLag && note(hint), ...causes);
 }
 
 /** @param {Scrape} now @param {Scrape} before */

@@ -1,6 +1,6 @@
 // Elements, and the parts that all pages share. Strings always become text nodes: no code here parses HTML.
 
-import { quote } from "./bytes.js";
+import { quote, revealed } from "./bytes.js";
 
 /**
  * An element with a class or with properties.
@@ -17,7 +17,8 @@ export function h(tag, properties = "", ...children) {
 
 /** @param {Element} parent @param {Content[]} children */
 export function fill(parent, ...children) {
-  parent.replaceChildren(...children.filter((child) => child !== false && child !== undefined));
+  const shown = children.filter((child) => child !== false && child !== undefined);
+  parent.replaceChildren(...shown.map((child) => (typeof child === "string" ? revealed(child) : child)));
 }
 
 /**
@@ -156,28 +157,4 @@ export function polled(signal, milliseconds, draw) {
     }
   })();
   return h("div", "stack", fault, content);
-}
-
-/**
- * Asks before an action. The dialog stays open if the action fails, and shows why.
- * @param {{ title: string, verb: string, tone?: string, act: () => Promise<void> }} action @param {Content[]} children
- */
-export function ask({ title, verb, tone = "primary", act }, ...children) {
-  const fault = h("div", "fault");
-  const submit = h("button", tone, verb);
-  const cancel = button("Cancel", () => dialog.close());
-  const form = h("form", "stack", h("h2", "", title), ...children, fault, h("div", "row end", cancel, submit));
-  const dialog = h("dialog", { ariaLabel: title, onclose: () => dialog.remove() }, form);
-  form.onsubmit = async (event) => {
-    event.preventDefault();
-    submit.disabled = true;
-    await act().then(
-      () => dialog.close(),
-      (error) => fill(fault, problem(error)),
-    );
-    submit.disabled = false;
-  };
-  document.body.append(dialog);
-  dialog.showModal();
-  (form.querySelector("input") ?? form.querySelector("textarea") ?? cancel).focus();
 }

@@ -1,16 +1,30 @@
 // The dialogs that write. Each write is a compare-and-swap: it fails if the key differs from the one that was shown.
 
 import { call } from "./api.js";
-import { fromHex, fromText, quote, toHex, toText, unquote } from "./bytes.js";
-import { ask, h, note } from "./dom.js";
+import { quote, toText, unquote } from "./bytes.js";
+import { ask, Objection } from "./dialog.js";
+import { diffView } from "./diff.js";
+import { h, note } from "./dom.js";
+import { valueField } from "./field.js";
 import { count, number } from "./format.js";
+import { comparable, isJson } from "./value.js";
+
+/** The key is not the one that the user has seen. */
+class Conflict extends Error {
+  /** @param {KeyValue | undefined} seen @param {KeyValue | undefined} present */
+  constructor(seen, present) {
+    const cause = `Another client has ${present ? "changed" : "deleted"} this key meanwhile.`;
+    super(`${seen ? cause : "This key exists already."} Nothing was written.`);
+    this.present = present;
+  }
+}
 
 /** @param {Bytes} key @param {KeyValue | undefined} seen @param {object} operation */
 async function swap(key, seen, operation) {
   const compare = { key: btoa(key), target: "MOD", result: "EQUAL", mod_revision: seen?.mod_revision ?? "0" };
-  const { succeeded } = await call("kv/txn", { compare: [compare], success: [operation] });
-  const cause = seen ? "Another client has changed this key meanwhile." : "This key exists already.";
-  if (!succeeded) throw new Error(`${cause} Nothing was written.`);
+  const failure = [{ request_range: { key: btoa(key) } }];
+  const { succeeded, responses } = await call("kv/txn", { compare: [compare], success: [operation], failure });
+  if (!succeeded) throw new Conflict(seen, responses?.[0].response_range?.kvs?.[0]);
 }
 
 /** The key keeps its lease. @param {Bytes} key @param {KeyValue | undefined} seen @param {Bytes} value */
@@ -18,24 +32,14 @@ function put(key, seen, value) {
   return swap(key, seen, { request_put: { key: btoa(key), value: btoa(value), lease: seen?.lease } });
 }
 
-/** A field for any bytes. Browsers change the line ends of text, so a carriage return needs hex, too. @param {Bytes} value */
-function valueField(value) {
-  const textOf = (/** @type {Bytes} */ bytes) => (bytes.includes("\r") ? undefined : toText(bytes));
-  const text = textOf(value);
-  const area = h("textarea", { value: text ?? toHex(value), rows: 14, spellcheck: false });
-  const hex = h("input", { type: "checkbox", checked: text === undefined });
-  hex.onchange = () => {
-    let converted;
-    try {
-      converted = hex.checked ? toHex(fromText(area.value)) : textOf(fromHex(area.value));
-    } catch {
-      // Saving reports invalid hex.
-    }
-    if (converted === undefined) hex.checked = true;
-    else area.value = converted;
-  };
-  const element = h("div", "stack", h("label", "", "Value", area), h("label", "row", hex, "Hex"));
-  return { element, area, read: () => (hex.checked ? fromHex(area.value) : fromText(area.value)) };
+/** @param {Bytes} bytes */
+const holdsJson = (bytes) => isJson(toText(bytes) ?? "");
+
+/** @param {KeyValue} theirs @param {Bytes} own */
+function difference(theirs, own) {
+  const value = atob(theirs.value ?? "");
+  if (value === own) return [note("Its value equals yours.")];
+  return [note("Overwriting it removes the lines with -, and adds those with +."), diffView(...comparable(value, own))];
 }
 
 /** @param {KeyValue} pair */
@@ -59,8 +63,34 @@ export function create(prefix, done) {
 
 /** @param {KeyValue} pair @param {() => void} done */
 export function edit(pair, done) {
-  const value = valueField(atob(pair.value ?? ""));
-  const act = async () => put(atob(pair.key), pair, value.read()).finally(done);
+  const old = atob(pair.value ?? "");
+  const value = valueField(old);
+  /**
+   * @param {KeyValue | undefined} seen @param {Bytes} [accepted] A value that the user wants although it is no JSON.
+   * @returns {Promise<void>}
+   */
+  const save = async (seen, accepted) => {
+    const fresh = value.read();
+    if (fresh !== accepted && holdsJson(old) && !holdsJson(fresh)) {
+      throw new Objection("The old value is JSON, and this one is not.", "Write it anyway", () => save(seen, fresh));
+    }
+    try {
+      await put(atob(pair.key), seen, fresh);
+    } catch (error) {
+      if (!(error instanceof Conflict)) throw error;
+      const { message, present } = error;
+      const details = present ? difference(present, fresh) : [];
+      throw new Objection(
+        message,
+        present ? "Overwrite it" : "Create it again",
+        () => save(present, fresh),
+        ...details,
+      );
+    } finally {
+      done();
+    }
+  };
+  const act = () => save(pair);
   ask({ title: "Edit the value", verb: "Save", act }, ...subject(pair), value.element);
   value.area.focus();
 }

@@ -11,7 +11,10 @@ const VERSIONS_PER_PAGE = 10;
 const MAX_DELETIONS = 20;
 const COMPACTED = "Older versions were compacted.";
 
-/** @param {Bytes} key @param {KeyValue | undefined} present @param {() => void} onWrite @param {AbortSignal} signal */
+/**
+ * @param {Bytes} key @param {KeyValue | undefined} present
+ * @param {(() => void) | undefined} onWrite Missing if the user may only read. @param {AbortSignal} signal
+ */
 export function historyView(key, present, onWrite, signal) {
   let isSearching = false;
 
@@ -48,7 +51,7 @@ export function historyView(key, present, onWrite, signal) {
       h("span", "muted grow", `version ${count(number(pair.version))}, ${size(value.length)}`),
       pair === present
         ? badge("current", "accent")
-        : button("Put this version back", () => putBack(pair, present, onWrite)),
+        : onWrite && button("Put this version back", () => putBack(pair, present, onWrite)),
     );
     const body = older ? diffView(...comparable(atob(older.value ?? ""), value)) : valueView(value, { name: "" });
     return h("article", "version stack", title, body);

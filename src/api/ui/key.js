@@ -2,7 +2,7 @@
 
 import { range } from "./api.js";
 import { quote } from "./bytes.js";
-import { button, choice, fill, h, note, patch, pause, problem, route } from "./dom.js";
+import { badge, button, choice, fill, h, note, patch, pause, problem, route } from "./dom.js";
 import { edit, remove } from "./edit.js";
 import { count, hexId, number, size } from "./format.js";
 import { historyView } from "./history.js";
@@ -24,9 +24,13 @@ export class KeyView {
   /** `null` before the first read, and `undefined` if the key does not exist. @type {KeyValue | undefined | null} */
   #pair = null;
   #isStale = false;
+  #isWritable = false;
 
-  /** @param {Bytes} key @param {string} back The address without this key. @param {(key: Bytes) => void} onWrite */
-  constructor(key, back, onWrite) {
+  /**
+   * @param {Bytes} key @param {string} back The address without this key.
+   * @param {(key: Bytes) => void} onWrite @param {Promise<boolean>} isWritable
+   */
+  constructor(key, back, onWrite, isWritable) {
     this.key = key;
     this.onWrite = onWrite;
     const tabs = choice(["Value", "History"], (tab) => {
@@ -37,7 +41,7 @@ export class KeyView {
     const close = h("a", { href: back, className: "close", ariaLabel: "Close", title: "Close" }, "×");
     const title = h("div", "row title", h("h2", "mono grow", quote(key)), this.#actions, close);
     this.element = h("section", "card stack", title, this.#facts, tabs, this.#body);
-    this.#keepFresh();
+    this.#keepFresh(isWritable);
   }
 
   /** @param {Bytes} [changed] Without a key, any may have changed. */
@@ -45,7 +49,9 @@ export class KeyView {
     this.#isStale ||= changed === this.key;
   }
 
-  async #keepFresh() {
+  /** @param {Promise<boolean>} isWritable */
+  async #keepFresh(isWritable) {
+    this.#isWritable = await isWritable;
     await this.#read();
     while (!this.end.signal.aborted) {
       if (this.#isStale) await this.#read();
@@ -81,7 +87,8 @@ export class KeyView {
   #drawActions() {
     const withPair = (/** @type {typeof edit} */ act) => () => this.#pair && act(this.#pair, this.#written);
     const buttons = [button("Edit", withPair(edit)), button("Delete", withPair(remove), "bad")];
-    fill(this.#actions, ...(this.#pair ? buttons : []));
+    const actions = this.#isWritable ? buttons : [badge("read only")];
+    fill(this.#actions, ...(this.#pair ? actions : []));
   }
 
   #drawBody() {
@@ -90,7 +97,8 @@ export class KeyView {
     this.#tabEnd.abort();
     this.#tabEnd = new AbortController();
     const signal = AbortSignal.any([this.end.signal, this.#tabEnd.signal]);
-    if (this.#tab === "History") fill(this.#body, historyView(this.key, pair, this.#written, signal));
+    const onWrite = this.#isWritable ? this.#written : undefined;
+    if (this.#tab === "History") fill(this.#body, historyView(this.key, pair, onWrite, signal));
     else
       fill(
         this.#body,

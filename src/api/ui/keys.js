@@ -5,14 +5,17 @@ import { quote, unquote } from "./bytes.js";
 import { button, fill, h, route } from "./dom.js";
 import { create } from "./edit.js";
 import { KeyView } from "./key.js";
-import { readableRanges } from "./rights.js";
+import { mayWrite, ownRights } from "./rights.js";
 import { moveByKey } from "./tree.js";
 
 const TYPING_MS = 250;
 
 /** @type {Page} */
 export function showKeys(first, signal) {
-  const readable = readableRanges(signal);
+  const rights = ownRights(signal);
+  const readable = rights.then((known) => known.readable);
+  /** The tree reports an error. @param {(known: Rights) => boolean} test */
+  const allows = (test) => rights.then(test, () => false);
   const search = h("input", {
     type: "search",
     placeholder: "Search by prefix",
@@ -44,7 +47,8 @@ export function showKeys(first, signal) {
     }
     const { root, listed, feed } = browser;
     chosen?.end.abort();
-    chosen = key ? new KeyView(key, browser.href(), written) : undefined;
+    const isWritable = allows((known) => mayWrite(known, key));
+    chosen = key ? new KeyView(key, browser.href(), written, isWritable) : undefined;
     fill(detail, chosen?.element ?? feed);
     for (const marked of tree.querySelectorAll("[aria-current]")) marked.ariaCurrent = null;
     if (key) listed.then(() => (chosen?.key === key ? root.reveal(key) : undefined));
@@ -68,6 +72,7 @@ export function showKeys(first, signal) {
     chosen?.end.abort();
   };
   const add = button("New key", () => create(browser?.prefix ?? "", written));
+  allows((known) => known.writable.length > 0).then((isAllowed) => isAllowed || add.remove());
   const tools = h("div", "row", h("h1", "grow", "Keys"), h("label", "row", live, "Live"), add);
   update(first);
   return { view: h("div", "stack", h("section", "card stack", tools, search, tree), detail), update };

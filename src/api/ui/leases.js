@@ -1,11 +1,13 @@
 // The page "Leases": the time that each lease has left, and its keys.
 
-import { call } from "./api.js";
-import { badge, h, heading, keyLink, meter, paged, polled, route, table } from "./dom.js";
+import { call, DENIED, unless } from "./api.js";
+import { badge, h, heading, keyLink, meter, note, paged, polled, route, table } from "./dom.js";
 import { count, duration, hexId, number, plural } from "./format.js";
 
 const KEYS_IN_LIST = 3;
 const KEYS_OF_ONE = 200;
+const REFUSED =
+  "A lease has keys that you may not read, so the server does not show this page. The page of a key links to its lease.";
 
 /** @type {Page} */
 export function showLeases(params, signal) {
@@ -25,7 +27,14 @@ export function showLeases(params, signal) {
       h("section", "card", table(titles, rows, "No leases."), links),
     ];
   };
-  return { view: polled(signal, 5000, draw) };
+  let isRefused = false;
+  // Each further attempt would be a refusal in the audit log.
+  const drawUntilRefused = async () => {
+    const content = isRefused ? undefined : await draw().catch(unless(DENIED));
+    isRefused = !content;
+    return content ?? [heading("Leases"), note(REFUSED)];
+  };
+  return { view: polled(signal, 5000, drawUntilRefused) };
 }
 
 /** @param {string} id @param {number} maxKeys @param {AbortSignal} signal */

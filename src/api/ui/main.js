@@ -2,7 +2,7 @@
 
 import { connect, logIn, logOut, session } from "./api.js";
 import { showCluster } from "./cluster.js";
-import { button, fill, h, problem, route } from "./dom.js";
+import { button, fill, h, note, problem, route } from "./dom.js";
 import { showKeys } from "./keys.js";
 import { showLeases } from "./leases.js";
 import { showLoad } from "./load.js";
@@ -59,29 +59,46 @@ function navigate() {
   links.forEach((link, place) => {
     link.ariaCurrent = place === at ? "page" : null;
   });
-  document.querySelector("dialog")?.close();
+  document.querySelector("dialog")?.dispatchEvent(new Event("cancel"));
   document.title = `${page.title} · Decklog`;
   turnTo(page.name, page.show, params);
 }
 
 function showLogin() {
   // `decklog ui` renews its own login.
-  if (shown.name === "login" || (session.endpoints.length && session.user)) return;
+  if (document.querySelector(".login") || (session.endpoints.length && session.user)) return;
   logOut();
+  const dialog = document.querySelector("dialog");
+  if (dialog?.open && !session.endpoints.length) return logInWithin(dialog);
   const hint = "This cluster needs a login. Start decklog ui again with --user, or with --cert.";
-  turnTo("login", () => ({ view: session.endpoints.length ? problem(hint) : loginForm() }));
+  turnTo("login", () => ({ view: session.endpoints.length ? h("div", "login", problem(hint)) : loginForm(navigate) }));
   main.querySelector("input")?.focus();
 }
 
-function loginForm() {
+/** The dialog keeps what the user has typed. Afterwards, the page is drawn for the new user. @param {HTMLElement} dialog */
+function logInWithin(dialog) {
+  const form = loginForm(() => {
+    form.replaceWith(note("You are logged in again. Try once more."));
+    dialog.querySelector(".fault")?.replaceChildren();
+  });
+  dialog.prepend(form);
+  form.scrollIntoView({ block: "nearest" });
+  dialog.addEventListener("close", () => {
+    shown.name = "";
+    navigate();
+  });
+}
+
+/** @param {() => void} done */
+function loginForm(done) {
   const name = h("input", { name: "user", autocomplete: "username", required: true });
   const password = h("input", { name: "password", type: "password", autocomplete: "current-password" });
   const fault = h("div", "fault");
   const fields = [h("label", "", "User", name), h("label", "", "Password", password)];
-  const form = h("form", "card stack", h("h1", "", "Log in"), ...fields, fault, h("button", "primary", "Log in"));
+  const form = h("form", "card stack login", h("h1", "", "Log in"), ...fields, fault, h("button", "primary", "Log in"));
   form.onsubmit = (event) => {
     event.preventDefault();
-    logIn(name.value, password.value).then(navigate, (error) => fill(fault, problem(error)));
+    logIn(name.value, password.value).then(done, (error) => fill(fault, problem(error)));
   };
   return form;
 }

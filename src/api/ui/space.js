@@ -5,7 +5,7 @@ import { quote, unquote } from "./bytes.js";
 import { card, h, heading, load, meter, note, route, table, tile } from "./dom.js";
 import { count, number, percent, plural, size } from "./format.js";
 import { childOf, list } from "./listing.js";
-import { readableRanges } from "./rights.js";
+import { ownRights } from "./rights.js";
 import { squarify } from "./treemap.js";
 
 /** @typedef {{ path?: Bytes, keys: number, live: number, history: number }} Part Without a path, the sum of the rest. */
@@ -41,7 +41,7 @@ export function showSpace(params, signal) {
 async function measure(prefix, signal) {
   const usage = await call("usage/space", { prefix: btoa(prefix) }, signal).catch(unless(UNIMPLEMENTED));
   if (!usage) {
-    const { children, hasMore } = await list(prefix, await readableRanges(signal), 3, signal);
+    const { children, hasMore } = await list(prefix, (await ownRights(signal)).readable, 3, signal);
     const parts = children.map(({ path, keys }) => ({ path, keys, live: 0, history: 0 }));
     return { prefix, parts: parts.sort((a, b) => b.keys - a.keys), hasBytes: false, isComplete: !hasMore };
   }

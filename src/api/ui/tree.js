@@ -1,5 +1,6 @@
 // The tree of keys. A folder is listed when it is opened, a page at a time.
 
+import { isDenied } from "./api.js";
 import { quote } from "./bytes.js";
 import { button, fill, h, note, problem } from "./dom.js";
 import { count } from "./format.js";
@@ -79,7 +80,8 @@ export class Folder {
       const folders = [...this.#rows].filter(([, row]) => row.keys);
       if (wasEmpty && folders.length === 1) await this.#toggle(...folders[0]);
     } catch (error) {
-      this.#isStale = true;
+      // Each further attempt would be a refusal in the audit log.
+      this.#isStale = !isDenied(error);
       fill(this.#footer, problem(error));
     }
   }

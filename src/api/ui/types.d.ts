@@ -5,6 +5,8 @@
 type Bytes = string;
 /** The keys from `from` up to, but without, `to`. */
 type KeyRange = { from: Bytes; to: Bytes };
+/** The ranges are sorted, and do not overlap. */
+type Rights = { isRoot: boolean; readable: KeyRange[]; writable: KeyRange[] };
 type Content = Node | string | false | undefined;
 /** Draws a page, which works until the signal. With `update`, the page stays when its parameters change. */
 type Page = (params: URLSearchParams, signal: AbortSignal) => { view: HTMLElement; update?: PageUpdate };
@@ -54,7 +56,7 @@ type Responses = {
   "auth/user/list": { users?: string[] };
   "cluster/member/list": { members?: Member[] };
   "kv/range": { header: Header; kvs?: KeyValue[]; more?: boolean; count?: string };
-  "kv/txn": { succeeded?: boolean };
+  "kv/txn": { succeeded?: boolean; responses?: { response_range?: { kvs?: KeyValue[] } }[] };
   "lease/leases": { leases?: { ID: string }[] };
   "lease/timetolive": { TTL?: string; grantedTTL?: string; keys?: string[] };
   "maintenance/status": MemberStatus;

@@ -3,7 +3,7 @@
 import { call, DENIED, session, unless } from "./api.js";
 import { ALL_KEYS, END, prefixRange, quote } from "./bytes.js";
 import { badge, card, h, heading, load, note, paged, table } from "./dom.js";
-import { rangeOf } from "./rights.js";
+import { ownRights, rangeOf } from "./rights.js";
 
 const ACCESS = { READ: "read", WRITE: "write", READWRITE: "read, write" };
 
@@ -21,10 +21,11 @@ export function showUsers(params, signal) {
     return [h("strong", "", role), h("div", "lines", ...perm.map(permission))];
   };
   const draw = async () => {
+    const { isRoot } = await ownRights(signal);
     const [status, allUsers, allRoles] = await Promise.all([
       call("auth/status", {}, signal).catch(unless(DENIED)),
-      call("auth/user/list", {}, signal).catch(unless(DENIED)),
-      call("auth/role/list", {}, signal).catch(unless(DENIED)),
+      isRoot && call("auth/user/list", {}, signal).catch(unless(DENIED)),
+      isRoot && call("auth/role/list", {}, signal).catch(unless(DENIED)),
     ]);
     const users = paged(allUsers ? (allUsers.users ?? []) : [session.user], "users", params, "users");
     const roles = paged(allRoles ? (allRoles.roles ?? []) : await rolesOf(session.user), "users", params, "roles");

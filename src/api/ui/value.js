@@ -10,7 +10,8 @@ import { kubernetesFields } from "./protobuf.js";
 /** Longer texts are shown on request, and without colours. */
 const SHORT_CHARACTERS = 100_000;
 const MAX_INDENT = 32;
-const MAX_FIELDS = 500;
+/** The fields of an object, on all its levels together. */
+const MAX_FIELDS = 5000;
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[^\s"{}[\],:]+|\S/g;
 
 /** The forms that a value has, the most readable first. @param {Bytes} value @returns {Form[]} */
@@ -58,7 +59,7 @@ function plain(text) {
 }
 
 /** @param {string} text */
-function isJson(text) {
+export function isJson(text) {
   try {
     return JSON.parse(text) instanceof Object;
   } catch {
@@ -67,7 +68,7 @@ function isJson(text) {
 }
 
 /** Changes only white space. Parsing and printing would round large numbers. @param {string} json */
-function indent(json) {
+export function indent(json) {
   let [depth, text] = [0, ""];
   const newLine = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
   for (const [token] of json.matchAll(JSON_TOKEN)) {
@@ -114,14 +115,19 @@ function outline(fields, margin = "") {
   return fields.map(line).join("\n");
 }
 
-/** @param {Field[]} fields @returns {HTMLElement[]} */
-function fieldTree(fields) {
-  const shown = fields.slice(0, MAX_FIELDS).map(({ name, value, children }) => {
-    const label = h("span", /^\d+$/.test(name) ? "muted" : "label", name);
-    if (!children) return h("div", "field", label, h("span", "", value));
-    return h("details", { open: name !== "managedFields" }, h("summary", "", label), ...fieldTree(children));
-  });
-  return fields.length > MAX_FIELDS ? [...shown, note("Further fields are not shown.")] : shown;
+/** @param {Field[]} all */
+function fieldTree(all) {
+  let [left, isCut] = [MAX_FIELDS, false];
+  /** @param {Field[]} fields @returns {HTMLElement[]} */
+  const draw = (fields) =>
+    fields.flatMap(({ name, value, children }) => {
+      isCut ||= left-- === 0;
+      if (isCut) return [];
+      const label = h("span", /^\d+$/.test(name) ? "muted" : "label", name);
+      if (!children) return h("div", "field", label, h("span", "", value));
+      return h("details", { open: name !== "managedFields" }, h("summary", "", label), ...draw(children));
+    });
+  return [...draw(all), isCut && note("Further fields are not shown.")];
 }
 
 /** @param {Bytes} value */
