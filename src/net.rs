@@ -5,6 +5,7 @@ mod dial;
 mod http_call;
 mod listen;
 pub mod login;
+mod proxy;
 mod shared;
 mod socket;
 pub(crate) mod srv;

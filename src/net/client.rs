@@ -1,10 +1,11 @@
-//! The client of the command-line tools, for any server with the etcd v3 API. It finds an endpoint that answers, logs
-//! in, and renews its token. It repeats a read at the next endpoint. It repeats a write only if that had no effect.
+//! The client of the command-line tools, for any server with the etcd v3 API. It finds an endpoint that answers and
+//! has a leader, logs in, and renews its token. It repeats a read at the next endpoint. It repeats a write only if that had no effect.
 
 mod arguments;
 mod calls;
 mod channel;
 mod error;
+mod leader;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -21,11 +22,12 @@ use prost::Message;
 use tokio::time::{sleep, timeout};
 use tonic::client::Grpc;
 use tonic::transport::Channel;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use crate::net::login::{self, Token, with_token};
 use crate::net::{HttpConnection, Target};
 use crate::wire::RawCodec;
+use crate::wire::etcdserverpb::AuthenticateRequest;
 pub(crate) use arguments::ConnectionArguments;
 pub(crate) use calls::{NamedMessage, StreamedCall, UnaryCall};
 pub(crate) use channel::ChannelOptions;
@@ -44,6 +46,8 @@ const MAX_LOGINS: usize = 3;
 #[derive(Clone)]
 pub(crate) struct EtcdClient {
     settings: Arc<ClientSettings>,
+    /// All endpoints as they were given, and those that are valid.
+    given: Arc<[String]>,
     endpoints: Arc<[(String, Target)]>,
     /// A lock, held only to read or replace a field.
     state: Arc<Mutex<State>>,
@@ -83,10 +87,20 @@ pub(crate) struct ResponseStream<T> {
 #[derive(Default)]
 struct State {
     session: Option<ClientSession>,
+    /// The result of the last login. It outlives the connection: all members know a token, and a login needs a quorum.
+    login: Option<Option<Token>>,
     /// The endpoint that the next connection tries first.
     first: usize,
     /// The latest failure of each endpoint that has not answered since.
     failures: BTreeMap<usize, String>,
+}
+
+/// How a call is sent.
+#[derive(Clone, Copy)]
+struct CallRules {
+    is_repeatable: bool,
+    /// The request asks for a leader, and another endpoint may have one.
+    seeks_leader: bool,
 }
 
 impl ClientSettings {
@@ -97,28 +111,44 @@ impl ClientSettings {
 }
 
 impl EtcdClient {
-    /// Does not connect yet. Calls have no time limit.
-    pub(crate) fn new(settings: impl Into<Arc<ClientSettings>>, endpoints: &[String]) -> Result<Self, Error> {
-        let settings = settings.into();
-        let with_target = |endpoint: &String| Ok((endpoint.clone(), settings.channel.target(endpoint)?));
-        let endpoints: Arc<[_]> = endpoints.iter().map(with_target).collect::<Result<_, Error>>()?;
-        if endpoints.is_empty() {
-            return Err(Error::NoEndpoints);
+    /// Does not connect yet. Calls have no time limit. Malformed endpoints are skipped, if a valid one is left.
+    pub(crate) fn new(settings: impl Into<Arc<ClientSettings>>, given: &[String]) -> Result<Self, Error> {
+        let (settings, mut endpoints, mut malformed) = (settings.into(), Vec::new(), Vec::new());
+        for endpoint in given {
+            match settings.channel.target(endpoint) {
+                Ok(target) => endpoints.push((endpoint.clone(), target)),
+                Err(error) => malformed.push(error),
+            }
         }
-        Ok(Self { settings, endpoints, state: Arc::default(), limit: None })
+        if endpoints.is_empty() {
+            return Err(malformed.into_iter().next().unwrap_or(Error::NoEndpoints));
+        }
+        for error in malformed {
+            tracing::warn!("{error}");
+        }
+        Ok(Self {
+            settings,
+            given: given.into(),
+            endpoints: endpoints.into(),
+            state: Arc::default(),
+            limit: None,
+        })
     }
 
-    /// A client with the same settings for one endpoint, which need not be among those of this one.
+    /// A client with the same settings and token for one endpoint, which need not be among those of this one.
     pub(crate) fn only(&self, endpoint: &str) -> Result<Self, Error> {
-        Ok(Self::new(self.settings.clone(), &[endpoint.to_owned()])?.with_limit(self.limit))
+        let client = Self::new(self.settings.clone(), &[endpoint.to_owned()])?.with_limit(self.limit);
+        client.state.lock().login = self.state.lock().login.clone();
+        Ok(client)
     }
 
     pub(crate) fn with_limit(&self, limit: Option<Duration>) -> Self {
         Self { limit, ..self.clone() }
     }
 
+    /// Includes the malformed ones, so that a check of all endpoints fails for them.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        self.endpoints.iter().map(|(endpoint, _)| endpoint.clone()).collect()
+        self.given.to_vec()
     }
 
     pub(crate) fn settings(&self) -> &ClientSettings {
@@ -144,22 +174,35 @@ impl EtcdClient {
         if let Some(session) = self.state.lock().session.clone() {
             return Ok(session);
         }
-        let found = self.first_answer(|place| self.dial(place)).await;
-        let (place, channel) = found.ok_or_else(|| Error::Unreachable(self.failures()))?;
-        Ok(self.log_in(place, channel).await?)
+        let mut left = self.endpoints.len();
+        loop {
+            let found = self.first_answer(|place| self.dial(place)).await;
+            let (place, channel) = found.ok_or_else(|| Error::Unreachable(self.failures()))?;
+            left -= 1;
+            match self.log_in(place, channel).await {
+                Err(status) if left > 0 && Fate::of(&status) == Fate::NoLeader => {}
+                session => return Ok(session?),
+            }
+        }
     }
 
     /// Waits for an endpoint, and logs in there.
     pub(crate) async fn wait_for_login(&self) -> Result<(), Error> {
-        self.attempts(true, async |_session| Ok(())).await
+        self.attempts(CallRules { is_repeatable: true, seeks_leader: false }, async |_session| Ok(())).await
     }
 
-    /// Leaves the connection. The next call prefers the next endpoint, and logs in again.
+    /// Leaves the connection. The next call prefers the next endpoint.
     pub(crate) fn move_on(&self) {
         let mut state = self.state.lock();
         if let Some(session) = state.session.take() {
             state.first = session.place + 1;
         }
+    }
+
+    /// Like `move_on`, after a server has refused the token. The next call logs in again.
+    pub(crate) fn drop_token(&self) {
+        self.state.lock().login = None;
+        self.move_on();
     }
 
     pub(crate) async fn call<C: UnaryCall>(&self, request: C) -> Result<C::Response, Error> {
@@ -173,17 +216,18 @@ impl EtcdClient {
         more: impl Fn() -> BoxStream<'static, C>,
     ) -> Result<ResponseStream<C::Response>, Error> {
         let first = Bytes::from(request.encode_to_vec());
+        let rules = self.rules(C::PATH, &first, true);
         let attempt = async |session: ClientSession| {
             let more = more().map(|request| Bytes::from(request.encode_to_vec()));
             let mut request = with_token(stream::iter([first.clone()]).chain(more), session.token.as_ref());
-            if C::NEEDS_LEADER {
-                request.metadata_mut().insert("hasleader", Token::from_static("true"));
+            if C::NEEDS_LEADER || rules.seeks_leader {
+                request = leader::require(request);
             }
             let path = PathAndQuery::from_static(C::PATH);
             let mut rest = self.ready(session).await?.streaming(request, path, RawCodec).await?.into_inner();
             Ok((rest.message().await?, rest))
         };
-        let (first, rest) = self.attempts(true, attempt).await?;
+        let (first, rest) = self.attempts(rules, attempt).await?;
         Ok(ResponseStream { first: first.map(decode).transpose()?, rest })
     }
 
@@ -219,13 +263,24 @@ impl EtcdClient {
             let text = format!("trying to send message larger than max ({bytes} vs. {max})");
             return Err(Error::Refused(Status::resource_exhausted(text)));
         }
+        let rules = self.rules(path, &message, is_repeatable);
         let attempt = async |session: ClientSession| {
             tracing::debug!(path, bytes, "sending a request");
             let request = with_token(message.clone(), session.token.as_ref());
+            let request = if rules.seeks_leader { leader::require(request) } else { request };
             let path = PathAndQuery::from_static(path);
             Ok(self.ready(session).await?.unary(request, path, RawCodec).await?.into_inner())
         };
-        self.attempts(is_repeatable, attempt).await
+        self.attempts(rules, attempt).await
+    }
+
+    /// With one endpoint, a call waits there for an election, as with etcd's client.
+    fn rules(&self, path: &str, message: &[u8], is_repeatable: bool) -> CallRules {
+        CallRules { is_repeatable, seeks_leader: self.has_choice() && !leader::is_local(path, message) }
+    }
+
+    fn has_choice(&self) -> bool {
+        self.endpoints.len() > 1
     }
 
     async fn ready(&self, session: ClientSession) -> Result<Grpc<Channel>, Status> {
@@ -238,7 +293,7 @@ impl EtcdClient {
     /// Makes attempts until one has a result, or the time is over.
     async fn attempts<T>(
         &self,
-        is_repeatable: bool,
+        CallRules { is_repeatable, seeks_leader }: CallRules,
         attempt: impl AsyncFn(ClientSession) -> Result<T, Status>,
     ) -> Result<T, Error> {
         // The endpoint that has the request, if it is a write.
@@ -250,7 +305,11 @@ impl EtcdClient {
                     Ok(session) => {
                         let place = session.place;
                         writes_at = (!is_repeatable).then_some(place);
-                        match attempt(session).await {
+                        let result = match is_repeatable && seeks_leader {
+                            true => leader::unless_lost(session.clone(), attempt(session)).await,
+                            false => attempt(session).await,
+                        };
+                        match result {
                             Ok(result) => return Ok(result),
                             Err(status) => (place, status, is_repeatable),
                         }
@@ -260,11 +319,12 @@ impl EtcdClient {
                 (writes_at, failed) = (None, failed + 1);
                 let has_password = matches!(self.settings.identity, ClientIdentity::User { .. });
                 match Fate::of(&status) {
-                    Fate::OldToken if has_password && logins < MAX_LOGINS => logins += 1,
+                    Fate::OldToken if has_password && logins < MAX_LOGINS => {
+                        logins += 1;
+                        self.drop_token();
+                    }
                     Fate::NotSent => {}
-                    // Each endpoint has one chance to serve a stream that needs a leader.
-                    Fate::NoLeader if is_repeatable && failed < self.endpoints.len() => {}
-                    Fate::Learner if self.endpoints.len() > 1 && failed < MAX_ATTEMPTS => {}
+                    Fate::NoLeader | Fate::Learner if self.has_choice() && failed < MAX_ATTEMPTS => {}
                     Fate::Lost | Fate::Unavailable if is_repeatable && failed < MAX_ATTEMPTS => {}
                     Fate::Lost if !is_repeatable => {
                         self.move_on();
@@ -349,16 +409,24 @@ impl EtcdClient {
     async fn log_in(&self, place: usize, channel: Channel) -> Result<ClientSession, Status> {
         // If the login fails, the next endpoint has its turn.
         self.state.lock().first = place + 1;
-        self.state.lock().failures.insert(place, "has not answered the login".to_owned());
-        let token = match &self.settings.identity {
-            ClientIdentity::Anonymous => None,
-            ClientIdentity::User { name, password } => login::log_in(&channel, name, password).await?,
-            ClientIdentity::Token(token) => Some(token.clone()),
+        let present = self.state.lock().login.clone();
+        let token = match (&self.settings.identity, present) {
+            (ClientIdentity::Anonymous, _) => None,
+            (ClientIdentity::Token(token), _) => Some(token.clone()),
+            (ClientIdentity::User { .. }, Some(token)) => token,
+            (ClientIdentity::User { name, password }, None) => {
+                let failure = "has not answered the login, which needs a quorum";
+                self.state.lock().failures.insert(place, failure.to_owned());
+                let request =
+                    Request::new(AuthenticateRequest { name: name.clone(), password: password.clone() });
+                let request = if self.has_choice() { leader::require(request) } else { request };
+                login::send_login(&channel, request).await?
+            }
         };
         let session = ClientSession { channel, token, place };
         let mut state = self.state.lock();
         state.failures.remove(&place);
-        state.session = Some(session.clone());
+        (state.session, state.login) = (Some(session.clone()), Some(session.token.clone()));
         Ok(session)
     }
 

@@ -12,6 +12,7 @@ use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::time::timeout;
 use tower_service::Service;
 
+use super::proxy::Proxy;
 use super::socket::Socket;
 use super::stream::Stream;
 use super::tls::{Tls, WireProtocol};
@@ -27,6 +28,7 @@ pub struct Target {
     is_secure: bool,
     /// The name that the certificate must have, if that is not the host.
     server_name: Option<String>,
+    proxy: Option<Box<Proxy>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +49,7 @@ impl Target {
                 location: Location::Unix(path.into()),
                 is_secure,
                 server_name: None,
+                proxy: None,
             });
         }
         let url: Uri = url.parse().ok()?;
@@ -54,11 +57,21 @@ impl Target {
         // A URL escapes the `%` before the zone of an IPv6 address.
         let host = host.replacen("%25", "%", 1);
         let port = url.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
-        Some(Self { location: Location::Host(host, port), is_secure, server_name: None })
+        Some(Self { location: Location::Host(host, port), is_secure, server_name: None, proxy: None })
     }
 
     pub(crate) fn with_server_name(self, server_name: Option<String>) -> Self {
         Self { server_name, ..self }
+    }
+
+    /// Connections use the proxy, unless it is not meant for this server.
+    pub(super) fn with_proxy(self, proxy: Option<&Proxy>) -> Self {
+        let is_meant = |proxy: &&Proxy| matches!(&self.location, Location::Host(host, port) if proxy.is_for(host, *port));
+        Self { proxy: proxy.filter(is_meant).cloned().map(Box::new), ..self }
+    }
+
+    pub(super) fn proxy(&self) -> Option<&Proxy> {
+        self.proxy.as_deref()
     }
 
     pub(crate) fn is_secure(&self) -> bool {
@@ -93,7 +106,13 @@ impl Target {
         wire_protocol: WireProtocol,
     ) -> io::Result<Stream> {
         let (socket, host) = match &self.location {
-            Location::Host(host, port) => (Socket::Tcp(connect(host, *port).await?), host.as_str()),
+            Location::Host(host, port) => {
+                let stream = match &self.proxy {
+                    Some(proxy) => proxy.connect(&self.authority()).await?,
+                    None => connect(host, *port).await?,
+                };
+                (Socket::Tcp(stream), host.as_str())
+            }
             Location::Unix(path) => (Socket::Unix(UnixStream::connect(path).await?), "localhost"),
         };
         socket.set_nodelay()?;
@@ -105,7 +124,7 @@ impl Target {
     }
 }
 
-async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
+pub(super) async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
     for address in timeout(LOOKUP_TIMEOUT, lookup_host((host, port))).await?? {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {

@@ -57,7 +57,18 @@ impl UserArguments {
 /// # Errors
 /// The error of the server.
 pub async fn log_in(server: &Channel, name: &str, password: &str) -> Result<Option<Token>, Status> {
-    let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+    send_login(
+        server,
+        Request::new(AuthenticateRequest { name: name.to_owned(), password: password.to_owned() }),
+    )
+    .await
+}
+
+/// Like `log_in`, for a request with headers.
+pub(super) async fn send_login(
+    server: &Channel,
+    request: Request<AuthenticateRequest>,
+) -> Result<Option<Token>, Status> {
     let answer = match AuthClient::new(server.clone()).authenticate(request).await {
         Err(status) if status.message().ends_with(NOT_ENABLED) => return Ok(None),
         answer => answer?,

@@ -4,9 +4,10 @@
 mod check;
 mod connections;
 mod differences;
+mod habits;
 mod mirror;
 mod normalizer;
-mod own;
+pub mod own;
 mod script;
 mod side;
 

@@ -9,6 +9,7 @@ use clap::{ArgAction, Args};
 use super::{ChannelOptions, ClientIdentity, ClientSettings, Error, EtcdClient};
 use crate::config::parse_duration;
 use crate::net::login::UserArguments;
+use crate::net::proxy::Proxy;
 use crate::net::srv;
 use crate::net::tls::TlsArguments;
 
@@ -20,7 +21,7 @@ const FOREVER: Duration = Duration::from_secs(1 << 30);
 
 #[derive(Args, Clone)]
 pub(crate) struct ConnectionArguments {
-    /// Servers, separated by commas. The first one that answers is used.
+    /// Servers, separated by commas. The first one that answers and has a leader is used.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_ENDPOINTS"), value_name = "URLS")]
     #[arg(value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub(crate) endpoints: Vec<String>,
@@ -79,12 +80,16 @@ impl ConnectionArguments {
         let domain = self.discovery_srv.as_deref().filter(|domain| !domain.is_empty());
         let mut endpoints = match domain {
             Some(domain) => self.discover(domain).await?,
-            None => self.endpoints.iter().map(|endpoint| endpoint.trim().to_owned()).collect(),
+            // Docker's env files keep the quotes around a value.
+            None => {
+                self.endpoints.iter().map(|text| text.trim().trim_matches(['"', '\'']).to_owned()).collect()
+            }
         };
         endpoints.retain(|endpoint| !endpoint.is_empty());
         let mut channel = ChannelOptions::of_flags(&self.tls)?;
         channel.server_name = domain.filter(|_| !self.insecure_discovery).map(str::to_owned);
         channel.asks_for_tls |= !self.insecure_transport || channel.server_name.is_some();
+        channel.proxy = Proxy::of_environment();
         channel.dial_timeout = or_forever(self.dial_timeout);
         let keepalive = (self.keepalive_time.max(MIN_KEEPALIVE_TIME), or_forever(self.keepalive_timeout));
         channel.keepalive = (!self.keepalive_time.is_zero()).then_some(keepalive);

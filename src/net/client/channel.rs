@@ -18,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
 use super::error::Error;
+use crate::net::proxy::Proxy;
 use crate::net::tls::TlsArguments;
 use crate::net::{Stream, Target, Tls, WireProtocol, innermost};
 
@@ -37,6 +38,7 @@ pub(crate) struct ChannelOptions {
     pub(crate) asks_for_tls: bool,
     /// The name that certificates must have instead of the endpoint's host.
     pub(crate) server_name: Option<String>,
+    pub(super) proxy: Option<Proxy>,
     /// For one attempt.
     pub(crate) dial_timeout: Duration,
     /// The silence after which a call pings its server, and the time limit for the answer.
@@ -52,6 +54,7 @@ impl ChannelOptions {
             tls,
             asks_for_tls,
             server_name: None,
+            proxy: None,
             dial_timeout: DIAL_TIMEOUT,
             keepalive: None,
             stream_window_bytes: WINDOW_BYTES,
@@ -78,7 +81,7 @@ impl ChannelOptions {
     pub(crate) fn target(&self, endpoint: &str) -> Result<Target, Error> {
         let target = Target::of_endpoint(endpoint, self.asks_for_tls);
         let target = target.ok_or_else(|| Error::Endpoint(endpoint.to_owned()))?;
-        Ok(target.with_server_name(self.server_name.clone()))
+        Ok(target.with_server_name(self.server_name.clone()).with_proxy(self.proxy.as_ref()))
     }
 
     /// One attempt. The channel connects again by itself when its connection has ended.
@@ -105,8 +108,14 @@ impl ChannelOptions {
             greeting.map_err(|error| explain(error, target))?;
             channel.map_err(|error| io::Error::other(innermost(&error)))
         };
-        timeout(self.dial_timeout, connected).await.unwrap_or_else(|_elapsed| {
+        let connected = timeout(self.dial_timeout, connected).await.unwrap_or_else(|_elapsed| {
             Err(io::Error::new(ErrorKind::TimedOut, format!("no answer within {:?}", self.dial_timeout)))
+        });
+        connected.map_err(|error| match target.proxy().map(Proxy::variable) {
+            Some(variable) => io::Error::other(format!(
+                "{error} (through the proxy of {variable}; add the host to NO_PROXY to connect directly)"
+            )),
+            None => error,
         })
     }
 }

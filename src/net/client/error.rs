@@ -52,6 +52,7 @@ pub(super) enum Fate {
     OldToken,
     /// Refused without an effect. A voter serves the request.
     Learner,
+    /// Refused without an effect. A member with a leader serves the request.
     NoLeader,
     /// The server has no result, but a write may still take effect.
     Unavailable,

@@ -61,8 +61,14 @@ impl Target {
         let (scheme, rest) = endpoint.split_once(':').unwrap_or_default();
         match scheme.to_ascii_lowercase().as_str() {
             "unix" => Self::of(&format!("unix{secure}:{rest}")),
-            scheme @ ("http" | "https" | "unixs") => Self::of(&format!("{scheme}:{rest}")),
+            "unixs" => Self::of(&format!("unixs:{rest}")),
+            // As in Go, a port without a host is on this machine.
+            scheme @ ("http" | "https") if rest.starts_with("//:") => {
+                Self::of(&format!("{scheme}://localhost{}", &rest[2..]))
+            }
+            scheme @ ("http" | "https") => Self::of(&format!("{scheme}:{rest}")),
             _ if endpoint.contains("://") => None,
+            _ if endpoint.starts_with(':') => Self::of(&format!("http{secure}://localhost{endpoint}")),
             _ => Self::of(&format!("http{secure}://{endpoint}")),
         }
     }

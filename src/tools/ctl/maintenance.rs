@@ -97,6 +97,9 @@ pub(super) enum SnapshotVerb {
     Restore,
 }
 
+/// An endpoint with its client, or with the reason why it has none.
+type Endpoint = (String, CtlResult<EtcdClient>);
+
 struct Health {
     endpoint: String,
     took: String,
@@ -105,8 +108,8 @@ struct Health {
 }
 
 impl EndpointChoice {
-    /// A client for each endpoint.
-    async fn clients(&self, context: &Context) -> CtlResult<Vec<(String, EtcdClient)>> {
+    /// A client for each endpoint. None has connected yet.
+    async fn clients(&self, context: &Context) -> CtlResult<Vec<Endpoint>> {
         let client = context.idle_client().await?;
         let mut endpoints = client.endpoints();
         if self.cluster {
@@ -117,8 +120,24 @@ impl EndpointChoice {
             })?;
             endpoints = list.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
         }
-        endpoints.into_iter().map(|endpoint| Ok((endpoint.clone(), client.only(&endpoint)?))).collect()
+        Ok(endpoints
+            .iter()
+            .map(|endpoint| (endpoint.clone(), client.only(endpoint).map_err(Exit::from)))
+            .collect())
     }
+}
+
+async fn log_in((endpoint, client): Endpoint) -> Endpoint {
+    (endpoint, async { logged_in(client?).await }.await)
+}
+
+/// A failed login is a failure of its endpoint. It ends the command only if no endpoint is left.
+async fn log_in_at_all(endpoints: Vec<Endpoint>) -> CtlResult<Vec<Endpoint>> {
+    let mut endpoints = join_all(endpoints.into_iter().map(log_in)).await;
+    if !endpoints.is_empty() && endpoints.iter().all(|(_, client)| client.is_err()) {
+        endpoints.remove(0).1?;
+    }
+    Ok(endpoints)
 }
 
 impl EndpointFlags {
@@ -146,18 +165,19 @@ impl EndpointFlags {
 
 /// Returns the responses, and the last failure.
 async fn ask_all<C: UnaryCall + Copy>(
-    clients: Vec<(String, EtcdClient)>,
+    clients: Vec<Endpoint>,
     request: C,
     subject: &str,
 ) -> CtlResult<(Vec<(String, C::Response)>, Option<String>)> {
-    let ask =
-        async |(endpoint, client)| Ok::<_, Exit>((endpoint, logged_in(client).await?.call(request).await));
+    let ask = async |(endpoint, client): Endpoint| {
+        (endpoint, async { Ok::<_, Exit>(client?.call(request).await?) }.await)
+    };
     let (mut found, mut failed) = (Vec::new(), None);
-    for answer in join_all(clients.into_iter().map(ask)).await {
-        match answer? {
+    for answer in join_all(log_in_at_all(clients).await?.into_iter().map(ask)).await {
+        match answer {
             (endpoint, Ok(response)) => found.push((endpoint, response)),
-            (endpoint, Err(error)) => {
-                let why = failed.insert(Exit::from(error).into_text());
+            (endpoint, Err(exit)) => {
+                let why = failed.insert(exit.into_text());
                 console::print_error(&format!("Failed to get the {subject} of endpoint {endpoint} ({why})"));
             }
         }
@@ -171,10 +191,10 @@ fn by_endpoint(name: &str, found: &[(String, impl NamedMessage)]) -> GoJson {
     }))
 }
 
-async fn health((endpoint, client): (String, EtcdClient)) -> Health {
-    let client = match logged_in(client).await {
-        Ok(client) => client,
-        Err(exit) => return Health { endpoint, took: String::new(), error: exit.into_text() },
+async fn health(endpoint: Endpoint) -> Health {
+    let (endpoint, client) = match log_in(endpoint).await {
+        (endpoint, Ok(client)) => (endpoint, client),
+        (endpoint, Err(exit)) => return Health { endpoint, took: String::new(), error: exit.into_text() },
     };
     let start = Instant::now();
     let read = client.call(RangeRequest { key: "health".into(), ..RangeRequest::default() }).await;
@@ -285,19 +305,15 @@ fn print_hashes(printer: Printer, found: &[(String, HashKvResponse)]) -> CtlResu
 
 pub(super) async fn defragment(choice: &EndpointChoice, context: &Context) -> CtlResult {
     let mut result = Ok(());
-    for (endpoint, client) in choice.clients(context).await? {
-        let client = logged_in(client).await?;
+    for (endpoint, client) in log_in_at_all(choice.clients(context).await?).await? {
         let (start, spinner) = (Instant::now(), console::spinner(format!("defragmenting {endpoint}")));
-        let done = client.call(DefragmentRequest {}).await;
+        let done = async { Ok::<_, Exit>(client?.call(DefragmentRequest {}).await?) }.await;
         drop(spinner);
         let what = format!("etcd member[{endpoint}]. took {}", go::duration(start.elapsed()));
         match done {
             Ok(_) => result = result.and(print(format!("Finished defragmenting {what}\n"))),
-            Err(error) => {
-                console::print_error(&format!(
-                    "Failed to defragment {what}. ({})",
-                    Exit::from(error).into_text()
-                ));
+            Err(exit) => {
+                console::print_error(&format!("Failed to defragment {what}. ({})", exit.into_text()));
                 result = Err(Exit::quiet(FAILED));
             }
         }

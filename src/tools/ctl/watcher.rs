@@ -64,7 +64,7 @@ impl ResumingWatch {
                 }
                 self.responses = Some(responses);
             } else if client::is_old_token(&first.cancel_reason) && std::mem::take(&mut may_log_in) {
-                self.client.move_on();
+                self.client.drop_token();
             } else {
                 return Err(Exit::new(FAILED, first.cancel_reason));
             }

@@ -1,6 +1,8 @@
 //! An isolated leader acknowledges no write and answers no linearizable read. Its clients get etcd's errors within
 //! etcd's time limits. The other members elect a new leader and continue.
 
+mod tools;
+
 use std::time::{Duration, Instant};
 
 use decklog::wire::etcdserverpb as pb;

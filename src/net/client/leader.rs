@@ -1,0 +1,75 @@
+//! Keeps a client with several endpoints away from a member that is cut off from its cluster. Such a member accepts
+//! connections, and then lets requests wait until their time is over.
+
+use std::time::Duration;
+
+use prost::Message;
+use tokio::time::sleep;
+use tonic::{Request, Status};
+
+use super::calls::{StreamedCall, UnaryCall};
+use super::error::Fate;
+use super::{ClientSession, Token, with_token};
+use crate::wire::etcdserverpb::cluster_client::ClusterClient;
+use crate::wire::etcdserverpb::request_op::Request as Operation;
+use crate::wire::etcdserverpb::{self as pb, RequestOp};
+use crate::wire::{moving, usage};
+
+/// A member notices the loss of its leader within two election timeouts, which are 2 s by default.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A member without a leader refuses this request at once, without an effect.
+pub(super) fn require<T>(mut request: Request<T>) -> Request<T> {
+    request.metadata_mut().insert("hasleader", Token::from_static("true"));
+    request
+}
+
+/// Whether a member answers this call from its own state. These calls must work without a quorum.
+pub(super) fn is_local(path: &str, message: &[u8]) -> bool {
+    let is_serializable = |operation: &RequestOp| matches!(&operation.request, Some(Operation::RequestRange(range)) if range.serializable);
+    match path {
+        <pb::RangeRequest as UnaryCall>::PATH | <pb::RangeRequest as StreamedCall>::PATH => {
+            pb::RangeRequest::decode(message).is_ok_and(|range| range.serializable)
+        }
+        pb::TxnRequest::PATH => pb::TxnRequest::decode(message)
+            .is_ok_and(|txn| txn.success.iter().chain(&txn.failure).all(is_serializable)),
+        pb::MemberListRequest::PATH => {
+            pb::MemberListRequest::decode(message).is_ok_and(|list| !list.linearizable)
+        }
+        pb::StatusRequest::PATH
+        | pb::HashKvRequest::PATH
+        | pb::DefragmentRequest::PATH
+        | pb::SnapshotRequest::PATH
+        | pb::LeaseLeasesRequest::PATH
+        | moving::MoveStatusRequest::PATH
+        | usage::SpaceRequest::PATH
+        | usage::LoadRequest::PATH => true,
+        _ => false,
+    }
+}
+
+/// Abandons a request when its member reports that it has lost its leader. A member that is only slow keeps the
+/// request. The request must be one that may be repeated.
+pub(super) async fn unless_lost<T>(
+    session: ClientSession,
+    request: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let lost = async {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let check = require(with_token(pb::MemberListRequest::default(), session.token.as_ref()));
+            if let Err(status) = ClusterClient::new(session.channel.clone()).member_list(check).await {
+                match Fate::of(&status) {
+                    Fate::NoLeader => return status,
+                    // Without a token, each further check would be another refusal in the member's audit log.
+                    _ => std::future::pending().await,
+                }
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = request => result,
+        status = lost => Err(status),
+    }
+}
