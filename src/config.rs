@@ -338,15 +338,26 @@ pub fn load(
     env: &[(OsString, OsString)],
     is_initialised: &dyn Fn(&Path) -> bool,
 ) -> Result<Invocation, Error> {
+    load_with(args, env, is_initialised, &|name| build::default_data_dir(name, is_initialised))
+}
+
+/// Like `load`. Without `--data-dir`, `default_directory` chooses the directory for the member's name.
+pub(crate) fn load_with(
+    args: Vec<OsString>,
+    env: &[(OsString, OsString)],
+    is_initialised: &dyn Fn(&Path) -> bool,
+    default_directory: &dyn Fn(&str) -> PathBuf,
+) -> Result<Invocation, Error> {
     let socket = env.iter().find(|(key, _)| key == "NOTIFY_SOCKET");
     let socket = socket.map(|(_, value)| value.to_string_lossy().into_owned());
     let mut config = match command_line::read(args, env)? {
         ParsedCommandLine::Version => return Ok(Invocation::Print(help::version())),
         ParsedCommandLine::Help => return Ok(Invocation::Print(help::text())),
-        ParsedCommandLine::Values(values) => build::build(values, socket, is_initialised)?,
+        ParsedCommandLine::Values(values) => build::build(values, socket, is_initialised, default_directory)?,
         ParsedCommandLine::File { path, others_given } => {
             let values = file::read(&path, others_given);
-            let config = values.and_then(|values| build::build(values, socket, is_initialised));
+            let config =
+                values.and_then(|values| build::build(values, socket, is_initialised, default_directory));
             config.map_err(|error| error.in_file(&path))?
         }
     };

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use decklog::config::{self, Invocation};
-use decklog::{console, datadir, logging, process, run_tool, server};
+use decklog::{console, logging, process, run_tool, server};
 use tokio::sync::oneshot;
 
 #[global_allocator]
@@ -18,7 +18,7 @@ fn main() -> ExitCode {
         return code;
     }
     let env: Vec<_> = std::env::vars_os().collect();
-    match config::load(args, &env, &datadir::is_initialised) {
+    match server::configure(&program, &args, &env) {
         Ok(Invocation::Print(text)) => console::print(&text),
         Ok(Invocation::Serve(config)) => {
             let log_is_elsewhere = config.log.has_other_outputs();

@@ -4,9 +4,11 @@
 mod apply_stage;
 mod bootstrap;
 mod certificates;
+mod configure;
 mod consensus_thread;
 pub(crate) mod convert;
 mod front_threads;
+mod new_cluster;
 mod observers;
 mod open;
 mod peer_thread;
@@ -36,6 +38,7 @@ use crate::storage::{self, datadir};
 use crate::telemetry::metrics::Metrics;
 
 use apply_stage::CheckedBackup;
+pub use configure::configure;
 use open::ServerTls;
 pub use open::bootstrap;
 pub use restore::restore;
@@ -155,7 +158,11 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
         config.listen.check_separate_addresses()?;
     }
     let first = bootstrap::new_identity(&config, &server_tls.peers).await?;
+    let founder = first.clone().filter(|first| !first.joins);
     let opened = open::open(&config, first, metrics, &server_tls.peers).await?;
+    if let Some(founder) = founder {
+        new_cluster::announce(&config, founder).await;
+    }
     // After the first start, the flags do not say whether there are other members. So this is checked again here.
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Moves a container of real etcd to Decklog and back, by the commands of docs/migrating.md.
+# Moves a container of real etcd to Decklog and back, by the commands of docs/migrating.md. Then changes only
+# the image of containers without --data-dir.
 #
 #   tests/container_move.sh BINARY      needs a Docker engine, and etcd in $DECKLOG_PEERS or target/peers
 #
@@ -20,6 +21,7 @@ clean() {
     ((status == 0)) || docker logs --tail 10 "$container" >&2 || true
     docker rm --force --volumes "$container" >/dev/null 2>&1 || true
   done
+  docker volume rm "$name" >/dev/null 2>&1 || true
   docker image rm "$image" "$name" >/dev/null 2>&1 || true
   rm -rf "$work"
 }
@@ -50,3 +52,21 @@ follow 2
 expect "$(ask "$old" get colour --print-value-only)" green
 expect "$(ask "$old" get colour --print-value-only --rev 2)" blue
 echo "a container has moved to Decklog and back, with its data"
+
+# etcd's image works in /var/lib/etcd. Its older versions worked in /, and so did ours, with another default name.
+keeps_data() { # keeps_data VOLUME_PATH IMAGE WORKDIR COMMAND...
+  docker rm --force --volumes "$old" "$new" >/dev/null 2>&1
+  docker volume rm --force "$name" >/dev/null
+  docker run --detach --name "$old" --network none --volume "$name:$1" --workdir "$3" "$2" "${@:4}" >/dev/null
+  expect "$(ask "$old" put colour red)" OK
+  docker stop --time 60 "$old" >/dev/null
+  docker run --detach --name "$new" --network none --volume "$name:$1" --env ETCD_TAKE_OVER=true "$image" >/dev/null
+  expect "$1 $(ask "$new" get colour --print-value-only)" "$1 red"
+}
+keeps_data /var/lib/etcd "$name" /var/lib/etcd etcd
+keeps_data /default.etcd "$name" / etcd
+keeps_data /default.decklog "$image" / decklog
+ask "$new" snapshot save /tmp/snapshot.db >/dev/null
+docker cp "$new:/usr/local/bin/etcdctl" "$work/etcdctl" >/dev/null
+"$work/etcdctl" version >/dev/null
+echo "containers without --data-dir have kept their data in another image"

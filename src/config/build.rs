@@ -25,6 +25,7 @@ pub fn build(
     mut values: Values,
     notify_socket: Option<String>,
     is_initialised: &dyn Fn(&Path) -> bool,
+    default_directory: &dyn Fn(&str) -> PathBuf,
 ) -> Result<Config, Error> {
     let ways = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
     if ways.iter().filter(|flag| values.is_given(flag)).count() > 1 {
@@ -33,7 +34,7 @@ pub fn build(
     let name = values.text("name").to_owned();
     let data_dir = match values.is_given("data-dir") {
         true => PathBuf::from(values.text("data-dir")),
-        false => default_data_dir(&name, is_initialised),
+        false => default_directory(&name),
     };
     if is_initialised(&data_dir) {
         values.forget_first_start();
@@ -86,7 +87,7 @@ pub fn build(
 }
 
 /// A member of etcd that ran without `--data-dir` keeps its directory.
-fn default_data_dir(name: &str, is_initialised: &dyn Fn(&Path) -> bool) -> PathBuf {
+pub(super) fn default_data_dir(name: &str, is_initialised: &dyn Fn(&Path) -> bool) -> PathBuf {
     let [own, of_etcd] = ["decklog", "etcd"].map(|program| PathBuf::from(format!("{name}.{program}")));
     if !is_initialised(&own) && is_initialised(&of_etcd) { of_etcd } else { own }
 }

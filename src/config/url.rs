@@ -1,7 +1,7 @@
 //! URLs of listeners and members.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
 /// `http://host:port` or `unix:///path` as the user wrote it, with the scheme in lower case, as in etcd.
@@ -138,12 +138,9 @@ impl Url {
             return Ok(BindAddress::Tcp(SocketAddr::new(ip, self.port)));
         }
         if self.host == "localhost" {
-            let found = ("localhost", self.port).to_socket_addrs().map(Iterator::collect::<Vec<_>>);
-            if let Ok(first) = found
-                && let Some(first) = first.into_iter().min_by_key(SocketAddr::is_ipv6)
-            {
-                return Ok(BindAddress::Tcp(first));
-            }
+            // A chroot or a bare container may lack this name. Restores load a configuration there, too.
+            let loopback = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), self.port);
+            return Ok(BindAddress::Tcp(self.address().unwrap_or(loopback)));
         }
         Err(UrlError::Host(self.text.clone()))
     }

@@ -1,6 +1,7 @@
 //! Creates a data directory from a snapshot file. Every member of the new cluster is restored from the same file.
 
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::Error;
@@ -11,7 +12,7 @@ use crate::config::Config;
 use crate::pipeline::consensus::{self, BEGINNING};
 use crate::state::members::Membership;
 use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot};
-use crate::storage::datadir::{self, MemberIdentity, Places};
+use crate::storage::datadir::{self, MemberIdentity, Places, RestoreMark, ServiceUser};
 use crate::storage::disk::RealDisk;
 use crate::storage::wal::{Owner, Wal, WalOptions};
 
@@ -20,8 +21,8 @@ use crate::storage::wal::{Owner, Wal, WalOptions};
 pub(super) const RESTORED: LogPosition =
     LogPosition { index: LogIndex(BEGINNING.index.0 + 1), term: BEGINNING.term };
 
-/// Creates the data directory of a configuration. `fill` writes the state into a store. The member's identity is
-/// written last, so no server accepts an incomplete directory.
+/// Creates the data directory of a configuration. `fill` writes the state into a store. A mark is written first and the
+/// member's identity last, so no server accepts an incomplete directory. Root gives the files to the directory's owner.
 ///
 /// # Errors
 /// Errors of `fill`; errors of the disk. The store and the log are removed then.
@@ -30,16 +31,40 @@ pub fn restore<E: From<Error>>(
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
 ) -> Result<(), E> {
     let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
-    let is_new = !places.home.exists();
-    let made = make(config, &places, fill);
-    if made.is_err() {
-        for folder in [if is_new { places.home } else { places.store() }, places.log] {
-            if let Err(error) = fs::remove_dir_all(folder) {
-                tracing::debug!(%error, "cannot remove an incomplete directory");
-            }
-        }
+    let user = ServiceUser::of(&places.root);
+    let new_folders = [&places.log, &places.home].map(|folder| missing_above(folder)).concat();
+    let mark = RestoreMark::set(&places).map_err(Error::DataDir)?;
+    if let Err(error) = make(config, &places, fill) {
+        discard(&places, &mark, &new_folders);
+        return Err(error);
     }
-    made
+    mark.remove().map_err(Error::DataDir)?;
+    let mut own_folders = [&*places.home, &*places.log].into_iter().chain(new_folders);
+    // The data is complete, and a server of root can use it. Another one refuses it, and names the remedy.
+    if let Some(user) = user
+        && let Err(error) = own_folders.try_for_each(|folder| user.give(folder))
+    {
+        tracing::warn!(%error, user = user.uid, "cannot give the restored files to the owner of their directory");
+    }
+    Ok(())
+}
+
+/// The folders above this one that do not exist yet, from the deepest.
+fn missing_above(folder: &Path) -> Vec<&Path> {
+    let is_missing = |path: &&Path| !path.as_os_str().is_empty() && path.symlink_metadata().is_err();
+    folder.ancestors().skip(1).take_while(is_missing).collect()
+}
+
+/// Removes what a failed restore has created. The mark is in `home`, and goes after the data.
+fn discard(places: &Places, mark: &RestoreMark, new_folders: &[&Path]) {
+    let mut removals = vec![fs::remove_dir_all(places.store()), fs::remove_dir_all(&places.log)];
+    if mark.owns_folder() {
+        removals.push(fs::remove_dir_all(&places.home));
+        removals.extend(new_folders.iter().map(fs::remove_dir));
+    }
+    for error in removals.into_iter().filter_map(Result::err) {
+        tracing::debug!(%error, "cannot remove an incomplete directory");
+    }
 }
 
 fn make<E: From<Error>>(
@@ -49,7 +74,7 @@ fn make<E: From<Error>>(
 ) -> Result<(), E> {
     let (member, cluster) = (config.member.id, config.member.cluster_id);
     let members = config.member.initial.clone();
-    places.create().and_then(|()| places.keep_etcd_out()).map_err(Error::DataDir)?;
+    places.keep_etcd_out().map_err(Error::DataDir)?;
     let disk = Arc::new(RealDisk::new(&places.log).map_err(Error::Log)?);
     let opened = Wal::open(disk, Owner { member, cluster }, WalOptions::default());
     let (mut wal, mut content) = opened.map_err(Error::Log)?;

@@ -5,6 +5,10 @@ mod exchange;
 mod exported;
 mod known;
 mod layout;
+mod location;
+mod nearby;
+mod ownership;
+mod restoring;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,6 +28,10 @@ pub(crate) use exchange::{Exchange, Program};
 pub(crate) use exported::{keep_incarnation, kept_incarnation};
 pub use known::KnownMembers;
 pub(crate) use layout::Places;
+pub(crate) use location::{PathUse, default_directory, former_working_directory, has_name_of_etcd};
+pub(crate) use nearby::find_nearby;
+pub(crate) use ownership::ServiceUser;
+pub(crate) use restoring::RestoreMark;
 
 /// The format of a new directory. Data that needs release N (`src/base/version.rs`) raises it by N.
 const FORMAT: u32 = 5;
@@ -168,6 +176,7 @@ impl DataDir {
     pub fn open(config: &Config, first: Option<MemberIdentity>) -> Result<Self, Error> {
         let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
         let (home, identity) = (&places.home, places.identity());
+        RestoreMark::check(&places.root)?;
         places.check()?;
         if !identity.exists() {
             places.create()?;
@@ -315,6 +324,7 @@ pub(crate) fn complete_for(root: &Path, first: &MemberIdentity, release: u32) ->
 /// undone.
 pub(crate) fn prepare_first_start(config: &Config) -> Result<(), Error> {
     let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
+    RestoreMark::check(&places.root)?;
     places.check()?;
     places.create()?;
     make_directory(&places.log).map_err(|source| io_error(&places.log, source))

@@ -1,6 +1,7 @@
 //! Snapshots that move between etcd and Decklog. Each restores those of the other, and then serves the same data.
 
 mod etcdutl;
+mod hosts;
 mod restoring;
 mod tls;
 

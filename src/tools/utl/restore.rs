@@ -1,7 +1,6 @@
 //! Creates a data directory from a snapshot, for etcdutl and `decklog snapshot restore`.
 
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
@@ -10,6 +9,7 @@ use super::{Error, only_file, warn};
 use crate::config::{self, Config, Invocation};
 use crate::server;
 use crate::state::etcd_files::{Restore, check_digest};
+use crate::storage::datadir::{self, PathUse, Places, RestoreMark};
 
 /// Leaves room for all revisions that a cluster can ever write.
 const MAX_BUMP: u64 = 1 << 61;
@@ -42,7 +42,7 @@ pub(crate) struct RestoreOptions {
 /// The member that a restore creates.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MemberArguments {
-    /// Data directory to create. Default: NAME.decklog, as for the server.
+    /// Data directory to create. Default: NAME.etcd under the names of etcd's programs, or else NAME.decklog.
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// Directory of the raft log, if it is not in the data directory.
@@ -90,9 +90,13 @@ pub(super) struct UnusedConnectionFlags {
 impl UnusedConnectionFlags {
     pub fn warn_if_given(&self) {
         if *self != Self::default() {
-            warn("flags for a connection have no effect, because this command only reads a file");
+            warn_about_connection_flags();
         }
     }
+}
+
+pub(crate) fn warn_about_connection_flags() {
+    warn("flags for a connection have no effect, because this command only reads a file");
 }
 
 /// Returns a line that names the new directory.
@@ -108,15 +112,16 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
         _ => {}
     }
     let config = options.member.config()?;
-    if !options.skip_hash_check {
-        check_digest(file)?;
-    }
-    let bump = options.mark_compacted.then_some(options.bump_revision.cast_signed());
-    let state = Restore::open(file, bump)?;
-    for lease in state.missing_leases() {
-        warn(&format!("keys refer to the missing lease {:016x}; they stay until you revoke it", lease.0));
-    }
+    // These checks read the whole file. They run after the directory is marked, so that an interruption leaves a trace.
     server::restore(&config, |store, position, members| {
+        if !options.skip_hash_check {
+            check_digest(file)?;
+        }
+        let bump = options.mark_compacted.then_some(options.bump_revision.cast_signed());
+        let state = Restore::open(file, bump)?;
+        for lease in state.missing_leases() {
+            warn(&format!("keys refer to the missing lease {:016x}; they stay until you revoke it", lease.0));
+        }
         Ok::<_, Error>(state.fill(store, position, members)?)
     })?;
     Ok(format!("restored {} to {}\n", file.display(), config.data_dir.display()))
@@ -125,24 +130,42 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
 impl MemberArguments {
     /// The configuration of the member, whose directories must be free.
     pub(crate) fn config(&self) -> Result<Config, Error> {
-        let data_dir = given(self.data_dir.as_deref())
-            .map_or_else(|| format!("{}.decklog", self.name).into(), Path::to_owned);
-        let is_free = match fs::read_dir(&data_dir) {
-            Ok(mut entries) => entries.next().is_none(),
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-        };
-        if !is_free {
+        let (data_dir, wal_dir) = self.directories();
+        if !RestoreMark::is_free(&data_dir) {
             return Err(Error::DataDirInUse(data_dir));
         }
-        if let Some(wal_dir) = given(self.wal_dir.as_deref()).filter(|path| path.exists()) {
-            return Err(Error::WalDirExists(wal_dir.to_owned()));
+        if let Some(wal_dir) = &wal_dir
+            && wal_dir.exists()
+            && !RestoreMark::covers_log(&Places::of(&data_dir, Some(wal_dir)))
+        {
+            return Err(Error::WalDirExists(wal_dir.clone()));
         }
-        config_of(self, &data_dir)
+        config_of(self, &data_dir, wal_dir.as_deref())
+    }
+
+    /// The directories of the data and of the log. A server of the same name, with the same flags, finds them.
+    fn directories(&self) -> (PathBuf, Option<PathBuf>) {
+        let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        let data_dir_in = |folder: &Path| match given(self.data_dir.as_deref()) {
+            Some(path) => path.to_owned(),
+            None if datadir::has_name_of_etcd(&program) => {
+                datadir::default_directory(&program, folder, &self.name)
+            }
+            // A server prefers this one to a directory of etcd, which therefore need not be moved away.
+            None => format!("{}.decklog", self.name).into(),
+        };
+        let use_in = |folder: &Path| PathUse::of(folder, &data_dir_in(folder));
+        let (here, wal_dir, env) =
+            (Path::new("."), given(self.wal_dir.as_deref()), Vec::from_iter(std::env::vars_os()));
+        match datadir::former_working_directory(&env).filter(|former| use_in(former) > use_in(here)) {
+            Some(former) => (former.join(data_dir_in(former)), wal_dir.map(|path| former.join(path))),
+            None => (data_dir_in(here), wal_dir.map(Path::to_owned)),
+        }
     }
 }
 
 /// Builds the configuration from the server's flags, so that the server computes the same ids of members and cluster.
-fn config_of(options: &MemberArguments, data_dir: &Path) -> Result<Config, Error> {
+fn config_of(options: &MemberArguments, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Config, Error> {
     let flags = [
         ("--name", options.name.as_ref()),
         ("--data-dir", data_dir.as_os_str()),
@@ -150,7 +173,7 @@ fn config_of(options: &MemberArguments, data_dir: &Path) -> Result<Config, Error
         ("--initial-cluster-token", options.initial_cluster_token.as_ref()),
         ("--initial-advertise-peer-urls", options.initial_advertise_peer_urls.as_ref()),
     ];
-    let wal_dir = given(options.wal_dir.as_deref()).map(|path| ("--wal-dir", path.as_os_str()));
+    let wal_dir = wal_dir.map(|path| ("--wal-dir", path.as_os_str()));
     let args = flags.into_iter().chain(wal_dir).flat_map(|(flag, value)| [flag.into(), value.to_owned()]);
     match config::load(args.collect(), &[], &|_| false)? {
         Invocation::Serve(config) => Ok(*config),

@@ -1,6 +1,7 @@
 //! The data directory: its name, mode, lock and format, and foreign contents that stay untouched.
 
 mod layout;
+mod location;
 mod rights;
 
 use std::fs;

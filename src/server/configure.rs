@@ -1,0 +1,74 @@
+//! Loads the configuration of this process, with the choices that depend on its files: the default data directory, and
+//! the working directory in an image that has changed it.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use crate::config::{self, BackupLocation, CertificateSource, Config, Invocation};
+use crate::storage::datadir::{self, PathUse};
+
+const HERE: &str = ".";
+
+/// Like `config::load`, for the program that was started as `program`. In an image, it changes to the working directory
+/// of earlier images, if the relative paths of the configuration lead to more there.
+///
+/// # Errors
+/// See `config::Error`.
+pub fn configure(
+    program: &Path,
+    args: &[OsString],
+    env: &[(OsString, OsString)],
+) -> Result<Invocation, config::Error> {
+    let default_directory = |name: &str| datadir::default_directory(program, Path::new(HERE), name);
+    let load = || config::load_with(args.to_vec(), env, &datadir::is_initialised, &default_directory);
+    let here = load();
+    let (Some(former), Ok(current)) = (datadir::former_working_directory(env), std::env::current_dir())
+    else {
+        return here;
+    };
+    let found_here = evidence(&here);
+    if matches!(here, Ok(Invocation::Print(_))) || std::env::set_current_dir(former).is_err() {
+        return here;
+    }
+    let mut there = load();
+    // A user who may not enter the image's working directory has no files in it either.
+    if evidence(&there) <= found_here && std::env::set_current_dir(&current).is_ok() {
+        return here;
+    }
+    if let Ok(Invocation::Serve(config)) = &mut there {
+        config.warnings.push(format!(
+            "relative paths refer to {}, as in earlier images, because the member's files are there and not in {}; \
+             use absolute paths, also for --data-dir",
+            former.display(),
+            current.display()
+        ));
+    }
+    there
+}
+
+/// How well the working directory fits a configuration: the state of the data directory, and then the number of other
+/// paths that exist.
+fn evidence(loaded: &Result<Invocation, config::Error>) -> Option<(PathUse, usize)> {
+    let Ok(Invocation::Serve(config)) = loaded else { return None };
+    let use_of = |path: &Path| PathUse::of(Path::new(HERE), path);
+    let others = other_paths(config).into_iter().filter(|path| path.is_relative());
+    Some((use_of(&config.data_dir), others.filter(|path| use_of(path) != PathUse::None).count()))
+}
+
+fn other_paths(config: &Config) -> Vec<&Path> {
+    let mut paths: Vec<&Path> = config.log.outputs.iter().map(Path::new).collect();
+    paths.extend(config.wal_dir.as_deref());
+    paths.extend(config.member.telemetry.audit.iter().map(|audit| Path::new(&audit.output)));
+    if let Some(backup) = &config.member.backup {
+        paths.extend(backup.key_file.as_deref());
+        if let BackupLocation::Folder(folder) = &backup.location {
+            paths.push(folder);
+        }
+    }
+    for tls in [&config.client_tls, &config.peer_tls] {
+        if let CertificateSource::Files(pair) = &tls.identity {
+            paths.push(&pair.certificate.path);
+        }
+    }
+    paths
+}

@@ -1,0 +1,74 @@
+//! Logs that an empty cluster begins, and warns if data is nearby. A wrong path or a missing volume looks like a first
+//! start, and the empty cluster passes every health check.
+
+use std::path::{PathBuf, absolute};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use crate::archive::Archive;
+use crate::config::{BackupConfig, BackupLocation, Config};
+use crate::storage::datadir::{self, MemberIdentity, Places};
+
+/// The start waits this long for the searches. A slower one logs its result later.
+const MAX_WAIT: Duration = Duration::from_millis(500);
+
+/// Runs after the data directory is created, and before this member writes to its backup.
+pub(super) async fn announce(config: &Config, own: MemberIdentity) {
+    let data_dir = absolute(&config.data_dir).unwrap_or_else(|_no_working_directory| config.data_dir.clone());
+    tracing::info!(data_dir = %data_dir.display(), "beginning a new, empty cluster");
+    let places = Places::of(&data_dir, config.wal_dir.as_deref());
+    let backup = config.member.backup.clone();
+    let backup_folder = backup.as_ref().and_then(|backup| match &backup.location {
+        BackupLocation::Folder(folder) => Some(folder.clone()),
+        BackupLocation::S3 { .. } => None,
+    });
+    let searches = [
+        in_background(move || warn_about_files(&places, &own, backup_folder)),
+        in_background(move || backup.iter().for_each(warn_about_backup)),
+    ];
+    if tokio::time::timeout(MAX_WAIT, futures_util::future::join_all(searches)).await.is_err() {
+        tracing::debug!("the search for data nearby continues during the start");
+    }
+}
+
+/// The receiver completes when the search has ended, or could not begin. No part of the server waits for the thread.
+fn in_background(search: impl FnOnce() + Send + 'static) -> oneshot::Receiver<()> {
+    let (running, ended) = oneshot::channel();
+    let spawned = std::thread::Builder::new().name("nearby".to_owned()).spawn(move || {
+        search();
+        drop(running);
+    });
+    if let Err(error) = spawned {
+        tracing::debug!(%error, "cannot search for data nearby");
+    }
+    ended
+}
+
+fn warn_about_files(places: &Places, own: &MemberIdentity, backup_folder: Option<PathBuf>) {
+    let found = datadir::find_nearby(places, own, backup_folder.as_deref());
+    if !found.is_empty() {
+        tracing::warn!(
+            data_dir = %places.root.display(),
+            found = found.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
+            hint = "if that data belongs to this cluster, stop the server before clients write. Then correct \
+                    --data-dir or the volume, or restore the data",
+            "a new, empty cluster begins, although there is data nearby"
+        );
+    }
+}
+
+/// The writer of the backup reports a target that fails.
+fn warn_about_backup(BackupConfig { location, variables, .. }: &BackupConfig) {
+    match Archive::open(location, None, variables).and_then(|archive| archive.timelines()) {
+        Ok(timelines) if timelines.is_empty() => {}
+        Ok(timelines) => tracing::warn!(
+            backup = %location,
+            timelines = timelines.len(),
+            hint = "unless another member of this new cluster has just begun that backup, stop the server before \
+                    clients write. Then correct --data-dir or the volume, or run decklog restore",
+            "a new, empty cluster begins, although its backup already has data"
+        ),
+        Err(error) => tracing::debug!(%error, "cannot look for data in the backup"),
+    }
+}

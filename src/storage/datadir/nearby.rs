@@ -1,0 +1,179 @@
+//! Looks for data that an operator may have meant when a new cluster begins: members, raft logs, snapshots and backups.
+//! It only reads, ignores errors, and does a bounded amount of work. A file system may hang, so callers must not wait
+//! for it without a limit.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::fs::{self, File, Metadata};
+use std::io::ErrorKind;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use super::layout::{MEMBER, holds_etcd_data};
+use super::{MemberIdentity, Places, Program, RestoreMark, identity};
+
+/// The data directories of packages, images and guides.
+const USUAL_PLACES: [&str; 7] = [
+    "/var/lib/etcd",
+    "/var/lib/decklog",
+    "/var/etcd",
+    "/bitnami/etcd",
+    "/var/lib/rancher/etcd",
+    "/etcd-data",
+    "/data",
+];
+/// A folder with one of these words in its name is searched one level deeper.
+const TELLING_WORDS: [&str; 6] = ["etcd", "decklog", "data", "backup", "snap", "restore"];
+/// These folders at the top of the file system hold no data, or are mounted only when they are touched.
+const OF_THE_SYSTEM: [&str; 10] = ["boot", "dev", "efi", "home", "misc", "net", "proc", "run", "sys", "usr"];
+const MAX_LEVELS: usize = 3;
+const MAX_FOLDERS: usize = 500;
+const MAX_ENTRIES_PER_FOLDER: usize = 200;
+const MAX_FINDINGS: usize = 10;
+/// The first page of a bbolt file has this number after its header.
+const BBOLT_MAGIC: (u64, u32) = (16, 0xED0C_DAED);
+/// A snapshot consists of whole pages and a digest.
+const DIGEST_BYTES: u64 = 32;
+
+/// Data that a new cluster does not use.
+pub(crate) struct NearbyData {
+    what: &'static str,
+    path: PathBuf,
+}
+
+impl fmt::Display for NearbyData {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.path.display(), self.what)
+    }
+}
+
+struct Search<'a> {
+    own: &'a MemberIdentity,
+    own_log: Option<(u64, u64)>,
+    /// Each folder has the number of levels above it within the search.
+    queue: VecDeque<(PathBuf, usize)>,
+    /// By device and inode, because links give a folder several paths.
+    seen: BTreeSet<(u64, u64)>,
+    found: Vec<NearbyData>,
+}
+
+/// Searches in and around the folders of the new member `own`, the working directory, and the usual places. The
+/// nearest data comes first. `backup` is the member's own, which the caller examines.
+pub(crate) fn find_nearby(places: &Places, own: &MemberIdentity, backup: Option<&Path>) -> Vec<NearbyData> {
+    let own_log = fs::metadata(&places.log).ok().map(|found| id(&found));
+    let mut search =
+        Search { own, own_log, queue: VecDeque::new(), seen: BTreeSet::new(), found: Vec::new() };
+    let skipped = [&*places.home].into_iter().chain(backup);
+    search.seen.extend(skipped.filter_map(|folder| fs::metadata(folder).ok()).map(|found| id(&found)));
+    // A link hides nothing: the folders above both of its ends count.
+    let paths = |path: &Path| [std::path::absolute(path), fs::canonicalize(path)].into_iter().flatten();
+    let above = |path: &Path| paths(path).filter_map(|path| Some(path.parent()?.to_owned()));
+    let own_folders = [&places.root, &places.log];
+    let near = own_folders.into_iter().flat_map(|folder| paths(folder).chain(above(folder)));
+    let usual = USUAL_PLACES.into_iter().chain(["/"]).map(PathBuf::from);
+    search.queue.extend(near.chain(paths(Path::new("."))).chain(usual).map(|folder| (folder, 0)));
+    for _ in 0..MAX_FOLDERS {
+        let Some((folder, level)) = search.queue.pop_front() else { break };
+        search.examine(&folder, level);
+    }
+    search.found.truncate(MAX_FINDINGS);
+    search.found
+}
+
+impl Search<'_> {
+    fn examine(&mut self, folder: &Path, level: usize) {
+        let found = match fs::metadata(folder) {
+            Ok(found) if found.is_dir() && self.seen.insert(id(&found)) => fs::read_dir(folder),
+            Ok(_) => return,
+            Err(error) => Err(error),
+        };
+        let entries = match found {
+            Ok(entries) => entries.flatten().take(MAX_ENTRIES_PER_FOLDER),
+            Err(error) => {
+                // The directory of a packaged etcd is closed to all other users.
+                if error.kind() == ErrorKind::PermissionDenied && has_word(folder, &["etcd", "decklog"]) {
+                    self.add("a folder that this user may not read", folder);
+                }
+                return;
+            }
+        };
+        let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
+        paths.sort();
+        if fs::metadata(folder).is_ok_and(|found| Some(id(&found)) == self.own_log) {
+            paths.retain(|path| !is_segment(&path.file_name().unwrap_or_default().to_string_lossy()));
+        }
+        let is_used = fs::metadata(folder.join(MEMBER)).is_ok_and(|member| !self.seen.insert(id(&member)));
+        if !is_used && let Some(what) = kind_of(folder, &paths) {
+            if !self.is_fellow_member(folder) {
+                self.add(what, folder);
+            }
+            return;
+        }
+        let goes_deeper = level == 0 || (level < MAX_LEVELS && has_word(folder, &TELLING_WORDS));
+        let is_of_the_system =
+            |path: &Path| OF_THE_SYSTEM.iter().any(|name| path == Path::new("/").join(name));
+        for path in paths.into_iter().filter(|path| goes_deeper && !is_of_the_system(path)) {
+            match fs::metadata(&path) {
+                Ok(found) if found.is_dir() => self.queue.push_back((path, level + 1)),
+                Ok(found) if is_snapshot(&path, &found) => self.add("a snapshot", &path),
+                _ => {}
+            }
+        }
+    }
+
+    /// The members of a cluster on one host often have their directories in one folder.
+    fn is_fellow_member(&self, folder: &Path) -> bool {
+        identity(folder)
+            .is_ok_and(|other| other.cluster == self.own.cluster && other.member != self.own.member)
+    }
+
+    fn add(&mut self, what: &'static str, path: &Path) {
+        self.found.push(NearbyData { what, path: path.to_owned() });
+    }
+}
+
+/// The data that a folder with these entries holds as a whole.
+fn kind_of(folder: &Path, paths: &[PathBuf]) -> Option<&'static str> {
+    let has = |is_it: fn(&str) -> bool| paths.iter().filter_map(|path| path.file_name()?.to_str()).any(is_it);
+    Some(match Program::of(folder) {
+        Ok(Some(Program::Etcd)) => "a member of etcd",
+        Ok(Some(Program::Decklog)) => "a member of Decklog",
+        Err(_) if has(|name| name == MEMBER) => "a member that this user may not read",
+        _ if holds_etcd_data(folder).unwrap_or(false) => "the content of etcd's folder member/",
+        _ if RestoreMark::is_in(folder) => "an unfinished restore",
+        _ if has(is_timeline) => "a continuous backup",
+        _ if has(is_segment) => "a raft log",
+        _ => return None,
+    })
+}
+
+fn is_timeline(name: &str) -> bool {
+    name.strip_prefix("timeline-").is_some_and(|number| number.parse::<u64>().is_ok())
+}
+
+fn is_segment(name: &str) -> bool {
+    let is_number = |stem: &str| stem.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    name.strip_suffix(".wal").is_some_and(is_number)
+}
+
+/// Opens only files whose size or name fits. A copy of etcd's database has no digest.
+fn is_snapshot(path: &Path, found: &Metadata) -> bool {
+    let fits = match found.len() % 4096 {
+        0 => has_word(path, &["db", "snap", "backup", "etcd"]),
+        rest => rest == DIGEST_BYTES,
+    };
+    let ((offset, magic), mut bytes) = (BBOLT_MAGIC, [0; 4]);
+    found.is_file()
+        && fits
+        && File::open(path).and_then(|file| file.read_exact_at(&mut bytes, offset)).is_ok()
+        && u32::from_le_bytes(bytes) == magic
+}
+
+fn has_word(path: &Path, words: &[&str]) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    words.iter().any(|word| name.contains(word))
+}
+
+fn id(found: &Metadata) -> (u64, u64) {
+    (found.dev(), found.ino())
+}

@@ -1,0 +1,74 @@
+//! Gives the files that root creates in a data directory to the user of its service. Operators restore and convert
+//! with sudo, and the service could not start on root's files.
+
+use std::fs;
+use std::ops::RangeInclusive;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, absolute};
+
+use rustix::fs::{CWD, Dir, FileType, Gid, Mode, OFlags, Uid, fchown, fstat, fsync, openat};
+use rustix::io::Errno;
+
+use super::{Error, io_error};
+
+/// The ids that `useradd` gives to people. Services have lower ones, or higher ones under systemd and in images.
+const PEOPLE: RangeInclusive<u32> = 1000..=60_000;
+
+/// The user who will run the server on a data directory, where that is not this process's user.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServiceUser {
+    pub uid: u32,
+    gid: u32,
+}
+
+impl ServiceUser {
+    /// The owner of the directory. For a missing directory it is the owner of the nearest folder above, unless that is
+    /// a person: a restore in a home directory must not reveal the data. `None` unless this process is root's.
+    pub fn of(root: &Path) -> Option<Self> {
+        if !rustix::process::geteuid().is_root() {
+            return None;
+        }
+        let root = absolute(root).ok()?;
+        let (levels_above, found) =
+            root.ancestors().enumerate().find_map(|(level, path)| Some((level, fs::metadata(path).ok()?)))?;
+        let is_service = found.uid() != 0 && (levels_above == 0 || !PEOPLE.contains(&found.uid()));
+        is_service.then(|| Self { uid: found.uid(), gid: found.gid() })
+    }
+
+    /// Durably gives this user the path, and all files and folders of root below it.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn give(self, path: &Path) -> Result<(), Error> {
+        self.give_entry(CWD, path).map_err(|errno| io_error(path, errno.into()))
+    }
+
+    /// The user may change the directory meanwhile. So this works on open files, follows no symbolic link, and skips
+    /// files with a second name.
+    fn give_entry(self, folder: BorrowedFd<'_>, name: impl rustix::path::Arg) -> Result<(), Errno> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = match openat(folder, name, flags, Mode::empty()) {
+            Err(Errno::LOOP | Errno::NOENT) => return Ok(()),
+            opened => opened?,
+        };
+        let found = fstat(&file)?;
+        match FileType::from_raw_mode(found.st_mode) {
+            FileType::RegularFile if found.st_nlink == 1 => {}
+            FileType::Directory => {
+                for entry in Dir::read_from(&file)? {
+                    let entry = entry?;
+                    if ![c".", c".."].contains(&entry.file_name()) {
+                        self.give_entry(file.as_fd(), entry.file_name())?;
+                    }
+                }
+            }
+            _ => return Ok(()),
+        }
+        if found.st_uid == 0 {
+            fchown(&file, Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)))?;
+            fsync(&file)?;
+        }
+        Ok(())
+    }
+}
