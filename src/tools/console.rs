@@ -1,6 +1,6 @@
 //! Output of the command-line tools. An output that is closed or full causes no panic.
 
-use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -30,9 +30,28 @@ pub(crate) fn ask_password(prompt: &str) -> io::Result<String> {
     if io::stdin().is_terminal() {
         return rpassword::read_password();
     }
-    let line = io::stdin().lines().next().transpose()?;
+    let line = read_line()?;
     print("\n");
-    Ok(line.unwrap_or_default())
+    Ok(line)
+}
+
+/// Reads a line of text from standard input, without its end. It is empty at the end of the input.
+pub(crate) fn read_line() -> io::Result<String> {
+    let mut line = Vec::new();
+    io::stdin().lock().read_until(b'\n', &mut line)?;
+    let line = String::from_utf8(without_mark(line)?);
+    let line =
+        line.map_err(|_other_encoding| io::Error::other("the input is not UTF-8; save it in that encoding"))?;
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+/// Removes the byte order mark with which editors on Windows begin a file.
+pub(crate) fn without_mark(mut text: Vec<u8>) -> io::Result<Vec<u8>> {
+    match text.as_slice() {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(io::Error::other("the input is UTF-16; save it as UTF-8")),
+        [0xef, 0xbb, 0xbf, ..] => Ok(text.split_off(3)),
+        _ => Ok(text),
+    }
 }
 
 /// A bar on standard error, if that is a terminal. Dropping it removes it. `counts` is a template of indicatif.

@@ -150,7 +150,7 @@ struct Context {
 
 /// Runs the tool with the arguments after its name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
-    let line = DividedLine::new(Line::command(), args);
+    let mut line = DividedLine::new(Line::command(), args);
     if let Some((word, replacement)) =
         V2_COMMANDS.iter().find(|(word, _)| line.unknown.as_deref() == Some(word))
         && line.commands.is_empty()
@@ -160,12 +160,20 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
              It belongs to the v2 API: use \"etcdctl {replacement}\", or set ETCDCTL_API=2."
         ));
     }
-    if let [noun, verb] = &line.commands[..]
+    if let [noun, verb] = &line.commands.clone()[..]
         && noun == "snapshot"
         && verb != "save"
     {
         console::print_error(&format!("Deprecated: Use `etcdutl snapshot {verb}` instead.\n"));
+        // Scripts keep one set of flags for all commands.
+        if line.drop_global_flags("write_out") {
+            utl::warn_about_connection_flags();
+        }
         return utl::run([vec![noun.into(), verb.into()], line.rest].concat());
+    }
+    if matches!(line.commands.first().map(String::as_str), None | Some("completion" | "options" | "version"))
+    {
+        line = line.ignoring_global_flags();
     }
     let (Line { command, globals }, matches) = match line.parse() {
         Ok(parsed) => parsed,

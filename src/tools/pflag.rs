@@ -8,7 +8,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::builder::{OsStringValueParser, Resettable, TypedValueParser};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, Parser, ValueEnum};
 
@@ -63,6 +63,8 @@ impl DividedLine {
                     break;
                 }
                 rest.extend(takes_next(&word, &flags).then(|| args.next()).flatten());
+            } else if word.is_empty() {
+                // As in cobra, a quoted variable that is not set names no command.
             } else if word == "help" && commands.is_empty() {
                 rest.push("--help".into());
             } else if let Some(found) = find(command, &word) {
@@ -76,6 +78,36 @@ impl DividedLine {
         }
         rest.extend(args);
         Self { root, commands, rest, unknown }
+    }
+
+    /// Removes the global flags other than `kept`, with their values. Returns whether there were any.
+    pub(crate) fn drop_global_flags(&mut self, kept: &str) -> bool {
+        let flags: Vec<_> = self.root.get_arguments().filter(|flag| flag.get_id() != kept).collect();
+        let (mut args, mut has_dropped) = (std::mem::take(&mut self.rest).into_iter(), false);
+        while let Some(arg) = args.next() {
+            let word = arg.to_string_lossy().into_owned();
+            if flags.iter().any(|flag| is_named(flag, &word)) {
+                has_dropped = true;
+                if takes_next(&word, &flags) {
+                    args.next();
+                }
+            } else {
+                self.rest.push(arg);
+                if word == "--" {
+                    break;
+                }
+            }
+        }
+        self.rest.extend(args);
+        has_dropped
+    }
+
+    /// For a command that uses no global flag. Their variables are not read, and no flag requires another one.
+    pub(crate) fn ignoring_global_flags(self) -> Self {
+        Self {
+            root: self.root.mut_args(|flag| flag.env(None).requires(Resettable::<clap::Id>::Reset)),
+            ..self
+        }
     }
 
     /// After help or an error, returns the exit code.
@@ -155,14 +187,21 @@ fn find<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
 
 /// Whether the next word is the value of this flag. A flag of a later command is assumed to have one.
 fn takes_next(word: &str, flags: &[&Arg]) -> bool {
-    let is_it = |flag: &&Arg| match word.strip_prefix("--") {
-        Some(long) => flag.get_long() == Some(long),
-        None => flag.get_short() == word.chars().nth(1),
-    };
+    let is_it = |flag: &&Arg| is_named(flag, word);
     let is_switch =
         matches!(word, "-h" | "--help") || flags.iter().copied().find(is_it).is_some_and(is_switch);
     let has_value = word.contains('=') || (!word.starts_with("--") && word.len() != 2);
     !is_switch && !has_value
+}
+
+/// Whether the word is this flag, with or without a value.
+fn is_named(flag: &Arg, word: &str) -> bool {
+    match word.strip_prefix("--") {
+        Some(long) => flag.get_long() == long.split('=').next(),
+        None => {
+            word.strip_prefix('-').zip(flag.get_short()).is_some_and(|(rest, short)| rest.starts_with(short))
+        }
+    }
 }
 
 fn is_switch(flag: &Arg) -> bool {

@@ -63,6 +63,10 @@ impl Exit {
         Self { code, ..self }
     }
 
+    pub(super) fn with_cause(self, cause: &str) -> Self {
+        Self { cause: Some(cause.to_owned()), ..self }
+    }
+
     pub(super) fn reworded(self, reword: impl FnOnce(String) -> String) -> Self {
         Self { text: reword(self.text), ..self }
     }

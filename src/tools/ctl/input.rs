@@ -8,7 +8,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::failure::{CtlResult, Exit, ExitWith, FAILED, INVALID_INPUT};
-use crate::tools::go;
+use crate::tools::{console, go};
 
 /// A thread reads them, so that the connection is served while a user types.
 pub(super) struct InputLines(mpsc::Receiver<io::Result<Vec<u8>>>);
@@ -16,13 +16,17 @@ pub(super) struct InputLines(mpsc::Receiver<io::Result<Vec<u8>>>);
 impl InputLines {
     pub(super) fn begin() -> CtlResult<Self> {
         let (sender, lines) = mpsc::channel(1);
-        let read = move || loop {
-            let mut line = Vec::new();
-            let read = io::stdin().lock().read_until(b'\n', &mut line);
-            // A last line without its end may have been cut off.
-            let is_end = read.is_ok() && line.pop() != Some(b'\n');
-            if is_end || sender.blocking_send(read.map(|_| line)).is_err() {
-                break;
+        let read = move || {
+            for number in 1_u64.. {
+                let mut line = Vec::new();
+                let read = io::stdin().lock().read_until(b'\n', &mut line);
+                // A last line without its end may have been cut off.
+                let is_end = read.is_ok() && line.pop() != Some(b'\n');
+                let line =
+                    read.and_then(|_| if number == 1 { console::without_mark(line) } else { Ok(line) });
+                if is_end || sender.blocking_send(line).is_err() {
+                    break;
+                }
             }
         };
         std::thread::Builder::new().name("input".to_owned()).spawn(read).exit_with(FAILED)?;
@@ -31,8 +35,22 @@ impl InputLines {
 
     /// Without the end of the line. Safe to cancel.
     pub(super) async fn next(&mut self) -> CtlResult<Vec<u8>> {
-        self.0.recv().await.ok_or_else(|| Exit::new(INVALID_INPUT, "EOF"))?.exit_with(INVALID_INPUT)
+        self.next_or(|end| end).await
     }
+
+    /// Like `next`. `explain` gets the error for the end of the input.
+    pub(super) async fn next_or(&mut self, explain: fn(Exit) -> Exit) -> CtlResult<Vec<u8>> {
+        self.0.recv().await.ok_or_else(|| explain(Exit::new(INVALID_INPUT, "EOF")))?.exit_with(INVALID_INPUT)
+    }
+}
+
+/// Removes white space from both ends, also that of Unicode, as Go does. The other bytes need not be UTF-8.
+pub(super) fn trim(text: &[u8]) -> &[u8] {
+    let first = text.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let text = &text[first.len() - first.trim_start().len()..];
+    let last = text.utf8_chunks().last().filter(|chunk| chunk.invalid().is_empty());
+    let last = last.map_or("", |chunk| chunk.valid());
+    &text[..text.len() - (last.len() - last.trim_end().len())]
 }
 
 /// Divides a line at spaces. A word may be in single quotes, or in double quotes with Go's escapes.

@@ -13,6 +13,7 @@ use super::Context;
 use super::failure::{BAD_FEATURE, CtlResult, Exit, ExitWith, FAILED, exactly};
 use super::fields::FieldLines;
 use super::printer::{OutputFormat, Printer, SimpleLines, print};
+use crate::base::prefix::span;
 use crate::net::client::EtcdClient;
 use crate::tools::{console, go};
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -131,10 +132,7 @@ pub(super) fn bytes_of(word: &OsStr) -> Bytes {
 
 /// The first key and the end of all keys with a prefix.
 pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
-    let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
-        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
-        None => ZERO,
-    };
+    let end = span(&prefix).1.unwrap_or(ZERO);
     (if prefix.is_empty() { ZERO } else { prefix }, end)
 }
 

@@ -26,6 +26,9 @@ comparisons, operations for their success, and operations for their failure.
 
 A comparison reads value, version, create, mod or lease, and uses =, !=, < or >."#;
 
+const CUT_OFF: &str = "nothing was sent, because the input ends early. Each of its three parts (comparisons, operations \
+                       for success, operations for failure) must end with an empty line";
+
 #[derive(Args)]
 pub(super) struct TxnFlags {
     #[arg(hide = true)]
@@ -65,7 +68,8 @@ impl TxnFlags {
 }
 
 async fn next_of_part(lines: &mut InputLines) -> CtlResult<Option<Vec<u8>>> {
-    Ok(Some(lines.next().await?.trim_ascii().to_vec()).filter(|line| !line.is_empty()))
+    let line = lines.next_or(|end| end.with_cause(CUT_OFF)).await?;
+    Ok(Some(input::trim(&line).to_vec()).filter(|line| !line.is_empty()))
 }
 
 /// Reads a line such as `mod("key") > "0"`.
@@ -76,11 +80,13 @@ fn comparison(line: &[u8]) -> CtlResult<Compare> {
     let target = String::from_utf8_lossy(&line[..open]);
     let incomplete =
         |key: &[u8], sign: &str| malformed(&format!("; got {target}({}) {sign} \"\"", go::quote(key)));
-    let (key, rest) = go::unquote(line[open + 1..].trim_ascii_start()).ok_or_else(|| incomplete(b"", ""))?;
-    let rest = rest.strip_prefix(b") ").ok_or_else(|| incomplete(&key, ""))?.trim_ascii_start();
-    let (sign, rest) = rest.split_at(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len()));
-    let sign = String::from_utf8_lossy(sign);
-    let (value, _rest) = go::unquote(rest.trim_ascii_start()).ok_or_else(|| incomplete(&key, &sign))?;
+    let (key, rest) = go::unquote(input::trim(&line[open + 1..])).ok_or_else(|| incomplete(b"", ""))?;
+    let rest = rest.strip_prefix(b")").filter(|rest| input::trim(rest).len() < rest.len());
+    let rest = input::trim(rest.ok_or_else(|| incomplete(&key, ""))?);
+    let readable = rest.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let sign = readable.split(char::is_whitespace).next().unwrap_or_default();
+    let (value, _rest) =
+        go::unquote(input::trim(&rest[sign.len()..])).ok_or_else(|| incomplete(&key, sign))?;
     let number = |radix| {
         let number = go::parse_int(&String::from_utf8_lossy(&value), radix);
         number.map_err(|_no_number| Exit::new(INVALID_INPUT, format!("invalid txn compare request: {text}")))
@@ -93,7 +99,7 @@ fn comparison(line: &[u8]) -> CtlResult<Compare> {
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
         _ => return Err(malformed(&format!(" (unknown target {target})"))),
     };
-    let result = match &*sign {
+    let result = match sign {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
         "<" => CompareResult::Less,

@@ -1,7 +1,5 @@
 //! `auth` and `user`.
 
-use std::io;
-
 use clap::{ArgAction, Subcommand};
 
 use super::failure::{CtlResult, Exit, ExitWith, FAILED, exactly, is_refusal};
@@ -134,7 +132,14 @@ impl UserVerb {
                     _ if no_password => (word.as_str(), String::new()),
                     (Some(password), _) => (word.as_str(), password),
                     (None, Some(("", _))) => return Err(Exit::usage("empty user name is not allowed")),
-                    (None, Some((name, password))) => (name, password.to_owned()),
+                    (None, Some((name, password))) => {
+                        if password.is_empty() {
+                            console::print_error(
+                                "Warning: the password is empty; for a user with only a certificate, use --no-password",
+                            );
+                        }
+                        (name, password.to_owned())
+                    }
                     (None, None) => {
                         (word.as_str(), if interactive { ask_twice(&word)? } else { read_word()? })
                     }
@@ -218,10 +223,11 @@ async fn get(name: String, detail: bool, context: &Context) -> CtlResult {
 
 /// The first word of the first line, as in etcdctl.
 fn read_word() -> CtlResult<String> {
-    let mut line = String::new();
-    io::stdin().read_line(&mut line).exit_with(FAILED)?;
+    let line = console::read_line().exit_with(FAILED)?;
     let mut words = line.split_whitespace();
-    let password = words.next().unwrap_or_default().to_owned();
+    let missing =
+        || Exit::usage("empty password").with_cause("the first line of standard input has no password");
+    let password = words.next().ok_or_else(missing)?.to_owned();
     if words.next().is_some() {
         console::print_error("Warning: the password is only the first word of the input");
     }
