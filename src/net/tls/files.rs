@@ -15,6 +15,10 @@ use crate::config::NamedFile;
 const MAX_BYTES: u64 = 64 << 20;
 /// The first byte of DER data.
 const SEQUENCE: u8 = 0x30;
+const BEGIN: &str = "-----BEGIN ";
+/// etcd takes a CA with any label. These are the ones that OpenSSL writes or reads.
+const CERTIFICATE_LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
+const HAS_TRUST_SETTINGS: &str = "a certificate has OpenSSL's trust settings, which cannot be enforced; remove them: openssl x509 -in FILE -out NEW";
 const CUT_OFF: &str = "a PEM block is cut off or is not base64; copy the file again";
 
 /// Why a file cannot be used.
@@ -37,6 +41,8 @@ struct PemBlock {
     label: String,
     /// `None` if the block is cut off, or is not base64.
     der: Option<Vec<u8>>,
+    /// As after a copy from YAML. etcd does not see such a block.
+    is_indented: bool,
 }
 
 /// As in etcd, damaged blocks are skipped if a good one is left.
@@ -45,19 +51,42 @@ struct PemBlock {
 /// See `Error`. `Missing` if the file has no certificate.
 pub fn certificates(file: &NamedFile) -> Result<Vec<CertificateDer<'static>>, Error> {
     let bytes = as_utf8(read(file)?);
-    if bytes.first() == Some(&SEQUENCE) {
+    if is_der(&bytes) {
         return Ok(vec![bytes.into()]);
     }
-    let blocks = all(file, &bytes, "certificate", |label| label == "CERTIFICATE")?;
-    let count = blocks.len();
-    let found: Vec<_> = blocks.into_iter().filter_map(|block| block.der).map(CertificateDer::from).collect();
-    if found.is_empty() {
-        return Err(cut_off(file));
+    let blocks = all(file, &bytes, "certificate", |label| CERTIFICATE_LABELS.contains(&label))?;
+    // An operator may have disabled one CA of several by indenting it.
+    let takes_indented = blocks.iter().all(|block| block.is_indented);
+    let (mut found, mut flaws) = (Vec::new(), Vec::new());
+    for block in blocks {
+        match block.der {
+            _ if block.is_indented && !takes_indented => {
+                flaws.push("a PEM block is indented, unlike the others")
+            }
+            None => flaws.push(CUT_OFF),
+            Some(der) if block.label.starts_with("TRUSTED") && has_trust_settings(&der) => {
+                flaws.push(HAS_TRUST_SETTINGS);
+            }
+            Some(der) => found.push(CertificateDer::from(der)),
+        }
     }
-    if found.len() < count {
-        tracing::warn!(%file, skipped = count - found.len(), error = CUT_OFF, "damaged certificates are skipped");
+    if let Some(flaw) = flaws.first() {
+        if found.is_empty() {
+            return Err(Error::Damaged { file: file.to_string(), reason: (*flaw).to_owned() });
+        }
+        tracing::warn!(%file, skipped = flaws.len(), error = flaw, "damaged certificates are skipped");
     }
     Ok(found)
+}
+
+/// They follow the certificate, and may forbid its use for TLS.
+fn has_trust_settings(der: &[u8]) -> bool {
+    x509_parser::parse_x509_certificate(der).is_ok_and(|(rest, _)| !rest.is_empty())
+}
+
+/// Text may begin with the same byte, which is the digit 0.
+fn is_der(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&SEQUENCE) && !contains(bytes, BEGIN)
 }
 
 /// The first private key of a file. Its bytes tell the encoding, because tools often write the wrong label.
@@ -66,7 +95,7 @@ pub fn certificates(file: &NamedFile) -> Result<Vec<CertificateDer<'static>>, Er
 /// See `Error`.
 pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
     let mut bytes = as_utf8(read(file)?);
-    if bytes.first() != Some(&SEQUENCE) {
+    if !is_der(&bytes) {
         let block = all(file, &bytes, "private key", |label| label.ends_with("PRIVATE KEY"))?.remove(0);
         // The older form of encryption has headers, which are not base64.
         let has_headers = block.der.is_none() && contains(&bytes, "Proc-Type: 4,ENCRYPTED");
@@ -81,13 +110,14 @@ pub fn key(file: &NamedFile) -> Result<PrivateKeyDer<'static>, Error> {
     })
 }
 
-/// A public key, or the one in a certificate, as `SubjectPublicKeyInfo`.
+/// A public key, or the one in a certificate. It is a `SubjectPublicKeyInfo`, or for RSA also PKCS#1: the verifier tells
+/// them apart by their bytes.
 ///
 /// # Errors
 /// See `Error`. `Missing` if the file has neither.
 pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
     let bytes = as_utf8(read(file)?);
-    if let Ok(mut keys) = all(file, &bytes, "public key", |label| label == "PUBLIC KEY") {
+    if let Ok(mut keys) = all(file, &bytes, "public key", |label| label.ends_with("PUBLIC KEY")) {
         return keys.remove(0).der.ok_or_else(|| cut_off(file));
     }
     let damaged = |reason: String| Error::Damaged { file: file.to_string(), reason };
@@ -101,7 +131,7 @@ pub fn public_key(file: &NamedFile) -> Result<Vec<u8>, Error> {
 /// See `Error`. `Missing` if the file has no revocation list.
 pub fn revocation_lists(file: &NamedFile) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
     let bytes = as_utf8(read(file)?);
-    if bytes.first() == Some(&SEQUENCE) {
+    if is_der(&bytes) {
         return Ok(vec![bytes.into()]);
     }
     // No damaged list is skipped: the certificates on it would be accepted again.
@@ -122,25 +152,37 @@ pub(super) fn local_names(address: IpAddr) -> Vec<String> {
     names
 }
 
-/// The blocks with a wanted label, at least one. The reader of rustls drops labels that it does not know.
+/// The blocks with a wanted label, at least one. Indented ones come last. The reader of rustls drops labels that it does not know.
 fn all(
     file: &NamedFile,
     bytes: &[u8],
     wanted: &'static str,
     is_wanted: fn(&str) -> bool,
 ) -> Result<Vec<PemBlock>, Error> {
-    // A block begins only at the start of a line, so one that is commented out does not count.
-    let text = format!("\n{}", String::from_utf8_lossy(bytes).replace('\r', "\n"));
-    let blocks = text.split("\n-----BEGIN ").skip(1).filter_map(|block| {
-        let (label, rest) = block.split_once("-----").filter(|(label, _)| is_wanted(label))?;
-        let body = rest.split_once(&format!("\n-----END {label}-----")).map(|(body, _)| body);
-        let der = body.and_then(|body| STANDARD.decode(body.split_whitespace().collect::<String>()).ok());
-        Some(PemBlock { label: label.to_owned(), der })
-    });
-    let found: Vec<_> = blocks.collect();
-    if found.is_empty() {
-        return Err(Error::Missing { file: file.to_string(), wanted, found: found_instead(bytes) });
+    // Only white space may precede a block, so one that is commented out does not count.
+    let text = String::from_utf8_lossy(bytes);
+    let mut lines = text.split(['\r', '\n']).peekable();
+    let mut found = Vec::new();
+    while let Some(line) = lines.next() {
+        // Joined files may have a byte order mark in the middle.
+        let line = line.trim_start_matches('\u{feff}');
+        let label = line.trim_start().strip_prefix(BEGIN).and_then(|rest| rest.split_once("-----"));
+        let Some((label, _)) = label.filter(|(label, _)| is_wanted(label)) else { continue };
+        let body = std::iter::from_fn(|| lines.next_if(|line| !line.contains("-----")));
+        let body: String = body.flat_map(str::split_whitespace).collect();
+        let has_end =
+            lines.peek().is_some_and(|line| line.trim_start().starts_with(&format!("-----END {label}-----")));
+        let der = STANDARD.decode(body).ok().filter(|_| has_end);
+        found.push(PemBlock { label: label.to_owned(), der, is_indented: !line.starts_with(BEGIN) });
     }
+    if found.is_empty() {
+        return Err(Error::Missing {
+            file: file.to_string(),
+            wanted,
+            found: found_instead(&text, is_wanted),
+        });
+    }
+    found.sort_by_key(|block| block.is_indented);
     Ok(found)
 }
 
@@ -149,11 +191,14 @@ fn cut_off(file: &NamedFile) -> Error {
 }
 
 /// Names the first PEM section of a file that should hold something else.
-fn found_instead(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    let label = text.split_once("-----BEGIN ").and_then(|(_, rest)| rest.split_once("-----"));
-    match label {
-        Some((label, _)) => format!(", but a {}", label.to_lowercase()),
+fn found_instead(text: &str, is_wanted: fn(&str) -> bool) -> String {
+    let labels = || text.split(BEGIN).skip(1).filter_map(|rest| Some(rest.split_once("-----")?.0));
+    match labels().next() {
+        _ if labels().any(is_wanted) => ": other text precedes BEGIN in its line".to_owned(),
+        Some(label) if label.starts_with(['E', 'O', 'R', 'X']) => {
+            format!(", but an {}", label.to_lowercase())
+        }
+        Some(label) => format!(", but a {}", label.to_lowercase()),
         None if text.trim().is_empty() => ": it is empty".to_owned(),
         None => String::new(),
     }

@@ -178,3 +178,60 @@ async fn unusual_clients_connect_or_are_explained() {
     let warning = "names weak suites, which are not offered: TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA";
     assert_eq!(server.launch.log().matches(warning).count(), 1, "{}", server.launch.log());
 }
+
+#[test]
+fn pem_files_from_notes_and_yaml_are_read() {
+    let (_folder, authority) = authority();
+    let names = ["ca.crt", "client.crt", "client.key"];
+    let [ca, certificate, key] =
+        names.map(|name| fs::read_to_string(authority.file(name)).expect("it exists"));
+    let indented = |text: &str| text.lines().map(|line| format!("    {line}\n")).collect::<String>();
+    let fault_of = |texts: [String; 3]| {
+        names
+            .iter()
+            .zip(texts)
+            .for_each(|(name, text)| fs::write(authority.file(name), text).expect("written"));
+        client_tls(&authority, "client").load().err().map(|error| error.to_string()).unwrap_or_default()
+    };
+    assert_eq!(fault_of([&ca, &certificate, &key].map(|text| format!("0 s:CN = a\n{text}"))), "");
+    assert_eq!(fault_of([&ca, &certificate, &key].map(|text| indented(text))), "");
+    let with_ca = |text: String| fault_of([text, certificate.clone(), key.clone()]);
+    for label in ["X509 CERTIFICATE", "TRUSTED CERTIFICATE"] {
+        assert_eq!(with_ca(ca.replace("CERTIFICATE", label)), "");
+    }
+    let rejected = openssl(&authority.file(""), "x509 -in ca.crt -trustout -addreject serverAuth");
+    assert!(with_ca(rejected).contains("has OpenSSL's trust settings"));
+    assert!(
+        with_ca(format!("ca: {ca}"))
+            .ends_with("contains no certificate: other text precedes BEGIN in its line")
+    );
+}
+
+/// etcd ignores such a block, so an operator may have disabled a CA in this way.
+#[tokio::test]
+async fn an_indented_ca_among_others_is_not_trusted() {
+    let ((_folder, authority), (_other_folder, other)) = (authority(), authority());
+    let [own, foreign] =
+        [&authority, &other].map(|one| fs::read_to_string(one.file("ca.crt")).expect("it exists"));
+    let (launch, url) = with_tls(decklog_program(), &authority, &[]);
+    let _server = Server::launch(launch).await;
+    for (text, is_trusted) in [(format!(" {own}"), true), (format!(" {own}{foreign}"), false)] {
+        fs::write(authority.file("ca.crt"), text).expect("written");
+        assert_eq!(get(&url, &client_tls(&authority, "client")).await.is_ok(), is_trusted);
+    }
+}
+
+#[tokio::test]
+async fn the_bytes_of_a_public_key_tell_its_encoding() {
+    let (_folder, authority) = authority();
+    let folder = authority.file("");
+    openssl(&folder, "genpkey -algorithm RSA -out jwt.key");
+    let relabelled = openssl(&folder, "pkey -in jwt.key -pubout").replace("PUBLIC KEY", "RSA PUBLIC KEY");
+    for text in [relabelled, openssl(&folder, "rsa -in jwt.key -RSAPublicKey_out")] {
+        fs::write(authority.file("jwt.pub"), text).expect("written");
+        let (private, public) = (authority.file("jwt.key"), authority.file("jwt.pub"));
+        // A server checks at its start that the public key verifies a signature.
+        let flag = format!("--auth-token=jwt,sign-method=RS256,priv-key={private},pub-key={public}");
+        Server::start(decklog_program(), &[&flag]).await.stop().await;
+    }
+}
