@@ -10,16 +10,17 @@ folder=${1:?usage: deploy/files.sh FOLDER BINARY [PROGRAM...]} binary=${2:?the b
 
 programs=$folder/root/usr/local/bin
 umask 022
-mkdir -p "$programs" "$folder/data"
+mkdir -p "$programs" "$folder/data" "$folder/root/tmp"
 chmod 0700 "$folder/data"
+chmod 1777 "$folder/root/tmp"
 if command -v strip >/dev/null; then
   strip -o "$programs/decklog" "$binary"
 else
   cp "$binary" "$programs/decklog"
 fi
 chmod 0755 "$programs/decklog"
-for name in etcd etcdctl etcdutl; do ln -s decklog "$programs/$name"; done
-ln -s usr/local/bin/decklog "$folder/root/decklog"
+# Installers take single programs out by `docker cp`, which gives a dead file for a symbolic link.
+for name in "$programs"/{etcd,etcdctl,etcdutl} "$folder/root/decklog"; do ln "$programs/decklog" "$name"; done
 [ $# -le 2 ] || install -m 0755 "${@:3}" "$programs"
 # A static program has no libraries. The others keep their paths, because program and loader search there.
 for program in "${@:2}"; do

@@ -29,7 +29,8 @@ trap 'rm -rf "$work"' EXIT
 mkdir -p "$work/$name/docs" "$work/$name/deploy" "$work/$name/benches/results" "$folder"
 if command -v strip >/dev/null; then strip -o "$work/$name/decklog" "$binary"; else cp "$binary" "$work/$name/decklog"; fi
 chmod 0755 "$work/$name/decklog"
-for link in etcd etcdctl etcdutl; do ln -s decklog "$work/$name/$link"; done
+# Installers unpack or move single names. Neither a symbolic nor a hard link survives both.
+for copy in etcd etcdctl etcdutl; do cp -p "$work/$name/decklog" "$work/$name/$copy"; done
 cp "$root"/{README.md,CHANGELOG.md,SECURITY.md,LICENSE} "$work/$name/"
 cp "$root"/docs/*.{md,png} "$work/$name/docs/"
 cp "$root"/benches/results/*.{md,svg} "$work/$name/benches/results/"

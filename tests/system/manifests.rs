@@ -1,6 +1,8 @@
 //! Checks the files of `deploy/`. The configuration code of the server must accept every flag and variable in them,
 //! with the intended effect.
 
+mod packages;
+
 use std::ffi::OsString;
 use std::fs;
 use std::io::ErrorKind;
