@@ -18,6 +18,8 @@ struct KeyHistory {
     at_compaction: Option<FullRevision>,
     /// The pair that is visible at the hashed revision.
     visible: Option<FullRevision>,
+    /// The hashed revision deletes the key. It then counts as absent, even if a put follows.
+    is_deleted_last: bool,
 }
 
 /// The hash that a server on this file gives for `revision`, after it has finished an open compaction. Zero means
@@ -71,7 +73,8 @@ fn hashed_old_pairs(
         if at.main <= revision {
             let KeyValue { key, .. } = decode(file, pair)?;
             let history = histories.entry(key.as_ref().into()).or_default();
-            history.visible = (!is_tombstone).then_some(at);
+            history.is_deleted_last |= is_tombstone && at.main == revision && revision > compacted;
+            history.visible = (!is_tombstone && !history.is_deleted_last).then_some(at);
             if at.main <= compacted {
                 history.at_compaction = history.visible;
             }

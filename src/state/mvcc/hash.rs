@@ -93,8 +93,18 @@ impl Snapshot {
         self.any_live(self.view.revision)
     }
 
+    /// As in etcd, a key does not count in a revision that deletes it and puts it again. At the compacted revision it
+    /// does, because the index may have lost that deletion.
     fn any_live(&self, at: Revision) -> bool {
-        let exists = |history: &History<'_>| history.at(at).is_some_and(|version| !version.is_tombstone());
+        let is_put_again = |history: &History<'_>| {
+            at > self.view.compacted
+                && history.versions().any(|version| version.is_tombstone() && version.modified().main == at)
+        };
+        let exists = |history: &History<'_>| {
+            history.at(at).is_some_and(|version| {
+                !version.is_tombstone() && (version.created < at || !is_put_again(history))
+            })
+        };
         self.view.tree.range(&[], None).any(|entry| exists(&entry.history()))
     }
 

@@ -15,8 +15,10 @@ impl NaiveModel {
             return Ok(begin);
         }
         let at = pin.resolve(requested)?;
-        // The live keys at `at`.
-        let newest = self.newest(at).into_iter();
+        // The live keys at `at`. A key that this revision has deleted and put again is none.
+        let deletions = self.events.iter().filter(|event| event.revision == at && event.row.is_none());
+        let deleted: BTreeSet<_> = deletions.filter(|_| at > pin.compacted).map(|event| &event.key).collect();
+        let newest = self.newest(at).into_iter().filter(|event| !deleted.contains(&event.key));
         let live: BTreeSet<_> = newest.filter(|event| event.row.is_some()).map(Event::id).collect();
         let retained = self.retained_changes(pin.compacted);
         let counts = |event: &&Event| match event.revision > pin.compacted {
