@@ -64,10 +64,20 @@ fn pairs_are_read_as_they_were_written() {
     assert!(read(&file_of(&pairs)).expect("the file is valid").0 == pairs);
 }
 
+#[test]
+fn files_have_little_unused_space() {
+    for bytes in [100, 1400, 2100, 4200, 9000, 70_000] {
+        let pairs = numbered(2_000_000 / bytes, &vec![7; bytes as usize]);
+        let (file, needed) = (file_of(&pairs), pairs.len() * (bytes as usize + 4 + ELEMENT_BYTES));
+        assert!(file.len() < needed + needed / 11, "values of {bytes} bytes: {} for {needed}", file.len());
+        assert!(read(&file).expect("the file is valid").0 == pairs);
+    }
+}
+
 /// bbolt panics at a write below a branch with one child.
 #[test]
 fn branches_have_two_children() {
-    let value = [0; 3000];
+    let value = [0; 4000];
     for leaves in 2..700 {
         let file = file_of(&numbered(leaves, &value));
         for page in file.chunks(4096).skip(2).filter(|page| page[8..10] == BRANCH.to_le_bytes()) {

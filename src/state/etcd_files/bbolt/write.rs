@@ -6,6 +6,8 @@ use super::{BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META, VERS
 
 /// The page size of etcd on most machines.
 const PAGE_BYTES: usize = 4096;
+/// A leaf may leave this part of its size unused.
+const UNUSED_PART: usize = 16;
 /// A file begins with two meta pages.
 const META_PAGES: u64 = 2;
 /// The value for a file without a freelist. There are no free pages.
@@ -96,9 +98,15 @@ impl Page {
     }
 
     fn has_room_for(&self, element: &Element) -> bool {
-        // A full branch gives its last child to the next page, and both need two.
-        let fewest = if self.kind == LEAF { 1 } else { 3 };
-        self.elements.len() < fewest || self.bytes + element.bytes() <= PAGE_BYTES
+        let unused = self.bytes.next_multiple_of(PAGE_BYTES) - self.bytes;
+        element.bytes() <= unused
+            || match self.kind {
+                // etcd counts the file against its quota. So a leaf takes overflow pages until the last one is nearly
+                // full. bbolt splits it at the next change.
+                LEAF => unused > self.bytes / UNUSED_PART,
+                // A full branch gives its last child to the next page, and both need two.
+                _ => self.elements.len() < 3,
+            }
     }
 
     fn push(&mut self, element: Element) {
