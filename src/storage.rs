@@ -10,6 +10,7 @@ pub mod checksum;
 pub mod datadir;
 pub mod disk;
 mod engine;
+mod etcd_versions;
 mod memory;
 mod row_batch;
 mod store;
@@ -24,6 +25,7 @@ pub use access::{LOST_AND_FOUND, check_writable};
 #[doc(hidden)]
 pub use blocks::fuzzing;
 pub use engine::panics_are_caught_here;
+pub(crate) use etcd_versions::EtcdVersions;
 #[doc(hidden)]
 pub use memory::MemoryStore;
 pub(crate) use store::available_memory;

@@ -3,6 +3,7 @@
 //! entry.
 
 mod effects;
+mod etcd;
 mod kv;
 mod lease;
 mod txn;
@@ -21,6 +22,8 @@ use crate::storage::{StoreBatch, TableWrite};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 pub(crate) use effects::AppliedEffects;
+use etcd::EtcdRules;
+pub(crate) use etcd::EtcdSettings;
 
 /// Leaves of the index that are pruned after each batch during a compaction.
 const PRUNED_LEAVES_PER_BATCH: usize = 64;
@@ -92,6 +95,7 @@ pub struct Applier {
     caller: Caller,
     /// Only with a backup.
     effects: Option<AppliedEffects>,
+    etcd: EtcdRules,
 }
 
 impl Applier {
@@ -108,6 +112,7 @@ impl Applier {
             compacted: None,
             caller: Caller::Waiting,
             effects: None,
+            etcd: EtcdRules::default(),
         }
     }
 
@@ -131,6 +136,13 @@ impl Applier {
             return Ok(Vec::new());
         }
         let batch = if data.is_empty() { Batch::default() } else { command::decode(position.index.0, data)? };
+        if let Some(proposer) = command::etcd::proposer(data) {
+            let command = batch.commands.into_iter().next();
+            if command.is_none() {
+                self.report_v2_write(data);
+            }
+            return self.apply_etcd_entry(position, (proposer, command), applied);
+        }
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         for command in batch.commands {
             let name = command::name(&command);
@@ -255,6 +267,12 @@ impl Applier {
             auth::check(&self.tables.auth.now(), &self.tables.leases, &identity, &kind)
                 .map_err(Rejection::Auth)?;
         }
+        self.execute(kind)
+    }
+
+    /// Executes a command that alarms and permissions allow.
+    #[inline(always)]
+    fn execute(&mut self, kind: Kind) -> Result<Outcome, Failure> {
         match kind {
             Kind::Put(request) => self.put(request).map(Outcome::Put),
             Kind::DeleteRange(request) => self.delete_range(&request).map(Outcome::DeleteRange),
@@ -295,16 +313,7 @@ impl Applier {
 
     /// Rejects commands that an active alarm forbids. NOSPACE still allows reads, deletions, compactions and disarming.
     fn check_alarms(&self, kind: &Kind) -> Result<(), Rejection> {
-        let changes_data = matches!(
-            kind,
-            Kind::Put(_)
-                | Kind::DeleteRange(_)
-                | Kind::Txn(_)
-                | Kind::Compact(_)
-                | Kind::LeaseGrant(_)
-                | Kind::LeaseRevoke(_)
-        );
-        if changes_data && self.tables.alarms.is_active(pb::AlarmType::Corrupt) {
+        if changes_data(kind) && self.tables.alarms.is_active(pb::AlarmType::Corrupt) {
             return Err(Rejection::Corrupt);
         }
         let needs_space = match kind {
@@ -345,6 +354,18 @@ impl Applier {
         };
         pb::AlarmResponse { header: None, alarms }
     }
+}
+
+fn changes_data(kind: &Kind) -> bool {
+    matches!(
+        kind,
+        Kind::Put(_)
+            | Kind::DeleteRange(_)
+            | Kind::Txn(_)
+            | Kind::Compact(_)
+            | Kind::LeaseGrant(_)
+            | Kind::LeaseRevoke(_)
+    )
 }
 
 /// A header with only the revision. `rpc` adds the other fields.

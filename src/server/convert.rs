@@ -12,12 +12,12 @@ pub(crate) use export::export;
 pub(crate) use import::import;
 
 use crate::config::Config;
-use crate::pipeline::apply;
+use crate::pipeline::apply::{self, EtcdSettings};
 use crate::state::etcd_files::{self, DirectoryError, EtcdLog};
 use crate::state::mvcc::{self, HashKv};
 use crate::state::snapshot;
-use crate::storage;
 use crate::storage::datadir::{self, Exchange, Program};
+use crate::storage::{self, EtcdVersions};
 
 /// The time between two lines about the progress of a step.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,6 +42,8 @@ pub(crate) enum Error {
     NotAMember,
     #[error("the cluster runs with the version {cluster} of etcd; leave out --to")]
     OtherVersion { cluster: String },
+    #[error("the cluster runs with the version {cluster} of etcd; correct --etcd-version")]
+    OtherEtcd { cluster: String },
     #[error("the cluster is in the middle of a downgrade; start the member, and cancel the downgrade")]
     Downgrade,
     #[error(transparent)]
@@ -97,7 +99,7 @@ pub(super) fn take_over(config: &Config) -> Result<(), Error> {
         return Ok(());
     }
     let report = |step: &str| tracing::info!(step, "taking over the data of etcd");
-    if let Converted::Done(kept) = import(&Conversion { config, is_dry_run: false, report: &report })?
+    if let Converted::Done(kept) = import(&Conversion { config, is_dry_run: false, report: &report }, None)?
         && !kept.is_empty()
     {
         tracing::info!(
@@ -113,7 +115,22 @@ fn is_fresh_from_restore(config: &Config) -> bool {
     EtcdLog::read(&folder).is_ok_and(|log| log.is_fresh_from_restore())
 }
 
+/// The settings of a server with this store, for entries of etcd.
+pub(super) fn etcd_settings(config: &Config, store: &Path) -> EtcdSettings {
+    EtcdSettings {
+        versions: Some(EtcdVersions::next_to(store)),
+        min_lease_ttl: config.raft.min_lease_ttl(),
+        max_learners: config.member.max_learners,
+    }
+}
+
 impl Conversion<'_> {
+    /// Only a take-over has the flags of the member. Otherwise any limit for learners is possible.
+    fn etcd_settings(&self, store: &Path) -> EtcdSettings {
+        let settings = etcd_settings(self.config, store);
+        if self.config.take_over { settings } else { EtcdSettings { max_learners: usize::MAX, ..settings } }
+    }
+
     /// Locks the directory, and runs `convert` if it holds data of `from`.
     fn run(
         &self,

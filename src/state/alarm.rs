@@ -1,7 +1,7 @@
 //! Alarms: replicated state that restricts which requests the cluster accepts.
 //! Only `apply` changes them. Other modules have a cheap handle. The raising of alarms is decided elsewhere.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -10,6 +10,9 @@ use bytes::Bytes;
 use crate::base::ids::MemberId;
 use crate::storage::{Error, Store, Table, TableWrite};
 use crate::wire::etcdserverpb::{AlarmMember, AlarmType};
+
+/// The value in the row of a suspended alarm. Other rows have an empty value. Earlier releases ignore it.
+const SUSPENDED: &[u8] = b"s";
 
 /// An alarm of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +24,8 @@ struct Alarm {
 /// The active alarms. Cheap to clone; all clones share one state.
 #[derive(Clone, Default)]
 pub struct Alarms {
-    active: Arc<ArcSwap<BTreeSet<Alarm>>>,
+    /// Each with whether it is suspended.
+    active: Arc<ArcSwap<BTreeMap<Alarm, bool>>>,
 }
 
 impl Alarms {
@@ -29,7 +33,8 @@ impl Alarms {
     /// A disk error, or an invalid row.
     pub fn recover(store: &dyn Store) -> Result<Self, Error> {
         let rows = store.table(Table::Alarm)?;
-        let alarms: Option<BTreeSet<_>> = rows.iter().map(|(key, _)| Alarm::from_row(key)).collect();
+        let alarms: Option<BTreeMap<_, _>> =
+            rows.iter().map(|(key, value)| Some((Alarm::from_row(key)?, value == SUSPENDED))).collect();
         let Some(alarms) = alarms else {
             let detail = "a row is not 12 bytes long".to_owned();
             return Err(Error::Damaged { place: "the alarm table".to_owned(), detail });
@@ -40,13 +45,14 @@ impl Alarms {
     /// The active alarms of a type; of every type for `None`.
     pub fn list(&self, kind: AlarmType) -> Vec<AlarmMember> {
         let active = self.active.load();
-        let wanted = active.iter().filter(|alarm| kind == AlarmType::None || alarm.kind == kind as i32);
+        let wanted = active.keys().filter(|alarm| kind == AlarmType::None || alarm.kind == kind as i32);
         wanted.map(|alarm| alarm.to_wire()).collect()
     }
 
     /// Every alarm as a row of the alarm table, sorted.
     pub fn rows(&self) -> Vec<TableWrite> {
-        let mut rows: Vec<_> = self.active.load().iter().map(|alarm| alarm.row(Some(Bytes::new()))).collect();
+        let mut rows: Vec<_> =
+            self.active.load().iter().map(|(alarm, is_suspended)| alarm.active_row(*is_suspended)).collect();
         rows.sort_unstable_by(|left, right| left.key.cmp(&right.key));
         rows
     }
@@ -57,14 +63,32 @@ impl Alarms {
     }
 
     pub fn is_active(&self, kind: AlarmType) -> bool {
-        self.active.load().iter().any(|alarm| alarm.kind == kind as i32)
+        self.active.load().keys().any(|alarm| alarm.kind == kind as i32)
+    }
+
+    /// Whether an alarm is active, and not suspended.
+    pub(crate) fn is_enforced(&self, kind: AlarmType) -> bool {
+        self.active.load().iter().any(|(alarm, is_suspended)| alarm.kind == kind as i32 && !is_suspended)
+    }
+
+    /// Suspends the alarms of a type until the last one ends, and returns their rows. etcd up to 3.5 still lists such
+    /// alarms, but refuses nothing for them. This matters only for entries in etcd's form.
+    pub(crate) fn suspend(&self, kind: AlarmType) -> Vec<TableWrite> {
+        let (mut active, mut rows) = (BTreeMap::clone(&self.active.load()), Vec::new());
+        for (alarm, is_suspended) in active.iter_mut().filter(|(alarm, _)| alarm.kind == kind as i32) {
+            *is_suspended = true;
+            rows.push(alarm.active_row(true));
+        }
+        self.active.store(Arc::new(active));
+        rows
     }
 
     /// Activates an alarm, and returns it with the row to store. There is no row if it was already active.
     pub fn activate(&self, member: MemberId, kind: AlarmType) -> (AlarmMember, Option<TableWrite>) {
         let alarm = Alarm { member, kind: kind as i32 };
-        let mut active = BTreeSet::clone(&self.active.load());
-        let row = active.insert(alarm).then(|| alarm.row(Some(Bytes::new())));
+        let is_suspended = self.is_active(kind) && !self.is_enforced(kind);
+        let mut active = BTreeMap::clone(&self.active.load());
+        let row = active.insert(alarm, is_suspended).is_none().then(|| alarm.active_row(is_suspended));
         self.active.store(Arc::new(active));
         (alarm.to_wire(), row)
     }
@@ -72,10 +96,8 @@ impl Alarms {
     /// Deactivates an alarm. `None` if it is not active.
     pub fn deactivate(&self, member: MemberId, kind: AlarmType) -> Option<(AlarmMember, TableWrite)> {
         let alarm = Alarm { member, kind: kind as i32 };
-        let mut active = BTreeSet::clone(&self.active.load());
-        if !active.remove(&alarm) {
-            return None;
-        }
+        let mut active = BTreeMap::clone(&self.active.load());
+        active.remove(&alarm)?;
         self.active.store(Arc::new(active));
         Some((alarm.to_wire(), alarm.row(None)))
     }
@@ -101,6 +123,10 @@ impl Alarm {
         let mut key = self.member.0.to_be_bytes().to_vec();
         key.extend_from_slice(&self.kind.to_be_bytes());
         TableWrite { table: Table::Alarm, key: key.into(), value }
+    }
+
+    fn active_row(self, is_suspended: bool) -> TableWrite {
+        self.row(Some(if is_suspended { Bytes::from_static(SUSPENDED) } else { Bytes::new() }))
     }
 
     fn from_row(key: &[u8]) -> Option<Self> {

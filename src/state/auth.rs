@@ -4,6 +4,7 @@
 //! `apply`.
 
 mod directory;
+mod etcd;
 pub mod jwt;
 mod passwords;
 mod permissions;
@@ -30,6 +31,7 @@ use crate::wire::log::{Login, Requester};
 use jwt::Jwt;
 
 pub use directory::UserDirectory;
+pub(crate) use etcd::grants_empty_range;
 pub use passwords::{PasswordError, Passwords};
 pub use permissions::Access;
 pub use sessions::Sessions;
@@ -155,6 +157,18 @@ impl Auth {
             }
             _ => {}
         }
+        self.rows.lock().extend(rows);
+        self.publish(Arc::new(changed));
+        Ok(())
+    }
+
+    /// See `UserDirectory::grant_as_etcd`.
+    pub(crate) fn grant_as_etcd(
+        &self,
+        request: &pb::AuthRoleGrantPermissionRequest,
+    ) -> Result<(), AuthError> {
+        let mut changed = UserDirectory::clone(&self.directory.load());
+        let rows = changed.grant_as_etcd(&request.name, request.perm.as_ref())?;
         self.rows.lock().extend(rows);
         self.publish(Arc::new(changed));
         Ok(())

@@ -31,10 +31,30 @@ impl From<Kind> for Command {
 
 /// Why a log entry cannot be decoded. The member must stop, because it would diverge without this entry.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot decode log entry {index}: {source}")]
+#[error("{}", self.text())]
 pub struct UndecodableEntry {
     pub index: u64,
     pub source: prost::DecodeError,
+}
+
+/// The beginning of the cause, for an entry of etcd.
+const ETCD_WROTE_IT: &str = "etcd wrote it, and ";
+
+impl UndecodableEntry {
+    /// For an entry whose effect in etcd is unknown.
+    pub(crate) fn of_etcd(index: u64, why: &str) -> Self {
+        #[expect(deprecated, reason = "prost has no other error with a text")]
+        let source = prost::DecodeError::new(format!("{ETCD_WROTE_IT}{why}"));
+        Self { index, source }
+    }
+
+    fn text(&self) -> String {
+        let (index, source) = (self.index, self.source.to_string());
+        match source.split_once(ETCD_WROTE_IT) {
+            Some((_, why)) => format!("cannot apply log entry {index}: {ETCD_WROTE_IT}{why}"),
+            None => format!("cannot decode log entry {index}: {source}"),
+        }
+    }
 }
 
 /// Decodes the data of an entry. `index` is for the error.
@@ -42,15 +62,16 @@ pub struct UndecodableEntry {
 /// # Errors
 /// When the bytes are not a valid batch.
 pub fn decode(index: u64, data: &Bytes) -> Result<Batch, UndecodableEntry> {
-    let batch = match etcd::unwrap(data) {
-        None => Batch::decode(data.clone()),
+    match etcd::unwrap(data) {
+        None => Batch::decode(data.clone()).map_err(|source| UndecodableEntry { index, source }),
         Some((kind, data)) => match etcd::commands(kind, data) {
             Ok(commands) => Ok(Batch { commands, ..Batch::default() }),
-            #[expect(deprecated, reason = "prost has no other error with a text")]
-            Err(why) => Err(prost::DecodeError::new(format!("etcd wrote it, and {why}"))),
+            Err(why) => Err(UndecodableEntry::of_etcd(
+                index,
+                &format!("{why}; decklog export gives a member back to etcd, which applies the entry"),
+            )),
         },
-    };
-    batch.map_err(|source| UndecodableEntry { index, source })
+    }
 }
 
 /// The name of commands that raise or clear alarms.

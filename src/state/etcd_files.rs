@@ -11,6 +11,7 @@ pub mod fuzzing;
 mod hash;
 mod restore;
 mod status;
+mod v2_keys;
 mod v2_store;
 mod wal;
 

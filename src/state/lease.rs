@@ -19,6 +19,8 @@ use deadlines::Deadlines;
 
 /// The longest TTL that a client may request, in seconds.
 pub const MAX_TTL: i64 = 9_000_000_000;
+/// Marks a lease that etcd lacks although keys name it. No client can request this TTL.
+pub(crate) const MISSING_TTL: i64 = MAX_TTL + 1;
 
 /// All leases. Cheap to clone; all clones share one state. It needs a lock, because `apply` writes and services read.
 /// The lock is never held across an await.

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser};
 
+use crate::base::version::etcd_cluster_version;
 use crate::config::{self, Config, Invocation};
 use crate::server::convert::{self, Conversion, Converted};
 use crate::storage::datadir::{self, Places};
@@ -18,6 +19,10 @@ use crate::tools::console;
 struct ImportOptions {
     #[command(flatten)]
     directory: Directory,
+    /// Version of the etcd that wrote the log, such as 3.5.16. Needed only for an entry that its patch versions treat
+    /// differently.
+    #[arg(long, value_name = "VERSION", value_parser = full_version)]
+    etcd_version: Option<String>,
 }
 
 /// Convert the data directory of a stopped member for etcd, which then starts as the same member. The old data is kept.
@@ -60,8 +65,10 @@ enum Error {
 
 /// Runs `decklog import` with the arguments after its name.
 pub(crate) fn import(args: Vec<OsString>) -> ExitCode {
-    let ImportOptions { directory } = Parser::parse_from(std::iter::once("import".into()).chain(args));
-    directory.run("Decklog", datadir::owner(&directory.data_dir), convert::import)
+    let ImportOptions { directory, etcd_version } =
+        Parser::parse_from(std::iter::once("import".into()).chain(args));
+    let owner = datadir::owner(&directory.data_dir);
+    directory.run("Decklog", owner, |conversion| convert::import(conversion, etcd_version.as_deref()))
 }
 
 /// Runs `decklog export` with the arguments after its name.
@@ -72,6 +79,13 @@ pub(crate) fn export(args: Vec<OsString>) -> ExitCode {
     let identity = Places::of(&directory.data_dir, None).identity();
     let owner = identity.metadata().ok().map(|found| found.uid());
     directory.run("etcd", owner, |conversion| convert::export(conversion, version.as_deref()))
+}
+
+fn full_version(text: &str) -> Result<String, &'static str> {
+    let version = etcd_cluster_version(text).filter(|_| text.split('.').count() == 3);
+    version
+        .map(|_| text.to_owned())
+        .ok_or("give all three numbers of etcd 3.4 to 3.7, as etcd --version prints them")
 }
 
 impl Directory {

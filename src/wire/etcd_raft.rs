@@ -108,10 +108,16 @@ pub(crate) struct RequestHeader {
     /// The proposer finds its caller by this number.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(string, tag = "2")]
-    pub username: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub username: Bytes,
     #[prost(uint64, tag = "3")]
     pub auth_revision: u64,
+    /// This field and the next one are Decklog's own, which etcd ignores. Release 2 began without them.
+    #[prost(bool, tag = "20000")]
+    pub is_of_decklog: bool,
+    /// The client's transaction is the only operation in the success branch.
+    #[prost(bool, tag = "20001")]
+    pub has_outer_txn: bool,
 }
 
 /// The header of an `InternalRaftRequest`, without its request.
@@ -206,8 +212,26 @@ pub(crate) enum LoggedRequest {
 pub(crate) struct LoggedV2Request {
     #[prost(string, tag = "2")]
     pub method: String,
-    #[prost(string, tag = "3")]
-    pub path: String,
-    #[prost(string, tag = "4")]
-    pub value: String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub path: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub value: Bytes,
+    #[prost(bool, tag = "5")]
+    pub is_folder: bool,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub previous_value: Bytes,
+    #[prost(uint64, tag = "7")]
+    pub previous_index: u64,
+    #[prost(bool, optional, tag = "8")]
+    pub previous_exists: Option<bool>,
+    /// In nanoseconds since 1970; 0 for a key without a TTL.
+    #[prost(int64, tag = "9")]
+    pub expiration: i64,
+    #[prost(bool, tag = "12")]
+    pub is_recursive: bool,
+    /// A `SYNC` deletes the keys that have expired by this time.
+    #[prost(int64, tag = "15")]
+    pub time: i64,
+    #[prost(bool, tag = "17")]
+    pub refresh: bool,
 }

@@ -4,6 +4,7 @@
 //! - `DECKLOG_COMPAT_SEED` chooses the programs.
 //! - `DECKLOG_COMPAT_PROGRAMS` sets their number. `DECKLOG_COMPAT_CLUSTER_PROGRAMS` does so for the cluster, and
 //!   `DECKLOG_COMPAT_JSON_PROGRAMS` for JSON.
+//! - `DECKLOG_COMPAT_MOVES` sets the number of mixed clusters and of imports in `moving`.
 //! - `DECKLOG_COMPAT_SELF=1` compares etcd with itself, to test this test.
 
 mod answer;
@@ -11,6 +12,7 @@ mod bad_requests;
 mod compare;
 mod differences;
 mod member;
+mod moving;
 mod programs;
 mod resolve;
 mod run;

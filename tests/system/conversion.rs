@@ -1,7 +1,8 @@
 //! `decklog import`, `decklog export` and `--take-over`, on directories that real etcd has written. The judge is etcd, on
 //! a copy of the directory. `crash::conversion` cuts the power during a conversion.
 
-mod cluster;
+pub mod cluster;
+mod entries;
 mod lone;
 mod refused;
 
@@ -44,6 +45,12 @@ impl Etcd {
             etcdctl: peer_or_skip(test, "etcdctl")?,
             login: Vec::new(),
         })
+    }
+
+    /// Such as "3.5.30".
+    pub fn version(&self) -> String {
+        let text = run(Command::new(&self.server).arg("--version")).stdout_text();
+        text.split_whitespace().nth(2).expect("it begins with `etcd Version:`").to_owned()
     }
 
     pub fn launch(&self, flags: &[&str]) -> Launch {
@@ -135,7 +142,7 @@ pub fn as_decklog(launch: &Launch, flags: &[&str]) -> Launch {
 }
 
 /// The same member, on a copy of its files.
-fn copy_of(launch: &Launch) -> Launch {
+pub fn copy_of(launch: &Launch) -> Launch {
     let folder = tempfile::tempdir().expect("a temporary folder");
     // Most of etcd's files are holes.
     let copied = run(Command::new("cp")
@@ -144,6 +151,18 @@ fn copy_of(launch: &Launch) -> Launch {
         .arg(folder.path()));
     assert_eq!(copied.code, Some(0), "{copied:?}");
     Launch { folder: Arc::new(folder), ..launch.clone() }
+}
+
+/// Gives a stopped member of etcd the database of an earlier copy. All later writes are then only in its log.
+pub fn use_database_of(earlier: &Launch, launch: &Launch) {
+    let [from, to] = [earlier, launch].map(|launch| launch.data_dir().join("member/snap/db"));
+    std::fs::copy(from, to).expect("the database can be copied");
+}
+
+/// Makes the tokens of a member JWTs. These keep the revision of the users at the login.
+pub fn use_jwt(launch: &mut Launch) {
+    std::fs::write(launch.folder.path().join("jwt-key"), [7; 32]).expect("the key can be written");
+    launch.more_flags.push("--auth-token=jwt,priv-key=jwt-key,sign-method=HS256,ttl=1h".to_owned());
 }
 
 pub fn run(command: &mut Command) -> Output {

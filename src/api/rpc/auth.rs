@@ -78,6 +78,9 @@ impl AuthService {
         if matches!(change, Change::Enable(_)) && !self.guard.auth.is_enabled() {
             super::moving::refuse_while_mixed(&self.guard.consensus, "auth enable")?;
         }
+        if let Change::GrantPermission(grant) = &change {
+            super::moving::check_grant(&self.guard.consensus, &self.guard.auth, grant).await?;
+        }
         let kind = Kind::Auth(AuthChange { kind: Some(change) });
         let command = self.guard.command(request.extensions(), kind).await?;
         let _phase = CallPhase::Consensus.enter();

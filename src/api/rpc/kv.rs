@@ -160,8 +160,7 @@ impl KvService {
         if is_read_only(&request) {
             return self.read_txn(&extensions, request).await;
         }
-        let is_full = || self.quota.alarms.is_active(pb::AlarmType::Nospace);
-        super::moving::check_txn(&self.consensus, &request, is_full)?;
+        super::moving::check_txn(&self.consensus, &request)?;
         let (outcome, mut write_permit) = self.propose(&extensions, Kind::Txn(request)).await?;
         let account = Account::of(&extensions);
         match outcome {

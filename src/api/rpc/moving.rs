@@ -1,12 +1,16 @@
 //! The service behind `decklog move`, and the requests that a mixed cluster refuses.
 
+use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use super::ClusterService;
 use super::context::log_administration;
 use crate::base::version::{DECKLOG_VERSION, etcd_cluster_version};
+use crate::client_error::ClientError;
 use crate::pipeline::consensus::Handle;
+use crate::state::auth::Auth;
 use crate::state::command::MemberChange;
+use crate::wire::authpb::permission::Type;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
 use crate::wire::log::member_change::Kind as Change;
@@ -56,31 +60,67 @@ pub(super) fn refuse_while_mixed(consensus: &Handle, what: &str) -> Result<(), S
     Err(Status::failed_precondition(text))
 }
 
-/// Checks a transaction that writes. Two shapes have different effects on different members of etcd.
+/// Checks the grant of a permission. etcd accepts an unknown type, and it changes only the first of the permissions
+/// that begin with the same key.
 ///
 /// # Errors
 /// While the cluster is mixed.
-pub(super) fn check_txn(
+pub(super) async fn check_grant(
     consensus: &Handle,
-    txn: &pb::TxnRequest,
-    has_alarm: impl FnOnce() -> bool,
+    auth: &Auth,
+    grant: &pb::AuthRoleGrantPermissionRequest,
 ) -> Result<(), Status> {
-    if any(txn, &|operation| matches!(operation, Operation::RequestRange(range) if range.revision > 0)) {
-        refuse_while_mixed(consensus, "a transaction that writes and reads an old revision")?;
+    let Some(granted) = grant.perm.as_ref().filter(|_| consensus.progress().mixed().is_some()) else {
+        return Ok(());
+    };
+    if Type::try_from(granted.perm_type).is_err() {
+        return refuse_while_mixed(consensus, "a permission of an unknown type");
     }
-    let is_put = |operation: &Operation| matches!(operation, Operation::RequestPut(_));
-    if any(txn, &|operation| matches!(operation, Operation::RequestTxn(nested) if any(nested, &is_put)))
-        && has_alarm()
-    {
-        refuse_while_mixed(consensus, "a nested put during an alarm")?;
+    consensus.read_barrier().await.map_err(ClientError::from)?;
+    let users = auth.now();
+    let permissions = users.role(&grant.name).into_iter().flat_map(|role| &role.key_permission);
+    let mut places =
+        permissions.filter(|one| one.key == granted.key).map(|one| one.range_end == granted.range_end);
+    match places.position(|is_same| is_same) {
+        Some(1..) => refuse_while_mixed(consensus, "a change of this permission without its revocation"),
+        Some(0) | None => Ok(()),
+    }
+}
+
+/// Checks a transaction that writes. Two shapes harm the members of etcd.
+///
+/// # Errors
+/// While the cluster is mixed.
+pub(super) fn check_txn(consensus: &Handle, txn: &pb::TxnRequest) -> Result<(), Status> {
+    for branch in [&txn.success, &txn.failure] {
+        if let Some(shape) = harmful_shape(branch, &mut None) {
+            return refuse_while_mixed(consensus, shape);
+        }
     }
     Ok(())
 }
 
-fn any(txn: &pb::TxnRequest, is_it: &dyn Fn(&Operation) -> bool) -> bool {
-    let mut operations =
-        txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref());
-    operations.any(|operation| {
-        is_it(operation) || matches!(operation, Operation::RequestTxn(nested) if any(nested, is_it))
+/// Earlier operations may have deleted all keys from `deleted_from` on.
+fn harmful_shape<'a>(
+    branch: &'a [pb::RequestOp],
+    deleted_from: &mut Option<&'a Bytes>,
+) -> Option<&'static str> {
+    branch.iter().find_map(|operation| match operation.request.as_ref()? {
+        // Only the member with the client checks the revision. The others write even if it refuses.
+        Operation::RequestRange(range) => {
+            (range.revision != 0).then_some("a transaction that writes and reads an old revision")
+        }
+        // etcd crashes if the put keeps the value or the lease, and a compaction at this revision loses the put.
+        Operation::RequestPut(put) => deleted_from
+            .is_some_and(|from| *from <= put.key)
+            .then_some("a transaction that deletes a key and puts it again"),
+        Operation::RequestDeleteRange(delete) => {
+            if *delete.range_end == [0] {
+                *deleted_from = Some(deleted_from.map_or(&delete.key, |from| from.min(&delete.key)));
+            }
+            None
+        }
+        Operation::RequestTxn(nested) => harmful_shape(&nested.success, deleted_from)
+            .or_else(|| harmful_shape(&nested.failure, deleted_from)),
     })
 }

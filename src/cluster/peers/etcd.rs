@@ -30,6 +30,7 @@ use super::Peers;
 use crate::base::ids::MemberId;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
 use crate::pipeline::consensus::MessageType;
+use crate::storage::EtcdVersions;
 use crate::storage::datadir::DataDir;
 use crate::wire::peer as pb;
 
@@ -57,6 +58,7 @@ pub(super) struct EtcdMembers {
     has_joined: bool,
     /// Holds a snapshot from etcd until it is converted.
     snapshot_file: PathBuf,
+    versions: EtcdVersions,
     requests: RequestRoom,
     /// When a refused member was last logged. A lock, because any thread may serve its requests.
     last_refusal: Mutex<Option<Instant>>,
@@ -69,6 +71,7 @@ impl EtcdMembers {
             allows_untested: AtomicBool::new(false),
             has_joined: data_dir.initial().is_none(),
             snapshot_file: data_dir.store().with_file_name("received.db"),
+            versions: EtcdVersions::next_to(&data_dir.store()),
             requests: RequestRoom::new(),
             last_refusal: Mutex::default(),
         }

@@ -1,20 +1,25 @@
 //! From Decklog to etcd. The committed entries are applied in memory, and the result becomes the database. Later
-//! entries become the log, so etcd must be able to read them.
+//! entries become the log, so etcd must be able to read them. If Decklog cannot apply an entry of etcd, the database ends
+//! before it.
 
 use std::time::{Duration, Instant};
 
 use super::{Conversion, Converted, Error, MEBIBYTE};
 use crate::base::ids::{LogIndex, LogPosition, Term};
-use crate::pipeline::apply::Applier;
+use crate::pipeline::apply::{self, Applier};
 use crate::pipeline::consensus;
 use crate::server::open::OpenedLog;
-use crate::state::etcd_files::{self, minor_version};
+use crate::state::etcd_files::{self, Export, minor_version};
 use crate::state::members::Membership;
+use crate::state::mvcc::Reader;
 use crate::storage::datadir::{self, Exchange, Program};
 use crate::storage::wal::{HardState, Owner, WalEntry};
+use crate::wire::etcdserverpb::RangeRequest;
 
 /// etcd keeps a second segment ready.
 const EMPTY_LOG_BYTES: u64 = 128 * MEBIBYTE;
+/// Decklog's v2 API keeps its data in this range of keys.
+const V2_KEYS: [&str; 2] = ["/v2/", "/v20"];
 /// No compaction runs during an export, so the time for reading the state is not limited.
 const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -43,20 +48,22 @@ fn convert(
     consensus::check_fit(content, applied)?;
     let owner = Owner { member: log.data_dir.member(), cluster: log.data_dir.cluster() };
     let (reader, members) = (opened.state.keyspace.reader(), opened.state.tables.members.clone());
-    let mut applier = Applier::new(opened.state, applied);
+    let settings = conversion.etcd_settings(&log.data_dir.store());
+    let mut applier = Applier::new(opened.state, applied).with_etcd(settings);
     let committed = content.hard_state.commit.max(applied.index.0);
-    let (before, mut tail) =
-        content.entries.split_at(content.entries.partition_point(|entry| entry.index <= committed));
-    apply(&mut applier, before)?;
+    let after = |index: u64| content.entries.partition_point(|entry| entry.index <= index);
+    let is_complete = apply(conversion, &mut applier, &content.entries[..after(committed)])?;
     if !members.now().contains(owner.member) {
         return Err(Error::NotAMember);
     }
-    let is_alone =
-        members.list().len() == 1 && consensus::changes_after(content, LogIndex(committed))?.is_empty();
+    let is_alone = is_complete
+        && members.list().len() == 1
+        && consensus::changes_after(content, LogIndex(committed))?.is_empty();
     if is_alone {
-        apply(&mut applier, std::mem::take(&mut tail))?;
+        apply(conversion, &mut applier, &content.entries[after(committed)..])?;
     }
-    let tail: Vec<_> = tail.iter().map(etcd_files::unwrapped).collect::<Option<_>>().ok_or(Error::Native)?;
+    let tail = content.entries[after(applier.position().index.0)..].iter().map(etcd_files::unwrapped);
+    let tail: Vec<_> = tail.collect::<Option<_>>().ok_or(Error::Native)?;
     let now = Membership::clone(&members.now());
     let version = match is_alone {
         true => version.or(now.mixed()),
@@ -71,32 +78,69 @@ fn convert(
     let (position, bytes) = (applier.position(), applier.bytes_in_use());
     let hard_state = HardState {
         term: content.hard_state.term.max(position.term.0),
-        commit: position.index.0,
+        commit: committed.max(position.index.0),
         ..content.hard_state
     };
     (conversion.report)(&format!("found {owner} in term {}; members: {}", hard_state.term, now.list().len()));
-    (conversion.report)(&format!("entries: {} committed, {} more in the log", position.index, tail.len()));
+    (conversion.report)(&format!(
+        "entries: {} in the database, {} more in the log",
+        position.index,
+        tail.len()
+    ));
+    report_v2_keys(conversion, &reader)?;
     let tail_bytes: usize = tail.iter().map(|entry| entry.data.len()).sum();
-    // A pair of just over half a page takes a whole one.
+    // Each pair also has its revision and its place in a page. That can double the size of small pairs.
     exchange.check(2 * bytes + MEBIBYTE, tail_bytes as u64 + EMPTY_LOG_BYTES)?;
+    let state = applier.capture(Instant::now() + READING_TIME);
     if conversion.is_dry_run {
+        report_size(conversion, Export::of_member(state).layout()?.bytes());
         return Ok(());
     }
     conversion.replace(exchange, |places| {
-        let state = applier.capture(Instant::now() + READING_TIME);
         let (folders, mut copied) = ((&*places.home, &*places.log), conversion.copying(bytes));
-        let database = etcd_files::write_member(folders, (owner, hard_state), (state, &tail), &mut copied)?;
+        let (database, size) =
+            etcd_files::write_member(folders, (owner, hard_state), (state, &tail), &mut copied)?;
+        report_size(conversion, size);
         datadir::keep_incarnation(&places.home, owner, log.data_dir.incarnation())?;
         conversion.compare(reader.hash_kv(0)?, etcd_files::hash_kv(&database, 0)?)
     })
 }
 
-fn apply(applier: &mut Applier, entries: &[WalEntry]) -> Result<(), Error> {
-    for WalEntry { index, term, data, .. } in entries {
-        let position = LogPosition { index: LogIndex(*index), term: Term(*term) };
-        applier.apply_without_caller(position, data, &mut |_, _| {})?;
+/// Returns `false` if it ends before an entry of etcd that Decklog cannot apply.
+fn apply(conversion: &Conversion<'_>, applier: &mut Applier, entries: &[WalEntry]) -> Result<bool, Error> {
+    for entry in entries {
+        let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
+        match applier.apply_without_caller(position, &entry.data, &mut |_, _| {}) {
+            Err(apply::Error::Entry(_)) if etcd_files::unwrapped(entry).is_some() => {
+                (conversion.report)(&format!("entry {} and the later ones are left to etcd", entry.index));
+                return Ok(false);
+            }
+            applied => applied?,
+        }
+    }
+    Ok(true)
+}
+
+fn report_v2_keys(conversion: &Conversion<'_>, reader: &Reader) -> Result<(), Error> {
+    let [key, range_end] = V2_KEYS.map(Into::into);
+    let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+    let count = reader.snapshot().range(&request)?.count;
+    if count > 0 {
+        (conversion.report)(&format!(
+            "warning: {count} keys below /v2/ hold the data of Decklog's v2 API; etcd has them only as v3 keys, so v2 \
+             clients must write their data again"
+        ));
     }
     Ok(())
+}
+
+/// etcd counts its file, and splits the full pages of an export when it changes them.
+fn report_size(conversion: &Conversion<'_>, bytes: u64) {
+    (conversion.report)(&format!(
+        "etcd's database has {bytes} bytes; etcd refuses writes unless its --quota-backend-bytes is above that, and {} \
+         leaves room (the default is 2147483648)",
+        (2 * bytes).next_multiple_of(MEBIBYTE)
+    ));
 }
 
 /// All members of a cluster must store the same version.

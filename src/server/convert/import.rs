@@ -1,5 +1,6 @@
 //! From etcd to Decklog. The database becomes the store, and the committed entries after it are applied. Later entries
-//! are only copied, because the next election decides about them.
+//! are only copied, because the next election decides about them. An entry in doubt refuses the import, because only
+//! etcd knows its effect.
 
 use std::sync::Arc;
 
@@ -13,8 +14,9 @@ use crate::server::open::importer_at;
 use crate::server::restore::RESTORED;
 use crate::state::Tables;
 use crate::state::command::MemberChange;
-use crate::state::etcd_files::{self, EtcdLog, StoppedEtcd};
+use crate::state::etcd_files::{self, EtcdLog, StoppedEtcd, minor_version};
 use crate::state::snapshot::{ReceivedSnapshot, StoreSwap};
+use crate::storage::EtcdVersions;
 use crate::storage::datadir::{self, Incarnation, MemberIdentity, Places, Program};
 use crate::storage::disk::RealDisk;
 use crate::storage::wal::{HardState, Wal, WalOptions};
@@ -31,17 +33,30 @@ const EMPTY_LOG_BYTES: u64 = 48 * MEBIBYTE;
 /// The version of a cluster of etcd before its members have agreed on one.
 const FIRST_VERSION: &str = "3.0.0";
 
-/// Converts a directory of etcd, or finishes an interrupted conversion.
+/// Converts a directory of etcd, or finishes an interrupted conversion. `version` is the release of etcd that wrote the
+/// log. It can also be named for a directory that is converted already.
 ///
 /// # Errors
 /// See `Error`.
-pub(crate) fn import(conversion: &Conversion<'_>) -> Result<Converted, Error> {
+pub(crate) fn import(conversion: &Conversion<'_>, version: Option<&str>) -> Result<Converted, Error> {
+    let converted = convert(conversion, version)?;
+    if let Some(version) = version.filter(|_| !conversion.is_dry_run) {
+        let places = Places::of(&conversion.config.data_dir, conversion.config.wal_dir.as_deref());
+        EtcdVersions::next_to(&places.store()).set(version)?;
+    }
+    Ok(converted)
+}
+
+fn convert(conversion: &Conversion<'_>, version: Option<&str>) -> Result<Converted, Error> {
     conversion.run(Program::Etcd, |exchange| {
         exchange.lock_etcd()?;
         (conversion.report)("reading the log and the database of etcd");
         let (member, log) = exchange.folders();
         let etcd = StoppedEtcd::read(member, EtcdLog::read(log)?)?;
         let import = Import::of(conversion, &etcd);
+        if let Some(version) = version {
+            check_version(version, &etcd)?;
+        }
         import.describe(&etcd);
         let bytes_after =
             |after: LogIndex| (after.0 + 1..=etcd.log.last()).map(|index| etcd.log.bytes_of(index));
@@ -54,11 +69,27 @@ pub(crate) fn import(conversion: &Conversion<'_>) -> Result<Converted, Error> {
                 "the data has HashKV {} at revision {}",
                 found.hash, found.revision
             ));
+            if etcd.applied.index.0 < etcd.log.last() {
+                (conversion.report)(
+                    "only a real import checks the effects of the entries after the database",
+                );
+            }
             return Ok(());
         }
         let incarnation = datadir::kept_incarnation(member, etcd.log.owner).unwrap_or_else(new_incarnation);
-        conversion.replace(exchange, |places| import.write(etcd, incarnation, places))
+        conversion.replace(exchange, |places| {
+            version.map(|version| EtcdVersions::next_to(&places.store()).add(version)).transpose()?;
+            import.write(etcd, incarnation, places)
+        })
     })
+}
+
+fn check_version(version: &str, etcd: &StoppedEtcd) -> Result<(), Error> {
+    let cluster = etcd.committed_members.mixed().filter(|cluster| *cluster != FIRST_VERSION);
+    match cluster.filter(|cluster| minor_version(cluster) != minor_version(version)) {
+        Some(cluster) => Err(Error::OtherEtcd { cluster: cluster.to_owned() }),
+        None => Ok(()),
+    }
 }
 
 /// The decisions about a member.
@@ -100,8 +131,13 @@ impl<'a> Import<'a> {
         }
         for lease in etcd.database.missing_leases() {
             report(&format!(
-                "keys refer to the missing lease {:016x}; they stay until you revoke it",
-                lease.0
+                "keys refer to the missing lease {:016x}; they stay until you delete them{}",
+                lease.0,
+                if self.mixed.is_some() {
+                    ", or revoke it after the finish of the move"
+                } else {
+                    " or revoke it"
+                }
             ));
         }
     }
@@ -109,8 +145,9 @@ impl<'a> Import<'a> {
     fn write(&self, etcd: StoppedEtcd, incarnation: Incarnation, places: &Places) -> Result<(), Error> {
         let StoppedEtcd { log, database, database_path, applied, members, committed, .. } = etcd;
         places.keep_etcd_out()?;
-        let (incoming, members) =
-            (importer_at(&places.store())?.begin()?, members.with_mixed(self.mixed.clone()));
+        // The entries of a lone member also follow the rules of its version.
+        let version = self.mixed.as_deref().or(members.mixed()).unwrap_or(FIRST_VERSION).to_owned();
+        let (incoming, members) = (importer_at(&places.store())?.begin()?, members.with_mixed(Some(version)));
         let mut copied = self.conversion.copying(database.pair_bytes());
         let (received, old) = std::thread::scope(|threads| {
             let hashing = threads.spawn(|| etcd_files::hash_kv(&database_path, 0));
@@ -119,8 +156,9 @@ impl<'a> Import<'a> {
         });
         let received = received?;
         self.conversion.compare(old?, received.state.keyspace.reader().hash_kv(0)?)?;
-        let tables = self.apply_committed(received, &log, committed.index)?;
-        self.write_log(&log, places)?;
+        let (mut applier, tables) = self.apply_committed(received, (&log, committed.index), places)?;
+        self.write_log(&log, self.first_kept(&applier, &log)?, places)?;
+        let release = tables.needed_release();
         let identity = MemberIdentity {
             member: log.owner.member,
             cluster: log.owner.cluster,
@@ -129,16 +167,31 @@ impl<'a> Import<'a> {
             has_log: true,
             incarnation,
         };
-        Ok(datadir::complete_for(&places.home, &identity, tables.needed_release())?)
+        // This is only a check. The store does not get these entries.
+        (committed.index.0 + 1..=log.last())
+            .try_for_each(|index| apply(&mut applier, &log, index).map(drop))?;
+        Ok(datadir::complete_for(&places.home, &identity, release)?)
+    }
+
+    /// The entry after which the new log begins. A lagging member could not apply an entry in doubt, so it gets a
+    /// snapshot instead.
+    fn first_kept(&self, applier: &Applier, log: &EtcdLog) -> Result<LogPosition, Error> {
+        for index in (self.log_after.index.0 + 1..=self.state.index.0).rev() {
+            let entry = log.wrapped(index)?;
+            if applier.may_be_in_doubt(&entry.data) {
+                return Ok(LogPosition { index: LogIndex(index), term: Term(entry.term) });
+            }
+        }
+        Ok(self.log_after)
     }
 
     /// Brings the store up to date, and makes it durable. The next start finishes a compaction among the entries.
     fn apply_committed(
         &self,
         received: ReceivedSnapshot,
-        log: &EtcdLog,
-        last: LogIndex,
-    ) -> Result<Tables, Error> {
+        (log, last): (&EtcdLog, LogIndex),
+        places: &Places,
+    ) -> Result<(Applier, Tables), Error> {
         let ReceivedSnapshot { state, store_swap: StoreSwap { staged_store, write_buffer, position, .. } } =
             received;
         staged_store.activate()?;
@@ -150,12 +203,10 @@ impl<'a> Import<'a> {
             batch.changes.last().inspect(|last| write_buffer.remove_written(last.at));
             Ok::<_, Error>(())
         };
-        let (mut applier, mut bytes) = (Applier::new(state, position), 0);
+        let settings = self.conversion.etcd_settings(&places.store());
+        let (mut applier, mut bytes) = (Applier::new(state, position).with_etcd(settings), 0);
         for index in position.index.0 + 1..=last.0 {
-            let entry = log.wrapped(index)?;
-            let position = LogPosition { index: LogIndex(index), term: Term(entry.term) };
-            applier.apply_without_caller(position, &entry.data, &mut |_, _| {})?;
-            bytes += entry.data.len();
+            bytes += apply(&mut applier, log, index)?;
             if bytes >= BATCH_BYTES {
                 bytes = 0;
                 write(&mut applier)?;
@@ -163,24 +214,23 @@ impl<'a> Import<'a> {
         }
         applier.apply_without_caller(self.state, &Bytes::new(), &mut |_, _| {})?;
         if self.mixed.is_none() {
-            // The first entries of etcd's log turn the mixed mode on.
             let native = MemberChange { kind: Some(Change::Mixed(String::new())), ..MemberChange::default() };
             tables.members.apply(&native).expect("the mode can always change");
         }
         write(&mut applier)?;
-        Ok(tables)
+        Ok((applier, tables))
     }
 
-    fn write_log(&self, log: &EtcdLog, places: &Places) -> Result<(), Error> {
+    fn write_log(&self, log: &EtcdLog, after: LogPosition, places: &Places) -> Result<(), Error> {
         let (mut wal, _) =
             Wal::open(Arc::new(RealDisk::new(&places.log)?), log.owner, WalOptions::default())?;
         // A crash may have cut off the record with the term of the last entries. The member has not voted in that term.
         let last_term = log.position(log.last()).map_or(0, |last| last.term.0);
         let HardState { term, vote, .. } = log.hard_state;
         let (term, vote) = if last_term > term { (last_term, 0) } else { (term, vote) };
-        wal.begin_after(HardState { term, vote, commit: self.state.index.0 }, self.log_after)?;
+        wal.begin_after(HardState { term, vote, commit: self.state.index.0 }, after)?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        for index in self.log_after.index.0 + 1..=log.last() {
+        for index in after.index.0 + 1..=log.last() {
             let entry = log.wrapped(index)?;
             bytes += entry.data.len();
             batch.push(entry);
@@ -191,4 +241,12 @@ impl<'a> Import<'a> {
         }
         Ok(wal.close()?)
     }
+}
+
+/// Applies an entry of the log, and returns its size.
+fn apply(applier: &mut Applier, log: &EtcdLog, index: u64) -> Result<usize, Error> {
+    let entry = log.wrapped(index)?;
+    let position = LogPosition { index: LogIndex(index), term: Term(entry.term) };
+    applier.apply_without_caller(position, &entry.data, &mut |_, _| {})?;
+    Ok(entry.data.len())
 }

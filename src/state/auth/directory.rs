@@ -249,10 +249,36 @@ impl UserDirectory {
                 vec![self.change_role(change)?]
             }
         };
+        rows.push(self.next_revision());
+        Ok(rows)
+    }
+
+    /// Grants a permission as etcd does. It accepts any type, and replaces only the first permission that begins with
+    /// the same key. The caller checks the range.
+    pub(super) fn grant_as_etcd(
+        &mut self,
+        name: &str,
+        granted: Option<&Permission>,
+    ) -> Result<Vec<TableWrite>, AuthError> {
+        let granted = granted.ok_or(AuthError::PermissionNotGiven)?;
+        let role = self.roles.get_mut(name).ok_or(AuthError::RoleNotFound)?;
+        let first = role.key_permission.iter_mut().find(|one| one.key == granted.key);
+        match first.filter(|first| first.range_end == granted.range_end) {
+            Some(known) => known.perm_type = granted.perm_type,
+            None => {
+                let place = role.key_permission.partition_point(|one| one.key <= granted.key);
+                role.key_permission.insert(place, granted.clone());
+            }
+        }
+        let row = role_row(name, Some(role));
+        Ok(vec![row, self.next_revision()])
+    }
+
+    /// Completes a change, and returns the row with the revision.
+    fn next_revision(&mut self) -> TableWrite {
         self.revision += 1;
         self.merge_permissions();
-        rows.push(self.switch_row());
-        Ok(rows)
+        self.switch_row()
     }
 
     /// As in etcd, this does not change the revision.
@@ -332,7 +358,7 @@ impl UserDirectory {
             }
             Change::GrantPermission(request) => {
                 let granted = request.perm.as_ref().ok_or(AuthError::PermissionNotGiven)?;
-                if !is_range(granted) {
+                if !has_keys(granted) || Type::try_from(granted.perm_type).is_err() {
                     return Err(AuthError::InvalidManagement);
                 }
                 let mut role = get(&self.roles, &request.name, AuthError::RoleNotFound)?.clone();
@@ -382,9 +408,7 @@ impl UserDirectory {
     }
 }
 
-/// Whether a permission has a known type, and names one key or a range that is not empty.
-fn is_range(permission: &Permission) -> bool {
-    let Permission { perm_type, key, range_end } = permission;
-    let has_keys = range_end.is_empty() || range_end.as_ref() == [0] || key < range_end;
-    !key.is_empty() && has_keys && Type::try_from(*perm_type).is_ok()
+/// Whether a permission names one key, or a range that is not empty.
+pub(super) fn has_keys(Permission { key, range_end, .. }: &Permission) -> bool {
+    !key.is_empty() && (range_end.is_empty() || range_end.as_ref() == [0] || key < range_end)
 }

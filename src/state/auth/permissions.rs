@@ -70,7 +70,10 @@ impl Spans {
 impl Permissions {
     pub fn of<'a>(permissions: impl Iterator<Item = &'a Permission> + Clone) -> Self {
         let of = |other: Type| {
-            let wanted = permissions.clone().filter(move |permission| permission.perm_type() != other);
+            // etcd stores a permission of an unknown type, and it allows nothing.
+            let allows =
+                move |one: &&Permission| Type::try_from(one.perm_type).is_ok_and(|kind| kind != other);
+            let wanted = permissions.clone().filter(allows);
             Spans::of(wanted.map(|permission| span(&permission.key, &permission.range_end)).collect())
         };
         Self { read: of(Type::Write), write: of(Type::Read) }

@@ -3,6 +3,9 @@
 
 mod decode;
 mod encode;
+mod fields;
+pub(crate) mod names;
+mod patches;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -10,14 +13,21 @@ use prost::encoding::{decode_varint, encode_varint};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::etcd_raft::{ConfChange, HeaderOnly};
-use crate::wire::etcdserverpb::Member;
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::etcdserverpb::{Member, TxnRequest};
 
 pub(super) use decode::commands;
+pub(crate) use decode::v2_write;
 pub(crate) use encode::entry_of;
+pub(crate) use patches::EtcdPatch;
 
 /// The keys of the protobuf fields 4 and 5, which `EntryBatch` reserves for the wrapper.
 const NORMAL_KEY: u8 = 4 << 3 | 2;
 const CONF_CHANGE_KEY: u8 = 5 << 3 | 2;
+
+/// Tells etcd's entries from those of earlier releases, which have no mark. Their request ids lack this bit. In etcd's
+/// ids it is the highest bit of the member's start time, and is set from April 2022 to September 2039.
+const ETCD_ID_BIT: u64 = 1 << 47;
 
 /// The kinds of a `ConfChange`.
 const ADD_VOTER: u32 = 0;
@@ -36,6 +46,14 @@ impl EtcdEntryKind {
     pub(crate) fn of(number: u32) -> Option<Self> {
         [Self::Normal, Self::ConfChange].into_iter().find(|kind| *kind as u32 == number)
     }
+}
+
+/// The program that proposed an entry in etcd's form.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Proposer {
+    /// Also for all membership changes.
+    Etcd,
+    Decklog,
 }
 
 /// A member in etcd's JSON.
@@ -107,6 +125,33 @@ pub(crate) fn request_id(data: &Bytes) -> Option<u64> {
         (EtcdEntryKind::Normal, data) => Some(HeaderOnly::decode(data).ok()?.header?.id),
         (EtcdEntryKind::ConfChange, data) => Some(ConfChange::decode(data).ok()?.id),
     }
+}
+
+/// `None` for an entry that is empty, or that only Decklog can read.
+#[inline]
+pub(crate) fn proposer(data: &Bytes) -> Option<Proposer> {
+    let header = match unwrap(data).filter(|(_, data)| !data.is_empty())? {
+        (EtcdEntryKind::Normal, data) => HeaderOnly::decode(data).ok().and_then(|entry| entry.header),
+        (EtcdEntryKind::ConfChange, _) => None,
+    };
+    let is_of_decklog = header.is_some_and(|header| header.is_of_decklog || header.id & ETCD_ID_BIT == 0);
+    Some(if is_of_decklog { Proposer::Decklog } else { Proposer::Etcd })
+}
+
+/// Whether a transaction has such an operation, in any branch and at any depth.
+pub(crate) fn any_operation(txn: &TxnRequest, is_it: &dyn Fn(&Request) -> bool) -> bool {
+    operations(txn).any(|operation| {
+        is_it(operation) || matches!(operation, Request::RequestTxn(nested) if any_operation(nested, is_it))
+    })
+}
+
+/// Whether a transaction has a put that is not nested.
+pub(crate) fn has_outer_put(txn: &TxnRequest) -> bool {
+    operations(txn).any(|operation| matches!(operation, Request::RequestPut(_)))
+}
+
+fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
+    txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref())
 }
 
 #[cfg(test)]

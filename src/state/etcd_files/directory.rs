@@ -4,6 +4,7 @@
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use super::v2_keys::V2Keys;
 use super::v2_store::{V2Store, snap_path, snapshot_metadata, write_snap_file};
 use super::wal::{EtcdLog, write_log};
 use super::{Error, Export, Restore, minor_version};
@@ -46,11 +47,13 @@ pub(crate) enum DirectoryError {
     )]
     Mismatch { applied: u64, after: u64, last: u64 },
     #[error(
-        "etcd holds {count} keys of the v2 API, such as {named}; they cannot be converted. To move without them, \
-         restore a snapshot"
+        "etcd holds {count} keys of the v2 API, such as {named}; they cannot be converted. Delete them, or restore a \
+         snapshot to move without them. If they are deleted, run etcd once with --snapshot-count=1, and put a key"
     )]
     V2Keys { count: usize, named: String },
-    #[error("{0}; this cannot be converted. To move without it, restore a snapshot")]
+    #[error("{0}, and no earlier .snap file can replace it; replace this member, or restore a snapshot")]
+    NoSnapFile(Box<DirectoryError>),
+    #[error("{0}. To move without the entry, restore a snapshot")]
     Entry(#[from] command::UndecodableEntry),
     #[error("entry {index} of etcd's log has the unknown type {kind}")]
     EntryType { index: u64, kind: u32 },
@@ -111,7 +114,9 @@ impl StoppedEtcd {
         let applied = log.position(index).filter(|applied| applied.index >= snapshot);
         let mismatch = DirectoryError::Mismatch { applied: index, after: snapshot.0, last: log.last() };
         let applied = applied.ok_or(mismatch)?;
-        let members = members_at(index, &log, &folder, stored.members)?;
+        let (after, store) = newest_v2_store(&log, &folder, &stored.members)?;
+        check_v2_keys(&log, after, store.as_ref())?;
+        let members = members_at(index, &log, (&folder, after, store), stored.members)?;
 
         let committed = index.max(log.hard_state.commit);
         let committed_members = replay(&log, index + 1..=committed, members.clone())?;
@@ -162,8 +167,8 @@ pub(crate) fn unwrapped(entry: &WalEntry) -> Option<EtcdEntry> {
     Some(EtcdEntry { index: entry.index, term: entry.term, kind: kind as u32, data })
 }
 
-/// Writes the files of a member into two existing folders. `tail` has the entries after the state. Returns the path of
-/// the database. All is durable when this returns.
+/// Writes the files of a member into two existing folders. `tail` has the entries after the state. Returns the path and
+/// the size of the database. All is durable when this returns.
 ///
 /// # Errors
 /// `Io`, `Snapshot`.
@@ -172,43 +177,71 @@ pub(crate) fn write_member(
     (owner, hard_state): (Owner, HardState),
     (state, tail): (SnapshotSource, &[EtcdEntry]),
     written: &mut dyn FnMut(u64),
-) -> Result<PathBuf, Error> {
+) -> Result<(PathBuf, u64), Error> {
     let (folder, position, members) = (member.join(SNAP), state.position(), state.members().clone());
     make_directory(&folder).map_err(|source| Error::io(&folder, source))?;
     let path = folder.join(DATABASE);
     let file = private_file().create_new(true).open(&path).map_err(|source| Error::io(&path, source))?;
-    Export::of_member(state).save((&file, &path), written)?;
+    let bytes = Export::of_member(state).save((&file, &path), written)?;
     write_snap_file(&folder, position, &members)?;
     write_log(log, (owner, hard_state), &snapshot_metadata(position, &members), tail)?;
-    Ok(path)
+    Ok((path, bytes))
+}
+
+/// The newest snapshot whose file is sound, as etcd chooses it, and its v2 store. The log has all entries after it.
+/// `stored` are the members of the database.
+fn newest_v2_store(
+    log: &EtcdLog,
+    folder: &Path,
+    stored: &Membership,
+) -> Result<(LogPosition, Option<V2Store>), DirectoryError> {
+    let version = stored.mixed().and_then(minor_version);
+    let is_needed =
+        version.is_some_and(|version| version < MEMBERS_IN_DATABASE) && !log.is_fresh_from_restore();
+    if !is_needed && !snap_path(folder, log.snapshot).exists() {
+        return Ok((log.snapshot, None));
+    }
+    let read = |snapshot: LogPosition| match snapshot.index.0 {
+        0 => Ok((snapshot, None)),
+        _ => V2Store::read(&snap_path(folder, snapshot)).map(|store| (snapshot, store)),
+    };
+    read(log.snapshot).or_else(|fault| {
+        let earlier = log.earlier_snapshots.iter().find_map(|earlier| read(*earlier).ok());
+        earlier.ok_or_else(|| DirectoryError::NoSnapFile(Box::new(fault)))
+    })
+}
+
+/// Refuses v2 keys that are left at the end of the log. `store` has those up to `after`.
+fn check_v2_keys(log: &EtcdLog, after: LogPosition, store: Option<&V2Store>) -> Result<(), DirectoryError> {
+    let mut keys = V2Keys::new(store.into_iter().flat_map(V2Store::user_keys));
+    for index in after.index.0 + 1..=log.last() {
+        if let Some(request) = etcd::v2_write(&log.wrapped(index)?.data) {
+            keys.apply(&request);
+        }
+    }
+    let keys = keys.names();
+    if keys.is_empty() {
+        return Ok(());
+    }
+    let named: Vec<_> = keys.iter().take(NAMED_KEYS).map(|key| format!("{key:?}")).collect();
+    Err(DirectoryError::V2Keys { count: keys.len(), named: named.join(", ") })
 }
 
 /// The members after an entry, from the source that etcd believes. `stored` are those of the database.
 fn members_at(
     index: u64,
     log: &EtcdLog,
-    folder: &Path,
+    (folder, after, store): (&Path, LogPosition, Option<V2Store>),
     stored: Membership,
 ) -> Result<Membership, DirectoryError> {
-    let (path, snapshot) = (snap_path(folder, log.snapshot), log.snapshot.index.0);
-    let version = stored.mixed().and_then(minor_version);
-    let is_needed =
-        version.is_some_and(|version| version < MEMBERS_IN_DATABASE) && !log.is_fresh_from_restore();
-    let store = if snapshot > 0 && (is_needed || path.exists()) { V2Store::read(&path)? } else { None };
+    let invalid = || DirectoryError::damaged(&snap_path(folder, after), "its members are invalid");
     let before = match store {
-        Some(store) => {
-            let keys = store.user_keys();
-            if !keys.is_empty() {
-                let named: Vec<_> = keys.iter().take(NAMED_KEYS).map(|key| format!("{key:?}")).collect();
-                return Err(DirectoryError::V2Keys { count: keys.len(), named: named.join(", ") });
-            }
-            Some(store.members().ok_or_else(|| DirectoryError::damaged(&path, "its members are invalid"))?)
-        }
-        None => (snapshot == 0).then(Membership::default),
+        _ if stored.mixed().and_then(minor_version) >= Some(MEMBERS_IN_DATABASE) => return Ok(stored),
+        Some(store) => store.members().ok_or_else(invalid)?,
+        None if after.index.0 == 0 => Membership::default(),
+        None => return Ok(stored),
     };
-    // This also finds v2 keys that are newer than the snapshot.
-    let replayed = replay(log, snapshot + 1..=index, before.clone().unwrap_or_default())?;
-    Ok(if before.is_none() || version >= Some(MEMBERS_IN_DATABASE) { stored } else { replayed })
+    replay(log, after.index.0 + 1..=index, before)
 }
 
 /// Applies the entries to the members and the cluster version. Fails for any entry that `apply` could not decode.

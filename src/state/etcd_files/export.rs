@@ -15,7 +15,8 @@ use super::minor_version;
 use crate::base::ids::{FullRevision, Revision};
 use crate::state::alarm;
 use crate::state::auth::UserDirectory;
-use crate::state::lease::StoredLease;
+use crate::state::command::etcd::names;
+use crate::state::lease::{MISSING_TTL, StoredLease};
 use crate::state::mvcc::etcd_pair;
 use crate::state::snapshot::{Error, SnapshotSource};
 use crate::storage::{self, Table};
@@ -35,6 +36,9 @@ const BUCKETS: [&str; 10] = [
     "meta",
 ];
 const KEYS: &str = "key";
+/// The numbers of the fields with names of users and roles.
+pub(super) const NAMES_IN_USER: [u32; 2] = [1, 3];
+pub(super) const NAMES_IN_ROLE: [u32; 1] = [1];
 const BUFFER_BYTES: usize = 1 << 20;
 /// The oldest version that etcd stores. etcd 3.5 ignores it, and etcd 3.6 would refuse a later one.
 pub(crate) const STORAGE_VERSION: &str = "3.6.0";
@@ -84,7 +88,7 @@ impl Export {
         }
     }
 
-    /// Writes and syncs an empty file, and reads the state only once. `written` gets the bytes so far.
+    /// Writes and syncs an empty file, and reads the state only once. `written` gets the bytes so far. Returns the size.
     ///
     /// # Errors
     /// `Io`, `Snapshot`.
@@ -92,7 +96,7 @@ impl Export {
         &self,
         (file, path): (&File, &Path),
         written: &mut dyn FnMut(u64),
-    ) -> Result<(), super::Error> {
+    ) -> Result<u64, super::Error> {
         let io_error = |source| super::Error::io(path, source);
         let (mut out, mut bytes) = (BufWriter::with_capacity(BUFFER_BYTES, file), 0);
         out.write_all(&[0; Layout::ENCODED_BYTES]).map_err(io_error)?;
@@ -103,7 +107,8 @@ impl Export {
             Ok(out.write_all(&page).map_err(|source| storage::Error::Io { path: path(), source })?)
         })?;
         let finished = out.flush().and_then(|()| file.write_all_at(&layout.encode(), 0));
-        finished.and_then(|()| file.sync_all()).map_err(io_error)
+        finished.and_then(|()| file.sync_all()).map_err(io_error)?;
+        Ok(layout.bytes())
     }
 
     /// Reads the whole state once to compute the meta pages.
@@ -165,6 +170,7 @@ impl Export {
             "lease" => {
                 let leases = self.state.table(Table::Lease);
                 let leases = leases.filter_map(|(key, value)| StoredLease::of_row(key, value));
+                let leases = leases.filter(|lease| lease.ttl != MISSING_TTL);
                 let remaining = |lease: &StoredLease| if self.has_checkpoints { lease.remaining } else { 0 };
                 leases
                     .map(|lease| lease_entry(StoredLease { remaining: remaining(&lease), ..lease }))
@@ -190,11 +196,13 @@ impl Export {
         let users = UserDirectory::of_rows(rows)?;
         Ok(match bucket {
             "authUsers" => {
-                users.users().map(|user| (user.name.clone(), user.encode_to_vec().into())).collect()
+                let entries = users.users().cloned().map(|mut user| {
+                    user.roles.sort_by_cached_key(|role| names::unescape(role.clone().into()));
+                    named_entry(&user.name, &user, &NAMES_IN_USER)
+                });
+                entries.collect()
             }
-            "authRoles" => {
-                users.roles().map(|role| (role.name.clone(), role.encode_to_vec().into())).collect()
-            }
+            "authRoles" => users.roles().map(|role| named_entry(&role.name, role, &NAMES_IN_ROLE)).collect(),
             _ => vec![
                 ("authEnabled".into(), Bytes::copy_from_slice(&[users.is_enabled().into()])),
                 ("authRevision".into(), Bytes::copy_from_slice(&users.revision().to_be_bytes())),
@@ -235,6 +243,12 @@ fn revision_key(at: FullRevision, is_tombstone: bool) -> Bytes {
         key.put_u8(b't');
     }
     key.freeze()
+}
+
+/// The entry of a user or a role, which has names in these fields.
+fn named_entry(name: &Bytes, message: &impl Message, fields: &[u32]) -> (Bytes, Bytes) {
+    let value = names::in_message(message.encode_to_vec().into(), fields, names::unescape);
+    (names::unescape(name.clone()), value.expect("the message was just encoded"))
 }
 
 fn version_entry(key: &'static str, version: Option<&String>) -> Vec<(Bytes, Bytes)> {

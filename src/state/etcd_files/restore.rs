@@ -12,12 +12,14 @@ use super::{Error, export};
 use crate::base::ids::{FullRevision, LeaseId, LogPosition, Revision};
 use crate::state::alarm;
 use crate::state::auth::UserDirectory;
-use crate::state::lease::{MAX_TTL, StoredLease};
+use crate::state::command::etcd::names;
+use crate::state::lease::{MISSING_TTL, StoredLease};
 use crate::state::members::Membership;
 use crate::state::mvcc::{bump_mark, meta_rows};
 use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot};
 use crate::storage::{StoredChange, TableWrite};
 use crate::wire::KeyValue;
+use crate::wire::authpb::User;
 
 /// The length of a revision, without the mark of a deletion.
 pub(super) const REVISION_BYTES: usize = 17;
@@ -57,8 +59,12 @@ impl Restore {
                         auth_revision =
                             u64::from_be_bytes(revision.map_err(|error| file.damaged(error.to_string()))?);
                     }
-                    (b"authUsers", _) => users.push(decode(&file, value)?),
-                    (b"authRoles", _) => roles.push(decode(&file, value)?),
+                    (b"authUsers", _) => {
+                        let mut user: User = decode_named(&file, value, &export::NAMES_IN_USER)?;
+                        user.roles.sort_unstable();
+                        users.push(user);
+                    }
+                    (b"authRoles", _) => roles.push(decode_named(&file, value, &export::NAMES_IN_ROLE)?),
                     (b"alarm", _) => rows.push(alarm::row(&decode(&file, key)?)),
                     (b"lease", _) => {
                         let export::Lease { id, ttl, remaining } = decode(&file, value)?;
@@ -76,7 +82,9 @@ impl Restore {
         // In etcd, a key without its lease never expires. The longest lease has the same effect, and leaves the pair as
         // it is.
         let (missing_leases, pair_bytes) = survey(&file, &keys, &leases)?;
-        rows.extend(missing_leases.iter().map(|&id| StoredLease { id, ttl: MAX_TTL, remaining: 0 }.row()));
+        rows.extend(
+            missing_leases.iter().map(|&id| StoredLease { id, ttl: MISSING_TTL, remaining: 0 }.row()),
+        );
         let last = file.last_key(&keys)?.map(|key| revision_of(&file, &key)).transpose()?;
         let last = last.map_or(Revision(1), |(last, _)| last.main);
         let mut revision = last.max(scheduled.unwrap_or_default()).max(finished.unwrap_or_default());
@@ -176,6 +184,11 @@ fn survey(
 
 pub(super) fn decode<M: Message + Default>(file: &File, bytes: Bytes) -> Result<M, Error> {
     M::decode(bytes).map_err(|error| file.damaged(error.to_string()))
+}
+
+/// Decodes a user or a role, which has names in these fields.
+fn decode_named<M: Message + Default>(file: &File, bytes: Bytes, fields: &[u32]) -> Result<M, Error> {
+    decode(file, names::in_message(bytes, fields, names::escape).map_err(|why| file.damaged(why))?)
 }
 
 /// Decodes a revision, and whether it is a deletion.

@@ -138,14 +138,14 @@ impl V2Store {
         Some(Membership::new(members).with_removed(removed).with_mixed(version))
     }
 
-    /// The keys that clients have written with the v2 API, including v2 users.
-    pub fn user_keys(&self) -> Vec<&str> {
+    /// The paths and values that clients have written with the v2 API, including v2 users.
+    pub fn user_keys(&self) -> Vec<(&str, &str)> {
         let outside = self.root.children().filter(|(name, _)| *name != CLUSTER);
         let (mut keys, mut unvisited) = (Vec::new(), outside.map(|(_, node)| node).collect::<Vec<_>>());
         while let Some(node) = unvisited.pop() {
             match &node.children {
                 Some(children) => unvisited.extend(children.values().rev()),
-                None => keys.push(node.path.strip_prefix("/1").unwrap_or(&node.path)),
+                None => keys.push((node.path.as_str(), node.value.as_str())),
             }
         }
         keys

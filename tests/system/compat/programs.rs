@@ -79,8 +79,7 @@ pub struct Generator {
 
 /// The `index`-th program of a seed, with `steps` steps. It is always the same.
 pub fn program(seed: u64, index: u64, steps: usize) -> Vec<Step> {
-    let random = StdRng::seed_from_u64(seed.wrapping_mul(1_000_003).wrapping_add(index));
-    let mut generator = Generator { random, prefix: format!("p{index}/"), step: 0 };
+    let mut generator = Generator::new(seed, index);
     (0..steps)
         .map(|step| {
             generator.step = step;
@@ -90,6 +89,11 @@ pub fn program(seed: u64, index: u64, steps: usize) -> Vec<Step> {
 }
 
 impl Generator {
+    pub fn new(seed: u64, index: u64) -> Self {
+        let random = StdRng::seed_from_u64(seed.wrapping_mul(1_000_003).wrapping_add(index));
+        Self { random, prefix: format!("p{index}/"), step: 0 }
+    }
+
     fn any_step(&mut self) -> Step {
         match self.below(100) {
             0..25 => Step::Put(self.put()),

@@ -8,7 +8,7 @@ use crate::support::server::{Launch, Server};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-fn three(etcd: &Etcd, flags: &[&str]) -> [Launch; 3] {
+pub fn three(etcd: &Etcd, flags: &[&str]) -> [Launch; 3] {
     let mut members = NAMES.map(|_| etcd.launch(flags));
     let all: Vec<_> =
         NAMES.iter().zip(&members).map(|(name, member)| format!("{name}={}", member.peer_url())).collect();
@@ -19,7 +19,7 @@ fn three(etcd: &Etcd, flags: &[&str]) -> [Launch; 3] {
     members
 }
 
-async fn start(members: [Launch; 3]) -> [Server; 3] {
+pub async fn start(members: [Launch; 3]) -> [Server; 3] {
     let mut servers = members.map(Server::begin);
     for server in &mut servers {
         server.wait_until_it_serves().await;
@@ -28,7 +28,7 @@ async fn start(members: [Launch; 3]) -> [Server; 3] {
 }
 
 /// The contents without the member's own id. They must be the same on all members.
-fn common_contents(etcd: &Etcd, members: &[Launch; 3]) -> Vec<String> {
+pub fn common_contents(etcd: &Etcd, members: &[Launch; 3]) -> Vec<String> {
     let [first, rest @ ..] = members.each_ref().map(|member| {
         let mut lines = etcd.contents(member);
         lines.retain(|line| !line.starts_with("\"MemberID\""));

@@ -9,6 +9,7 @@ use crate::support::folders::copy_tree;
 use crate::support::http_client;
 use crate::support::server::{Launch, Server};
 use crate::support::small_disk::SmallDisk;
+use crate::support::until::until;
 
 const SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
 const DATABASE: &str = "member/snap/db";
@@ -66,7 +67,7 @@ async fn damaged_files_are_refused() {
     let middle = offset_of(&launch, "key-5");
     let copy = |from: &Path, to: &Path| fs::copy(from, to).map(drop);
     type Damage<'a> = &'a dyn Fn(&Path) -> std::io::Result<()>;
-    let cases: [(Damage, &str); 10] = [
+    let cases: [(Damage, &str); 9] = [
         (&|data| open(&data.join(SEGMENT)).write_all_at(b"K", middle), "has a wrong checksum"),
         (&|data| open(&data.join(SEGMENT)).write_all_at(&[1], SECOND_RECORD + 2), "has a wrong length"),
         (&|data| open(&data.join(SEGMENT)).set_len(middle), "they are of different times"),
@@ -79,13 +80,51 @@ async fn damaged_files_are_refused() {
         (&|data| fs::remove_file(data.join(SEGMENT)), "if etcd ran with --wal-dir"),
         (&|data| open(&data.join(DATABASE)).set_len(9000), "the file is truncated"),
         (&|data| fs::remove_file(data.join(DATABASE)), "member/snap/db"),
-        (&|data| open(&snap_file(data)).write_all_at(b"#", 99), "its checksum is wrong"),
     ];
     for (damage, text) in cases {
         let damaged = copy_of(&launch);
         damage(&damaged.data_dir()).expect("the file can be changed");
         assert_refused("import", &damaged, text);
     }
+}
+
+#[tokio::test]
+async fn lost_snap_file_is_replaced_by_an_earlier_one() {
+    let Some(etcd) = Etcd::or_skip("lost_snap_file_is_replaced_by_an_earlier_one") else { return };
+    let server = Server::launch(etcd.launch(&["--snapshot-count=4"])).await;
+    (0..12).for_each(|number| drop(etcd.ctl(&server.launch, &format!("put key-{number} 1"))));
+    let expected = etcd.contents(&server.launch);
+    let launch = server.stop().await;
+    let (missing, damaged) = (copy_of(&launch), copy_of(&launch));
+    fs::remove_file(snap_file(&missing.data_dir())).expect("the file exists");
+    open(&snap_file(&damaged.data_dir())).write_all_at(b"#", 99).expect("the file can be changed");
+    for launch in [&missing, &damaged] {
+        assert_eq!(etcd.contents_after_start(&as_decklog(launch, &["--take-over"])).await, expected);
+    }
+    // The log of an export begins with its only snapshot.
+    convert("export --to=3.5", &damaged);
+    open(&snap_file(&damaged.data_dir())).set_len(0).expect("the file can be changed");
+    assert_refused("import", &damaged, "no earlier .snap file can replace it");
+}
+
+#[tokio::test]
+async fn v2_writes_that_leave_no_key_are_ignored() {
+    let Some(etcd) = Etcd::or_skip("v2_writes_that_leave_no_key_are_ignored") else { return };
+    let server = Server::launch(etcd.launch(&["--enable-v2"])).await;
+    let send = |requests: &[(&str, &str)]| {
+        for (method, path) in requests {
+            http_client::ask(server.launch.client_port, method, &format!("/v2/keys/{path}"));
+        }
+    };
+    send(&[("DELETE", "missing"), ("PUT", "missing?value=1&prevExist=true"), ("PUT", "caf%E9?value=%E9")]);
+    send(&[("POST", "queue?value=1"), ("PUT", "lock?value=mine"), ("PUT", "folder?dir=true")]);
+    send(&[("DELETE", "caf%E9"), ("DELETE", "queue?recursive=true")]);
+    send(&[("DELETE", "lock?prevValue=other"), ("DELETE", "?recursive=true")]);
+    assert_refused("import", &copy_of(&server.launch), "holds 1 keys of the v2 API, such as \"/lock\"");
+    send(&[("DELETE", "lock?prevValue=mine"), ("PUT", "short?value=1&ttl=1")]);
+    let port = server.launch.client_port;
+    until("the key expires", async || http_client::get(port, "/v2/keys/short").status == 404).await;
+    convert("import", &server.kill());
 }
 
 #[tokio::test]
@@ -114,7 +153,7 @@ async fn keys_of_v2_are_named() {
         201
     );
     let launch = server.stop().await;
-    assert_refused("import", &launch, "it changes the v2 key \"/old/key\"");
+    assert_refused("import", &launch, "keys of the v2 API, such as \"/old/key\"");
     let server = Server::launch(launch.clone()).await;
     (0..12).for_each(|_| drop(etcd.ctl(&launch, "put a 1")));
     server.stop().await;

@@ -76,6 +76,8 @@ impl Peers {
         connected: impl FnOnce(),
     ) -> Result<Infallible, Status> {
         self.check_mixing(&versions).map_err(Status::failed_precondition)?;
+        // `apply` needs the version for some of the entries that this session brings.
+        self.0.etcd.versions.add(&versions.server).map_err(|error| Status::internal(error.to_string()))?;
         let client = PeerUrlClient::new(target, &self.0.tls, self.headers_for(member, &versions.server));
         let ((first, messages), (second, appends)) = (Outlet::new(), Outlet::new());
         let session = Arc::new(Session { member, versions, client, outlets: [first, second] });

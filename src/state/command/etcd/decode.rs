@@ -6,19 +6,25 @@ use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::{ADD_LEARNER, ADD_VOTER, EtcdEntryKind, EtcdMember, REMOVE, UPDATE};
+use super::{ADD_LEARNER, ADD_VOTER, EtcdEntryKind, EtcdMember, REMOVE, UPDATE, fields, names, unwrap};
 use crate::state::command::{AuthChange, Command, Kind, MemberChange};
-use crate::wire::etcd_raft::{ConfChange, InternalRaftRequest, LoggedRequest, LoggedV2Request};
+use crate::wire::etcd_raft::{
+    ConfChange, InternalRaftRequest, LoggedRequest, LoggedV2Request, RequestHeader,
+};
 use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::log::Requester;
 use crate::wire::log::auth_change::Kind as Auth;
 use crate::wire::log::member_change::Kind as Change;
 use crate::wire::membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest};
 
 /// etcd's members take these from their flags when they apply an entry. The values are those of the default flags.
+/// `apply` knows the flags of this member.
 const MAX_LEARNERS: u64 = 1;
 const MIN_LEASE_TTL: i64 = 2;
 const BCRYPT_COST: u32 = 10;
+/// The number of the transaction in `InternalRaftRequest`.
+const TXN_FIELD: u32 = 6;
 
 /// The commands of an entry: one, or none if it changes nothing.
 ///
@@ -33,23 +39,51 @@ pub(in crate::state::command) fn commands(kind: EtcdEntryKind, data: Bytes) -> R
     Ok(command.into_iter().collect())
 }
 
+/// The request of an entry that may change the keys or users of etcd's v2 API.
+pub(crate) fn v2_write(entry: &Bytes) -> Option<LoggedV2Request> {
+    let (EtcdEntryKind::Normal, data) = unwrap(entry)? else { return None };
+    let LoggedRequest::V2(request) = request_of(data).ok()?.request? else { return None };
+    (request.method != "QGET" && !request.path.starts_with(b"/0/")).then_some(request)
+}
+
 fn normal(data: Bytes) -> Result<Option<Command>, String> {
-    // As in etcd, an entry that is no `InternalRaftRequest` is a bare v2 request.
-    let InternalRaftRequest { header, request, login } = match InternalRaftRequest::decode(data.clone()) {
-        Ok(request) => request,
-        Err(error) => match LoggedV2Request::decode(data) {
-            Ok(request) if !request.method.is_empty() => return Ok(v2(request)?.map(Command::from)),
-            _ => return Err(error.to_string()),
-        },
+    let InternalRaftRequest { header, request, login } = request_of(data.clone())?;
+    let RequestHeader { username, auth_revision, has_outer_txn, .. } = header.unwrap_or_default();
+    let kind = match (login, request) {
+        (Some(login), _) => Some(auth(Auth::Login(login))),
+        (None, Some(LoggedRequest::Txn(mut outer))) if has_outer_txn => {
+            match outer.success.pop().and_then(|operation| operation.request) {
+                Some(Request::RequestTxn(txn)) => Some(Kind::Txn(txn)),
+                _ => return Err("its outer transaction is empty".to_owned()),
+            }
+        }
+        (None, Some(request)) => kind(request, &data)?,
+        (None, None) => return Err("it has a request that this version of Decklog does not know".to_owned()),
     };
-    let kind = match login {
-        Some(login) => Some(auth(Auth::Login(login))),
-        None => kind(request.ok_or("it has a request that this version of Decklog does not know")?, &data)?,
-    };
-    let requester = header
-        .filter(|header| !header.username.is_empty())
-        .map(|header| Box::new(Requester { user: header.username, auth_revision: header.auth_revision }));
+    let requester = (!username.is_empty()).then(|| {
+        let user = String::from_utf8_lossy(&names::escape(username)).into_owned();
+        Box::new(Requester { user, auth_revision })
+    });
     Ok(kind.map(|kind| Command { requester, ..kind.into() }))
+}
+
+fn request_of(data: Bytes) -> Result<InternalRaftRequest, String> {
+    if let Ok(request) = InternalRaftRequest::decode(data.clone()) {
+        return Ok(request);
+    }
+    // As in etcd, an entry that is no `InternalRaftRequest` is a bare v2 request.
+    if let Ok(request) = LoggedV2Request::decode(data.clone())
+        && !request.method.is_empty()
+    {
+        return Ok(InternalRaftRequest { request: Some(LoggedRequest::V2(request)), ..Default::default() });
+    }
+    // Unlike prost, etcd accepts names that are not UTF-8, and any depth.
+    let (rest, txn) = fields::take(names::in_entry(data, names::escape)?, TXN_FIELD)?;
+    let mut request = InternalRaftRequest::decode(rest).map_err(fields::text)?;
+    if let Some(txn) = txn {
+        request.request = Some(LoggedRequest::Txn(fields::deep_txn(txn, 0)?));
+    }
+    Ok(request)
 }
 
 fn kind(request: LoggedRequest, entry: &[u8]) -> Result<Option<Kind>, String> {
@@ -80,16 +114,19 @@ fn kind(request: LoggedRequest, entry: &[u8]) -> Result<Option<Kind>, String> {
         Logged::AuthDisable(request) => auth(Auth::Disable(request)),
         Logged::UserAdd(mut request) => {
             let password = std::mem::take(&mut request.password);
-            request.hashed_password = match request.options.is_some_and(|options| options.no_password) {
-                true => String::new(),
-                false => hash(&password, &request.hashed_password, entry),
+            let hash = match request.options.is_some_and(|options| options.no_password) {
+                true => Some(String::new()),
+                false => hash(password, &request.hashed_password, entry),
             };
-            auth(Auth::UserAdd(request))
+            let Some(hashed_password) = hash else { return Ok(None) };
+            auth(Auth::UserAdd(pb::AuthUserAddRequest { hashed_password, ..request }))
         }
         Logged::ChangePassword(mut request) => {
             let password = std::mem::take(&mut request.password);
-            request.hashed_password = hash(&password, &request.hashed_password, entry);
-            auth(Auth::ChangePassword(request))
+            let Some(hashed_password) = hash(password, &request.hashed_password, entry) else {
+                return Ok(None);
+            };
+            auth(Auth::ChangePassword(pb::AuthUserChangePasswordRequest { hashed_password, ..request }))
         }
         Logged::UserDelete(request) => auth(Auth::UserDelete(request)),
         Logged::GrantRole(request) => auth(Auth::GrantRole(request)),
@@ -106,29 +143,32 @@ fn auth(change: Auth) -> Kind {
 }
 
 /// The bcrypt text of a password. etcd 3.5 logs it in base64, and 3.4 logs the password itself. Then the salt comes from
-/// the entry, so that all members store the same. A text that is no hash matches no password.
-fn hash(password: &str, base64: &str, entry: &[u8]) -> String {
+/// the entry, so that all members store the same. A text that is no hash matches no password. `None` if etcd refuses
+/// the request.
+fn hash(password: String, base64: &str, entry: &[u8]) -> Option<String> {
     if password.is_empty() {
-        return String::from_utf8_lossy(&BASE64_STANDARD.decode(base64).unwrap_or_default()).into_owned();
+        return Some(String::from_utf8_lossy(&BASE64_STANDARD.decode(base64).ok()?).into_owned());
     }
-    let digest = Sha256::digest(entry);
+    let (password, digest) = (names::unescape(password.into()), Sha256::digest(entry));
     let hash = bcrypt::hash_with_salt(password, BCRYPT_COST, std::array::from_fn(|place| digest[place]));
-    hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default()
+    Some(hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default())
 }
 
-fn v2(LoggedV2Request { method, path, value }: LoggedV2Request) -> Result<Option<Kind>, String> {
+/// Clients' keys in the v2 store are separate from all other data, so their writes have no command.
+fn v2(LoggedV2Request { method, path, value, .. }: LoggedV2Request) -> Result<Option<Kind>, String> {
+    let path = String::from_utf8_lossy(&path);
     let member = path.strip_prefix("/0/members/").and_then(|rest| rest.strip_suffix("/attributes"));
     match (method.as_str(), member.and_then(|id| u64::from_str_radix(id, 16).ok())) {
-        ("QGET" | "SYNC", _) => Ok(None),
         ("PUT", Some(member_id)) => {
-            let EtcdMember { name, client_urls, .. } = member_of(value.as_bytes())?;
+            let EtcdMember { name, client_urls, .. } = member_of(&value)?;
             let member_attributes = Some(Attributes { name, client_urls });
             Ok(Some(Kind::MemberAttributes(ClusterMemberAttrSetRequest { member_id, member_attributes })))
         }
         ("PUT", None) if path == "/0/version" => {
-            Ok(Some(Kind::ClusterVersion(ClusterVersionSetRequest { ver: value })))
+            let ver = String::from_utf8_lossy(&value).into_owned();
+            Ok(Some(Kind::ClusterVersion(ClusterVersionSetRequest { ver })))
         }
-        _ => Err(format!("it changes the v2 key {:?}", path.strip_prefix("/1").unwrap_or(&path))),
+        _ => Ok(None),
     }
 }
 

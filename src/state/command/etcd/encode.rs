@@ -5,10 +5,13 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use prost::Message;
 
-use super::{ADD_LEARNER, ADD_VOTER, EtcdEntryKind, EtcdMember, REMOVE, UPDATE, wrap};
+use super::{
+    ADD_LEARNER, ADD_VOTER, EtcdEntryKind, EtcdMember, REMOVE, UPDATE, has_outer_put, names, operations, wrap,
+};
 use crate::state::command::{Command, Kind};
 use crate::wire::etcd_raft::{ConfChange, InternalRaftRequest, LoggedRequest, RequestHeader};
 use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::log::Requester;
 use crate::wire::log::auth_change::Kind as Auth;
 use crate::wire::log::member_change::Kind as Change;
@@ -17,7 +20,8 @@ use crate::wire::log::member_change::Kind as Change;
 /// etcd's entries are valid in any term. So only the leader of `only_in_term` may append such a command.
 pub(crate) fn entry_of(command: Command, id: u64) -> Option<Bytes> {
     let Command { kind, only_in_term, requester } = command;
-    let mut login = None;
+    let (mut login, mut has_outer_txn) = (None, false);
+    let has_names = requester.is_some() || matches!(kind, Some(Kind::Auth(_)));
     let request = match kind? {
         Kind::MemberChange(change) => {
             return Some(wrap(
@@ -27,12 +31,23 @@ pub(crate) fn entry_of(command: Command, id: u64) -> Option<Bytes> {
         }
         Kind::Put(request) => LoggedRequest::Put(request),
         Kind::DeleteRange(request) => LoggedRequest::DeleteRange(request),
-        Kind::Txn(request) => LoggedRequest::Txn(request),
+        Kind::Txn(request) => match key_of_put(&request).filter(|_| !has_outer_put(&request)) {
+            Some(key) => {
+                has_outer_txn = true;
+                LoggedRequest::Txn(outer_txn(request, key))
+            }
+            None => LoggedRequest::Txn(request),
+        },
         Kind::Compact(request) => LoggedRequest::Compact(request),
         Kind::LeaseGrant(request) => LoggedRequest::LeaseGrant(request),
         Kind::LeaseRevoke(request) => LoggedRequest::LeaseRevoke(request),
         Kind::LeaseCheckpoint(request) => LoggedRequest::LeaseCheckpoint(request),
-        Kind::Alarm(request) => LoggedRequest::Alarm(request),
+        // Decklog reads an unknown number as the default. etcd would crash on it.
+        Kind::Alarm(request) => LoggedRequest::Alarm(pb::AlarmRequest {
+            action: request.action().into(),
+            alarm: request.alarm().into(),
+            ..request
+        }),
         Kind::MemberAttributes(request) => LoggedRequest::MemberAttributes(request),
         Kind::ClusterVersion(request) => LoggedRequest::ClusterVersion(request),
         Kind::Downgrade(request) => LoggedRequest::Downgrade(request),
@@ -48,9 +63,33 @@ pub(crate) fn entry_of(command: Command, id: u64) -> Option<Bytes> {
     let root = || Requester { user: "root".to_owned(), auth_revision: u64::MAX };
     let Requester { user, auth_revision } =
         if only_in_term == 0 { requester.map(|by| *by).unwrap_or_default() } else { root() };
-    let header = Some(RequestHeader { id, username: user, auth_revision });
-    let request = InternalRaftRequest { header, request: Some(request), login };
-    Some(wrap(EtcdEntryKind::Normal, request.encode_to_vec().into()))
+    let header =
+        RequestHeader { id, username: user.into(), auth_revision, is_of_decklog: true, has_outer_txn };
+    let request = InternalRaftRequest { header: Some(header), request: Some(request), login };
+    let mut entry = Bytes::from(request.encode_to_vec());
+    if has_names {
+        entry = names::in_entry(entry, names::unescape).expect("the entry was just encoded");
+    }
+    Some(wrap(EtcdEntryKind::Normal, entry))
+}
+
+fn key_of_put(txn: &pb::TxnRequest) -> Option<Bytes> {
+    operations(txn).find_map(|operation| match operation {
+        Request::RequestPut(put) => Some(put.key.clone()),
+        Request::RequestTxn(nested) => key_of_put(nested),
+        _ => None,
+    })
+}
+
+/// A transaction with the same effect, and with a put that never runs. During NOSPACE, only some releases of etcd
+/// refuse a nested put, but all refuse this one. `key` is one that `txn` needs the permission for.
+fn outer_txn(txn: pb::TxnRequest, key: Bytes) -> pb::TxnRequest {
+    let branch = |request| vec![pb::RequestOp { request: Some(request) }];
+    pb::TxnRequest {
+        compare: Vec::new(),
+        success: branch(Request::RequestTxn(txn)),
+        failure: branch(Request::RequestPut(pb::PutRequest { key, ..Default::default() })),
+    }
 }
 
 fn auth(change: Auth) -> LoggedRequest {

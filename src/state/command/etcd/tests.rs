@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::state::command::{self, AuthChange, Command, Kind, MemberChange};
-use crate::wire::etcd_raft::{InternalRaftRequest, LoggedRequest, LoggedV2Request};
+use crate::wire::etcd_raft::{InternalRaftRequest, LoggedRequest, LoggedV2Request, RequestHeader};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::auth_change::Kind as Auth;
 use crate::wire::log::member_change::Kind as Change;
@@ -11,6 +11,34 @@ use crate::wire::log::{Login, Requester};
 fn decoded(data: Vec<u8>) -> Result<Vec<Command>, String> {
     let batch = command::decode(1, &wrap(EtcdEntryKind::Normal, data.into()));
     batch.map(|batch| batch.commands).map_err(|error| error.to_string())
+}
+
+fn nested_put(depth: usize) -> TxnRequest {
+    let txn = |request| TxnRequest {
+        success: vec![pb::RequestOp { request: Some(request) }],
+        ..Default::default()
+    };
+    let put = Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() });
+    (0..depth).fold(txn(put), |inner, _| txn(Request::RequestTxn(inner)))
+}
+
+#[test]
+fn unmarked_entries_are_told_apart_by_their_ids() {
+    let unmarked = |id| {
+        let header = Some(RequestHeader { id, ..Default::default() });
+        wrap(
+            EtcdEntryKind::Normal,
+            InternalRaftRequest { header, ..Default::default() }.encode_to_vec().into(),
+        )
+    };
+    // The id of a member of etcd that started in December 2026.
+    let id = 0xabcd << 48 | (1_798_000_000_000 % (1 << 40)) << 8;
+    let own = entry_of(Kind::Txn(nested_put(0)).into(), id).expect("etcd has this command");
+    assert_eq!(proposer(&unmarked(id)), Some(Proposer::Etcd));
+    assert_eq!(
+        [proposer(&unmarked(0xabcd << 48 | u64::MAX >> 17)), proposer(&own)],
+        [Some(Proposer::Decklog); 2]
+    );
 }
 
 #[test]
@@ -25,6 +53,9 @@ fn commands_survive_etcds_form() {
     let commands = [
         Command { requester, ..Kind::Put(pb::PutRequest { key: "k".into(), ..Default::default() }).into() },
         auth(Auth::UserAdd(user)).into(),
+        auth(Auth::RoleAdd(pb::AuthRoleAddRequest { name: "caf\u{10fee9}".into() })).into(),
+        Kind::Txn(nested_put(1)).into(),
+        Kind::Txn(nested_put(200)).into(),
         auth(Auth::Login(Login { token: "t".into(), user: "ann".into() })).into(),
         change(Change::Add(member(true))),
         change(Change::Add(member(false))),
@@ -40,15 +71,14 @@ fn commands_survive_etcds_form() {
 }
 
 #[test]
-fn v2_requests_are_translated_or_named() {
+fn v2_requests_are_translated_or_ignored() {
     let put = |path: &str, value: &str| {
-        decoded(
-            LoggedV2Request { method: "PUT".into(), path: path.into(), value: value.into() }.encode_to_vec(),
-        )
+        let (path, value) = (path.to_owned().into(), value.to_owned().into());
+        decoded(LoggedV2Request { method: "PUT".into(), path, value, ..Default::default() }.encode_to_vec())
     };
     let commands = put("/0/members/1f/attributes", r#"{"name":"a","clientURLs":["u"]}"#).expect("valid");
     assert!(matches!(&commands[0].kind, Some(Kind::MemberAttributes(set)) if set.member_id == 0x1f));
-    assert!(put("/1/leader", "a").is_err_and(|error| error.contains("the v2 key \"/leader\"")));
+    assert_eq!(put("/1/leader", "a"), Ok(Vec::new()));
 }
 
 #[test]

@@ -32,6 +32,8 @@ pub(crate) struct EtcdLog {
     pub hard_state: HardState,
     /// The newest committed snapshot. The log has all entries after it.
     pub snapshot: LogPosition,
+    /// The snapshots before it after which the log also has all entries, newest first.
+    pub earlier_snapshots: Vec<LogPosition>,
     /// The log ends with an unfinished write, which does not count.
     pub is_torn: bool,
     segments: Vec<(PathBuf, File)>,
@@ -80,10 +82,11 @@ impl EtcdLog {
             scan.segment((number, path, &file), number + 1 == paths.len())?;
             segments.push((path.clone(), file));
         }
-        let Scan { owner, hard_state, snapshots, mut entries, is_torn, .. } = scan;
+        let Scan { owner, hard_state, mut snapshots, mut entries, is_torn, .. } = scan;
         let owner = owner.ok_or_else(|| damaged("it names no member".to_owned()))?;
-        let committed = snapshots.into_iter().filter(|(snapshot, _)| snapshot.index.0 <= hard_state.commit);
-        let (snapshot, record) = committed.max().unwrap_or_default();
+        snapshots.retain(|(snapshot, _)| snapshot.index.0 <= hard_state.commit);
+        snapshots.sort_unstable();
+        let (snapshot, record) = snapshots.pop().unwrap_or_default();
         let LogPosition { index: LogIndex(index), term: Term(term) } = snapshot;
         if entries.after > index {
             return Err(damaged(format!("entry {} is missing", entries.after)));
@@ -96,7 +99,9 @@ impl EtcdLog {
         if hard_state.commit > entries.last() {
             return Err(damaged(format!("the committed entry {} is missing", hard_state.commit)));
         }
-        Ok(Self { owner, hard_state, snapshot, is_torn, segments, entries })
+        let earlier = snapshots.into_iter().rev().map(|(earlier, _)| earlier);
+        let earlier_snapshots = earlier.filter(|earlier| earlier.index.0 >= entries.after).collect();
+        Ok(Self { owner, hard_state, snapshot, earlier_snapshots, is_torn, segments, entries })
     }
 
     /// The index of the first entry. It is above `last` if there are none.

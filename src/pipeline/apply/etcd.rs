@@ -1,0 +1,311 @@
+//! Entries in etcd's form. An entry that etcd wrote gets the effect that etcd reported to its client, also where
+//! Decklog's own rules are stricter. If etcd's releases disagree about an entry, the versions that this member has met
+//! decide. Without them the entry is in doubt, and the member stops before it.
+
+use super::{Applier, Error, Failure, header, txn};
+use crate::base::ids::{LeaseId, LogPosition};
+use crate::state::auth::{self, Authorizer, Identity};
+use crate::state::command::etcd::{EtcdPatch, Proposer};
+use crate::state::command::{
+    self, AuthChange, AuthError, Command, CommandResult, Kind, MemberChange, Outcome, Rejection,
+    UndecodableEntry,
+};
+use crate::state::lease::{MAX_TTL, MISSING_TTL};
+use crate::state::mvcc::TxnPath;
+use crate::storage::EtcdVersions;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::AlarmType::{Corrupt, Nospace};
+use crate::wire::etcdserverpb::alarm_request::AlarmAction;
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::log::auth_change::Kind as Change;
+use crate::wire::log::member_change::Kind as MemberKind;
+
+/// The settings that etcd's members use when they apply an entry. The entry does not tell them.
+#[derive(Default)]
+pub(crate) struct EtcdSettings {
+    pub versions: Option<EtcdVersions>,
+    /// In seconds.
+    pub min_lease_ttl: i64,
+    pub max_learners: usize,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct EtcdRules {
+    settings: EtcdSettings,
+    /// See `EtcdPatch::enforces_one_alarm`.
+    skips_permissions: bool,
+    has_reported_v2: bool,
+}
+
+impl Applier {
+    /// Whether the effect of an entry of etcd may depend on the release, or on more than the stored state. This errs
+    /// towards yes. The entry may be applied already.
+    pub(crate) fn may_be_in_doubt(&self, data: &bytes::Bytes) -> bool {
+        let users = self.tables.auth.now();
+        let has_alarm = !self.tables.alarms.list(pb::AlarmType::None).is_empty();
+        let is_nested = |operation: &Request| matches!(operation, Request::RequestTxn(_));
+        let needs_more = |operation: &Request| matches!(operation, Request::RequestPut(put) if put.prev_kv || put.lease != 0);
+        let may_be = |Command { kind, requester, .. }: &Command| match (kind, requester) {
+            _ if has_alarm => true,
+            (Some(Kind::Alarm(alarm)), _) => alarm.action() != AlarmAction::Get,
+            (Some(Kind::Txn(txn)), _) if command::etcd::any_operation(txn, &is_nested) => true,
+            (Some(Kind::Txn(txn)), Some(_)) => command::etcd::any_operation(txn, &needs_more),
+            (Some(Kind::LeaseRevoke(_)), Some(by)) => by.auth_revision < users.revision(),
+            (Some(Kind::MemberChange(change)), _) => {
+                matches!(&change.kind, Some(MemberKind::Add(member)) if member.is_learner)
+            }
+            (kind, _) => kind.as_ref().is_some_and(auth::grants_empty_range),
+        };
+        command::decode(0, data).ok().is_none_or(|batch| batch.commands.iter().any(may_be))
+    }
+
+    pub(crate) fn with_etcd(mut self, settings: EtcdSettings) -> Self {
+        self.etcd.settings = settings;
+        self
+    }
+
+    /// Applies the command of an entry in etcd's form. Nothing has changed after an error about the entry.
+    pub(super) fn apply_etcd_entry(
+        &mut self,
+        position: LogPosition,
+        (proposer, command): (Proposer, Option<Command>),
+        applied: &mut dyn FnMut(&'static str, &CommandResult),
+    ) -> Result<Vec<CommandResult>, Error> {
+        let mut outcomes = Vec::new();
+        if let Some(command) = command {
+            let name = command::name(&command);
+            let outcome = match self.etcd_command(position, proposer, command)? {
+                Ok(outcome) => Ok(outcome),
+                Err(Failure::Rejected(rejection)) => Err(rejection),
+                Err(Failure::Fatal(fault)) => return Err(fault.into()),
+            };
+            self.note_command();
+            applied(name, &outcome);
+            outcomes.push(outcome);
+        }
+        self.position = position;
+        self.note_entry();
+        Ok(outcomes)
+    }
+
+    /// Warns of the first write to etcd's v2 store.
+    pub(super) fn report_v2_write(&mut self, data: &bytes::Bytes) {
+        if !self.etcd.has_reported_v2
+            && command::etcd::v2_write(data).is_some_and(|write| write.method != "SYNC")
+        {
+            self.etcd.has_reported_v2 = true;
+            tracing::warn!(
+                "a client wrote to the v2 API of etcd; Decklog keeps no such data, so it ends with the last member of etcd"
+            );
+        }
+    }
+
+    fn etcd_command(
+        &mut self,
+        position: LogPosition,
+        proposer: Proposer,
+        command: Command,
+    ) -> Result<Result<Outcome, Failure>, Error> {
+        // A proposal may still have etcd's form when the move is finished.
+        let Some(bounds) = self.tables.members.now().mixed().map(EtcdPatch::bounds) else {
+            return Ok(self.command(command));
+        };
+        let Command { kind: Some(kind), requester, .. } = command else {
+            return Ok(Err(Rejection::UnknownCommand.into()));
+        };
+        let identity = requester.map(|by| Identity { user: by.user, revision: by.auth_revision });
+        let identity = identity.unwrap_or_default();
+        let checked = match proposer {
+            Proposer::Decklog => self.check_enforced_alarms(&kind, true).and_then(|()| {
+                Ok(auth::check(&self.tables.auth.now(), &self.tables.leases, &identity, &kind)?)
+            }),
+            Proposer::Etcd => self.verdict_of_etcd(position, (&kind, &identity), bounds)?,
+        };
+        Ok(checked.map_err(Failure::from).and_then(|()| self.execute_as_etcd(kind, proposer, bounds[1])))
+    }
+
+    /// The result of the checks on which all possible releases agree.
+    fn verdict_of_etcd(
+        &self,
+        position: LogPosition,
+        (kind, identity): (&Kind, &Identity),
+        [oldest, newest]: [EtcdPatch; 2],
+    ) -> Result<Result<(), Rejection>, Error> {
+        let in_doubt = |why: &str| UndecodableEntry::of_etcd(position.index.0, why);
+        if let Kind::MemberChange(change) = kind
+            && oldest.has_max_learners()
+            && self.needs_more_learners(change)
+        {
+            return Err(in_doubt(
+                "it adds a second learner, which depends on --max-learners; let etcd apply it first, after decklog \
+                 export if Decklog has taken over. If etcd has refused the learner, start with --max-learners=1",
+            )
+            .into());
+        }
+        let check = |etcd| self.check_as_etcd(kind, identity, etcd);
+        let verdict = check(newest);
+        if check(oldest).is_ok() == verdict.is_ok() {
+            return Ok(verdict);
+        }
+        let met = self.etcd.settings.versions.as_ref().map(EtcdVersions::list).transpose();
+        let met = met.map_err(|error| in_doubt(&format!("the versions of etcd cannot be read: {error}")))?;
+        let met = met.into_iter().flatten().map(|(minor, patch)| EtcdPatch { minor, patch });
+        let mut verdicts = met.filter(|etcd| (oldest..=newest).contains(etcd)).map(check);
+        match verdicts.next() {
+            Some(first) if verdicts.all(|other| other.is_ok() == first.is_ok()) => Ok(first),
+            _ => Err(in_doubt(
+                "some patch versions of etcd accept its request while others refuse it; name the version with \
+                 decklog import --etcd-version X.Y.Z DIR, or let etcd apply the entry and stop etcd cleanly",
+            )
+            .into()),
+        }
+    }
+
+    /// Whether a change is refused only by the default limit for learners.
+    fn needs_more_learners(&self, change: &MemberChange) -> bool {
+        let (members, limit) = (self.tables.members.now(), self.etcd.settings.max_learners as u64);
+        members.check(change) == Err(Rejection::TooManyLearners)
+            && members.check(&MemberChange { max_learners: Some(limit), ..change.clone() }).is_ok()
+    }
+
+    fn check_as_etcd(&self, kind: &Kind, identity: &Identity, etcd: EtcdPatch) -> Result<(), Rejection> {
+        self.check_enforced_alarms(kind, etcd.counts_nested_puts())?;
+        if self.tables.auth.is_enabled() && !self.etcd.skips_permissions {
+            let users = self.tables.auth.now();
+            Authorizer { users: &users, leases: &self.tables.leases, identity }.as_etcd(kind, etcd)?;
+        }
+        if etcd.refuses_empty_permissions() && auth::grants_empty_range(kind) {
+            return Err(AuthError::InvalidManagement.into());
+        }
+        Ok(())
+    }
+
+    fn check_enforced_alarms(&self, kind: &Kind, counts_nested_puts: bool) -> Result<(), Rejection> {
+        if super::changes_data(kind) && self.tables.alarms.is_enforced(Corrupt) {
+            return Err(Rejection::Corrupt);
+        }
+        let needs_space = match kind {
+            Kind::Put(_) | Kind::LeaseGrant(_) => true,
+            Kind::Txn(request) if counts_nested_puts => txn::has_put(request),
+            Kind::Txn(request) => command::etcd::has_outer_put(request),
+            _ => false,
+        };
+        if needs_space && self.tables.alarms.is_enforced(Nospace) { Err(Rejection::NoSpace) } else { Ok(()) }
+    }
+
+    fn execute_as_etcd(
+        &mut self,
+        kind: Kind,
+        proposer: Proposer,
+        etcd: EtcdPatch,
+    ) -> Result<Outcome, Failure> {
+        match kind {
+            Kind::Put(put) if self.is_missing(put.lease) => Err(Rejection::LeaseNotFound.into()),
+            Kind::LeaseRevoke(revoke) if self.is_missing(revoke.id) => Err(Rejection::LeaseNotFound.into()),
+            Kind::Txn(txn) => {
+                self.check_missing_leases(&txn)?;
+                self.txn(&txn)
+            }
+            Kind::LeaseGrant(pb::LeaseGrantRequest { id, ttl }) => {
+                // Decklog has raised its own requests before the log.
+                let shortest = if proposer == Proposer::Etcd { self.etcd.settings.min_lease_ttl } else { 0 };
+                self.grant_as_etcd(id, ttl.max(shortest))
+            }
+            Kind::Alarm(request) if etcd.enforces_one_alarm() => Ok(self.replace_alarm(&request)),
+            Kind::Auth(AuthChange { kind: Some(Change::GrantPermission(request)) })
+                if proposer == Proposer::Etcd =>
+            {
+                self.tables.auth.grant_as_etcd(&request).map_err(Rejection::Auth)?;
+                Ok(Outcome::Auth)
+            }
+            kind => self.execute(kind),
+        }
+    }
+
+    /// Whether only Decklog has this lease, for keys that etcd keeps without it.
+    fn is_missing(&self, lease: i64) -> bool {
+        lease != 0 && self.tables.leases.granted_ttl(LeaseId(lease)) == Some(MISSING_TTL)
+    }
+
+    fn check_missing_leases(&mut self, txn: &pb::TxnRequest) -> Result<(), Failure> {
+        let names_one =
+            |operation: &Request| matches!(operation, Request::RequestPut(put) if self.is_missing(put.lease));
+        if !command::etcd::any_operation(txn, &names_one) {
+            return Ok(());
+        }
+        let path = TxnPath::choose(&self.keyspace.write(), txn)?;
+        let mut unvisited = vec![&path];
+        while let Some(path) = unvisited.pop() {
+            for (operation, nested) in &path.operations {
+                if matches!(&operation.request, Some(Request::RequestPut(put)) if self.is_missing(put.lease))
+                {
+                    return Err(Rejection::LeaseNotFound.into());
+                }
+                unvisited.extend(nested);
+            }
+        }
+        Ok(())
+    }
+
+    /// A missing lease can be granted. It then has the keys that name it, as in etcd after its next start.
+    fn grant_as_etcd(&mut self, id: i64, ttl: i64) -> Result<Outcome, Failure> {
+        let (leases, lease) = (&self.tables.leases, LeaseId(id));
+        let keys = if self.is_missing(id) && ttl <= MAX_TTL { leases.revoke(lease)? } else { Vec::new() };
+        let ttl = leases.grant(lease, ttl)?;
+        keys.iter().for_each(|key| leases.attach(key, lease));
+        let header = Some(header(self.keyspace.revision()));
+        Ok(Outcome::LeaseGrant(pb::LeaseGrantResponse { header, id, ttl, error: String::new() }))
+    }
+
+    /// See `EtcdPatch::enforces_one_alarm`.
+    fn replace_alarm(&mut self, request: &pb::AlarmRequest) -> Outcome {
+        let kind = request.alarm();
+        let was_active = self.tables.alarms.is_active(kind);
+        let response = self.alarm(request);
+        if self.tables.alarms.is_active(kind) != was_active {
+            self.etcd.skips_permissions = !was_active;
+            self.rows.extend(self.tables.alarms.suspend(if kind == Corrupt { Nospace } else { Corrupt }));
+        }
+        Outcome::Alarm(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::base::ids::{LogIndex, Term};
+    use crate::state::ReplicatedState;
+    use crate::state::members::Membership;
+    use crate::storage::MemoryStore;
+
+    /// The number of learners after etcd has proposed two.
+    fn add_two_learners(version: &str, max_learners: usize) -> Result<usize, String> {
+        let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
+        let member = |id, is_learner| pb::Member { id, is_learner, ..pb::Member::default() };
+        let members = state.tables.members.clone();
+        members.replace(Membership::new(vec![member(9, false)]).with_mixed(Some(version.to_owned())));
+        let settings = EtcdSettings { max_learners, ..EtcdSettings::default() };
+        let mut applier = Applier::new(state, LogPosition::default()).with_etcd(settings);
+        for id in [1, 2] {
+            let change = MemberChange { kind: Some(MemberKind::Add(member(id, true))), max_learners: None };
+            let entry = command::etcd::entry_of(Kind::MemberChange(change).into(), id)
+                .expect("etcd has this command");
+            let position = LogPosition { index: LogIndex(id), term: Term(1) };
+            applier.apply(position, &entry, &mut |_, _| {}).map_err(|error| error.to_string())?;
+        }
+        Ok(members.now().learners().len())
+    }
+
+    #[test]
+    fn a_learner_that_etcd_may_accept_is_never_dropped() {
+        assert_eq!([add_two_learners("3.5.0", 2), add_two_learners("3.6.0", 1)], [Ok(1), Ok(1)]);
+        let stopped = add_two_learners("3.6.0", 2).expect_err("the entry is in doubt");
+        assert!(
+            stopped.starts_with("cannot apply log entry 2: ") && stopped.contains("--max-learners"),
+            "{stopped}"
+        );
+    }
+}

@@ -1,0 +1,54 @@
+//! The permissions that etcd demands when it applies an entry. They are weaker than Decklog's, and depend on the
+//! release.
+
+use bytes::Bytes;
+
+use super::directory::has_keys;
+use super::{Access, AuthError, Authorizer, Change, Operation};
+use crate::base::ids::LeaseId;
+use crate::state::command::etcd::EtcdPatch;
+use crate::state::command::{AuthChange, Kind};
+use crate::wire::etcdserverpb as pb;
+
+impl Authorizer<'_> {
+    /// Checks the permissions for a command as this release of etcd does.
+    ///
+    /// # Errors
+    /// See `check`.
+    pub(crate) fn as_etcd(&self, kind: &Kind, etcd: EtcdPatch) -> Result<(), AuthError> {
+        match kind {
+            _ if !self.users.is_enabled() => Ok(()),
+            Kind::Txn(txn) => self.txn_as_etcd(txn, etcd),
+            Kind::LeaseRevoke(revoke) if etcd.trusts_revoking_administrators() => {
+                self.keys_of_lease(revoke.id, Access::Write)
+            }
+            Kind::LeaseRevoke(revoke) => {
+                let keys = self.leases.keys(LeaseId(revoke.id));
+                keys.iter().try_for_each(|key| self.keys(key, &Bytes::new(), Access::Write))
+            }
+            _ => super::check(self.users, self.leases, self.identity, kind),
+        }
+    }
+
+    fn txn_as_etcd(&self, txn: &pb::TxnRequest, etcd: EtcdPatch) -> Result<(), AuthError> {
+        for compare in &txn.compare {
+            self.keys(&compare.key, &compare.range_end, Access::Read)?;
+        }
+        txn.success.iter().chain(&txn.failure).try_for_each(|operation| match &operation.request {
+            Some(Operation::RequestRange(range)) => self.keys(&range.key, &range.range_end, Access::Read),
+            Some(Operation::RequestPut(put)) if etcd.checks_whole_puts_in_txns() => self.put(put),
+            Some(Operation::RequestPut(put)) => self.keys(&put.key, &Bytes::new(), Access::Write),
+            Some(Operation::RequestDeleteRange(delete)) => self.delete(delete),
+            Some(Operation::RequestTxn(nested)) if etcd.checks_nested_permissions() => {
+                self.txn_as_etcd(nested, etcd)
+            }
+            Some(Operation::RequestTxn(_)) | None => Ok(()),
+        })
+    }
+}
+
+/// Whether a command grants a permission that names no key.
+pub(crate) fn grants_empty_range(kind: &Kind) -> bool {
+    let Kind::Auth(AuthChange { kind: Some(Change::GrantPermission(request)) }) = kind else { return false };
+    request.perm.as_ref().is_some_and(|permission| !has_keys(permission))
+}

@@ -1,0 +1,72 @@
+//! The keys that clients may have in etcd's v2 store, after a snapshot and the writes that follow it. A key counts
+//! unless it is certain to be gone, because a conversion would lose it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::wire::etcd_raft::LoggedV2Request;
+
+/// The folder of clients' keys. It cannot be deleted.
+const KEYS: &str = "/1";
+/// The expiry of a key that may have no TTL.
+const NEVER: i64 = i64::MAX;
+
+/// See the module. The paths are those of the store.
+pub(super) struct V2Keys(BTreeMap<String, PossibleKey>);
+
+struct PossibleKey {
+    /// `None` if it depends on a condition.
+    value: Option<Bytes>,
+    /// The latest possible time, in nanoseconds since 1970.
+    expiry: i64,
+}
+
+impl V2Keys {
+    pub fn new<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        let key = |value: &str| PossibleKey { value: Some(value.to_owned().into()), expiry: NEVER };
+        Self(pairs.into_iter().map(|(path, value)| (path.to_owned(), key(value))).collect())
+    }
+
+    pub fn apply(&mut self, request: &LoggedV2Request) {
+        let path = String::from_utf8_lossy(&request.path).trim_end_matches('/').to_owned();
+        let expiry = if request.expiration == 0 { NEVER } else { request.expiration };
+        let has_compare = request.previous_index != 0 || !request.previous_value.is_empty();
+        let needs_key = request.previous_exists.unwrap_or(has_compare) || request.refresh;
+        match request.method.as_str() {
+            "SYNC" => self.0.retain(|_, key| key.expiry > request.time),
+            // The name of the new key is an index of the store, which is not known here.
+            "POST" if !request.is_folder => self.may_write(format!("{path}/*"), expiry),
+            "PUT" if request.is_folder || needs_key || request.previous_exists.is_some() => {
+                if self.0.contains_key(&path) || !request.is_folder && !needs_key {
+                    self.may_write(path, expiry);
+                }
+            }
+            "PUT" => drop(self.0.insert(path, PossibleKey { value: Some(request.value.clone()), expiry })),
+            "DELETE" if has_compare => {
+                let value = self.0.get(&path).and_then(|key| key.value.as_ref());
+                if request.previous_index == 0 && value == Some(&request.previous_value) {
+                    self.0.remove(&path);
+                }
+            }
+            "DELETE" if path != KEYS => {
+                self.0.remove(&path);
+                if request.is_recursive {
+                    let folder = format!("{path}/");
+                    self.0.retain(|key, _| !key.starts_with(&folder));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The keys as clients name them, sorted.
+    pub fn names(&self) -> Vec<&str> {
+        self.0.keys().map(|path| path.strip_prefix(KEYS).unwrap_or(path)).collect()
+    }
+
+    fn may_write(&mut self, path: String, expiry: i64) {
+        let key = self.0.entry(path).or_insert(PossibleKey { value: None, expiry });
+        *key = PossibleKey { value: None, expiry: key.expiry.max(expiry) };
+    }
+}

@@ -1,0 +1,74 @@
+//! The versions of etcd that a member has met, or that its operator has named. etcd's files and entries tell only the
+//! minor version, but some of its rules depend on the patch. Each version is the name of an empty file.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use super::Error;
+use super::disk::{make_directory, private_file, sync_name};
+
+const FOLDER: &str = "etcd-versions";
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub(crate) struct EtcdVersions {
+    folder: PathBuf,
+}
+
+impl EtcdVersions {
+    /// Those of the member with this store.
+    pub fn next_to(store: &Path) -> Self {
+        Self { folder: store.with_file_name(FOLDER) }
+    }
+
+    /// The minor version and the patch in a version such as "3.5.30".
+    pub fn parse(version: &str) -> Option<(u32, u32)> {
+        let (minor, patch) = version.strip_prefix("3.")?.split_once('.')?;
+        Some((minor.parse().ok()?, patch.parse().ok()?))
+    }
+
+    /// Each minor version with its patch.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn list(&self) -> Result<Vec<(u32, u32)>, Error> {
+        let files = match fs::read_dir(&self.folder).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            files => files.map_err(|source| self.error(source))?,
+        };
+        Ok(files.iter().filter_map(|file| Self::parse(file.file_name().to_str()?)).collect())
+    }
+
+    /// Adds a version durably. A text that names no release, as from a development build, tells nothing.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn add(&self, version: &str) -> Result<(), Error> {
+        let Some((minor, patch)) = Self::parse(version) else { return Ok(()) };
+        let path = self.folder.join(format!("3.{minor}.{patch}"));
+        if path.exists() {
+            return Ok(());
+        }
+        let create = || {
+            make_directory(&self.folder)?;
+            private_file().open(&path)?;
+            sync_name(&path)
+        };
+        create().map_err(|source| self.error(source))
+    }
+
+    /// Replaces all versions by this one.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn set(&self, version: &str) -> Result<(), Error> {
+        if self.folder.exists() {
+            fs::remove_dir_all(&self.folder).map_err(|source| self.error(source))?;
+        }
+        self.add(version)
+    }
+
+    fn error(&self, source: io::Error) -> Error {
+        Error::Io { path: self.folder.display().to_string(), source }
+    }
+}
