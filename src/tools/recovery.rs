@@ -94,6 +94,8 @@ enum Error {
     Interrupted(client::Error),
     #[error("keys that changed meanwhile, and were not put back: {0}")]
     Raced(usize),
+    #[error("keys that the cluster refused, and that were not put back: {0}")]
+    Refused(usize),
 }
 
 /// A backup with at least one timeline.

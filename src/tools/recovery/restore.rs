@@ -9,7 +9,7 @@ use clap::{ArgGroup, Parser};
 use sha2::{Digest, Sha256};
 
 use super::choice::{RestorePoint, WantedMoment};
-use super::scratch::{self, RaisedState};
+use super::scratch::{self, RaisedState, Unfinished};
 use super::{Error, Reading, say, times, undo};
 use crate::config::BackupLocation;
 use crate::net::client::ConnectionArguments;
@@ -27,13 +27,17 @@ const MEMBER_FLAGS: [&str; 6] = [
     "initial_cluster_token",
     "initial_advertise_peer_urls",
 ];
+const UNDO_FLAGS: [&str; 4] = ["endpoints", "discovery_srv", "prefix", "overwrite"];
 
 /// Restore a moment from a continuous backup, by default the newest. S3 is reached by the AWS_* variables.
 #[derive(Parser)]
 #[command(name = "decklog restore", bin_name = "decklog restore")]
 #[command(group = ArgGroup::new("moment").args(["revision", "time", "point"]))]
+// clap waives `requires` if the required flag conflicts with a given one. So each flag for a running cluster must also
+// conflict with the other outputs itself.
+#[command(group = ArgGroup::new("undo").args(UNDO_FLAGS).multiple(true).conflicts_with("to_snapshot").conflicts_with_all(MEMBER_FLAGS))]
 #[command(mut_arg("endpoints", |into| {
-    into.long("into").env(None).default_value(None).requires("prefix").conflicts_with_all(MEMBER_FLAGS)
+    into.long("into").env(None).default_value(None).requires("prefix")
         .help("Put keys back into the running cluster at these endpoints, as new writes")
 }))]
 #[command(mut_arg("discovery_srv", |domain| domain.env(None).hide(true).requires("endpoints")))]
@@ -56,7 +60,7 @@ pub(super) struct RestoreCommand {
     #[arg(long)]
     dry_run: bool,
     /// Write a snapshot in etcd's format, instead of a data directory.
-    #[arg(long, value_name = "FILE", conflicts_with = "endpoints", conflicts_with_all = MEMBER_FLAGS)]
+    #[arg(long, value_name = "FILE", conflicts_with_all = MEMBER_FLAGS)]
     to_snapshot: Option<PathBuf>,
     #[command(flatten, next_help_heading = "The new member")]
     member: MemberArguments,
@@ -119,6 +123,7 @@ impl RestoreCommand {
 /// The file gets its name only when it is complete.
 fn write_snapshot(path: &Path, state: RaisedState<'_>) -> Result<(), Error> {
     let (part, at) = (scratch::temporary_name(path), |error| Error::Io(path.to_owned(), error));
+    let _unfinished = Unfinished::at(&part).map_err(Error::Runtime)?;
     let file = private_file().read(true).create_new(true).open(&part).map_err(at)?;
     let written = scratch::with_state(path, state, |state| {
         let _spinner = console::spinner(format!("writing {}", path.display()));

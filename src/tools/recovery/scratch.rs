@@ -1,5 +1,7 @@
 //! Writes the state of a moment into a data directory. That is a member's, or a temporary one to read the state from.
 
+mod unfinished;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,7 +14,9 @@ use crate::server;
 use crate::state::members::Membership;
 use crate::state::mvcc::{bump_mark, meta_rows};
 use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
+use crate::storage::disk::make_directory;
 use crate::tools::{console, utl};
+pub(super) use unfinished::Unfinished;
 
 /// No compaction runs, so the time for reading the state is not limited.
 const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -49,10 +53,13 @@ pub(super) fn with_state<T>(
     read: impl FnOnce(SnapshotSource) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let directory = temporary_name(place);
+    let _unfinished = Unfinished::at(&directory).map_err(Error::Runtime)?;
     let args = vec!["--data-dir".into(), directory.clone().into()];
     let Invocation::Serve(config) = config::load(args, &[], &|_| false).map_err(utl::Error::from)? else {
         unreachable!("this flag prints no text");
     };
+    // A directory that exists keeps its owner. A new one could be given to the owner of the folder above.
+    make_directory(&directory).map_err(|error| Error::Io(directory.clone(), error))?;
     let mut result = None;
     let restored = server::restore(&config, |store, position, members| {
         let received = fill(state, store, position, members)?;

@@ -1,12 +1,14 @@
 //! `decklog restore --into`: puts keys of an earlier moment back into a running cluster, as new writes. It deletes
 //! nothing. Each write has the condition that its key is still as the difference has shown it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use prost::Message;
+use tonic::{Code, Status};
 
 use super::{Error, has_prefix, say, shown};
 use crate::archive::{self, Archive, Replay, block_on};
@@ -21,6 +23,10 @@ use crate::wire::etcdserverpb::{self as pb, compare, request_op};
 
 const KEYS_PER_PAGE: i64 = 500;
 const WRITES_AT_ONCE: usize = 32;
+/// A short lease can end between its grant and the write, if the cluster is slow.
+const GRANTS_PER_KEY: usize = 3;
+const TOO_LARGE_HINT: &str = "The condition of a write makes it larger than the original put. Raise --max-request-bytes of \
+                              the members and of this command, and repeat the command.";
 
 pub(super) struct Undo<'a> {
     pub prefixes: &'a [OsString],
@@ -119,30 +125,82 @@ impl Difference {
     }
 }
 
-async fn put_back(client: &EtcdClient, replay: &Replay, pairs: Vec<(KeyValue, i64)>) -> Result<(), Error> {
-    // A key must not outlive its purpose. So its lease comes back, too, and ends unless its owner renews it.
-    let needed: BTreeSet<i64> = pairs.iter().map(|(pair, _)| pair.lease).collect();
+/// A key that the cluster refuses does not keep the others from coming back.
+async fn put_back(
+    client: &EtcdClient,
+    replay: &Replay,
+    mut pairs: Vec<(KeyValue, i64)>,
+) -> Result<(), Error> {
     let rows = replay.rows().filter(|row| row.table == Table::Lease);
     let leases = rows.filter_map(|row| StoredLease::of_row(&row.key, row.value.as_ref()?));
-    for lease in leases.filter(|lease| needed.contains(&lease.id.0)) {
-        match client.call(pb::LeaseGrantRequest { id: lease.id.0, ttl: lease.ttl }).await {
-            Err(client::Error::Refused(status)) if status.message() == ClientError::LeaseExist.text() => {}
-            granted => drop(granted?),
-        }
-    }
-    let (total, bar) = (pairs.len(), console::progress(pairs.len() as u64, "writing key {pos}/{len}"));
+    let ttls: BTreeMap<i64, i64> = leases.map(|lease| (lease.id.0, lease.ttl)).collect();
+    // The keys of a lease come together, and the shortest leases last, so that few end while the command runs.
+    pairs.sort_by_key(|(pair, _)| (ttls.get(&pair.lease).copied().map(Reverse), pair.lease));
+    let bar = console::progress(pairs.len() as u64, "writing key {pos}/{len}");
     let writes = stream::iter(pairs).map(async |(pair, revision)| {
-        let key = pair.key.clone();
-        let is_written = client.call(put_if_unchanged(pair, revision)).await?.succeeded;
-        bar.inc(1);
-        Ok((!is_written).then_some(key))
+        let lease = ttls.get(&pair.lease).map(|ttl| pb::LeaseGrantRequest { id: pair.lease, ttl: *ttl });
+        (pair.key.clone(), write(client, put_if_unchanged(pair, revision), lease).await)
     });
-    let raced = writes.buffer_unordered(WRITES_AT_ONCE).try_filter_map(async |key| Ok(key));
-    let raced: Vec<Bytes> = raced.try_collect().await.map_err(Error::Interrupted)?;
+    let mut writes = writes.buffer_unordered(WRITES_AT_ONCE);
+    let (mut written, mut raced, mut refused) = (0_u64, Vec::new(), Vec::new());
+    while let Some((key, result)) = writes.next().await {
+        match result {
+            Ok(true) => written += 1,
+            Ok(false) => raced.push(key),
+            Err(client::Error::Refused(status)) if concerns_one_key(&status) => refused.push((key, status)),
+            Err(error) => return Err(Error::Interrupted(error)),
+        }
+        bar.inc(1);
+    }
     bar.finish_and_clear();
     raced.iter().for_each(|key| say(&format!("{:20}  {}", "changed meanwhile", shown(key))));
-    say(&format!("Keys put back: {}", total - raced.len()));
-    if raced.is_empty() { Ok(()) } else { Err(Error::Raced(raced.len())) }
+    for (key, status) in &refused {
+        say(&format!("{:20}  {}: {}", "refused", shown(key), status.message()));
+    }
+    say(&format!("Keys put back: {written}"));
+    if refused.iter().any(|(_, status)| is_too_large(status)) {
+        say(TOO_LARGE_HINT);
+    }
+    match (refused.len(), raced.len()) {
+        (0, 0) => Ok(()),
+        (0, raced) => Err(Error::Raced(raced)),
+        (refused, _) => Err(Error::Refused(refused)),
+    }
+}
+
+/// Returns whether the condition held. A key must not outlive its purpose. So a lease that has ended is granted when
+/// its key needs it, and ends again unless its owner renews it.
+async fn write(
+    client: &EtcdClient,
+    put: pb::TxnRequest,
+    lease: Option<pb::LeaseGrantRequest>,
+) -> Result<bool, client::Error> {
+    let mut grants = lease.into_iter().cycle().take(GRANTS_PER_KEY);
+    loop {
+        let error = match client.call(put.clone()).await {
+            Ok(response) => return Ok(response.succeeded),
+            Err(error) => error,
+        };
+        let grant = grants.next().filter(|_| is_refusal(&error, ClientError::LeaseNotFound));
+        match client.call(grant.ok_or(error)?).await {
+            Err(error) if !is_refusal(&error, ClientError::LeaseExist) => return Err(error),
+            _ => {}
+        }
+    }
+}
+
+fn is_refusal(error: &client::Error, kind: ClientError) -> bool {
+    matches!(error, client::Error::Refused(status) if status.message() == kind.text())
+}
+
+/// Other refusals, such as that of a full store, would meet all later keys, too.
+fn concerns_one_key(status: &Status) -> bool {
+    is_too_large(status) || matches!(status.code(), Code::PermissionDenied | Code::NotFound)
+}
+
+/// The second text is that of gRPC, on either side.
+fn is_too_large(status: &Status) -> bool {
+    status.message() == ClientError::RequestTooLarge.text() || status.message().contains("larger than max")
 }
 
 fn put_if_unchanged(KeyValue { key, value, lease, .. }: KeyValue, revision: i64) -> pb::TxnRequest {

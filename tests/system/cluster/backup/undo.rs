@@ -68,3 +68,47 @@ async fn many_keys_come_back() {
     backup.restore(&flags).await.says(&["Keys that are as they were: 1100", "Keys put back: 100"]);
     assert_eq!(state_of(&server).await.texts(), before);
 }
+
+/// The condition of a write adds to its size, so a value that once fitted is too large.
+#[tokio::test]
+async fn a_refused_key_stops_no_other() {
+    let backup = Backup::in_folder();
+    let server = backup.serve(&["--max-request-bytes=10000"]).await;
+    let (mut kv, mut leases) =
+        (KvClient::new(server.channel.clone()), LeaseClient::new(server.channel.clone()));
+    let large = "a-large-key".repeat(50);
+    for (id, key, bytes) in [(5, large.as_str(), 9200), (6, "a-leased-key", 1)] {
+        leases.lease_grant(pb::LeaseGrantRequest { id, ttl: 900 }).await.expect("granted");
+        let (key, value) = (key.to_owned().into(), vec![b'x'; bytes].into());
+        kv.put(pb::PutRequest { key, value, lease: id, ..Default::default() }).await.expect("put");
+    }
+    let puts = (0..100).map(|number| put(&server, format!("{number:04}"), "value"));
+    futures_util::future::join_all(puts).await;
+    let good = put(&server, "z", "value").await;
+    let all = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
+    kv.delete_range(all).await.expect("deleted");
+    for id in [5, 6] {
+        leases.lease_revoke(pb::LeaseRevokeRequest { id }).await.expect("revoked");
+    }
+    backup.wait_until_saved(1, good + 1).await;
+
+    let flags = ["--revision", &good.to_string(), "--prefix=", "--into", &server.launch.client_url()];
+    let refused = format!("refused               {large}: etcdserver: request is too large");
+    backup.restore(&flags).await.fails_with(&[&refused, "Keys put back: 102", "--max-request-bytes"]);
+    let state = state_of(&server).await;
+    // A lease is granted only when its key is due, which is after the keys without a lease.
+    assert_eq!((state.pairs.len(), state.leases), (102, vec![(6, 900)]));
+    assert_eq!(state.pairs.iter().max_by_key(|pair| pair.mod_revision).expect("some keys").lease, 6);
+}
+
+/// A snapshot that was meant for one prefix would have all secrets.
+#[tokio::test]
+async fn other_outputs_refuse_the_flags_of_an_undo() {
+    let backup = Backup::in_folder();
+    for output in ["--data-dir=out", "--to-snapshot=out", "--name=out"] {
+        for flag in ["--prefix=a/", "--overwrite", "--discovery-srv=example.invalid"] {
+            let name = flag.split('=').next().expect("a name");
+            backup.restore(&[output, flag]).await.fails_with(&["cannot be used with", name]);
+        }
+    }
+}
