@@ -7,7 +7,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::Error;
+use super::{Archive, Error};
 use crate::config::{AwsVariables, BackupLocation};
 use folder::BackupFolder;
 use s3::BackupBucket;
@@ -19,14 +19,26 @@ const MAX_AT_ONCE: usize = 32;
 /// Names are paths below the top of the backup.
 pub(super) enum ArchiveTarget {
     Folder(BackupFolder),
-    S3(BackupBucket),
+    S3(Box<BackupBucket>),
+}
+
+impl Archive {
+    /// Once S3 has answered, reads that fail are repeated for minutes, and `warn` is told why. This suits a command, which
+    /// would have to begin again. A server has its own retries, and must report failures at once.
+    pub fn wait_out_outages(&mut self, warn: fn(&str)) {
+        if let ArchiveTarget::S3(bucket) = &mut self.target {
+            bucket.wait_out_outages(warn);
+        }
+    }
 }
 
 impl ArchiveTarget {
     pub fn open(location: &BackupLocation, variables: &AwsVariables) -> Result<Self, Error> {
         Ok(match location {
             BackupLocation::Folder(path) => Self::Folder(BackupFolder(path.clone())),
-            BackupLocation::S3 { bucket, prefix } => Self::S3(BackupBucket::open(bucket, prefix, variables)?),
+            BackupLocation::S3 { bucket, prefix } => {
+                Self::S3(Box::new(BackupBucket::open(bucket, prefix, variables)?))
+            }
         })
     }
 
@@ -58,7 +70,7 @@ impl ArchiveTarget {
             let Self::S3(bucket) = self else { return Some(vec![self.get(&names.next()?)]) };
             let names: Vec<String> = names.by_ref().take(at_once).collect();
             let all = futures_util::future::join_all(names.iter().map(|name| bucket.get(name)));
-            let objects = bucket.run(async { Ok(all.await) }).unwrap_or_else(|error| vec![Err(error)]);
+            let objects = bucket.run(all);
             let largest = objects.iter().flatten().map(Bytes::len).max().unwrap_or_default();
             at_once = (BYTES_AT_ONCE / largest.max(1)).clamp(2, MAX_AT_ONCE.min(2 * at_once));
             Some(objects).filter(|_| !names.is_empty())

@@ -135,7 +135,10 @@ pub(crate) fn restore(args: Vec<OsString>) -> ExitCode {
 impl Reading {
     fn open(&self, location: &BackupLocation) -> Result<OpenBackup, Error> {
         let variables = AwsVariables::of(&std::env::vars_os().collect::<Vec<_>>());
-        let archive = Archive::open(location, self.backup_key_file.as_deref(), &variables)?;
+        let mut archive = Archive::open(location, self.backup_key_file.as_deref(), &variables)?;
+        archive.wait_out_outages(|cause| {
+            console::print_error(&format!("Warning: {cause}"));
+        });
         let backup = OpenBackup { timelines: archive.catalog()?, archive, only: self.timeline };
         match self.timeline {
             _ if backup.timelines.is_empty() => Err(Error::Empty(location.clone())),

@@ -60,9 +60,9 @@ impl BackupFolder {
             unless_missing(fs::remove_file(&path)).map_err(at(&path))?;
         }
         match unless_missing(fs::remove_dir(&folder)) {
-            // The sync keeps the order of removals through a power cut.
-            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
-                fs::File::open(&folder).and_then(|folder| folder.sync_all())
+            // POSIX allows both errors for a folder that is not empty.
+            Err(error) if matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::AlreadyExists) => {
+                sync_removals(&folder)
             }
             removed => removed.map(drop),
         }
@@ -77,6 +77,14 @@ fn give_name(draft: &Path, path: &Path) -> io::Result<()> {
             Ok(renameat_with(CWD, draft, CWD, path, RenameFlags::NOREPLACE)?)
         }
         linked => linked,
+    }
+}
+
+/// Keeps the order of removals through a power cut. Some shares cannot sync a folder, and writing accepts that, too.
+fn sync_removals(folder: &Path) -> io::Result<()> {
+    match fs::File::open(folder)?.sync_all() {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(()),
+        synced => synced,
     }
 }
 

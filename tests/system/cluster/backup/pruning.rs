@@ -88,3 +88,19 @@ async fn a_crash_while_pruning_loses_nothing() {
     assert!(crashes >= 5, "only {crashes} crashes left {bases} bases");
     assert_eq!(backup.restored_state(&["--revision", &newest.to_string()]).await.pairs.len(), 3);
 }
+
+#[tokio::test]
+async fn a_share_that_syncs_no_folders_is_pruned() {
+    let (backup, server, _) = with_three_bases(Backup::in_folder()).await;
+    let Some(library) = library_or_skip("a share that syncs no folders", "share", backup.folder.path())
+    else {
+        return;
+    };
+    let mut launch = server.stop().await;
+    launch.more_flags.push("--backup-keep=1s".to_owned());
+    launch.variables.push(("LD_PRELOAD".into(), library.into()));
+    let server = Server::launch(launch).await;
+    until("the first segment is gone", async || !backup.path("timeline-1/log/0000000/0000000001").exists())
+        .await;
+    assert!(!server.stop().await.log().contains("cannot remove old objects"));
+}

@@ -1,5 +1,7 @@
 //! Backups in a real S3 server, SeaweedFS. Every process gets its endpoint and its keys, so none looks for a role.
 
+mod seaweedfs_faults;
+
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;

@@ -1,0 +1,200 @@
+//! S3 on a bad day. A proxy in front of SeaweedFS refuses or holds requests, as other stores do.
+
+use std::fs;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+use bytes::Bytes;
+use http::{Method, Request, Response};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpStream};
+
+use super::super::{Backup, pruning, put};
+use super::{S3, backup_at};
+use crate::support::captured::CapturedProcess;
+use crate::support::server::{Server, decklog_program};
+use crate::support::until::{LIMIT, until};
+
+/// Amazon's answer to a put without a checksum.
+const OBJECT_LOCK: &str = "<Error><Code>InvalidRequest</Code><Message>Content-MD5 OR x-amz-checksum- HTTP header is \
+                           required for Put Object requests with Object Lock parameters</Message></Error>";
+
+enum Fault {
+    Answer(u16, &'static str),
+    Hold,
+}
+
+type Rule = Box<dyn FnMut(&Request<Incoming>) -> Option<Fault> + Send>;
+
+struct Proxy {
+    rule: Mutex<Rule>,
+    connections: AtomicUsize,
+    requests: AtomicUsize,
+    faults: AtomicUsize,
+}
+
+impl Proxy {
+    /// Returns a new backup that is reached through the proxy.
+    async fn before(s3: &S3) -> (Arc<Self>, Backup) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let backup = backup_at(&format!("http://{}", listener.local_addr().expect("an address")));
+        let rule: Mutex<Rule> = Mutex::new(Box::new(|_| None));
+        let proxy = Arc::new(Self { rule, connections: 0.into(), requests: 0.into(), faults: 0.into() });
+        let (own, port) = (proxy.clone(), s3.port);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                own.connections.fetch_add(1, SeqCst);
+                let own = own.clone();
+                let service = service_fn(move |request| own.clone().answer(request, port));
+                tokio::spawn(
+                    hyper::server::conn::http1::Builder::new()
+                        .serve_connection(TokioIo::new(stream), service),
+                );
+            }
+        });
+        (proxy, backup)
+    }
+
+    /// Also resets the counts.
+    fn follow(&self, rule: impl FnMut(&Request<Incoming>) -> Option<Fault> + Send + 'static) {
+        *self.rule.lock() = Box::new(rule);
+        for count in [&self.connections, &self.requests, &self.faults] {
+            count.store(0, SeqCst);
+        }
+    }
+
+    async fn answer(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        port: u16,
+    ) -> hyper::Result<Response<Full<Bytes>>> {
+        let fault = (self.rule.lock())(&request);
+        self.requests.fetch_add(1, SeqCst);
+        self.faults.fetch_add(fault.is_some().into(), SeqCst);
+        match fault {
+            Some(Fault::Answer(status, text)) => {
+                request.into_body().collect().await?;
+                Ok(Response::builder().status(status).body(text.into()).expect("the status is valid"))
+            }
+            Some(Fault::Hold) => std::future::pending().await,
+            None => {
+                let stream = TcpStream::connect(("127.0.0.1", port)).await.expect("SeaweedFS listens");
+                let (mut sender, connection) =
+                    hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+                tokio::spawn(connection);
+                let (head, body) = sender.send_request(request).await?.into_parts();
+                Ok(Response::from_parts(head, Full::new(body.collect().await?.to_bytes())))
+            }
+        }
+    }
+}
+
+/// Returns a backup with one key, whose server has stopped.
+async fn filled(s3: &S3) -> (Arc<Proxy>, Backup) {
+    let (proxy, backup) = Proxy::before(s3).await;
+    let server = backup.serve(&[]).await;
+    backup.wait_until_saved(1, put(&server, "key", "value").await).await;
+    server.stop().await;
+    (proxy, backup)
+}
+
+#[tokio::test]
+async fn members_adapt_to_the_store() {
+    let Some(s3) = S3::start("members_adapt_to_the_store").await else { return };
+    tokio::join!(check_object_lock(&s3), check_single_removals(&s3), check_lasting_conflict(&s3));
+}
+
+#[tokio::test]
+async fn commands_cope_with_outages_and_signals() {
+    let Some(s3) = S3::start("commands_cope_with_outages_and_signals").await else { return };
+    tokio::join!(check_outage(&s3), check_connections(&s3), check_signals(&s3));
+}
+
+async fn check_object_lock(s3: &S3) {
+    let (proxy, backup) = Proxy::before(s3).await;
+    proxy.follow(|request| {
+        let is_bare =
+            request.method() == Method::PUT && !request.headers().contains_key("x-amz-checksum-sha256");
+        is_bare.then_some(Fault::Answer(400, OBJECT_LOCK))
+    });
+    let server = backup.serve(&[]).await;
+    backup.wait_until_saved(1, put(&server, "key", "value").await).await;
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["key=value"]);
+    assert_eq!(proxy.faults.load(SeqCst), 1);
+}
+
+/// This store also refuses the checksums that Object Lock demands.
+async fn check_single_removals(s3: &S3) {
+    let (proxy, backup) = Proxy::before(s3).await;
+    proxy.follow(|request| {
+        let is_unknown =
+            request.method() == Method::POST || request.headers().contains_key("x-amz-checksum-sha256");
+        is_unknown.then_some(Fault::Answer(400, "<Error><Code>NotImplemented</Code></Error>"))
+    });
+    pruning::check_pruning(backup).await;
+    assert!(proxy.faults.load(SeqCst) > 0);
+}
+
+async fn check_lasting_conflict(s3: &S3) {
+    let (proxy, backup) = Proxy::before(s3).await;
+    proxy.follow(|request| {
+        let is_segment = request.method() == Method::PUT && request.uri().path().contains("/log/");
+        is_segment.then_some(Fault::Answer(409, "<Error><Code>OperationAborted</Code></Error>"))
+    });
+    let mut server = Server::launch(backup.launch(&[])).await;
+    assert!(server.wait_for_log("OperationAborted").await, "{}", server.launch.log());
+    assert!(server.metric("decklog_backup_failures_total") > 0.0);
+    proxy.follow(|_| None);
+    assert!(server.wait_for_log("wrote a base of the backup").await);
+}
+
+async fn check_outage(s3: &S3) {
+    let (proxy, backup) = filled(s3).await;
+    let slow_down = || Fault::Answer(503, "<Error><Code>SlowDown</Code></Error>");
+    // A store that has never answered may have a wrong address, so the command does not wait.
+    proxy.follow(move |_| Some(slow_down()));
+    backup.restore(&["--dry-run"]).await.fails_with(&["SlowDown"]);
+    let mut refusals = 0..10;
+    proxy.follow(move |request| {
+        (request.uri().path().ends_with("/manifest") && refusals.next().is_some()).then(slow_down)
+    });
+    backup.restore(&["--dry-run"]).await.says(&["SlowDown", "trying again", "keys: 1"]);
+}
+
+async fn check_connections(s3: &S3) {
+    let (proxy, backup) = filled(s3).await;
+    proxy.follow(|_| None);
+    backup.verify().await.says(&["intact"]);
+    let (connections, requests) = (proxy.connections.load(SeqCst), proxy.requests.load(SeqCst));
+    assert!(2 * connections < requests, "{connections} connections for {requests} requests");
+}
+
+/// Each command is held as soon as it has begun to write.
+async fn check_signals(s3: &S3) {
+    let (proxy, backup) = filled(s3).await;
+    let to_snapshot = vec!["restore", "--from", &backup.url, "--to-snapshot=a.db"];
+    for args in [vec!["backup", "verify", &backup.url], to_snapshot] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let path = folder.path().to_owned();
+        let entries = move || fs::read_dir(&path).expect("the folder exists").count();
+        let seen = entries.clone();
+        proxy.follow(move |_| (seen() > 0).then_some(Fault::Hold));
+        let mut command = Command::new(decklog_program());
+        command
+            .args(&args)
+            .current_dir(folder.path())
+            .env("TMPDIR", folder.path())
+            .envs(backup.variables.clone());
+        let process = CapturedProcess::spawn(&mut command);
+        until("the command is held", async || proxy.faults.load(SeqCst) > 0).await;
+        process.signal("TERM");
+        let ended = tokio::task::spawn_blocking(move || process.wait_for_end(LIMIT)).await;
+        let output = ended.expect("the thread ends").expect("the command ends");
+        assert_eq!((entries(), output.code), (0, Some(143)), "{args:?}: {}", output.stderr_text());
+    }
+}
