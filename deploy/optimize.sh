@@ -3,12 +3,12 @@
 # `decklog bench` trains the first build on one member, and on three with TLS. They listen only on loopback.
 #
 # It needs the llvm-profdata of rustc's LLVM: `rustup component add llvm-tools`, or conda-forge's llvm-tools in PATH.
-# Without it, this is a plain release build.
+# Without it, this is a build of the profile `dist` alone.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 target=${CARGO_TARGET_DIR:-$root/target}
 say() { echo "optimize.sh: $*" >&2; }
-build() { cargo build --release --locked --manifest-path "$root/Cargo.toml" "$@" >&2; }
+build() { cargo build --profile dist --locked --manifest-path "$root/Cargo.toml" "$@" >&2; }
 
 host=$(rustc -vV | sed -n 's/^host: //p')
 llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
@@ -22,7 +22,7 @@ done
 if [[ -z $profdata ]]; then
   say "there is no llvm-profdata of LLVM $llvm, so this build has no profile; rustup component add llvm-tools installs it"
   build
-  echo "$target/release/decklog"
+  echo "$target/dist/decklog"
   exit
 fi
 
@@ -31,13 +31,13 @@ members=()
 trap 'kill "${members[@]}" 2>/dev/null || true; wait; rm -rf "$work"' EXIT
 mkdir -p "$target/optimized"
 target=$(cd "$target/optimized" && pwd)
-program=$target/$host/release/decklog
+program=$target/$host/dist/decklog
 # The server's own variables would change the training.
 unset "${!ETCD@}"
 
 # With --target, build scripts get no flags. Both builds need equal settings, or the names in the profile differ.
 build_with() {
-  CARGO_PROFILE_RELEASE_DEBUG=false RUSTFLAGS="${RUSTFLAGS:-} $1" build --target "$host" --target-dir "$target"
+  RUSTFLAGS="${RUSTFLAGS:-} $1" build --target "$host" --target-dir "$target"
 }
 # The tools write profiles, too. Code that is missing in the profile counts as cold, and becomes slower.
 export LLVM_PROFILE_FILE=$work/%m.profraw

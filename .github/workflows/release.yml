@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup component add llvm-tools
       - run: deploy/release.sh
-      - run: tests/first_session.sh target/optimized/*/release/decklog
+      - run: tests/first_session.sh target/optimized/*/dist/decklog
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.arch }}

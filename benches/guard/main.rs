@@ -5,11 +5,11 @@
 //! extra copies and allocations. They miss regressions in fully optimized code, waiting, system calls, and sled's writes.
 //!
 //! ```sh
-//! export CARGO_PROFILE_DEV_OPT_LEVEL=1
-//! cargo test --bench guard                          # compares
-//! cargo test --bench guard -- --write               # renews the baseline
-//! cargo test --bench guard -- --profile apply-put   # where the instructions of one case are
-//! cargo test --bench guard -- --whole-put PROGRAM   # a whole put in another build
+//! guard() { cargo --config .cargo/optimized.toml test --bench guard -- "$@"; }
+//! guard                       # compares
+//! guard --write               # renews the baseline
+//! guard --profile apply-put   # where the instructions of one case are
+//! guard --whole-put PROGRAM   # a whole put in another build
 //! ```
 
 mod cases;
@@ -100,8 +100,8 @@ fn profile(case: &str) -> Result<(), String> {
 }
 
 fn counts() -> Result<Vec<Count>, String> {
-    if !cfg!(debug_assertions) || option_env!("CARGO_PROFILE_DEV_OPT_LEVEL") != Some("1") {
-        return Err("the baseline needs the profile of the gate: CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --bench guard".to_owned());
+    if !cfg!(debug_assertions) || env!("DECKLOG_OPT_LEVEL") != "1" {
+        return Err("the baseline needs the profile of the gate: cargo --config .cargo/optimized.toml test --bench guard".to_owned());
     }
     let mut counts = valgrind::count(&[ALL], directory()?.path())?;
     counts.push(whole_put::count(Path::new(env!("CARGO_BIN_EXE_decklog")), directory()?.path())?);

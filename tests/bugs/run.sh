@@ -17,8 +17,8 @@ set -uo pipefail
 cd "$(dirname "$0")/../.." || exit 1
 root=$PWD tree=$PWD/target/bugs/tree logs=$PWD/target/bugs/logs
 # A separate profile: the build shares the dependencies of the main folder, but never overwrites its results.
-own=(--config profile.dev.package.decklog.debug=false)
-export CARGO_PROFILE_DEV_OPT_LEVEL=1 # as in the gate, because the tests run for longer than the build
+# It is optimized as in the gate, because the tests run for longer than the build.
+own=(--config profile.dev.package.decklog.debug=false --config .cargo/optimized.toml)
 
 field() { sed -n "s/^$2: //p" "$1" | head -1; }
 
