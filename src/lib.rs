@@ -9,6 +9,8 @@
 //! The source lists the layers from top to bottom. Each uses only those below it. A comment above each one keeps
 //! rustfmt from sorting them.
 
+// Earlier names of public items.
+mod renamed;
 // etcdctl, etcdutl and the other commands.
 mod tools;
 // The start, the stages and their threads.
@@ -39,16 +41,18 @@ pub mod wire;
 mod base;
 
 // The public paths of the modules within layers. Code in this crate names the layer.
-pub use api::{front, rpc};
-pub use base::{ids, inbox, reply_queue, version, yielding};
-pub use cluster::{background, discovery, leader, peers};
+pub use api::front;
+pub use base::{ids, reply_queue, version, yielding};
+pub use cluster::{background, discovery, leader};
 pub use net::login;
-pub use pipeline::{apply, consensus, persist, watch};
+pub use pipeline::{apply, persist};
+pub use renamed::{
+    bench, command, consensus, datadir, inbox, lease, metrics, mvcc, peers, rpc, snapshot, watch,
+};
 pub use server::{process, turn};
-pub use state::{alarm, auth, command, etcd_files, lease, members, mvcc, snapshot};
-pub use storage::datadir;
-pub use telemetry::{logging, metrics};
-pub use tools::{backup, bench, console, health, inspect, run_tool};
+pub use state::{alarm, auth, etcd_files, members};
+pub use telemetry::logging;
+pub use tools::{backup, console, health, inspect, run_tool};
 
 #[deprecated(since = "0.2.0", note = "use `reply_queue`")]
 pub mod courier {

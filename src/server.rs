@@ -44,6 +44,9 @@ pub use open::bootstrap;
 pub use restore::restore;
 pub use stop::{RunningServer, StopResult};
 pub use tuning::persist_metrics;
+// The names of 0.1.0.
+#[doc(hidden)]
+pub use {RunningServer as Running, StopResult as Ended};
 
 /// Why the server cannot start or must stop. The text is one line that says what is wrong and where.
 #[derive(Debug, thiserror::Error)]

@@ -20,6 +20,9 @@ pub use pair_fields::{PairFields, field_len};
 pub use raw_codec::RawCodec;
 pub use reply::Reply;
 pub use watch_piece::WatchPiece;
+// The names of 0.1.0.
+#[doc(hidden)]
+pub use {OutgoingMessage as LongAnswer, field_len as framed_pair_len};
 
 /// The length of gRPC's prefix for a message: one byte for the compression, and four for the length.
 pub const PREFIX_BYTES: usize = 5;

@@ -4,6 +4,9 @@ mod old;
 mod own;
 
 pub use old::FLAGS as OLD;
+// The name of 0.1.0.
+#[doc(hidden)]
+pub use FlagEffect as Use;
 
 use FlagEffect::{Honoured, Ignored, Refused};
 use Kind::{Bool, Duration, Signed, Text, Unsigned, Urls};

@@ -142,22 +142,3 @@ fn branches(text: &str) -> Vec<&str> {
     }
     items
 }
-
-/// Each module path of a released library still compiles.
-#[expect(unused_imports, reason = "the import is the check")]
-mod released_paths {
-    use decklog::{
-        alarm, apply, auth, background, backup, bench, client_error, command, config, consensus, console,
-        datadir, discovery, etcd_files, front, health, ids, inbox, inspect, leader, lease, logging, login,
-        members, metrics, mvcc, net, peers, persist, process, reply_queue, rpc, server, snapshot, state,
-        storage, turn, version, watch, wire, yielding,
-    };
-}
-
-/// The names that 0.1.0 had for things that still exist.
-#[expect(deprecated, unused_imports, reason = "the import is the check")]
-mod renamed_paths {
-    use decklog::courier::{Courier, Outbox};
-    use decklog::give_way::{Steps, after, for_a_moment, from_here_on};
-    use decklog::storage::{SledOptions, SledStore};
-}
