@@ -16,7 +16,7 @@ mod row_batch;
 mod store;
 pub mod wal;
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -30,6 +30,9 @@ pub(crate) use etcd_versions::EtcdVersions;
 pub use memory::MemoryStore;
 pub(crate) use store::available_memory;
 pub use store::{DiskStore, DiskStoreOptions};
+// The names of 0.1.0.
+#[doc(hidden)]
+pub use {PairSlice as FoundPair, StoreBatch as Round, VisitPair as FoundPairs};
 
 use crate::base::ids::{FullRevision, LogPosition, Revision};
 
@@ -201,6 +204,19 @@ pub trait Store: Send + Sync + 'static {
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<Option<FullRevision>, Error>;
 
+    /// Like `retain`, but `keep` gets only the changes in `ranges`, which are sorted and do not overlap. All others
+    /// stay, and need not be read.
+    fn retain_within(
+        &self,
+        ranges: &[Range<Revision>],
+        from: FullRevision,
+        through: Revision,
+        limit: usize,
+        keep: &mut dyn FnMut(&StoredChange) -> bool,
+    ) -> Result<Option<FullRevision>, Error> {
+        self.retain(from, through, limit, &mut |change| !is_within(ranges, change.at.main) || keep(change))
+    }
+
     /// Verifies a part of the data that the start did not read. The first call passes the default revision. Each call
     /// returns where the next one continues, or `None` at the end.
     ///
@@ -241,6 +257,13 @@ pub trait Store: Send + Sync + 'static {
     /// Runs one slice of a defragmentation, of about `bytes`. Returns `true` while more work is left. Reads and
     /// writes continue between slices.
     fn defragment(&self, bytes: u64) -> Result<bool, Error>;
+}
+
+/// Whether one of the sorted ranges has the revision.
+fn is_within(ranges: &[Range<Revision>], revision: Revision) -> bool {
+    ranges
+        .get(ranges.partition_point(|range| range.end <= revision))
+        .is_some_and(|range| range.start <= revision)
 }
 
 /// The share of a change in `Sizes::in_use`: its key in etcd's storage form, and its pair.

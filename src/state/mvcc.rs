@@ -6,6 +6,7 @@ mod bump;
 mod compact;
 mod compaction_hashes;
 mod compare;
+mod digests;
 mod hash;
 mod history;
 mod keys;

@@ -56,6 +56,46 @@ fn damaged(place: String) -> Error {
     Error::Damaged { place, detail: "its checksum is wrong".to_owned() }
 }
 
+/// The effect of some bytes on a CRC32C that they continue. Applying it takes 32 steps, however many bytes there are.
+/// `crc32c::crc32c_combine` computes the same, but takes microseconds each time, and a compaction needs millions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Continuation {
+    checksum: u32,
+    /// The polynomial x to the power of the number of bits.
+    shift: u32,
+}
+
+impl Continuation {
+    /// `checksum` is the CRC32C of the bytes alone.
+    pub fn new(checksum: u32, bytes: u64) -> Self {
+        // The polynomials 1 and x^8. The highest bit is the coefficient of x^0.
+        let (mut shift, mut power) = (1 << 31, 1 << 23);
+        for bit in 0..u64::BITS - bytes.leading_zeros() {
+            if bytes >> bit & 1 == 1 {
+                shift = multiply(shift, power);
+            }
+            power = multiply(power, power);
+        }
+        Self { checksum, shift }
+    }
+
+    /// The CRC32C of earlier bytes with the checksum `before`, followed by these.
+    pub fn after(self, before: u32) -> u32 {
+        multiply(before, self.shift) ^ self.checksum
+    }
+}
+
+/// The product of two polynomials, modulo that of CRC32C.
+fn multiply(left: u32, mut right: u32) -> u32 {
+    const POLYNOMIAL: u32 = 0x82f6_3b78;
+    let mut product = 0;
+    for bit in (0..32).rev() {
+        product ^= right * (left >> bit & 1);
+        right = (right >> 1) ^ (POLYNOMIAL * (right & 1));
+    }
+    product
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -74,6 +114,16 @@ mod tests {
             sealed[..CHECKSUM_BYTES].fill(0);
             seal_in_place(&mut sealed);
             prop_assert_eq!(sealed, before);
+        }
+
+        #[test]
+        fn continuations_equal_the_checksum_of_all_bytes(
+            bytes in proptest::collection::vec(any::<u8>(), 0..3000),
+            at in any::<prop::sample::Index>(),
+        ) {
+            let (before, after) = bytes.split_at(at.index(bytes.len() + 1));
+            let continuation = Continuation::new(crc32c::crc32c(after), after.len() as u64);
+            prop_assert_eq!(continuation.after(crc32c::crc32c(before)), crc32c::crc32c(&bytes));
         }
 
         #[test]

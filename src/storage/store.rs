@@ -12,7 +12,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::{ControlFlow, Range, RangeInclusive};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -143,6 +143,18 @@ impl Store for DiskStore {
         limit: usize,
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<Option<FullRevision>, Error> {
+        let all = Revision(0)..Revision(i64::MAX);
+        self.retain_within(&[all], from, through, limit, keep)
+    }
+
+    fn retain_within(
+        &self,
+        ranges: &[Range<Revision>],
+        from: FullRevision,
+        through: Revision,
+        limit: usize,
+        keep: &mut dyn FnMut(&StoredChange) -> bool,
+    ) -> Result<Option<FullRevision>, Error> {
         let mut writer = self.writer.lock();
         self.begin_batch(&mut writer)?;
         // Closes the open block, so that it can be compacted like all others.
@@ -150,7 +162,7 @@ impl Store for DiskStore {
         let end = FullRevision::start_of(Revision(through.0 + 1));
         let max_bytes = if self.engine.is_nearly_full() { MAX_TIGHT_SLICE_BYTES } else { MAX_SLICE_BYTES };
         let CompactedSlice { changes, dropped_bytes, next } =
-            self.blocks.compact(from..end, limit, max_bytes, keep)?;
+            self.blocks.compact(from..end, ranges, limit, max_bytes, keep)?;
         if !changes.removed.is_empty() {
             let AppliedRow { position, in_use } = writer.state.applied;
             let applied = AppliedRow { position, in_use: in_use.saturating_sub(dropped_bytes) };

@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::compaction_hashes::IncompleteHash;
+use super::compaction_hashes::{HashGuard, IncompleteHash};
+use super::digests::{Census, Rewrite};
 use super::read::{Reader, Snapshot};
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, meta};
 use super::{Error, decode};
@@ -57,12 +58,38 @@ pub struct Compaction {
     snapshot: Snapshot,
     next: Option<FullRevision>,
     removed: u64,
+    phase: Phase,
+}
+
+enum Phase {
+    NotBegun,
+    /// The index tells in which revisions there is nothing to remove.
+    Counting(Census),
+    Removing(Rewrite),
+}
+
+/// Also a compaction that a newer one replaces leaves its digests, so that frequent compactions make progress.
+impl Drop for Compaction {
+    fn drop(&mut self) {
+        *self.snapshot.view.pairs.digests.lock() = match std::mem::replace(&mut self.phase, Phase::NotBegun) {
+            Phase::NotBegun => return,
+            Phase::Counting(census) => census.abandon(),
+            Phase::Removing(rewrite) => {
+                rewrite.finish(self.next.map_or(Revision(i64::MAX), |next| next.main))
+            }
+        };
+    }
 }
 
 impl Compaction {
     /// Begins to remove the changes that the newest published compaction dropped.
     pub fn begin(reader: &Reader) -> Self {
-        Self { snapshot: reader.snapshot(), next: Some(FullRevision::default()), removed: 0 }
+        Self {
+            snapshot: reader.snapshot(),
+            next: Some(FullRevision::default()),
+            removed: 0,
+            phase: Phase::NotBegun,
+        }
     }
 
     /// Begins to remove from `store` the changes that the compaction at `revision` dropped. Returns `None` when
@@ -106,28 +133,69 @@ impl Compaction {
             // A reader is completing a hash, and needs all changes until it is done.
             return Ok(true);
         };
+        self.count(&hashing);
+        let Phase::Removing(rewrite) = &mut self.phase else {
+            return Ok(true);
+        };
         let mut failed = None;
         let mut removed = 0;
         let view = &self.snapshot.view;
-        self.next = view.pairs.store.retain(from, through, limit, &mut |stored| match decode(stored) {
-            Ok(pair) => {
-                let kept = view.keeps(stored.at, &pair.key);
-                for hash in &mut hashing {
-                    hash.add(stored, |index| match index.compacted == through {
-                        true => kept,
-                        false => index.keeps(stored.at, &pair.key),
+        let to_read = std::mem::take(&mut rewrite.to_read);
+        let next = view.pairs.store.retain_within(
+            &to_read,
+            from,
+            through,
+            limit,
+            &mut |stored| match decode(stored) {
+                Ok(pair) => {
+                    rewrite.skip_to(stored.at.main, |digest| {
+                        hashing.iter_mut().for_each(|hash| hash.skip(digest))
                     });
+                    let kept = view.keeps(stored.at, &pair.key);
+                    if kept {
+                        rewrite.add(stored);
+                    }
+                    for hash in &mut hashing {
+                        hash.add(stored, |index| match index.compacted == through {
+                            true => kept,
+                            false => index.keeps(stored.at, &pair.key),
+                        });
+                    }
+                    removed += u64::from(!kept);
+                    kept
                 }
-                removed += u64::from(!kept);
-                kept
-            }
-            Err(error) => {
-                failed = Some(error);
-                true
-            }
-        })?;
+                Err(error) => {
+                    failed = Some(error);
+                    true
+                }
+            },
+        );
+        rewrite.to_read = to_read;
+        self.next = failed.map_or(Ok(next?), Err)?;
         self.removed += removed;
-        failed.map_or(Ok(self.next.is_some()), Err)
+        if self.next.is_none() {
+            let end = Revision(through.0 + 1);
+            rewrite.skip_to(end, |digest| hashing.iter_mut().for_each(|hash| hash.skip(digest)));
+            rewrite.close(end);
+        }
+        Ok(self.next.is_some())
+    }
+
+    /// Runs a step of the census, unless it is complete.
+    fn count(&mut self, hashing: &[HashGuard<'_>]) {
+        let view = &self.snapshot.view;
+        let mut census = match std::mem::replace(&mut self.phase, Phase::NotBegun) {
+            Phase::NotBegun => Census::new(std::mem::take(&mut *view.pairs.digests.lock())),
+            Phase::Counting(census) => census,
+            removing @ Phase::Removing(_) => return self.phase = removing,
+        };
+        self.phase = if census.step(view) {
+            Phase::Counting(census)
+        } else {
+            Phase::Removing(
+                census.finish(view.compacted, |digest| hashing.iter().all(|hash| hash.can_skip(digest))),
+            )
+        };
     }
 
     /// The meta rows that mark the compaction as finished. The caller writes them with the next store batch.

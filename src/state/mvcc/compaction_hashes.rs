@@ -4,12 +4,13 @@
 //! it sooner.
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::digests::Digest;
 use super::hash::{self, HashKv};
 use super::read::View;
 use super::{Error, decode};
@@ -169,6 +170,7 @@ pub(super) struct IncompleteHash {
     progress: Mutex<Progress>,
 }
 
+#[derive(Clone, Copy)]
 struct Progress {
     hash: u32,
     /// The first change that is not in the hash yet.
@@ -195,10 +197,10 @@ impl IncompleteHash {
     /// Adds all missing changes.
     fn complete(&self) -> Result<HashKv, Error> {
         let mut hashing = HashGuard { of: self, progress: self.progress.lock() };
-        let (from, revision) = (hashing.progress.next, self.index.compacted);
+        let (before, revision) = (*hashing.progress, self.index.compacted);
         let mut failed = None;
         let end = FullRevision::start_of(Revision(revision.0 + 1));
-        self.index.pairs.changes(from, end, &mut |stored| match decode(stored) {
+        let read = self.index.pairs.changes(before.next, end, &mut |stored| match decode(stored) {
             Ok(pair) => {
                 hashing.add(stored, |index| index.keeps(stored.at, &pair.key));
                 ControlFlow::Continue(())
@@ -207,13 +209,36 @@ impl IncompleteHash {
                 failed = Some(error);
                 ControlFlow::Break(())
             }
-        })?;
-        let hash = HashKv { hash: hashing.progress.hash, compacted: self.previous, revision };
-        failed.map_or(Ok(hash), Err)
+        });
+        if let Some(error) = read.err().or(failed) {
+            // A compaction could not continue from the middle of a digest.
+            *hashing.progress = before;
+            return Err(error);
+        }
+        Ok(HashKv { hash: hashing.progress.hash, compacted: self.previous, revision })
     }
 }
 
 impl HashGuard<'_> {
+    /// Whether this hash needs all changes of a digest, or none of them.
+    pub fn can_skip(&self, digest: &Digest) -> bool {
+        let Range { start, end } = digest.revisions;
+        let is_inside = |at: FullRevision| FullRevision::start_of(start) < at && at.main < end;
+        !is_inside(self.progress.next) && !is_inside(self.end())
+    }
+
+    /// Adds the changes of the next digest, which the newest compaction keeps. The older ones keep them, too.
+    pub fn skip(&mut self, digest: &Digest) {
+        let (start, end) = (digest.revisions.start, FullRevision::start_of(digest.revisions.end));
+        if self.progress.next <= FullRevision::start_of(start) && end <= self.end() {
+            *self.progress = Progress { hash: digest.hash.after(self.progress.hash), next: end };
+        }
+    }
+
+    fn end(&self) -> FullRevision {
+        FullRevision::start_of(Revision(self.of.index.compacted.0 + 1))
+    }
+
     /// Adds the next change of the store, if it counts. `keeps` tells whether the compaction of the given index
     /// keeps the change.
     pub fn add(&mut self, stored: &StoredChange, keeps: impl FnOnce(&View) -> bool) {

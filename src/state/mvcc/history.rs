@@ -230,10 +230,12 @@ impl<'a> History<'a> {
         if modified.main > revision {
             return true;
         }
-        match self.at(revision) {
-            Some(visible) => visible.modified() == modified && !is_dropped(&visible, revision),
-            None => false,
-        }
+        self.kept_at(revision).is_some_and(|kept| kept.modified() == modified)
+    }
+
+    /// The one version at or below `revision` that a compaction there keeps.
+    pub fn kept_at(&self, revision: Revision) -> Option<Version> {
+        self.at(revision).filter(|visible| !is_dropped(visible, revision))
     }
 
     /// The effect of a compaction at `revision`, or `None` when it changes nothing. The rule is that of

@@ -46,6 +46,8 @@ pub(super) struct Pairs {
     pub write_buffer: WriteBuffer,
     pub store: Arc<dyn Store>,
     pub pins: Arc<Pins>,
+    /// A compaction takes them at its first step, and puts new ones back at its end.
+    pub digests: parking_lot::Mutex<Vec<super::digests::Digest>>,
 }
 
 impl Pairs {

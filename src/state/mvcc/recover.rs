@@ -116,7 +116,12 @@ impl Recovery {
                 return Err(storage::Error::Damaged { place: "the meta table".to_owned(), detail }.into());
             }
         }
-        let pairs = Arc::new(Pairs { write_buffer: WriteBuffer::default(), store, pins: Arc::default() });
+        let pairs = Arc::new(Pairs {
+            write_buffer: WriteBuffer::default(),
+            store,
+            pins: Arc::default(),
+            digests: Default::default(),
+        });
         let view = View { revision, compacted, tree: self.tree, pairs };
         let hashes = CompactionHashes::of_row(meta.get(compaction_hashes::ROW), compacted)?;
         let shared = SharedKeyspace { view: ArcSwap::from_pointee(view.clone()), hashes };

@@ -124,8 +124,10 @@ impl Blocks {
     /// `Full`: no pair is kept. I/O errors.
     pub fn write_pairs(&self, changes: &[StoredChange]) -> Result<Vec<Extent>, Error> {
         let large = changes.iter().filter(|change| change.pair.len() > MAX_PAIR_BYTES);
-        let sealed: Vec<_> = large.map(|change| checksum::seal(&change.pair)).collect();
-        self.write_to_files(&sealed.iter().map(Vec::as_slice).collect::<Vec<_>>())
+        let sealed: Vec<_> = large.clone().map(|change| checksum::seal(&change.pair)).collect();
+        let extents = self.write_to_files(&sealed.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
+        extents.iter().zip(large).for_each(|(extent, change)| self.files.note_pair(*extent, change.at));
+        Ok(extents)
     }
 
     /// Writes those new blocks to files that belong there. They are durable after `sync`.

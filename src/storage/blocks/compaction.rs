@@ -1,14 +1,15 @@
 //! One slice of a compaction: it drops changes and repacks the remaining ones.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
+use std::ops::{Bound, Range};
 
-use super::super::{Error, StoredChange, change_size};
+use super::super::{Error, StoredChange, change_size, is_within};
 use super::Blocks;
 use super::batch::{BlockChanges, MIN_BYTES_IN_FILE, NewBlock};
 use super::block::{BLOCK_BYTES, Block, BlockEntry};
+use super::cache::IndexedBlock;
 use super::rows::BlockLocation;
-use crate::base::ids::FullRevision;
+use crate::base::ids::{FullRevision, Revision};
 use crate::base::yielding;
 
 /// A compaction merges smaller blocks with their neighbours.
@@ -24,21 +25,28 @@ pub struct CompactedSlice {
 }
 
 impl Blocks {
-    /// Drops the changes in `range` that `keep` refuses. Examines about `limit` changes and `max_bytes` bytes. The
-    /// caller writes the changed blocks.
+    /// Drops the changes in `range` that are `within` one of these sorted ranges, and that `keep` refuses. Other blocks
+    /// are read only if they must move. Examines about `limit` changes and `max_bytes` bytes. The caller writes the
+    /// changed blocks.
     ///
     /// # Errors
     /// `Damaged` and I/O errors.
     pub fn compact(
         &self,
         range: Range<FullRevision>,
+        within: &[Range<Revision>],
         limit: usize,
         max_bytes: u64,
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<CompactedSlice, Error> {
         let mut slice = Slice { sparse: self.files.sparse(), ..Slice::default() };
         let mut next = None;
-        for found in self.blocks_between(range.start, range.end) {
+        let mut rest = Bound::Included(self.find_block(range.start).map_or(range.start, |(first, _)| first));
+        while let Some((found, is_adjacent)) = self.next_to_compact(rest, range.end, within, &slice.sparse) {
+            rest = Bound::Excluded(found.0);
+            if !is_adjacent {
+                slice.close_run();
+            }
             if slice.examined >= limit || slice.examined_bytes >= max_bytes {
                 next = Some(found.0.max(range.start));
                 break;
@@ -50,11 +58,38 @@ impl Blocks {
             let changes =
                 block.entries().map(|entry| self.resolve_pair(entry)).collect::<Result<Vec<_>, _>>()?;
             slice.block((&block, found.1), &changes, &mut |change| {
-                !range.contains(&change.at) || keep(change)
+                !range.contains(&change.at) || !is_within(within, change.at.main) || keep(change)
             });
         }
         slice.close_run();
         Ok(CompactedSlice { changes: slice.changes, dropped_bytes: slice.dropped_bytes, next })
+    }
+
+    /// The first block from `from` on that may have changes `within` the ranges, or data in a sparse file. Also tells
+    /// whether no block was skipped. Readers share the lock of the index, and only this thread writes.
+    fn next_to_compact(
+        &self,
+        from: Bound<FullRevision>,
+        end: FullRevision,
+        within: &[Range<Revision>],
+        sparse: &BTreeSet<u32>,
+    ) -> Option<(IndexedBlock, bool)> {
+        let index = self.index.read();
+        let mut blocks = index.range((from, Bound::Unbounded)).peekable();
+        let start = *blocks.peek()?.0;
+        let range = within.get(within.partition_point(|range| range.end <= start.main));
+        let in_range = range.map(|range| FullRevision::start_of(range.start));
+        let wanted = in_range.into_iter().chain(self.files.next_pair(sparse, start)).min();
+        while let Some((first, indexed)) = blocks.next().filter(|(first, _)| **first < end) {
+            let is_wanted =
+                wanted.is_some_and(|at| blocks.peek().is_none_or(|(following, _)| at < **following));
+            if is_wanted
+                || matches!(indexed.place, BlockLocation::File(block, _) if sparse.contains(&block.file))
+            {
+                return Some(((*first, indexed.place), *first == start));
+            }
+        }
+        None
     }
 }
 

@@ -20,6 +20,7 @@ use rustix::fs::{Advice, FallocateFlags};
 
 use super::super::Error;
 use super::super::disk::{allocate, io_error, make_directory, private_file, sync_names};
+use crate::base::ids::FullRevision;
 
 /// When a file has reached this size, another one is created. All files stay open, so there should be few.
 const FILE_BYTES: u64 = 256 << 20;
@@ -104,6 +105,8 @@ struct FileUsage {
     unused_bytes: u64,
     /// Bytes on the disk.
     on_disk: u64,
+    /// The revisions of the large pairs that were written to the file, in order. Some may be removed by now.
+    pairs: Vec<FullRevision>,
 }
 
 impl BlockFiles {
@@ -310,6 +313,23 @@ impl BlockFiles {
         full.filter(|(_, usage)| (usage.end - usage.unused_bytes) * SPARSE < usage.end)
             .map(|(number, _)| *number)
             .collect()
+    }
+
+    /// Notes whose large pair an extent is. Its block may be in any other file.
+    pub fn note_pair(&self, pair: Extent, at: FullRevision) {
+        // A batch that is written again repeats its revisions.
+        if let Some(usage) = self.ledger.lock().files.get_mut(&pair.file)
+            && usage.pairs.last() < Some(&at)
+        {
+            usage.pairs.push(at);
+        }
+    }
+
+    /// The first revision from `from` on that may have a large pair in one of these files.
+    pub fn next_pair(&self, files: &BTreeSet<u32>, from: FullRevision) -> Option<FullRevision> {
+        let ledger = self.ledger.lock();
+        let pairs = files.iter().filter_map(|number| ledger.files.get(number)).map(|usage| &usage.pairs);
+        pairs.filter_map(|pairs| pairs.get(pairs.partition_point(|at| *at < from))).min().copied()
     }
 
     /// Bytes of the files on the disk.

@@ -49,7 +49,10 @@ impl Blocks {
                     visit(if is_outline { outline::split_length(change) } else { change });
                 } else {
                     let entry = block.entry(place);
-                    extents.extend(entry.extent());
+                    if let Some(pair) = entry.extent() {
+                        extents.push(pair);
+                        self.files.note_pair(pair, entry.at);
+                    }
                     visit((&self.resolve_pair(entry)?).into());
                 }
             }

@@ -1,5 +1,6 @@
 //! Compares the sled store with the one in memory, and opens damaged stores.
 
+mod compaction;
 mod damage;
 mod outlines;
 mod random_rows;

@@ -1,0 +1,128 @@
+//! Compactions that skip digests give the same hashes, and leave the same changes, as those that read everything.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::base::ids::{LeaseId, LogPosition};
+use crate::state::mvcc::{Compaction, KeyRange, Keyspace};
+use crate::storage::{DiskStore, DiskStoreOptions, MemoryStore, Store, StoreBatch};
+
+/// A key space whose compactions remove changes, and one whose store keeps all. The second computes each hash by a scan.
+struct Twins {
+    store: Arc<dyn Store>,
+    keyspaces: [Keyspace; 2],
+    random: SmallRng,
+}
+
+impl Twins {
+    fn new(store: Arc<dyn Store>, seed: u64) -> Self {
+        let stores = [store.clone(), Arc::new(MemoryStore::new())];
+        let keyspaces = stores.map(|store| Keyspace::recover(store).expect("recovered").keyspace);
+        Self { store, keyspaces, random: SmallRng::seed_from_u64(seed) }
+    }
+
+    /// One revision with a few changes of the first `keys` keys.
+    fn write(&mut self, keys: u32) {
+        let changes: Vec<_> = (0..self.random.random_range(1..4))
+            .map(|_| {
+                let length =
+                    if self.random.random_ratio(1, 100) { 40_000 } else { self.random.random_range(0..1500) };
+                (
+                    format!("key-{}", self.random.random_range(0..keys)),
+                    self.random.random_ratio(4, 5).then_some(length),
+                )
+            })
+            .collect();
+        for keyspace in &mut self.keyspaces {
+            let mut write = keyspace.write();
+            for (key, length) in &changes {
+                match length {
+                    Some(length) => write.put(key.clone().into(), vec![7; *length].into(), LeaseId(0)),
+                    None => {
+                        drop(write.delete_range(&KeyRange::new(&key.clone().into(), &Default::default())))
+                    }
+                }
+            }
+        }
+    }
+
+    fn publish(&mut self) {
+        let [real, twin] = &mut self.keyspaces;
+        twin.publish();
+        let published = real.publish();
+        let last = published.stored.last().map(|last| last.at);
+        let batch = StoreBatch {
+            applied: LogPosition::default(),
+            changes: published.stored,
+            tables: published.tables,
+        };
+        self.store.write(&batch).expect("written");
+        last.into_iter().for_each(|last| real.write_buffer().remove_written(last));
+    }
+
+    fn assert_only_kept_changes(&self) {
+        let (view, mut stored) = (&self.keyspaces[0].view, 0);
+        let mut count = |_: &StoredChange| {
+            stored += 1;
+            ControlFlow::Continue(())
+        };
+        self.store
+            .scan(FullRevision::default(), FullRevision::new(i64::MAX, 0), &mut count)
+            .expect("scanned");
+        let kept = view.tree.range(&[], None).map(|entry| {
+            let history = entry.history();
+            history.versions().filter(|version| history.survives(version.modified(), view.compacted)).count()
+        });
+        assert_eq!(stored, kept.sum::<usize>());
+    }
+
+    /// Some compactions are replaced by the next one before their end, or before their first step.
+    fn run(&mut self) {
+        (0..200).for_each(|_| self.write(300));
+        let mut unchecked = Vec::new();
+        for _ in 0..25 {
+            let (writes, keys) = (self.random.random_range(1..12), self.random.random_range(1..400));
+            (0..writes).for_each(|_| self.write(keys));
+            let (compacted, newest) =
+                (self.keyspaces[0].compacted().0.max(0), self.keyspaces[0].revision().0);
+            if compacted == newest {
+                continue;
+            }
+            let revision = self.random.random_range(compacted + 1..=newest).max(newest - 20);
+            self.keyspaces.iter_mut().for_each(|keyspace| keyspace.compact(revision).expect("compacted"));
+            self.keyspaces[0].prune(self.random.random_range(0..30));
+            self.publish();
+            unchecked.push(revision);
+            let mut compaction = Compaction::begin(&self.keyspaces[0].reader());
+            let is_replaced = unchecked.len() < 5 && self.random.random_ratio(1, 3);
+            let steps = if is_replaced { self.random.random_range(0..6) } else { usize::MAX };
+            if (0..steps).all(|_| compaction.step(self.random.random_range(1..40)).expect("stepped")) {
+                continue;
+            }
+            compaction.finished().expect("finished");
+            self.assert_only_kept_changes();
+            for revision in unchecked.drain(..) {
+                let hashes =
+                    self.keyspaces.each_ref().map(|of| of.reader().hash_kv(revision).expect("hashed"));
+                assert_eq!(hashes[0], hashes[1]);
+            }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    #[test]
+    fn skipping_digests_changes_no_result(seed: u64) {
+        let directory = tempfile::tempdir().expect("a directory");
+        let on_disk = || DiskStore::open(directory.path(), &DiskStoreOptions::default()).expect("opened");
+        let store: Arc<dyn Store> = if seed % 8 == 0 { Arc::new(on_disk()) } else { Arc::new(MemoryStore::new()) };
+        Twins::new(store, seed).run();
+    }
+}
