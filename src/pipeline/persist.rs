@@ -3,6 +3,7 @@
 //! already made the entries durable.
 
 mod mailbox;
+mod scrub;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{oneshot, watch};
 
 pub use mailbox::Mailbox;
+pub(crate) use scrub::Scrub;
 
 use crate::base::ids::{FullRevision, Revision};
 use crate::base::yielding;
@@ -91,6 +93,7 @@ pub struct Persist {
     progress: Arc<Progress>,
     /// The next data to verify, unless all data is verified.
     unverified_from: Option<FullRevision>,
+    scrub: Scrub,
     compaction: Option<Compaction>,
     began_compaction: Instant,
     removed_through: watch::Sender<Revision>,
@@ -118,12 +121,14 @@ impl Persist {
         let removed = if compaction_is_open { Revision(-1) } else { reader.compacted() };
         let (removed_through, removed) = watch::channel(removed);
         progress.set_flushed(store.applied().index);
+        progress.set_store_bytes(store.sizes().in_use);
         let this = Self {
             store,
             reader,
             write_buffer,
             progress,
             unverified_from: Some(FullRevision::default()),
+            scrub: Scrub::new(),
             compaction,
             began_compaction: Instant::now(),
             removed_through,
@@ -159,6 +164,7 @@ impl Persist {
         }
         timer.observe_duration();
         self.progress.set_flushed(flushed.index);
+        self.progress.set_store_bytes(self.store.sizes().in_use);
         Ok(())
     }
 
@@ -303,12 +309,12 @@ impl Persist {
                 self.defragmenting.is_empty() && self.compaction.as_ref().is_some_and(Compaction::waits);
             let slice_pause =
                 if waits { READERS_PAUSE } else { options.compaction_pause.max(self.slice_pause) };
-            let until_eviction = next_eviction.saturating_duration_since(Instant::now());
+            let until_upkeep = next_eviction.min(self.scrub.due).saturating_duration_since(Instant::now());
             let verifying =
                 if self.has_recent_writes() { VERIFYING_PAUSE_DURING_WRITES } else { VERIFYING_PAUSE };
             let verifies = self.unverified_from.map(|_| verifying);
             let timeout =
-                busy.then_some(slice_pause).or(full_disk_pause).or(verifies).unwrap_or(until_eviction);
+                busy.then_some(slice_pause).or(full_disk_pause).or(verifies).unwrap_or(until_upkeep);
             let Some(work) = mailbox.take(options, timeout) else {
                 return Ok(());
             };
@@ -353,6 +359,9 @@ impl Persist {
         self.step_defragment()?;
         if !self.is_compacting() && self.defragmenting.is_empty() && !self.progress.disk_full() {
             self.step_verifying()?;
+            if self.scrub.due <= Instant::now() {
+                self.scrub.step(&*self.store)?;
+            }
         }
         Ok(())
     }

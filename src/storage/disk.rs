@@ -54,6 +54,11 @@ pub trait Disk: Send + Sync + 'static {
     fn remove(&self, name: &str) -> Result<(), Error>;
 
     fn sync_directory(&self) -> Result<(), Error>;
+
+    /// The free space of the file system, if it is known.
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// Files of the operating system.
@@ -183,8 +188,8 @@ impl Disk for RealDisk {
         let mut files = self.files.lock();
         files.remove(to);
         if let Some(file) = files.remove(from) {
+            // The file is closed, because the log may keep thousands of renamed segments.
             drop_cache(&file);
-            files.insert(to.to_owned(), file);
         }
         fs::rename(self.path(from), self.path(to)).map_err(|source| io_error(&self.path(from), source))
     }
@@ -197,6 +202,12 @@ impl Disk for RealDisk {
 
     fn sync_directory(&self) -> Result<(), Error> {
         sync_names(&self.directory).map_err(|source| io_error(&self.directory, source))
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        // A file system such as ramfs reports no size.
+        let found = rustix::fs::statvfs(&self.directory).ok().filter(|found| found.f_blocks > 0)?;
+        Some(found.f_bavail.saturating_mul(found.f_frsize))
     }
 }
 

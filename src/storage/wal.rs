@@ -2,8 +2,10 @@
 //! batch takes one record and one flush. Callers decide which entries are removed (`cut`). docs/storage.md has the
 //! format and the rules of recovery.
 
+mod kept;
 mod record;
 mod recovery;
+mod spares;
 #[cfg(test)]
 mod tests;
 
@@ -18,12 +20,15 @@ use bytes::Bytes;
 use super::Error;
 use super::disk::Disk;
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, MemberId};
+use kept::{KeptSegment, NO_ENTRY};
 use record::{HEADER_BYTES, RecordPosition};
 
+pub(crate) use kept::{Retention, SegmentRead};
 pub use recovery::{InspectedRecord, inspect};
+// The name of 0.1.0.
+#[doc(hidden)]
+pub use InspectedRecord as Inspected;
 
-/// Segments that are kept for reuse. One of them is the reserve for a full disk.
-const MAX_SPARES: usize = 3;
 /// Writes cover whole pages. For a partial page, the system first reads the rest from the disk, unless it is cached.
 const PAGE_BYTES: usize = 4096;
 /// One part in `MARGIN_PARTS` of a segment stays free behind reserved entries. It is for records without entries.
@@ -115,6 +120,10 @@ pub struct Wal {
     options: WalOptions,
     /// All segments, oldest first. Records are appended to the last one.
     segments: VecDeque<Segment>,
+    /// The segments before those, as far as lagging members need them.
+    kept: VecDeque<KeptSegment>,
+    /// Entries in segments with a lower id are not sent to other members, because later entries are missing.
+    readable_from: u64,
     spares: Vec<Spare>,
     next_spare: u64,
     /// A spare segment that another thread prepares, so that no write waits for it.
@@ -141,9 +150,22 @@ struct Segment {
     bytes: usize,
     /// The highest index in the segment, or 0 without entries.
     last_index: u64,
+    /// The lowest index in the segment, or the one after its last mark. `NO_ENTRY` without entries.
+    first_index: u64,
 }
 
 impl Segment {
+    fn new(id: u64, salt: u64, bytes: usize) -> Self {
+        Self { id, salt, bytes, last_index: 0, first_index: NO_ENTRY }
+    }
+
+    /// Notes the entries of a record.
+    fn add(&mut self, entries: &[WalEntry]) {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
+        self.first_index = if first.is_mark() { first.index + 1 } else { self.first_index.min(first.index) };
+        self.last_index = self.last_index.max(last.index);
+    }
+
     fn place(&self, offset: usize) -> RecordPosition {
         RecordPosition { segment: self.id, salt: self.salt, offset }
     }
@@ -174,6 +196,8 @@ impl Wal {
             owner,
             options,
             segments: found.segments,
+            kept: VecDeque::new(),
+            readable_from: found.last_marked,
             next_spare: found.next_spare,
             spares: found.spares,
             preparing: None,
@@ -187,6 +211,7 @@ impl Wal {
             failed: false,
         };
         wal.remove_unfinished_spares()?;
+        wal.find_kept()?;
         if wal.segments.is_empty() {
             wal.begin_segment(1, 0)?;
         }
@@ -226,7 +251,10 @@ impl Wal {
     /// Leaves `kept` spare segments for other entries.
     fn reserve_keeping(&mut self, bytes: usize, kept: usize) -> Result<(), Error> {
         self.check()?;
-        let reserved = self.try_reserve(bytes, kept);
+        let mut reserved = self.try_reserve(bytes, kept);
+        if matches!(reserved, Err(Error::Full { .. })) && self.give_way()? {
+            reserved = self.try_reserve(bytes, kept);
+        }
         if let Err(Error::Full { .. }) = reserved {
             self.refused = Some(Instant::now());
         }
@@ -284,10 +312,7 @@ impl Wal {
         pages.shrink_to(1 << 20);
         self.last_page = pages;
         self.fail_on(written)?;
-        if let Some(last) = entries.last() {
-            let segment = self.segments.back_mut().expect("a log has at least one segment");
-            segment.last_index = segment.last_index.max(last.index);
-        }
+        self.segments.back_mut().expect("a log has at least one segment").add(entries);
         self.prepare_next_segment();
         Ok(())
     }
@@ -304,7 +329,9 @@ impl Wal {
             kind: BEGIN_AFTER,
             data: Bytes::new(),
         };
-        self.append(Some(hard_state), &[mark])
+        self.append(Some(hard_state), &[mark])?;
+        self.readable_from = self.current().id;
+        Ok(())
     }
 
     /// Makes all appended records durable. A failed flush is never repeated, because the system may have dropped the
@@ -327,25 +354,7 @@ impl Wal {
     /// # Errors
     /// I/O errors.
     pub fn cut(&mut self, through: LogIndex) -> Result<(), Error> {
-        self.check()?;
-        while self.segments.len() > 1 && self.segments[0].last_index <= through.0 {
-            let segment = self.segments.pop_front().expect("the log has two segments");
-            let name = segment_name(segment.id);
-            let spares = self.spares.len() + usize::from(self.preparing.is_some());
-            let useful = spares < MAX_SPARES && segment.bytes as u64 >= self.options.segment_bytes;
-            let gone = if useful {
-                let spare = self.spare_name();
-                let renamed = self.disk.rename(&name, &spare);
-                self.spares.push(Spare { name: spare, bytes: segment.bytes });
-                renamed
-            } else {
-                self.disk.remove(&name)
-            };
-            // One segment at a time: a crash must not leave an older segment without its successor.
-            let gone = gone.and_then(|()| self.disk.sync_directory());
-            self.fail_on(gone)?;
-        }
-        Ok(())
+        self.cut_keeping(through, None)
     }
 
     /// Closes the log with a mark. It tells the next start that no record is missing. Afterwards, the log refuses all
@@ -411,65 +420,9 @@ impl Wal {
         self.disk.sync(&spare.name)?;
         self.disk.rename(&spare.name, &segment_name(id))?;
         self.disk.sync_directory()?;
-        self.segments.push_back(Segment { id, salt, bytes: spare.bytes, last_index: 0 });
+        self.segments.push_back(Segment::new(id, salt, spare.bytes));
         (self.offset, self.flushed) = (head.len(), head.len());
         self.last_page = head;
         Ok(())
-    }
-
-    /// Starts to prepare the next segment when half of this one is used and at most one spare is left.
-    fn prepare_next_segment(&mut self) {
-        if self.preparing.is_some() || self.spares.len() > 1 || 2 * self.offset < self.current().bytes {
-            return;
-        }
-        let (name, bytes) = (self.spare_name(), self.options.segment_bytes);
-        let preparing = self.disk.begin_create(&name, bytes);
-        let spare = Spare { name, bytes: usize::try_from(bytes).unwrap_or(usize::MAX) };
-        self.preparing = preparing.map(|preparing| (spare, preparing));
-    }
-
-    /// Ensures `count` spare segments of at least `needed` bytes, or creates one more.
-    fn ensure_spares(&mut self, needed: usize, count: usize) -> Result<(), Error> {
-        if let Some((spare, preparing)) = self.preparing.take() {
-            match preparing.join() {
-                Ok(Ok(())) => self.spares.push(spare),
-                // The code below tries again and returns its error to the caller.
-                Ok(Err(error)) => tracing::debug!(%error, "cannot prepare the next segment of the log"),
-                Err(_panic) => tracing::error!("the thread that prepares the next segment panicked"),
-            }
-        }
-        let fitting = self.spares.iter().filter(|spare| spare.bytes >= needed).count();
-        if fitting >= count { Ok(()) } else { self.make_spare(needed) }
-    }
-
-    /// Removes spare segments that an ended process left incomplete. They are too short for use, but would count as
-    /// spares.
-    fn remove_unfinished_spares(&mut self) -> Result<(), Error> {
-        let is_whole = |spare: &Spare| spare.bytes as u64 >= self.options.segment_bytes;
-        let (whole, unfinished): (Vec<_>, Vec<_>) = self.spares.drain(..).partition(is_whole);
-        self.spares = whole;
-        unfinished.iter().try_for_each(|spare| self.disk.remove(&spare.name))
-    }
-
-    fn make_spare(&mut self, needed: usize) -> Result<(), Error> {
-        let bytes = usize::try_from(self.options.segment_bytes).unwrap_or(usize::MAX).max(needed);
-        let name = self.spare_name();
-        self.disk.create(&name, bytes as u64)?;
-        self.spares.push(Spare { name, bytes });
-        Ok(())
-    }
-
-    /// Creates the reserve for a full disk. It is used last, so its zeros need not be written.
-    fn create_reserve(&mut self) -> Result<(), Error> {
-        let bytes = self.options.segment_bytes;
-        let name = self.spare_name();
-        self.disk.allocate(&name, bytes)?;
-        self.spares.insert(0, Spare { name, bytes: usize::try_from(bytes).unwrap_or(usize::MAX) });
-        Ok(())
-    }
-
-    fn spare_name(&mut self) -> String {
-        self.next_spare += 1;
-        format!("{:016x}.spare", self.next_spare)
     }
 }

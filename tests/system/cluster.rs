@@ -11,6 +11,7 @@ mod audit;
 mod backup;
 mod calls;
 mod cancelled_lock;
+mod catching_up;
 mod clients;
 mod disk_stall;
 mod empty_data_dir;

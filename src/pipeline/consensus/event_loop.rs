@@ -6,10 +6,12 @@
 
 mod handover;
 mod intake;
+mod kept_log;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use prometheus::HistogramVec;
@@ -17,6 +19,7 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use super::handle::Inner;
+use super::log::FinishedLogRead;
 use super::node::{CommittedEntry, Error, Network, Node};
 use super::read_queue::{ReadQueue, read_queue};
 use super::timer::Timer;
@@ -123,6 +126,7 @@ pub struct Loop {
     backlog: VecDeque<Committed>,
     direct_apply: Option<DirectApply>,
     intake: Intake,
+    log_reader: Option<JoinHandle<FinishedLogRead>>,
     /// Replies to readers that are not sent yet.
     outbox: Outbox,
     progress: Arc<Progress>,
@@ -188,6 +192,7 @@ impl Loop {
             backlog: VecDeque::new(),
             direct_apply: None,
             intake: Intake::default(),
+            log_reader: None,
             outbox: Outbox::default(),
             progress,
             next_tick: Instant::now() + options.tick,
@@ -317,6 +322,7 @@ impl Loop {
     fn step_until_idle(&mut self) -> Result<(), Error> {
         self.node.applied(self.progress.applied().index);
         self.check_apply()?;
+        self.finish_log_read();
         self.start_queued();
         while self.node.has_ready() {
             let step = self.node.step(&mut *self.transport)?;
@@ -335,6 +341,7 @@ impl Loop {
         if let Some(member) = self.node.take_snapshot_request() {
             self.backlog.push_back(Committed::TakeSnapshot(member));
         }
+        self.start_log_read();
         self.pass_to_apply();
         self.check_reads();
         let round = self.node.partial_round();
@@ -368,7 +375,8 @@ impl Loop {
 
     fn wake_at(&self) -> Instant {
         let is_settling = self.node.is_only_voter() && !self.progress.reads_need_no_round();
-        let unsettled = !self.backlog.is_empty() || self.intake.is_waiting() || is_settling;
+        let unsettled =
+            !self.backlog.is_empty() || self.intake.is_waiting() || self.log_reader.is_some() || is_settling;
         let soon = unsettled.then(|| Instant::now() + APPLY_RETRY_INTERVAL);
         let late = self.partial_round.map(|(_, since)| since + PARTIAL_ROUND_TIMEOUT);
         soon.into_iter().chain(late).fold(self.next_tick, Instant::min)
@@ -438,8 +446,7 @@ impl Loop {
         self.node.tick();
         *self.progress.lags.lock() = self.node.lags();
         self.progress.set_log_full(self.node.log().is_full());
-        let (applied, flushed) = (self.progress.applied().index, self.progress.flushed());
-        self.node.cut_log(applied, flushed, self.options.catch_up_entries)
+        self.cut_log()
     }
 
     /// Reads need no round if the leader is the only voter and has applied an entry of its term. Then it has applied

@@ -1,6 +1,9 @@
 //! The raft log as raft's storage: recent entries in memory, all entries in the write-ahead log.
 //! Owns the range of entries that is kept. It never interprets their commands.
 
+mod fit;
+mod on_disk;
+
 use std::cell::Cell;
 use std::collections::VecDeque;
 
@@ -13,7 +16,12 @@ use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::base::memory;
 use crate::state::members::Membership;
 use crate::storage::Error;
-use crate::storage::wal::{self, Wal, WalContent, WalEntry};
+use crate::storage::wal::{self, Retention, Wal, WalContent, WalEntry};
+use fit::base_of;
+use on_disk::EntriesOnDisk;
+
+pub(crate) use fit::check_fit;
+pub use on_disk::{FinishedLogRead, LogRead};
 
 /// All members of a new cluster begin as if they had applied this entry. No log holds it, so a member that joins later
 /// first needs a snapshot.
@@ -38,6 +46,7 @@ pub struct RaftLog {
     entries: VecDeque<Entry>,
     /// Bytes of the entries in memory.
     bytes: usize,
+    on_disk: EntriesOnDisk,
     hard_state: HardState,
     conf_state: ConfState,
     /// A snapshot that is ready to be sent, and its receiver.
@@ -74,6 +83,7 @@ impl RaftLog {
             base,
             entries,
             bytes,
+            on_disk: EntriesOnDisk::default(),
             hard_state,
             conf_state: conf_state(members),
             offer: None,
@@ -156,6 +166,7 @@ impl RaftLog {
         self.wal.flush()?;
         self.entries.clear();
         self.bytes = 0;
+        self.on_disk = EntriesOnDisk::default();
         self.base = position;
         self.conf_state = conf_state(members);
         Ok(())
@@ -235,6 +246,15 @@ impl RaftLog {
         if through <= self.base.index {
             return Ok(());
         }
+        self.cut_keeping(through, None)
+    }
+
+    /// The same, but the entries that `retention` asks for stay on disk.
+    pub(super) fn cut_keeping(
+        &mut self,
+        through: LogIndex,
+        retention: Option<Retention>,
+    ) -> Result<(), Error> {
         while let Some(first) = self.entries.front()
             && first.index <= through.0
         {
@@ -242,7 +262,7 @@ impl RaftLog {
             self.bytes -= size_of(first);
             self.entries.pop_front();
         }
-        self.wal.cut(self.base.index)
+        self.cut_disk(retention)
     }
 
     /// The last entry that may be cut. Everything through `done` is applied and stored. `catch_up` entries stay for
@@ -302,56 +322,6 @@ impl RaftLog {
     /// The index of the last entry.
     fn last(&self) -> u64 {
         self.base.index.0 + self.entries.len() as u64
-    }
-}
-
-/// Checks that log and store match. The store may be behind the log, but not ahead of it, and no entry may be missing
-/// between them.
-pub(crate) fn check_fit(content: &WalContent, applied: LogPosition) -> Result<(), Error> {
-    let damaged = |detail: String| Err(Error::Damaged { place: "the raft log".to_owned(), detail });
-    let LogPosition { index: LogIndex(applied), term: Term(applied_term) } = applied;
-    if applied > 0 && content.hard_state.term == 0 {
-        return damaged(format!("it is empty, but the store holds the state after entry {applied}"));
-    }
-    let (Some(first), Some(last)) = (content.entries.first(), content.entries.last()) else {
-        return Ok(());
-    };
-    if first.index > applied + 1 {
-        return damaged(format!(
-            "it begins with entry {}, but the store ends with entry {applied}: the entries between are missing",
-            first.index
-        ));
-    }
-    if last.index < applied {
-        return damaged(format!(
-            "it ends with entry {}, but the store holds the state after entry {applied}",
-            last.index
-        ));
-    }
-    let place = applied.checked_sub(first.index).and_then(|place| usize::try_from(place).ok());
-    if let Some(entry) = place.and_then(|place| content.entries.get(place))
-        && entry.term != applied_term
-    {
-        return damaged(format!(
-            "its entry {applied} is of term {}, but the store has applied an entry {applied} of term {applied_term}",
-            entry.term
-        ));
-    }
-    Ok(())
-}
-
-/// The entry before the first one in memory. Lagging members can use entries before `applied`, so these are loaded,
-/// too. The term of the result must be known.
-fn base_of(content: &WalContent, applied: LogPosition) -> LogPosition {
-    let Some(first) = content.entries.first().filter(|first| first.index <= applied.index.0) else {
-        return applied;
-    };
-    let before = LogIndex(first.index - 1);
-    match content.begins_after {
-        Some(after) if after.index == before => after,
-        // The first entry of a new cluster's log follows `BEGINNING`.
-        _ if before == BEGINNING.index => BEGINNING,
-        _ => LogPosition { index: LogIndex(first.index), term: Term(first.term) },
     }
 }
 
@@ -415,7 +385,10 @@ impl raft::Storage for RaftLog {
     ) -> raft::Result<Vec<Entry>> {
         let first = self.base.index.0 + 1;
         if low < first {
-            return Err(raft::Error::Store(StorageError::Compacted));
+            return match low > self.oldest_offered().0 {
+                true => self.on_disk.entries(low, high, max_size.into()),
+                false => Err(raft::Error::Store(StorageError::Compacted)),
+            };
         }
         if high > self.last() + 1 {
             return Err(raft::Error::Store(StorageError::Unavailable));
@@ -438,14 +411,17 @@ impl raft::Storage for RaftLog {
             return Ok(self.base.term.0);
         }
         if index < self.base.index.0 {
-            return Err(raft::Error::Store(StorageError::Compacted));
+            return match index >= self.oldest_offered().0 {
+                true => Ok(self.on_disk.term(index)),
+                false => Err(raft::Error::Store(StorageError::Compacted)),
+            };
         }
         let place = usize::try_from(index - self.base.index.0 - 1).expect("indexes in memory fit");
         self.entries.get(place).map(|entry| entry.term).ok_or(raft::Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.base.index.0 + 1)
+        Ok(self.oldest_offered().0 + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -457,7 +433,7 @@ impl raft::Storage for RaftLog {
         match &self.offer {
             // The log must still have all entries after the snapshot.
             Some((offered_to, snapshot))
-                if *offered_to == to && snapshot.get_metadata().index >= self.base.index.0 =>
+                if *offered_to == to && snapshot.get_metadata().index >= self.oldest_offered().0 =>
             {
                 Ok(snapshot.clone())
             }

@@ -7,6 +7,7 @@ mod changes;
 mod checks;
 mod disputes;
 mod elections;
+mod lagging;
 mod log_space;
 mod mixed;
 mod read_index;
@@ -21,6 +22,8 @@ use raft::{INVALID_ID, RawNode, StateRole};
 
 use changes::CatchUp;
 use disputes::Dispute;
+use lagging::KeptLog;
+pub use lagging::KeptLogLimit;
 
 use super::log::RaftLog;
 use super::pending::PendingProposals;
@@ -146,6 +149,7 @@ pub struct Node {
     last_accepted: (u64, u64),
     /// Members that install a snapshot. The log keeps the entries that they need next.
     catching_up: BTreeMap<MemberId, CatchUp>,
+    kept: KeptLog,
     /// The first tick at which another snapshot may be made.
     next_snapshot: u64,
     /// The tick at which the link to the leader broke. Messages to it would be lost.
@@ -198,6 +202,7 @@ impl Node {
             leader_commit: 0,
             last_accepted: (0, 0),
             catching_up: BTreeMap::new(),
+            kept: KeptLog::default(),
             next_snapshot: 0,
             leader_lost_since: None,
             campaign_at: None,
@@ -290,7 +295,7 @@ impl Node {
         if self.receive_change(&message) {
             return Ok(());
         }
-        let brings_only_commit = self.brings_only_commit(&message);
+        let (brings_only_commit, index) = (self.brings_only_commit(&message), message.index);
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft refused a message");
         }
@@ -300,6 +305,7 @@ impl Node {
         let is_leaders = matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat);
         if is_leaders && (term, from) == (self.raw.raft.term, self.raw.raft.leader_id) {
             self.leader_commit = self.leader_commit.max(commit);
+            self.learn_needed(kind, index);
         }
         self.after_raft_call();
         Ok(())
@@ -413,7 +419,7 @@ impl Node {
     }
 
     /// Entries through `applied` have taken effect, and the store holds those through `flushed`. The log is cut there,
-    /// except for `catch_up` entries that lagging members may need.
+    /// except for `catch_up` entries in memory, and those that `keep_log` leaves on disk.
     ///
     /// # Errors
     /// A fault of the disk.
@@ -421,9 +427,7 @@ impl Node {
         self.applied(applied);
         let catch_up = if self.raw.raft.prs().iter().count() == 1 { 0 } else { catch_up };
         let cut = self.raw.store().cut_point(flushed.min(applied), catch_up);
-        let cut = self.cut_limit(cut);
-        self.raw.mut_store().cut(cut)?;
-        Ok(())
+        self.cut_keeping(cut)
     }
 
     /// Entries through `through` have taken effect. Raft then accepts the next membership change.

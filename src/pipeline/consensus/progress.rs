@@ -28,6 +28,8 @@ pub struct Progress {
     applied_index: AtomicU64,
     applied_term: AtomicU64,
     flushed_index: AtomicU64,
+    store_bytes: AtomicU64,
+    pub(super) kept_log_bytes: AtomicU64,
     disk_full: AtomicBool,
     log_full: AtomicBool,
     /// Committed entries that are not applied take too much memory.
@@ -169,6 +171,20 @@ impl Progress {
 
     pub fn flushed(&self) -> LogIndex {
         LogIndex(self.flushed_index.load(Ordering::Acquire))
+    }
+
+    /// Called by the store: the bytes in use, which a snapshot would have.
+    pub(crate) fn set_store_bytes(&self, bytes: u64) {
+        self.store_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn store_bytes(&self) -> u64 {
+        self.store_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Bytes of the log on disk that only lagging members need.
+    pub(crate) fn kept_log_bytes(&self) -> u64 {
+        self.kept_log_bytes.load(Ordering::Relaxed)
     }
 
     /// Called by the store: its disk is full, so the log must not take more.

@@ -66,7 +66,9 @@ impl Program {
         let is_segment = name.ends_with(".wal");
         match self {
             Self::Etcd => (is_segment && name.contains('-')) || ["0.tmp", "1.tmp"].contains(&name),
-            Self::Decklog => (is_segment && !name.contains('-')) || name.ends_with(".spare"),
+            Self::Decklog => {
+                (is_segment && !name.contains('-')) || name.ends_with(".spare") || name.ends_with(".kept")
+            }
         }
     }
 }

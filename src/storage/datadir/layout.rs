@@ -148,7 +148,7 @@ pub(super) fn is_of_member(name: &str) -> bool {
 }
 
 fn is_of_log(name: &str) -> bool {
-    name.ends_with(".wal") || name.ends_with(".spare")
+    name.ends_with(".wal") || name.ends_with(".spare") || name.ends_with(".kept")
 }
 
 /// Whether a folder has an entry with such a name. Counts an unreadable one as empty: `check_access` reports the error.

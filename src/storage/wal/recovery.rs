@@ -21,6 +21,8 @@ pub(super) struct RecoveredLog {
     pub next_spare: u64,
     /// The end of the last record in the last segment.
     pub offset: usize,
+    /// The id of the newest segment with a mark, or 0.
+    pub last_marked: u64,
     pub content: WalContent,
 }
 
@@ -109,6 +111,7 @@ pub(super) fn recover(disk: &dyn Disk, owner: Owner) -> Result<RecoveredLog, Err
         spares,
         next_spare,
         offset: 0,
+        last_marked: 0,
         content: WalContent::default(),
     };
     for (place, id) in ids.iter().enumerate() {
@@ -125,7 +128,7 @@ impl RecoveredLog {
     fn read_segment(&mut self, disk: &dyn Disk, id: u64, is_last: bool) -> Result<(), Error> {
         let name = segment_name(id);
         let bytes = Bytes::from(disk.read(&name)?);
-        let mut segment = Segment { id, salt: 0, bytes: bytes.len(), last_index: 0 };
+        let mut segment = Segment::new(id, 0, bytes.len());
         let damaged = |offset: usize, what: &str| {
             let place = format!("{}/{name} at byte {offset}", disk.place());
             Err(Error::Damaged { place, detail: what.to_owned() })
@@ -146,8 +149,9 @@ impl RecoveredLog {
                 }
                 DecodedRecord::Batch { hard_state, entries, next } => {
                     self.content.hard_state = hard_state;
-                    if let Some(last) = entries.last() {
-                        segment.last_index = segment.last_index.max(last.index);
+                    segment.add(&entries);
+                    if entries.first().is_some_and(WalEntry::is_mark) {
+                        self.last_marked = id;
                     }
                     if !self.add(entries) {
                         return damaged(offset, "its entries do not follow the previous ones");

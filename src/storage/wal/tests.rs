@@ -2,11 +2,13 @@
 //! always reported.
 
 mod damage;
+mod kept;
 
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use super::spares::MAX_SPARES;
 use super::*;
 use crate::storage::disk::{Fault, MemoryDisk, RealDisk};
 

@@ -84,6 +84,7 @@ impl GaugeSources {
         catch_up(&metrics.heartbeat_send_failures, progress.failed_heartbeats());
         metrics.log_write_bytes.set(signed(progress.log_bytes()));
         metrics.disk_full.set(i64::from(progress.is_out_of_space()));
+        metrics.internal().log_kept_bytes.set(signed(progress.kept_log_bytes()));
         let peer_lag = &metrics.internal().peer_lag;
         peer_lag.reset();
         for (peer, entries) in progress.lags() {

@@ -78,6 +78,7 @@ table! {
     prefix_keys: GaugeVec = "decklog_prefix_keys", "Keys with a prefix", ["prefix"], ();
     prefix_bytes: GaugeVec = "decklog_prefix_bytes", "Stored bytes with a prefix, live or history", ["prefix", "kind"], ();
     prefix_calls: GaugeVec = "decklog_prefix_recent_calls", "Reads and writes of a prefix in the last minute", ["prefix", "kind"], ();
+    log_kept_bytes: Gauge = "decklog_log_kept_bytes", "Bytes of the log on disk that only lagging members need", [], ();
 }
 
 table! {

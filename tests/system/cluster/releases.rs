@@ -17,12 +17,17 @@ use crate::support::peers::skip_on_this_machine;
 
 /// The program of the first release, if released programs are kept next to the project.
 pub fn first_release(directory: &Path) -> Option<PathBuf> {
+    released_program("f862fe8", directory)
+}
+
+/// Unpacks the program that was released from this commit.
+pub fn released_program(commit: &str, directory: &Path) -> Option<PathBuf> {
     let project = Path::new(env!("CARGO_MANIFEST_DIR"));
     let releases = std::env::var_os("DECKLOG_RELEASED")
         .map_or_else(|| project.join("../shared/released"), PathBuf::from);
-    let archive = releases.join("f862fe8/decklog.xz");
+    let archive = releases.join(commit).join("decklog.xz");
     if !archive.exists() {
-        skip_on_this_machine("members of the first release", &format!("there is no {}", archive.display()));
+        skip_on_this_machine("members of an earlier release", &format!("there is no {}", archive.display()));
         return None;
     }
     let program = directory.join("decklog");

@@ -10,7 +10,6 @@ use super::super::proposal::{Proposal, ProposalBatch};
 use super::super::{ConsensusError, Install, LeaderSnapshot};
 use super::{Error, Node};
 use crate::base::ids::{LogIndex, LogPosition, MemberId};
-use crate::base::memory;
 use crate::state::command::{self, Kind, MemberChange};
 use crate::state::members::Membership;
 use crate::wire::log::member_change::Kind as Change;
@@ -21,14 +20,12 @@ const SNAPSHOT_TIMEOUT_TICKS: u64 = 100;
 pub(super) const SNAPSHOT_RETRY_TICKS: u64 = 10;
 /// The log stops keeping entries for a member that makes no progress for this many ticks.
 pub(super) const CATCH_UP_TIMEOUT_TICKS: u64 = 600;
-/// The most bytes of entries that the log keeps for members that install a snapshot.
-pub(super) const MAX_BYTES_FOR_CATCH_UP: usize = 256 << 20;
 
 /// A member that receives or installs a snapshot. The log keeps the entries after `through` until the member has caught
 /// up. Otherwise it would need one snapshot after another.
 pub(super) struct CatchUp {
     /// The newest entry that the member has, or will have with the snapshot.
-    through: LogIndex,
+    pub through: LogIndex,
     /// The last tick at which raft was sending the snapshot, or the member made progress.
     since: u64,
 }
@@ -212,9 +209,9 @@ impl Node {
         self.raw.report_snapshot(to.0, status);
     }
 
-    /// The last entry that may be cut. `cut` is the limit if no member installs a snapshot. A member that has caught up
-    /// with `cut` needs no special care and is forgotten.
-    pub(super) fn cut_limit(&mut self, cut: LogIndex) -> LogIndex {
+    /// Forgets the members that have caught up with `cut` after their snapshot. So it does with those that make no
+    /// progress, or that need another snapshot because the log begins at `available`.
+    pub(super) fn forget_caught_up(&mut self, cut: LogIndex, available: LogIndex) {
         let (is_leader, progress, now) = (self.is_leader(), self.raw.raft.prs(), self.ticks);
         self.catching_up.retain(|member, catching_up| {
             let Some(progress) = progress.get(member.0).filter(|_| is_leader) else { return false };
@@ -222,13 +219,9 @@ impl Node {
             if progress.state == ProgressState::Snapshot || matched > catching_up.through {
                 (catching_up.through, catching_up.since) = (catching_up.through.max(matched), now);
             }
-            matched < catching_up.through.max(cut) && now < catching_up.since + CATCH_UP_TIMEOUT_TICKS
+            let is_active = now < catching_up.since + CATCH_UP_TIMEOUT_TICKS;
+            is_active && catching_up.through >= available && matched < catching_up.through.max(cut)
         });
-        if self.raw.store().bytes() >= memory::part(8, MAX_BYTES_FOR_CATCH_UP) {
-            // A member that needs an entry before `cut` gets another snapshot.
-            self.catching_up.retain(|_, catching_up| catching_up.through >= cut);
-        }
-        self.catching_up.values().map(|catching_up| catching_up.through).fold(cut, LogIndex::min)
     }
 
     /// Handles a complete snapshot with the leader's message for it. Raft accepts it only if this member needs it.

@@ -73,15 +73,19 @@ impl Node {
     }
 
     /// Adds the checksum of an entry to each probe. A probe goes to a member whose log the leader does not know yet.
-    /// The member compares the checksum with that of its own entry.
-    pub(super) fn with_checksums(&self, mut messages: Vec<Message>) -> Vec<Message> {
+    /// The member compares the checksum with that of its own entry. Heartbeats get the oldest entry to keep.
+    pub(super) fn with_additions(&self, mut messages: Vec<Message>) -> Vec<Message> {
         let is_probe = |message: &Message| {
             let progress = self.raw.raft.prs().get(message.to);
             message.get_msg_type() == MessageType::MsgAppend
                 && progress.is_some_and(|progress| progress.state == ProgressState::Probe)
         };
-        for message in messages.iter_mut().filter(|message| is_probe(message)) {
-            if let Some(checksum) = self.log().checksum_before(LogIndex(message.index)) {
+        for message in &mut messages {
+            if message.get_msg_type() == MessageType::MsgHeartbeat {
+                self.announce_needed(message);
+            } else if is_probe(message)
+                && let Some(checksum) = self.log().checksum_before(LogIndex(message.index))
+            {
                 message.context = Bytes::copy_from_slice(&checksum.to_bytes());
             }
         }

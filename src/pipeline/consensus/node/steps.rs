@@ -30,7 +30,7 @@ impl Node {
         let commit = LogIndex(self.raw.raft.raft_log.committed);
         let changes_members = self.raw.store().commits_change(commit, ready.entries());
         let has_new_term_or_vote = ready.hs().is_some_and(|new| self.raw.store().has_new_term_or_vote(new));
-        let mut messages = self.with_checksums(join_appends(ready.take_messages()));
+        let mut messages = self.with_additions(join_appends(ready.take_messages()));
         messages.append(&mut self.read_responses);
         if !changes_members && !has_new_term_or_vote {
             messages.drain(..).for_each(|message| network.send(message));
@@ -63,7 +63,7 @@ impl Node {
                 self.raw.mut_store().flush_commit()?;
             }
         }
-        self.with_checksums(join_appends(light.take_messages()))
+        self.with_additions(join_appends(light.take_messages()))
             .into_iter()
             .for_each(|message| network.send(message));
         network.send_buffered();

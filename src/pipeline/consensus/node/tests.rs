@@ -3,6 +3,7 @@
 
 mod checks;
 mod elections;
+mod lagging;
 mod read_index;
 mod responses;
 
@@ -12,7 +13,7 @@ use prost::Message as _;
 use raft::Storage;
 use raft::eraftpb::EntryType;
 
-use super::changes::{CATCH_UP_TIMEOUT_TICKS, MAX_BYTES_FOR_CATCH_UP, SNAPSHOT_RETRY_TICKS};
+use super::changes::{CATCH_UP_TIMEOUT_TICKS, SNAPSHOT_RETRY_TICKS};
 use super::*;
 use crate::base::ids::ClusterId;
 use crate::pipeline::consensus::BEGINNING;
@@ -24,6 +25,7 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
 const ELECTION_TICKS: usize = 10;
+const KEPT_BYTES: u64 = 5 * 4096;
 
 fn open(disk: &MemoryDisk, options: WalOptions) -> (Wal, WalContent) {
     let owner = Owner { member: MemberId(1), cluster: ClusterId(2) };
@@ -270,7 +272,7 @@ fn sent(node: &mut Node) -> (Vec<Message>, usize) {
 
 /// The leader of a cluster with `count` voters. It has committed the first entry of its term.
 fn leader_of(disk: &MemoryDisk, count: u64) -> Node {
-    let mut node = node_of(disk, Membership::new(voters(count)), WalOptions::default());
+    let mut node = node_of(disk, Membership::new(voters(count)), WalOptions { segment_bytes: 4096 });
     for _ in 0..3 * ELECTION_TICKS {
         node.tick();
     }
@@ -294,6 +296,7 @@ fn leader_of(disk: &MemoryDisk, count: u64) -> Node {
 /// A leader whose log no longer has the next entry of member 3, which needs a snapshot. Member 2 has all entries.
 fn leader_with_a_snapshot_request(disk: &MemoryDisk) -> Node {
     let mut leader = leader_of(disk, 3);
+    leader.keep_log(KeptLogLimit::for_snapshots(KEPT_BYTES));
     (3..9).for_each(|index| commit_another(&mut leader, index));
     leader.cut_log(LogIndex(8), LogIndex(8), 0).expect("cut");
     let mut answer = message(MessageType::MsgAppendResponse);
@@ -403,15 +406,14 @@ fn entries_kept_for_a_member_are_bounded() {
     let disk = MemoryDisk::default();
     let mut leader = leader_with_a_snapshot(&disk);
     run(&mut leader);
-    let mut last = 8;
-    while leader.log().bytes() < MAX_BYTES_FOR_CATCH_UP {
-        last += 1;
-        leader.propose([proposal(vec![b'c'; 16 << 20])]);
-        run(&mut leader);
-        acknowledge(&mut leader, 2, last);
+    let mut most = 0;
+    for last in 9..1000 {
+        commit_another(&mut leader, last);
+        leader.cut_log(LogIndex(last), LogIndex(last), 0).expect("cut");
+        most = most.max(leader.log().kept_bytes());
     }
-    leader.cut_log(LogIndex(last), LogIndex(last), 0).expect("cut");
-    assert_eq!((leader.log().bytes(), leader.catching_up.len()), (0, 0));
+    assert_eq!(most, 4 * KEPT_BYTES);
+    assert_eq!((leader.log().bytes(), leader.log().kept_bytes(), leader.catching_up.len()), (0, 0, 0));
 }
 
 /// Known bug: a member that could not accept a snapshot got another one with each heartbeat. This happened with a full

@@ -11,8 +11,8 @@ use decklog::apply::Applier;
 use decklog::auth::Auth;
 use decklog::command::{Command, CommandResult, Outcome, decode};
 use decklog::consensus::{
-    CommittedEntry, ConsensusError, GrantedReads, LeaderSnapshot, Message, MessageType, Network, Node,
-    NodeOptions, Progress, Proposal, RaftLog, ReadReply, Step, to_wire,
+    CommittedEntry, ConsensusError, GrantedReads, KeptLogLimit, LeaderSnapshot, LogRead, Message,
+    MessageType, Network, Node, NodeOptions, Progress, Proposal, RaftLog, ReadReply, Step, to_wire,
 };
 use decklog::ids::{ClusterId, LogPosition, MemberId, Revision};
 use decklog::lease::Leases;
@@ -134,6 +134,8 @@ pub struct Process {
     captures: HashMap<u64, SnapshotSource>,
     requested_snapshots: Vec<Message>,
     catch_up_entries: u64,
+    /// The read of the log for a lagging member, until `finish_log_read`.
+    log_read: Option<LogRead>,
     /// Whether a step publishes all its entries at once.
     publishes_together: bool,
     granted: Vec<GrantedReads>,
@@ -179,6 +181,7 @@ impl Process {
             seed,
         };
         let mut node = Node::new(log, &options).expect("raft accepts the log");
+        node.keep_log(kept_log_limit(seed));
         node.campaign_if_alone().expect("a single member may campaign");
         let (reader, write_buffer) = (state.keyspace.reader(), state.keyspace.write_buffer());
         let progress = Arc::new(Progress::default());
@@ -212,6 +215,7 @@ impl Process {
             captures: HashMap::new(),
             requested_snapshots: Vec::new(),
             catch_up_entries: seed % 20,
+            log_read: None,
             publishes_together: seed.count_ones().is_multiple_of(2),
             granted: Vec::new(),
             reads_need_no_round: false,
@@ -271,6 +275,7 @@ impl Process {
             self.finish(step, output);
         }
         self.send_snapshots(output);
+        self.log_read = self.log_read.take().or_else(|| self.node.take_log_read());
         let alone = self.node.is_only_voter() && self.node.is_leader();
         self.reads_need_no_round = alone && self.applier.position().term == self.node.term();
         Ok(())
@@ -406,6 +411,15 @@ impl Process {
         self.node.cut_log(applied, flushed, self.catch_up_entries).map_err(|_stopped| Stopped)
     }
 
+    pub fn is_reading_log(&self) -> bool {
+        self.log_read.is_some()
+    }
+
+    /// Reads the segment now. The log may have renamed or reused it since the read was asked for.
+    pub fn finish_log_read(&mut self) {
+        self.node.finish_log_read(self.log_read.take().map(LogRead::run));
+    }
+
     /// Runs the hub once, as its thread does between two waits.
     pub fn run_hub(&mut self, now: Instant) {
         self.hub.turn(now).expect("no fault is injected here");
@@ -424,6 +438,15 @@ impl Process {
     pub fn hash(&self) -> (u32, i64, Revision) {
         let hash = self.reader.hash_kv(0).expect("no fault is injected here");
         (hash.hash, hash.revision.0, self.reader.compacted())
+    }
+}
+
+/// Some members keep all that others need, some a few segments, and some only what follows a snapshot.
+fn kept_log_limit(seed: u64) -> KeptLogLimit {
+    match seed % 7 {
+        0..=2 => KeptLogLimit::for_all(u64::MAX),
+        3 => KeptLogLimit::for_all(SMALL_SEGMENTS.segment_bytes),
+        _ => KeptLogLimit::for_snapshots(4 * SMALL_SEGMENTS.segment_bytes),
     }
 }
 

@@ -182,6 +182,7 @@ impl Simulation {
             if self.random.random_ratio(1, 120) {
                 self.fault();
             }
+            self.disturb_catch_up();
             if self.random.random_ratio(1, 250) {
                 self.change_members();
             }

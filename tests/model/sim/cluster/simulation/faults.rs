@@ -3,7 +3,7 @@
 use decklog::storage::disk::Fault;
 use rand::Rng;
 
-use super::{ELECTION_UNITS, FAULTY_UNITS, Simulation, TICK};
+use super::{ELECTION_UNITS, FAULTY_UNITS, Machine, Process, Simulation, TICK};
 
 impl Simulation {
     pub(super) fn fault(&mut self) {
@@ -49,6 +49,19 @@ impl Simulation {
                 self.cut_links.clear();
                 self.loss_percent = 0;
             }
+        }
+    }
+
+    /// A catch-up from the disk is short, so few random faults would meet one.
+    pub(super) fn disturb_catch_up(&mut self) {
+        let reads = |machine: &Machine| machine.process.as_ref().is_some_and(Process::is_reading_log);
+        let Some(leader) = self.machines.iter().position(reads) else { return };
+        let other = self.random_machine();
+        match self.random.random_range(0..120) {
+            0 => self.stop(leader, 0),
+            1 if self.machines[other].process.is_some() => self.stop(other, 0),
+            2 => self.transfer(),
+            _ => {}
         }
     }
 

@@ -37,6 +37,9 @@ impl Simulation {
     /// Simulates a power cut. Unsynced data may be lost.
     pub(super) fn crash(&mut self, index: usize) {
         let pick = self.random.random();
+        if self.machines.iter().filter_map(|machine| machine.process.as_ref()).any(Process::is_reading_log) {
+            self.coverage.count("power cut in a log read");
+        }
         self.machines[index].disks.crash(pick);
         self.end_process(index);
     }
@@ -100,7 +103,16 @@ impl Simulation {
             self.coverage.count("read index asked all");
             process.node.ask_all();
         }
-        if has_flushed || is_due || asks_all {
+        let has_read = process.is_reading_log() && self.random.random_ratio(1, 8);
+        if has_read {
+            self.coverage.count(if process.node.is_leader() {
+                "log read"
+            } else {
+                "leadership lost in a log read"
+            });
+            process.finish_log_read();
+        }
+        if has_flushed || is_due || asks_all || has_read {
             self.run_machine(index);
         }
         if is_due {

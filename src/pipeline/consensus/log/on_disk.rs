@@ -1,0 +1,139 @@
+//! Committed entries that have left memory, but that a lagging member still gets from the disk. Raft never waits for
+//! the disk here: it hears that the entries are unavailable for the moment, and another thread reads their segment.
+
+use std::cell::Cell;
+
+use raft::StorageError;
+use raft::eraftpb::Entry;
+
+use super::{RaftLog, to_raft};
+use crate::base::ids::LogIndex;
+use crate::storage::Error;
+use crate::storage::wal::{Retention, SegmentRead, WalEntry};
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct EntriesOnDisk {
+    /// The oldest entry that is offered, if it is older than the entries in memory. Raft gets only its term.
+    oldest: Option<LogIndex>,
+    /// The entries of the segments that members are being sent. Each part is without gaps, and not empty.
+    loaded: Vec<Vec<WalEntry>>,
+    /// Raft has asked for an entry that is not loaded. In a cell, because raft asks through a shared reference.
+    has_missed: Cell<bool>,
+}
+
+/// A read of the log for a lagging member. It may run on any thread.
+pub struct LogRead(SegmentRead);
+
+/// The result of a [`LogRead`].
+pub struct FinishedLogRead {
+    read: SegmentRead,
+    entries: Result<Vec<WalEntry>, Error>,
+}
+
+impl LogRead {
+    /// Blocks while it reads one segment.
+    pub fn run(self) -> FinishedLogRead {
+        FinishedLogRead { entries: self.0.run(), read: self.0 }
+    }
+}
+
+impl EntriesOnDisk {
+    /// The loaded entries from `index` to the end of their segment.
+    fn from(&self, index: u64) -> Option<&[WalEntry]> {
+        self.loaded.iter().find_map(|part| {
+            let place = usize::try_from(index.checked_sub(part.first()?.index)?).ok()?;
+            part.get(place..).filter(|rest| !rest.is_empty())
+        })
+    }
+
+    /// The term of an entry, or 0 if it is not loaded. Raft uses 0 for every term that it does not know.
+    pub fn term(&self, index: u64) -> u64 {
+        self.from(index).map_or(0, |entries| entries[0].term)
+    }
+
+    /// Entries from `low` on, of about `max_bytes`. An append also needs the term of the entry before them.
+    pub fn entries(&self, low: u64, high: u64, max_bytes: Option<u64>) -> raft::Result<Vec<Entry>> {
+        let Some(loaded) = self.from(low - 1).and(self.from(low)) else {
+            self.has_missed.set(true);
+            return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
+        };
+        let mut bytes = 0;
+        let may_fit = loaded.iter().take_while(|entry| {
+            let fits = entry.index < high && max_bytes.is_none_or(|most| bytes <= most);
+            bytes += entry.data.len() as u64;
+            fits
+        });
+        // An entry of an unknown kind makes raft send a snapshot.
+        let entries: Option<Vec<Entry>> = may_fit.map(|entry| to_raft(entry.clone()).ok()).collect();
+        let mut entries = entries.ok_or(raft::Error::Store(StorageError::Compacted))?;
+        raft::util::limit_size(&mut entries, max_bytes);
+        Ok(entries)
+    }
+}
+
+impl RaftLog {
+    /// A member that has this entry, or a later one, needs no snapshot.
+    pub(in super::super) fn oldest_offered(&self) -> LogIndex {
+        self.on_disk.oldest.unwrap_or(self.base.index)
+    }
+
+    /// The lowest value that `oldest_offered` can get.
+    pub(in super::super) fn oldest_available(&self) -> LogIndex {
+        self.wal.oldest_entry().map_or(self.base.index, |oldest| oldest.min(self.base.index))
+    }
+
+    /// The entry before the first one in memory.
+    pub(in super::super) fn base(&self) -> LogIndex {
+        self.base.index
+    }
+
+    /// Bytes of the segments that only lagging members need.
+    pub(crate) fn kept_bytes(&self) -> u64 {
+        self.wal.kept_bytes()
+    }
+
+    /// Cuts the disk at the entries in memory, except for what `retention` asks for.
+    pub(super) fn cut_disk(&mut self, retention: Option<Retention>) -> Result<(), Error> {
+        let retention = retention.filter(|needed| needed.from < self.base.index);
+        self.wal.cut_keeping(self.base.index, retention)?;
+        self.on_disk.oldest = retention.map(|needed| needed.from.max(self.oldest_available()));
+        Ok(())
+    }
+
+    /// Whether raft has asked for an entry that is not loaded, since the last call.
+    pub(in super::super) fn take_miss(&mut self) -> bool {
+        self.on_disk.has_missed.take()
+    }
+
+    /// The read that is missing for an append that begins with entry `next`.
+    pub(in super::super) fn read_for(&self, next: LogIndex) -> Option<LogRead> {
+        if next <= self.oldest_offered() || next > self.base.index {
+            return None;
+        }
+        let missing = [next.0, next.0 - 1].into_iter().find(|index| self.on_disk.from(*index).is_none())?;
+        self.wal.read_of(LogIndex(missing), self.base.index).map(LogRead)
+    }
+
+    pub(in super::super) fn finish_read(&mut self, finished: FinishedLogRead) {
+        match finished.entries {
+            Ok(entries) => {
+                // The newest segment is read again when more of its entries have left memory.
+                let first = entries.first().map(|first| first.index);
+                self.on_disk.loaded.retain(|part| part.first().map(|first| first.index) != first);
+                self.on_disk.loaded.push(entries);
+            }
+            Err(error) if self.wal.give_up(&finished.read) => {
+                tracing::warn!(%error, "cannot read old entries of the log: members that need them get a snapshot");
+                let available = self.oldest_available();
+                self.on_disk.oldest = self.on_disk.oldest.map(|oldest| oldest.max(available));
+            }
+            Err(error) => tracing::debug!(%error, "a segment of the log was moved while it was read"),
+        }
+    }
+
+    /// Frees the loaded segments that `is_needed` refuses. It gets their first and last index.
+    pub(in super::super) fn unload(&mut self, is_needed: impl Fn(u64, u64) -> bool) {
+        self.on_disk.loaded.retain(|part| is_needed(part[0].index, part[part.len() - 1].index));
+    }
+}

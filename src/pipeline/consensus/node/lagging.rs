@@ -1,0 +1,179 @@
+//! Members that lack entries which have left memory. Owns the decision how much of the log stays on disk for them, and
+//! which segment is read next.
+//!
+//! Any member may lead next, so followers keep these entries, too. Only the leader knows who lags. Its heartbeats name
+//! the oldest entry that is needed, in the field `index`, which raft does not use there. So a cluster whose members are
+//! in sync keeps nothing. etcd and earlier releases ignore that field, and send 0.
+
+use raft::ProgressState;
+use raft::eraftpb::{Message, MessageType};
+
+use super::super::log::{FinishedLogRead, LogRead};
+use super::{Error, Node};
+use crate::base::ids::{LogIndex, MemberId};
+use crate::storage::wal::Retention;
+
+/// A member that receives a snapshot and catches up after it may need this many times the usual bytes. Otherwise it
+/// could need one snapshot after another.
+const SNAPSHOT_FACTOR: u64 = 4;
+/// Loaded segments are freed this often, so that a member that has gone away holds no memory.
+const UNLOAD_TICKS: u64 = 600;
+const NOTHING: LogIndex = LogIndex(u64::MAX);
+
+/// How much of the log a member keeps on disk for lagging members.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct KeptLogLimit {
+    max_bytes: u64,
+    serves_absent_members: bool,
+}
+
+impl KeptLogLimit {
+    /// Up to `max_bytes`, for every member that lags.
+    pub fn for_all(max_bytes: u64) -> Self {
+        Self { max_bytes, serves_absent_members: true }
+    }
+
+    /// Only the entries that are written while a member receives a snapshot and catches up after it.
+    pub fn for_snapshots(max_bytes: u64) -> Self {
+        Self { max_bytes, serves_absent_members: false }
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct KeptLog {
+    limit: Option<KeptLogLimit>,
+    /// The oldest entry that a member needs, by this member's last count as the leader, or by the last heartbeat. It is
+    /// 0 after a start, which keeps everything until a leader knows better.
+    needed: LogIndex,
+    is_reading: bool,
+}
+
+impl Node {
+    /// Lets lagging members catch up from the disk. From now on, the caller must run the reads of `take_log_read`.
+    pub fn keep_log(&mut self, limit: KeptLogLimit) {
+        self.kept.limit = Some(limit);
+    }
+
+    /// The read that a lagging member waits for. One runs at a time, and ends with `finish_log_read`.
+    pub fn take_log_read(&mut self) -> Option<LogRead> {
+        if self.kept.is_reading || !self.raw.mut_store().take_miss() {
+            return None;
+        }
+        self.unload_sent_segments();
+        // The member that lags least goes first, because it is the first to count for a quorum again.
+        let mut waiting: Vec<LogIndex> = self.fed_from_disk().into_iter().map(|(_, next)| next).collect();
+        waiting.sort_unstable();
+        let read = waiting.into_iter().rev().find_map(|next| self.log().read_for(next));
+        self.kept.is_reading = read.is_some();
+        read
+    }
+
+    /// Sends the entries that were read to the members that wait for them.
+    pub fn finish_log_read(&mut self, finished: Option<FinishedLogRead>) {
+        self.kept.is_reading = false;
+        if let Some(finished) = finished {
+            self.raw.mut_store().finish_read(finished);
+            for (member, _) in self.fed_from_disk() {
+                self.raw.raft.send_append(member.0);
+            }
+        }
+    }
+
+    /// The members that respond and whose next entry is not in memory, with that entry.
+    fn fed_from_disk(&self) -> Vec<(MemberId, LogIndex)> {
+        let lags = |of: &raft::Progress| {
+            of.recent_active && of.state != ProgressState::Snapshot && of.next_idx <= self.log().base().0
+        };
+        let lagging = self.others().filter(|(_, progress)| lags(progress));
+        let mut lagging: Vec<_> = lagging.map(|(id, progress)| (id, LogIndex(progress.next_idx))).collect();
+        // Raft's map has no order, and simulations must be repeatable.
+        lagging.sort_unstable();
+        lagging
+    }
+
+    /// The other members, while this one leads.
+    fn others(&self) -> impl Iterator<Item = (MemberId, &raft::Progress)> {
+        let others = self.raw.raft.prs().iter().filter(|(id, _)| self.is_leader() && **id != self.id.0);
+        others.map(|(id, progress)| (MemberId(*id), progress))
+    }
+
+    /// A segment stays loaded until the members have acknowledged it, because lost appends are sent again.
+    fn unload_sent_segments(&mut self) {
+        let under_way: Vec<_> = self.others().map(|(_, of)| (of.matched, of.next_idx)).collect();
+        let is_needed =
+            |first, last| under_way.iter().any(|(matched, next)| *matched <= last && first <= *next);
+        self.raw.mut_store().unload(is_needed);
+    }
+
+    /// Cuts the log in memory at `through`, and on disk as far as the other members allow.
+    pub(super) fn cut_keeping(&mut self, through: LogIndex) -> Result<(), Error> {
+        let Some(limit) = self.kept.limit else {
+            return Ok(self.raw.mut_store().cut(through)?);
+        };
+        let available = self.log().oldest_available();
+        self.forget_caught_up(through, available);
+        if self.is_leader() {
+            self.kept.needed = self.oldest_needed(limit, available);
+        }
+        let factor = if self.catching_up.is_empty() { 1 } else { SNAPSHOT_FACTOR };
+        let retention =
+            Retention { from: self.kept.needed, max_bytes: limit.max_bytes.saturating_mul(factor) };
+        self.raw.mut_store().cut_keeping(through, Some(retention))?;
+        if limit.serves_absent_members {
+            self.report_given_up(available);
+        }
+        if self.ticks.is_multiple_of(UNLOAD_TICKS) {
+            self.raw.mut_store().unload(|_, _| false);
+        }
+        self.unload_sent_segments();
+        Ok(())
+    }
+
+    /// Members that lack entries before `available` need a snapshot anyway, and do not count.
+    fn oldest_needed(&self, limit: KeptLogLimit, available: LogIndex) -> LogIndex {
+        let needs = self.others().filter_map(|(id, progress)| match self.catching_up.get(&id) {
+            Some(catching_up) => Some(catching_up.through),
+            None if !limit.serves_absent_members => None,
+            // The member has not answered this leader. It has at least what the previous leader knew of.
+            None if progress.matched == 0 => Some(self.kept.needed.min(self.log().base())),
+            None => Some(LogIndex(progress.matched)).filter(|matched| *matched >= available),
+        });
+        needs.min().unwrap_or(NOTHING)
+    }
+
+    /// Warns of each member whose next entry was available before the cut, and is gone now.
+    fn report_given_up(&self, available_before: LogIndex) {
+        let removed = available_before.0..self.log().oldest_available().0;
+        for (member, progress) in self.others().filter(|(_, progress)| removed.contains(&progress.matched)) {
+            let member = format!("{:x}", member.0);
+            if progress.state == ProgressState::Replicate {
+                tracing::warn!(
+                    member,
+                    "a member takes entries more slowly than the cluster writes them, and now needs a snapshot: \
+                     check its disk, CPU and network"
+                );
+            } else {
+                tracing::warn!(
+                    member,
+                    "the log has no more room for an absent member, which will need a snapshot"
+                );
+            }
+        }
+    }
+
+    /// Tells a follower which entries it should keep.
+    pub(super) fn announce_needed(&self, heartbeat: &mut Message) {
+        if self.kept.limit.is_some() && self.kept.needed != NOTHING {
+            heartbeat.index = self.kept.needed.0.max(1);
+        }
+    }
+
+    /// Called for each message of the present leader.
+    pub(super) fn learn_needed(&mut self, kind: MessageType, index: u64) {
+        if kind == MessageType::MsgHeartbeat {
+            self.kept.needed = if index == 0 { NOTHING } else { LogIndex(index) };
+        }
+    }
+}

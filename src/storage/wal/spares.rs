@@ -1,0 +1,76 @@
+//! Spare segments: files of zeros or of old records that become the next segments of the log.
+
+use super::{Error, Spare, Wal};
+
+/// Segments that are kept for reuse. One of them is the reserve for a full disk.
+pub(super) const MAX_SPARES: usize = 3;
+
+impl Wal {
+    /// Turns a segment that is no longer needed into a spare, or removes it.
+    pub(super) fn discard(&mut self, name: &str, bytes: usize) -> Result<(), Error> {
+        let spares = self.spares.len() + usize::from(self.preparing.is_some());
+        if spares >= MAX_SPARES || (bytes as u64) < self.options.segment_bytes {
+            return self.disk.remove(name);
+        }
+        let spare = self.spare_name();
+        self.disk.rename(name, &spare)?;
+        self.spares.push(Spare { name: spare, bytes });
+        Ok(())
+    }
+
+    /// Starts to prepare the next segment when half of this one is used and at most one spare is left.
+    pub(super) fn prepare_next_segment(&mut self) {
+        if self.preparing.is_some() || self.spares.len() > 1 || 2 * self.offset < self.current().bytes {
+            return;
+        }
+        let (name, bytes) = (self.spare_name(), self.options.segment_bytes);
+        let preparing = self.disk.begin_create(&name, bytes);
+        let spare = Spare { name, bytes: usize::try_from(bytes).unwrap_or(usize::MAX) };
+        self.preparing = preparing.map(|preparing| (spare, preparing));
+    }
+
+    /// Ensures `count` spare segments of at least `needed` bytes, or creates one more.
+    pub(super) fn ensure_spares(&mut self, needed: usize, count: usize) -> Result<(), Error> {
+        if let Some((spare, preparing)) = self.preparing.take() {
+            match preparing.join() {
+                Ok(Ok(())) => self.spares.push(spare),
+                // The code below tries again and returns its error to the caller.
+                Ok(Err(error)) => tracing::debug!(%error, "cannot prepare the next segment of the log"),
+                Err(_panic) => tracing::error!("the thread that prepares the next segment panicked"),
+            }
+        }
+        let fitting = self.spares.iter().filter(|spare| spare.bytes >= needed).count();
+        if fitting >= count { Ok(()) } else { self.make_spare(needed) }
+    }
+
+    /// Removes spare segments that an ended process left incomplete. They are too short for use, but would count as
+    /// spares.
+    pub(super) fn remove_unfinished_spares(&mut self) -> Result<(), Error> {
+        let is_whole = |spare: &Spare| spare.bytes as u64 >= self.options.segment_bytes;
+        let (whole, unfinished): (Vec<_>, Vec<_>) = self.spares.drain(..).partition(is_whole);
+        self.spares = whole;
+        unfinished.iter().try_for_each(|spare| self.disk.remove(&spare.name))
+    }
+
+    fn make_spare(&mut self, needed: usize) -> Result<(), Error> {
+        let bytes = usize::try_from(self.options.segment_bytes).unwrap_or(usize::MAX).max(needed);
+        let name = self.spare_name();
+        self.disk.create(&name, bytes as u64)?;
+        self.spares.push(Spare { name, bytes });
+        Ok(())
+    }
+
+    /// Creates the reserve for a full disk. It is used last, so its zeros need not be written.
+    pub(super) fn create_reserve(&mut self) -> Result<(), Error> {
+        let bytes = self.options.segment_bytes;
+        let name = self.spare_name();
+        self.disk.allocate(&name, bytes)?;
+        self.spares.insert(0, Spare { name, bytes: usize::try_from(bytes).unwrap_or(usize::MAX) });
+        Ok(())
+    }
+
+    fn spare_name(&mut self) -> String {
+        self.next_spare += 1;
+        format!("{:016x}.spare", self.next_spare)
+    }
+}

@@ -1,0 +1,63 @@
+//! A member that was away gets its entries from the logs on the others' disks, when these have left their memory.
+
+use std::fs;
+
+use crate::cluster::members::{Acknowledged, Cluster, Options};
+use crate::cluster::releases::released_program;
+use crate::support::until::until;
+
+/// With this limit, 8 MiB of entries stay in memory.
+const LITTLE_MEMORY: &str = "--memory-limit=256MiB";
+const SNAPSHOT: &str = "receiving a snapshot";
+
+fn has_kept_segments(cluster: &Cluster, member: usize) -> bool {
+    let files = fs::read_dir(cluster.data_dir(member).join("member/wal")).expect("the log exists");
+    files.flatten().any(|file| file.file_name().to_string_lossy().ends_with(".kept"))
+}
+
+/// Stops member 2, and writes until the logs of `keeping` have segments that only it needs.
+async fn write_without_member_2(cluster: &mut Cluster, keeping: &[usize]) -> Acknowledged {
+    cluster.transfer_leadership_to(0).await;
+    cluster.put_at(2, "before", "value").await;
+    cluster.wait_until_equal().await;
+    cluster.kill(2);
+    let mut acknowledged = Acknowledged::new();
+    for number in 0..40 {
+        let key = format!("key {number}");
+        acknowledged.insert(key.clone(), cluster.put_at(0, key, vec![b'v'; 1 << 20]).await);
+    }
+    until("segments are kept", async || keeping.iter().all(|member| has_kept_segments(cluster, *member)))
+        .await;
+    acknowledged
+}
+
+#[tokio::test]
+async fn a_restarted_follower_serves_an_absent_member() {
+    let mut cluster = Cluster::start_with(3, Options::with_flags(&[LITTLE_MEMORY])).await;
+    let acknowledged = write_without_member_2(&mut cluster, &[0, 1]).await;
+    // Only member 1 can lead then, and it knows of its kept segments only from their names.
+    cluster.kill(0);
+    cluster.kill(1);
+    cluster.launch_members(&[1, 2]).await;
+    cluster.check_members(&[1, 2], &acknowledged).await;
+    assert!(!cluster.log(2).contains(SNAPSHOT), "{}", cluster.log(2));
+    cluster.launch(0).await;
+    cluster.wait_until_equal().await;
+    until("members in sync keep nothing", async || (0..3).all(|member| !has_kept_segments(&cluster, member)))
+        .await;
+}
+
+#[tokio::test]
+async fn released_members_serve_and_are_served() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let Some(released) = released_program("db0c534", directory.path()) else { return };
+    for (old, keeping) in [(2, &[0, 1][..]), (0, &[])] {
+        let mut cluster = Cluster::start_with(3, Options::with_flags(&[LITTLE_MEMORY])).await;
+        cluster.replace_program(old, &released).await;
+        let acknowledged = write_without_member_2(&mut cluster, keeping).await;
+        cluster.launch(2).await;
+        cluster.check(&acknowledged).await;
+        // A released leader has only the entries in its memory.
+        assert!(old == 0 || !cluster.log(2).contains(SNAPSHOT), "{}", cluster.log(2));
+    }
+}
