@@ -161,6 +161,7 @@ class Access(PageTest):
         self.click("Save")
         self.log_in("ann", "sesame")
         self.see("authentication failed", "dialog .login")
+        self.assertEqual(self.texts("main"), [""])
         self.log_in("ann", "new")
         self.see("logged in again", "dialog")
         self.confirm("Save")

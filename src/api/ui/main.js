@@ -75,18 +75,17 @@ function showLogin() {
   main.querySelector("input")?.focus();
 }
 
-/** The dialog keeps what the user has typed. Afterwards, the page is drawn for the new user. @param {HTMLElement} dialog */
+/** The dialog keeps what the user has typed. @param {HTMLElement} dialog */
 function logInWithin(dialog) {
+  // Without a login, each call of the page would be a refusal in the audit log.
+  turnTo("login", () => ({ view: h("div") }));
   const form = loginForm(() => {
     form.replaceWith(note("You are logged in again. Try once more."));
     dialog.querySelector(".fault")?.replaceChildren();
   });
   dialog.prepend(form);
   form.scrollIntoView({ block: "nearest" });
-  dialog.addEventListener("close", () => {
-    shown.name = "";
-    navigate();
-  });
+  dialog.addEventListener("close", navigate);
 }
 
 /** @param {() => void} done */
