@@ -64,7 +64,7 @@ impl ApplyStage {
         if let Some(log) = &observers.audit {
             log.begin(member, self.applier.revision());
             self.applier.keep_effects();
-            self.audit = Some(Box::new(AppliedChanges::new(log.clone(), member)));
+            self.audit = Some(Box::new(AppliedChanges::new(log.clone(), member, self.replayed_through)));
         }
         self
     }
@@ -102,7 +102,7 @@ impl ApplyStage {
         let mut audit = self.audit.take();
         if let Some(audit) = &mut audit {
             let new = entries.iter().filter(|entry| entry.position.index > self.applier.position().index);
-            audit.begin(self.applier.revision(), new.map(|entry| &entry.data));
+            audit.begin(self.applier.revision(), new.map(|entry| (entry.position.index, &entry.data)));
         }
         let turn = self.next_turn(more_is_queued);
         let mut last = began;

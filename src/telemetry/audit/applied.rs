@@ -7,7 +7,7 @@ use prost::Message;
 use serde::Serialize;
 
 use super::{AuditLog, record};
-use crate::base::ids::{MemberId, Revision};
+use crate::base::ids::{LogIndex, MemberId, Revision};
 use crate::state::auth::ROOT;
 use crate::state::command::{self, Command, CommandResult, Kind, Outcome};
 use crate::storage::StoredChange;
@@ -23,8 +23,10 @@ const V2_PREFIX: &str = "/v2/";
 pub(crate) struct AppliedChanges {
     pub log: AuditLog,
     own: MemberId,
-    /// The commands that will be applied, each with the member that proposed it. In etcd's entries that is 0.
-    commands: VecDeque<(MemberId, Command)>,
+    /// The entries up to here were in the log at the start.
+    replayed_through: LogIndex,
+    /// The commands that will be applied, each with its entry and the member that proposed it. In etcd's entries that is 0.
+    commands: VecDeque<(LogIndex, MemberId, Command)>,
     changes: Vec<Change>,
     /// The revision after the last command.
     revision: Revision,
@@ -52,26 +54,37 @@ struct Cause {
 struct Effect {
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<i64>,
+    /// The change is older than the line, and may have an earlier line.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    replayed: bool,
 }
 
 impl AppliedChanges {
-    pub fn new(log: AuditLog, own: MemberId) -> Self {
-        Self { log, own, commands: VecDeque::new(), changes: Vec::new(), revision: Revision(0) }
+    pub fn new(log: AuditLog, own: MemberId, replayed_through: LogIndex) -> Self {
+        Self {
+            log,
+            own,
+            replayed_through,
+            commands: VecDeque::new(),
+            changes: Vec::new(),
+            revision: Revision(0),
+        }
     }
 
     /// Begins a turn with the data of the entries that it will apply.
-    pub fn begin<'a>(&mut self, revision: Revision, entries: impl Iterator<Item = &'a Bytes>) {
+    pub fn begin<'a>(&mut self, revision: Revision, entries: impl Iterator<Item = (LogIndex, &'a Bytes)>) {
         self.revision = revision;
-        // An entry that cannot be decoded stops the server when it is applied.
-        for batch in entries.filter_map(|data| command::decode(0, data).ok()) {
+        for (index, data) in entries {
+            // An entry that cannot be decoded stops the server when it is applied.
+            let Ok(batch) = command::decode(0, data) else { continue };
             let proposer = MemberId(batch.proposer);
-            self.commands.extend(batch.commands.into_iter().map(|command| (proposer, command)));
+            self.commands.extend(batch.commands.into_iter().map(|command| (index, proposer, command)));
         }
     }
 
     /// Takes the result of the next command.
     pub fn add(&mut self, result: &CommandResult) {
-        let Some((proposer, command)) = self.commands.pop_front() else { return };
+        let Some((index, proposer, command)) = self.commands.pop_front() else { return };
         let (Some(kind), Ok(outcome)) = (&command.kind, result) else { return };
         let revision = revision_of(outcome).filter(|revision| *revision > self.revision);
         if revision.is_none() && !is_administration(kind) {
@@ -85,7 +98,10 @@ impl AppliedChanges {
         let is_v2 = || subject.first_range().is_some_and(|(key, _)| key.starts_with(V2_PREFIX));
         let user = command.requester.map(|by| by.user).filter(|user| user != ROOT || !is_v2());
         let via = (proposer.0 != 0).then(|| format!("{:x}", proposer.0));
-        let effect = Effect { revision: revision.map(|revision| revision.0) };
+        let effect = Effect {
+            revision: revision.map(|revision| revision.0),
+            replayed: index <= self.replayed_through,
+        };
         self.changes.push(Change { proposer, cause: Cause { call, user, via }, subject, effect });
     }
 

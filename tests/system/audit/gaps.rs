@@ -7,6 +7,7 @@ use std::process::Command;
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use serde_json::json;
 
 use super::{FLAG, Operation, expect, has, lines, operations, parse, put, revisions, write};
@@ -52,6 +53,22 @@ async fn a_start_reports_kills_and_unrecorded_runs() {
     let found = json!(lines(Server::launch(launch).await.stop().await.folder.path()));
     let unknown = gap("this output does not show how the previous run ended");
     assert!(has(&found, &json!([unknown, start, stop])), "{found}");
+}
+
+#[tokio::test]
+async fn changes_that_a_start_repeats_are_marked() {
+    let server = Server::start(decklog_program(), &[FLAG, "--backend-batch-interval=1h"]).await;
+    write(&server, "early").await;
+    let server = Server::launch(server.kill()).await;
+    let mut leases = LeaseClient::new(server.channel.clone());
+    leases.lease_grant(pb::LeaseGrantRequest { id: 10, ttl: 600 }).await.expect("the lease is granted");
+    let leased = pb::PutRequest { lease: 10, ..put("late") };
+    KvClient::new(server.channel.clone()).put(leased).await.expect("the key is written");
+    leases.lease_revoke(pb::LeaseRevokeRequest { id: 10 }).await.expect("the lease exists");
+    let mut applied = lines(server.stop().await.folder.path());
+    applied.retain(|line| line["event"] == "applied");
+    let expected = json!([{"revision": 2, "replayed": true}, {"revision": 4, "replayed": null}]);
+    assert!(has(&json!(applied), &expected), "{applied:#?}");
 }
 
 #[tokio::test]
