@@ -182,7 +182,7 @@ mod tests {
             }))
         };
         let request = Request::new(content);
-        let upload = slowly(in_pieces(&request, &progress).into_body()).collect();
+        let upload = BodyExt::collect(slowly(in_pieces(&request, &progress).into_body()));
         let uploaded = unless_stalled(upload, &progress).await.map(|body| body.unwrap().to_bytes().len());
         let download = read_body(slowly(in_pieces(&request, &Arc::default()).into_body()), &progress);
         [uploaded, unless_stalled(download, &progress).await.map(|body| body.unwrap().len())]
