@@ -11,7 +11,7 @@ use tonic::Status;
 use crate::base::ids::{LeaseId, MemberId, Term};
 use crate::client_error::{ClientError, wrong_outcome};
 use crate::pipeline::consensus::{ConsensusError, Handle};
-use crate::state::command::{Kind, MemberChange, Outcome};
+use crate::state::command::{Kind, MemberChange, Outcome, Rejection};
 use crate::state::lease::Leases;
 use crate::state::members::Members;
 use crate::telemetry::metrics::Metrics;
@@ -207,11 +207,19 @@ impl Leader {
             self.check_promotion(id).await?;
         }
         change.kind = change.kind.map(change::validated).transpose()?;
-        if self.members.now().mixed().is_some() {
+        let members = self.members.now();
+        if members.mixed().is_some() {
             change.kind.iter().try_for_each(change::check_for_etcd)?;
         }
         self.check_quorum(&change)?;
         change.max_learners = Some(self.max_learners as u64);
+        // An entry of etcd has no field for this limit. Its members would apply their flag, and Decklog the default.
+        if members.mixed().is_some() && self.max_learners > 1 {
+            change.max_learners = Some(1);
+            if let Err(rejection @ Rejection::TooManyLearners) = members.check(&change) {
+                return Err(ClientError::from(rejection).into());
+            }
+        }
         let outcome = self.consensus.change_members(change).await;
         let Outcome::Members(members) = outcome.map_err(ClientError::from)? else {
             return Err(wrong_outcome("the membership change"));

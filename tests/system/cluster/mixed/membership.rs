@@ -2,7 +2,8 @@
 
 use decklog::wire::etcdserverpb as pb;
 
-use super::Mixed;
+use super::{Mixed, decklog};
+use crate::cluster::members::{Cluster, Options};
 use crate::cluster::membership::{add_member, cluster_client, list_members, remove_member};
 use crate::cluster::tls::use_https;
 use crate::support::server::decklog_program;
@@ -87,4 +88,17 @@ async fn urls_that_etcd_cannot_parse_are_refused() {
     for member in 0..3 {
         assert_eq!(list_members(cluster, member).await.len(), members.len());
     }
+}
+
+/// etcd 3.6 would add the learner, and Decklog would not.
+#[tokio::test]
+async fn a_second_learner_never_enters_the_log() {
+    let cluster = Cluster::start_with(1, Options::with_flags(&["--max-learners=2"])).await;
+    let (succeeded, text) = decklog(&["move", "back", "--to=3.6", "--endpoints", &cluster.urls()[0]]).await;
+    assert!(succeeded, "{text}");
+    add_member(&cluster, 0, "http://127.0.0.1:1", true).await.expect("the first learner is added");
+    let before = cluster.status(0).await.raft_index;
+    let refused = add_member(&cluster, 0, "http://127.0.0.1:2", true).await.expect_err("one is the limit");
+    assert!(refused.message().contains("too many learner"), "{refused}");
+    assert_eq!(cluster.status(0).await.raft_index, before);
 }
