@@ -16,8 +16,8 @@ pub enum ParsedCommandLine {
     Values(Values),
     File {
         path: String,
-        /// Whether there are other flags. The file overrides them.
-        others_given: bool,
+        /// The other flags, and the variables that count next to a file.
+        others_given: Values,
     },
     Version,
     Help,
@@ -70,9 +70,10 @@ pub fn read(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Result<ParsedC
     let config_file =
         config_file.filter(|path| !path.is_empty()).or_else(|| from_env(env, "ETCD_CONFIG_FILE"));
     if let Some(path) = config_file {
-        return Ok(ParsedCommandLine::File { path, others_given: !values.is_empty() });
+        add_variables(&mut values, env, flags::overrides_file)?;
+        return Ok(ParsedCommandLine::File { path, others_given: values });
     }
-    add_variables(&mut values, env)?;
+    add_variables(&mut values, env, |_| true)?;
     values.settle()?;
     Ok(ParsedCommandLine::Values(values))
 }
@@ -95,7 +96,12 @@ fn not_a_flag(word: String, switch: Option<Setting>) -> Error {
     Error::NotAFlag { word, hint }
 }
 
-fn add_variables(values: &mut Values, env: &[(OsString, OsString)]) -> Result<(), Error> {
+/// Reads the variables of the flags with a wanted name.
+fn add_variables(
+    values: &mut Values,
+    env: &[(OsString, OsString)],
+    is_wanted: fn(&str) -> bool,
+) -> Result<(), Error> {
     for (key, value) in env {
         let key = key.to_string_lossy();
         let Some(rest) = key.strip_prefix("ETCD_") else {
@@ -105,6 +111,9 @@ fn add_variables(values: &mut Values, env: &[(OsString, OsString)]) -> Result<()
             continue;
         }
         let name = rest.to_ascii_lowercase().replace('_', "-");
+        if !is_wanted(&name) {
+            continue;
+        }
         let Some(flag) = flags::find(&name) else {
             // Its value may be a secret.
             values.warnings.push(format!("unrecognized environment variable {key}"));

@@ -28,15 +28,11 @@ const DISCOVERY_BLOCK: &str = "discovery-config";
 
 /// # Errors
 /// `Unreadable`, `Text`, and the errors of `Values::set` and `Values::settle`.
-pub fn read(path: &str, others_given: bool) -> Result<Values, Error> {
+pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     let text = decode(std::fs::read(path).map_err(Error::Unreadable)?)?;
     let entries =
         document::read(&text).map_err(|fault| Error::Text { line: fault.line, what: fault.what })?;
     let mut read = Reader { values: Values::of_file(), text: &text };
-    if others_given {
-        let warning = format!("--config-file {path} is given: all other flags and variables are ignored");
-        read.values.warnings.push(warning);
-    }
     for entry in &entries {
         match (&entry.value, BLOCKS.iter().find(|(block, _)| *block == entry.key)) {
             (DocumentNode::Block(inner), Some((_, prefix))) => read.set_block(prefix, inner)?,
@@ -47,6 +43,13 @@ pub fn read(path: &str, others_given: bool) -> Result<Values, Error> {
         }
     }
     let mut values = read.values;
+    values.take_from(&mut others_given, flags::overrides_file);
+    if !others_given.is_empty() {
+        let warning = format!(
+            "--config-file {path} is given: all other flags and variables are ignored, except those for the move from etcd"
+        );
+        values.warnings.insert(0, warning);
+    }
     values.settle()?;
     Ok(values)
 }

@@ -82,6 +82,11 @@ pub fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|group| group.flags)
 }
 
+/// Whether a flag counts next to `--config-file`. Installers such as RKE2 write that file themselves, for etcd.
+pub(super) fn overrides_file(name: &str) -> bool {
+    own::MOVING.iter().any(|flag| flag.name == name)
+}
+
 const fn honoured(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
     Flag { name, kind, default, action: Honoured(help) }
 }

@@ -126,6 +126,14 @@ impl Values {
         Ok(())
     }
 
+    /// Moves the values of the flags with a wanted name from `other` into these.
+    pub fn take_from(&mut self, other: &mut Self, is_wanted: fn(&str) -> bool) {
+        let (wanted, rest) =
+            std::mem::take(&mut other.given).into_iter().partition(|(name, _)| is_wanted(name));
+        other.given = rest;
+        self.given.extend::<BTreeMap<_, _>>(wanted);
+    }
+
     pub fn is_empty(&self) -> bool {
         self.given.is_empty()
     }
