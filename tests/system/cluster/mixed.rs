@@ -1,12 +1,15 @@
 //! Clusters in which some members run real etcd, and others Decklog. `DECKLOG_PEERS` decides the version of etcd.
 //! Some tests also run with the oldest etcd that may mix.
 
+mod advice;
 mod authentication;
+mod comparisons;
 mod limits;
 mod membership;
 mod oldest;
 mod posts;
 mod round_trip;
+mod take_over;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
