@@ -48,6 +48,9 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// would act as that user. The text is etcd's.
 const CERTIFICATE_REFUSED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
+/// etcd 3.5 serves clients at its peer port, too. A gRPC client cannot show the text of an HTTP error.
+const NO_CLIENT_PORT: &str =
+    "decklog: this port does not serve gRPC clients; use a URL of --listen-client-urls";
 const PEER_SERVICE: &str = "/decklogpeer.Peer/";
 
 impl ListenerServices {
@@ -118,6 +121,9 @@ impl Dispatcher {
             Box::pin(self.etcd_peer(request, caller.clone()))
         } else if serves.grpc && is_grpc {
             self.grpc(request.map(RequestSource::client), caller.clone())
+        } else if is_grpc {
+            let refusal = Status::failed_precondition(NO_CLIENT_PORT).into_http::<tonic::body::Body>();
+            Box::pin(std::future::ready(refusal.map(ResponseBody::uncounted)))
         } else {
             if serves.http == HttpScope::All
                 && !caller.is_secure

@@ -41,6 +41,16 @@ async fn endpoints_of_scripts_are_understood() {
 }
 
 #[tokio::test]
+async fn other_ports_name_the_client_urls() {
+    let metrics = format!("http://127.0.0.1:{}", free_port());
+    let server = Server::start(decklog_program(), &[&format!("--listen-metrics-urls={metrics}")]).await;
+    for url in [server.launch.peer_url(), metrics] {
+        let list = run(&format!("--endpoints={url} {PATIENT} member list"));
+        assert!(list.stderr_text().contains("use a URL of --listen-client-urls"), "{list:?}");
+    }
+}
+
+#[tokio::test]
 async fn unused_words_flags_and_variables_do_no_harm() {
     let server = Server::start(decklog_program(), &[]).await;
     let list = with_input(command(&at(&server)).args(["", "member", "", "list"]), "");
