@@ -125,7 +125,8 @@ pub fn start(
     };
     let (persist, removed_through) = Persist::new(parts, compaction_is_open);
     let apply = ApplyStage {
-        applier: Applier::new(state, applied),
+        applier: Applier::new(state, applied)
+            .with_etcd(super::convert::etcd_settings(config, &data_dir.store())),
         mailbox: mailbox.clone(),
         hub: hub_input,
         outbox: Outbox::default(),
