@@ -44,6 +44,11 @@ pub(crate) enum Error {
     OtherVersion { cluster: String },
     #[error("the cluster runs with the version {cluster} of etcd; correct --etcd-version")]
     OtherEtcd { cluster: String },
+    #[error(
+        "etcd would crash on the peer URL {0:?}; start the member, and correct the URL with etcdctl member update. The % \
+         before a zone must be %25"
+    )]
+    PeerUrl(String),
     #[error("the cluster is in the middle of a downgrade; start the member, and cancel the downgrade")]
     Downgrade,
     #[error(transparent)]

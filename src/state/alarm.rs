@@ -135,3 +135,23 @@ impl Alarm {
         Some(Self { member: MemberId(u64::from_be_bytes(*member)), kind: i32::from_be_bytes(kind) })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::{MemoryStore, StoreBatch};
+
+    #[test]
+    fn a_suspension_is_recovered_from_the_store() {
+        let (store, alarms) = (MemoryStore::new(), Alarms::default());
+        alarms.activate(MemberId(1), AlarmType::Nospace);
+        let mut tables = alarms.suspend(AlarmType::Nospace);
+        tables.extend(alarms.activate(MemberId(1), AlarmType::Corrupt).1);
+        let values: Vec<_> = tables.iter().map(|row| row.value.as_deref()).collect();
+        assert_eq!(values, [Some(&b"s"[..]), Some(&b""[..])]);
+        store.write(&StoreBatch { tables, ..StoreBatch::default() }).expect("written");
+        let found = Alarms::recover(&store).expect("read");
+        assert!(found.is_active(AlarmType::Nospace) && !found.is_enforced(AlarmType::Nospace));
+        assert!(found.is_enforced(AlarmType::Corrupt));
+    }
+}

@@ -31,7 +31,7 @@ use crate::wire::log::{Login, Requester};
 use jwt::Jwt;
 
 pub use directory::UserDirectory;
-pub(crate) use etcd::grants_empty_range;
+pub(crate) use etcd::{grants_empty_range, has_empty_range};
 pub use passwords::{PasswordError, Passwords};
 pub use permissions::Access;
 pub use sessions::Sessions;

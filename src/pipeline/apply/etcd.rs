@@ -50,7 +50,9 @@ impl Applier {
             _ if has_alarm => true,
             (Some(Kind::Alarm(alarm)), _) => alarm.action() != AlarmAction::Get,
             (Some(Kind::Txn(txn)), _) if command::etcd::any_operation(txn, &is_nested) => true,
-            (Some(Kind::Txn(txn)), Some(_)) => command::etcd::any_operation(txn, &needs_more),
+            (Some(Kind::Txn(txn)), Some(_)) => {
+                command::etcd::any_operation(txn, &needs_more) || auth::has_empty_range(txn)
+            }
             (Some(Kind::LeaseRevoke(_)), Some(by)) => by.auth_revision < users.revision(),
             (Some(Kind::MemberChange(change)), _) => {
                 matches!(&change.kind, Some(MemberKind::Add(member)) if member.is_learner)
@@ -144,6 +146,18 @@ impl Applier {
             .into());
         }
         let check = |etcd| self.check_as_etcd(kind, identity, etcd);
+        if let Kind::Txn(txn) = kind
+            && self.checks_permissions()
+            && auth::has_empty_range(txn)
+            && self.tables.auth.now().check_admin(identity).is_err()
+            && check(oldest).is_ok()
+        {
+            return Err(in_doubt(
+                "only etcd knows whether its user may name an empty range; let etcd apply the entry and stop etcd \
+                 cleanly, or replace this member",
+            )
+            .into());
+        }
         let verdict = check(newest);
         if check(oldest).is_ok() == verdict.is_ok() {
             return Ok(verdict);
@@ -171,7 +185,7 @@ impl Applier {
 
     fn check_as_etcd(&self, kind: &Kind, identity: &Identity, etcd: EtcdPatch) -> Result<(), Rejection> {
         self.check_enforced_alarms(kind, etcd.counts_nested_puts())?;
-        if self.tables.auth.is_enabled() && !self.etcd.skips_permissions {
+        if self.checks_permissions() {
             let users = self.tables.auth.now();
             Authorizer { users: &users, leases: &self.tables.leases, identity }.as_etcd(kind, etcd)?;
         }
@@ -179,6 +193,10 @@ impl Applier {
             return Err(AuthError::InvalidManagement.into());
         }
         Ok(())
+    }
+
+    fn checks_permissions(&self) -> bool {
+        self.tables.auth.is_enabled() && !self.etcd.skips_permissions
     }
 
     fn check_enforced_alarms(&self, kind: &Kind, counts_nested_puts: bool) -> Result<(), Rejection> {

@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use super::{Conversion, Converted, Error, MEBIBYTE};
+use crate::base::etcd_url::etcd_can_parse;
 use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::pipeline::apply::{self, Applier};
 use crate::pipeline::consensus;
@@ -69,9 +70,7 @@ fn convert(
         true => version.or(now.mixed()),
         false => Some(version_of_cluster(&now, version)?),
     };
-    if now.downgrade().is_some() {
-        return Err(Error::Downgrade);
-    }
+    check_members(&now)?;
     members.replace(now.clone().with_mixed(version.map(str::to_owned)));
     applier.publish();
 
@@ -119,6 +118,14 @@ fn apply(conversion: &Conversion<'_>, applier: &mut Applier, entries: &[WalEntry
         }
     }
     Ok(true)
+}
+
+fn check_members(members: &Membership) -> Result<(), Error> {
+    if members.downgrade().is_some() {
+        return Err(Error::Downgrade);
+    }
+    let mut urls = members.list().into_iter().flat_map(|member| member.peer_ur_ls);
+    urls.find(|url| !etcd_can_parse(url)).map_or(Ok(()), |url| Err(Error::PeerUrl(url)))
 }
 
 fn report_v2_keys(conversion: &Conversion<'_>, reader: &Reader) -> Result<(), Error> {

@@ -47,6 +47,19 @@ impl Authorizer<'_> {
     }
 }
 
+/// Whether a transaction names a range that ends before it begins. etcd allows or refuses that by the shape of its tree
+/// of permissions, which Decklog does not know.
+pub(crate) fn has_empty_range(txn: &pb::TxnRequest) -> bool {
+    let is_empty = |key: &Bytes, end: &Bytes| !end.is_empty() && end.as_ref() != [0] && end <= key;
+    txn.compare.iter().any(|compare| is_empty(&compare.key, &compare.range_end))
+        || txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
+            Some(Operation::RequestRange(range)) => is_empty(&range.key, &range.range_end),
+            Some(Operation::RequestDeleteRange(delete)) => is_empty(&delete.key, &delete.range_end),
+            Some(Operation::RequestTxn(nested)) => has_empty_range(nested),
+            Some(Operation::RequestPut(_)) | None => false,
+        })
+}
+
 /// Whether a command grants a permission that names no key.
 pub(crate) fn grants_empty_range(kind: &Kind) -> bool {
     let Kind::Auth(AuthChange { kind: Some(Change::GrantPermission(request)) }) = kind else { return false };

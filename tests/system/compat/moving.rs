@@ -121,6 +121,7 @@ async fn send_as_users(generator: &mut Generator, channel: &Channel) -> String {
     for _ in 0..CALLS_PER_IMPORT {
         let call = generator.call(Receiver::OnlyEtcd);
         let user = if call.needs_root() && !generator.one_in(5) { 0 } else { generator.below(3) as usize };
+        let call = if user == 0 { call } else { call.without_empty_ranges() };
         if !generator.one_in(4) {
             tokens[user] = log_in(channel, USERS[user]).await;
         }

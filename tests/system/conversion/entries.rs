@@ -11,7 +11,7 @@ use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use decklog::wire::etcdserverpb::request_op::Request as Operation;
 
 use super::cluster::{common_contents, start, three};
-use super::{Etcd, as_decklog, convert, copy_of, run, tool, use_database_of, use_jwt};
+use super::{Etcd, as_decklog, convert, copy_of, names_in, run, tool, use_database_of, use_jwt};
 use crate::support::http_client;
 use crate::support::server::{Launch, Server};
 
@@ -63,9 +63,40 @@ async fn entry_in_doubt_needs_the_patch_version() {
     for (version, has_key) in [(version.clone(), is_acknowledged), (format!("{}0", &version[..4]), true)] {
         let launch = copy_of(&launch);
         convert(&format!("import --etcd-version={version}"), &launch);
+        // These names are the fixture of that folder. The flag also replaces them in a converted directory.
+        let names = || names_in(&launch.data_dir().join("member/etcd-versions"));
+        assert_eq!(names(), [version.as_str()]);
+        convert("import --etcd-version=3.7.1", &launch);
+        assert_eq!(names(), ["3.7.1"]);
         let contents = etcd.contents_after_start(&as_decklog(&launch, &[])).await;
         assert_eq!(contents.contains(&"written".to_owned()), has_key, "{version}");
     }
+}
+
+#[tokio::test]
+async fn empty_range_of_a_user_is_left_to_etcd() {
+    let Some(etcd) = Etcd::or_skip("empty_range_of_a_user_is_left_to_etcd") else { return };
+    let server = Server::launch(etcd.launch(&[])).await;
+    let writer =
+        "user add ann:ann, role add own, user grant-role ann own, role grant-permission own write a z";
+    ctl_all(&etcd, &server.launch, &format!("{writer}, {ROOT}"));
+    let earlier = server.stop().await;
+    let server = Server::launch(copy_of(&earlier)).await;
+    let mut txn = nested_put(pb::PutRequest { key: "k".into(), ..Default::default() }, 1);
+    let empty = pb::DeleteRangeRequest { key: "c".into(), range_end: "b".into(), prev_kv: false };
+    txn.success.push(pb::RequestOp { request: Some(Operation::RequestDeleteRange(empty)) });
+    KvClient::new(server.channel.clone())
+        .txn(as_user(&server, "ann", txn).await)
+        .await
+        .expect("etcd allows it");
+    let launch = server.kill();
+    use_database_of(&earlier, &launch);
+    let refused = run(&mut tool("import", &launch)).stderr_text();
+    assert!(refused.contains("may name an empty range; let etcd apply the entry"), "{refused}");
+    let server = Server::launch(launch.clone()).await;
+    etcd.ctl(&launch, "--user=root:root get k");
+    server.stop().await;
+    convert("import", &launch);
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use super::{Etcd, as_decklog, convert, copy_of, names_in, run, tool};
 use crate::support::folders::copy_tree;
@@ -125,6 +126,33 @@ async fn v2_writes_that_leave_no_key_are_ignored() {
     let port = server.launch.client_port;
     until("the key expires", async || http_client::get(port, "/v2/keys/short").status == 404).await;
     convert("import", &server.kill());
+}
+
+#[tokio::test]
+async fn export_refuses_a_url_that_crashes_etcd() {
+    let Some(etcd) = Etcd::or_skip("export_refuses_a_url_that_crashes_etcd") else { return };
+    let launch = as_decklog(&etcd.launch(&[]), &[]);
+    let set_url = async |url: &str| {
+        let server = Server::launch(launch.clone()).await;
+        let id = etcd.ctl(&launch, "member list").split(',').next().expect("an id").to_owned();
+        let mut command = Command::new(&launch.program);
+        command.args([
+            "ctl",
+            "--endpoints",
+            &launch.client_url(),
+            "member",
+            "update",
+            &id,
+            "--peer-urls",
+            url,
+        ]);
+        assert_eq!(run(&mut command).code, Some(0));
+        server.stop().await;
+    };
+    set_url("http://[::1%lo]:2380").await;
+    assert_refused("export", &launch, "etcd would crash on the peer URL");
+    set_url("http://[::1%25lo]:2380").await;
+    convert("export", &launch);
 }
 
 #[tokio::test]

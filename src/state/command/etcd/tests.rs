@@ -41,6 +41,16 @@ fn unmarked_entries_are_told_apart_by_their_ids() {
     );
 }
 
+/// The fixture of Decklog's own fields: the mark, and the outer transaction.
+#[test]
+fn a_nested_put_gets_an_outer_transaction() {
+    let txn =
+        b"\x32\x16\x12\x0d\x22\x0b\x12\x09\x22\x07\x12\x05\x12\x03\x0a\x01\x6b\x1a\x05\x12\x03\x0a\x01\x6b";
+    let header = b"\xa2\x06\x0a\x08\x01\x80\xe2\x09\x01\x88\xe2\x09\x01";
+    let entry = entry_of(Kind::Txn(nested_put(1)).into(), 1).expect("etcd has this command");
+    assert_eq!(unwrap(&entry).expect("it has etcd's form").1, [&txn[..], &header[..]].concat());
+}
+
 #[test]
 fn commands_survive_etcds_form() {
     let auth = |kind| Kind::Auth(AuthChange { kind: Some(kind) });

@@ -57,6 +57,15 @@ impl Call {
         matches!(self, Self::Plain { method, .. } if !method.starts_with("KV/") && !method.starts_with("Lease/"))
     }
 
+    /// The same call with single keys for its empty ranges. An import refuses those, unless root has sent them.
+    pub fn without_empty_ranges(self) -> Self {
+        let Self::Plain { method: TXN, message, .. } = &self else { return self };
+        // The deepest transactions have only a put.
+        let Ok(mut txn) = pb::TxnRequest::decode(message.clone()) else { return self };
+        clear_empty_ranges(&mut txn);
+        Self::new(TXN, &txn)
+    }
+
     /// The error is the text of the refusal.
     pub async fn send(&self, channel: &Channel, token: Option<&str>) -> Result<(), String> {
         let sent = tokio::time::timeout(LIMIT, self.try_send(channel, token)).await;
@@ -78,6 +87,23 @@ impl Call {
         let path = format!("/etcdserverpb.{method}").parse().expect("a valid path");
         let request = with_token(Encoded::from_encoded(message.clone()), token);
         client.unary(request, path, tonic_prost::ProstCodec::<Encoded, Encoded>::default()).await.map(drop)
+    }
+}
+
+fn clear_empty_ranges(txn: &mut pb::TxnRequest) {
+    let clear = |key: &Bytes, end: &mut Bytes| {
+        if *end <= *key && **end != [0] {
+            end.clear();
+        }
+    };
+    txn.compare.iter_mut().for_each(|compare| clear(&compare.key, &mut compare.range_end));
+    for operation in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut operation.request {
+            Some(Operation::RequestRange(range)) => clear(&range.key, &mut range.range_end),
+            Some(Operation::RequestDeleteRange(delete)) => clear(&delete.key, &mut delete.range_end),
+            Some(Operation::RequestTxn(nested)) => clear_empty_ranges(nested),
+            Some(Operation::RequestPut(_)) | None => {}
+        }
     }
 }
 
