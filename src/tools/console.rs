@@ -1,10 +1,14 @@
 //! Output of the command-line tools. An output that is closed or full causes no panic.
 
+mod password;
+
 use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+
+pub(crate) use password::handle_signal;
 
 /// Prints a result. A failed write is a failure, unless the reader has closed its pipe early, as `head` does.
 pub fn print(text: &str) -> ExitCode {
@@ -26,11 +30,14 @@ pub fn print_error(line: &str) -> ExitCode {
 
 /// Prints a prompt and reads a line. A terminal does not show it.
 pub(crate) fn ask_password(prompt: &str) -> io::Result<String> {
-    print(prompt);
+    let ask = || {
+        print(prompt);
+        read_line()
+    };
     if io::stdin().is_terminal() {
-        return rpassword::read_password();
+        return password::without_echo(ask);
     }
-    let line = read_line()?;
+    let line = ask()?;
     print("\n");
     Ok(line)
 }

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use http::Method;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 use crate::base::version::ETCD_VERSION;
 use crate::tools::console;
@@ -44,7 +44,7 @@ async fn execute(arguments: &V2Arguments, command: &KeyCommand) -> Result<ExitCo
     }
     let (call, format) = (call(command)?, arguments.output);
     if let KeyCommand::Watch { forever, recursive, after_index, .. } = *command {
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(V2Failure::plain)?;
+        let mut interrupt = console::handle_signal(SignalKind::interrupt()).map_err(V2Failure::plain)?;
         let since = if after_index == 0 { 0 } else { after_index.saturating_add(1) };
         let print = |event: &KeyAnswer| {
             let title = if recursive { event.title() } else { String::new() };

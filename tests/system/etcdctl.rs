@@ -10,6 +10,7 @@ mod normalizer;
 pub mod own;
 mod script;
 mod side;
+mod terminal;
 
 use std::path::Path;
 use std::thread;

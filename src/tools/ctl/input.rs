@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io::{self, BufRead};
 use std::os::unix::ffi::OsStringExt;
 
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
 use super::failure::{CtlResult, Exit, ExitWith, FAILED, INVALID_INPUT};
@@ -77,8 +77,8 @@ pub(super) fn words(line: &[u8]) -> CtlResult<Vec<OsString>> {
 
 /// From now on, SIGINT and SIGTERM complete the future instead of ending the process.
 pub(super) fn stop_signal() -> CtlResult<impl Future<Output = ()>> {
-    let mut interrupt = signal(SignalKind::interrupt()).exit_with(FAILED)?;
-    let mut terminate = signal(SignalKind::terminate()).exit_with(FAILED)?;
+    let mut interrupt = console::handle_signal(SignalKind::interrupt()).exit_with(FAILED)?;
+    let mut terminate = console::handle_signal(SignalKind::terminate()).exit_with(FAILED)?;
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => {}

@@ -1,0 +1,86 @@
+//! The password prompt at a terminal that is only standard input, as after `su -c`.
+
+use std::fs::File;
+use std::io::Write;
+use std::process::Stdio;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::pty::{self, OpenptFlags};
+use rustix::termios::{LocalModes, tcgetattr};
+
+use super::own::{at, command, stdout};
+use crate::support::server::{Process, Server, decklog_program};
+use crate::support::until::until;
+
+struct Terminal {
+    keyboard: File,
+    device: File,
+}
+
+impl Terminal {
+    fn open() -> Self {
+        let keyboard =
+            pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a terminal");
+        pty::unlockpt(&keyboard).expect("the terminal is new");
+        let name = pty::ptsname(&keyboard, Vec::new()).expect("the terminal has a name");
+        let device = rustix::fs::open(name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty());
+        Self { keyboard: keyboard.into(), device: device.expect("the terminal opens").into() }
+    }
+
+    fn modes(&self) -> LocalModes {
+        tcgetattr(&self.device).expect("it is a terminal").local_modes
+    }
+
+    /// Starts a command, and waits for its prompt.
+    async fn prompted_by(&self, words: &str) -> Process {
+        let input = self.device.try_clone().expect("a second handle");
+        let mut process =
+            Process(command(words).stdin(input).stdout(Stdio::null()).spawn().expect("it starts"));
+        until("the terminal hides its input", async || {
+            assert_eq!(process.status(), None, "{words}");
+            !self.modes().contains(LocalModes::ECHO)
+        })
+        .await;
+        process
+    }
+
+    fn type_password(&self) {
+        (&self.keyboard).write_all(b"a\tb\n").expect("the terminal is open");
+    }
+}
+
+async fn exit_code(mut process: Process) -> Option<i32> {
+    process.ended().await.expect("the command ends").code()
+}
+
+#[tokio::test]
+async fn the_prompt_reads_standard_input_and_restores_it() {
+    let server = Server::start(decklog_program(), &["--bcrypt-cost=4"]).await;
+    let added = command(&format!("{} user add", at(&server))).arg("root:a\tb").output();
+    assert!(added.expect("it starts").status.success());
+    stdout(&format!("{} auth enable", at(&server)));
+    let (terminal, root) = (Terminal::open(), format!("{} --user=root", at(&server)));
+    let before = terminal.modes();
+
+    let put = terminal.prompted_by(&format!("{root} put key value")).await;
+    terminal.type_password();
+    assert_eq!((exit_code(put).await, terminal.modes()), (Some(0), before));
+
+    let interrupted = terminal.prompted_by(&format!("{root} get key")).await;
+    interrupted.signal("TERM");
+    assert_eq!((exit_code(interrupted).await, terminal.modes()), (Some(143), before));
+
+    // After the prompt, a signal still ends a watch, and a lock still handles it.
+    for (words, is_lock) in [("watch key", false), ("lock name", true)] {
+        let running = terminal.prompted_by(&format!("{root} {words}")).await;
+        terminal.type_password();
+        until("the command is at work", async || {
+            let keys = server.metric("etcd_debugging_mvcc_keys_total");
+            if is_lock { keys == 2.0 } else { server.metric("etcd_debugging_mvcc_watcher_total") == 1.0 }
+        })
+        .await;
+        running.signal("TERM");
+        assert_eq!(exit_code(running).await == Some(143), !is_lock, "{words}");
+    }
+    until("the lock is free", async || server.metric("etcd_debugging_mvcc_keys_total") == 1.0).await;
+}
