@@ -10,13 +10,16 @@ mod key;
 mod log;
 mod names;
 mod object;
+mod objects;
 mod prune;
 pub(crate) mod records;
 mod replay;
 mod target;
+mod times;
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -25,11 +28,16 @@ use crate::state::snapshot;
 pub(crate) use base::{Base, state_hash};
 pub(crate) use catalog::{Span, Timeline};
 use key::BackupKeys;
-pub(crate) use log::{Segment, SegmentHeader};
+pub(crate) use log::{Segment, SegmentAuthor, SegmentHeader};
+pub(crate) use object::MAX_OBJECT_BYTES;
+#[cfg(test)]
+pub(crate) use objects::EachObject;
+pub(crate) use objects::ObjectTarget;
 pub(crate) use records::Moment;
 pub(crate) use replay::{Bounds, Replay};
 use target::ArchiveTarget;
 pub(crate) use target::block_on;
+pub(crate) use times::{CLOCK_TOLERANCE, SegmentTimes, Setback};
 
 /// The object that shows whether the target lets only one writer create an object.
 const PROBE: &str = "decklog-backup";
@@ -95,12 +103,24 @@ impl Error {
     pub fn is_flaw(&self) -> bool {
         matches!(self, Self::Unusable { .. })
     }
+
+    /// Whether the object is intact, but does not fit the key file.
+    pub fn is_about_keys(&self) -> bool {
+        use ObjectFlaw::{NoKey, NotEncrypted, WrongKey};
+        matches!(self, Self::Unusable { flaw: NoKey(_) | WrongKey(_) | NotEncrypted, .. })
+    }
+
+    /// Returns a flaw for the caller to handle, and passes any other error on.
+    pub fn into_flaw(self) -> Result<Self, Self> {
+        if self.is_flaw() { Ok(self) } else { Err(self) }
+    }
 }
 
-/// See the module.
+/// See the module. Clones are cheap.
+#[derive(Clone)]
 pub(crate) struct Archive {
-    target: ArchiveTarget,
-    keys: BackupKeys,
+    target: Arc<dyn ObjectTarget>,
+    keys: Arc<BackupKeys>,
 }
 
 impl Archive {
@@ -113,8 +133,34 @@ impl Archive {
         key_file: Option<&Path>,
         variables: &AwsVariables,
     ) -> Result<Self, Error> {
-        let keys = key_file.map(BackupKeys::read).transpose()?.unwrap_or_default();
-        Ok(Self { target: ArchiveTarget::open(location, variables)?, keys })
+        Self::on(Arc::new(ArchiveTarget::open(location, variables)?), key_file)
+    }
+
+    /// The same for a command. See `ArchiveTarget::wait_out_outages`.
+    pub fn open_patiently(
+        location: &BackupLocation,
+        key_file: Option<&Path>,
+        variables: &AwsVariables,
+        warn: fn(&str),
+    ) -> Result<Self, Error> {
+        let mut target = ArchiveTarget::open(location, variables)?;
+        target.wait_out_outages(warn);
+        Self::on(Arc::new(target), key_file)
+    }
+
+    /// # Errors
+    /// `KeyFile`.
+    pub fn on(target: Arc<dyn ObjectTarget>, key_file: Option<&Path>) -> Result<Self, Error> {
+        Ok(Self { target, keys: Arc::new(key_file.map(BackupKeys::read).transpose()?.unwrap_or_default()) })
+    }
+
+    /// The same backup, for reading its objects from before it got a key.
+    pub fn without_keys(&self) -> Self {
+        Self { target: self.target.clone(), keys: Arc::default() }
+    }
+
+    pub fn has_key(&self, id: &str) -> bool {
+        self.keys.find(id).is_some()
     }
 
     /// Checks that the target refuses to create an object twice.

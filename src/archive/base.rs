@@ -34,6 +34,10 @@ pub(crate) struct BaseHeader {
     /// The size of the content of all parts.
     pub bytes: u64,
     pub parts: u64,
+    /// These two are those of its segment, too.
+    #[serde(default)]
+    pub is_end_unsure: bool,
+    running_time: Option<i64>,
 }
 
 /// The content of a manifest.
@@ -59,6 +63,11 @@ pub(crate) struct Base {
 impl Base {
     pub fn name(&self) -> String {
         names::base(self.timeline, self.number)
+    }
+
+    /// See `Segment::running_time`.
+    pub fn running_time(&self) -> i64 {
+        self.header.running_time.unwrap_or(self.header.end.time)
     }
 }
 
@@ -159,9 +168,16 @@ impl Archive {
                 tracing::debug!(%error, "cannot remove an incomplete base");
             }
         })?;
-        let (run, end, log_bytes) = (after.header.run, after.header.end, after.header.log_bytes);
-        let segment = after.digest.clone();
-        let header = BaseHeader { segment, run, end, log_bytes, bytes, parts: parts.len() as u64 };
+        let header = BaseHeader {
+            segment: after.digest.clone(),
+            run: after.header.run,
+            end: after.header.end,
+            log_bytes: after.header.log_bytes,
+            bytes,
+            parts: parts.len() as u64,
+            is_end_unsure: after.header.times.is_end_unsure,
+            running_time: Some(after.running_time()),
+        };
         let manifest = serde_json::to_vec(&Manifest { parts, state }).expect("a manifest is valid JSON");
         self.write_checked(&names::manifest(timeline, number), &header, &manifest)?;
         Ok(Base { timeline, number, key: self.key_id().map(str::to_owned), header })
@@ -213,7 +229,8 @@ impl Archive {
     ) -> Result<(), Error> {
         let digests = self.open_manifest(base)?.parts;
         let names = (0..digests.len() as u64).map(|part| names::part(base.timeline, base.number, part));
-        for ((name, digest), bytes) in names.clone().zip(digests).zip(self.target.get_each(names)) {
+        let objects = self.target.get_each(Box::new(names.clone()));
+        for ((name, digest), bytes) in names.zip(digests).zip(objects) {
             let part = StoredObject::<()>::parse(&name, bytes?)?;
             if part.digest != digest {
                 return Err(ObjectFlaw::OutOfChain.at(&name));

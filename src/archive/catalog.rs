@@ -3,6 +3,8 @@
 use super::records::Moment;
 use super::{Archive, Base, Error, ObjectFlaw, Segment, names};
 
+const MAX_LISTINGS: usize = 4;
+
 /// The history of one cluster.
 pub(crate) struct Timeline {
     pub number: u64,
@@ -10,6 +12,8 @@ pub(crate) struct Timeline {
     pub spans: Vec<Span>,
     /// The newest segment that can be read.
     pub head: Option<Segment>,
+    /// The number of the oldest segment. It is 1 until the timeline is pruned.
+    pub first: u64,
     /// The number of the newest segment.
     pub last: u64,
     /// Flaws of the objects that were read. There may be more.
@@ -27,6 +31,13 @@ pub(crate) struct Span {
     pub end: Moment,
     /// The object that should continue it. `None` if the server wrote none.
     pub broken_by: Option<Error>,
+}
+
+impl Timeline {
+    /// Whether its newest segments follow a gap, and no base yet.
+    pub fn lacks_base(&self) -> bool {
+        self.spans.last().is_none_or(|span| span.last < self.last && span.broken_by.is_none())
+    }
 }
 
 impl Span {
@@ -48,14 +59,29 @@ impl Archive {
         Ok(timelines)
     }
 
-    fn timeline(&self, number: u64) -> Result<Timeline, Error> {
+    /// # Errors
+    /// Those of the target.
+    pub fn timeline(&self, number: u64) -> Result<Timeline, Error> {
+        let mut oldest = self.bases(number)?.first().copied();
+        for _ in 1..MAX_LISTINGS {
+            let timeline = self.list_timeline(number)?;
+            let is_whole =
+                timeline.flaws.is_empty() && timeline.spans.iter().all(|span| span.broken_by.is_none());
+            // Objects that a running server has pruned during the listing are no fault.
+            if is_whole || std::mem::replace(&mut oldest, self.bases(number)?.first().copied()) == oldest {
+                return Ok(timeline);
+            }
+        }
+        self.list_timeline(number)
+    }
+
+    fn list_timeline(&self, number: u64) -> Result<Timeline, Error> {
         let (mut bases, mut flaws, mut unfinished) = (Vec::new(), Vec::new(), Vec::new());
         for base in self.bases(number)? {
             match self.base(number, base) {
                 Ok(Some(base)) => bases.push(base),
                 Ok(None) => unfinished.push(names::manifest(number, base)),
-                Err(flaw) if flaw.is_flaw() => flaws.push(flaw),
-                Err(error) => return Err(error),
+                Err(error) => flaws.push(error.into_flaw()?),
             }
         }
         // Listed after the bases, so that a running server adds no base beyond them.
@@ -70,7 +96,8 @@ impl Archive {
         }
         let mut heads = segments.iter().rev().map(|segment| self.segment(number, *segment));
         let head = heads.find(|head| !head.as_ref().is_err_and(Error::is_flaw)).transpose()?;
-        Ok(Timeline { number, spans, head, last, flaws, unfinished })
+        let first = segments.first().copied().unwrap_or(last);
+        Ok(Timeline { number, spans, head, first, last, flaws, unfinished })
     }
 
     /// The span that begins with a base. `newest` is the number that the timeline has reached.
@@ -80,6 +107,10 @@ impl Archive {
         let mut last = base.number + following.count() as u64;
         let missing = || ObjectFlaw::Missing.at(&names::segment(base.timeline, last + 1));
         let (mut end, mut broken_by) = (base.header.end, (last < newest).then(missing));
+        // A base is written after its segment. If that one is gone with all later ones, the log was lost.
+        if segments.last().is_none_or(|newest| *newest < base.number) {
+            broken_by = Some(ObjectFlaw::Missing.at(&names::segment(base.timeline, base.number)));
+        }
         while last > base.number {
             match self.segment(base.timeline, last) {
                 Ok(segment) if segment.header.run == base.header.run => {

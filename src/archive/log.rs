@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::object::{self, StoredObject};
 use super::records::{self, Moment};
-use super::{Archive, Error, names};
+use super::{Archive, Error, SegmentTimes, names};
 
 /// The readable head of a segment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -20,6 +20,19 @@ pub(crate) struct SegmentHeader {
     pub end: Moment,
     /// The size of the entries in this segment and all before it.
     pub log_bytes: u64,
+    pub author: Option<SegmentAuthor>,
+    /// For a segment without entries: the number of the newest one that may have some.
+    pub entries_in: Option<u64>,
+    #[serde(default)]
+    pub times: SegmentTimes,
+}
+
+/// The member that wrote a segment. Clusters with the same flags have the same ids, but each data directory draws its
+/// own incarnation number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SegmentAuthor {
+    pub member: u64,
+    pub incarnation: u64,
 }
 
 /// A segment without its entries.
@@ -28,6 +41,8 @@ pub(crate) struct Segment {
     pub timeline: u64,
     pub number: u64,
     pub digest: String,
+    /// The id of its key.
+    pub key: Option<String>,
     pub header: SegmentHeader,
 }
 
@@ -42,7 +57,8 @@ impl Segment {
     }
 
     fn of(timeline: u64, number: u64, object: &StoredObject<SegmentHeader>) -> Self {
-        Self { timeline, number, digest: object.digest.clone(), header: object.about().clone() }
+        let key = object.key().map(str::to_owned);
+        Self { timeline, number, digest: object.digest.clone(), key, header: object.about().clone() }
     }
 }
 
@@ -63,7 +79,7 @@ impl Archive {
         // The target may be slow.
         drop(pieces);
         self.target.create(&name, object)?;
-        Ok(Segment { timeline, number, digest, header })
+        Ok(Segment { timeline, number, digest, key: self.key_id().map(str::to_owned), header })
     }
 
     pub fn has_segment(&self, timeline: u64, number: u64) -> Result<bool, Error> {
@@ -99,13 +115,13 @@ impl Archive {
     }
 
     /// These segments in order, each with its entries.
-    pub fn read_segments(
-        &self,
+    pub fn read_segments<'a>(
+        &'a self,
         timeline: u64,
-        numbers: impl Iterator<Item = u64> + Clone,
+        numbers: impl Iterator<Item = u64> + Clone + 'a,
     ) -> impl Iterator<Item = Result<(Segment, Vec<(Moment, Bytes)>), Error>> {
-        let objects =
-            self.target.get_each(numbers.clone().map(move |number| names::segment(timeline, number)));
+        let names = numbers.clone().map(move |number| names::segment(timeline, number));
+        let objects = self.target.get_each(Box::new(names));
         numbers.zip(objects).map(move |(number, bytes)| {
             let name = names::segment(timeline, number);
             let object = StoredObject::parse(&name, bytes?)?;

@@ -4,12 +4,27 @@
 //! timeline-T/log/GROUP/SEGMENT
 //! timeline-T/base/SEGMENT/PART
 //! timeline-T/base/SEGMENT/manifest
+//! timeline-T/base-request-SEGMENT
 //! ```
 
 /// Segments in one folder. S3 lists this many names in one answer, so two requests find the newest segment.
 const GROUP_SIZE: u64 = 1000;
 const TIMELINE: &str = "timeline-";
+const REQUEST: &str = "base-request-";
 pub(super) const MANIFEST: &str = "manifest";
+
+pub(super) fn timeline(timeline: u64) -> String {
+    format!("{TIMELINE}{timeline}")
+}
+
+pub(super) fn request(timeline: u64, segment: u64) -> String {
+    format!("{TIMELINE}{timeline}/{REQUEST}{segment:010}")
+}
+
+/// The segment in the last part of the name of a request.
+pub(super) fn requested_after(name: &str) -> Option<u64> {
+    number(name.strip_prefix(REQUEST)?)
+}
 
 pub(super) fn log(timeline: u64) -> String {
     format!("{TIMELINE}{timeline}/log")

@@ -15,7 +15,7 @@ use super::key::BackupKeys;
 use super::{Error, ObjectFlaw};
 
 /// Limits an object, and its content. That is above the largest command.
-pub(super) const MAX_OBJECT_BYTES: usize = 1 << 30;
+pub(crate) const MAX_OBJECT_BYTES: usize = 1 << 30;
 const MAGIC: &str = "decklog backup ";
 const FORMAT: u32 = 1;
 /// The fastest of the usual levels. The server compresses each write.

@@ -1,5 +1,7 @@
 //! The upkeep of a timeline: finds the base that protects the present, and removes what no wanted moment needs.
 
+use bytes::Bytes;
+
 use super::{Archive, Base, Error, names};
 
 impl Archive {
@@ -15,40 +17,88 @@ impl Archive {
         Ok(None)
     }
 
-    /// Removes all before the newest complete base that is not later than `time`. Bases go first, from the oldest. So
-    /// after a crash, every base that is left has its segments.
-    pub fn prune(&self, timeline: u64, time: i64) -> Result<(), Error> {
-        let (bases, mut first) = (self.bases(timeline)?, 0);
-        for number in &bases {
-            match self.base_unless_flawed(timeline, *number)? {
-                Some(base) if base.header.end.time > time => break,
-                Some(base) => first = base.number,
-                None => {}
+    /// Asks the writer of a timeline for a base after the segment `last`.
+    pub fn request_base(&self, timeline: u64, last: u64) -> Result<(), Error> {
+        let text = Bytes::from_static(b"A request for a new base, by: decklog backup request-base\n");
+        match self.target.create(&names::request(timeline, last), text) {
+            Err(Error::Exists(_)) => Ok(()),
+            created => created,
+        }
+    }
+
+    /// The segments after which a base was requested.
+    pub fn requests(&self, timeline: u64) -> Result<Vec<u64>, Error> {
+        let children = self.target.children(&names::timeline(timeline))?;
+        Ok(children.iter().filter_map(|name| names::requested_after(name)).collect())
+    }
+
+    /// Whether a base is gone because a newer one has become the oldest.
+    pub fn is_pruned(&self, base: &Base) -> Result<bool, Error> {
+        for number in self.bases(base.timeline)? {
+            if self.target.exists(&names::manifest(base.timeline, number))? {
+                return Ok(number > base.number);
             }
         }
-        for number in bases.into_iter().take_while(|number| *number < first) {
-            self.remove_base(timeline, number)?;
+        Ok(false)
+    }
+
+    /// Removes all before the newest base that `is_old` and intact. Bases go first, from the oldest. So after a crash,
+    /// every base that is left has its segments. Returns the base that is now the oldest, if it has replaced any.
+    pub fn prune(&self, timeline: u64, is_old: &dyn Fn(&Base) -> bool) -> Result<Option<Base>, Error> {
+        let bases = self.bases(timeline)?;
+        let Some(kept) = self.oldest_needed(timeline, &bases, is_old)? else { return Ok(None) };
+        for number in bases.iter().take_while(|number| **number < kept.number) {
+            self.remove_base(timeline, *number)?;
         }
         let groups = self.numbers(&names::log(timeline))?;
-        for group in groups.into_iter().take_while(|group| *group <= names::group_of(first)) {
-            let folder = names::group(timeline, group);
-            let mut old = self.target.children(&folder)?;
+        for group in groups.into_iter().take_while(|group| *group <= names::group_of(kept.number)) {
             // A writer that crashed may have left a draft. Its name begins with that of the segment.
-            old.retain(|name| {
-                name.split('.').next().and_then(names::number).is_some_and(|number| number < first)
-            });
-            self.target.remove(&folder, &old)?;
+            let number = |name: &str| name.split('.').next().and_then(names::number);
+            self.remove_before(&names::group(timeline, group), number, kept.number)?;
         }
-        Ok(())
+        self.remove_before(&names::timeline(timeline), names::requested_after, kept.number)?;
+        Ok(Some(kept).filter(|kept| bases[0] < kept.number))
+    }
+
+    fn oldest_needed(
+        &self,
+        timeline: u64,
+        bases: &[u64],
+        is_old: &dyn Fn(&Base) -> bool,
+    ) -> Result<Option<Base>, Error> {
+        for number in bases.iter().rev() {
+            let Some(base) = self.base_unless_flawed(timeline, *number)?.filter(is_old) else { continue };
+            // The oldest base replaces no other one, so it need not be read.
+            let checked =
+                if *number == bases[0] { Ok(()) } else { self.able_to_read(&base).check_base(&base) };
+            match checked {
+                Ok(()) => return Ok(Some(base)),
+                Err(error) => warn_about(&error.into_flaw()?),
+            }
+        }
+        Ok(None)
+    }
+
+    fn able_to_read(&self, base: &Base) -> Self {
+        if base.key.is_some() { self.clone() } else { self.without_keys() }
+    }
+
+    fn remove_before(&self, folder: &str, number: fn(&str) -> Option<u64>, first: u64) -> Result<(), Error> {
+        let mut old = self.target.children(folder)?;
+        let is_empty = old.is_empty();
+        old.retain(|name| number(name).is_some_and(|number| number < first));
+        // A crash may have left an empty folder.
+        if is_empty || !old.is_empty() { self.target.remove(folder, &old) } else { Ok(()) }
     }
 
     fn base_unless_flawed(&self, timeline: u64, number: u64) -> Result<Option<Base>, Error> {
-        match self.base(timeline, number) {
-            Err(error) if error.is_flaw() => {
-                tracing::warn!(%error, "a base of the backup cannot be used");
-                Ok(None)
-            }
-            base => base,
-        }
+        self.base(timeline, number).or_else(|error| {
+            warn_about(&error.into_flaw()?);
+            Ok(None)
+        })
     }
+}
+
+fn warn_about(error: &Error) {
+    tracing::warn!(%error, "a base of the backup cannot be used");
 }

@@ -24,6 +24,8 @@ const REMOVAL: u8 = 4;
 pub(super) const TABLES: [Table; 2] = [Table::Lease, Table::Auth];
 /// An effect takes at most this, and its pair or row.
 pub(crate) const EFFECT_BYTES: usize = 17;
+/// An entry takes this, and its effects.
+pub(crate) const ENTRY_BYTES: usize = 36;
 const CUT_OFF: &str = "a record is cut off";
 
 /// The state after one entry of the raft log.
@@ -32,7 +34,7 @@ pub(crate) struct Moment {
     pub index: u64,
     pub term: u64,
     pub revision: i64,
-    /// When a member applied the entry, in microseconds since 1970.
+    /// When a member applied the entry, or saw that no other one had followed. In microseconds since 1970.
     pub time: i64,
 }
 

@@ -14,7 +14,8 @@ use crate::base::ids::FullRevision;
 use crate::storage::{StoredChange, Table, TableWrite};
 use crate::wire::KeyValue;
 
-/// Where a replay ends. It takes every command before the first one that is beyond a bound.
+/// Where a replay ends. It takes every command before the first one that is beyond a bound. An unsure time is never
+/// beyond a bound.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     pub index: u64,
@@ -38,6 +39,12 @@ pub(crate) struct Replay {
     /// May be within an entry. The revision is then below that of the entry.
     pub moment: Moment,
     pub has_reached_bound: bool,
+    /// The newest moment with a sure time. An empty segment is one, too.
+    pub last_sure: Option<Moment>,
+    /// Whether the result has effects that follow `last_sure`.
+    pub has_unsure_effects: bool,
+    /// The sure moment that was beyond the bound of time.
+    pub next_sure: Option<Moment>,
     /// The segment that ended the replay before its bounds did.
     pub broken_by: Option<Error>,
     rows: BTreeMap<(Table, Bytes), Bytes>,
@@ -58,6 +65,9 @@ impl Archive {
             last: base.number,
             moment,
             has_reached_bound: false,
+            last_sure: Some(moment).filter(|_| !base.header.is_end_unsure),
+            has_unsure_effects: base.header.is_end_unsure,
+            next_sure: None,
             broken_by: None,
             rows,
             live,
@@ -141,6 +151,11 @@ impl Archive {
         if is_same { Ok(()) } else { Err(Error::damaged(&base.name(), "its hash is not that of the server")) }
     }
 
+    /// Reads the segments from a base to `last`, and checks that they continue it.
+    pub fn check_log(&self, base: &Base, last: u64) -> Result<(), Error> {
+        self.chain(base, last).try_for_each(|read| read.map(drop))
+    }
+
     /// The segments after a base. Each must continue the one before it.
     fn chain(
         &self,
@@ -189,10 +204,12 @@ impl Replay {
         entries: Vec<(Moment, Bytes)>,
         bounds: Bounds,
     ) -> Result<bool, &'static str> {
+        let times = &segment.header.times;
         for (after, mut effects) in entries {
-            if after.index > bounds.index || after.time > bounds.time {
+            if after.index > bounds.index || (times.is_sure(after.index) && !self.pass(after, bounds)) {
                 return Ok(false);
             }
+            self.has_unsure_effects |= !effects.is_empty() && !times.is_sure(after.index);
             let mut revision = self.moment.revision;
             while !effects.is_empty() {
                 let effect = records::take_effect(&mut effects)?;
@@ -214,7 +231,20 @@ impl Replay {
             }
             self.moment = after;
         }
-        if self.moment.is_same_entry(&segment.header.end) { Ok(true) } else { Err("it lacks an entry") }
+        if !self.moment.is_same_entry(&segment.header.end) {
+            return Err("it lacks an entry");
+        }
+        Ok(times.is_end_unsure || self.pass(segment.header.end, bounds))
+    }
+
+    /// Notes a moment with a sure time. Returns whether that is within the bounds.
+    fn pass(&mut self, sure: Moment, bounds: Bounds) -> bool {
+        if sure.time > bounds.time {
+            self.next_sure = Some(sure);
+        } else {
+            (self.last_sure, self.has_unsure_effects) = (Some(sure), false);
+        }
+        self.next_sure.is_none()
     }
 
     /// Keys and rows are copied, because a slice would keep its whole object in memory.

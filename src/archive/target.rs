@@ -7,7 +7,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::{Archive, Error};
+use super::Error;
 use crate::config::{AwsVariables, BackupLocation};
 use folder::BackupFolder;
 use s3::BackupBucket;
@@ -22,17 +22,15 @@ pub(super) enum ArchiveTarget {
     S3(Box<BackupBucket>),
 }
 
-impl Archive {
+impl ArchiveTarget {
     /// Once S3 has answered, reads that fail are repeated for minutes, and `warn` is told why. This suits a command, which
     /// would have to begin again. A server has its own retries, and must report failures at once.
     pub fn wait_out_outages(&mut self, warn: fn(&str)) {
-        if let ArchiveTarget::S3(bucket) = &mut self.target {
+        if let Self::S3(bucket) = self {
             bucket.wait_out_outages(warn);
         }
     }
-}
 
-impl ArchiveTarget {
     pub fn open(location: &BackupLocation, variables: &AwsVariables) -> Result<Self, Error> {
         Ok(match location {
             BackupLocation::Folder(path) => Self::Folder(BackupFolder(path.clone())),

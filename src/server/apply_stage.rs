@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use crate::api::front::dispatch::Observers;
-use crate::archive::records;
 use crate::base::ids::{LogIndex, MemberId};
 use crate::base::reply_queue::Outbox;
 use crate::cluster::peers::Peers;
@@ -89,7 +88,7 @@ impl ApplyStage {
             audit.log.skip(before, self.applier.revision());
         }
         if let Some(uploader) = &self.backup {
-            uploader.skip_to(backup::moment(&self.applier));
+            uploader.recorder.skip_to(self.applier.position(), self.applier.revision());
         }
         self.alarm_log.log_changes();
         tracing::info!(index, "installed a received snapshot");
@@ -97,8 +96,7 @@ impl ApplyStage {
 
     fn turn(&mut self, entries: Vec<CommittedEntry>, more_is_queued: bool) -> Result<(), Error> {
         let (began, commands) = (Instant::now(), entries.len());
-        // Taken before the answers, so that a restore to a time has every write that was acknowledged by then.
-        let time = self.backup.as_ref().map(|_| records::now());
+        let stamp = self.backup.as_ref().map(|uploader| uploader.recorder.stamp());
         let mut audit = self.audit.take();
         if let Some(audit) = &mut audit {
             let new = entries.iter().filter(|entry| entry.position.index > self.applier.position().index);
@@ -127,7 +125,10 @@ impl ApplyStage {
         self.audit = audit;
         if self.backup.is_some() || self.audit.is_some() {
             let effects = self.applier.take_effects();
-            self.backup.iter().zip(time).for_each(|(uploader, time)| uploader.record(&effects, time));
+            self.backup
+                .iter()
+                .zip(stamp)
+                .for_each(|(uploader, stamp)| uploader.recorder.record(&effects, stamp));
             self.audit.iter_mut().for_each(|audit| audit.end(&effects.changes));
         }
         if has_alarms {

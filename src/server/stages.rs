@@ -141,7 +141,7 @@ pub fn start(
         backup: None,
         audit: None,
     };
-    let apply = apply.with_backup(backup, data_dir.cluster())?.with_audit(&observers, data_dir.member());
+    let apply = apply.with_backup(backup, &data_dir)?.with_audit(&observers, data_dir.member());
     let apply = ApplyThread::new(apply, committed);
     let raft_thread = raft_thread.with_direct_apply(apply.direct_apply());
     let (options, rounds, (ends, ended)) = (persist_options(config), mailbox.clone(), mpsc::channel(4));

@@ -1,10 +1,13 @@
-//! `decklog backup` and `decklog restore`: the commands that read a continuous backup. None of them changes it.
+//! `decklog backup` and `decklog restore`: the commands that read a continuous backup. None of them changes its data.
 
 mod changes;
 mod choice;
 mod list;
+mod point;
 mod restore;
 mod scratch;
+#[cfg(test)]
+mod tests;
 mod times;
 mod undo;
 mod verify;
@@ -16,7 +19,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser};
 
-use crate::archive::{self, Archive, Timeline};
+use crate::archive::{self, Archive, Timeline, records};
 use crate::config::{AwsVariables, BackupLocation};
 use crate::net::client;
 use crate::net::tls::TlsArguments;
@@ -39,6 +42,8 @@ enum Command {
         #[command(flatten)]
         filter: changes::ChangeFilter,
     },
+    /// Ask the running cluster for a new base, after which its writes need no earlier object.
+    RequestBase(Source),
 }
 
 #[derive(Args)]
@@ -82,6 +87,12 @@ enum Error {
     NoTimeline(u64),
     #[error("faults in the backup: {0}")]
     Faults(usize),
+    #[error(
+        "a cluster in this backup may have been restored from this moment; give every member the same point:{0}"
+    )]
+    SeveralPoints(String),
+    #[error("the server prunes timeline {0} faster than it can be read; raise --backup-keep")]
+    Overtaken(u64),
     #[error("{0} exists; choose another name")]
     FileExists(PathBuf),
     #[error("{0}: {1}")]
@@ -104,6 +115,8 @@ struct OpenBackup {
     timelines: Vec<Timeline>,
     /// The one that the user has chosen.
     only: Option<u64>,
+    /// The time on this machine after the listing.
+    now: i64,
 }
 
 /// Runs `decklog backup` with the arguments after its name.
@@ -115,6 +128,7 @@ pub(crate) fn backup(args: Vec<OsString>) -> ExitCode {
         Command::Changes { source, filter } => {
             open(&source).and_then(|backup| changes::run(&backup, &filter))
         }
+        Command::RequestBase(source) => open(&source).and_then(|backup| request_base(&backup)),
     };
     match done {
         // The reader has seen enough, as with `head`.
@@ -132,14 +146,25 @@ pub(crate) fn restore(args: Vec<OsString>) -> ExitCode {
     }
 }
 
+fn request_base(backup: &OpenBackup) -> Result<(), Error> {
+    let timeline = choice::only_one(backup.chosen().collect())?;
+    backup.archive.request_base(timeline.number, timeline.last)?;
+    say(&format!(
+        "Requested a base of timeline {}. Its cluster begins one within 10 s; decklog backup list shows the result.",
+        timeline.number
+    ));
+    Ok(())
+}
+
 impl Reading {
     fn open(&self, location: &BackupLocation) -> Result<OpenBackup, Error> {
         let variables = AwsVariables::of(&std::env::vars_os().collect::<Vec<_>>());
-        let mut archive = Archive::open(location, self.backup_key_file.as_deref(), &variables)?;
-        archive.wait_out_outages(|cause| {
+        let warn = |cause: &str| {
             console::print_error(&format!("Warning: {cause}"));
-        });
-        let backup = OpenBackup { timelines: archive.catalog()?, archive, only: self.timeline };
+        };
+        let archive = Archive::open_patiently(location, self.backup_key_file.as_deref(), &variables, warn)?;
+        let backup =
+            OpenBackup { timelines: archive.catalog()?, archive, only: self.timeline, now: records::now() };
         match self.timeline {
             _ if backup.timelines.is_empty() => Err(Error::Empty(location.clone())),
             Some(number) if backup.chosen().next().is_none() => Err(Error::NoTimeline(number)),

@@ -42,6 +42,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/archive/key.rs",
             "src/archive/target/folder.rs",
             "src/cluster/peers/etcd/snapshots.rs",
+            "src/cluster/uploader/note.rs",
             "src/config/file.rs",
             "src/config/help.rs",
             "src/telemetry/logging/output.rs",

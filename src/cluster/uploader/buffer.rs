@@ -1,5 +1,6 @@
 //! The newest applied entries that are not known to be saved, encoded for segments. When the buffer is full, the oldest
-//! entries are lost, and the backup gets a gap.
+//! entries are lost, and the backup gets a gap. One very large entry does not count, because a large deletion is the
+//! write that most needs a backup, and `apply` had all its keys in memory anyway.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,13 +8,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
-use crate::archive::records::{self, EFFECT_BYTES, Moment};
-use crate::base::ids::Revision;
+use crate::archive::MAX_OBJECT_BYTES;
+use crate::archive::records::{self, EFFECT_BYTES, ENTRY_BYTES, Moment};
+use crate::base::ids::{LogPosition, Revision};
 use crate::pipeline::apply::AppliedEffects;
 use crate::storage::{StoredChange, TableWrite};
 
 /// Entries are kept in chunks of about this size. A chunk is the unit in which they are lost.
 const CHUNK_BYTES: usize = 128 << 10;
+/// A segment could not hold a larger entry.
+const MAX_ENTRY_BYTES: usize = MAX_OBJECT_BYTES / 8 * 7;
+/// The buffer knows at most this many series of entries with unsure times. Older ones are joined.
+const MAX_UNSURE: usize = 32;
 
 /// See the module. It needs a lock, because `apply` adds entries and the uploader takes them. The uploader holds it
 /// only to share or drop chunks.
@@ -35,6 +41,8 @@ struct State {
     open: Vec<u8>,
     /// The time of the oldest entry that is not known to be saved, also of a lost one.
     unsaved_since: Option<i64>,
+    /// The first and the last index of each series of entries with unsure times.
+    unsure: Vec<(u64, u64)>,
     is_closed: bool,
 }
 
@@ -50,36 +58,58 @@ pub(super) struct HeldEntries {
     /// The moment before the first entry.
     pub start: Moment,
     chunks: VecDeque<Chunk>,
+    unsure: Vec<(u64, u64)>,
+}
+
+/// The content of one segment.
+pub(super) struct SegmentEntries {
+    pub pieces: Vec<Bytes>,
+    pub end: Moment,
+    /// The first and the last index of each series with unsure times.
+    pub unsure: Vec<(u64, u64)>,
 }
 
 impl EntryBuffer {
     /// The state at `start` counts as unsaved, until it is found in the backup.
     pub fn new(start: Moment, capacity: usize) -> Self {
-        let (chunks, open, unsaved_since) = (VecDeque::new(), Vec::new(), Some(start.time));
-        let state = State { start, end: start, chunks, bytes: 0, open, unsaved_since, is_closed: false };
+        let state = State {
+            start,
+            end: start,
+            chunks: VecDeque::new(),
+            bytes: 0,
+            open: Vec::new(),
+            unsaved_since: Some(start.time),
+            unsure: Vec::new(),
+            is_closed: false,
+        };
         Self { state: Mutex::new(state), changed: Condvar::new(), capacity }
     }
 
-    pub fn push(&self, effects: &AppliedEffects, time: i64) {
+    /// `is_sure` tells whether `time` is that of an entry.
+    pub fn push(&self, effects: &AppliedEffects, time: i64, is_sure: impl Fn(LogPosition) -> bool) {
         let mut state = self.state.lock();
         let (mut changes, mut first_row) = (effects.changes.as_slice(), 0);
         for entry in &effects.entries {
             let own = take_through(&mut changes, entry.revision);
             let rows = &effects.rows[std::mem::replace(&mut first_row, entry.rows)..entry.rows];
             let (after, bytes) = (Moment::new(entry.position, entry.revision, time), size(own, rows));
-            if bytes > self.capacity {
+            if bytes > MAX_ENTRY_BYTES {
                 state.restart_at(after);
                 continue;
             }
-            state.open.reserve(bytes);
+            if bytes >= CHUNK_BYTES {
+                state.seal();
+            }
+            if !is_sure(entry.position) {
+                state.add_unsure(after.index);
+            }
+            state.open.reserve(bytes + ENTRY_BYTES);
             records::put_entry(&mut state.open, after, |out| encode(own, rows, out));
             state.end = after;
             state.unsaved_since.get_or_insert(time);
             if state.open.len() >= CHUNK_BYTES {
                 state.seal();
-                while state.bytes > self.capacity {
-                    state.drop_first_chunk();
-                }
+                state.shrink_to(self.capacity);
                 self.changed.notify_all();
             }
         }
@@ -101,6 +131,7 @@ impl EntryBuffer {
             state.drop_first_chunk();
         }
         state.unsaved_since = None;
+        state.unsure.retain(|(_, last)| *last > index);
         if let Some(chunk) = state.chunks.front_mut() {
             let (saved, end) = chunk.through(index).unwrap_or((Bytes::new(), state.start));
             chunk.entries = chunk.entries.slice(saved.len()..);
@@ -112,7 +143,7 @@ impl EntryBuffer {
     pub fn held(&self) -> HeldEntries {
         let mut state = self.state.lock();
         state.seal();
-        HeldEntries { start: state.start, chunks: state.chunks.clone() }
+        HeldEntries { start: state.start, chunks: state.chunks.clone(), unsure: state.unsure.clone() }
     }
 
     /// The moment after the newest entry.
@@ -154,12 +185,40 @@ impl EntryBuffer {
 
 impl State {
     fn seal(&mut self) {
-        if !self.open.is_empty() {
-            // The copy has no spare room, so `bytes` tells the memory.
-            self.chunks.push_back(Chunk { entries: Bytes::copy_from_slice(&self.open), end: self.end });
-            self.bytes += self.open.len();
-            self.open.clear();
-            self.open.shrink_to(2 * CHUNK_BYTES);
+        if self.open.is_empty() {
+            return;
+        }
+        // A chunk has no spare room, so `bytes` tells the memory. A large one is not copied.
+        let entries = if self.open.len() > 2 * CHUNK_BYTES {
+            Bytes::from(std::mem::take(&mut self.open).into_boxed_slice())
+        } else {
+            Bytes::copy_from_slice(&self.open)
+        };
+        self.bytes += entries.len();
+        self.chunks.push_back(Chunk { entries, end: self.end });
+        self.open.clear();
+        self.open.shrink_to(2 * CHUNK_BYTES);
+    }
+
+    fn shrink_to(&mut self, capacity: usize) {
+        let exempt = |chunks: &VecDeque<Chunk>| {
+            let largest = chunks.iter().map(|chunk| chunk.entries.len()).max();
+            largest.filter(|bytes| *bytes > capacity / 2).unwrap_or(0)
+        };
+        while self.bytes > capacity && self.bytes - exempt(&self.chunks) > capacity {
+            self.drop_first_chunk();
+        }
+    }
+
+    /// Marks the entry that follows `end`.
+    fn add_unsure(&mut self, index: u64) {
+        match self.unsure.last_mut() {
+            Some((_, last)) if *last == self.end.index => *last = index,
+            _ => self.unsure.push((index, index)),
+        }
+        if self.unsure.len() > MAX_UNSURE {
+            let (first, _) = self.unsure.remove(0);
+            self.unsure[0].0 = first;
         }
     }
 
@@ -192,9 +251,9 @@ impl Chunk {
 }
 
 impl HeldEntries {
-    /// The entries for a segment of about `limit` bytes, and the moment after them. It ends with `through` at the
-    /// latest. If that entry is no longer here, the segment is empty and ends there.
-    pub fn first(self, limit: usize, through: Moment) -> (Vec<Bytes>, Moment) {
+    /// The entries for a segment of about `limit` bytes. It ends with `through` at the latest. If that entry is no
+    /// longer here, the segment is empty and ends there.
+    pub fn first(mut self, limit: usize, through: Moment) -> SegmentEntries {
         let (mut pieces, mut end, mut bytes) = (Vec::new(), through, 0);
         for (piece, after) in self.chunks.iter().map_while(|chunk| chunk.through(through.index)) {
             bytes += piece.len();
@@ -204,7 +263,8 @@ impl HeldEntries {
             pieces.push(piece);
             end = after;
         }
-        (pieces, end)
+        self.unsure.retain(|(first, last)| *first <= end.index && *last > self.start.index);
+        SegmentEntries { pieces, end, unsure: self.unsure }
     }
 
     /// The entries from this index on, each with its effects.
@@ -213,6 +273,13 @@ impl HeldEntries {
         chunks
             .flat_map(|chunk| entries(chunk.entries.clone()))
             .skip_while(move |(after, _)| after.index < index)
+    }
+}
+
+impl SegmentEntries {
+    /// The moment after each entry.
+    pub fn moments(&self) -> impl Iterator<Item = Moment> {
+        self.pieces.iter().flat_map(|piece| entries(piece.clone())).map(|(after, _)| after)
     }
 }
 

@@ -1,17 +1,23 @@
 //! Finds the timeline that has the history of this cluster. Ids do not tell: a restored, emptied or copied cluster may
-//! have the same ones. So a member continues a log only if its newest entries are the member's own. In any doubt, it
-//! leaves a gap or begins a timeline. Both start from a new base, so a wrong guess cannot spoil a restore.
+//! have the same ones. Three things do: the author of the newest segment, its position, and its effects.
+//!
+//! | position | author is of this cluster | author is unknown |
+//! | --- | --- | --- |
+//! | an entry that this member has | continue | continue if effects are equal, else after a gap |
+//! | earlier | continue after a gap | continue after a gap if effects are equal |
+//!
+//! In all other cases, and if any effect differs, the member begins a timeline. A gap and a timeline both start from a
+//! new base, so doubt cannot spoil a restore.
 
 use std::ops::ControlFlow;
-use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Error;
-use super::buffer::{EntryBuffer, HeldEntries};
+use super::buffer::HeldEntries;
+use super::{Error, Recorder};
 use crate::archive::records::{self, Effect};
-use crate::archive::{Archive, Moment, Segment, block_on};
-use crate::pipeline::consensus::{ConsensusError, Handle};
+use crate::archive::{self, Archive, Moment, ObjectFlaw, Segment};
+use crate::base::ids::Revision;
 use crate::state::mvcc::{self, Reader};
 use crate::storage::StoredChange;
 use crate::wire::EncodedKeyValue;
@@ -20,6 +26,8 @@ use crate::wire::EncodedKeyValue;
 const MAX_COMPARED: u64 = 16;
 /// A member asks for this many next segments by name. That costs less than listings.
 const MAX_PROBES: u64 = 4;
+/// A timeline is continued after at most this many damaged segments.
+const MAX_DAMAGED: u64 = 4;
 
 /// The place of this member's next segment.
 pub(super) enum Continuation {
@@ -54,24 +62,37 @@ impl Continuation {
 }
 
 /// Whether a log has the history of this member.
-#[derive(PartialEq)]
+#[derive(Clone, Copy, PartialEq)]
 enum Kinship {
     Proven,
-    /// It may be an earlier part of that history.
+    /// It is an earlier part of that history, or cannot be compared.
     Possible,
+    /// It may have that history, and has a key that this member lacks.
+    Locked,
     Foreign,
+}
+
+/// The result of comparing the newest effects that both a log and this member have.
+#[derive(Clone, Copy, PartialEq)]
+enum Effects {
+    Equal,
+    Different,
+    /// They are pruned, compacted or unreadable, or there are none.
+    Unknown,
 }
 
 pub(super) struct KinshipCheck<'a> {
     pub archive: &'a Archive,
-    pub buffer: &'a EntryBuffer,
+    pub recorder: &'a Recorder,
     pub cluster: &'a str,
-    pub consensus: &'a Handle,
     pub reader: &'a Reader,
 }
 
 impl KinshipCheck<'_> {
     /// `known` is the segment that was the newest before.
+    ///
+    /// # Errors
+    /// `MissingKey` if a segment of this member would hide an encrypted backup, or reveal its data.
     pub fn find(&self, known: Option<&Segment>) -> Result<Continuation, Error> {
         if let Some(known) = known
             && let Some(number) = self.newest_after(known)?
@@ -79,9 +100,8 @@ impl KinshipCheck<'_> {
         {
             return Ok(Continuation::Unbroken(head));
         }
-        let (timelines, mut possible) = (self.archive.timelines()?, None);
-        let mut free = 1;
-        for timeline in timelines.into_iter().rev() {
+        let (mut free, mut candidate, mut any_key) = (1, None, None);
+        for timeline in self.archive.timelines()?.into_iter().rev() {
             // A folder without segments or bases may be that of a member that is writing its first one.
             let Some(number) = self.archive.last_segment(timeline)? else {
                 free = free.max(timeline + u64::from(!self.archive.bases(timeline)?.is_empty()));
@@ -90,13 +110,22 @@ impl KinshipCheck<'_> {
             free = free.max(timeline + 1);
             match self.judge(timeline, number)? {
                 Some((head, Kinship::Proven)) => return Ok(Continuation::Unbroken(head)),
-                Some((head, Kinship::Possible)) => possible = possible.or(Some(head)),
-                Some((_, Kinship::Foreign)) | None => {}
+                Some((head, Kinship::Foreign)) => any_key = any_key.or(head.key),
+                judged => candidate = candidate.or(judged),
             }
         }
+        let place = match (candidate, any_key) {
+            (Some((Segment { key: Some(key), .. }, Kinship::Locked)), _) => {
+                return Err(Error::MissingKey(key));
+            }
+            (Some((head, _)), _) => Continuation::AfterGap(head),
+            // This cluster may have been restored from that timeline.
+            (None, Some(key)) if self.archive.key_id().is_none() => return Err(Error::MissingKey(key)),
+            (None, _) => Continuation::First(free),
+        };
         // A member that is cut off, or has just joined, must not record its old state as the present one.
-        self.catch_up()?;
-        Ok(possible.map_or(Continuation::First(free), Continuation::AfterGap))
+        self.recorder.catch_up()?;
+        Ok(place)
     }
 
     /// `None` if there are no newer segments, or many.
@@ -109,108 +138,122 @@ impl KinshipCheck<'_> {
         Ok(None)
     }
 
-    /// `None` if the segment cannot be read.
-    fn judge(&self, timeline: u64, number: u64) -> Result<Option<(Segment, Kinship)>, Error> {
-        let head = match self.archive.segment(timeline, number) {
-            Err(flaw) if flaw.is_flaw() => {
-                tracing::warn!(%flaw, "a timeline of the backup cannot be continued");
-                return Ok(None);
-            }
-            head => head?,
-        };
-        let kinship = self.kinship(&head)?;
-        Ok(Some((head, kinship)))
+    /// Judges a timeline by its newest segment. `None` if its end cannot be read.
+    fn judge(&self, timeline: u64, newest: u64) -> Result<Option<(Segment, Kinship)>, Error> {
+        for number in (newest.saturating_sub(MAX_DAMAGED)..=newest).rev() {
+            let head = match self.archive.segment(timeline, number) {
+                Ok(head) => head,
+                Err(archive::Error::Unusable { flaw: ObjectFlaw::Newer(_), .. }) => break,
+                Err(error) => {
+                    let flaw = error.into_flaw()?;
+                    tracing::debug!(%flaw, "the end of a timeline cannot be read");
+                    continue;
+                }
+            };
+            let kinship = match self.kinship(&head)? {
+                // The next segment follows the damaged ones, and begins a run.
+                Kinship::Proven if number < newest => Kinship::Possible,
+                kinship => kinship,
+            };
+            return Ok(Some((Segment { number: newest, ..head }, kinship)));
+        }
+        Ok(None)
     }
 
     fn kinship(&self, head: &Segment) -> Result<Kinship, Error> {
-        let end = head.header.end;
-        if head.header.cluster != self.cluster {
+        let is_own_author = head.header.author.and_then(|author| self.recorder.host.knows(author));
+        if head.header.cluster != self.cluster || is_own_author == Some(false) {
             return Ok(Kinship::Foreign);
         }
+        let (is_own_author, buffer, end) = (is_own_author.is_some(), &self.recorder.buffer, head.header.end);
         // The segment was read before, so afterwards this member has all entries that its own cluster put there.
-        if end.index > self.buffer.end().index && end.index > self.catch_up()? {
+        if end.index > buffer.end().index && end.index > self.recorder.catch_up()? {
             return Ok(Kinship::Foreign);
         }
         let (start, own) = {
-            let held = self.buffer.held();
+            let held = buffer.held();
             (held.start, held.from(end.index).next().map(|(after, _)| after))
         };
-        if end.index < start.index {
-            let is_earlier = end.term <= start.term && end.revision <= start.revision;
-            Ok(if is_earlier { Kinship::Possible } else { Kinship::Foreign })
-        } else if [Some(start), own].iter().flatten().any(|own| own.is_same_entry(&end)) {
-            self.compare(head)
-        } else {
-            Ok(Kinship::Foreign)
+        let is_held = [Some(start), own].iter().flatten().any(|own| own.is_same_entry(&end));
+        let is_earlier = end.index < start.index && end.term <= start.term && end.revision <= start.revision;
+        if !is_held && !is_earlier {
+            return Ok(Kinship::Foreign);
         }
+        if head.key.as_ref().is_some_and(|key| !self.archive.has_key(key)) {
+            // These entries are saved, so they must not count as a backlog of this member.
+            if is_own_author && is_held {
+                buffer.forget_through(end.index);
+            }
+            return Ok(Kinship::Locked);
+        }
+        // A restore with a key refuses objects without encryption, so the first encrypted segment begins a run.
+        let begins_encryption = head.key.is_none() && self.archive.key_id().is_some();
+        let effects = self.compare(head)?;
+        let is_own = is_own_author || effects == Effects::Equal;
+        Ok(match effects {
+            Effects::Different => Kinship::Foreign,
+            _ if is_own && is_held && !begins_encryption => Kinship::Proven,
+            _ if is_own || is_held => Kinship::Possible,
+            _ => Kinship::Foreign,
+        })
     }
 
-    /// Compares the newest effects that both the log and this member have.
-    fn compare(&self, head: &Segment) -> Result<Kinship, Error> {
-        let oldest = head.header.run.max(head.number.saturating_sub(MAX_COMPARED));
-        for number in (oldest..=head.number).rev() {
-            let entries = match self.archive.read_segments(head.timeline, number..=number).next() {
-                Some(Ok((_, entries))) => entries,
-                Some(Err(error)) if !error.is_flaw() => return Err(error.into()),
-                // It is pruned, or has another key.
-                _ if number < head.number => break,
-                _ => return Ok(Kinship::Possible),
+    fn compare(&self, head: &Segment) -> Result<Effects, Error> {
+        let archive = if head.key.is_some() { self.archive.clone() } else { self.archive.without_keys() };
+        let mut number = head.header.entries_in.unwrap_or(head.number);
+        for _ in 0..MAX_COMPARED {
+            let read = archive.read_segments(head.timeline, number..=number).next();
+            let (segment, entries) = match read.expect("one segment is read") {
+                Ok(read) => read,
+                Err(error) => return Ok(error.into_flaw().map(|_| Effects::Unknown)?),
             };
             // Taken after the download, so that a slow target keeps no lost entries in memory.
-            let held = self.buffer.held();
+            let held = self.recorder.buffer.held();
             let (earlier, common) =
                 entries.split_at(entries.partition_point(|(after, _)| after.index <= held.start.index));
-            if let Some(kinship) = compare_with_buffer(common, &held) {
-                return Ok(kinship);
+            let effects = compare_with_buffer(common, &held);
+            if effects != Effects::Unknown {
+                return Ok(effects);
             }
             if let Some(put) = earlier.iter().rev().find_map(|(_, effects)| first_put(effects.clone())) {
                 return self.compare_with_store(put);
             }
+            number = segment.header.entries_in.unwrap_or(number.saturating_sub(1));
         }
-        // The log shows no effect. So this member must have none either.
-        let held = self.buffer.held();
-        let mut own = held.from(0).take_while(|(after, _)| after.index <= head.header.end.index);
-        Ok(if own.all(|(_, effects)| effects.is_empty()) { Kinship::Proven } else { Kinship::Possible })
+        Ok(Effects::Unknown)
     }
 
     /// Clusters that one script has filled may differ only in their values.
-    fn compare_with_store(&self, put: StoredChange) -> Result<Kinship, Error> {
+    fn compare_with_store(&self, put: StoredChange) -> Result<Effects, Error> {
         let (mut is_own, pair) = (false, EncodedKeyValue::from_encoded(put.pair));
-        let visited = self.reader.snapshot().changes(put.at.main, put.at.main, &mut |own| {
+        let snapshot = self.reader.snapshot();
+        let visited = snapshot.changes(put.at.main, put.at.main, &mut |own| {
             is_own |= own.at == put.at && own.pair == pair;
             ControlFlow::Continue(())
         });
         match visited {
-            Ok(_) => Ok(if is_own { Kinship::Proven } else { Kinship::Foreign }),
-            // Index, term and revision are all that is left to compare.
-            Err(mvcc::Error::Compacted) => Ok(Kinship::Proven),
+            Ok(_) => Ok(if is_own { Effects::Equal } else { Effects::Different }),
+            // A compaction keeps the pair, unless its key has changed since.
+            Err(mvcc::Error::Compacted) => {
+                let key = pair.decode().map(|pair| pair.key).unwrap_or_default();
+                let kept = snapshot.previous(&key, Revision(put.at.main.0 + 1))?;
+                Ok(if kept == Some(pair) { Effects::Equal } else { Effects::Unknown })
+            }
             Err(error) => Err(error.into()),
         }
     }
-
-    /// Waits until the buffer has every entry that was committed before this call. Returns the newest index.
-    fn catch_up(&self) -> Result<u64, Error> {
-        block_on(self.consensus.read_barrier())??;
-        let applied = self.consensus.status().applied.index.0;
-        // `apply` fills the buffer just after its answers.
-        while self.buffer.end().index < applied {
-            if !self.buffer.wait(Duration::from_millis(1)) {
-                return Err(ConsensusError::Stopped.into());
-            }
-        }
-        Ok(applied)
-    }
 }
 
-/// `None` if the entries are equal, but have no effect that would prove anything.
-fn compare_with_buffer(entries: &[(Moment, Bytes)], held: &HeldEntries) -> Option<Kinship> {
-    let mut own = held.from(entries.first()?.0.index);
+/// Equal entries without any effect prove nothing.
+fn compare_with_buffer(entries: &[(Moment, Bytes)], held: &HeldEntries) -> Effects {
+    let Some((first, _)) = entries.first() else { return Effects::Unknown };
+    let mut own = held.from(first.index);
     for (after, effects) in entries {
         if !own.next().is_some_and(|own| own.0.is_same_entry(after) && own.1 == effects) {
-            return Some(Kinship::Foreign);
+            return Effects::Different;
         }
     }
-    entries.iter().any(|(_, effects)| !effects.is_empty()).then_some(Kinship::Proven)
+    if entries.iter().all(|(_, effects)| effects.is_empty()) { Effects::Unknown } else { Effects::Equal }
 }
 
 fn first_put(mut effects: Bytes) -> Option<StoredChange> {

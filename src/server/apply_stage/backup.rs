@@ -1,15 +1,15 @@
 //! Connects the continuous backup to the apply thread.
 
 use std::path::absolute;
+use std::sync::Arc;
 
 use super::ApplyStage;
-use crate::archive::{Archive, Moment, records};
-use crate::base::ids::ClusterId;
+use crate::archive::Archive;
 use crate::base::memory;
-use crate::cluster::uploader::{Uploader, UploaderParts};
+use crate::cluster::uploader::{BackupNoteFile, RecorderStart, ServerHost, Uploader, UploaderParts};
 use crate::config::{BackupConfig, BackupLocation, Config};
-use crate::pipeline::apply::Applier;
 use crate::server::Error;
+use crate::storage::datadir::{DataDir, Places};
 
 const MAX_MEMORY_BYTES: usize = 64 << 20;
 
@@ -44,21 +44,29 @@ impl ApplyStage {
     ///
     /// # Errors
     /// `Thread`.
-    pub fn with_backup(mut self, backup: Option<CheckedBackup>, cluster: ClusterId) -> Result<Self, Error> {
+    pub fn with_backup(mut self, backup: Option<CheckedBackup>, data_dir: &DataDir) -> Result<Self, Error> {
         let Some(CheckedBackup { archive, config }) = backup else { return Ok(self) };
         let key = archive.key_id().unwrap_or("none");
         tracing::info!(to = %config.location, keep = ?config.keep, key, "starting the continuous backup");
-        let (consensus, reader, metrics) =
-            (self.consensus.clone(), self.applier.reader(), self.metrics.clone());
-        let parts = UploaderParts { archive, keep: config.keep, cluster, consensus, reader, metrics };
-        let memory = memory::part(32, MAX_MEMORY_BYTES);
+        let host = ServerHost {
+            consensus: self.consensus.clone(),
+            member: data_dir.member(),
+            incarnation: data_dir.incarnation(),
+            known: data_dir.known().clone(),
+            note: BackupNoteFile::new(&Places::of(data_dir.root(), None).home, &config.location.to_string()),
+        };
+        let (position, revision) = (self.applier.position(), self.applier.revision());
         self.applier.keep_effects();
-        self.backup = Some(Uploader::start(parts, moment(&self.applier), memory)?);
+        self.backup = Some(Uploader::start(UploaderParts {
+            archive,
+            keep: config.keep,
+            cluster: data_dir.cluster(),
+            host: Arc::new(host),
+            reader: self.applier.reader(),
+            metrics: self.metrics.clone(),
+            start: RecorderStart { position, revision, replayed_through: self.replayed_through },
+            memory: memory::part(32, MAX_MEMORY_BYTES),
+        })?);
         Ok(self)
     }
-}
-
-/// The state of the applier now.
-pub(super) fn moment(applier: &Applier) -> Moment {
-    Moment::new(applier.position(), applier.revision(), records::now())
 }

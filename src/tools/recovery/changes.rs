@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::{Error, OpenBackup, has_prefix, no_faults, print, shown, times};
 use crate::archive::records::{self, Effect};
-use crate::archive::{Archive, Moment, Timeline};
+use crate::archive::{Archive, Moment, Segment, Timeline};
 use crate::tools::console;
 use crate::wire::KeyValue;
 
@@ -57,14 +57,15 @@ impl ChangeFilter {
             {
                 print("GAP: changes may be missing here\n")?;
             }
-            let lines = entries.into_iter().map(|(after, effects)| self.lines(&after, effects));
+            let lines = entries.into_iter().map(|(after, effects)| self.lines(&segment, &after, effects));
             let lines = lines.collect::<Result<String, _>>();
             print(&lines.map_err(|what| crate::archive::Error::damaged(&segment.name(), what))?)?;
         }
         Ok(faults)
     }
 
-    fn lines(&self, after: &Moment, mut effects: Bytes) -> Result<String, &'static str> {
+    fn lines(&self, segment: &Segment, after: &Moment, mut effects: Bytes) -> Result<String, &'static str> {
+        let doubt = if segment.header.times.is_sure(after.index) { "" } else { " (unsure)" };
         let mut lines = String::new();
         while !effects.is_empty() && self.since.is_none_or(|since| since <= after.time) {
             let Effect::Change(change) = records::take_effect(&mut effects)? else { continue };
@@ -76,7 +77,7 @@ impl ChangeFilter {
                     _ => "changed",
                 };
                 let (time, revision) = (times::shown(after.time), change.at.main);
-                lines += &format!("{time}  revision {revision}  {kind}  {}\n", shown(&pair.key));
+                lines += &format!("{time}{doubt}  revision {revision}  {kind}  {}\n", shown(&pair.key));
             }
         }
         Ok(lines)

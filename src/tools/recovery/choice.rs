@@ -1,34 +1,21 @@
-//! Finds the moment that the user wants. It never guesses a timeline, and never takes an earlier moment in silence.
-
-use std::fmt;
-use std::str::FromStr;
+//! Finds the moment that the user wants. Where the cluster or the moment is in doubt, it names the candidates and stops.
 
 use super::OpenBackup;
+use super::point::{REVISION_STEP, RestorePoint};
 use super::times::{self, described};
-use crate::archive::{self, Archive, Bounds, Moment, Replay, Span, Timeline};
+use crate::archive::{self, Archive, Bounds, CLOCK_TOLERANCE, Moment, Replay, Setback, Span, Timeline};
 use crate::tools::console;
 
-/// A restored cluster begins at a multiple of this revision, and at least this far above all saved ones.
-const REVISION_STEP: i64 = 1_000_000_000;
-/// Leaves room for all revisions that a cluster can ever write.
-const MAX_REVISION: i64 = 1 << 61;
+/// The clock of this machine may be this many microseconds behind those of the members.
+const OWN_CLOCK_TOLERANCE: i64 = 60 * CLOCK_TOLERANCE;
+const BY_REVISION: &str = "find the moment with decklog backup changes, and give it as --revision";
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum WantedMoment {
     Newest,
     Revision(i64),
     Time(i64),
     Point(RestorePoint),
-}
-
-/// Everything that decides the result of a restore. It stays the same while the backup grows.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RestorePoint {
-    timeline: u64,
-    index: u64,
-    revision: i64,
-    /// The revision of the restored cluster.
-    pub raised: i64,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -37,8 +24,8 @@ pub(super) enum Error {
     Archive(#[from] archive::Error),
     #[error("several clusters have written to this backup; choose one with --timeline:{0}")]
     Several(String),
-    #[error("no timeline has that moment; decklog backup list shows what can be restored")]
-    NoTimeline,
+    #[error("no timeline has that moment:{0}")]
+    NoTimeline(String),
     #[error("timeline {0} has no usable base; decklog backup list tells more")]
     NoBase(u64),
     #[error("that is too early; the oldest moment in the backup is {}", described(.0))]
@@ -49,6 +36,27 @@ pub(super) enum Error {
     Gap(Moment),
     #[error("{flaw}; {}", last_point(last.as_ref()))]
     Broken { flaw: String, last: Option<Moment> },
+    #[error(
+        "that time is in the future; a time without a date means today, and \"yesterday 23:50\" the day before"
+    )]
+    Future,
+    #[error(
+        "the backup ends {} before that time, with {}, and may lack later writes; if the cluster runs, wait a minute \
+         and repeat; to restore that end, give --timeline {timeline} --revision {}",
+        times::distance(end.time, *time), described(end), end.revision
+    )]
+    AfterEnd { timeline: u64, end: Moment, time: i64 },
+    #[error(
+        "the writes around that time have no sure times, because a member crashed, was cut off, or saw its clock jump; \
+         the state then was one of the revisions {}; {BY_REVISION}",
+        match first { Some(first) => format!("{first} to {last}"), None => format!("up to {last}") }
+    )]
+    Unsure { first: Option<i64>, last: i64 },
+    #[error("{flaw}, so that time may mean {}; {BY_REVISION}", match found {
+        Some(found) => format!("revision {found}, or another one"),
+        None => "several moments".to_owned(),
+    })]
+    WrongClock { flaw: String, found: Option<i64> },
 }
 
 /// Tells what is left before a fault.
@@ -59,19 +67,54 @@ pub(super) fn last_point(last: Option<&Moment>) -> String {
     }
 }
 
+/// The candidate, if there is no other one.
+pub(super) fn only_one(candidates: Vec<&Timeline>) -> Result<&Timeline, Error> {
+    match candidates.as_slice() {
+        [only] => Ok(only),
+        several => Err(Error::Several(several.iter().map(|timeline| summary(timeline)).collect())),
+    }
+}
+
+/// The setbacks of a timeline, each with its description. A log that ends in the future has one at its end.
+pub(super) fn setbacks(
+    backup: &OpenBackup,
+    timeline: &Timeline,
+) -> Result<Vec<(Setback, String)>, archive::Error> {
+    let spinner = console::spinner(format!("checking the times of timeline {}", timeline.number));
+    let found = backup.archive.setbacks(timeline, &|| spinner.tick());
+    spinner.finish_and_clear();
+    let is_future = |moment: &Moment| moment.time > backup.now.saturating_add(OWN_CLOCK_TOLERANCE);
+    // A time in the future was certainly the wrong one, so it does no harm once it is pruned.
+    let matters = |setback: &Setback| setback.segment >= timeline.first || !is_future(&setback.before);
+    let described_setback = |setback: Setback| {
+        let (before, after) = (described(&setback.before), described(&setback.after));
+        (setback, format!("a clock was wrong: {before} is followed by {after}"))
+    };
+    let mut setbacks: Vec<_> = found?.into_iter().filter(matters).map(described_setback).collect();
+    if let Some(before) = timeline.head.as_ref().and_then(|head| head.last_sure()).filter(is_future) {
+        let after = Moment { time: backup.now, ..before };
+        let setback = Setback { before, after, segment: timeline.last, running_time: backup.now };
+        setbacks.push((setback, format!("a clock is wrong: {} is in the future", described(&before))));
+    }
+    Ok(setbacks)
+}
+
 impl WantedMoment {
     /// Reads the backup up to the moment.
     pub fn find(self, backup: &OpenBackup) -> Result<(Replay, RestorePoint), Error> {
-        let replay = self.replay(&backup.archive, self.timeline(backup)?)?;
-        let ends = backup.timelines.iter().filter_map(|timeline| Some(extent(timeline)?.1.revision));
-        let highest = ends.fold(replay.moment.revision, i64::max).min(MAX_REVISION);
-        // The rounding gives all members the same number, even if the old cluster still writes.
-        let raised = match self {
-            Self::Point(point) => point.raised,
-            _ => (highest / REVISION_STEP + 2) * REVISION_STEP,
+        if matches!(self, Self::Time(time) if time > backup.now.saturating_add(CLOCK_TOLERANCE)) {
+            return Err(Error::Future);
+        }
+        let timeline = self.timeline(backup)?;
+        let mut replay = self.replay(&backup.archive, timeline);
+        if let Self::Time(time) = self {
+            replay = check_time(time, replay, &setbacks(backup, timeline)?);
+        }
+        let replay = replay?;
+        let point = match self {
+            Self::Point(point) => point,
+            _ => RestorePoint::of(&replay, &backup.timelines),
         };
-        let Moment { index, revision, .. } = replay.moment;
-        let point = RestorePoint { timeline: replay.base.timeline, index, revision, raised };
         Ok((replay, point))
     }
 
@@ -84,39 +127,34 @@ impl WantedMoment {
         }
     }
 
-    fn is(self, moment: &Moment) -> bool {
+    /// Whether a replay that has not reached a bound ends with this moment.
+    fn is_end_of(self, replay: &Replay) -> bool {
+        let Moment { index, revision, .. } = replay.moment;
         match self {
             Self::Newest => false,
-            Self::Revision(revision) => moment.revision == revision,
-            Self::Time(time) => moment.time == time,
-            Self::Point(point) => (moment.index, moment.revision) == (point.index, point.revision),
+            Self::Revision(wanted) => revision == wanted,
+            Self::Time(time) => replay.last_sure.is_some_and(|sure| sure.time == time),
+            Self::Point(point) => (index, revision) == (point.index, point.revision),
         }
     }
 
+    /// A timeline that is quiet, stalled or pruned stays a candidate. Otherwise another cluster would answer for it.
     fn timeline(self, backup: &OpenBackup) -> Result<&Timeline, Error> {
-        let mut candidates: Vec<&Timeline> = backup.chosen().collect();
-        if let Self::Point(point) = self {
-            candidates.retain(|timeline| timeline.number == point.timeline);
-        } else if candidates.len() > 1 {
-            let (all, bounds) = (candidates.clone(), self.bounds());
-            candidates.retain(|timeline| match (self, extent(timeline)) {
-                (_, None) => true,
-                (Self::Newest, Some(_)) => !all.iter().any(|later| succeeds(later, timeline)),
-                (_, Some((first, end))) if !bounds.include(&end) || self.is(&end) => bounds.include(&first),
-                // It has ended by then. It may be idle, unless another one has taken its place.
-                (Self::Time(time), Some(_)) => {
-                    let is_at_work =
-                        |other: &Timeline| extent(other).is_some_and(|(_, end)| end.time >= time);
-                    !all.iter().any(|later| succeeds(later, timeline) || is_at_work(later))
-                }
-                (_, Some(_)) => false,
-            });
+        let (chosen, mut candidates): (Vec<&Timeline>, _) = (backup.chosen().collect(), Vec::new());
+        for timeline in &chosen {
+            let is_candidate = match self {
+                Self::Point(point) => timeline.number == point.timeline,
+                _ if chosen.len() == 1 => true,
+                Self::Newest => true,
+                Self::Revision(revision) => may_have_revision(timeline, revision),
+                Self::Time(time) => !began_after(timeline, time) || !setbacks(backup, timeline)?.is_empty(),
+            };
+            candidates.extend(is_candidate.then_some(*timeline));
         }
-        match candidates.as_slice() {
-            [] => Err(Error::NoTimeline),
-            [only] => Ok(only),
-            several => Err(Error::Several(several.iter().map(|timeline| summary(timeline)).collect())),
+        if candidates.is_empty() {
+            return Err(Error::NoTimeline(chosen.into_iter().map(summary).collect()));
         }
+        only_one(candidates)
     }
 
     fn replay(self, archive: &Archive, timeline: &Timeline) -> Result<Replay, Error> {
@@ -139,11 +177,21 @@ impl WantedMoment {
         // A base that cannot be read may be the one that would end the gap.
         let bad_base = timeline.flaws.last().filter(|_| span.last < timeline.last);
         match replay.broken_by.as_ref().or(span.broken_by.as_ref()).or(bad_base) {
-            _ if replay.has_reached_bound || self.is(&last) => Ok(replay),
+            _ if replay.has_reached_bound || self.is_end_of(&replay) => Ok(replay),
             Some(flaw) => Err(Error::Broken { flaw: flaw.to_string(), last: Some(last) }),
             None if span.last < timeline.last => Err(Error::Gap(last)),
-            None if matches!(self, Self::Newest | Self::Time(_)) => Ok(replay),
-            None => Err(Error::TooLate(last)),
+            None => match self {
+                Self::Newest => Ok(replay),
+                Self::Time(time) => {
+                    let known = replay.last_sure.filter(|_| !replay.has_unsure_effects).unwrap_or(last);
+                    Err(Error::AfterEnd {
+                        timeline: timeline.number,
+                        end: Moment { time: known.time, ..last },
+                        time,
+                    })
+                }
+                Self::Revision(_) | Self::Point(_) => Err(Error::TooLate(last)),
+            },
         }
     }
 
@@ -165,50 +213,57 @@ impl WantedMoment {
     }
 }
 
+/// A replay has the state at a time only if the sure times on both sides of its end can be trusted, and no write is
+/// between them.
+fn check_time(
+    time: i64,
+    replay: Result<Replay, Error>,
+    setbacks: &[(Setback, String)],
+) -> Result<Replay, Error> {
+    let found = replay.as_ref().ok();
+    let first = found.and_then(|replay| replay.last_sure).map_or(time, |sure| sure.time);
+    let last = found.and_then(|replay| replay.next_sure).map_or(time, |sure| sure.time);
+    if let Some((_, flaw)) = setbacks.iter().find(|(setback, _)| setback.touches(first, last)) {
+        return Err(Error::WrongClock {
+            flaw: flaw.clone(),
+            found: found.map(|replay| replay.moment.revision),
+        });
+    }
+    let replay = replay?;
+    if replay.has_unsure_effects {
+        let first = replay.last_sure.map(|sure| sure.revision);
+        return Err(Error::Unsure { first, last: replay.moment.revision });
+    }
+    Ok(replay)
+}
+
+/// Each restore raises the revision into another step, so only there can a timeline have it.
+fn may_have_revision(timeline: &Timeline, revision: i64) -> bool {
+    extent(timeline).is_none_or(|(first, end)| {
+        (first.revision / REVISION_STEP..=end.revision.saturating_add(REVISION_STEP / 2) / REVISION_STEP)
+            .contains(&(revision / REVISION_STEP))
+    })
+}
+
+/// Whether the cluster was new or just restored when its timeline began, and that was after `time`.
+fn began_after(timeline: &Timeline, time: i64) -> bool {
+    timeline.spans.first().map(|span| &span.bases[0].header).is_some_and(|base| {
+        let has_no_writes = base.end.revision == 1 || base.end.revision % REVISION_STEP == 0;
+        timeline.first == 1 && has_no_writes && !base.is_end_unsure && base.end.time > time
+    })
+}
+
 /// The first and the last moment of a timeline. `None` if none of its objects can be read.
-fn extent(timeline: &Timeline) -> Option<(Moment, Moment)> {
+pub(super) fn extent(timeline: &Timeline) -> Option<(Moment, Moment)> {
     let head = timeline.head.as_ref().map(|head| head.header.end);
     let end =
-        head.into_iter().chain(timeline.spans.last().map(|span| span.end)).max_by_key(|end| end.index)?;
+        timeline.spans.last().map(|span| span.end).into_iter().chain(head).max_by_key(|end| end.index)?;
     Some((timeline.spans.first().map_or(end, Span::start), end))
 }
 
-/// Whether `later` took the place of `earlier`, as after a restore. A cluster that began again without data does not.
-fn succeeds(later: &Timeline, earlier: &Timeline) -> bool {
-    let follows = |((first, _), (_, end)): ((Moment, _), (_, Moment))| {
-        first.time >= end.time && first.revision >= end.revision
-    };
-    later.number > earlier.number && extent(later).zip(extent(earlier)).is_some_and(follows)
-}
-
 fn summary(timeline: &Timeline) -> String {
-    let text = |(first, end): (Moment, Moment)| {
-        format!("from {} to {}", times::described(&first), times::described(&end))
-    };
-    format!("\n  {}: {}", timeline.number, extent(timeline).map_or("unreadable".to_owned(), text))
-}
-
-impl fmt::Display for RestorePoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{}-{}", self.timeline, self.index, self.revision, self.raised)
-    }
-}
-
-impl FromStr for RestorePoint {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let numbers: Option<Vec<i64>> = text.trim().split('-').map(|number| number.parse().ok()).collect();
-        match numbers.as_deref() {
-            Some(&[timeline, index, revision, raised]) if revision < raised && raised < MAX_REVISION => {
-                Ok(Self {
-                    timeline: timeline.cast_unsigned(),
-                    index: index.cast_unsigned(),
-                    revision,
-                    raised,
-                })
-            }
-            _ => Err("copy it from the output of decklog restore"),
-        }
-    }
+    let text = |(first, end): (Moment, Moment)| format!("from {} to {}", described(&first), described(&end));
+    let cluster = timeline.head.as_ref().map_or("unknown", |head| &head.header.cluster);
+    let extent = extent(timeline).map_or("unreadable".to_owned(), text);
+    format!("\n  {}: {extent}, cluster {cluster}", timeline.number)
 }

@@ -6,20 +6,23 @@ use super::{Error, OpenBackup, no_faults, say};
 use crate::archive::{Archive, Span, Timeline};
 use crate::tools::table;
 
+/// Follows a fault that makes the newest writes useless.
+pub(super) const REMEDY: &str = "to protect the running cluster again, run decklog backup request-base";
+
 pub(super) fn run(backup: &OpenBackup) -> Result<(), Error> {
     let mut faults = 0;
     for timeline in backup.chosen() {
-        faults += show(timeline) + check_keys(&backup.archive, timeline)?;
+        faults += show(timeline, &say) + check_keys(backup, timeline)?;
     }
     no_faults(faults)
 }
 
 /// Returns the number of faults.
-pub(super) fn show(timeline: &Timeline) -> usize {
+pub(super) fn show(timeline: &Timeline, say: &dyn Fn(&str)) -> usize {
     let cluster = timeline.head.as_ref().map_or("unknown", |head| &head.header.cluster);
     say(&format!("timeline {}, cluster {cluster}", timeline.number));
     let mut faults = timeline.flaws.len();
-    for span in &timeline.spans {
+    for (place, span) in timeline.spans.iter().enumerate() {
         say(&format!(
             "  from {}\n  to   {}\n       {}",
             described(&span.start()),
@@ -27,7 +30,9 @@ pub(super) fn show(timeline: &Timeline) -> usize {
             bases(span)
         ));
         if let Some(flaw) = &span.broken_by {
-            say(&format!("  FAULT: {flaw}; {}", last_point(Some(&span.end))));
+            let remedy =
+                if place + 1 == timeline.spans.len() { format!("; {REMEDY}") } else { String::new() };
+            say(&format!("  FAULT: {flaw}; {}{remedy}", last_point(Some(&span.end))));
             faults += 1;
         } else if span.last < timeline.last {
             say("  GAP: the moments from here to the next base cannot be restored");
@@ -37,11 +42,29 @@ pub(super) fn show(timeline: &Timeline) -> usize {
     for manifest in &timeline.unfinished {
         say(&format!("  note: {manifest} is missing; that base is being written, or was interrupted"));
     }
-    if timeline.spans.is_empty() {
-        say("  FAULT: it has no complete base, so nothing can be restored");
+    if timeline.lacks_base() {
+        let loss = match timeline.spans.is_empty() {
+            true => "it has no complete base, so nothing can be restored",
+            false => "no base follows the gap, so the newest writes cannot be restored",
+        };
+        say(&format!("  FAULT: {loss}; unless a base is being written, the log of the members tells why"));
         faults += 1;
     }
     faults
+}
+
+/// The way to read a span. With a key file, that refuses objects without encryption, because a writer without the key
+/// could have planted them. A span from before the backup got its key is read without the file, as its restore must be.
+pub(super) fn reader_of(backup: &OpenBackup, timeline: &Timeline, span: &Span) -> Archive {
+    let is_encrypted = |span: &Span| span.bases[0].key.is_some();
+    let is_before_key = match timeline.spans.iter().find(|other| is_encrypted(other)) {
+        Some(encrypted) => span.last < encrypted.last,
+        None => {
+            let later = backup.timelines.iter().filter(|other| other.number > timeline.number);
+            later.flat_map(|other| &other.spans).any(is_encrypted)
+        }
+    };
+    if is_before_key { backup.archive.without_keys() } else { backup.archive.clone() }
 }
 
 fn bases(span: &Span) -> String {
@@ -55,16 +78,13 @@ fn bases(span: &Span) -> String {
 }
 
 /// With a key file, tries it on the newest base of each span. Returns the number of faults.
-fn check_keys(archive: &Archive, timeline: &Timeline) -> Result<usize, Error> {
+fn check_keys(backup: &OpenBackup, timeline: &Timeline) -> Result<usize, Error> {
     let mut faults = 0;
-    let bases = timeline.spans.iter().filter_map(|span| span.bases.last());
-    for base in bases.filter(|_| archive.key_id().is_some()) {
-        match archive.recorded_hash(base) {
-            Err(flaw) if flaw.is_flaw() => {
-                say(&format!("  FAULT: {flaw}"));
-                faults += 1;
-            }
-            read => drop(read?),
+    for span in timeline.spans.iter().filter(|_| backup.archive.key_id().is_some()) {
+        if let Err(error) = reader_of(backup, timeline, span).recorded_hash(&span.bases[span.bases.len() - 1])
+        {
+            say(&format!("  FAULT: {}", error.into_flaw()?));
+            faults += 1;
         }
     }
     Ok(faults)

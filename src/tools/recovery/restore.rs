@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Parser};
 use sha2::{Digest, Sha256};
 
-use super::choice::{RestorePoint, WantedMoment};
+use super::choice::WantedMoment;
+use super::point::{MAX_BUMP, RestorePoint};
 use super::scratch::{self, RaisedState, Unfinished};
 use super::{Error, Reading, say, times, undo};
+use crate::archive::Timeline;
 use crate::config::BackupLocation;
 use crate::net::client::ConnectionArguments;
 use crate::server;
@@ -56,6 +58,10 @@ pub(super) struct RestoreCommand {
     /// Restore exactly what the restore of another member has printed.
     #[arg(long)]
     point: Option<RestorePoint>,
+    /// Raise the revision by at least this much more, because clients have seen revisions that the backup lacks.
+    #[arg(long, value_name = "NUMBER", default_value = "0", conflicts_with_all = ["point", "endpoints"])]
+    #[arg(value_parser = clap::value_parser!(i64).range(0..=MAX_BUMP))]
+    bump_revision: i64,
     /// Read the backup and show the result, but write nothing.
     #[arg(long)]
     dry_run: bool,
@@ -97,6 +103,7 @@ impl RestoreCommand {
                 undo::Undo { prefixes: &self.prefix, overwrites: self.overwrite, is_dry_run: self.dry_run };
             return undo.run(&backup.archive, &replay, &self.connection);
         }
+        let point = self.choose_point(point, &backup.timelines)?;
         say(&format!("Point:  {point}; every member of the new cluster needs the same --point"));
         let state = (&backup.archive, &replay, point.raised);
         let made = match &self.to_snapshot {
@@ -108,6 +115,26 @@ impl RestoreCommand {
         };
         say(&format!("{made} at revision {}.", point.raised));
         Ok(())
+    }
+
+    /// Members are often restored one by one, while the first ones already write a timeline. A later member could then
+    /// belong to their cluster, or begin another one from the same moment.
+    fn choose_point(&self, found: RestorePoint, timelines: &[Timeline]) -> Result<RestorePoint, Error> {
+        let point = found.bumped(self.bump_revision);
+        let rivals = if self.point.is_some() { Vec::new() } else { point.rivals(timelines) };
+        let join = |(timeline, rival): &(u64, RestorePoint)| {
+            format!("\n  to join the cluster of timeline {timeline}: --point {rival}")
+        };
+        let choices =
+            rivals.iter().map(join).collect::<String>() + &format!("\n  for a new cluster: --point {point}");
+        let doubt = Error::SeveralPoints(choices);
+        match &self.to_snapshot {
+            _ if rivals.is_empty() => {}
+            None if self.dry_run => say(&format!("Note:   {doubt}")),
+            None if self.member.config()?.member.initial.len() > 1 => return Err(doubt),
+            _ => {}
+        }
+        Ok(point)
     }
 
     /// The point becomes a part of the cluster's id. So members with different data refuse each other.

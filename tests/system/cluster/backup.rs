@@ -1,14 +1,17 @@
 //! The continuous backup, proven by restoring it: a server starts on each restored directory, and is asked for its
 //! state. This file has the parts that the tests share. `DECKLOG_BACKUP_SEED` repeats the random ones.
 
+mod clocks;
 mod damage;
 mod fixture;
+mod keys;
 mod moments;
 mod outages;
 mod pruning;
 mod restoring;
 mod s3;
 mod undo;
+mod upgrade;
 mod uploaders;
 
 use std::ffi::OsString;
@@ -32,6 +35,7 @@ use crate::support::until::{LIMIT, wait_for};
 
 const KEY: &str = "8vJ1m0c0yQ0mBq2n3v0S6o0yXq5hU1bJc9w3T7pL4aE=";
 const OTHER_KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
+const GAPS: &str = "decklog_backup_gaps_total";
 const UNSAVED: &str = "decklog_backup_unsaved_seconds";
 
 /// The place of a backup, with all that servers and tools need to reach it.
@@ -97,7 +101,11 @@ impl Backup {
 
     /// Runs decklog. The word URL is replaced by that of the backup.
     async fn run(&self, args: &[&str]) -> Ran {
-        let mut command = Command::new(decklog_program());
+        self.run_program(decklog_program(), args).await
+    }
+
+    async fn run_program(&self, program: &Path, args: &[&str]) -> Ran {
+        let mut command = Command::new(program);
         command.args(args.iter().map(|arg| if *arg == "URL" { self.url.as_str() } else { arg }));
         command.current_dir(self.folder.path()).env("TZ", "UTC").envs(self.variables.clone());
         let output = tokio::task::spawn_blocking(move || CapturedProcess::run(&mut command, "", LIMIT)).await;
@@ -205,6 +213,11 @@ async fn pairs_at(channel: &Channel, revision: i64) -> Result<Vec<KeyValue>, Sta
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
     let answer = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).range(all).await?;
     Ok(answer.into_inner().kvs.iter().map(|pair| pair.decode().expect("the pair is valid")).collect())
+}
+
+/// As `--time` takes it.
+fn now() -> String {
+    chrono::Utc::now().to_rfc3339()
 }
 
 /// Returns the revision of the write.

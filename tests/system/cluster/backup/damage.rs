@@ -1,11 +1,15 @@
 //! Missing, swapped and damaged objects, and wrong keys. Each is named, with the last point that can be restored.
 
 use std::fs;
+use std::io::Write;
 use std::path::Path;
+use std::process::Command;
 
 use sha2::{Digest, Sha256};
 
-use super::{Backup, OTHER_KEY, fixture};
+use super::{Backup, OTHER_KEY, fixture, put};
+use crate::support::server::Server;
+use crate::support::until::until;
 
 const LAST_POINT: &str = "the last point that can be restored before it is revision ";
 const PART: &str = "timeline-1/base/0000000007/000000";
@@ -104,8 +108,64 @@ async fn an_earlier_base_replaces_a_bad_one() {
 async fn a_base_without_its_manifest_is_named() {
     let backup = fixture::unpack("plain");
     spoil(&backup, "timeline-1/base/0000000012/manifest", "missing");
-    backup.verify().await.says(&["timeline-1/base/0000000012/manifest is missing"]);
+    let texts = ["timeline-1/base/0000000012/manifest is missing", "FAULT: no base follows the gap"];
+    backup.verify().await.fails_with(&texts);
+    backup.run(&["backup", "list", "URL"]).await.fails_with(&texts);
     backup.restore(&[]).await.fails_with(&[&format!("{LAST_POINT}8 ")]);
+}
+
+/// An interrupted copy of the backup leaves this.
+#[tokio::test]
+async fn a_lost_log_is_a_fault() {
+    let backup = fixture::unpack("plain");
+    fs::remove_dir_all(backup.path("timeline-1/log")).expect("the log exists");
+    let text = format!("{} is missing; {LAST_POINT}9 ", segment(12));
+    backup.verify().await.fails_with(&[&text]);
+    backup.restore(&[]).await.fails_with(&[&text]);
+    backup.restore(&["--dry-run", "--revision=9"]).await.says(&["Found:  revision 9 "]);
+}
+
+/// A pipe in the place of a part holds `verify` while the test prunes.
+#[tokio::test]
+async fn pruning_during_verify_is_no_fault() {
+    let backup = fixture::unpack("plain");
+    let bases = fs::read_dir(backup.path("timeline-1/base")).expect("the folder exists");
+    let oldest = bases.map(|base| base.expect("a folder").path()).min().expect("a base");
+    let (manifest, held) = (oldest.join("manifest"), backup.path(PART));
+    let content = fs::read(&held).expect("the part exists");
+    fs::remove_file(&held).expect("the part exists");
+    assert!(Command::new("mkfifo").arg(&held).status().expect("mkfifo starts").success());
+    let old_segments: Vec<_> = (1..7).map(|number| backup.path(&segment(number))).collect();
+    let pruning = std::thread::spawn(move || {
+        let mut pipe = fs::OpenOptions::new().write(true).open(&held)?;
+        fs::remove_file(&held).and_then(|()| fs::write(&held, &content))?;
+        [manifest].iter().chain(&old_segments).try_for_each(fs::remove_file)?;
+        pipe.write_all(&content)
+    });
+    backup.verify().await.says(&["was pruned meanwhile", "ok: restored revision 10 ", "intact"]);
+    pruning.join().expect("the thread ends").expect("the files exist");
+}
+
+#[tokio::test]
+async fn a_new_base_mends_a_damaged_log() {
+    let backup = Backup::in_folder();
+    let mut server = backup.serve(&[]).await;
+    // A restart finds the first damage, and a request follows the second.
+    for is_restarted in [true, false] {
+        let newest = || fs::read_dir(backup.path("timeline-1/log/0000000")).expect("the log exists").count();
+        backup.wait_until_saved(1, put(&server, "key", "lost").await).await;
+        let damaged = segment(newest() as u64);
+        backup.wait_until_saved(1, put(&server, "key", "later").await).await;
+        flip_a_bit(&backup.path(&damaged));
+        backup.verify().await.fails_with(&[&format!("{damaged} is damaged"), "decklog backup request-base"]);
+        if is_restarted {
+            server = Server::launch(server.stop().await).await;
+        } else {
+            backup.run(&["backup", "request-base", "URL"]).await.says(&["Requested a base of timeline 1."]);
+        }
+        until("the present can be restored", async || backup.restore(&["--dry-run"]).await.succeeded).await;
+    }
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["key=later"]);
 }
 
 #[tokio::test]

@@ -3,9 +3,11 @@
 use std::fs;
 use std::net::TcpListener;
 
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
 use rand::RngCore;
 
-use super::{Backup, UNSAVED, put, s3, state_of};
+use super::{Backup, GAPS, UNSAVED, put, s3, state_of};
 use crate::support::server::Server;
 use crate::support::small_disk::SmallDisk;
 use crate::support::turns;
@@ -37,7 +39,7 @@ async fn an_outage_is_reported_and_leaves_no_gap() {
     put(&server, "later", "1").await;
     bring_back(&backup);
     assert!(server.wait_for_log("the backup has caught up").await);
-    assert_eq!((server.metric(UNSAVED), server.metric("decklog_backup_gaps_total")), (0.0, 0.0));
+    assert_eq!((server.metric(UNSAVED), server.metric(GAPS)), (0.0, 0.0));
     assert_eq!(backup.restored_state(&["--revision", &during.to_string()]).await.texts(), ["during=1"]);
 }
 
@@ -55,7 +57,7 @@ async fn a_long_outage_leaves_a_gap() {
     let after = put(&server, "key", "after").await;
     bring_back(&backup);
     backup.wait_until_saved(1, after).await;
-    assert_eq!(server.metric("decklog_backup_gaps_total"), 1.0);
+    assert_eq!(server.metric(GAPS), 1.0);
     backup.verify().await.says(&[&format!("to   revision {before} "), "GAP", "intact"]);
     let last = format!("the last point that can be restored before it is revision {before} ");
     backup.restore(&["--revision", &(before + 1).to_string()]).await.fails_with(&["has a gap", &last]);
@@ -87,6 +89,37 @@ async fn an_emptied_target_gets_a_new_base() {
     fs::remove_dir_all(&backup.url).expect("the backup exists");
     backup.wait_until_saved(1, put(&server, "second", "1").await).await;
     assert_eq!(backup.restored_state(&[]).await.texts(), ["first=1", "second=1"]);
+}
+
+/// The folder of a share that is not mounted is empty.
+#[tokio::test]
+async fn a_target_that_lost_the_backup_is_reported() {
+    let backup = Backup::in_folder();
+    let launch = backup.serve(&[]).await.stop().await;
+    fs::remove_dir_all(&backup.url).expect("the backup exists");
+    let mut server = Server::launch(launch).await;
+    assert!(server.wait_for_log("wrote a base of the backup").await);
+    assert!(server.launch.log().contains("check that the target is mounted"));
+    assert_eq!(server.metric(GAPS), 1.0);
+}
+
+/// With this limit, the buffer has 5 MiB. The deletion has 6 MB.
+#[tokio::test]
+async fn a_large_deletion_leaves_no_gap() {
+    let backup = Backup::in_folder();
+    let server = backup.serve(&["--memory-limit=256MiB"]).await;
+    let mut before = 0;
+    for number in 0..60 {
+        before = put(&server, format!("large/{number:02}{}", "x".repeat(100_000)), "").await;
+        if number == 30 {
+            backup.wait_until_saved(1, before).await;
+        }
+    }
+    let request = pb::DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: false };
+    KvClient::new(server.channel.clone()).delete_range(request).await.expect("the keys are deleted");
+    backup.wait_until_saved(1, before + 1).await;
+    assert_eq!(server.metric(GAPS), 0.0);
+    backup.restore(&["--dry-run", "--revision", &before.to_string()]).await.says(&["keys: 60"]);
 }
 
 /// The socket takes connections, and never answers.

@@ -6,7 +6,7 @@ use std::process::Command;
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 
-use super::{Backup, KEY, fixture, pairs_at, put, s3, state_of};
+use super::{Backup, KEY, fixture, now, pairs_at, put, s3, state_of};
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -18,15 +18,16 @@ async fn a_time_has_exactly_the_acknowledged_writes() {
     let mut times = Vec::new();
     for value in ["1", "2", "3"] {
         put(&server, "key", value).await;
-        times.push((value, chrono::Utc::now().to_rfc3339()));
+        times.push((value, now()));
     }
+    put(&server, "key", "last").await;
     server.stop().await;
     for (value, time) in times {
         assert_eq!(backup.restored_state(&["--time", &time]).await.texts(), [format!("key={value}")]);
     }
-    backup.restore(&["--time=0s ago", "--dry-run"]).await.says(&["revision 4 ", "no later moment"]);
+    backup.restore(&["--dry-run"]).await.says(&["revision 5 ", "no later moment"]);
     backup.restore(&["--time=10 minutes ago"]).await.fails_with(&["too early; the oldest moment"]);
-    backup.restore(&["--revision=5"]).await.fails_with(&["the backup ends with revision 4 "]);
+    backup.restore(&["--revision=6"]).await.fails_with(&["the backup ends with revision 5 "]);
 }
 
 #[tokio::test]
@@ -42,13 +43,35 @@ async fn times_are_read_as_people_type_them() {
         ("2099-12-25 14:30:00 +0200", "2099-12-25 13:30:00.000000 +01:00"),
         ("2099-12-25", "2099-12-25 00:00:00.000000 +01:00"),
         ("14:30", " 14:30:00.000000 +0"),
+        ("Yesterday 14:30", " 14:30:00.000000 +0"),
+        ("13:31 UTC", ":31:00.000000 +0"),
+        ("13:31:05+05:30", ":01:05.000000 +0"),
+        ("2099-12-25 14:30:00.5+00:00", "2099-12-25 15:30:00.500000 +01:00"),
+        ("2099-12-25T14:30UTC", "2099-12-25 15:30:00.000000 +01:00"),
+        ("Sat Dec  5 14:30:00 UTC 2026", "2026-12-05 15:30:00.000000 +01:00"),
+        ("Sat Dec 26 02:30:00 PM UTC 2026", "2026-12-26 15:30:00.000000 +01:00"),
+        ("Sat 26 Dec 2026 02:30:00 PM +03", "2026-12-26 12:30:00.000000 +01:00"),
+        ("Sat 26 Dec 14:30:00 GMT 2026", "2026-12-26 15:30:00.000000 +01:00"),
+        ("Sat, 26 Dec 2026 14:30:00 -0500", "2026-12-26 20:30:00.000000 +01:00"),
+        ("1800000000", "2027-01-15 09:00:00.000000 +01:00"),
+        ("@1800000000.123456789", "2027-01-15 09:00:00.123456 +01:00"),
     ] {
         let ran = backup.restore(&["--dry-run", "--time", typed]).await;
         assert!(ran.between("Wanted: ", "\n").contains(understood), "{typed}: {}", ran.text);
     }
-    for typed in ["yesterday", "12/25/2099", "10 ago", "2099-12-25 14:30 CET", "99999999999y ago"] {
+    for typed in [
+        "yesterday",
+        "12/25/2099",
+        "10 ago",
+        "2099-12-25 14:30 CET",
+        "99999999999y ago",
+        "20261225",
+        "@",
+        "é",
+    ] {
         backup.restore(&["--time", typed]).await.fails_with(&["write 2026-12-25T14:30:00Z"]);
     }
+    backup.restore(&["--time", "1M ago"]).await.fails_with(&["write min or months"]);
     for typed in ["2026-10-25 02:30", "2026-03-29 02:30"] {
         backup.restore(&["--time", typed]).await.fails_with(&["the clocks changed then"]);
     }
@@ -77,16 +100,23 @@ async fn a_cluster_is_restored_to_an_earlier_revision() {
     let new = cluster.put_at(0, "new", "1").await;
     assert!(new > 2_000_000_000);
     backup.wait_until_saved(2, new).await;
+    let late = backup.restore_member(cluster.launch_of_stopped(2), &[&revision]).await;
+    late.fails_with(&[
+        &format!("to join the cluster of timeline 2: --point {point}"),
+        "for a new cluster: --point ",
+    ]);
     backup.restore_member(cluster.launch_of_stopped(2), &["--point", point]).await.says(&[point]);
     cluster.launch(2).await;
     cluster.wait_until_equal().await;
     let old = pairs_at(&channel(&cluster.urls()[2]), bad).await.expect_err("old revisions are compacted");
     assert!(old.message().ends_with("has been compacted"), "{old}");
 
-    let again = backup.restored(&[]).await;
+    let again = backup.restored(&["--timeline=2"]).await;
     assert_eq!(state_of(&again).await.texts(), ["key=good", "new=1"]);
     assert_eq!(put(&again, "next", "").await, 4_000_000_001);
     assert_eq!(backup.restored_state(&[&format!("--revision={bad}")]).await.texts(), ["key=bad"]);
+    let bumped = backup.restore(&["--dry-run", "--timeline=2", "--bump-revision=1500000000"]).await;
+    bumped.says(&["at revision 6000000000."]);
 }
 
 #[tokio::test]

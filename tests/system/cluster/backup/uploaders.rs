@@ -1,10 +1,12 @@
 //! Several writers of one backup: members that step in for their leader, and clusters with the same ids.
 
-use super::{Backup, UNSAVED, put, state_of};
+use super::{Backup, UNSAVED, now, put, state_of};
 use crate::cluster::faults::replace_member;
 use crate::cluster::members::{Cluster, Options};
 use crate::support::server::{Launch, Server};
 use crate::support::until::until;
+
+const LAST_SAVE: &str = "decklog_backup_last_save_timestamp_seconds";
 
 /// A member with the same ids as the other one, and no data.
 fn twin_of(launch: &Launch) -> Launch {
@@ -49,10 +51,51 @@ async fn an_emptied_cluster_does_not_hide_the_old_one() {
     let backup = Backup::in_folder();
     let server = backup.serve(&[]).await;
     put(&server, "key", "old").await;
-    let mut emptied = Server::launch(twin_of(&server.stop().await)).await;
+    let launch = server.stop().await;
+    let time = now();
+    let mut emptied = Server::launch(twin_of(&launch)).await;
     assert!(emptied.wait_for_log("wrote a base of the backup").await);
     backup.restore(&[]).await.fails_with(&["choose one with --timeline"]);
-    assert_eq!(backup.restored_state(&["--revision=2"]).await.texts(), ["key=old"]);
+    assert!(emptied.launch.log().contains("next to the backup of other data"));
+    backup.restore(&["--time", &time]).await.fails_with(&["give --timeline 1 --revision 2"]);
+    assert_eq!(backup.restored_state(&["--timeline=1"]).await.texts(), ["key=old"]);
+}
+
+/// The twin has the same ids, began with the same write, and is further.
+#[tokio::test]
+async fn a_twin_does_not_take_over_a_timeline() {
+    let backup = Backup::in_folder();
+    let first = backup.serve(&[]).await;
+    backup.wait_until_saved(1, put(&first, "key", "same").await).await;
+    let mut launch = twin_of(&first.launch);
+    let flag = launch.more_flags.pop().expect("the last flag is --backup-to");
+    let twin = Server::launch(launch).await;
+    for value in ["same", "1", "2", "3"] {
+        put(&twin, "key", value).await;
+    }
+    let mut launch = twin.stop().await;
+    launch.more_flags.push(flag);
+    assert!(Server::launch(launch).await.wait_for_log("wrote a base of the backup").await);
+    assert_eq!(backup.restored_state(&["--timeline=1"]).await.texts(), ["key=same"]);
+    assert_eq!(backup.restored_state(&["--timeline=2"]).await.texts(), ["key=3"]);
+}
+
+#[tokio::test]
+async fn a_busy_cluster_never_answers_for_a_quiet_one() {
+    let backup = Backup::in_folder();
+    let production = backup.serve(&[]).await;
+    backup.wait_until_saved(1, put(&production, "key", "production").await).await;
+    let launch = backup.launch(&[]);
+    backup.restore_member(&launch, &[]).await.says(&["Restored "]);
+    let mut drill = Server::launch(launch).await;
+    assert!(drill.wait_for_log("wrote a base of the backup").await);
+    put(&drill, "key", "drill").await;
+    let time = now();
+    put(&drill, "key", "later").await;
+    drill.stop().await;
+    for flags in [&["--dry-run"][..], &["--dry-run", "--time", &time]] {
+        backup.restore(flags).await.fails_with(&["choose one with --timeline", "\n  1: from", "\n  2: from"]);
+    }
 }
 
 /// So it is while the leader runs etcd or an earlier release.
@@ -72,6 +115,16 @@ async fn followers_step_in_for_a_leader_without_backup() {
     let verified = backup.verify().await;
     assert!(!verified.says(&["intact"]).text.contains("GAP") && !verified.text.contains("timeline 2"));
     assert_eq!(backup.restored_state(&[]).await.texts(), ["key=2"]);
+}
+
+/// A member that cannot read the target reports a backlog, even if another one saves all. So alerts need this time, too.
+#[tokio::test]
+async fn a_member_reports_the_time_of_its_last_save() {
+    let backup = Backup::in_folder();
+    let server = backup.serve(&[]).await;
+    let before = chrono::Utc::now().timestamp() as f64;
+    put(&server, "key", "1").await;
+    until("the time is that of the put", async || server.metric(LAST_SAVE) >= before).await;
 }
 
 /// The new member gets a snapshot, so its buffer begins in the middle of the history.

@@ -1,0 +1,44 @@
+//! The operations on whole objects that a backup needs. A folder and S3 provide them, and so does the simulation.
+
+use bytes::Bytes;
+
+use super::Error;
+use super::target::ArchiveTarget;
+
+pub(crate) type EachObject<'a> = Box<dyn Iterator<Item = Result<Bytes, Error>> + 'a>;
+
+/// `ArchiveTarget` describes the methods.
+pub(crate) trait ObjectTarget: Send + Sync {
+    fn create(&self, name: &str, content: Bytes) -> Result<(), Error>;
+    fn get(&self, name: &str) -> Result<Bytes, Error>;
+    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> EachObject<'a>;
+    fn exists(&self, name: &str) -> Result<bool, Error>;
+    fn children(&self, name: &str) -> Result<Vec<String>, Error>;
+    fn remove(&self, name: &str, children: &[String]) -> Result<(), Error>;
+}
+
+impl ObjectTarget for ArchiveTarget {
+    fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        Self::create(self, name, content)
+    }
+
+    fn get(&self, name: &str) -> Result<Bytes, Error> {
+        Self::get(self, name)
+    }
+
+    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> EachObject<'a> {
+        Box::new(Self::get_each(self, names))
+    }
+
+    fn exists(&self, name: &str) -> Result<bool, Error> {
+        Self::exists(self, name)
+    }
+
+    fn children(&self, name: &str) -> Result<Vec<String>, Error> {
+        Self::children(self, name)
+    }
+
+    fn remove(&self, name: &str, children: &[String]) -> Result<(), Error> {
+        Self::remove(self, name, children)
+    }
+}

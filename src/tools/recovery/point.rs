@@ -1,0 +1,79 @@
+//! A point: everything that decides the result of a restore. It is a part of the id of the restored cluster, so all its
+//! members need the same one.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::choice::extent;
+use crate::archive::{Moment, Replay, Timeline};
+
+/// A restored cluster begins at a multiple of this revision, and at least this far above all saved ones.
+pub(super) const REVISION_STEP: i64 = 1_000_000_000;
+/// Leaves room for all revisions that a cluster can ever write.
+const MAX_REVISION: i64 = 1 << 61;
+/// The limit of the highest saved revision, and of a bump. Together they stay below `MAX_REVISION`.
+pub(super) const MAX_BUMP: i64 = MAX_REVISION / 4;
+
+/// See the module. It stays the same while the backup grows.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RestorePoint {
+    pub timeline: u64,
+    pub index: u64,
+    pub revision: i64,
+    /// The revision of the restored cluster.
+    pub raised: i64,
+}
+
+impl RestorePoint {
+    /// The point of a new cluster, whose revisions no timeline has.
+    pub fn of(replay: &Replay, timelines: &[Timeline]) -> Self {
+        let Moment { index, revision, .. } = replay.moment;
+        let ends = timelines.iter().filter_map(|timeline| Some(extent(timeline)?.1.revision));
+        // The rounding gives all members the same number, even if the old cluster still writes.
+        let raised = (ends.fold(revision, i64::max).min(MAX_BUMP) / REVISION_STEP + 2) * REVISION_STEP;
+        Self { timeline: replay.base.timeline, index, revision, raised }
+    }
+
+    /// Raises the revision by at least `bump` more, which is at most `MAX_BUMP`.
+    pub fn bumped(self, bump: i64) -> Self {
+        Self { raised: self.raised + (bump + REVISION_STEP - 1) / REVISION_STEP * REVISION_STEP, ..self }
+    }
+
+    /// The later timelines that may have been restored from the same moment, each with the point of that restore. They
+    /// have raised this point, so a member that should join one of them needs that point instead.
+    pub fn rivals(self, timelines: &[Timeline]) -> Vec<(u64, Self)> {
+        let own = timelines.iter().find(|timeline| timeline.number == self.timeline).and_then(extent);
+        let own_end = own.map_or(self.revision, |(_, end)| end.revision);
+        let later = timelines.iter().filter(|timeline| timeline.number > self.timeline);
+        let rivals = later.filter_map(|timeline| {
+            let raised = extent(timeline)?.0.revision / REVISION_STEP * REVISION_STEP;
+            (raised > own_end).then_some((timeline.number, Self { raised, ..self }))
+        });
+        rivals.collect()
+    }
+}
+
+impl fmt::Display for RestorePoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{}-{}", self.timeline, self.index, self.revision, self.raised)
+    }
+}
+
+impl FromStr for RestorePoint {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let numbers: Option<Vec<i64>> = text.trim().split('-').map(|number| number.parse().ok()).collect();
+        match numbers.as_deref() {
+            Some(&[timeline, index, revision, raised]) if revision < raised && raised < MAX_REVISION => {
+                Ok(Self {
+                    timeline: timeline.cast_unsigned(),
+                    index: index.cast_unsigned(),
+                    revision,
+                    raised,
+                })
+            }
+            _ => Err("copy it from the output of decklog restore"),
+        }
+    }
+}

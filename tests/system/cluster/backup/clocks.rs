@@ -1,0 +1,126 @@
+//! Times that cannot be trusted: wrong clocks, crashes, and a backup that ends too early. A restore to a time gives the
+//! state of that time, or names the candidates.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+
+use super::{Backup, KEY, OTHER_KEY, now, put};
+use crate::support::libraries::library_or_skip;
+use crate::support::server::{Launch, Server};
+
+pub(super) const HOUR: i64 = 3600;
+
+/// The time of day of a server.
+pub(super) struct Clock(PathBuf);
+
+impl Clock {
+    pub fn of(launch: &mut Launch) -> Option<Self> {
+        let library = library_or_skip("a wrong clock", "clock", launch.folder.path())?;
+        let link = launch.folder.path().join("clock");
+        launch.variables.push(("LD_PRELOAD".into(), library.into()));
+        launch.variables.push(("DECKLOG_CLOCK_LINK".into(), link.clone().into()));
+        Some(Self(link))
+    }
+
+    pub fn set_error(&self, seconds: i64) {
+        let draft = self.0.with_extension("new");
+        symlink(seconds.to_string(), &draft).and_then(|()| fs::rename(&draft, &self.0)).expect("a link");
+    }
+}
+
+/// Puts the revisions 2 to 6. The clock is an hour ahead for revision 3. Returns the times after 3 and after 5.
+pub(super) async fn write_through_a_jump(backup: &Backup, mut launch: Launch) -> Option<[String; 2]> {
+    let clock = Clock::of(&mut launch)?;
+    let mut server = Server::launch(launch).await;
+    assert!(server.wait_for_log("wrote a base of the backup").await);
+    put(&server, "key", "2").await;
+    clock.set_error(HOUR);
+    put(&server, "key", "3").await;
+    let during = now();
+    clock.set_error(0);
+    put(&server, "key", "4").await;
+    put(&server, "key", "5").await;
+    let after = now();
+    backup.wait_until_saved(1, put(&server, "key", "6").await).await;
+    Some([during, after])
+}
+
+#[tokio::test]
+async fn a_short_clock_error_hides_no_later_write() {
+    let backup = Backup::in_folder();
+    let Some([during, after]) = write_through_a_jump(&backup, backup.launch(&[])).await else { return };
+    backup.restore(&["--dry-run", "--time", &after]).await.says(&["Found:  revision 5 "]);
+    backup.restore(&["--dry-run", "--time", &during]).await.fails_with(&["one of the revisions 2 to 3;"]);
+    backup.run(&["backup", "changes", "URL"]).await.says(&["(unsure)  revision 3 ", "+00:00  revision 4 "]);
+}
+
+#[tokio::test]
+async fn a_start_with_a_wrong_clock_is_named() {
+    let backup = Backup::in_folder();
+    let mut launch = backup.serve(&[]).await.stop().await;
+    let Some(clock) = Clock::of(&mut launch) else { return };
+    clock.set_error(HOUR);
+    let server = Server::launch(launch).await;
+    backup.wait_until_saved(1, put(&server, "key", "ahead").await).await;
+    let (time, launch) = (now(), server.stop().await);
+    backup.restore(&["--dry-run", "--time", &time]).await.fails_with(&["revision 2 at ", "is in the future"]);
+    clock.set_error(0);
+    let server = Server::launch(launch).await;
+    backup.wait_until_saved(1, put(&server, "key", "right").await).await;
+    let named = ["a clock was wrong: revision 2 at ", "--revision"];
+    backup.restore(&["--dry-run", "--time", &time]).await.fails_with(&named);
+    backup.verify().await.says(&named);
+}
+
+/// Each start with another first key writes a base, and prunes.
+#[tokio::test]
+async fn a_date_far_ahead_prunes_nothing() {
+    let mut backup = Backup::in_folder();
+    backup.set_keys(KEY);
+    let mut launch = backup.serve(&[]).await.stop().await;
+    let Some(clock) = Clock::of(&mut launch) else { return };
+    for (keys, error) in [([OTHER_KEY, KEY], 0), ([KEY, OTHER_KEY], 30 * 24 * HOUR)] {
+        backup.set_keys(keys.join("\n"));
+        clock.set_error(error);
+        let mut server = Server::launch(launch).await;
+        assert!(server.wait_for_log("wrote a base of the backup").await);
+        launch = server.stop().await;
+    }
+    backup.run(&["backup", "list", "URL"]).await.says(&["bases: 3,"]);
+}
+
+/// The second put follows a segment, so it is rarely saved before the crash.
+#[tokio::test]
+async fn a_crash_does_not_move_writes_in_time() {
+    let backup = Backup::in_folder();
+    let server = backup.serve(&[]).await;
+    backup.wait_until_saved(1, put(&server, "key", "saved").await).await;
+    put(&server, "key", "unsaved").await;
+    let (time, launch) = (now(), server.kill());
+    let server = Server::launch(launch).await;
+    backup.wait_until_saved(1, put(&server, "key", "later").await).await;
+    let ran = backup.restore(&["--dry-run", "--time", &time]).await;
+    if ran.succeeded {
+        ran.says(&["Found:  revision 3 "]);
+    } else if !ran.text.contains("has a gap there") {
+        ran.fails_with(&["one of the revisions 2 to 3;"]);
+    }
+}
+
+#[tokio::test]
+async fn a_time_after_the_end_is_refused() {
+    let backup = Backup::in_folder();
+    let server = backup.serve(&[]).await;
+    put(&server, "key", "old").await;
+    let mut launch = server.stop().await;
+    launch.more_flags.clear();
+    let server = Server::launch(launch).await;
+    put(&server, "key", "new").await;
+    let (time, url) = (now(), server.launch.client_url());
+    put(&server, "key", "mistake").await;
+    let undo = backup.restore(&["--time", &time, "--prefix=key", "--overwrite", "--into", &url]).await;
+    undo.fails_with(&["the backup ends ", " before that time", "give --timeline 1 --revision 2"]);
+    assert_eq!(super::state_of(&server).await.texts(), ["key=mistake"]);
+    backup.restore(&["--dry-run", "--time=2099-01-01"]).await.fails_with(&["that time is in the future"]);
+}
