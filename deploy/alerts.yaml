@@ -61,11 +61,28 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, and writes are refused."
       - alert: DecklogBackupIsBehind
-        expr: max by (job) (decklog_backup_unsaved_seconds) > 60
+        # A member that cannot reach the target does not learn that another one has saved its writes.
+        expr: >-
+          max by (job) (decklog_backup_unsaved_seconds) > 60
+          unless time() - max by (job) (decklog_backup_last_save_timestamp_seconds) < 120
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "The backup lacks the writes of the last {{ $value | humanizeDuration }}."
+      - alert: DecklogBackupFails
+        # A base that fails is tried again within seconds. The log can still be saved meanwhile, so nothing is behind.
+        expr: increase(decklog_backup_failures_total[5m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps failing to write or read the backup. Its log says why."
+      - alert: DecklogBackupFailsHourly
+        # Pruning is tried only once an hour.
+        expr: increase(decklog_backup_failures_total[90m]) > 0
+        for: 4h
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup fails on {{ $labels.instance }} every hour. If it is not pruned, its target fills up."
       - alert: DecklogBackupHasGap
         expr: increase(decklog_backup_gaps_total[1h]) > 0
         labels: { severity: warning }
@@ -92,3 +109,9 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} drops log lines, because an output is too slow or has failed."
+      - alert: DecklogAuditLogFails
+        expr: decklog_audit_log_failing == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its audit log, and will lose lines. Its log says why."

@@ -19,6 +19,9 @@ tests:
       - { series: etcd_server_quota_backend_bytes, values: 100x20 }
       - { series: decklog_disk_full, values: 1x20 }
       - { series: decklog_backup_unsaved_seconds, values: 61x20 }
+      - { series: decklog_backup_last_save_timestamp_seconds, values: 300x20 }
+      - { series: decklog_backup_failures_total, values: 0+12x20 }
+      - { series: decklog_audit_log_failing, values: 1x20 }
       - { series: decklog_backup_gaps_total, values: 0 1x20 }
       - { series: decklog_certificate_not_after_timestamp_seconds, values: 1200000x20 }
       - { series: decklog_memory_wait_seconds_sum, values: 0+90x20 }
@@ -27,7 +30,7 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 20m
-        exp_samples: [{ value: 16 }]
+        exp_samples: [{ value: 18 }]
   - name: a healthy member, one without a quota, and another program that is down
     interval: 1m
     input_series:
@@ -48,6 +51,8 @@ tests:
       - { series: 'etcd_server_quota_backend_bytes{instance="b"}', values: -1x20 }
       - { series: decklog_disk_full, values: 0x20 }
       - { series: decklog_backup_unsaved_seconds, values: 3x20 }
+      - { series: decklog_backup_failures_total, values: 0x9 30x10 }
+      - { series: decklog_audit_log_failing, values: 0x20 }
       - { series: decklog_backup_gaps_total, values: 1x20 }
       - { series: decklog_certificate_not_after_timestamp_seconds, values: 1300000x20 }
       - { series: decklog_memory_wait_seconds_sum, values: 0+30x20 }
@@ -57,3 +62,23 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 20m
         exp_samples: []
+  - name: a member cannot reach the backup, and in one cluster another member saves for it
+    interval: 1m
+    input_series:
+      - { series: 'decklog_backup_unsaved_seconds{job="saved", instance="a"}', values: 0+60x20 }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{job="saved", instance="a"}', values: 0x20 }
+      - { series: 'decklog_backup_last_save_timestamp_seconds{job="saved", instance="b"}', values: 0+60x20 }
+      - { series: 'decklog_backup_unsaved_seconds{job="older release", instance="c"}', values: 0+60x20 }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{alertname="DecklogBackupIsBehind", job="older release"}', value: 1 }]
+  - name: pruning fails every hour on one member, and once on another
+    interval: 1m
+    input_series:
+      - { series: 'decklog_backup_failures_total{instance="a"}', values: 0x59 1x59 2x59 3x59 4x59 5x59 }
+      - { series: 'decklog_backup_failures_total{instance="b"}', values: 0x59 1x299 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5h30m
+        exp_samples: [{ labels: '{alertname="DecklogBackupFailsHourly", instance="a"}', value: 1 }]
