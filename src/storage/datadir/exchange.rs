@@ -6,13 +6,14 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{MetadataExt, lchown, symlink};
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FlockOperation, RenameFlags, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 
 use super::layout::{ETCD_DATABASE, ETCD_FOLDER, MEMBER, holds_etcd_data, is_of_member};
+use super::ownership::ServiceUser;
 use super::{Error, IDENTITY, LOG, Places, io_error};
 use crate::storage::disk::{check_free, make_directory, sync_name, sync_names};
 
@@ -160,6 +161,10 @@ impl Exchange {
         self.discard()?;
         self.set_log_aside(self.from.other())?;
         make_directory(&self.staging).map_err(|source| io_error(&self.staging, source))?;
+        // After a take-over by root, Decklog continues as root. Only the folder keeps the owner, until the export.
+        if let Some(user) = ServiceUser::of(&self.member).filter(|_| self.from == Program::Etcd) {
+            user.give(&self.staging)?;
+        }
         self.try_exchange()?;
         let log = match self.log.strip_prefix(&self.member) {
             Ok(inside) => self.staging.join(inside),
@@ -195,7 +200,9 @@ impl Exchange {
     /// # Errors
     /// `Io`.
     pub fn commit(&self) -> Result<(), Error> {
-        self.keep_owner()?;
+        if let Some(user) = ServiceUser::of(&self.member).filter(|_| self.from == Program::Decklog) {
+            self.give_export_to(user)?;
+        }
         // The first releases have no such folder.
         make_directory(&self.member).map_err(|source| io_error(&self.member, source))?;
         let exchanged = exchange(&self.staging, &self.member).and_then(|()| sync_name(&self.member));
@@ -233,24 +240,14 @@ impl Exchange {
         Ok(std::iter::once(kept).chain(log).collect())
     }
 
-    /// A conversion by root keeps the owner of `member/`, so that etcd can return as that user. After a take-over,
-    /// Decklog continues as root and creates further files. So only the folder keeps the owner, until the export.
-    fn keep_owner(&self) -> Result<(), Error> {
-        let old = fs::metadata(&self.member).ok().filter(|old| old.uid() != 0);
-        let Some(old) = old.filter(|_| rustix::process::geteuid().is_root()) else { return Ok(()) };
-        let mut paths = vec![self.staging.clone()];
-        if self.from == Program::Decklog {
-            paths = tree(&self.staging)?;
-            if self.has_log_outside() {
-                paths.extend(files_in(&self.log, |name| Program::Etcd.owns_in_log(name))?);
+    /// etcd returns as the owner of `member/`, and could not use files of root.
+    fn give_export_to(&self, user: ServiceUser) -> Result<(), Error> {
+        if self.has_log_outside() {
+            for path in files_in(&self.log, |name| Program::Etcd.owns_in_log(name))? {
+                user.give(&path)?;
             }
         }
-        paths.iter().try_for_each(|path| {
-            lchown(path, Some(old.uid()), Some(old.gid())).map_err(|error| {
-                let why = format!("cannot give it to user {}: {error}; run as that user", old.uid());
-                io_error(path, io::Error::new(error.kind(), why))
-            })
-        })
+        user.give(&self.staging)
     }
 
     fn has_old_data(&self) -> bool {
@@ -356,18 +353,6 @@ fn files_in(folder: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathB
     };
     let wanted = entries.iter().filter(|entry| is_wanted(&entry.file_name().to_string_lossy()));
     Ok(wanted.map(fs::DirEntry::path).collect())
-}
-
-/// A path and all below it, with each folder after its content. Follows no link.
-fn tree(path: &Path) -> Result<Vec<PathBuf>, Error> {
-    let mut paths = Vec::new();
-    if path.is_dir() && !path.is_symlink() {
-        for inner in files_in(path, |_| true)? {
-            paths.extend(tree(&inner)?);
-        }
-    }
-    paths.push(path.to_owned());
-    Ok(paths)
 }
 
 fn move_into(folder: &Path, paths: &[PathBuf]) -> Result<(), Error> {
