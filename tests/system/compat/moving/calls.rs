@@ -243,7 +243,13 @@ impl Generator {
                 message: Bytes::from_static(b"\x0a\x04caf\xe9"),
                 text: "a name that is not UTF-8".to_owned(),
             },
-            _ => grant_permission(role, Permission { perm_type, key, range_end }),
+            // Above 12 permissions, etcd sorts those with equal keys in any order. So only the role that gets few has
+            // equal keys.
+            18 => grant_permission(ROLES[1], Permission { perm_type, key, range_end }),
+            _ => {
+                let range_end = if key.len() > 4 { self.whole_prefix_end() } else { Bytes::new() };
+                grant_permission(ROLES[0], Permission { perm_type, key, range_end })
+            }
         }
     }
 }
