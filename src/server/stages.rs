@@ -39,14 +39,15 @@ use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::net::Tls;
 use crate::pipeline::apply::Applier;
-use crate::pipeline::consensus::{Handle, Loop, LoopParts, Node, Stopper};
+use crate::pipeline::consensus::{Handle, Loop, LoopParts, Node, Progress, Stopper};
 use crate::pipeline::persist::{Mailbox, Persist, PersistParts};
 use crate::pipeline::watch as watching;
 use crate::pipeline::watch::HubHandle;
 use crate::state::Tables;
 use crate::state::auth::{Passwords, Tokens};
-use crate::state::mvcc::Reader;
+use crate::state::mvcc::{Keyspace, Reader};
 use crate::state::snapshot::Importer;
+use crate::storage::Store;
 use crate::storage::datadir::DataDir;
 use crate::telemetry::metrics::Metrics;
 use missing_members::MissingMembers;
@@ -104,8 +105,7 @@ pub fn start(
 ) -> Result<Stages, Error> {
     let OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed } =
         opened;
-    let (reader, write_buffer, applied) =
-        (state.keyspace.reader(), state.keyspace.write_buffer(), store.applied());
+    let (reader, applied) = (state.keyspace.reader(), store.applied());
     let tables = state.tables.clone();
     let replayed_through = LogIndex(raft::Storage::last_index(node.log()).expect("the log is in memory"));
     let (peer_thread, peers, raft_thread, parts) =
@@ -116,13 +116,7 @@ pub fn start(
     progress.set_members(&tables.members);
     let (hub, hub_input, watches) = watching::connect(reader.clone(), hub_options(config));
     let mailbox = Arc::new(Mailbox::default());
-    let parts = PersistParts {
-        store,
-        reader: reader.clone(),
-        write_buffer,
-        progress: progress.clone(),
-        metrics: persist_metrics(&metrics),
-    };
+    let parts = persist_parts(store, &state.keyspace, &progress, &metrics);
     let (persist, removed_through) = Persist::new(parts, compaction_is_open);
     let apply = ApplyStage {
         applier: Applier::new(state, applied)
@@ -174,6 +168,21 @@ pub fn start(
         threads,
         ended,
     })
+}
+
+fn persist_parts(
+    store: Arc<dyn Store>,
+    keyspace: &Keyspace,
+    progress: &Arc<Progress>,
+    metrics: &Metrics,
+) -> PersistParts {
+    PersistParts {
+        store,
+        reader: keyspace.reader(),
+        write_buffer: keyspace.write_buffer(),
+        progress: progress.clone(),
+        metrics: persist_metrics(metrics),
+    }
 }
 
 /// Creates the consensus thread and the links to other members. Members that the log has removed get no link.

@@ -38,7 +38,8 @@ impl V2Keys {
             // The name of the new key is an index of the store, which is not known here.
             "POST" if !request.is_folder => self.may_write(format!("{path}/*"), expiry),
             "PUT" if request.is_folder || needs_key || request.previous_exists.is_some() => {
-                if self.0.contains_key(&path) || !request.is_folder && !needs_key {
+                let creates_key = !request.is_folder && !needs_key;
+                if creates_key || self.0.contains_key(&path) {
                     self.may_write(path, expiry);
                 }
             }
