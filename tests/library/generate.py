@@ -17,16 +17,17 @@ Node = Any
 
 # rustdoc names the module that defines a type, which is often private. The longest of these prefixes exports it.
 # Without one, the root of its crate does.
-PUBLIC_MODULES = """
-    std::borrow std::boxed std::clone std::cmp std::collections std::convert std::default std::error std::ffi std::fmt
-    std::fs std::future std::hash std::io std::iter std::marker std::net std::num std::ops std::option std::path
-    std::os::unix::net std::pin std::process std::rc std::result std::slice std::string std::sync std::sync::atomic std::task
-    std::thread std::time std::vec tokio::io tokio::net tokio::runtime tokio::sync tokio::sync::mpsc
-    tokio::sync::oneshot tokio::sync::watch tokio::task tokio::time tonic::body tonic::client tonic::codec
-    tonic::metadata tonic::service tonic::service::interceptor tonic::transport hyper::body prometheus::core
-    prost::encoding rustls::pki_types raft::eraftpb clap::error
-    aws_lc_rs::hmac aws_lc_rs::signature tonic::codegen
-""".split()
+PUBLIC_MODULES = [
+    "aws_lc_rs::hmac", "aws_lc_rs::signature", "clap::error", "hyper::body", "prometheus::core", "prost::encoding",
+    "raft::eraftpb", "rustls::pki_types", "std::borrow", "std::boxed", "std::clone", "std::cmp", "std::collections",
+    "std::convert", "std::default", "std::error", "std::ffi", "std::fmt", "std::fs", "std::future", "std::hash",
+    "std::io", "std::iter", "std::marker", "std::net", "std::num", "std::ops", "std::option", "std::os::unix::net",
+    "std::path", "std::pin", "std::process", "std::rc", "std::result", "std::slice", "std::string", "std::sync",
+    "std::sync::atomic", "std::task", "std::thread", "std::time", "std::vec", "tokio::io", "tokio::net",
+    "tokio::runtime", "tokio::sync", "tokio::sync::mpsc", "tokio::sync::oneshot", "tokio::sync::watch", "tokio::task",
+    "tokio::time", "tonic::body", "tonic::client", "tonic::codec", "tonic::codegen", "tonic::metadata",
+    "tonic::service", "tonic::service::interceptor", "tonic::transport",
+]
 CRATES = {
     "core": "std",
     "alloc": "std",
@@ -36,12 +37,14 @@ CRATES = {
     "futures_core": "futures_util",
     "rustls_pki_types": "rustls::pki_types",
 }
-EXCEPTIONS = {"aws_lc_rs::rsa::signature::RsaEncoding": "aws_lc_rs::signature",
- "aws_lc_rs::ec::signature::EcdsaSigningAlgorithm": "aws_lc_rs::signature"}
-CHECKED_TRAITS = """
-    AsRef Clone Copy Debug Default Deref Display Eq Error From FromStr Hash Iterator Message Ord PartialEq PartialOrd Send
-    Sync TryFrom
-""".split()
+EXCEPTIONS = {
+    "aws_lc_rs::ec::signature::EcdsaSigningAlgorithm": "aws_lc_rs::signature",
+    "aws_lc_rs::rsa::signature::RsaEncoding": "aws_lc_rs::signature",
+}
+CHECKED_TRAITS = [
+    "AsRef", "Clone", "Copy", "Debug", "Default", "Deref", "Display", "Eq", "Error", "From", "FromStr", "Hash",
+    "Iterator", "Message", "Ord", "PartialEq", "PartialOrd", "Send", "Sync", "TryFrom",
+]
 
 
 class Unnameable(Exception):
