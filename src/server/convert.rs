@@ -34,7 +34,7 @@ pub(crate) enum Error {
     )]
     Hash { old: HashKv, new: HashKv },
     #[error(
-        "the log of this cluster has entries that etcd cannot read; start the member, run `decklog move back`, and \
+        "the log of this cluster has entries that etcd cannot read; start the member, run `decklog move back` with --to, and \
          stop it again"
     )]
     Native,
@@ -42,6 +42,10 @@ pub(crate) enum Error {
     NotAMember,
     #[error("the cluster runs with the version {cluster} of etcd; leave out --to")]
     OtherVersion { cluster: String },
+    #[error(
+        "the directory is already etcd's, with the version {cluster}; run decklog import, and export it again"
+    )]
+    AlreadyExported { cluster: String },
     #[error("the cluster runs with the version {cluster} of etcd; correct --etcd-version")]
     OtherEtcd { cluster: String },
     #[error(

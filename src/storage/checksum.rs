@@ -59,13 +59,13 @@ fn damaged(place: String) -> Error {
 /// The effect of some bytes on a CRC32C that they continue. Applying it takes 32 steps, however many bytes there are.
 /// `crc32c::crc32c_combine` computes the same, but takes microseconds each time, and a compaction needs millions.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Continuation {
+pub(crate) struct ChecksumSuffix {
     checksum: u32,
     /// The polynomial x to the power of the number of bits.
     shift: u32,
 }
 
-impl Continuation {
+impl ChecksumSuffix {
     /// `checksum` is the CRC32C of the bytes alone.
     pub fn new(checksum: u32, bytes: u64) -> Self {
         // The polynomials 1 and x^8. The highest bit is the coefficient of x^0.
@@ -117,13 +117,13 @@ mod tests {
         }
 
         #[test]
-        fn continuations_equal_the_checksum_of_all_bytes(
+        fn a_suffix_gives_the_checksum_of_all_bytes(
             bytes in proptest::collection::vec(any::<u8>(), 0..3000),
             at in any::<prop::sample::Index>(),
         ) {
             let (before, after) = bytes.split_at(at.index(bytes.len() + 1));
-            let continuation = Continuation::new(crc32c::crc32c(after), after.len() as u64);
-            prop_assert_eq!(continuation.after(crc32c::crc32c(before)), crc32c::crc32c(&bytes));
+            let suffix = ChecksumSuffix::new(crc32c::crc32c(after), after.len() as u64);
+            prop_assert_eq!(suffix.after(crc32c::crc32c(before)), crc32c::crc32c(&bytes));
         }
 
         #[test]

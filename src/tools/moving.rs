@@ -104,7 +104,8 @@ impl Step {
             }
             Self::Finish(_) => {
                 set_mixed(&client, &mut survey, "").await?;
-                "The move is finished. To return to etcd, begin with decklog move back.\n".to_owned()
+                "The move is finished. To return to etcd, begin with decklog move back --to VERSION.\n"
+                    .to_owned()
             }
             Self::Back { to, .. } => {
                 set_mixed(&client, &mut survey, &format!("{to}.0")).await?;

@@ -93,6 +93,10 @@ enum Error {
     SeveralPoints(String),
     #[error("the server prunes timeline {0} faster than it can be read; raise --backup-keep")]
     Overtaken(u64),
+    #[error(
+        "keys of the cluster are newer than the end of the backup; to replace them anyway, give --revision {0}"
+    )]
+    NewerThanBackup(i64),
     #[error("{0} exists; choose another name")]
     FileExists(PathBuf),
     #[error("{0}: {1}")]

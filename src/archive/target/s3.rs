@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 use crate::archive::{Error, ObjectFlaw};
 use crate::config::{AwsVariables, NamedFile, Setting, TlsConfig};
 use crate::net::Tls;
-use connections::{Connections, STALL_LIMIT};
+use connections::{S3Connections, STALL_LIMIT};
 
 /// The uploader tries again by itself, and a person does not want to wait for a wrong address.
 const RETRIES: usize = 3;
@@ -75,7 +75,7 @@ impl BackupBucket {
         let retry =
             RetryConfig { max_retries: RETRIES, retry_timeout: STALL_LIMIT, ..RetryConfig::default() };
         let builder =
-            builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(Connections::new(tls));
+            builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(S3Connections::new(tls));
         let store = builder.clone().build().map_err(settings)?;
         let fallback = builder.with_credentials(store.credentials().clone());
         let fallback = fallback.with_checksum_algorithm(Checksum::SHA256).with_disable_bulk_delete(true);

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use super::{Conversion, Converted, Error, MEBIBYTE};
 use crate::base::etcd_url::etcd_can_parse;
 use crate::base::ids::{LogIndex, LogPosition, Term};
+use crate::config::Config;
 use crate::pipeline::apply::{self, Applier};
 use crate::pipeline::consensus;
 use crate::server::open::OpenedLog;
-use crate::state::etcd_files::{self, Export, minor_version};
+use crate::state::etcd_files::{self, EtcdLog, Export, StoppedEtcd, minor_version};
 use crate::state::members::Membership;
 use crate::state::mvcc::Reader;
 use crate::storage::datadir::{self, Exchange, Program};
@@ -30,12 +31,30 @@ const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
 /// # Errors
 /// See `Error`.
 pub(crate) fn export(conversion: &Conversion<'_>, version: Option<&str>) -> Result<Converted, Error> {
+    if let Some(version) = version {
+        check_earlier_export(conversion.config, version)?;
+    }
     // Holds the lock of the server until the old files have their final place.
     let mut opened = None;
     conversion.run(Program::Decklog, |exchange| {
         (conversion.report)("opening the log and the store");
         convert(conversion, exchange, opened.insert(OpenedLog::open(conversion.config, None)?), version)
     })
+}
+
+/// A repeated export only finishes the first one, so it cannot change the version.
+fn check_earlier_export(config: &Config, version: &str) -> Result<(), Error> {
+    if Program::of(&config.data_dir)? != Some(Program::Etcd) {
+        return Ok(());
+    }
+    let mut exchange = Exchange::lock(&config.data_dir, config.wal_dir.as_deref(), Program::Etcd)?;
+    exchange.lock_etcd()?;
+    let (member, log) = exchange.folders();
+    let etcd = StoppedEtcd::read(member, EtcdLog::read(log)?)?;
+    match etcd.committed_members.mixed().filter(|cluster| minor_version(cluster) > minor_version(version)) {
+        Some(cluster) => Err(Error::AlreadyExported { cluster: cluster.to_owned() }),
+        None => Ok(()),
+    }
 }
 
 fn convert(

@@ -10,7 +10,7 @@ use super::read::View;
 use super::{etcd_pair, hash};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::StoredChange;
-use crate::storage::checksum::Continuation;
+use crate::storage::checksum::ChecksumSuffix;
 
 /// A digest covers about one block of the store, which a compaction reads as a whole.
 const DIGEST_BYTES: u64 = if cfg!(test) { 256 } else { 15 << 10 };
@@ -24,7 +24,7 @@ pub(super) struct Digest {
     changes: u32,
     /// Such a digest has small blocks, which are worth joining with their neighbours.
     is_small: bool,
-    pub hash: Continuation,
+    pub hash: ChecksumSuffix,
 }
 
 /// Finds the digests whose changes a compaction keeps, in steps.
@@ -159,7 +159,7 @@ impl Rewrite {
                 revisions: start..end,
                 changes,
                 is_small: bytes < DIGEST_BYTES / 2,
-                hash: Continuation::new(checksum, bytes),
+                hash: ChecksumSuffix::new(checksum, bytes),
             }),
         }
     }

@@ -121,6 +121,13 @@ impl Places {
         let foreign = |path: PathBuf| Err(Error::Foreign { path: path.display().to_string() });
         let is_of_store =
             |name: &str| name == "CURRENT" || name.starts_with("db-") || name.starts_with("blocks-");
+        if holds(&self.root.join(LOG), is_of_log)
+            && self.root.join(ETCD_FOLDER).is_dir()
+            && holds_etcd_data(&self.root)?
+        {
+            let why = "this is the folder member/ of etcd; give --data-dir the directory above it";
+            return Err(io_error(&self.root, io::Error::other(why)));
+        }
         for folder in [&self.home, &self.root] {
             if holds(&folder.join(STORE), is_of_store) {
                 return foreign(folder.join(STORE));

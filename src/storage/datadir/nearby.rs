@@ -139,7 +139,9 @@ fn kind_of(folder: &Path, paths: &[PathBuf]) -> Option<&'static str> {
         Ok(Some(Program::Etcd)) => "a member of etcd",
         Ok(Some(Program::Decklog)) => "a member of Decklog",
         Err(_) if has(|name| name == MEMBER) => "a member that this user may not read",
-        _ if holds_etcd_data(folder).unwrap_or(false) => "the content of etcd's folder member/",
+        _ if has(|name| name == "snap") && holds_etcd_data(folder).unwrap_or(false) => {
+            "the content of etcd's folder member/"
+        }
         _ if RestoreMark::is_in(folder) => "an unfinished restore",
         _ if has(is_timeline) => "a continuous backup",
         _ if has(is_segment) => "a raft log",

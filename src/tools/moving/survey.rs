@@ -110,7 +110,7 @@ impl Survey {
                 }
                 Ok(state) if !state.is_in_sync => "lags behind the others".to_owned(),
                 Ok(state) if state.lists_others => {
-                    "disagrees about the members: run etcdctl member list at each, and replace the one that differs"
+                    "disagrees about the members: run etcdctl member list at each, and replace the one that differs from most; after an update of a learner at etcd, remove that learner instead"
                         .to_owned()
                 }
                 Ok(_) => return None,

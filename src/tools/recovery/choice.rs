@@ -41,9 +41,9 @@ pub(super) enum Error {
     )]
     Future,
     #[error(
-        "the backup ends {} before that time, with {}, and may lack later writes; if the cluster runs, wait a minute \
-         and repeat; to restore that end, give --timeline {timeline} --revision {}",
-        times::distance(end.time, *time), described(end), end.revision
+        "the backup ends {} before that time, with {}, and may lack later writes; if the cluster runs, repeat in a \
+         minute with --time \"{}\"; to restore that end, give --timeline {timeline} --revision {}",
+        times::distance(end.time, *time), described(end), times::shown(*time), end.revision
     )]
     AfterEnd { timeline: u64, end: Moment, time: i64 },
     #[error(

@@ -13,7 +13,7 @@ use super::point::{MAX_BUMP, RestorePoint};
 use super::scratch::{self, RaisedState, Unfinished};
 use super::{Error, Reading, say, times, undo};
 use crate::archive::Timeline;
-use crate::config::BackupLocation;
+use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
 use crate::server;
 use crate::state::etcd_files::Export;
@@ -99,8 +99,12 @@ impl RestoreCommand {
         let (moment, timeline) = (times::described(&replay.moment), replay.base.timeline);
         say(&format!("Found:  {moment}, timeline {timeline}, keys: {}{end}", replay.keys()));
         if is_undo {
-            let undo =
-                undo::Undo { prefixes: &self.prefix, overwrites: self.overwrite, is_dry_run: self.dry_run };
+            let undo = undo::Undo {
+                prefixes: &self.prefix,
+                overwrites: self.overwrite,
+                is_dry_run: self.dry_run,
+                is_moment_named: wanted.is_some(),
+            };
             return undo.run(&backup.archive, &replay, &self.connection);
         }
         let point = self.choose_point(point, &backup.timelines)?;
@@ -121,7 +125,20 @@ impl RestoreCommand {
     /// belong to their cluster, or begin another one from the same moment.
     fn choose_point(&self, found: RestorePoint, timelines: &[Timeline]) -> Result<RestorePoint, Error> {
         let point = found.bumped(self.bump_revision);
-        let rivals = if self.point.is_some() { Vec::new() } else { point.rivals(timelines) };
+        let mut rivals = if self.point.is_some() { Vec::new() } else { point.rivals(timelines) };
+        if !self.dry_run && self.to_snapshot.is_none() {
+            // With the flags of the member, the id of the cluster tells whether that timeline began at this moment.
+            for (number, rival) in std::mem::take(&mut rivals) {
+                let cluster = format!("{:x}", self.member_at(rival)?.member.cluster_id.0);
+                let head = timelines
+                    .iter()
+                    .find(|other| other.number == number)
+                    .and_then(|other| other.head.as_ref());
+                rivals.extend(
+                    head.is_none_or(|head| head.header.cluster == cluster).then_some((number, rival)),
+                );
+            }
+        }
         let join = |(timeline, rival): &(u64, RestorePoint)| {
             format!("\n  to join the cluster of timeline {timeline}: --point {rival}")
         };
@@ -138,10 +155,14 @@ impl RestoreCommand {
     }
 
     /// The point becomes a part of the cluster's id. So members with different data refuse each other.
-    fn write_directory(&self, point: RestorePoint, state: RaisedState<'_>) -> Result<PathBuf, Error> {
+    fn member_at(&self, point: RestorePoint) -> Result<Config, Error> {
         let mut member = self.member.clone();
         member.initial_cluster_token += &format!("/{point}");
-        let config = member.config()?;
+        Ok(member.config()?)
+    }
+
+    fn write_directory(&self, point: RestorePoint, state: RaisedState<'_>) -> Result<PathBuf, Error> {
+        let config = self.member_at(point)?;
         server::restore(&config, |store, position, members| scratch::fill(state, store, position, members))?;
         Ok(config.data_dir)
     }

@@ -32,6 +32,8 @@ pub(super) struct Undo<'a> {
     pub prefixes: &'a [OsString],
     pub overwrites: bool,
     pub is_dry_run: bool,
+    /// Otherwise the moment is the end of the backup, which may have stopped long ago.
+    pub is_moment_named: bool,
 }
 
 /// The pairs of the moment, compared with those of the cluster.
@@ -59,6 +61,11 @@ impl Undo<'_> {
             difference.lost.insert(pair.key.clone(), (pair, 0));
             Ok(())
         })?;
+        if difference.lost.is_empty() {
+            say(
+                "That moment has no key with such a prefix. To undo a deletion, give a revision before its own.",
+            );
+        }
         let work = async {
             let client = connection.client(console::ask_password).await?;
             for prefix in self.prefixes {
@@ -66,6 +73,10 @@ impl Undo<'_> {
             }
             self.show(&difference);
             difference.lost.retain(|_, (_, revision)| self.overwrites || *revision == 0);
+            let end = replay.moment.revision;
+            if !self.is_moment_named && difference.lost.values().any(|(_, revision)| *revision > end) {
+                return Err(Error::NewerThanBackup(end));
+            }
             if self.is_dry_run {
                 say(&format!("Nothing was written. Keys to put back: {}", difference.lost.len()));
                 return Ok(());

@@ -209,3 +209,22 @@ async fn directory_of_a_first_release_is_exported() {
     assert_eq!(etcd.contents_after_start(&etcd.as_etcd(&launch)).await, expected);
     assert_eq!(etcd.contents_after_start(&as_decklog(&launch, &["--take-over"])).await, expected);
 }
+
+#[tokio::test]
+async fn mistaken_conversions_name_their_remedy() {
+    let launch = Server::start(decklog_program(), &[]).await.stop().await;
+    let run = |words: &[&str], directory: &std::path::Path| {
+        let output = std::process::Command::new(decklog_program()).args(words).arg(directory).output();
+        let output = output.expect("the program starts");
+        (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    for _ in 0..2 {
+        assert!(run(&["export", "--to=3.6"], &launch.data_dir()).0);
+    }
+    let (is_exported, text) = run(&["export", "--to=3.5"], &launch.data_dir());
+    assert!(!is_exported && text.contains("already etcd's, with the version 3.6"), "{text}");
+    let urls = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1"];
+    let start = [&urls[..], &["--listen-peer-urls=http://127.0.0.2:0", "--take-over", "--data-dir"]].concat();
+    let (has_started, text) = run(&start, &launch.data_dir().join("member"));
+    assert!(!has_started && text.contains("give --data-dir the directory above it"), "{text}");
+}

@@ -37,7 +37,7 @@ const PIECE_BYTES: usize = 64 << 10;
 
 /// See the module. Clones share their connections, so all requests must run on one runtime.
 #[derive(Clone)]
-pub(super) struct Connections {
+pub(super) struct S3Connections {
     tls: Tls,
     /// At most `MAX_AT_ONCE`; others are closed. A lock, held only to add or take one.
     idle: Arc<Mutex<Vec<IdleConnection>>>,
@@ -49,7 +49,7 @@ struct IdleConnection {
     since: Instant,
 }
 
-impl Connections {
+impl S3Connections {
     pub fn new(tls: Tls) -> Self {
         Self { tls, idle: Arc::default() }
     }
@@ -92,20 +92,20 @@ impl Connections {
     }
 }
 
-impl std::fmt::Debug for Connections {
+impl std::fmt::Debug for S3Connections {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Connections").finish_non_exhaustive()
+        f.debug_struct("S3Connections").finish_non_exhaustive()
     }
 }
 
-impl HttpConnector for Connections {
+impl HttpConnector for S3Connections {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
 }
 
 #[async_trait::async_trait]
-impl HttpService for Connections {
+impl HttpService for S3Connections {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         let invalid = || HttpError::new(HttpErrorKind::Unknown, io::Error::other("the URL is invalid"));

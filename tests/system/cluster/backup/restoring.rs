@@ -117,6 +117,12 @@ async fn a_cluster_is_restored_to_an_earlier_revision() {
     assert_eq!(backup.restored_state(&[&format!("--revision={bad}")]).await.texts(), ["key=bad"]);
     let bumped = backup.restore(&["--dry-run", "--timeline=2", "--bump-revision=1500000000"]).await;
     bumped.says(&["at revision 6000000000."]);
+
+    // Timeline 2 began at another moment, so this restore has only one meaning.
+    cluster.kill(2);
+    cluster.delete_data(2);
+    let other = backup.restore_member(cluster.launch_of_stopped(2), &[&format!("--revision={bad}")]).await;
+    other.says(&["Restored "]);
 }
 
 #[tokio::test]

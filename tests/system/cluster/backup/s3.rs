@@ -129,13 +129,13 @@ async fn a_server_that_overwrites_objects_is_refused() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let backup = backup_at(&format!("http://{}", listener.local_addr().expect("an address")));
     std::thread::spawn(move || {
-        for stream in listener.incoming().take(2) {
+        for stream in listener.incoming() {
             let mut stream = BufReader::new(stream.expect("a connection"));
             let head: Vec<String> =
                 (&mut stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
             let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-            stream.read_exact(&mut vec![0; length.expect("a put has a length")]).expect("the body");
-            let answer = b"HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: 0\r\n\r\n";
+            stream.read_exact(&mut vec![0; length.unwrap_or(0)]).expect("the body");
+            let answer = b"HTTP/1.1 200 OK\r\nETag: \"1\"\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
             stream.get_mut().write_all(answer).expect("the client waits");
         }
     });

@@ -5,6 +5,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 
 use super::{Backup, put, state_of};
+use crate::support::server::{Server, decklog_program};
 
 #[tokio::test]
 async fn keys_come_back_as_new_writes() {
@@ -51,6 +52,23 @@ async fn keys_come_back_as_new_writes() {
     undo(&["--overwrite"]).await.says(&["changed, to replace   a/changed", "Keys put back: 1"]);
     assert_eq!(state_of(&server).await.texts()[0], "a/changed=old");
     undo(&["--overwrite"]).await.says(&["Keys put back: 0"]);
+}
+
+#[tokio::test]
+async fn a_stopped_backup_overwrites_nothing_by_default() {
+    let backup = Backup::in_folder();
+    let server = backup.serve(&[]).await;
+    backup.wait_until_saved(1, put(&server, "key", "old").await).await;
+    server.stop().await;
+    let server = Server::start(decklog_program(), &[]).await;
+    put(&server, "key", "old").await;
+    put(&server, "key", "new").await;
+    let url = server.launch.client_url();
+    let undo = async |more: &[&str]| backup.restore(&[&["--overwrite", "--into", &url], more].concat()).await;
+    undo(&["--prefix=key"]).await.fails_with(&["newer than the end of the backup", "--revision 2"]);
+    undo(&["--prefix=kay"]).await.says(&["no key with such a prefix"]);
+    assert_eq!(state_of(&server).await.texts(), ["key=new"]);
+    undo(&["--prefix=key", "--revision=2"]).await.says(&["Keys put back: 1"]);
 }
 
 /// The comparison reads the cluster in pages.
