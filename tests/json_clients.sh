@@ -39,6 +39,10 @@ clean() {
   trap - EXIT
   ((status == 0)) || tail -n 20 "$work"/*.log >&2 || true
   for name in "${!pids[@]}"; do kill "${pids[$name]}" 2>/dev/null || true; done
+  # Patroni sometimes never ends if its store stops at the same moment.
+  for name in "${!pids[@]}"; do
+    timeout 20 tail --pid="${pids[$name]}" --sleep-interval=0.2 --follow /dev/null || kill -KILL "${pids[$name]}" || true
+  done
   wait || true
   rm -rf "$work"
   exit "$status"

@@ -5,7 +5,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::base::ids::Revision;
 
-/// Above this, the oldest lines stop waiting. A revision may then have two lines.
+/// With more behind it, the oldest line stops waiting. A revision may then have two lines. The oldest does not count, or
+/// a large write would always get two, and the second could overflow the queue.
 const MAX_HELD_BYTES: usize = 4 << 20;
 
 /// See the module.
@@ -57,7 +58,7 @@ impl Unclaimed {
         let oldest = self.open.first().copied().unwrap_or(u64::MAX);
         while let Some(Offer { revision, line, later_ticket }) = self.held.front() {
             let is_claimed = self.claimed.contains(revision);
-            if !is_claimed && oldest < *later_ticket && self.held_bytes <= MAX_HELD_BYTES {
+            if !is_claimed && oldest < *later_ticket && self.held_bytes - line.len() <= MAX_HELD_BYTES {
                 return;
             }
             if !is_claimed {
@@ -122,6 +123,6 @@ mod tests {
         for revision in 1..=10 {
             unclaimed.offer(Revision(revision), " ".repeat(MAX_HELD_BYTES / 4), |_| written += 1);
         }
-        assert_eq!(written, 6);
+        assert_eq!(written, 5);
     }
 }

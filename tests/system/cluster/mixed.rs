@@ -221,13 +221,16 @@ async fn snapshots_pass_in_both_directions() {
 /// Member `ours` moves to Decklog. It gets a snapshot from member 1, and sends one back.
 async fn check_snapshots(mut mixed: Mixed, ours: usize) {
     mixed.cluster.stop(ours).await;
-    mixed.take_over(ours).await;
+    mixed.use_decklog(ours);
+    // By default, Decklog would serve the laggard from its disk.
+    mixed.cluster.add_flags(ours, &["--snapshot-catchup-entries=4999"]);
+    mixed.cluster.launch(ours).await;
     for (leader, laggard, line) in [(1, ours, "receiving a snapshot"), (ours, 1, "applied snapshot")] {
         let cluster = &mut mixed.cluster;
         cluster.transfer_leadership_to(leader).await;
         cluster.kill(laggard);
         let lease = grant(cluster, leader, 600).await;
-        // Both programs keep 5000 entries for members that lag.
+        // etcd keeps 5000 entries for members that lag.
         let kv = KvClient::new(channel(&cluster.urls()[leader]));
         let writers = (0..100).map(async |writer| {
             let put = pb::PutRequest {
