@@ -12,6 +12,9 @@
 //! | 8 | `a` is deleted | |
 //! | 9 | `c=1`, without a backup | gap, third base |
 //! | 10 | `d=1` | |
+//!
+//! A second archive has `with-times`, whose segments have the optional fields `author` and `times`. It has `a=1`, `a=2`
+//! right before a crash, and `a=3` after the restart.
 
 use std::process::Command;
 
@@ -19,11 +22,12 @@ use super::{Backup, KEY, State};
 
 const BINARY: &str = r"bin\xff\n=\x00\x01";
 
-/// Unpacks one of the two backups.
+/// Unpacks one of the backups.
 pub(super) fn unpack(name: &str) -> Backup {
     let mut backup = Backup::in_folder();
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/cluster/backup/format-1.tar.gz");
-    let unpacked = Command::new("tar").args(["-xzf", archive]).current_dir(backup.folder.path()).status();
+    let file = if name == "with-times" { "format-1-times" } else { "format-1" };
+    let archive = format!("{}/tests/system/cluster/backup/{file}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let unpacked = Command::new("tar").args(["-xzf", &archive]).current_dir(backup.folder.path()).status();
     assert!(unpacked.expect("tar starts").success());
     backup.url = backup.folder.path().join(name).display().to_string();
     if name == "encrypted" {
@@ -55,6 +59,15 @@ async fn backups_in_format_1_open() {
         assert_eq!(newest.texts(), ["b=1", BINARY, "c=1", "d=1"]);
         assert_eq!((newest.leases, newest.users), (Vec::new(), users));
     }
+}
+
+#[tokio::test]
+async fn unsure_times_of_format_1_are_read() {
+    let backup = unpack("with-times");
+    backup.verify().await.says(&["intact"]);
+    assert_eq!(backup.restored_state(&["--time=2026-12-26T17:44:24Z"]).await.texts(), ["a=1"]);
+    backup.restore(&["--dry-run", "--time=2026-12-26T17:44:30Z"]).await.fails_with(&["have no sure times"]);
+    assert_eq!(backup.restored_state(&[]).await.texts(), ["a=3"]);
 }
 
 #[tokio::test]
