@@ -286,11 +286,12 @@ fn a_compaction_waits_while_a_snapshot_is_sent() {
         let (mut member, _) = member_with_history(seed);
         member.settle();
         put_superseded_value(&mut member);
-        let expected = pieces(&mut member);
         let before = member.stored_revisions();
-        let capture = member.capture(Instant::now() + Duration::from_secs(3600));
+        let [early, capture] = [(); 2].map(|()| member.capture(Instant::now() + Duration::from_secs(3600)));
         let revision = member.reader().revision().0;
         member.publish_compaction(revision);
+        // Read only now, because the new compaction may displace the oldest of the ten hashes that a snapshot carries.
+        let expected: Vec<_> = early.pieces().map(|piece| piece.expect("the piece is read")).collect();
         member.persist(usize::MAX);
         for _ in 0..50 {
             member.compact(10);

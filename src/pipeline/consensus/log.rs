@@ -262,7 +262,7 @@ impl RaftLog {
             self.bytes -= size_of(first);
             self.entries.pop_front();
         }
-        self.cut_disk(retention)
+        self.cut_disk(through, retention)
     }
 
     /// The last entry that may be cut. Everything through `done` is applied and stored. `catch_up` entries stay for

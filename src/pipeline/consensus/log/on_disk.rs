@@ -93,10 +93,11 @@ impl RaftLog {
         self.wal.kept_bytes()
     }
 
-    /// Cuts the disk at the entries in memory, except for what `retention` asks for.
-    pub(super) fn cut_disk(&mut self, retention: Option<Retention>) -> Result<(), Error> {
+    /// Cuts the disk, except for what `retention` asks for. The entries in memory may begin after `through`: a received
+    /// snapshot replaces them at once, but its mark on disk is needed until the store has switched to it.
+    pub(super) fn cut_disk(&mut self, through: LogIndex, retention: Option<Retention>) -> Result<(), Error> {
         let retention = retention.filter(|needed| needed.from < self.base.index);
-        self.wal.cut_keeping(self.base.index, retention)?;
+        self.wal.cut_keeping(through.min(self.base.index), retention)?;
         self.on_disk.oldest = retention.map(|needed| needed.from.max(self.oldest_available()));
         Ok(())
     }

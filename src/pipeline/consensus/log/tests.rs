@@ -152,3 +152,20 @@ fn the_beginning_after_a_snapshot_is_durable_at_once() {
         assert_eq!(opened.expect("opened").1.begins_after, Some(position), "seed {seed}");
     }
 }
+
+/// Known bug: the segment with the mark of a received snapshot was removed before the store had switched to it.
+#[test]
+fn a_snapshots_mark_stays_until_the_store_has_it() {
+    let (disk, options) = (MemoryDisk::default(), WalOptions { segment_bytes: 512 });
+    let owner = Owner { member: MemberId(1), cluster: ClusterId(2) };
+    let open = || Wal::open(Arc::new(disk.clone()), owner, options).expect("opened");
+    let ((wal, content), members) = (open(), Membership::default());
+    let timers = Metrics::new(false).log_timers();
+    let mut log = RaftLog::new(wal, content, LogPosition::default(), &members, timers).expect("valid log");
+    let position = LogPosition { index: LogIndex(50), term: Term(1) };
+    log.begin_after(position, &members).expect("begun");
+    let entry = Entry { index: 51, term: 1, data: vec![1; 600].into(), ..Entry::default() };
+    log.append(None, &[entry]).expect("appended");
+    log.cut_keeping(LogIndex(10), None).expect("cut");
+    assert_eq!(open().1.begins_after, Some(position));
+}

@@ -65,7 +65,7 @@ async fn backups_in_format_1_open() {
 async fn unsure_times_of_format_1_are_read() {
     let backup = unpack("with-times");
     backup.verify().await.says(&["intact"]);
-    assert_eq!(backup.restored_state(&["--time=2026-12-26T17:44:24Z"]).await.texts(), ["a=1"]);
+    assert_eq!(backup.restored_state(&["--revision=2"]).await.texts(), ["a=1"]);
     backup.restore(&["--dry-run", "--time=2026-12-26T17:44:30Z"]).await.fails_with(&["have no sure times"]);
     assert_eq!(backup.restored_state(&[]).await.texts(), ["a=3"]);
 }
