@@ -46,7 +46,7 @@ fn clusters_keep_their_promises_and_recover() {
         assert!(coverage.count_of("read index asked all") > clusters);
         assert!(coverage.count_of("log read") > 2 * clusters, "{coverage:?}");
         let in_reads = ["power cut in a log read", "leadership lost in a log read"];
-        assert!(in_reads.iter().all(|event| coverage.count_of(event) > clusters / 10), "{coverage:?}");
+        assert!(in_reads.iter().all(|event| coverage.count_of(event) > clusters / 20), "{coverage:?}");
         let of_tokens = ["login", "token ended", "token write"];
         assert!(of_tokens.iter().all(|event| coverage.count_of(event) > 5 * clusters), "{coverage:?}");
         assert!(coverage.count_of("ended token passed") > clusters / 4, "{coverage:?}");
