@@ -253,7 +253,7 @@ impl Archive {
         self.target.remove(&folder, &parts)
     }
 
-    fn manifest(&self, timeline: u64, number: u64) -> Result<StoredObject<BaseHeader>, Error> {
+    pub(super) fn manifest(&self, timeline: u64, number: u64) -> Result<StoredObject<BaseHeader>, Error> {
         let name = names::manifest(timeline, number);
         StoredObject::parse(&name, self.target.get(&name)?)
     }

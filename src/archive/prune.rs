@@ -97,6 +97,18 @@ impl Archive {
             Ok(None)
         })
     }
+
+    /// The id of the key of a base after segment `number`, if an encrypted one has a readable manifest.
+    pub fn key_after(&self, timeline: u64, number: u64) -> Result<Option<String>, Error> {
+        for base in self.bases(timeline)?.into_iter().filter(|base| *base > number) {
+            match self.manifest(timeline, base) {
+                Ok(manifest) if manifest.key().is_some() => return Ok(manifest.key().map(str::to_owned)),
+                Ok(_) => {}
+                Err(error) => warn_about(&error.into_flaw()?),
+            }
+        }
+        Ok(None)
+    }
 }
 
 fn warn_about(error: &Error) {

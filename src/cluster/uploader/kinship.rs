@@ -155,6 +155,14 @@ impl KinshipCheck<'_> {
                 Kinship::Proven if number < newest => Kinship::Possible,
                 kinship => kinship,
             };
+            // The encryption may have begun in the damaged segments. Then only their base tells so.
+            if number < newest
+                && !matches!(kinship, Kinship::Foreign)
+                && let Some(key) = self.archive.key_after(timeline, number)?
+                && !self.archive.has_key(&key)
+            {
+                return Ok(Some((Segment { number: newest, key: Some(key), ..head }, Kinship::Locked)));
+            }
             return Ok(Some((Segment { number: newest, ..head }, kinship)));
         }
         Ok(None)

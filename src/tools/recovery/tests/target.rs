@@ -22,7 +22,6 @@ pub(super) struct SimBucket {
 
 pub(super) struct SimTimeline {
     pub cluster: usize,
-    is_encrypted: bool,
     /// The true time of each segment.
     written: BTreeMap<u64, i64>,
 }
@@ -49,6 +48,12 @@ fn parse(name: &str) -> Option<(u64, &str, u64)> {
     Some((parts[0].parse().ok()?, parts[1], number.parse().ok()?))
 }
 
+/// A damaged object has no head, and does not count.
+fn is_encrypted(content: &[u8]) -> bool {
+    let head = content.split(|byte| *byte == b'\n').nth(1);
+    head.is_some_and(|head| !String::from_utf8_lossy(head).contains("\"encryption\":null"))
+}
+
 impl SimBucket {
     /// The timelines of a cluster, from the oldest.
     pub fn timelines_of(&self, cluster: usize) -> Vec<u64> {
@@ -68,14 +73,18 @@ impl SimBucket {
 
     fn check_creation(&mut self, cluster: usize, name: &str, content: &[u8]) {
         let Some((number, kind, segment)) = parse(name) else { return };
-        let new = || SimTimeline { cluster, is_encrypted: false, written: BTreeMap::new() };
+        let new = || SimTimeline { cluster, written: BTreeMap::new() };
         let timeline = self.timelines.entry(number).or_insert_with(new);
         assert_eq!(timeline.cluster, cluster, "another cluster writes {name}");
         if kind == "log" {
-            let head = content.split(|byte| *byte == b'\n').nth(1).expect("an object has a head");
-            let is_encrypted = !String::from_utf8_lossy(head).contains("\"encryption\":null");
-            assert!(is_encrypted || !timeline.is_encrypted, "{name} is not encrypted");
-            timeline.is_encrypted = is_encrypted;
+            // If damage has destroyed all encrypted segments and manifests, no member can know of the encryption.
+            let prefix = format!("timeline-{number}/");
+            let is_evidence = |name: &str| {
+                name.starts_with(&prefix) && (name.contains("/log/") || name.ends_with("/manifest"))
+            };
+            let was_encrypted =
+                || self.objects.iter().any(|(name, content)| is_evidence(name) && is_encrypted(content));
+            assert!(is_encrypted(content) || !was_encrypted(), "{name} is not encrypted");
             timeline.written.entry(segment).or_insert(self.now);
         }
     }
