@@ -35,6 +35,7 @@ cp "$root"/{README.md,CHANGELOG.md,SECURITY.md,LICENSE} "$work/$name/"
 cp "$root"/docs/*.{md,png} "$work/$name/docs/"
 cp "$root"/benches/results/*.{md,svg} "$work/$name/benches/results/"
 cp "$root"/deploy/{alerts.yaml,dashboard.json,compose.yaml,decklog.service,files.sh,image.sh,Dockerfile,etcd.Dockerfile} "$work/$name/deploy/"
+cp --recursive --dereference "$root/deploy/chart" "$work/$name/deploy/"
 # The same files always give the same archive.
 tar --sort=name --owner=0 --group=0 --numeric-owner --mtime="@${SOURCE_DATE_EPOCH:-0}" -C "$work" -cf - "$name" |
   gzip -n9 >"$folder/$name.tar.gz"

@@ -2,7 +2,9 @@
 # Runs real kubeadm clusters in containers, with Decklog in the etcd pod. It has TLS and client certificates.
 #
 #   tests/kubeadm.sh BINARY              one node: the store is killed and restarts, pods run, everything is ready
-#   tests/kubeadm.sh BINARY members      then two nodes join, one member is upgraded, and one node leaves
+#   tests/kubeadm.sh BINARY chart        then the Helm chart is installed, and a member loses its volume
+#   tests/kubeadm.sh BINARY chart all    then all that docs/helm.md describes, with DNS that caches as usual
+#   tests/kubeadm.sh BINARY members      after the first: two nodes join, one member is upgraded, and one node leaves
 #   tests/kubeadm.sh BINARY move NODES   1 or 3 nodes begin with real etcd, and move to Decklog and back
 #
 # Needs root and a Docker engine with containerd, ctr, runc and iptables. All images are built here, so
@@ -15,9 +17,11 @@ set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 case "${1:+BINARY} ${*:2}" in
   'BINARY ') stories=(init) ;;
+  'BINARY chart') stories=(init addons chart) dns_seconds=1 ;;
+  'BINARY chart all') stories=(init addons chart operation disasters bitnami) dns_seconds=30 ;;
   'BINARY members') stories=(init members) ;;
   'BINARY move '[13]) stories=(move) ;;
-  *) echo "usage: tests/kubeadm.sh BINARY [members | move 1 | move 3]" >&2; exit 2 ;;
+  *) echo "usage: tests/kubeadm.sh BINARY [chart | chart all | members | move 1 | move 3]" >&2; exit 2 ;;
 esac
 binary=$(realpath "$1")
 peers=${DECKLOG_PEERS:-$root/target/peers}
@@ -32,6 +36,8 @@ if ! found=$("$root/tests/kubernetes.sh" "$peers" 2>&1); then
   exit 1
 fi
 "$root/tests/peers.sh" "$peers" >/dev/null
+[[ ${stories[*]} != *chart* ]] || "$root/tests/old_clients.sh" "$peers" >/dev/null # has CoreDNS
+[[ ${stories[*]} != *disasters* ]] || "$root/tests/s3.sh" "$peers" >/dev/null
 kube=$(cd "$peers/bin" && pwd)
 
 name=decklog-kubeadm-$$
@@ -46,7 +52,7 @@ clean() {
     on 1 kubectl get pods --all-namespaces --output wide
     on 1 kubectl get events --all-namespaces --field-selector type=Warning
     on 1 tail -n 5 /var/log/kubelet.log
-    on 1 bash -c 'tail -n 10 /var/log/pods/kube-system_etcd-*/*/*.log'
+    on 1 bash -c 'tail -n 10 /var/log/pods/{kube-system_etcd-,apps_,shop_}*/*/*.log 2>/dev/null'
     echo "load: $(</proc/loadavg)"
     [[ -z ${DECKLOG_KEEP:-} ]] || { echo "kept: $work, and all in Docker whose name has $name"; exit "$status"; }
   fi >&2 || true

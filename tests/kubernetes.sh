@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fetches the programs of Kubernetes from conda-forge into a folder, for the tests that run them with Decklog.
+# Fetches the programs of Kubernetes, and helm, from conda-forge into a folder, for the tests that run them with Decklog.
 #
 #   tests/kubernetes.sh DIR      writes them to DIR/bin, unless they are there and run
 #
@@ -13,7 +13,7 @@ command -v micromamba >/dev/null || die "needs micromamba"
 version=${VERSION:-1.34}
 mkdir -p "$1/bin"
 
-programs=(kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet kubeadm kubectl bridge host-local loopback)
+programs=(kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet kubeadm kubectl bridge host-local loopback helm)
 versions() {
   local program
   for program in "${programs[@]}"; do [[ -x $1/bin/$program ]] || return 1; done
@@ -27,7 +27,7 @@ fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 micromamba create --yes --quiet --root-prefix "$work/root" --prefix "$work/kubernetes" --channel conda-forge \
-  "kubernetes-server=$version" "kubernetes-client=$version" cni-plugins >"$work/log" 2>&1 ||
+  "kubernetes-server=$version" "kubernetes-client=$version" cni-plugins kubernetes-helm=4 >"$work/log" 2>&1 ||
   { cat "$work/log" >&2; die "cannot fetch version $version"; }
 for program in "${programs[@]}"; do
   # The rename replaces the file safely while another process runs the old one.

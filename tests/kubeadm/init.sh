@@ -5,7 +5,13 @@ previous=v1.$(($(cut -d. -f2 <<<"$version") - 1)).0
 old_etcd=$("$kube/kubeadm" config images list --kubernetes-version "$previous" | grep /etcd:)
 "$root/deploy/image.sh" "$binary" "$name/etcd" >/dev/null
 tags+=("$name/etcd=$etcd" "$name/etcd=$old_etcd")
-prepare "$name/etcd"
+stores=("$name/etcd")
+if [[ ${stories[*]} == *chart* ]]; then
+  "$root/deploy/image.sh" "$binary" "$name/decklog" >/dev/null
+  stores+=("$name/decklog")
+  tags+=("$name/decklog=docker.io/$name/decklog:$(sed -n 's/^appVersion: //p' "$root/deploy/chart/Chart.yaml")")
+fi
+prepare "${stores[@]}"
 init "$etcd"
 
 on 1 kubectl create deployment waiting --image="$pause" --replicas=5 >/dev/null

@@ -11,7 +11,7 @@ for image in "${images[@]}"; do
 done
 token=abcdef.0123456789abcdef
 key=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')
-# A container cannot read the kernel's configuration. kube-proxy needs no conntrack program here. CoreDNS is disabled.
+# A container cannot read the kernel's configuration. kube-proxy needs no conntrack program here. CoreDNS is no pod.
 ignored=--ignore-preflight-errors=SystemVerification,FileExisting-conntrack,CoreDNSUnsupportedPlugins,CoreDNSMigration
 
 # One image has the names of all parts of Kubernetes, and real etcd. Its programs are too large to copy, so each container
@@ -66,7 +66,7 @@ start_node() { # start_node NUMBER
     NET_ADMIN NET_BROADCAST SYS_ADMIN SYS_NICE SYS_PTRACE SYSLOG; do rights+=(--cap-add "$right"); done
   docker run --detach --name "$name-$1" --hostname "node-$1" --network "$name" "${rights[@]}" \
     --env PATH=/kube:/shared:/usr/sbin:/usr/bin --env HOME=/root \
-    --tmpfs /run:exec --tmpfs /tmp:exec --tmpfs /var/lib/containerd:exec --volume /var/lib/kubelet \
+    --tmpfs /run:exec --tmpfs /tmp:exec --tmpfs /var/lib/containerd:exec --volume /var/lib/kubelet --volume /volumes \
     --volume /usr:/usr:ro --volume "$kube:/kube:ro" --volume "$work/shared:/shared:ro" \
     "$name/node" /shared/boot.sh "10.244.$1.0/24" "$pause" "${tags[@]}" >/dev/null
   wait_for 60 on "$1" test -e /run/ready
@@ -103,6 +103,7 @@ controllerManager: {extraArgs: [{name: flex-volume-plugin-dir, value: /opt/volum
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
 cgroupDriver: cgroupfs
+clusterDNS: [$(address 1)]
 failCgroupV1: false
 volumePluginDir: /opt/volume-plugins
 featureGates: {KubeletInUserNamespace: true}

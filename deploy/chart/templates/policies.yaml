@@ -1,0 +1,33 @@
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ include "decklog.name" . }}
+  labels: {{- include "decklog.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "decklog.labels" . | nindent 6 }}
+{{- if .Values.networkPolicy.enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "decklog.name" . }}
+  labels: {{- include "decklog.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "decklog.labels" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 2379}, {port: 2380}]
+      from:
+        - podSelector:
+            matchLabels: {{- include "decklog.labels" . | nindent 14 }}
+    - ports: [{port: 2379}]
+      {{- with .Values.networkPolicy.clientsFrom }}
+      from:
+        - podSelector: {matchLabels: {decklog/resize: {{ include "decklog.name" $ | quote }}}}
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    - ports: [{port: 2381}]
+{{- end }}

@@ -1,0 +1,72 @@
+#!/usr/bin/env bash
+# Checks the Helm chart without a cluster: its lints, what its values give, and which values it refuses.
+# tests/kubeadm.sh runs it in Kubernetes.
+#
+#   tests/chart.sh       tests/kubernetes.sh fetches helm into $DECKLOG_PEERS or target/peers, if it is missing
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+chart=$root/deploy/chart
+peers=${DECKLOG_PEERS:-$root/target/peers}
+helm=$peers/bin/helm
+
+die() { echo "chart.sh: $*" >&2; exit 1; }
+if [[ ! -x $helm ]]; then
+  command -v micromamba >/dev/null || { echo "SKIPPED chart: micromamba is missing"; exit 0; }
+  "$root/tests/kubernetes.sh" "$peers" >/dev/null
+fi
+
+gives() { # gives VALUES TEXT...: the chart passes the lints, and has each text; or lacks it, if it begins with !
+  local said text
+  said=$("$helm" lint --strict "$chart" --values - <<<"$1" 2>&1) || die "$1 fails the lints: $said"
+  said=$("$helm" template store "$chart" --namespace apps --values - <<<"$1" 2>&1) || die "$1 is refused: $said"
+  for text in "${@:2}"; do
+    if [[ $text == !* ]]; then [[ $said != *"${text#!}"* ]]; else [[ $said == *"$text"* ]]; fi || die "$1 does not give: $text"
+  done
+}
+refuses() { # refuses VALUES CAUSE
+  local said
+  if said=$("$helm" template store "$chart" --values - <<<"$1" 2>&1); then die "$1 is not refused"; fi
+  [[ $said == *"$2"* ]] || die "$1 is refused, but not for $2: $said"
+}
+
+version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml")
+[[ $(grep -cxE "(version|appVersion): $version" "$chart/Chart.yaml") == 2 ]] || die "Chart.yaml must have the version $version twice"
+
+gives '{}' "decklog:$version" 'store-2=https://store-2.store-headless.apps.svc.cluster.local:2380' --peer-client-cert-auth \
+  --initial-root-password-file 'kind: NetworkPolicy' 'kind: PodDisruptionBudget' '!command:' '!exec:' '!monitoring.coreos.com'
+gives '{tls: {clients: false, peers: false}, auth: {enabled: false}, networkPolicy: {enabled: false}}' \
+  '!https:' '!kind: Secret' '!password' '!NetworkPolicy'
+gives '{tls: {existingSecret: mine}, auth: {existingSecret: ours, secretKey: word}}' 'name: mine' 'name: ours' '!kind: Secret'
+gives '{tls: {issuerRef: {name: internal}}}' 'kind: Certificate' '"*.store-headless.apps.svc.cluster.local"' '!ca.key'
+gives '{monitoring: {serviceMonitor: true, alerts: true, labels: {release: ours}}}' \
+  'kind: ServiceMonitor' 'alert: DecklogHasNoLeader' 'release: ours'
+# Helm reads numbers as floats, and would print this one with an exponent.
+gives '{compaction: {mode: revision, retention: 10000000}}' --auto-compaction-retention=10000000
+gives '{networkPolicy: {clientsFrom: [{podSelector: {matchLabels: {app: shop}}}]}}' 'app: shop' '{decklog/resize: "store"}'
+gives '{size: 7, clusterDomain: example, fullnameOverride: etcd}' 'etcd-6=https://etcd-6.etcd-headless.apps.svc.example:2380' '!store'
+gives '{nodeSelector: {disk: ssd}, podLabels: {team: a}, extraEnv: [{name: A, value: b}], volume: {storageClass: fast}}' \
+  '{"disk":"ssd"}' 'team: a' '{"name":"A","value":"b"}' 'storageClassName: fast'
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+PATH=$peers/bin:$PATH "$root/deploy/chart.sh" registry.example/decklog "$work" >/dev/null
+chart=$work/decklog-$version.tgz gives '{monitoring: {alerts: true}}' "registry.example/decklog:$version" DecklogHasNoLeader
+
+for size in 0 2 4 -1 3.5 '"3"' null; do refuses "size: $size" size; done
+refuses 'replicaCount: 3' replicaCount
+for group in image volume resources tls auth backup compaction monitoring networkPolicy; do refuses "$group: {typo: 1}" typo; done
+refuses 'tls: {peers: "false"}' peers
+refuses 'auth: {enabled: null}' enabled
+refuses 'image: {tag: 1.10}' tag
+refuses 'volume: {size: 8GB}' size
+refuses 'compaction: {mode: hourly}' mode
+refuses 'continueAlone: store-1' continueAlone
+refuses 'backup: {to: /tmp/backup}' s3://
+refuses 'backup: {to: "s3://a/b", existingClaim: c}' 'set only one'
+refuses 'backup: {restore: true}' 'no target'
+refuses 'tls: {existingSecret: a, issuerRef: {name: b}}' 'set only one'
+refuses 'tls: {issuerRef: {kind: Issuer}}' name
+refuses 'extraArgs: ["--log-level debug"]' extraArgs
+refuses 'extraArgs: [--force-new-cluster]' 'the members decide'
+refuses 'fullnameOverride: my.store' 'cannot name'
+echo "the chart passes its lints, and refuses wrong values"
