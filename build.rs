@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-const PROTO_FILES: [&str; 11] = [
+const PROTO_FILES: [&str; 12] = [
     "proto/rpc.proto",
     "proto/kv.proto",
     "proto/auth.proto",
@@ -13,6 +13,7 @@ const PROTO_FILES: [&str; 11] = [
     "proto/log.proto",
     "proto/peer.proto",
     "proto/move.proto",
+    "proto/size.proto",
     "proto/usage.proto",
 ];
 

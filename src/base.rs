@@ -8,5 +8,6 @@ pub(crate) mod long_work;
 pub(crate) mod memory;
 pub(crate) mod prefix;
 pub mod reply_queue;
+pub(crate) mod ticks;
 pub mod version;
 pub mod yielding;

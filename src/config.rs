@@ -22,6 +22,7 @@ mod hint;
 mod ids;
 mod member;
 mod number;
+mod password_file;
 mod setting;
 mod signing;
 mod size;
@@ -38,6 +39,7 @@ pub use corruption::CorruptionConfig;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
 pub(crate) use duration::parse as parse_duration;
 pub use ids::new_member as new_member_id;
+pub(crate) use password_file::read as read_password_file;
 pub use setting::Setting;
 pub use signing::{SIGNING_METHODS, SigningKind, SigningMethod};
 pub(crate) use telemetry::{AuditConfig, RotationConfig, TelemetryConfig, TracingConfig};
@@ -99,6 +101,7 @@ pub struct MemberConfig {
     /// The key prefix whose children appear in the metrics.
     pub(crate) metrics_prefix: Option<String>,
     pub(crate) clears_nospace_alarm: bool,
+    pub(crate) root_password_file: Option<NamedFile>,
     /// Drop all other members from the cluster. Only for a data directory that already holds a member.
     pub force_new_cluster: bool,
     pub max_learners: usize,

@@ -149,6 +149,7 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
         TokenConfig::Simple { ttl } => Tokens::Simple { ttl },
         TokenConfig::Jwt(jwt) => Tokens::Jwt(Arc::new(Jwt::load(jwt)?)),
     };
+    stages::check_root_password_file(&config)?;
     let backup = CheckedBackup::of(&config)?;
     let observers = observers::open(&config)?;
     let listeners = open::listeners(&config.listen, &server_tls)?;

@@ -11,7 +11,7 @@ pub mod snapshot;
 
 use std::sync::Arc;
 
-use crate::base::version::{RELEASE_OF_MIXING, RELEASE_OF_USERS};
+use crate::base::version::{RELEASE_OF_MIXING, RELEASE_OF_SIZE, RELEASE_OF_USERS};
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
 use crate::state::lease::Leases;
@@ -62,6 +62,9 @@ impl Tables {
     /// The earliest release that supports everything in the tables.
     pub fn needed_release(&self) -> u32 {
         let members = self.members.now();
+        if members.wanted_size().is_some() {
+            return RELEASE_OF_SIZE;
+        }
         if members.mixed().is_some() {
             return RELEASE_OF_MIXING;
         }

@@ -12,6 +12,7 @@ pub mod inspect;
 mod moving;
 mod pflag;
 mod recovery;
+mod resize;
 mod table;
 mod ui_server;
 mod usage;
@@ -36,6 +37,7 @@ enum Tool {
     Import,
     Inspect,
     Move,
+    Resize,
     Restore,
     Snapshot,
     Top,
@@ -64,6 +66,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),
         Tool::Move => moving::run(args),
+        Tool::Resize => resize::run(args),
         Tool::Restore => recovery::restore(args),
         Tool::Snapshot => backup::run(args),
         Tool::Top => usage::top(args),

@@ -226,6 +226,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// Every RPC for clients: service, method, whether the client streams, whether the server streams.
 pub const RPCS: &[(&str, &str, bool, bool)] = include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
 
+pub(crate) use generated::size;
 pub use generated::{
     authpb, decklog as log, etcdserverpb, health, membershippb, moving, peer, usage, v3electionpb, v3lockpb,
 };
@@ -239,6 +240,10 @@ mod generated {
     /// The service behind `decklog move`.
     pub mod moving {
         tonic::include_proto!("decklogmove");
+    }
+    /// The service behind `decklog resize`.
+    pub mod size {
+        tonic::include_proto!("decklogsize");
     }
     /// The service behind `decklog du` and `decklog top`.
     pub mod usage {

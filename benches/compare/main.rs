@@ -23,6 +23,7 @@ mod client;
 mod disk;
 mod empty_server;
 mod floods;
+mod idle;
 mod kubernetes;
 mod limits;
 mod load;

@@ -85,6 +85,7 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
         }
     }
     cases.extend(once.into_iter().filter(|case| options.wants(&case.name)));
+    cases.extend(crate::idle::measure(programs, options).await?);
     Ok(cases)
 }
 

@@ -68,6 +68,18 @@ pub fn cpu_seconds(pid: u32) -> Result<f64, String> {
     Ok(ticks / TICKS_PER_SECOND)
 }
 
+/// The CPU time of the living threads, to the nanosecond. `cpu_seconds` is too coarse for an idle process.
+pub fn exact_cpu_seconds(pid: u32) -> Result<f64, String> {
+    let describe = |error: std::io::Error| format!("the threads of process {pid}: {error}");
+    let mut seconds = 0.0;
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task")).map_err(describe)? {
+        let text = read(&format!("{}/schedstat", thread.map_err(describe)?.path().display()))?;
+        let nanoseconds = text.split_whitespace().next().and_then(|time| time.parse::<f64>().ok());
+        seconds += nanoseconds.ok_or("schedstat has no time")? / 1e9;
+    }
+    Ok(seconds)
+}
+
 /// The resident memory and its peak.
 pub fn memory_mib(pid: u32) -> Result<(f64, f64), String> {
     let text = read(&format!("/proc/{pid}/status"))?;

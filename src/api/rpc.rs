@@ -19,6 +19,7 @@ mod queue;
 mod quota;
 mod range_stream;
 mod reads;
+mod size;
 mod snapshot;
 mod usage;
 mod validate;

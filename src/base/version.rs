@@ -10,11 +10,13 @@ pub const DOWNGRADE_VERSION: &str = "3.6.0";
 pub const DECKLOG_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Increased when the log or the store gets something that earlier releases do not know.
 /// Members exchange this number. The first releases send none, which counts as 0.
-pub const RELEASE: u32 = RELEASE_OF_MIXING;
+pub const RELEASE: u32 = RELEASE_OF_SIZE;
 /// The release that added users and downgrades.
 pub(crate) const RELEASE_OF_USERS: u32 = 1;
 /// The release that added mixed clusters, and entries in etcd's form.
 pub(crate) const RELEASE_OF_MIXING: u32 = 2;
+/// The release that added the wanted size of a cluster.
+pub(crate) const RELEASE_OF_SIZE: u32 = 3;
 
 /// The versions of etcd that mixed clusters were tested with: minor version, oldest patch that may mix, tested release.
 /// The gate runs the oldest patch of 3.5, too. Earlier ones drop a deletion at the revision of a compaction.

@@ -3,6 +3,7 @@
 
 mod change;
 mod reconfiguration;
+mod shrinking;
 
 use std::time::{Duration, Instant};
 
@@ -197,6 +198,7 @@ impl Leader {
         if self.members.get(MemberId(id)).is_none() {
             return Err(ClientError::MemberNotFound.into());
         }
+        self.check_is_wanted(MemberId(id))?;
         let percent = self.consensus.percent_of_log(MemberId(id)).await.map_err(ClientError::from)?;
         if percent >= READY_PERCENT { Ok(()) } else { Err(ClientError::LearnerNotReady.into()) }
     }

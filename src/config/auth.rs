@@ -51,6 +51,12 @@ pub fn build(values: &mut Values) -> Result<AuthConfig, Error> {
     Ok(AuthConfig { tokens: tokens(values)?, bcrypt_cost })
 }
 
+pub(super) fn root_password_file(values: &Values) -> Option<NamedFile> {
+    const FLAG: &str = "initial-root-password-file";
+    let path = values.text(FLAG);
+    (!path.is_empty()).then(|| NamedFile { path: path.into(), setting: values.setting(FLAG) })
+}
+
 fn tokens(values: &Values) -> Result<TokenConfig, Error> {
     let flag = "auth-token";
     let mut words = values.text(flag).split(',').map(str::trim);

@@ -56,6 +56,7 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         serves_ui: serves_ui(values)?,
         metrics_prefix: Some(values.text("metrics-prefix").to_owned()).filter(|prefix| !prefix.is_empty()),
         clears_nospace_alarm: values.bool("clear-nospace-alarm"),
+        root_password_file: super::auth::root_password_file(values),
         promote_when_ready: values.bool("promote-when-ready"),
         force_new_cluster: values.bool("force-new-cluster"),
         max_learners: usize::try_from(values.unsigned("max-learners")).unwrap_or(usize::MAX),

@@ -122,6 +122,11 @@ impl Tls {
         Ok(true)
     }
 
+    /// Whether there are files to reload, or a certificate that expires.
+    pub(crate) fn may_change(&self) -> bool {
+        !self.0.seen.lock().is_empty() || !self.0.current.load().own.is_empty()
+    }
+
     /// The certificates of this server, each with the setting that names its file.
     pub fn own_certificates(&self) -> Vec<(String, Certificate)> {
         self.0.current.load().own.clone()

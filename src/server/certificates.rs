@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use tokio::task::spawn_blocking;
-use tokio::time::{MissedTickBehavior, interval};
 
 use super::open::ServerTls;
+use crate::base::ticks;
 use crate::net::Tls;
 use crate::telemetry::metrics::Metrics;
 
@@ -19,9 +19,9 @@ const DAY: u64 = 24 * 3600;
 /// Runs until it is dropped.
 pub async fn run(server_tls: ServerTls, metrics: Metrics) {
     let mut warned = BTreeMap::new();
-    let mut ticks = interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut server_tls = [(server_tls.clients, None), (server_tls.peers, None)];
+    let mut ticks = ticks::every(CHECK_INTERVAL);
+    let watched = [server_tls.clients, server_tls.peers].into_iter().filter(Tls::may_change);
+    let mut server_tls: Vec<_> = watched.map(|tls| (tls, None)).collect();
     loop {
         ticks.tick().await;
         for (tls, fault) in &mut server_tls {

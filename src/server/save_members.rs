@@ -4,9 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::MissedTickBehavior;
-
 use super::bootstrap::to_initial_member;
+use crate::base::ticks;
 use crate::state::members::{Members, Membership};
 use crate::storage::datadir::KnownMembers;
 
@@ -14,8 +13,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until it is dropped.
 pub async fn run(members: Members, known: Arc<KnownMembers>) {
-    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = ticks::every(CHECK_INTERVAL);
     let mut noted: Option<Arc<Membership>> = None;
     loop {
         ticks.tick().await;

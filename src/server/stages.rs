@@ -3,6 +3,7 @@
 mod corruption;
 mod missing_members;
 mod readiness;
+mod root_user;
 mod services;
 
 use std::collections::BTreeSet;
@@ -51,6 +52,8 @@ use crate::storage::Store;
 use crate::storage::datadir::DataDir;
 use crate::telemetry::metrics::Metrics;
 use missing_members::MissingMembers;
+
+pub(super) use root_user::check_root_password_file;
 
 /// The running stages, before the server accepts clients.
 pub struct Stages {
@@ -312,6 +315,7 @@ impl Stages {
         let (consensus, election_timeout) = (self.consensus.clone(), config.raft.election_timeout);
         jobs.spawn(background::leader::run(consensus, election_timeout, tell_leaderless));
         let leader = self.leader(config, (&self.consensus, &self.metrics));
+        jobs.spawn(leader.clone().keep_wanted_size());
         jobs.spawn(background::leases::run(
             self.tables.leases.clone(),
             self.consensus.clone(),

@@ -2,6 +2,8 @@
 //! member. [`Members`] is the applied state: `apply` writes it, and all other modules read it.
 //! Owns ids, names and URLs. It does not know which members are reachable.
 
+pub(crate) mod size;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -27,6 +29,8 @@ const REMOVED: u8 = b'r';
 const DOWNGRADE: &[u8] = b"d";
 /// The key of the row of a mixed cluster.
 const MIXED: &[u8] = b"m";
+/// The key of the row of the wanted size.
+pub(crate) const SIZE_KEY: &[u8] = b"s";
 /// The version of an etcd cluster until its first leader has determined it.
 const FIRST_ETCD_VERSION: &str = "3.0.0";
 
@@ -39,6 +43,8 @@ pub struct Membership {
     downgrade: Option<String>,
     /// See `mixed`.
     mixed: Option<String>,
+    /// See `wanted_size`.
+    size: Option<u32>,
 }
 
 impl Membership {
@@ -64,6 +70,11 @@ impl Membership {
                 *(if key == MIXED { &mut found.mixed } else { &mut found.downgrade }) = Some(version);
                 continue;
             }
+            if key == SIZE_KEY {
+                let bytes = <[u8; 4]>::try_from(&*value).map_err(|error| damaged(error.to_string()))?;
+                found.size = Some(u32::from_be_bytes(bytes)).filter(|size| *size > 0);
+                continue;
+            }
             if let [REMOVED, id @ ..] = key.as_ref()
                 && let Ok(id) = <[u8; 8]>::try_from(id)
             {
@@ -86,8 +97,9 @@ impl Membership {
     pub fn rows(&self) -> Vec<TableWrite> {
         let members = self.members.iter().map(|(id, member)| row(*id, Some(member)));
         let removed = self.removed.iter().map(|id| removed_row(*id));
-        let versions = [version_row(DOWNGRADE, self.downgrade()), version_row(MIXED, self.mixed())];
-        members.chain(removed).chain(versions.into_iter().filter(|row| row.value.is_some())).collect()
+        let settings =
+            [version_row(DOWNGRADE, self.downgrade()), version_row(MIXED, self.mixed()), size_row(self.size)];
+        members.chain(removed).chain(settings.into_iter().filter(|row| row.value.is_some())).collect()
     }
 
     /// The ids of the voters, for raft.
@@ -128,6 +140,11 @@ impl Membership {
         self.mixed.as_deref()
     }
 
+    /// The size from `decklog resize`, which is never 0. A mixed cluster has none, because etcd cannot store it.
+    pub(crate) fn wanted_size(&self) -> Option<u32> {
+        self.size
+    }
+
     pub(crate) fn with_mixed(self, mixed: Option<String>) -> Self {
         Self { mixed, ..self }
     }
@@ -159,6 +176,7 @@ impl Membership {
             }
         };
         match &change.kind {
+            Some(kind) if size::set_by(kind).is_some() && self.mixed.is_none() => Ok(()),
             Some(Change::Add(member)) if member.id == NO_MEMBER || self.is_removed(MemberId(member.id)) => {
                 Err(Rejection::MemberNotFound)
             }
@@ -188,6 +206,10 @@ impl Membership {
     /// See `check`. Then nothing is changed.
     pub fn apply(&mut self, change: &MemberChange) -> Result<(), Rejection> {
         self.check(change)?;
+        if let Some(size) = change.kind.as_ref().and_then(size::set_by) {
+            self.size = Some(size).filter(|size| *size > 0);
+            return Ok(());
+        }
         match &change.kind {
             Some(Change::Add(member)) => {
                 // Only a log of etcd begins without members. A member that joins such a cluster may replay all of it.
@@ -211,7 +233,8 @@ impl Membership {
                 }
             }
             Some(Change::Mixed(version)) => {
-                self.mixed = Some(version.clone()).filter(|text| !text.is_empty())
+                self.mixed = Some(version.clone()).filter(|text| !text.is_empty());
+                self.size = self.size.filter(|_| self.mixed.is_none());
             }
             None => {}
         }
@@ -243,6 +266,11 @@ fn removed_row(id: MemberId) -> TableWrite {
 fn version_row(key: &'static [u8], version: Option<&str>) -> TableWrite {
     let value = version.map(|version| Bytes::copy_from_slice(version.as_bytes()));
     TableWrite { table: Table::Member, key: Bytes::from_static(key), value }
+}
+
+fn size_row(size: Option<u32>) -> TableWrite {
+    let value = size.map(|size| Bytes::copy_from_slice(&size.to_be_bytes()));
+    TableWrite { table: Table::Member, key: Bytes::from_static(SIZE_KEY), value }
 }
 
 /// The applied membership. Cheap to clone. All clones share it.
@@ -291,6 +319,9 @@ impl Members {
         };
         if membership.mixed != self.membership.load().mixed {
             rows.push(version_row(MIXED, membership.mixed()));
+        }
+        if membership.size != self.membership.load().size {
+            rows.push(size_row(membership.size));
         }
         rows.extend(changed.map(|member| row(MemberId(member.id), Some(member))));
         drop(rows);

@@ -17,6 +17,7 @@ use clap::Parser;
 
 use crate::base::ids::FullRevision;
 use crate::state::command;
+use crate::state::members::SIZE_KEY;
 use crate::state::mvcc::Keyspace;
 use crate::storage::datadir::{self, MemberIdentity, Places};
 use crate::storage::disk::{Disk, RealDisk, private_file};
@@ -243,6 +244,14 @@ impl Report {
             match table {
                 Table::Meta => {
                     writeln!(self.text, "{}: {}", String::from_utf8_lossy(&key), numbers(&value))?;
+                }
+                Table::Member if key == SIZE_KEY => {
+                    let size = value.iter().fold(0, |size: u32, byte| size << 8 | u32::from(*byte));
+                    writeln!(self.text, "wanted size: {size}")?;
+                }
+                // The rows of a downgrade and of a mixed cluster.
+                Table::Member if key.len() == 1 => {
+                    writeln!(self.text, "{}: {}", key.escape_ascii(), value.escape_ascii())?;
                 }
                 Table::Member if key.len() == 9 => {
                     writeln!(self.text, "{}: permanently removed", hex(&key[1..]))?

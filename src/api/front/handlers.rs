@@ -19,6 +19,7 @@ use crate::wire::etcdserverpb::lease_server::{Lease, LeaseServer};
 use crate::wire::etcdserverpb::maintenance_server::{Maintenance, MaintenanceServer};
 use crate::wire::health::health_server::{Health, HealthServer};
 use crate::wire::moving::move_server::Move;
+use crate::wire::size::size_server::Size;
 use crate::wire::usage::usage_server::Usage;
 use crate::wire::v3electionpb::election_server::{Election, ElectionServer};
 use crate::wire::v3lockpb::lock_server::Lock;
@@ -110,6 +111,8 @@ const UNARY: &[UnaryRow] = &[
     ("/v3electionpb.Election/Resign", Rule::ByRequest, by_service!(election.resign)),
     ("/decklogmove.Move/MoveStatus", Rule::User, by_service!(cluster.move_status)),
     ("/decklogmove.Move/SetMixed", Rule::Admin, confirmed!(Admin, cluster.set_mixed)),
+    ("/decklogsize.Size/GetSize", Rule::User, by_service!(cluster.get_size)),
+    ("/decklogsize.Size/SetSize", Rule::Admin, confirmed!(Admin, cluster.set_size)),
     ("/decklogusage.Usage/Space", Rule::User, by_service!(kv.space)),
     ("/decklogusage.Usage/Load", Rule::User, by_service!(kv.load)),
     ("/grpc.health.v1.Health/Check", Rule::Public, by_service!(health.check)),

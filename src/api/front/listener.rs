@@ -12,6 +12,7 @@ use super::connection;
 use super::connection_limits::{ConnectionLimits, ConnectionSlot};
 use super::dispatch::{Dispatcher, ListenerServices};
 use crate::base::reply_queue::ReplyQueue;
+use crate::base::ticks;
 use crate::net::{self, DetachedSocket, Tls};
 
 /// Connections that wait for a worker.
@@ -126,13 +127,16 @@ pub async fn serve(
     options: ConnectionOptions,
     stopping: watch::Receiver<bool>,
 ) {
-    tokio::spawn(tick());
     tokio::spawn(ReplyQueue::run());
     let (open, mut all_closed) = mpsc::channel::<()>(1);
     let mut told = stopping.clone();
+    let mut ticks = ticks::every(TICK);
     loop {
         let accepted = tokio::select! {
             accepted = connections.recv() => accepted,
+            // Keeps a timer that is due earlier than the timers of requests. When a new timer is the earliest, tokio
+            // wakes its own thread by a system call. Without this one, that would happen for each request.
+            _ = ticks.tick(), if open.strong_count() > 1 => continue,
             _ = told.wait_for(|stopping| *stopping) => None,
         };
         let Some(AcceptedConnection { socket, serves, security, slot }) = accepted else {
@@ -151,13 +155,4 @@ pub async fn serve(
     drop(open);
     // Returns `None` when the last connection has dropped its sender.
     all_closed.recv().await;
-}
-
-/// Keeps a timer that is due earlier than the timers of requests. When a new timer is the earliest, tokio wakes its own
-/// thread by a system call. Without this one, that would happen for each request.
-async fn tick() {
-    let mut ticks = tokio::time::interval(TICK);
-    loop {
-        ticks.tick().await;
-    }
 }

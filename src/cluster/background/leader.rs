@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
 
 use crate::base::ids::MemberId;
+use crate::base::ticks;
 use crate::pipeline::consensus::Handle;
 
 /// Streams that require a leader end after this many checks without one, an election timeout apart, as in etcd.
@@ -14,8 +14,7 @@ const MAX_CHECKS_WITHOUT_LEADER: u32 = 3;
 
 /// Runs until it is dropped. `leaderless` is true while streams that require a leader must end.
 pub async fn run(consensus: Handle, election_timeout: Duration, leaderless: watch::Sender<bool>) {
-    let mut ticks = tokio::time::interval(election_timeout);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = ticks::every(election_timeout);
     let (mut without, mut stalls) = (0_u32, false);
     loop {
         ticks.tick().await;

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use tokio::time::MissedTickBehavior;
 
 use crate::base::ids::{LeaseId, Term};
+use crate::base::ticks;
 use crate::pipeline::consensus::{ConsensusError, Handle};
 use crate::state::command::{Command, Kind, Rejection};
 use crate::state::lease::Leases;
@@ -22,8 +22,7 @@ const MAX_CHECKPOINTS_PER_COMMAND: usize = 1000;
 /// Runs until it is dropped. `lead` starts the lease timers in a term in which this member leads. It returns `false`
 /// while this member does not know all leases.
 pub async fn run(leases: Leases, consensus: Handle, metrics: Metrics, lead: impl Fn(Term) -> bool) {
-    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = ticks::every(CHECK_INTERVAL);
     let mut next_checkpoint = Instant::now() + CHECKPOINT_INTERVAL;
     loop {
         ticks.tick().await;

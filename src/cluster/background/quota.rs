@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use tokio::time::{MissedTickBehavior, interval};
-
 use crate::base::ids::MemberId;
 use crate::base::long_work;
 use crate::base::prefix::{self, KeySpan};
+use crate::base::ticks;
 use crate::pipeline::consensus::Handle;
 use crate::state::alarm::Alarms;
 use crate::state::command::Kind;
@@ -35,8 +34,7 @@ pub(crate) struct QuotaMonitor {
 impl QuotaMonitor {
     /// Runs until it is dropped.
     pub async fn run(self) {
-        let mut ticks = interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = ticks::every(CHECK_INTERVAL);
         let mut warned_at = 0;
         loop {
             ticks.tick().await;

@@ -5,6 +5,7 @@ use tonic::Status;
 use crate::base::etcd_url::etcd_can_parse;
 use crate::client_error::ClientError;
 use crate::config::Url;
+use crate::state::members::size;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log::member_change::Kind as Change;
 
@@ -30,6 +31,9 @@ pub fn peer_urls(urls: Vec<String>) -> Result<Vec<String>, Status> {
 /// # Errors
 /// `MemberBadURLs`; `MemberNotFound` for an id that no member has.
 pub fn validated(change: Change) -> Result<Change, Status> {
+    if let Some(size) = size::set_by(&change) {
+        return Ok(size::change_to(Some(size)).kind.expect("the change has a kind"));
+    }
     Ok(match change {
         Change::Add(member) if member.id == 0 => return Err(ClientError::MemberNotFound.into()),
         Change::Add(pb::Member { id, peer_ur_ls, is_learner, .. }) => {

@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use tokio::time::timeout;
 use tonic::Status;
 
 use super::MAX_MESSAGE_BYTES;
 use super::frames::{FrameReader, put_frame, write};
 use super::service::{PeerIdentity, PeerService};
+use crate::base::ticks;
 use crate::base::version::RELEASE;
 use crate::net::SharedStream;
 use crate::wire::peer as pb;
@@ -19,14 +20,14 @@ use crate::wire::peer as pb;
 /// Time and size limits of the first message, in which a member says who it is.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_HELLO_BYTES: usize = 64 << 10;
-/// How often the connection is checked. If data has arrived since the last check, the sender gets a sign of life. So
-/// it does not give up while a long message is under way.
+/// How often the connection is checked. If data has arrived since the last check, the sender gets a sign of life,
+/// unless it got an echo. So it does not give up while a long message is under way.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The connection ends after more than this many checks without data. A live member sends something each second.
 const MAX_SILENT_CHECKS: u32 = 10;
-/// After this long without a check, the reading thread must be blocked. Well below the time that the sender waits for
-/// an echo.
-const STALL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// After this many intervals without a check, the reading thread must be blocked. Well below the time that the sender
+/// waits for an echo.
+const MAX_MISSED_CHECKS: u32 = 2;
 
 impl PeerService {
     /// Receives the messages of a member, on a connection that has begun with `PREFACE`.
@@ -62,13 +63,18 @@ impl PeerService {
         hearing.spawn_on(receive_messages, &self.consensus_runtime);
         let mut alive = Vec::new();
         put_frame(&pb::Heard::default(), &mut alive);
+        let (mut checks, mut missed) = (ticks::every(CHECK_INTERVAL), 0_u32);
         loop {
-            match timeout(STALL_TIMEOUT, hearing.join_next()).await {
-                Ok(ended) => return ended.expect("a task was spawned")?,
-                Err(_elapsed) if was_checked.swap(false, Ordering::Relaxed) => {}
-                // The reading thread is blocked, perhaps by a stalled disk. The sender must not give up on this
-                // member for that.
-                Err(_elapsed) => second_handle.write_now(&alive)?,
+            tokio::select! {
+                biased;
+                ended = hearing.join_next() => return ended.expect("a task was spawned")?,
+                _ = checks.tick() => {}
+            }
+            missed = if was_checked.swap(false, Ordering::Relaxed) { 0 } else { missed.saturating_add(1) };
+            // The reading thread is blocked, perhaps by a stalled disk. The sender must not give up on this member for
+            // that.
+            if missed >= MAX_MISSED_CHECKS {
+                second_handle.write_now(&alive)?;
             }
         }
     }
@@ -80,9 +86,9 @@ impl PeerService {
         mut frames: FrameReader,
         was_checked: &AtomicBool,
     ) -> io::Result<()> {
-        let mut checks = interval_at(Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut silent = 0;
+        let mut checks = ticks::every(CHECK_INTERVAL);
+        // The answer to the first message counts as an echo.
+        let (mut silent, mut has_echoed) = (0, true);
         loop {
             let batch = tokio::select! {
                 // Data first: if this process was suspended, the timer is due, too, but data may have arrived.
@@ -90,11 +96,9 @@ impl PeerService {
                 batch = frames.next::<pb::MessageBatch>(stream) => batch,
                 _ = checks.tick() => {
                     was_checked.store(true, Ordering::Relaxed);
-                    if frames.has_received() {
-                        silent = 0;
+                    silent = if frames.has_received() { 0 } else { silent + 1 };
+                    if !std::mem::take(&mut has_echoed) && silent == 0 {
                         write(stream, &pb::Heard::default()).await?;
-                    } else {
-                        silent += 1;
                     }
                     if silent > MAX_SILENT_CHECKS {
                         return Err(io::ErrorKind::TimedOut.into());
@@ -115,6 +119,7 @@ impl PeerService {
                 return refuse(stream, refused).await;
             }
             if batch.sent_at != 0 {
+                has_echoed = true;
                 write(stream, &pb::Heard { sent_at: batch.sent_at, ..pb::Heard::default() }).await?;
             }
             self.peers.deliver(&self.consensus, caller.id, batch);

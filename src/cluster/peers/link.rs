@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -18,6 +18,7 @@ use super::lanes::Lanes;
 use super::queue::{LinkWriter, microseconds, queue};
 use super::{Peers, endpoint, etcd, says_removed};
 use crate::base::ids::MemberId;
+use crate::base::ticks;
 use crate::net::{SharedStream, Target};
 use crate::pipeline::consensus::{ConnectionGuard, Handle};
 
@@ -287,8 +288,7 @@ async fn exchange(
     mut frames: FrameReader,
     took: impl Fn(Duration),
 ) -> Result<Infallible, Status> {
-    let mut pings = tokio::time::interval(ECHO_INTERVAL);
-    pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut pings = ticks::every(ECHO_INTERVAL);
     // The time of the first unanswered request for an echo.
     let mut waits_since = None;
     loop {

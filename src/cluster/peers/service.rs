@@ -19,7 +19,7 @@ use crate::base::ids::{LeaseId, MemberId};
 use crate::cluster::leader::{Leader, MAX_RENEWALS};
 use crate::pipeline::consensus::{Handle, Message};
 use crate::state::command::MemberChange;
-use crate::state::members::Members;
+use crate::state::members::{Members, size};
 use crate::state::snapshot::Importer;
 use crate::storage::datadir::Incarnation;
 use crate::telemetry::audit::AuditedCall;
@@ -211,6 +211,9 @@ impl Peers {
 
 /// A membership change, for the log.
 fn describe(change: &MemberChange) -> Option<String> {
+    if let Some(size) = size::set_by(change.kind.as_ref()?) {
+        return Some(format!("set the size to {size}"));
+    }
     Some(match change.kind.as_ref()? {
         Change::Add(member) => format!("add {:x} at {}", member.id, member.peer_ur_ls.join(",")),
         Change::Update(member) => format!("update {:x} to {}", member.id, member.peer_ur_ls.join(",")),

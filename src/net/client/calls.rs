@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use crate::wire::{etcdserverpb as pb, moving, usage};
+use crate::wire::{etcdserverpb as pb, moving, size, usage};
 
 /// A request with one response.
 pub(crate) trait UnaryCall: Message {
@@ -120,6 +120,19 @@ impl UnaryCall for moving::SetMixedRequest {
     const PATH: &str = "/decklogmove.Move/SetMixed";
     // Setting a mode twice does no harm.
     const IS_REPEATABLE: bool = true;
+}
+
+impl UnaryCall for size::GetSizeRequest {
+    type Response = size::SizeResponse;
+    const PATH: &str = "/decklogsize.Size/GetSize";
+    const IS_REPEATABLE: bool = READ;
+}
+
+impl UnaryCall for size::SetSizeRequest {
+    type Response = size::SizeResponse;
+    const PATH: &str = "/decklogsize.Size/SetSize";
+    // The tool repeats it, and shows the reason meanwhile.
+    const IS_REPEATABLE: bool = WRITE;
 }
 
 impl UnaryCall for usage::SpaceRequest {

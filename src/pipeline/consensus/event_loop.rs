@@ -7,6 +7,8 @@
 mod handover;
 mod intake;
 mod kept_log;
+mod slow_disk;
+mod ticks;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,6 +32,7 @@ use crate::base::reply_queue::Outbox;
 use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
 use intake::Intake;
+use slow_disk::FlushComparison;
 
 pub(crate) use handover::DirectApply;
 
@@ -137,6 +140,7 @@ pub struct Loop {
     members_changed_at: LogIndex,
     /// The length of the last iteration, if it was a stall.
     stalled: Option<Duration>,
+    flushes: FlushComparison,
 }
 
 /// Stops the loop, after the proposals that are already queued.
@@ -199,6 +203,7 @@ impl Loop {
             partial_round: None,
             members_changed_at: LogIndex(0),
             stalled: None,
+            flushes: FlushComparison::default(),
         };
         this.members_changed();
         // The status is valid before the first event.
@@ -228,6 +233,7 @@ impl Loop {
             self.stalled = self.progress.stall_detector.end();
             let taken = self.wait_for_events(self.wake_at(), &mut timer).await;
             self.progress.stall_detector.begin();
+            self.tick_deferred(&mut timer)?;
             match taken {
                 WaitResult::Items => {
                     if !self.take_events()? {
@@ -325,7 +331,7 @@ impl Loop {
         self.finish_log_read();
         self.start_queued();
         while self.node.has_ready() {
-            let step = self.node.step(&mut *self.transport)?;
+            let step = self.node.step(&mut self.flushes.reporting(&mut *self.transport))?;
             self.publish_status(step.committed.last().map(|entry| entry.position));
             if step.members_changed {
                 self.members_changed();
@@ -371,15 +377,6 @@ impl Loop {
         }
         // The replies do not wait for the next flush.
         self.outbox.send();
-    }
-
-    fn wake_at(&self) -> Instant {
-        let is_settling = self.node.is_only_voter() && !self.progress.reads_need_no_round();
-        let unsettled =
-            !self.backlog.is_empty() || self.intake.is_waiting() || self.log_reader.is_some() || is_settling;
-        let soon = unsettled.then(|| Instant::now() + APPLY_RETRY_INTERVAL);
-        let late = self.partial_round.map(|(_, since)| since + PARTIAL_ROUND_TIMEOUT);
-        soon.into_iter().chain(late).fold(self.next_tick, Instant::min)
     }
 
     /// Handles the taken events, up to the limit of one iteration. Returns `false` after `LoopEvent::Stop`. Proposals
@@ -430,23 +427,6 @@ impl Loop {
         }
         self.node.propose(proposals);
         Ok(keeps_running)
-    }
-
-    fn tick_when_due(&mut self) -> Result<(), Error> {
-        let now = Instant::now();
-        if now < self.next_tick {
-            return Ok(());
-        }
-        if now > self.next_tick + self.options.tick && self.node.is_leader() && !self.node.is_only_voter() {
-            let milliseconds = (now - self.next_tick).as_millis();
-            tracing::warn!(milliseconds, "late heartbeats: the disk is slow, or the machine is busy");
-            self.progress.heartbeats_failed(self.node.members().list().len() as u64 - 1);
-        }
-        self.next_tick = now + self.options.tick;
-        self.node.tick();
-        *self.progress.lags.lock() = self.node.lags();
-        self.progress.set_log_full(self.node.log().is_full());
-        self.cut_log()
     }
 
     /// Reads need no round if the leader is the only voter and has applied an entry of its term. Then it has applied

@@ -203,6 +203,11 @@ impl RaftLog {
         Ok(())
     }
 
+    /// The number of flushes since the start, and their seconds.
+    pub(super) fn flushes(&self) -> (u64, f64) {
+        (self.timers.flush.get_sample_count(), self.timers.flush.get_sample_sum())
+    }
+
     /// Whether the term or the vote is new. Then messages must wait for the flush.
     pub fn has_new_term_or_vote(&self, new: &HardState) -> bool {
         new.term != self.hard_state.term || new.vote != self.hard_state.vote

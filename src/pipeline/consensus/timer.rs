@@ -14,6 +14,11 @@ impl Timer {
         Self(Box::pin(sleep_until(at.into())))
     }
 
+    /// Replaces the timer by a later one. After a reset, tokio would still wake at the old time.
+    pub fn postpone(&mut self, at: Instant) {
+        self.0.set(sleep_until(at.into()));
+    }
+
     /// Waits until `at` or less.
     pub async fn wait_until(&mut self, at: Instant) {
         if self.0.is_elapsed() || self.0.deadline() > at.into() {

@@ -2,11 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use tokio::time::MissedTickBehavior;
-
 use super::super::open::membership_of;
 use super::Stages;
 use crate::base::ids::MemberId;
+use crate::base::ticks;
 use crate::config::InitialMember;
 use crate::pipeline::consensus::Handle;
 use crate::state::members::Members;
@@ -37,8 +36,7 @@ impl MissingMembers {
 
     /// Runs until it is dropped.
     pub async fn run(self) {
-        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = ticks::every(CHECK_INTERVAL);
         let (mut since, mut pause) = (Instant::now(), FIRST_PAUSE);
         loop {
             ticks.tick().await;

@@ -1,10 +1,11 @@
 //! Waits until a member can serve clients. Before that, the log is applied, there is a leader, and all members know
-//! this one's name and client URLs.
+//! this one's name and client URLs. With a file for root's password, authentication is on.
 
 use super::super::Error;
 use super::super::bootstrap::already_bootstrapped;
 use super::super::stop::StageEnd;
 use super::Stages;
+use super::root_user::RootSetup;
 use crate::base::ids::MemberId;
 use crate::config::Config;
 use crate::pipeline::consensus::{ConsensusError, Handle};
@@ -29,18 +30,23 @@ impl Stages {
         let (mut removed, mut lost_data) = (self.peers.removed(), self.peers.lost_data());
         let own = self.data_dir.member();
         let check = ReadinessCheck { own, consensus: &self.consensus, members: &self.tables.members };
+        let root = RootSetup::of(self, config);
+        let prepare = async {
+            check.until_ready(config).await.map_err(Error::NotReady)?;
+            if let Some(root) = root { root.run().await } else { Ok(()) }
+        };
         let ready = tokio::select! {
             biased;
             end = self.ended.recv() => return Err(StageEnd::why(end)),
             Ok(_) = lost_data.wait_for(|reborn| *reborn) => return Err(Error::FirstStart(already_bootstrapped(own.0))),
             // A member that was removed while it was down finds no leader. Only the others know the reason.
             Ok(_) = removed.wait_for(|removed| *removed) => return Err(Error::Removed(own)),
-            ready = check.until_ready(config) => ready,
+            ready = prepare => ready,
         };
         match ready {
             // The stage that stopped reports its reason a moment later.
-            Err(ConsensusError::Stopped) => Err(StageEnd::why(self.ended.recv().await)),
-            ready => ready.map_err(Error::NotReady),
+            Err(Error::NotReady(ConsensusError::Stopped)) => Err(StageEnd::why(self.ended.recv().await)),
+            ready => ready,
         }
     }
 }

@@ -5,9 +5,10 @@ use prost::Message;
 
 use super::CallSubject;
 use crate::state::command::{Kind, MemberChange};
+use crate::state::members::size::set_by;
 use crate::wire::log::auth_change::Kind as AuthKind;
 use crate::wire::log::member_change::Kind as MemberKind;
-use crate::wire::{etcdserverpb as pb, moving, usage, v3electionpb, v3lockpb};
+use crate::wire::{etcdserverpb as pb, moving, size, usage, v3electionpb, v3lockpb};
 
 /// Further peer URLs of a request are left out.
 const MAX_URLS: usize = 16;
@@ -61,6 +62,9 @@ impl CallSubject {
 
     pub fn of_member_change(change: &MemberChange) -> Self {
         let of = |action: &str, id: u64| Self::default().with("action", action).with_id("member", id);
+        if let Some(size) = change.kind.as_ref().and_then(set_by) {
+            return of("resize", 0).with("size", size);
+        }
         match &change.kind {
             Some(MemberKind::Add(member)) => {
                 of("add", member.id).with_urls(&member.peer_ur_ls).with("learner", member.is_learner)
@@ -119,6 +123,7 @@ impl CallSubject {
                 let downgrade = decode::<pb::DowngradeRequest>(message)?;
                 subject.with("action", downgrade.action().as_str_name()).with("version", downgrade.version)
             }
+            "SetSize" => subject.with("size", decode::<size::SetSizeRequest>(message)?.size),
             "SetMixed" => subject.with("version", decode::<moving::SetMixedRequest>(message)?.mixed),
             "UserGet" => subject.with("target_user", decode::<pb::AuthUserGetRequest>(message)?.name),
             "RoleGet" => subject.with("role", decode::<pb::AuthRoleGetRequest>(message)?.role),

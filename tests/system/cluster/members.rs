@@ -89,6 +89,17 @@ impl Cluster {
     pub async fn start_customized(
         size: usize,
         options: Options,
+        customize: impl FnMut(usize, &mut Launch),
+    ) -> Self {
+        let mut cluster = Self::prepare(size, options, customize).await;
+        cluster.launch_all().await;
+        cluster
+    }
+
+    /// Like `start_customized`, but all members are still stopped.
+    pub async fn prepare(
+        size: usize,
+        options: Options,
         mut customize: impl FnMut(usize, &mut Launch),
     ) -> Self {
         let mut cluster = Self {
@@ -112,7 +123,6 @@ impl Cluster {
             launch.more_flags.push(format!("--initial-cluster={}", cluster.initial_cluster.join(",")));
             customize(member, launch);
         }
-        cluster.launch_all().await;
         cluster
     }
 

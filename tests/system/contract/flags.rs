@@ -26,6 +26,7 @@ const OUR_FLAGS: &[(&str, &str)] = &[
     ("backup-to", ""),
     ("backup-keep", "7d"),
     ("backup-key-file", ""),
+    ("initial-root-password-file", ""),
     ("audit-log", ""),
     ("audit-log-reads", "false"),
     ("memory-limit", ""),

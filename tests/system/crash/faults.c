@@ -4,6 +4,7 @@
  * DECKLOG_FAULT_IN=directory: only files in this directory have faults.
  * DECKLOG_FAULT_NAME=name: only files with this name have faults.
  * DECKLOG_STALL_FLAG=file: while this file exists, syncs wait.
+ * DECKLOG_SLOW_FLAG=file: while this file exists, each sync takes 100 ms longer.
  * DECKLOG_FAULT_FLAG=file: while this file exists, syncs fail with EIO.
  * DECKLOG_FAULT_KIND=full: instead of syncs, writes fail with ENOSPC, after half of their data.
  * DECKLOG_FAULT_KIND=outgrown: the same, but only for files that were opened before the flag existed. They seem to have
@@ -21,7 +22,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-static const char *flag, *stall_flag, *fault_in, *fault_name;
+static const char *flag, *stall_flag, *slow_flag, *fault_in, *fault_name;
 static int full, outgrown;
 /* For each open file: whether the flag existed when it was opened. */
 static unsigned char opened_after_flag[65536];
@@ -29,6 +30,7 @@ static unsigned char opened_after_flag[65536];
 __attribute__((constructor)) static void initialize(void) {
     flag = getenv("DECKLOG_FAULT_FLAG");
     stall_flag = getenv("DECKLOG_STALL_FLAG");
+    slow_flag = getenv("DECKLOG_SLOW_FLAG");
     fault_in = getenv("DECKLOG_FAULT_IN");
     fault_name = getenv("DECKLOG_FAULT_NAME");
     const char *kind = getenv("DECKLOG_FAULT_KIND");
@@ -55,6 +57,7 @@ static int fails(int fd) {
 
 static void stall(int fd) {
     while (stall_flag && fault_in && access(stall_flag, F_OK) == 0 && is_in(fd, fault_in)) usleep(5000);
+    if (slow_flag && fault_in && access(slow_flag, F_OK) == 0 && is_in(fd, fault_in)) usleep(100000);
 }
 
 static int faulty_sync(const char *name, int fd) {

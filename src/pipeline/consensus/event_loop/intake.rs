@@ -34,7 +34,7 @@ impl Intake {
         self.unapplied_bytes += bytes;
     }
 
-    fn is_behind(&self) -> bool {
+    pub(super) fn is_behind(&self) -> bool {
         self.unapplied_bytes > memory::part(32, MAX_UNAPPLIED_BYTES)
     }
 
@@ -91,6 +91,10 @@ impl Loop {
                 MessageType::MsgPropose if self.intake.is_behind() => self.intake.defer(message),
                 // The leader sends them again.
                 MessageType::MsgAppend if self.intake.is_behind() && !message.entries.is_empty() => {}
+                MessageType::MsgHeartbeatResponse => {
+                    self.flushes.note(&message);
+                    self.node.receive(message)?;
+                }
                 _ => self.node.receive(message)?,
             }
         }

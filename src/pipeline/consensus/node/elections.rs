@@ -25,6 +25,15 @@ impl Node {
         }
     }
 
+    /// Whether this member follows a leader, and has heard it since the last tick.
+    pub(crate) fn has_just_heard_leader(&self) -> bool {
+        let raft = &self.raw.raft;
+        raft.state == StateRole::Follower
+            && raft.leader_id != raft::INVALID_ID
+            && raft.election_elapsed == 0
+            && self.leader_lost_since.is_none()
+    }
+
     /// Campaigns before the election timeout, in one of two cases. The link to the leader broke and no message
     /// followed, or leaderless members can reach each other again. Pre-vote makes this harmless: members that hear a
     /// leader refuse.

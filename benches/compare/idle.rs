@@ -1,0 +1,45 @@
+//! The cost of an empty cluster of three that has no clients.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use crate::options::Options;
+use crate::report::Case;
+use crate::servers::{Cluster, Programs, round_order};
+use crate::three_members::FLAGS;
+use crate::usage;
+
+const CPU: &str = "idle, empty member, CPU";
+const MEMORY: &str = "idle, empty member, memory";
+/// The threads that only the start needs have ended after this time.
+const SETTLING_TIME: Duration = Duration::from_secs(12);
+const MEASURED_TIME: Duration = Duration::from_secs(20);
+
+/// The mean CPU of the members, and the resident memory of the largest.
+///
+/// # Errors
+/// A server fails.
+pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
+    if !options.wants(CPU) && !options.wants(MEMORY) {
+        return Ok(Vec::new());
+    }
+    let (mut cpu, mut memory) = (Case::once(CPU, "us per s"), Case::once(MEMORY, "MiB"));
+    for round in 0..options.rounds {
+        eprintln!("round {} of {}: idle members", round + 1, options.rounds);
+        for kind in round_order(round) {
+            let cluster = Cluster::start(programs.of(kind), 3, FLAGS).await?;
+            let pids = cluster.pids();
+            let used = || pids.iter().map(|pid| usage::exact_cpu_seconds(*pid)).sum::<Result<f64, _>>();
+            tokio::time::sleep(SETTLING_TIME).await;
+            let (began, before) = (Instant::now(), used()?);
+            tokio::time::sleep(MEASURED_TIME).await;
+            let share = (used()? - before) / began.elapsed().as_secs_f64() / pids.len() as f64;
+            cpu.add(kind, json!({"once": share * 1e6}));
+            let sizes = pids.iter().map(|pid| Ok(usage::memory_mib(*pid)?.0));
+            let sizes = sizes.collect::<Result<Vec<_>, String>>()?;
+            memory.add(kind, json!({"once": sizes.into_iter().fold(0.0, f64::max)}));
+        }
+    }
+    Ok(vec![cpu, memory])
+}

@@ -1,0 +1,96 @@
+//! Removes the members that the wanted size does not include, one at a time. `members::size` has the rules. Nothing else
+//! removes a member without a request.
+
+use std::time::Duration;
+
+use tonic::Status;
+
+use super::{Connection, Leader};
+use crate::base::ids::{LogIndex, MemberId};
+use crate::base::ticks;
+use crate::state::command::MemberChange;
+use crate::state::members::size::{self, SizeStep};
+use crate::wire::log::member_change::Kind as Change;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const WAITING: &str = "too few of the remaining voters have been connected and in sync for some seconds";
+
+impl Leader {
+    /// Runs on every member until it is dropped, and acts while the member leads.
+    pub(crate) async fn keep_wanted_size(self) {
+        let mut ticks = ticks::every(CHECK_INTERVAL);
+        let (mut logged, mut committed) = (String::new(), None);
+        loop {
+            ticks.tick().await;
+            let status = self.consensus.status();
+            // A new leader knows the progress of the others only at its second check.
+            let before =
+                std::mem::replace(&mut committed, status.is_leader.then_some(status.committed.index));
+            let Some(before) = before.filter(|_| status.is_leader) else { continue };
+            match self.remove_unwanted(before).await {
+                Ok(()) => logged.clear(),
+                Err(why) if why.message() != logged => {
+                    why.message().clone_into(&mut logged);
+                    tracing::info!(reason = logged, "members above the wanted size are not removed yet");
+                }
+                Err(_already_logged) => {}
+            }
+        }
+    }
+
+    /// Takes all steps that are possible now, so that a cluster has two voters only briefly. Sound members have the
+    /// entry `needed`.
+    async fn remove_unwanted(&self, needed: LogIndex) -> Result<(), Status> {
+        while self.has_unwanted() {
+            // A new leader may not have applied the newest size yet.
+            self.confirm(self.term()?).await?;
+            let members = self.members.now();
+            let size = members.wanted_size();
+            match size::next_step(&members.list(), size, self.own, |id| self.is_sound(id, needed)) {
+                Some(SizeStep::Remove(id)) => {
+                    let removal =
+                        MemberChange { kind: Some(Change::Remove(id.0)), ..MemberChange::default() };
+                    self.change_members(removal).await?;
+                    let (member, name) =
+                        (format!("{:x}", id.0), members.get(id).map(|one| one.name.as_str()));
+                    tracing::info!(member, name, size, "removed a member above the wanted size");
+                }
+                Some(SizeStep::HandOver(to)) => {
+                    let to_id = format!("{:x}", to.0);
+                    tracing::info!(to = to_id, size, "the leader is above the wanted size, and hands over");
+                    self.consensus.transfer_leadership(Some(to));
+                    break;
+                }
+                None if self.has_unwanted() => return Err(Status::unavailable(WAITING)),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn has_unwanted(&self) -> bool {
+        let members = self.members.now();
+        let size = members.wanted_size();
+        size.is_some() && members.list().iter().any(|member| !size::is_wanted(&member.name, size))
+    }
+
+    /// A member with a stalled disk may stay connected, so its progress counts, too.
+    fn is_sound(&self, member: MemberId, needed: LogIndex) -> bool {
+        let allowed_lag = self.consensus.status().committed.index.0.saturating_sub(needed.0);
+        let lags = self.consensus.progress().lags();
+        self.connection(member) == Connection::Sound
+            && lags.iter().any(|(id, lag)| *id == member && *lag <= allowed_lag)
+    }
+
+    /// Checks that a learner may become a voter. An unwanted one may be stopped at any time, which could cost the quorum.
+    pub(super) fn check_is_wanted(&self, id: MemberId) -> Result<(), Status> {
+        let members = self.members.now();
+        match members.get(id).filter(|member| !size::is_wanted(&member.name, members.wanted_size())) {
+            Some(member) => Err(Status::failed_precondition(format!(
+                "decklog: member {} is above the wanted size of the cluster: raise it with decklog resize",
+                member.name
+            ))),
+            None => Ok(()),
+        }
+    }
+}

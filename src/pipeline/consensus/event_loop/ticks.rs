@@ -1,0 +1,68 @@
+//! Raft's clock, and the times at which the loop wakes without an event.
+//!
+//! A follower that has just heard its leader does not wake for its next ticks, because they would only count. It makes
+//! up for them before it handles the next event, which is normally a heartbeat. So raft sees ticks and messages in their
+//! true order, and an election begins at the same time.
+
+use std::time::Instant;
+
+use super::super::node::Error;
+use super::super::timer::Timer;
+use super::{APPLY_RETRY_INTERVAL, Loop, PARTIAL_ROUND_TIMEOUT};
+
+/// The ticks that such a follower may sleep through. An election timeout has at least five.
+const DEFERRED_TICKS: u32 = 2;
+
+impl Loop {
+    pub(super) fn wake_at(&self) -> Instant {
+        let is_settling = self.node.is_only_voter() && !self.progress.reads_need_no_round();
+        let unsettled =
+            !self.backlog.is_empty() || self.intake.is_waiting() || self.log_reader.is_some() || is_settling;
+        let soon = unsettled.then(|| Instant::now() + APPLY_RETRY_INTERVAL);
+        let late = self.partial_round.map(|(_, since)| since + PARTIAL_ROUND_TIMEOUT);
+        let tick = match self.node.has_just_heard_leader() {
+            true => self.next_tick + DEFERRED_TICKS * self.options.tick,
+            false => self.next_tick,
+        };
+        soon.into_iter().chain(late).fold(tick, Instant::min)
+    }
+
+    /// Called after each wait, before the events are handled.
+    pub(super) fn tick_deferred(&mut self, timer: &mut Timer) -> Result<(), Error> {
+        if !self.node.has_just_heard_leader() {
+            return Ok(());
+        }
+        let now = Instant::now();
+        for _ in 0..=DEFERRED_TICKS {
+            if now < self.next_tick {
+                break;
+            }
+            self.next_tick += self.options.tick;
+            timer.postpone(self.next_tick + DEFERRED_TICKS * self.options.tick);
+            self.tick(now)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn tick_when_due(&mut self) -> Result<(), Error> {
+        let now = Instant::now();
+        if now < self.next_tick {
+            return Ok(());
+        }
+        if now > self.next_tick + self.options.tick && self.node.is_leader() && !self.node.is_only_voter() {
+            let milliseconds = (now - self.next_tick).as_millis();
+            tracing::warn!(milliseconds, "late heartbeats: the disk is slow, or the machine is busy");
+            self.progress.heartbeats_failed(self.node.members().list().len() as u64 - 1);
+        }
+        self.next_tick = now + self.options.tick;
+        self.tick(now)
+    }
+
+    fn tick(&mut self, now: Instant) -> Result<(), Error> {
+        self.node.tick();
+        self.compare_flushes(now);
+        *self.progress.lags.lock() = self.node.lags();
+        self.progress.set_log_full(self.node.log().is_full());
+        self.cut_log()
+    }
+}

@@ -1,0 +1,152 @@
+//! `--initial-root-password-file`: creates the user root and turns authentication on, before clients are served.
+//!
+//! These are four ordinary commands, and several members may propose them at once. Each member takes the next step that
+//! the state lacks, so it also completes the work of one that has crashed. After any other change of users or roles,
+//! the file has no effect.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use super::super::Error;
+use super::Stages;
+use crate::base::version::RELEASE_OF_USERS;
+use crate::cluster::peers::Peers;
+use crate::config::{Config, NamedFile, read_password_file};
+use crate::pipeline::consensus::{ConsensusError, Handle};
+use crate::state::Tables;
+use crate::state::auth::{Passwords, ROOT, UserDirectory};
+use crate::state::command::{AuthChange, Kind};
+use crate::storage::datadir::Places;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::log::auth_change::Kind as Change;
+
+/// How long the other members get to tell their releases. An absent one must not keep the cluster from serving.
+const RELEASES_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// See the module.
+pub(super) struct RootSetup {
+    file: NamedFile,
+    consensus: Handle,
+    tables: Tables,
+    peers: Peers,
+    passwords: Passwords,
+}
+
+/// Refuses a bad file before the first start touches anything. Later the file is read only if it is needed, so it may be
+/// deleted after its use.
+pub(in crate::server) fn check_root_password_file(config: &Config) -> Result<(), Error> {
+    let is_first_start = || !Places::of(&config.data_dir, config.wal_dir.as_deref()).identity().exists();
+    match &config.member.root_password_file {
+        Some(file) if is_first_start() => read(file).map(drop),
+        _ => Ok(()),
+    }
+}
+
+impl RootSetup {
+    /// `None` without the flag.
+    pub(super) fn of(stages: &Stages, config: &Config) -> Option<Self> {
+        Some(Self {
+            file: config.member.root_password_file.clone()?,
+            consensus: stages.consensus.clone(),
+            tables: stages.tables.clone(),
+            peers: stages.peers.clone(),
+            passwords: stages.passwords.clone(),
+        })
+    }
+
+    /// Returns when clients may be served. The caller has passed a read barrier.
+    pub(super) async fn run(&self) -> Result<(), Error> {
+        if next_step(&self.tables.auth.now(), "").is_some() {
+            self.set_up().await?;
+        }
+        if !self.tables.auth.is_enabled() {
+            tracing::warn!(
+                "authentication is OFF although {} is set, because the users of this cluster were changed by hand: run \
+                 etcdctl auth enable, or remove the setting",
+                self.file.setting
+            );
+        }
+        Ok(())
+    }
+
+    async fn set_up(&self) -> Result<(), Error> {
+        let password = read(&self.file)?;
+        self.check_members().await?;
+        let hash = self.passwords.hash(password.clone()).await.map_err(|error| refusal(&self.file, error))?;
+        while let Some(step) = next_step(&self.tables.auth.now(), &hash) {
+            match self.consensus.propose(Kind::Auth(AuthChange { kind: Some(step) }).into()).await {
+                Ok(_) => {}
+                Err(ConsensusError::Stopped) => return Err(Error::NotReady(ConsensusError::Stopped)),
+                // Another member was faster, or the leader has changed. The state tells what is left.
+                Err(error) => {
+                    tracing::debug!(%error, "a step of the setup of root has failed");
+                    sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+        let users = self.tables.auth.now();
+        let Some(root) = users.user(ROOT).filter(|_| users.is_enabled()) else { return Ok(()) };
+        let setting = &self.file.setting;
+        if root.password == hash
+            || self.passwords.is_correct(password, root.password.to_vec()).await == Ok(true)
+        {
+            tracing::info!("authentication is on, and root has the password from {setting}");
+        } else {
+            tracing::warn!(
+                "authentication is on, but root already had another password than the one in {setting}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that the other members can store users. An old one that connects later is refused until its upgrade.
+    async fn check_members(&self) -> Result<(), Error> {
+        if self.tables.members.now().mixed().is_some() {
+            let why = "authentication cannot be turned on while members may run etcd; start without this setting, and \
+                       run decklog move finish first";
+            return Err(refusal(&self.file, why));
+        }
+        let deadline = Instant::now() + RELEASES_TIMEOUT;
+        loop {
+            match self.peers.all_know(RELEASE_OF_USERS) {
+                Err(old) if old.code() == Code::FailedPrecondition => {
+                    return Err(refusal(&self.file, old.message().trim_start_matches("decklog: ")));
+                }
+                Err(_unknown) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                _ => return Ok(()),
+            }
+        }
+    }
+}
+
+/// `None` if authentication is on, or if anything but these steps has happened. Each change raises the revision by one,
+/// and so does the end of authentication.
+fn next_step(users: &UserDirectory, hash: &str) -> Option<Change> {
+    let done = [users.user(ROOT).is_some(), users.role(ROOT).is_some(), users.has_role(ROOT, ROOT)];
+    let changes = users.revision() - UserDirectory::default().revision();
+    if users.is_enabled() || changes != done.iter().map(|is_done| u64::from(*is_done)).sum::<u64>() {
+        return None;
+    }
+    let name = ROOT.to_owned();
+    Some(match done {
+        [false, ..] => {
+            let hashed_password = hash.to_owned();
+            Change::UserAdd(pb::AuthUserAddRequest { name, hashed_password, ..Default::default() })
+        }
+        [_, false, _] => Change::RoleAdd(pb::AuthRoleAddRequest { name }),
+        [_, _, false] => Change::GrantRole(pb::AuthUserGrantRoleRequest { user: name.clone(), role: name }),
+        [true, true, true] => Change::Enable(pb::AuthEnableRequest {}),
+    })
+}
+
+fn read(file: &NamedFile) -> Result<String, Error> {
+    read_password_file(&file.path).map_err(|error| refusal(file, error))
+}
+
+fn refusal(file: &NamedFile, why: impl std::fmt::Display) -> Error {
+    let reason = format!("cannot use {} {}: {why}", file.setting, file.path.display());
+    Error::Stage { stage: "the start", reason }
+}

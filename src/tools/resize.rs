@@ -1,0 +1,250 @@
+//! `decklog resize`: stores the wanted size of a cluster, and waits until the members fit it. The cluster does the work,
+//! so an interruption does no harm.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Parser, ValueEnum};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+
+use crate::config::{parse_duration, read_password_file};
+use crate::net::client::{self, ConnectionArguments, EtcdClient};
+use crate::state::members::size::{is_wanted, number_of};
+use crate::tools::console;
+use crate::wire::etcdserverpb::Member;
+use crate::wire::size::{GetSizeRequest, SetSizeRequest, SizeResponse};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Far above any useful size.
+const MAX_SIZE: i64 = 99;
+
+/// Grow or shrink a cluster whose names end in numbers from 0, such as db-0 and db-1.
+///
+/// The leader removes each member with the number SIZE or a higher one. New members join when they are started with
+/// --initial-cluster-state=auto.
+#[derive(Parser)]
+#[command(name = "decklog resize", bin_name = "decklog resize")]
+struct Resize {
+    /// Number of members.
+    #[arg(required_unless_present = "clear", value_parser = clap::value_parser!(u32).range(1..=MAX_SIZE))]
+    size: Option<u32>,
+    /// Forget the size, so that members with any name may stay.
+    #[arg(long, conflicts_with_all = ["size", "wait"])]
+    clear: bool,
+    /// What to wait for.
+    #[arg(long, value_enum, default_value = "all")]
+    wait: WaitFor,
+    /// Time limit for everything, also for a cluster that is still starting.
+    #[arg(long, value_name = "TIME", value_parser = time_limit, default_value = "5m")]
+    timeout: Duration,
+    /// File with the password of --user, or of root.
+    #[arg(long, value_name = "PATH")]
+    password_file: Option<PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum WaitFor {
+    /// The wanted members vote, and the others are removed.
+    All,
+    /// The other members are removed.
+    Removals,
+    /// The size is stored.
+    None,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Client(#[from] client::Error),
+    #[error(transparent)]
+    Runtime(#[from] std::io::Error),
+    #[error("cannot use --password-file {}: {source}", path.display())]
+    PasswordFile { path: PathBuf, source: std::io::Error },
+    #[error("--password-file and another password or token are both given: remove one of them")]
+    TwoPasswords,
+    #[error(
+        "the server is etcd or an earlier release of Decklog, which cannot store a size: upgrade all members"
+    )]
+    Unsupported,
+    #[error("another command has changed the size meanwhile")]
+    Replaced,
+    #[error("the time is over, and the size may not be stored: {0}")]
+    NotStored(String),
+    #[error("the time is over: {0}. The size is stored, and the cluster continues by itself")]
+    Unfinished(String),
+}
+
+/// How far the command has come.
+#[derive(Default)]
+struct ResizeProgress {
+    is_stored: bool,
+    /// The last printed reason.
+    waits_for: String,
+}
+
+/// Runs `decklog resize` with the arguments after its name.
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
+    let resize = Resize::parse_from(std::iter::once("decklog resize".into()).chain(args));
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return console::print_error(&format!("decklog resize: {}", Error::from(error))),
+    };
+    let result = runtime.block_on(resize.run());
+    // The lookup of a name may still be running.
+    runtime.shutdown_background();
+    match result {
+        Ok(text) => console::print(&text),
+        Err(error) => console::print_error(&format!("decklog resize: {error}")),
+    }
+}
+
+impl Resize {
+    async fn run(&self) -> Result<String, Error> {
+        let client = self.connection()?.client(console::ask_password).await?;
+        let mut progress = ResizeProgress::default();
+        let members = match timeout(self.timeout, self.reach_size(&client, &mut progress)).await {
+            Ok(members) => members?,
+            Err(_elapsed) if progress.is_stored => return Err(Error::Unfinished(progress.reason())),
+            Err(_elapsed) => return Err(Error::NotStored(progress.reason())),
+        };
+        let voters = names(members.iter().filter(|member| !member.is_learner));
+        Ok(match self.size {
+            Some(size) => format!("The wanted size is {size}. Voters: {voters}.\n"),
+            None => format!("The cluster has no wanted size. Voters: {voters}.\n"),
+        })
+    }
+
+    fn connection(&self) -> Result<ConnectionArguments, Error> {
+        let mut connection = self.connection.clone();
+        let Some(path) = &self.password_file else { return Ok(connection) };
+        let user = connection.user.user.take().filter(|user| !user.is_empty());
+        let others = [&connection.user.password, &connection.auth_jwt_token];
+        if others.into_iter().flatten().any(|text| !text.is_empty())
+            || user.iter().any(|user| user.contains(':'))
+        {
+            return Err(Error::TwoPasswords);
+        }
+        let password = read_password_file(path);
+        connection.user.password =
+            Some(password.map_err(|source| Error::PasswordFile { path: path.clone(), source })?);
+        connection.user.user = Some(user.unwrap_or_else(|| "root".to_owned()));
+        Ok(connection)
+    }
+
+    /// Returns the members at the end. The size is set again before that. This request passes the leader's queue behind
+    /// any removal that an earlier size has caused, so the result lasts.
+    async fn reach_size(
+        &self,
+        client: &EtcdClient,
+        progress: &mut ResizeProgress,
+    ) -> Result<Vec<Member>, Error> {
+        let size = self.size.unwrap_or(0);
+        let mut seems_done = false;
+        loop {
+            let sets = seems_done || !progress.is_stored;
+            let answer = match sets {
+                true => client.call(SetSizeRequest { size }).await,
+                false => client.call(GetSizeRequest {}).await,
+            };
+            let reason = match answer {
+                Ok(answer) if answer.size != size => return Err(Error::Replaced),
+                Ok(answer) => {
+                    progress.is_stored = true;
+                    match self.remaining_work(&answer) {
+                        None if seems_done => return Ok(answer.members),
+                        None => {
+                            seems_done = true;
+                            continue;
+                        }
+                        Some(reason) => reason,
+                    }
+                }
+                Err(error) => {
+                    client.move_on();
+                    passing_reason(error)?
+                }
+            };
+            seems_done = false;
+            progress.report(reason);
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// `None` if the command has nothing more to wait for.
+    fn remaining_work(&self, answer: &SizeResponse) -> Option<String> {
+        let size = self.size.filter(|_| self.wait != WaitFor::None)?;
+        let members = &answer.members;
+        let unwanted = || members.iter().filter(|member| !is_wanted(&member.name, Some(size)));
+        if unwanted().next().is_some() {
+            let own = answer.header.as_ref().map(|header| header.member_id);
+            let hint = match unwanted().any(|member| Some(member.id) == own) {
+                true => " (one of them answers this command, which needs another endpoint afterwards)",
+                false => "",
+            };
+            return Some(format!("the leader has yet to remove {}{hint}", names(unwanted())));
+        }
+        let voters = || members.iter().filter(|member| !member.is_learner);
+        if let Some(voter) = voters().find(|voter| voter.name.is_empty()) {
+            return Some(format!("voter {:x} has never started: start it, or remove it", voter.id));
+        }
+        if self.wait == WaitFor::Removals {
+            return None;
+        }
+        let voting: BTreeSet<_> = voters().filter_map(|voter| number_of(&voter.name)).collect();
+        let missing = (0..u64::from(size)).filter(|number| !voting.contains(number));
+        let missing: Vec<_> = missing.map(|number| number.to_string()).collect();
+        if !missing.is_empty() {
+            let (have, missing) = (voting.len(), missing.join(", "));
+            return Some(format!("{have} of {size} members vote; these numbers have yet to join: {missing}"));
+        }
+        (voters().count() > voting.len()).then(|| {
+            format!("some of the voters {} have no number of their own: remove them", names(voters()))
+        })
+    }
+}
+
+impl ResizeProgress {
+    fn report(&mut self, reason: String) {
+        if reason != self.waits_for {
+            console::print(&format!("Waiting: {reason}.\n"));
+            self.waits_for = reason;
+        }
+    }
+
+    fn reason(self) -> String {
+        if self.waits_for.is_empty() { "no member has answered".to_owned() } else { self.waits_for }
+    }
+}
+
+/// The text of an error that may pass, such as those of a cluster that is starting.
+fn passing_reason(error: client::Error) -> Result<String, Error> {
+    if let client::Error::Refused(status) = &error {
+        let is_passing =
+            matches!(status.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded)
+                || ["for learner", "not leader", "too many requests"]
+                    .iter()
+                    .any(|end| status.message().ends_with(end));
+        match status.code() {
+            Code::Unimplemented => return Err(Error::Unsupported),
+            _ if !is_passing => return Err(error.into()),
+            _ => {}
+        }
+    }
+    Ok(error.to_string().trim_start_matches("decklog: ").to_owned())
+}
+
+fn names<'a>(members: impl Iterator<Item = &'a Member>) -> String {
+    let mut names: Vec<_> = members.map(|member| member.name.as_str()).collect();
+    names.sort_unstable_by_key(|name| (number_of(name), *name));
+    names.join(", ")
+}
+
+fn time_limit(text: &str) -> Result<Duration, &'static str> {
+    parse_duration(text).filter(|time| !time.is_zero()).ok_or("write a time above 0, such as 90s or 10m")
+}

@@ -1,0 +1,209 @@
+//! `decklog resize`: the cluster stores a size, and its leader removes the members above it.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::cluster::members::{Acknowledged, Cluster, Options};
+use crate::cluster::membership::{add_member, list_members};
+use crate::cluster::releases::released_program;
+use crate::support::captured::CapturedProcess;
+use crate::support::peers::peer_or_skip;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::{LIMIT, until};
+
+/// Runs the program with these words, and checks its exit code and a part of its output.
+pub async fn expect(words: &str, code: i32, part: &str) -> String {
+    let mut command = Command::new(decklog_program());
+    command.args(words.split(' '));
+    // The network between the members runs on this thread.
+    let output = tokio::task::spawn_blocking(move || CapturedProcess::run(&mut command, "", LIMIT)).await;
+    let output = output.expect("no panic").expect("the command ends");
+    let text = output.stdout_text() + &output.stderr_text();
+    assert!(output.code == Some(code) && text.contains(part), "{words}: {:?}: {text}", output.code);
+    text
+}
+
+async fn names(cluster: &Cluster, member: usize) -> String {
+    let mut names: Vec<_> = list_members(cluster, member).await.into_iter().map(|one| one.name).collect();
+    names.sort_unstable();
+    names.join(" ")
+}
+
+/// A single member with this name.
+fn named(program: &Path, name: &str) -> Launch {
+    let mut launch = Launch::new(program, &[]);
+    launch.more_flags =
+        vec![format!("--name={name}"), format!("--initial-cluster={name}={}", launch.peer_url())];
+    launch
+}
+
+#[tokio::test]
+async fn a_busy_cluster_shrinks_and_its_leader_goes_last() {
+    let mut cluster = Cluster::start(5).await;
+    let all = format!("--endpoints={}", cluster.urls().iter().rev().cloned().collect::<Vec<_>>().join(","));
+    cluster.transfer_leadership_to(4).await;
+    let mut acknowledged = Acknowledged::from([("before".to_owned(), cluster.put_at(4, "before", "").await)]);
+    // As if the command was interrupted. The cluster continues without it.
+    expect(&format!("resize 3 --wait=none {all}"), 0, "The wanted size is 3.").await;
+    cluster.wait_for_exit(3).await;
+    expect(&format!("resize 3 {all}"), 0, "Voters: m0, m1, m2.").await;
+    cluster.wait_for_exit(4).await;
+    cluster.check_members(&[0, 1, 2], &acknowledged).await;
+
+    // The first endpoint that answers is removed.
+    cluster.transfer_leadership_to(1).await;
+    let words = format!("resize 1 {all}");
+    let resize = tokio::spawn(async move { expect(&words, 0, "Voters: m0.").await });
+    while !resize.is_finished() {
+        let key = format!("key {}", acknowledged.len() % 20);
+        acknowledged.insert(key.clone(), cluster.put_at(0, key, "").await);
+    }
+    assert!(resize.await.expect("it succeeds").contains("Waiting: the leader has yet to remove m1"));
+    cluster.check_members(&[0], &acknowledged).await;
+}
+
+#[tokio::test]
+async fn shrinking_waits_until_the_quorum_is_safe() {
+    let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0)).await;
+    let at = format!("--endpoints={}", cluster.urls()[1]);
+    cluster.transfer_leadership_to(1).await;
+    cluster.kill(0);
+    expect(&format!("resize 3 {at}"), 0, "Voters: m0, m1, m2.").await;
+    // Longer than a connection needs to count as sound.
+    expect(&format!("resize 1 --timeout=7s {at}"), 1, "The size is stored").await;
+    assert_eq!(names(&cluster, 1).await, "m0 m1 m2");
+    assert!((1..3).any(|member| cluster.log(member).contains("too few of the remaining voters")));
+    cluster.launch(0).await;
+    until("only the wanted member is left", async || names(&cluster, 0).await == "m0").await;
+    cluster.put_at(0, "key", "value").await;
+}
+
+#[tokio::test]
+async fn growing_waits_for_voters_and_passes_the_size_on() {
+    let options = Options::with_flags(&["--strict-reconfig-check=false", "--promote-when-ready"]);
+    let mut cluster = Cluster::start_with(1, options).await;
+    let at = format!("--endpoints={}", cluster.urls()[0]);
+    expect(&format!("resize 2 --wait=removals {at}"), 0, "Voters: m0.").await;
+    expect(&format!("resize 2 --timeout=2s {at}"), 1, "these numbers have yet to join: 1").await;
+    let (wanted, url) = cluster.prepare_member().await;
+    add_member(&cluster, 0, &url, true).await.expect("the learner is added");
+    cluster.launch(wanted).await;
+    expect(&format!("resize 2 {at}"), 0, "Voters: m0, m1.").await;
+
+    let (unwanted, url) = cluster.prepare_member().await;
+    let added = add_member(&cluster, 0, &url, true).await.expect("the learner is added");
+    assert_eq!(added.len(), 3);
+    let _process = cluster.spawn(unwanted);
+    until("the learner is removed", async || {
+        let members = list_members(&cluster, 0).await;
+        assert_eq!(members.iter().filter(|member| !member.is_learner).count(), 2, "{members:?}");
+        members.len() == 2
+    })
+    .await;
+
+    // The size outlasts the loss of the quorum.
+    (0..2).for_each(|member| cluster.kill(member));
+    cluster.add_flags(wanted, &["--force-new-cluster"]);
+    cluster.launch(wanted).await;
+    cluster.stop(wanted).await;
+    assert!(cluster.launch_of_stopped(wanted).inspect().contains("wanted size: 2"));
+}
+
+#[tokio::test]
+async fn only_root_may_resize() {
+    let mut launch = named(decklog_program(), "db-0");
+    let (folder, at) = (launch.folder.path().to_owned(), format!("--endpoints={}", launch.client_url()));
+    let file = |name: &str, text: &str| {
+        fs::write(folder.join(name), text).expect("written");
+        format!("password-file={}", folder.join(name).display())
+    };
+    let (right, wrong) = (file("right", "secret\n"), file("wrong", "guess\n"));
+    launch.more_flags.extend([format!("--initial-root-{right}"), "--bcrypt-cost=4".to_owned()]);
+    // The command begins before the server exists.
+    let mut early = Command::new(decklog_program());
+    let early = CapturedProcess::spawn(early.args([
+        "resize",
+        "1",
+        "--command-timeout=500ms",
+        &at,
+        &format!("--{right}"),
+    ]));
+    early.wait_for_lines(1, LIMIT).expect("it says why it waits");
+    let server = Server::launch(launch).await;
+    assert_eq!(early.wait_for_end(LIMIT).expect("it ends").code, Some(0));
+
+    expect(&format!("ctl user add ann:hers --user=root:secret {at}"), 0, "created").await;
+    for request in ["3 --wait=none", "--clear"] {
+        expect(&format!("resize {request} {at}"), 1, "user name is empty").await;
+        expect(&format!("resize {request} {at} --user=ann:hers"), 1, "permission denied").await;
+        expect(&format!("resize {request} {at} --{wrong}"), 1, "authentication failed").await;
+    }
+    expect(&format!("resize 3 {at} --{right} --user=root:secret"), 1, "remove one of them").await;
+    expect(&format!("resize 3 {at} --{}", file("empty", "\n")), 1, "it is empty").await;
+    expect(&format!("resize 0 {at} --{right}"), 2, "0 is not in 1..=99").await;
+    let launch = server.stop().await;
+    assert!(launch.inspect().contains("wanted size: 1"));
+    let server = Server::launch(launch).await;
+    expect(&format!("resize --clear {at} --user=root:secret"), 0, "no wanted size").await;
+    assert!(!server.stop().await.inspect().contains("wanted size"));
+}
+
+#[tokio::test]
+async fn names_must_count_from_0() {
+    for (name, cause) in [("main", "main ends in no number"), ("db-1", "no member has the number 0")] {
+        let server = Server::launch(named(decklog_program(), name)).await;
+        expect(&format!("resize 1 --timeout=2s --endpoints={}", server.launch.client_url()), 1, cause).await;
+        assert!(!server.stop().await.inspect().contains("wanted size"));
+    }
+}
+
+#[tokio::test]
+async fn earlier_releases_block_a_size_and_are_refused_later() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let Some(old_program) = released_program("db0c534", directory.path()) else { return };
+    let mut cluster = Cluster::start(3).await;
+    let new_program = cluster.replace_program(2, &old_program).await;
+    // A leader has certainly heard from the member since its start.
+    cluster.transfer_leadership_to(0).await;
+    cluster.put_at(2, "key", "value").await;
+    let [at_new, at_old] = [0, 2].map(|member| format!("resize 3 --endpoints={}", cluster.urls()[member]));
+    expect(&at_new, 1, "(m2) does not support this request: upgrade it").await;
+    expect(&at_old, 1, "upgrade all members").await;
+    cluster.replace_program(2, &new_program).await;
+    expect(&at_old, 0, "The wanted size is 3.").await;
+    cluster.stop(2).await;
+    cluster.launch_of_stopped(2).program = old_program;
+    let log = cluster.start_until_failure(2).await;
+    assert!(log.contains("has format 8"), "{log}");
+}
+
+/// The size belongs to one cluster of Decklog.
+#[tokio::test]
+async fn snapshots_and_exports_have_no_size() {
+    let Some(etcd) = peer_or_skip("snapshots_and_exports_have_no_size", "etcd") else { return };
+    let server = Server::launch(named(decklog_program(), "db-0")).await;
+    let at = format!("--endpoints={}", server.launch.client_url());
+    expect(&format!("resize 1 {at}"), 0, "The wanted size is 1.").await;
+    expect(&format!("ctl put key value {at}"), 0, "OK").await;
+    let folder = server.launch.folder.path().display().to_string();
+    expect(&format!("ctl snapshot save {folder}/saved {at}"), 0, "").await;
+    expect(&format!("snapshot restore {folder}/saved --data-dir={folder}/restored"), 0, "").await;
+    assert!(!expect(&format!("inspect {folder}/restored"), 0, "1 keys").await.contains("wanted size"));
+
+    let mut launch = server.stop().await;
+    expect(&format!("export {folder}/data"), 0, "").await;
+    launch.program = etcd;
+    let server = Server::launch(launch).await;
+    expect(&format!("ctl get key {at}"), 0, "value").await;
+    expect(&format!("resize 1 {at}"), 1, "the server is etcd").await;
+    let mut launch = server.stop().await;
+    launch.program = decklog_program().to_owned();
+    launch.more_flags.push("--take-over".to_owned());
+    let server = Server::launch(launch).await;
+    expect(&format!("resize 1 {at}"), 1, "run decklog move finish first").await;
+    expect(&format!("move finish {at}"), 0, "").await;
+    expect(&format!("resize 1 {at}"), 0, "The wanted size is 1.").await;
+    expect(&format!("move back --to=3.6 {at}"), 0, "").await;
+    assert!(!server.stop().await.inspect().contains("wanted size"));
+}

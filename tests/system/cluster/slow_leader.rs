@@ -1,0 +1,79 @@
+//! A disk that is slow but does not stall: `faults.c` delays each sync of one member.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::cluster::members::{Cluster, Options};
+use crate::cluster::releases::released_program;
+use crate::support::libraries::library_or_skip;
+use crate::support::until::until;
+
+const HANDOVER: &str = "this leader's disk is much slower than a follower's";
+/// The leader must be slow for ten election timeouts.
+const PATIENCE: Duration = Duration::from_secs(6);
+
+async fn start_cluster(library: &Path) -> Cluster {
+    Cluster::start_customized(3, Options::with_flags(&["--election-timeout=600"]), |_, launch| {
+        let directory = launch.folder.path();
+        launch.variables = vec![
+            ("LD_PRELOAD".into(), library.into()),
+            ("DECKLOG_SLOW_FLAG".into(), directory.join("slow").into()),
+            ("DECKLOG_FAULT_IN".into(), directory.join("data").into()),
+        ];
+    })
+    .await
+}
+
+fn slow_down(cluster: &Cluster, member: usize) {
+    fs::write(cluster.folder(member).join("slow"), "").expect("the file is written");
+}
+
+/// Writes while member 0 leads, until it hands over. Returns the log line. A busy machine may elect another member.
+async fn write_until_handover(cluster: &Cluster) -> String {
+    until("the slow leader hands over", async || {
+        cluster.transfer_leadership_to(0).await;
+        cluster.put_at(0, "key", "value").await;
+        cluster.log(0).contains(HANDOVER)
+    })
+    .await;
+    cluster.log(0).lines().find(|line| line.contains(HANDOVER)).expect("it was found").to_owned()
+}
+
+#[tokio::test]
+async fn a_slow_leader_hands_over_to_the_fast_follower() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let test = "a_slow_leader_hands_over_to_the_fast_follower";
+    let Some(library) = library_or_skip(test, "faults", directory.path()) else { return };
+    let cluster = start_cluster(&library).await;
+    cluster.transfer_leadership_to(0).await;
+    (0..2).for_each(|member| slow_down(&cluster, member));
+    let began = Instant::now();
+    let line = write_until_handover(&cluster).await;
+    assert!(began.elapsed() > PATIENCE * 3 / 4, "the leader gave up after {:?}", began.elapsed());
+    assert!(line.contains(&format!("{:x}", cluster.id(2))), "{line}");
+    until("the fast member leads", async || {
+        cluster.put_at(2, "key", "value").await;
+        cluster.leader_known_to(2).await == 2
+    })
+    .await;
+    cluster.wait_until_equal().await;
+}
+
+/// The earlier release reports nothing, and ignores the reports of others.
+#[tokio::test]
+async fn a_slow_leader_hands_over_beside_an_earlier_release() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let test = "a_slow_leader_hands_over_beside_an_earlier_release";
+    let Some(library) = library_or_skip(test, "faults", directory.path()) else { return };
+    let Some(old_program) = released_program("db0c534", directory.path()) else { return };
+    let mut cluster = start_cluster(&library).await;
+    cluster.replace_program(2, &old_program).await;
+    slow_down(&cluster, 0);
+    let line = write_until_handover(&cluster).await;
+    assert!(line.contains(&format!("{:x}", cluster.id(1))), "{line}");
+    cluster.transfer_leadership_to(2).await;
+    cluster.put_at(1, "key", "through the earlier release").await;
+    assert_eq!(cluster.count_at(0, "key").await, 1);
+    cluster.wait_until_equal().await;
+}
