@@ -35,7 +35,7 @@ struct Resize {
     /// Forget the size, so that members with any name may stay.
     #[arg(long, conflicts_with_all = ["size", "wait"])]
     clear: bool,
-    /// What to wait for.
+    /// The state in which the command ends.
     #[arg(long, value_enum, default_value = "all")]
     wait: WaitFor,
     /// Time limit for everything, also for a cluster that is still starting.

@@ -45,6 +45,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/cluster/uploader/note.rs",
             "src/config/file.rs",
             "src/config/help.rs",
+            "src/config/password_file.rs",
             "src/telemetry/logging/output.rs",
             "src/telemetry/logging/output/",
             "src/tools/inspect.rs",

@@ -201,9 +201,22 @@ async fn snapshots_and_exports_have_no_size() {
     launch.program = decklog_program().to_owned();
     launch.more_flags.push("--take-over".to_owned());
     let server = Server::launch(launch).await;
-    expect(&format!("resize 1 {at}"), 1, "run decklog move finish first").await;
-    expect(&format!("move finish {at}"), 0, "").await;
     expect(&format!("resize 1 {at}"), 0, "The wanted size is 1.").await;
     expect(&format!("move back --to=3.6 {at}"), 0, "").await;
+    expect(&format!("resize 1 {at}"), 1, "run decklog move finish first").await;
     assert!(!server.stop().await.inspect().contains("wanted size"));
+}
+
+/// The fixture is the directory of a member `db-0` with one key and the size 1.
+#[tokio::test]
+async fn a_directory_of_format_8_opens() {
+    let launch = named(decklog_program(), "db-0");
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/cluster/resize/format-8.tar.xz");
+    fs::create_dir(launch.data_dir()).expect("the folder is created");
+    let mut unpack = Command::new("tar");
+    unpack.args(["--no-same-owner", "-xJf"]).arg(archive).arg("-C").arg(launch.data_dir());
+    assert!(unpack.status().expect("tar is installed").success());
+    let server = Server::launch(launch).await;
+    expect(&format!("ctl get key --endpoints={}", server.launch.client_url()), 0, "value").await;
+    assert!(server.stop().await.inspect().contains("wanted size: 1"));
 }

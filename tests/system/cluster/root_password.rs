@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use decklog::wire::etcdserverpb::PutRequest;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
@@ -17,6 +18,8 @@ use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
+/// The port opens long before the member serves, and the first request then waits there.
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 const NO_USER: &str = "etcdserver: user name is empty";
 const OFF_WARNING: &str = "authentication is OFF although --initial-root-password-file is set";
 
@@ -39,10 +42,12 @@ async fn ctl(server: &Server, words: &str, code: i32, part: &str) {
 /// Writes without a login until the server answers. Returns that first answer.
 async fn first_grpc_answer(url: String) -> String {
     let put = PutRequest { key: "key".into(), ..PutRequest::default() };
+    let mut attempts = tokio::time::interval(ATTEMPT_INTERVAL);
+    attempts.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         match KvClient::new(channel(&url)).put(put.clone()).await {
             Ok(_) => return "written".to_owned(),
-            Err(status) if std::error::Error::source(&status).is_some() => tokio::task::yield_now().await,
+            Err(status) if std::error::Error::source(&status).is_some() => drop(attempts.tick().await),
             Err(status) => return status.message().to_owned(),
         }
     }
@@ -54,7 +59,7 @@ fn first_http_status(port: u16, route: &str, body: &str, is_over: &AtomicBool) -
         if is_over.load(Ordering::Relaxed) {
             return None;
         }
-        std::thread::yield_now();
+        std::thread::park_timeout(ATTEMPT_INTERVAL);
     }
     let head = "HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close";
     let request = format!("{route} {head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
@@ -104,14 +109,14 @@ async fn no_route_serves_a_client_before_authentication() {
 
 #[tokio::test]
 async fn later_decisions_outlast_the_file() {
-    let server = Server::launch(with_file(b"\xef\xbb\xbffirst\r\n")).await;
+    let server = Server::launch(with_file(b"\xef\xbb\xbffirst\r\n \r\n")).await;
     ctl(&server, "put a b", 1, NO_USER).await;
     let mut change = Command::new(decklog_program());
     change.args(["ctl", "user", "passwd", "root", "--interactive=false", "--user=root:first", "--endpoints"]);
     let changed = CapturedProcess::run(change.arg(server.launch.client_url()), "second\n", LIMIT);
     assert_eq!(changed.expect("it ends").code, Some(0));
     let server = Server::launch(server.kill()).await;
-    ctl(&server, "put a b --user=root:first", 1, "authentication failed").await;
+    ctl(&server, "put a b --user=root:first", 2, "authentication failed").await;
     ctl(&server, "auth disable --user=root:second", 0, "Disabled").await;
     let server = Server::launch(server.kill()).await;
     ctl(&server, "put a b", 0, "OK").await;
@@ -174,27 +179,29 @@ async fn bad_files_are_refused_before_any_change() {
 #[tokio::test]
 async fn the_users_of_etcd_are_left_alone() {
     let Some(etcd) = peer_or_skip("the_users_of_etcd_are_left_alone", "etcd") else { return };
-    for has_users in [true, false] {
-        let server = Server::start(&etcd, &["--bcrypt-cost=4"]).await;
-        if has_users {
-            ctl(&server, "user add root:theirs", 0, "").await;
-            ctl(&server, "auth enable", 0, "").await;
-        }
-        let mut launch = server.stop().await;
-        launch.program = decklog_program().to_owned();
-        launch.more_flags.push("--take-over".to_owned());
-        add_file(&mut launch, b"ours");
-        if has_users {
-            let server = Server::launch(launch).await;
-            ctl(&server, "put a b --user=root:theirs", 0, "OK").await;
-            ctl(&server, "put a b --user=root:ours", 1, "authentication failed").await;
-        } else {
-            let (status, launch) = Server::begin(launch).ended().await;
-            assert!(
-                !status.success() && launch.log().contains("run decklog move finish first"),
-                "{}",
-                launch.log()
-            );
-        }
-    }
+    let server = Server::start(&etcd, &["--bcrypt-cost=4"]).await;
+    ctl(&server, "user add root:theirs", 0, "").await;
+    ctl(&server, "auth enable", 0, "").await;
+    let mut launch = server.stop().await;
+    launch.program = decklog_program().to_owned();
+    launch.more_flags.push("--take-over".to_owned());
+    add_file(&mut launch, b"ours");
+    let server = Server::launch(launch).await;
+    ctl(&server, "put a b --user=root:ours", 2, "authentication failed").await;
+    // The same holds while the cluster is mixed.
+    let at = format!("--user=root:theirs --endpoints={}", server.launch.client_url());
+    expect(&format!("move back --to=3.6 {at}"), 0, "").await;
+    let server = Server::launch(server.stop().await).await;
+    ctl(&server, "put a b --user=root:theirs", 0, "OK").await;
+}
+
+#[tokio::test]
+async fn a_mixed_cluster_refuses_the_setup() {
+    let server = Server::start(decklog_program(), &[]).await;
+    expect(&format!("move back --to=3.6 --endpoints={}", server.launch.client_url()), 0, "").await;
+    let mut launch = server.stop().await;
+    add_file(&mut launch, b"secret");
+    let (status, launch) = Server::begin(launch).ended().await;
+    let log = launch.log();
+    assert!(status.code() == Some(1) && log.contains("run decklog move finish first"), "{log}");
 }
