@@ -3,6 +3,7 @@
 #   deploy/image.sh && docker compose -f deploy/compose.yaml up -d      (or docker-compose)
 #   docker compose -f deploy/compose.yaml exec a etcdctl endpoint status --cluster -w table
 #
+# A member whose volume is lost returns by itself (docs/self-managing.md).
 # This cluster is for trials, because all members fail with their machine. In production, each member has its own host.
 x-member: &member
   image: ${DECKLOG_IMAGE:-decklog:latest}
@@ -20,7 +21,7 @@ x-flags:
   - &listen-peer --listen-peer-urls=http://0.0.0.0:2380
   - &listen-client --listen-client-urls=http://0.0.0.0:2379
   - &cluster --initial-cluster=a=http://a:2380,b=http://b:2380,c=http://c:2380
-  - &token --initial-cluster-token=decklog-compose
+  - &state --initial-cluster-state=auto
 
 services:
   a:
@@ -32,7 +33,7 @@ services:
       - --initial-advertise-peer-urls=http://a:2380
       - --advertise-client-urls=http://a:2379
       - *cluster
-      - *token
+      - *state
     volumes: ["a:/data"]
     ports: ["${DECKLOG_PORT_A:-127.0.0.1:2379}:2379"]
   b:
@@ -44,7 +45,7 @@ services:
       - --initial-advertise-peer-urls=http://b:2380
       - --advertise-client-urls=http://b:2379
       - *cluster
-      - *token
+      - *state
     volumes: ["b:/data"]
     ports: ["${DECKLOG_PORT_B:-127.0.0.1:22379}:2379"]
   c:
@@ -56,7 +57,7 @@ services:
       - --initial-advertise-peer-urls=http://c:2380
       - --advertise-client-urls=http://c:2379
       - *cluster
-      - *token
+      - *state
     volumes: ["c:/data"]
     ports: ["${DECKLOG_PORT_C:-127.0.0.1:32379}:2379"]
 

@@ -11,6 +11,7 @@ mod log;
 mod names;
 mod object;
 mod objects;
+mod point;
 mod prune;
 pub(crate) mod records;
 mod replay;
@@ -33,6 +34,7 @@ pub(crate) use object::MAX_OBJECT_BYTES;
 #[cfg(test)]
 pub(crate) use objects::EachObject;
 pub(crate) use objects::ObjectTarget;
+pub(crate) use point::{MAX_BUMP, REVISION_STEP, RestorePoint};
 pub(crate) use records::Moment;
 pub(crate) use replay::{Bounds, Replay};
 use target::ArchiveTarget;

@@ -1,5 +1,6 @@
 //! The work among members: their links, their first meeting, and the duties of the leader.
 
+pub(crate) mod auto;
 pub mod background;
 pub(crate) mod corruption;
 pub mod discovery;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 mod auth;
+mod auto;
 mod backup;
 mod build;
 mod command_line;
@@ -33,6 +34,7 @@ mod values;
 
 use crate::base::ids::{ClusterId, MemberId};
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
+pub(crate) use auto::AutoConfig;
 pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation};
 use command_line::ParsedCommandLine;
 pub use corruption::CorruptionConfig;
@@ -92,6 +94,8 @@ pub struct MemberConfig {
     pub rejoins: bool,
     /// A learner asks to be promoted when it is in sync.
     pub promote_when_ready: bool,
+    /// Set with `--initial-cluster-state=auto`. Then `initial` need not have this member, and both ids are not used.
+    pub(crate) auto: Option<AutoConfig>,
     pub(crate) mixes_with_untested_etcd: bool,
     pub(crate) backup: Option<BackupConfig>,
     pub(crate) telemetry: TelemetryConfig,

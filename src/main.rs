@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use decklog::config::{self, Invocation};
 use decklog::{console, logging, process, run_tool, server};
@@ -9,6 +10,9 @@ use tokio::sync::oneshot;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Enough for the runtime to deliver a signal that has arrived.
+const SIGNAL_TIME: Duration = Duration::from_millis(10);
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os();
@@ -58,20 +62,42 @@ fn serve(config: config::Config) -> Result<(), Box<dyn std::error::Error>> {
     let early_stop = EarlyStop::begin()?;
     runtime.block_on(async {
         let mut signals = process::StopSignals::listen()?;
-        let mut running = server::start(config, max_open_files).await?;
+        let mut running = match server::start(config.clone(), max_open_files).await {
+            Err(server::Error::Removed(_)) if server::note_removal(&config)? => return wait_for_a_cluster(),
+            started => started?,
+        };
         drop(early_stop);
         tracing::info!(addresses = ?running.addresses(), "ready to serve client requests");
         process::notify_ready(notify_socket.as_deref());
         let removed = running.removed();
-        tokio::select! {
-            signal = signals.wait() => tracing::info!(signal, "stopping"),
-            () = removed => tracing::error!("this member has been removed from the cluster; stopping"),
+        let is_removed = tokio::select! {
+            signal = signals.wait() => {
+                tracing::info!(signal, "stopping");
+                false
+            }
+            () = removed => {
+                tracing::error!("this member has been removed from the cluster; stopping");
+                true
+            }
             failed = running.failed() => return Err(failed.into()),
-        }
+        };
         running.stop().await?;
+        if is_removed && server::note_removal(&config)? {
+            // A stop signal may have arrived meanwhile.
+            if tokio::time::timeout(SIGNAL_TIME, signals.wait()).await.is_err() {
+                return wait_for_a_cluster();
+            }
+        }
         tracing::info!("stopped");
         Ok(())
     })
+}
+
+/// With `--initial-cluster-state=auto`, a removed member does not exit.
+fn wait_for_a_cluster() -> Result<(), Box<dyn std::error::Error>> {
+    tracing::info!("this member was removed; starting again, to wait until a cluster wants it");
+    logging::finish();
+    Err(format!("cannot start again: {}", process::start_again()).into())
 }
 
 /// Ends the process at a stop signal, until this is dropped. It has its own thread, because opening the data blocks the

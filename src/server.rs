@@ -2,6 +2,7 @@
 //! the threads. The rules are in the other modules.
 
 mod apply_stage;
+mod auto;
 mod bootstrap;
 mod certificates;
 mod configure;
@@ -38,9 +39,13 @@ use crate::storage::{self, datadir};
 use crate::telemetry::metrics::Metrics;
 
 use apply_stage::CheckedBackup;
+use auto::AutoStart;
+#[doc(hidden)]
+pub use auto::note_removal;
 pub use configure::configure;
 use open::ServerTls;
 pub use open::bootstrap;
+pub(crate) use restore::fill_from_backup;
 pub use restore::restore;
 pub use stop::{RunningServer, StopResult};
 pub use tuning::persist_metrics;
@@ -154,14 +159,20 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
     let observers = observers::open(&config)?;
     let listeners = open::listeners(&config.listen, &server_tls)?;
     let metrics = Metrics::new(config.extensive_metrics);
-    let early = StartupProbes::begin(&listeners, &metrics)?;
+    let (auto, early) = match config.member.auto {
+        Some(_) => AutoStart::begin(&listeners, &metrics).map(|(auto, early)| (Some(auto), early))?,
+        None => (None, StartupProbes::begin(&listeners, &metrics)?),
+    };
     convert::take_over(&config)
         .map_err(|error| Error::Stage { stage: "the take-over", reason: error.to_string() })?;
     if let Some(discovery) = &config.discovery {
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;
     }
-    let first = bootstrap::new_identity(&config, &server_tls.peers).await?;
+    let first = match &auto {
+        Some(auto) => auto.new_identity(&config, &server_tls, &metrics).await?,
+        None => bootstrap::new_identity(&config, &server_tls.peers).await?,
+    };
     let founder = first.clone().filter(|first| !first.joins);
     let opened = open::open(&config, first, metrics, &server_tls.peers).await?;
     if let Some(founder) = founder {
@@ -171,7 +182,7 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;
     }
-    let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers)?;
+    let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers, auto)?;
     drop(early);
     stages.serve(&config, listeners, ConnectionLimits::within(max_open_files, memory_limit)).await
 }

@@ -10,14 +10,14 @@
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 # Each example has fresh hosts. Its first page finds a new cluster, and each later one what the pages before it have left.
-examples=(cluster tls+users backup audit+troubleshooting migrating)
+examples=(cluster self-managing tls+users backup audit+troubleshooting migrating)
 limit=60
 die() { echo "recipes: $*" >&2; exit 1; }
 
 install_packages() {
   local package missing=()
   # libnss-systemd shows the dynamic user of the unit to other programs, as on a usual host.
-  for package in systemd systemd-container libnss-systemd iproute2 procps openssl; do
+  for package in systemd systemd-container libnss-systemd iproute2 procps openssl curl; do
     [[ $(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>/dev/null) == installed ]] || missing+=("$package")
   done
   ((${#missing[@]} > 0)) || return 0
@@ -89,7 +89,7 @@ count=0
 carry_out() { # carry_out HOST COMMAND EXPECTED
   local actual status asks deadline=$((SECONDS + limit))
   count=$((count + 1))
-  asks='etcdctl (endpoint|member list|get)|^decklog move'
+  asks='etcdctl (endpoint|member list|get)|^decklog move|^curl'
   while :; do
     status=0
     actual=$(on "$1" "$2" | { grep -v '^{"level":"warn"' || true; }) || status=$?
@@ -124,6 +124,8 @@ trap stop_hosts EXIT
 start_hosts
 if [[ $example == migrating ]]; then
   write_settings /etc/default/etcd
+  # etcd does not know `auto`.
+  sed -i /CLUSTER_STATE=auto/d "$hosts_folder"/[a-d]/etc/default/etcd
   for host in a b c; do
     carry_out "$host" 'useradd --system etcd && install -d -m 0700 -o etcd -g etcd /var/lib/etcd && systemctl start etcd --no-block' ''
   done

@@ -34,6 +34,14 @@ pub(crate) struct Span {
 }
 
 impl Timeline {
+    /// The first and the last moment. `None` if none of its objects can be read.
+    pub fn extent(&self) -> Option<(Moment, Moment)> {
+        let head = self.head.as_ref().map(|head| head.header.end);
+        let end =
+            self.spans.last().map(|span| span.end).into_iter().chain(head).max_by_key(|end| end.index)?;
+        Some((self.spans.first().map_or(end, Span::start), end))
+    }
+
     /// Whether its newest segments follow a gap, and no base yet.
     pub fn lacks_base(&self) -> bool {
         self.spans.last().is_none_or(|span| span.last < self.last && span.broken_by.is_none())

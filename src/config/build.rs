@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::values::Values;
 use super::{
     AutoCompaction, Config, Discovery, Error, LimitConfig, ListenConfig, LogConfig, RaftConfig,
-    StorageConfig, Url, WarnConfig, auth, corruption, duration, member, telemetry, tls,
+    StorageConfig, Url, WarnConfig, auth, auto, corruption, duration, member, telemetry, tls,
 };
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -36,7 +36,8 @@ pub fn build(
         true => PathBuf::from(values.text("data-dir")),
         false => default_directory(&name),
     };
-    if is_initialised(&data_dir) {
+    // With `auto`, a member that is removed needs them again.
+    if is_initialised(&data_dir) && !auto::is_chosen(&values) {
         values.forget_first_start();
     }
     values.check_uses()?;
@@ -51,9 +52,10 @@ pub fn build(
     let peer_tls = tls::for_peers(&mut values, &data_dir, &listen)?;
     let discovery = Discovery::of(&mut values)?;
     let member = member::build(&values, &name)?;
-    if member.initial.len() > 1 {
+    if member.initial.len() > 1 || member.auto.is_some() {
         listen.check_separate_addresses()?;
     }
+    values.warnings.extend(member.auto.as_ref().and_then(|_| auto::warning(&listen, &peer_tls)));
     let without_effect = telemetry::warnings(&values);
     values.warnings.extend(without_effect);
     let raft = raft(&values)?;

@@ -206,7 +206,7 @@ const CLUSTERING: &[Flag] = &[
         "initial-cluster-state",
         Text,
         "new",
-        "new: start a cluster; existing: join a cluster that this member was added to",
+        "new: start a cluster; existing: join a cluster that this member was added to; auto: found, join or rejoin, as needed",
     ),
     honoured("initial-cluster-token", Text, "etcd-cluster", "Distinguishes clusters that have the same URLs"),
     honoured("advertise-client-urls", Urls, "http://localhost:2379", "URLs of this member for clients"),

@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 
 use super::build::choice;
 use super::values::Values;
-use super::{Error, InitialMember, MemberConfig, Url, ids};
+use super::{Error, InitialMember, MemberConfig, Url, auto, ids};
+
+const STATES: &[&str] = &["new", "existing", "auto"];
 
 /// # Errors
 /// See `Error`.
@@ -19,15 +21,8 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         // As in etcd, it follows the name and the advertised URLs.
         false => vec![(name.to_owned(), advertise_peer_urls.clone())],
     };
-    let Some((_, own)) = initial_cluster.iter().find(|(member, _)| member == name) else {
-        return Err(Error::NameMissing { name: name.to_owned(), cluster: values.setting("initial-cluster") });
-    };
-    let joins = choice(values, "initial-cluster-state", &["new", "existing"])? == "existing";
-    // As in etcd, a member that joins is not checked here: the cluster knows its URLs.
-    if !joins {
-        check_advertised(values, (name, own), &advertise_peer_urls)?;
-    }
-    check_duplicates(&initial_cluster)?;
+    let (own, contradiction) = own_urls(values, name, &initial_cluster, &advertise_peer_urls)?;
+    let auto = auto::build(values, own, contradiction)?;
     let token = values.text("initial-cluster-token");
     let id = ids::member(own, token);
     let initial: Vec<_> = initial_cluster
@@ -47,7 +42,7 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         id,
         cluster_id,
         initial,
-        joins,
+        joins: choice(values, "initial-cluster-state", STATES)? == "existing",
         rejoins: values.bool("rejoin"),
         mixes_with_untested_etcd: values.bool("mix-with-untested-etcd"),
         backup: super::backup::build(values)?,
@@ -57,13 +52,42 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         metrics_prefix: Some(values.text("metrics-prefix").to_owned()).filter(|prefix| !prefix.is_empty()),
         clears_nospace_alarm: values.bool("clear-nospace-alarm"),
         root_password_file: super::auth::root_password_file(values),
-        promote_when_ready: values.bool("promote-when-ready"),
+        promote_when_ready: values.bool("promote-when-ready") || auto.is_some(),
+        auto,
         force_new_cluster: values.bool("force-new-cluster"),
         max_learners: usize::try_from(values.unsigned("max-learners")).unwrap_or(usize::MAX),
         strict_reconfig_check: values.bool("strict-reconfig-check"),
         advertise_peer_urls,
         advertise_client_urls,
     })
+}
+
+/// The peer URLs of this member. With `auto`, also the text of an error that counts only without a member's data.
+fn own_urls<'a>(
+    values: &Values,
+    name: &str,
+    initial_cluster: &'a [(String, Vec<Url>)],
+    advertised: &'a [Url],
+) -> Result<(&'a [Url], Option<String>), Error> {
+    let Some((_, own)) = initial_cluster.iter().find(|(member, _)| member == name) else {
+        if !auto::is_chosen(values) {
+            return Err(Error::NameMissing {
+                name: name.to_owned(),
+                cluster: values.setting("initial-cluster"),
+            });
+        }
+        let checked =
+            check_duplicates(&[initial_cluster, &[(name.to_owned(), advertised.to_vec())]].concat());
+        return Ok((advertised, checked.err().map(|error| error.to_string())));
+    };
+    let contradiction = match choice(values, "initial-cluster-state", STATES)? {
+        // As in etcd, a member that joins is not checked here: the cluster knows its URLs.
+        "existing" => None,
+        "auto" => check_advertised(values, (name, own), advertised).err().map(|error| error.to_string()),
+        _ => check_advertised(values, (name, own), advertised).map(|()| None)?,
+    };
+    check_duplicates(initial_cluster)?;
+    Ok((own, contradiction))
 }
 
 fn serves_ui(values: &Values) -> Result<bool, Error> {

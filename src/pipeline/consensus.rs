@@ -38,6 +38,7 @@ pub use node::{CommittedEntry, Error, KeptLogLimit, Network, Node, NodeOptions, 
 pub use progress::Progress;
 pub use proposal::{Proposal, Replies};
 pub use read_index::{GrantedReads, ReadReply};
+pub(crate) use recovery::continue_alone;
 pub use recovery::{
     NeededSnapshot, changes_after, force_new_cluster, needed_snapshot, removed_after, restart_after,
 };

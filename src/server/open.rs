@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Error;
+use super::auto::continues_alone;
 use super::bootstrap::to_initial_member;
 use super::restore_store::restore_store;
 use crate::api::front::dispatch::{HttpScope, ListenerServices};
@@ -247,6 +248,8 @@ pub async fn open(
     };
     if config.member.force_new_cluster && !is_first {
         log.force_new_cluster(&opened)?;
+    } else if continues_alone(config, &log, &opened, tls).await? {
+        log.continue_alone(&opened)?;
     }
     log.begin(config, opened, metrics)
 }

@@ -72,6 +72,17 @@ impl StopSignals {
     }
 }
 
+/// Replaces this process by a new start with the same arguments and process id. That frees all threads, files and
+/// memory, and no supervisor sees an exit. Returns only on an error.
+pub fn start_again() -> std::io::Error {
+    use std::os::unix::process::CommandExt;
+    // An upgrade may have replaced the file.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut args = std::env::args_os();
+    let mut command = std::process::Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    command.arg0(args.next().unwrap_or_default()).args(args).exec()
+}
+
 /// Tells systemd that the server is ready. `socket` is the value of `NOTIFY_SOCKET`. Without it, this does nothing.
 pub fn notify_ready(socket: Option<&str>) {
     let Some(path) = socket else {

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use super::Error;
 use super::bootstrap::new_incarnation;
 use super::open::{importer_at, membership_of};
-use crate::base::ids::{LogIndex, LogPosition};
+use crate::archive::{self, Archive, Replay};
+use crate::base::ids::{FullRevision, LogIndex, LogPosition, Revision};
 use crate::config::Config;
 use crate::pipeline::consensus::{self, BEGINNING};
 use crate::state::members::Membership;
+use crate::state::mvcc::{bump_mark, meta_rows};
 use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot};
 use crate::storage::datadir::{self, MemberIdentity, Places, RestoreMark, ServiceUser};
 use crate::storage::disk::RealDisk;
@@ -47,6 +49,29 @@ pub fn restore<E: From<Error>>(
         tracing::warn!(%error, user = user.uid, "cannot give the restored files to the owner of their directory");
     }
     Ok(())
+}
+
+/// Fills a store with a state in a backup, at a raised revision. All earlier revisions count as compacted, so clients
+/// must list again. `show` gets the number of keys so far.
+pub(crate) fn fill_from_backup(
+    (archive, replay, raised): (&Archive, &Replay, i64),
+    mut store: IncomingSnapshot,
+    position: LogPosition,
+    members: &Membership,
+    show: &dyn Fn(u64),
+) -> Result<ReceivedSnapshot, archive::Error> {
+    let (raised, mut done) = (Revision(raised), 0_u64);
+    let rows = replay.rows().chain(meta_rows(raised, Some(raised), Some(raised))).chain(members.rows());
+    store.begin_local(position, (raised, raised), rows.collect())?;
+    archive.pairs(replay, &|_| true, &mut |change| {
+        done += 1;
+        if done.is_multiple_of(1024) {
+            show(done);
+        }
+        Ok(store.add(change)?)
+    })?;
+    store.add(bump_mark(FullRevision::start_of(raised)))?;
+    Ok(store.finish_local()?)
 }
 
 /// The folders above this one that do not exist yet, from the deepest.

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 
 use super::Error;
 use super::apply_stage::{AlarmLog, ApplyStage, ApplyThread, CheckedBackup};
+use super::auto::AutoStart;
 use super::certificates;
 use super::consensus_thread::ConsensusThread;
 use super::front_threads;
@@ -78,6 +79,7 @@ pub struct Stages {
     budget: Arc<Budget>,
     metrics: Metrics,
     observers: Observers,
+    auto: Option<AutoStart>,
     threads: Vec<JoinHandle<()>>,
     ended: mpsc::Receiver<StageEnd>,
 }
@@ -100,11 +102,12 @@ struct StopSignals {
 ///
 /// # Errors
 /// `Thread`.
-pub fn start(
+pub(super) fn start(
     config: &Config,
     opened: OpenedDataDir,
     (server_tls, tokens, backup): (ServerTls, Tokens, Option<CheckedBackup>),
     observers: Observers,
+    auto: Option<AutoStart>,
 ) -> Result<Stages, Error> {
     let OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed } =
         opened;
@@ -168,6 +171,7 @@ pub fn start(
         budget: budget(&metrics),
         metrics,
         observers,
+        auto,
         threads,
         ended,
     })
@@ -283,11 +287,10 @@ impl Stages {
         };
         // As in etcd, probes and scrapers are served while the member waits for the others. Clients are not.
         accept(for_probes, probe_workers);
-        let mut jobs = JoinSet::new();
-        jobs.spawn(MissingMembers::of(&self).run());
-        jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
+        let mut jobs = self.begin_early_jobs(config);
         self.become_ready(config).await?;
         let differs = self.begin_corruption_checks(config, &mut jobs).await?;
+        self.auto.iter_mut().for_each(AutoStart::begin_to_serve);
         accept(for_clients, client_workers);
         self.begin_jobs(&mut jobs, config, tell_leaderless);
         let front = FrontEnd { stop, in_flight, threads, addresses, jobs };
@@ -309,6 +312,17 @@ impl Stages {
             threads: self.threads,
             ended: self.ended,
         })
+    }
+
+    /// The jobs that also run while this member waits for the others.
+    fn begin_early_jobs(&self, config: &Config) -> JoinSet<()> {
+        let mut jobs = JoinSet::new();
+        jobs.spawn(MissingMembers::of(self).run());
+        jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
+        jobs.spawn(
+            self.reporter(config, &self.consensus).watch(self.peers.clone(), self.server_tls.peers.clone()),
+        );
+        jobs
     }
 
     fn begin_jobs(&self, jobs: &mut JoinSet<()>, config: &Config, tell_leaderless: watch::Sender<bool>) {

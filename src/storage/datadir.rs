@@ -9,6 +9,7 @@ mod location;
 mod nearby;
 mod ownership;
 mod restoring;
+mod vacancy;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -32,6 +33,7 @@ pub(crate) use location::{PathUse, default_directory, former_working_directory, 
 pub(crate) use nearby::find_nearby;
 pub(crate) use ownership::ServiceUser;
 pub(crate) use restoring::RestoreMark;
+pub(crate) use vacancy::{VacantDirectory, lacks_log, read_notes, write_notes};
 
 /// The format of a new directory. Data that needs release N (`src/base/version.rs`) raises it by N.
 const FORMAT: u32 = 5;

@@ -3,7 +3,6 @@
 mod changes;
 mod choice;
 mod list;
-mod point;
 mod restore;
 mod scratch;
 #[cfg(test)]

@@ -8,6 +8,7 @@
 //! `DECKLOG_CLUSTER_FAULTS` names the faults.
 
 mod audit;
+mod auto;
 mod backup;
 mod calls;
 mod cancelled_lock;

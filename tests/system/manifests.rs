@@ -53,7 +53,11 @@ fn compose_file_forms_one_cluster_of_three() {
     let mut clusters = Vec::new();
     for (name, service) in services {
         let config = load(&words(&service["command"]), &[]);
-        assert_eq!((config.warnings.as_slice(), &config.name), (&[][..], name));
+        assert_eq!(&config.name, name);
+        // Only `auto` has this warning. The peer ports are not published.
+        assert!(
+            matches!(&config.warnings[..], [only] if only.starts_with("the peer URLs need no certificate"))
+        );
         // The path is relative to the working directory of the image.
         assert_eq!(config.data_dir.to_str(), Some(format!("{name}.decklog").as_str()));
         assert!(text_of("Dockerfile").contains("\nWORKDIR /data\n"));

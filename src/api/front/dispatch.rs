@@ -28,10 +28,12 @@ use super::hang_up::ClientInput;
 use super::http::{HttpEndpoints, allow_origin, path, plain};
 use super::in_flight::InFlight;
 use super::peer_http::{self, PeerEndpoints};
+use super::startup_probes::{not_ready, report_answer};
 use crate::api::rpc::Caller;
 use crate::api::ui;
 use crate::api::v2::{V2Api, V2Body};
 use crate::base::budget::{Account, Budget};
+use crate::cluster::auto::{REPORT_PATH, Reporter};
 use crate::cluster::peers::{PeerService, is_etcd_route};
 use crate::pipeline::consensus::Handle;
 use crate::telemetry::audit::CallEnding;
@@ -90,6 +92,7 @@ pub struct Dispatcher {
     pub(crate) v2: Option<Arc<V2Api>>,
     pub(crate) serves_ui: bool,
     pub peer_http: PeerEndpoints,
+    pub(crate) reporter: Reporter,
     pub(crate) budget: Arc<Budget>,
     pub metrics: Metrics,
     pub(crate) observers: Observers,
@@ -188,6 +191,18 @@ impl Dispatcher {
     ) -> Response<ResponseBody> {
         if serves.peer && peer_http::asks_for_hash(&request) {
             return ResponseBody::of_http(peer_http::hash_kv(request, &self.services.maintenance).await);
+        }
+        let is_get = request.method() == Method::GET;
+        if serves.peer && is_get && request.uri().path() == REPORT_PATH {
+            return ResponseBody::of_http(report_answer(&self.reporter.report().await));
+        }
+        if serves.http != HttpScope::None
+            && is_get
+            && request.uri().path() == "/readyz"
+            && !request.uri().query().unwrap_or_default().split('&').any(|pair| pair == "exclude=membership")
+            && let Some(reason) = self.reporter.why_not_ready()
+        {
+            return ResponseBody::of_http(not_ready(&reason));
         }
         if serves.peer
             && let Some(answer) = self.peer_http.answer(&request)

@@ -48,6 +48,11 @@ impl Peers {
         false
     }
 
+    /// Stops this member, because a majority has confirmed its removal in another way than by refusing its links.
+    pub(crate) fn note_removal(&self) {
+        self.0.removed.send_replace(true);
+    }
+
     /// Drops the report of a member that accepts this one again, or is gone.
     pub(super) fn withdraw_removal(&self, from: MemberId) {
         self.0.removal_reports.lock().remove(&from);

@@ -11,6 +11,24 @@ pub(super) const HEALING: &[Flag] = &[
         "false",
         "Replace the member that has the same peer URLs and lost its data; needs an empty data directory",
     ),
+    honoured(
+        "initial-cluster-service",
+        Text,
+        "",
+        "With auto: a peer URL whose host has the addresses of all members; each is asked before a cluster is founded",
+    ),
+    honoured(
+        "restore-from-backup",
+        Bool,
+        "false",
+        "With auto: restore the newest point in --backup-to when all founders are empty; may stay set",
+    ),
+    honoured(
+        "continue-alone",
+        Text,
+        "",
+        "With auto: the code from the log that lets one survivor continue after the majority is lost; may stay set",
+    ),
 ];
 
 pub(super) const BACKUP: &[Flag] = &[

@@ -443,6 +443,9 @@ impl Loop {
 
     fn publish_status(&mut self, committed: Option<LogPosition>) {
         self.progress.term.store(self.node.term().0, Ordering::Release);
+        if self.node.leader() == MemberId(0) {
+            *self.progress.end_without_leader.lock() = self.node.last_entry();
+        }
         self.progress.set_leader(self.node.leader());
         self.progress.log_bytes.store(self.node.log().bytes_written(), Ordering::Relaxed);
         let led = self.progress.is_leader.swap(self.node.is_leader(), Ordering::AcqRel);

@@ -240,6 +240,12 @@ impl Node {
         LogPosition { index: LogIndex(log.committed), term: Term(log.term(log.committed).unwrap_or(0)) }
     }
 
+    pub(super) fn last_entry(&self) -> LogPosition {
+        let log = &self.raw.raft.raft_log;
+        let last = log.last_index();
+        LogPosition { index: LogIndex(last), term: Term(log.term(last).unwrap_or(0)) }
+    }
+
     pub fn log(&self) -> &RaftLog {
         self.raw.store()
     }

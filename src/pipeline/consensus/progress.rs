@@ -58,6 +58,8 @@ pub struct Progress {
     granted: Mutex<Vec<GrantedReads>>,
     /// See `lags`. Behind a lock, which is taken once per tick and once per scrape.
     pub(super) lags: Mutex<Vec<(MemberId, u64)>>,
+    /// The end of the log when this member last had no leader. Behind a lock, which is taken only in that state.
+    pub(super) end_without_leader: Mutex<LogPosition>,
     /// The applied membership.
     members: OnceLock<Members>,
 }
@@ -96,6 +98,12 @@ impl Progress {
     /// The number of committed entries that each other member lacked at the last tick. Only a leader knows them.
     pub(crate) fn lags(&self) -> Vec<(MemberId, u64)> {
         self.lags.lock().clone()
+    }
+
+    /// The term and the index of the last entry in the log. With a leader, it may be the last applied one instead.
+    pub(crate) fn last_entry(&self) -> (u64, u64) {
+        let [end, applied] = [*self.end_without_leader.lock(), self.applied()];
+        (end.term.0, end.index.0).max((applied.term.0, applied.index.0))
     }
 
     /// See `Membership::mixed`.

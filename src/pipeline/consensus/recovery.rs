@@ -100,11 +100,50 @@ pub fn force_new_cluster(
     wal: &mut Wal,
     content: &mut WalContent,
     applied: LogPosition,
-    mut members: Membership,
+    members: Membership,
     own: MemberId,
 ) -> Result<(), super::Error> {
     check_fit(content, applied)?;
-    for change in changes_after(content, applied.index)? {
+    append_removals(wal, content, applied, members, own, Vec::new())
+}
+
+/// Like `force_new_cluster`, but a removal of `own` has no effect unless it is known to be committed. The leader may
+/// have been lost during that removal, and `own` may have the only data that is left.
+pub(crate) fn continue_alone(
+    wal: &mut Wal,
+    content: &mut WalContent,
+    applied: LogPosition,
+    members: Membership,
+    own: MemberId,
+) -> Result<(), super::Error> {
+    check_fit(content, applied)?;
+    let committed = content.hard_state.commit.max(applied.index.0);
+    let removes_own = |entry: &WalEntry| {
+        entry.index > committed
+            && entry.kind == CHANGE
+            && change_of(entry).is_ok_and(|change| change.kind == Some(Change::Remove(own.0)))
+    };
+    let first = content.entries.iter().position(removes_own).unwrap_or(content.entries.len());
+    let without_removal =
+        |entry| if removes_own(&entry) { WalEntry { kind: 0, data: Bytes::new(), ..entry } } else { entry };
+    let tail = content.entries.split_off(first).into_iter().map(without_removal).collect();
+    append_removals(wal, content, applied, members, own, tail)
+}
+
+/// `tail` follows the entries of `content`, and is written again in the new term.
+fn append_removals(
+    wal: &mut Wal,
+    content: &mut WalContent,
+    applied: LogPosition,
+    mut members: Membership,
+    own: MemberId,
+    tail: Vec<WalEntry>,
+) -> Result<(), super::Error> {
+    let mut logged = changes_after(content, applied.index)?;
+    for entry in tail.iter().filter(|entry| entry.kind == CHANGE) {
+        logged.push(change_of(entry)?);
+    }
+    for change in logged {
         // As in consensus and apply, a refused change has no effect.
         if let Err(rejection) = members.apply(&change) {
             tracing::debug!(%rejection, "refused a membership change in the log");
@@ -116,11 +155,11 @@ pub fn force_new_cluster(
     let promotion = member.is_learner.then_some(Change::Promote(own.0));
     let others = members.list().into_iter().filter(|member| member.id != own.0);
     let changes: Vec<_> = promotion.into_iter().chain(others.map(|other| Change::Remove(other.id))).collect();
-    if changes.is_empty() {
+    if changes.is_empty() && tail.is_empty() {
         return Ok(());
     }
-    let last = content.entries.last().map_or(applied.index.0, |last| last.index);
-    let newest = content.entries.last().map_or(0, |last| last.term);
+    let (last, newest) =
+        tail.last().or(content.entries.last()).map_or((applied.index.0, 0), |last| (last.index, last.term));
     let term = 1 + content.hard_state.term.max(applied.term.0).max(newest);
     let entry = |(index, kind): (u64, Change)| WalEntry {
         index,
@@ -128,10 +167,11 @@ pub fn force_new_cluster(
         kind: CHANGE,
         data: batch_of(own, MemberChange { kind: Some(kind), ..MemberChange::default() }),
     };
-    let entries: Vec<_> = (last + 1..).zip(changes).map(entry).collect();
-    let commit = last + entries.len() as u64;
+    let (dropped, commit) = (changes.len(), last + changes.len() as u64);
+    let tail = tail.into_iter().map(|entry| WalEntry { term, ..entry });
+    let entries: Vec<_> = tail.chain((last + 1..).zip(changes).map(entry)).collect();
     let hard_state = HardState { term, vote: own.0, commit };
-    tracing::warn!(dropped = entries.len(), term, "this member is now the only one of its cluster");
+    tracing::warn!(dropped, term, "this member is now the only one of its cluster");
     wal.append(Some(hard_state), &entries)?;
     wal.flush()?;
     content.hard_state = hard_state;

@@ -2,7 +2,7 @@
 //! the store holds.
 
 use super::{OpenedLog, OpenedStore};
-use crate::base::ids::LogIndex;
+use crate::base::ids::{LogIndex, LogPosition, MemberId};
 use crate::pipeline::consensus;
 use crate::server::Error;
 use crate::server::bootstrap::new_incarnation;
@@ -33,6 +33,21 @@ impl OpenedLog {
         tracing::warn!(
             "removing all other members, because --force-new-cluster is set; remove the flag before the next start"
         );
+        let (own, applied, members) = self.prepare_to_be_alone(opened)?;
+        Ok(consensus::force_new_cluster(&mut self.wal, &mut self.content, applied, members, own)?)
+    }
+
+    /// The same for `--continue-alone`.
+    pub(super) fn continue_alone(&mut self, opened: &OpenedStore) -> Result<(), Error> {
+        tracing::warn!("removing all other members, because --continue-alone has the code of this member");
+        let (own, applied, members) = self.prepare_to_be_alone(opened)?;
+        Ok(consensus::continue_alone(&mut self.wal, &mut self.content, applied, members, own)?)
+    }
+
+    fn prepare_to_be_alone(
+        &mut self,
+        opened: &OpenedStore,
+    ) -> Result<(MemberId, LogPosition, Membership), Error> {
         let own = self.data_dir.member();
         // From now on, the data of the other members may differ. So no later start may ask them for a snapshot.
         let remembered = self.data_dir.remembered().into_iter().filter(|member| member.id == own);
@@ -41,8 +56,7 @@ impl OpenedLog {
         if self.content.hard_state == HardState::default() && applied.index > LogIndex(0) {
             self.begin_log_after_store(opened)?;
         }
-        let members = Membership::clone(&opened.state.tables.members.now());
-        Ok(consensus::force_new_cluster(&mut self.wal, &mut self.content, applied, members, own)?)
+        Ok((own, applied, Membership::clone(&opened.state.tables.members.now())))
     }
 
     /// The member's votes were lost with the log. A new incarnation number tells the others not to rely on them.

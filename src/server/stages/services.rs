@@ -10,10 +10,12 @@ use crate::api::front::handlers::Services;
 use crate::api::front::http::{HttpAccess, HttpEndpoints};
 use crate::api::front::peer_http::PeerEndpoints;
 use crate::api::rpc;
+use crate::cluster::auto::{ListedMember, Reporter};
 use crate::cluster::leader::Leader;
 use crate::cluster::peers::PeerService;
-use crate::config::Config;
+use crate::config::{Config, InitialMember};
 use crate::pipeline::consensus::Handle;
+use crate::server::auto::founding_plan;
 use crate::telemetry::metrics::{GaugeSources, Metrics};
 
 const MEBIBYTE: usize = 1 << 20;
@@ -53,6 +55,7 @@ impl Stages {
             v2: config.listen.v2.then(|| Arc::new(services.v2_api())),
             services,
             http,
+            reporter: self.reporter(config, &own.consensus),
             serves_ui: config.member.serves_ui,
             takes_json: config.listen.json,
             peer_http: PeerEndpoints {
@@ -66,6 +69,28 @@ impl Stages {
             max_request_bytes: config.limits.max_request_bytes,
             stopping: ends.stopping,
             leaderless: ends.leaderless,
+        }
+    }
+
+    pub(super) fn reporter(&self, config: &Config, consensus: &Handle) -> Reporter {
+        let listed = |InitialMember { id, name, peer_urls }| ListedMember {
+            id: id.0,
+            name,
+            urls: peer_urls,
+            is_learner: false,
+        };
+        Reporter {
+            name: config.name.clone(),
+            service: config.member.auto.as_ref().and_then(|auto| auto.service.clone()),
+            cluster: self.data_dir.cluster(),
+            own: self.data_dir.member(),
+            consensus: consensus.clone(),
+            members: self.tables.members.clone(),
+            known: self.data_dir.known().clone(),
+            remembered: self.data_dir.remembered().into_iter().map(listed).collect(),
+            max_learners: config.member.max_learners,
+            founded: founding_plan(config, self.data_dir.cluster()),
+            status: self.auto.as_ref().map(|auto| auto.status.clone()),
         }
     }
 

@@ -154,7 +154,7 @@ pub(super) fn is_of_member(name: &str) -> bool {
     [IDENTITY, LOCK, IDENTITY_NEW, STORE].contains(&name) || known::is_file(name)
 }
 
-fn is_of_log(name: &str) -> bool {
+pub(super) fn is_of_log(name: &str) -> bool {
     name.ends_with(".wal") || name.ends_with(".spare") || name.ends_with(".kept")
 }
 

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf, absolute};
 
 use super::layout::MEMBER;
+use super::vacancy::is_abandoned;
 use super::{Error, Places, io_error};
 use crate::storage::disk::{private_file, sync_names};
 
@@ -72,11 +73,13 @@ impl RestoreMark {
         places.home.join(MARK).exists() && !places.identity().exists()
     }
 
-    /// Whether a restore may write into this data directory: it is missing or empty, or has only an unfinished restore.
+    /// Whether a restore may write into this data directory: it is missing or empty, or has only an unfinished restore,
+    /// or the notes of a member that has waited for a cluster.
     pub fn is_free(root: &Path) -> bool {
         // A restore that ended before its mark has left an empty `member/`.
         let is_left_over = |entry: fs::DirEntry| {
-            entry.file_name() == MEMBER && (Self::is_in(root) || is_empty(&entry.path()))
+            entry.file_name() == MEMBER
+                && (Self::is_in(root) || is_empty(&entry.path()) || is_abandoned(root))
         };
         match fs::read_dir(root) {
             Ok(mut entries) => entries.all(|entry| entry.is_ok_and(is_left_over)),

@@ -1,9 +1,11 @@
 //! Finds the moment that the user wants. Where the cluster or the moment is in doubt, it names the candidates and stops.
 
 use super::OpenBackup;
-use super::point::{REVISION_STEP, RestorePoint};
 use super::times::{self, described};
-use crate::archive::{self, Archive, Bounds, CLOCK_TOLERANCE, Moment, Replay, Setback, Span, Timeline};
+use crate::archive::{
+    self, Archive, Bounds, CLOCK_TOLERANCE, Moment, REVISION_STEP, Replay, RestorePoint, Setback, Span,
+    Timeline,
+};
 use crate::tools::console;
 
 /// The clock of this machine may be this many microseconds behind those of the members.
@@ -239,7 +241,7 @@ fn check_time(
 
 /// Each restore raises the revision into another step, so only there can a timeline have it.
 fn may_have_revision(timeline: &Timeline, revision: i64) -> bool {
-    extent(timeline).is_none_or(|(first, end)| {
+    timeline.extent().is_none_or(|(first, end)| {
         (first.revision / REVISION_STEP..=end.revision.saturating_add(REVISION_STEP / 2) / REVISION_STEP)
             .contains(&(revision / REVISION_STEP))
     })
@@ -253,17 +255,9 @@ fn began_after(timeline: &Timeline, time: i64) -> bool {
     })
 }
 
-/// The first and the last moment of a timeline. `None` if none of its objects can be read.
-pub(super) fn extent(timeline: &Timeline) -> Option<(Moment, Moment)> {
-    let head = timeline.head.as_ref().map(|head| head.header.end);
-    let end =
-        timeline.spans.last().map(|span| span.end).into_iter().chain(head).max_by_key(|end| end.index)?;
-    Some((timeline.spans.first().map_or(end, Span::start), end))
-}
-
 fn summary(timeline: &Timeline) -> String {
     let text = |(first, end): (Moment, Moment)| format!("from {} to {}", described(&first), described(&end));
     let cluster = timeline.head.as_ref().map_or("unknown", |head| &head.header.cluster);
-    let extent = extent(timeline).map_or("unreadable".to_owned(), text);
+    let extent = timeline.extent().map_or("unreadable".to_owned(), text);
     format!("\n  {}: {extent}, cluster {cluster}", timeline.number)
 }

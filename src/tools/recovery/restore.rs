@@ -9,10 +9,9 @@ use clap::{ArgGroup, Parser};
 use sha2::{Digest, Sha256};
 
 use super::choice::WantedMoment;
-use super::point::{MAX_BUMP, RestorePoint};
 use super::scratch::{self, RaisedState, Unfinished};
 use super::{Error, Reading, say, times, undo};
-use crate::archive::Timeline;
+use crate::archive::{MAX_BUMP, RestorePoint, Timeline};
 use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
 use crate::server;

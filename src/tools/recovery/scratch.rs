@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use super::Error;
 use crate::archive::{Archive, Replay};
-use crate::base::ids::{FullRevision, LogPosition, Revision};
+use crate::base::ids::LogPosition;
 use crate::config::{self, Invocation};
 use crate::server;
 use crate::state::members::Membership;
-use crate::state::mvcc::{bump_mark, meta_rows};
 use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
 use crate::storage::disk::make_directory;
 use crate::tools::{console, utl};
@@ -24,26 +23,15 @@ const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
 /// A state in a backup, and the revision that it gets.
 pub(super) type RaisedState<'a> = (&'a Archive, &'a Replay, i64);
 
-/// Fills a store. All revisions before the raised one count as compacted, so clients must list again.
+/// Fills a store, and shows the progress.
 pub(super) fn fill(
-    (archive, replay, raised): RaisedState<'_>,
-    mut store: IncomingSnapshot,
+    state: RaisedState<'_>,
+    store: IncomingSnapshot,
     position: LogPosition,
     members: &Membership,
 ) -> Result<ReceivedSnapshot, Error> {
-    let raised = Revision(raised);
-    let rows = replay.rows().chain(meta_rows(raised, Some(raised), Some(raised))).chain(members.rows());
-    store.begin_local(position, (raised, raised), rows.collect())?;
-    let (bar, mut done) = (console::progress(replay.keys() as u64, "writing key {pos}/{len}"), 0_u64);
-    archive.pairs(replay, &|_| true, &mut |change| {
-        done += 1;
-        if done.is_multiple_of(1024) {
-            bar.set_position(done);
-        }
-        Ok(store.add(change)?)
-    })?;
-    store.add(bump_mark(FullRevision::start_of(raised)))?;
-    Ok(store.finish_local()?)
+    let bar = console::progress(state.1.keys() as u64, "writing key {pos}/{len}");
+    Ok(server::fill_from_backup(state, store, position, members, &|done| bar.set_position(done))?)
 }
 
 /// Restores a state into a temporary directory whose name begins with `place`, and lets `read` have it.

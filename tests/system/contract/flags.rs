@@ -23,6 +23,9 @@ const OUR_DEFAULTS: [(&str, &str); 1] = [("data-dir", "${name}.decklog")];
 const OUR_FLAGS: &[(&str, &str)] = &[
     ("promote-when-ready", "false"),
     ("rejoin", "false"),
+    ("initial-cluster-service", ""),
+    ("restore-from-backup", "false"),
+    ("continue-alone", ""),
     ("backup-to", ""),
     ("backup-keep", "7d"),
     ("backup-key-file", ""),

@@ -146,3 +146,21 @@ fn only_a_member_can_force_a_new_cluster() {
     let refused = force_new_cluster(&mut wal, &mut content, at(11, 3), members, MemberId(1));
     assert!(matches!(refused, Err(super::super::Error::NotAMember(MemberId(1)))));
 }
+
+#[test]
+fn a_survivor_outlives_its_uncommitted_removal() {
+    let (disk, mut wal, mut content) = log(None);
+    let data =
+        batch_of(MemberId(2), MemberChange { kind: Some(Change::Remove(1)), ..MemberChange::default() });
+    content.entries[3] = WalEntry { kind: CHANGE, data, ..content.entries[3].clone() };
+    wal.append(None, &content.entries[3..]).expect("written");
+    let members = Membership::new(vec![member(1, false), member(2, false)]);
+    assert!(force_new_cluster(&mut wal, &mut content, at(11, 3), members.clone(), MemberId(1)).is_err());
+    continue_alone(&mut wal, &mut content, at(11, 3), members.clone(), MemberId(1)).expect("written");
+    drop(wal);
+    let (_, again) = open(&disk);
+    assert_eq!((&again.entries, again.hard_state.commit), (&content.entries, 15));
+    let tail: Vec<_> = again.entries[2..5].iter().map(|entry| (entry.term, entry.data.len())).collect();
+    assert_eq!(tail, [(3, 4), (6, 0), (6, 4)]);
+    assert_eq!(removed_after(&again, LogIndex(11), &members).expect("valid"), BTreeSet::from([MemberId(2)]));
+}

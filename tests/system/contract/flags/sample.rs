@@ -17,6 +17,7 @@ const SECURE: &str = "https://127.0.0.1:23790";
 /// Without an https URL a certificate has no effect.
 const CLIENT_URLS: [(&str, &str); 2] = [("listen-client-urls", SECURE), ("advertise-client-urls", SECURE)];
 const DISCOVERY: [(&str, &str); 2] = [("discovery-endpoints", "a:1"), ("discovery-token", "b")];
+const AUTO: (&str, &str) = ("initial-cluster-state", "auto");
 const LOG_FILE: (&str, &str) = ("log-outputs", "other");
 const TRACING: [(&str, &str); 1] = [("enable-distributed-tracing", "true")];
 const PEER_URLS: (&str, &str) = ("listen-peer-urls", SECURE);
@@ -58,6 +59,9 @@ impl Sample {
             "auth-token" => ("jwt,sign-method=HS256,priv-key=sample", &[]),
             "backup-keep" => ("36h", &[("backup-to", "other")]),
             "backup-key-file" => ("sample", &[("backup-to", "other")]),
+            "initial-cluster-service" => (URL, &[AUTO]),
+            "restore-from-backup" => ("true", &[AUTO, ("backup-to", "other")]),
+            "continue-alone" => ("a:0123abcd", &[AUTO]),
             "bcrypt-cost" => ("5", &[]),
             "discovery-endpoints" => ("sample", &[DISCOVERY[1]]),
             "discovery-token" => ("sample", &[DISCOVERY[0]]),

@@ -119,7 +119,7 @@ pub const MALFORMED_FLAGS: &[Mistake] = &[
         &["--initial-cluster-state=old"],
         Extended(
             "invalid value \"old\" for flag -initial-cluster-state: invalid value",
-            "invalid value \"old\" for flag --initial-cluster-state: it must be one of new, existing",
+            "invalid value \"old\" for flag --initial-cluster-state: it must be one of new, existing, auto",
         ),
     ),
     args(
@@ -399,7 +399,7 @@ pub const INCONSISTENT_FLAGS: &[Mistake] = &[
         &[("ETCD_INITIAL_CLUSTER_STATE", "\"new\"")],
         &[],
         OnlyDecklog(
-            "invalid value \"\\\"new\\\"\" for ETCD_INITIAL_CLUSTER_STATE: it must be one of new, existing; the value \
+            "invalid value \"\\\"new\\\"\" for ETCD_INITIAL_CLUSTER_STATE: it must be one of new, existing, auto; the value \
              includes the quotes around it",
         ),
     ),

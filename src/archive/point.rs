@@ -4,19 +4,18 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::choice::extent;
-use crate::archive::{Moment, Replay, Timeline};
+use super::{Moment, Replay, Timeline};
 
 /// A restored cluster begins at a multiple of this revision, and at least this far above all saved ones.
-pub(super) const REVISION_STEP: i64 = 1_000_000_000;
+pub(crate) const REVISION_STEP: i64 = 1_000_000_000;
 /// Leaves room for all revisions that a cluster can ever write.
 const MAX_REVISION: i64 = 1 << 61;
 /// The limit of the highest saved revision, and of a bump. Together they stay below `MAX_REVISION`.
-pub(super) const MAX_BUMP: i64 = MAX_REVISION / 4;
+pub(crate) const MAX_BUMP: i64 = MAX_REVISION / 4;
 
 /// See the module. It stays the same while the backup grows.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RestorePoint {
+pub(crate) struct RestorePoint {
     pub timeline: u64,
     pub index: u64,
     pub revision: i64,
@@ -28,7 +27,7 @@ impl RestorePoint {
     /// The point of a new cluster, whose revisions no timeline has.
     pub fn of(replay: &Replay, timelines: &[Timeline]) -> Self {
         let Moment { index, revision, .. } = replay.moment;
-        let ends = timelines.iter().filter_map(|timeline| Some(extent(timeline)?.1.revision));
+        let ends = timelines.iter().filter_map(|timeline| Some(timeline.extent()?.1.revision));
         // The rounding gives all members the same number, even if the old cluster still writes.
         let raised = (ends.fold(revision, i64::max).min(MAX_BUMP) / REVISION_STEP + 2) * REVISION_STEP;
         Self { timeline: replay.base.timeline, index, revision, raised }
@@ -42,11 +41,12 @@ impl RestorePoint {
     /// The later timelines that may have been restored from the same moment, each with the point of that restore. They
     /// have raised this point, so a member that should join one of them needs that point instead.
     pub fn rivals(self, timelines: &[Timeline]) -> Vec<(u64, Self)> {
-        let own = timelines.iter().find(|timeline| timeline.number == self.timeline).and_then(extent);
+        let own =
+            timelines.iter().find(|timeline| timeline.number == self.timeline).and_then(Timeline::extent);
         let own_end = own.map_or(self.revision, |(_, end)| end.revision);
         let later = timelines.iter().filter(|timeline| timeline.number > self.timeline);
         let rivals = later.filter_map(|timeline| {
-            let raised = extent(timeline)?.0.revision / REVISION_STEP * REVISION_STEP;
+            let raised = timeline.extent()?.0.revision / REVISION_STEP * REVISION_STEP;
             (raised > own_end).then_some((timeline.number, Self { raised, ..self }))
         });
         rivals.collect()

@@ -1,0 +1,94 @@
+//! The state of a member with `auto`, as probes and other members may see it before the server runs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::applicant::MAX_CALLERS;
+use super::report::MemberReport;
+
+const STARTING: &str = "this member is opening its data, or waits for a leader and its data";
+/// An unchanged reason is logged again after this time.
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
+
+/// See the module. Cheap to clone. A lock, because the threads that answer differ from the one that decides.
+#[derive(Clone)]
+pub(crate) struct AutoStatus(Arc<Mutex<Shared>>);
+
+#[derive(Default)]
+struct Shared {
+    report: Option<MemberReport>,
+    reason: Option<String>,
+    serves_clients: bool,
+    callers: BTreeSet<String>,
+}
+
+/// Logs why a member waits, when the reason changes and each minute.
+#[derive(Default)]
+pub(crate) struct WaitLog {
+    reason: String,
+    /// When the reason changed, and when it was last logged.
+    times: Option<(Instant, Instant)>,
+}
+
+impl AutoStatus {
+    pub fn new() -> Self {
+        Self(Arc::default())
+    }
+
+    /// `None` until the data directory has been examined.
+    pub fn report(&self) -> Option<MemberReport> {
+        self.0.lock().report.clone()
+    }
+
+    pub fn publish(&self, report: MemberReport) {
+        self.0.lock().report = Some(report);
+    }
+
+    /// Why the member is not ready, as far as the start and the other members tell.
+    pub fn reason(&self) -> Option<String> {
+        let shared = self.0.lock();
+        shared.reason.clone().or_else(|| (!shared.serves_clients).then(|| STARTING.to_owned()))
+    }
+
+    pub fn wait_because(&self, reason: &str) {
+        self.0.lock().reason = Some(reason.to_owned());
+    }
+
+    pub fn end_wait(&self) {
+        self.0.lock().reason = None;
+    }
+
+    pub fn begin_to_serve(&self) {
+        let mut shared = self.0.lock();
+        (shared.serves_clients, shared.reason) = (true, None);
+    }
+
+    /// Notes the peer URLs of a member that has tried to reach a member at this address.
+    pub fn note_caller(&self, urls: Vec<String>) {
+        let callers = &mut self.0.lock().callers;
+        let room = MAX_CALLERS.saturating_sub(callers.len());
+        callers.extend(urls.into_iter().take(room));
+    }
+
+    pub fn take_callers(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.0.lock().callers)
+    }
+}
+
+impl WaitLog {
+    /// Returns how long the reason has been the same.
+    pub fn note(&mut self, reason: &str) -> Duration {
+        let now = Instant::now();
+        let since = match self.times.filter(|_| self.reason == reason) {
+            Some((since, logged)) if now < logged + REPEAT_AFTER => return now - since,
+            Some((since, _)) => since,
+            None => now,
+        };
+        tracing::warn!(reason, "waiting");
+        (self.reason, self.times) = (reason.to_owned(), Some((since, now)));
+        now - since
+    }
+}

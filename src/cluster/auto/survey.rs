@@ -1,0 +1,134 @@
+//! Asks other members what they hold, all at once, and asks their leader for a change. Decides nothing.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use http::StatusCode;
+use tokio::net::lookup_host;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::report::{ClusterView, Holding, Leadership, ListedMember, MemberReport, PeerAnswer};
+use crate::base::ids::{ClusterId, MemberId};
+use crate::cluster::peers::{self, AskError, KnownCluster};
+use crate::config::Url;
+use crate::net::{HttpConnection, Target, Tls};
+use crate::state::command::MemberChange;
+use crate::wire::etcdserverpb::Member;
+use crate::wire::log::member_change::Kind as Change;
+
+/// The route of a `MemberReport` on the peer URLs.
+pub(crate) const REPORT_PATH: &str = "/decklog/report";
+/// Long enough for a resolver that has to ask its second name server.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+/// The time for the other answers, once one has a confirmed leader.
+const GRACE: Duration = Duration::from_millis(500);
+const MAX_REPORT_BYTES: usize = 4 << 20;
+const MAX_ADDRESSES: usize = 256;
+const TOO_SLOW: &str = "timed out";
+
+/// Returns an answer for each URL, and for each address of the service. A service without addresses has one, too.
+pub(crate) async fn survey(urls: &BTreeSet<String>, service: Option<&Url>, tls: &Tls) -> Vec<PeerAnswer> {
+    let silent = |place: String, is_of_service, why: &str| PeerAnswer {
+        place,
+        is_of_service,
+        report: Err(why.to_owned()),
+    };
+    let mut answers: Vec<_> = urls.iter().map(|url| silent(url.clone(), false, TOO_SLOW)).collect();
+    let mut targets: Vec<_> = urls.iter().map(|url| Target::of(url)).collect();
+    if let Some(service) = service {
+        match addresses(service).await {
+            Ok(addresses) => addresses.into_iter().for_each(|url| {
+                // Certificates have the name of the service, because addresses change.
+                targets.push(
+                    Target::of(&url).map(|target| target.with_server_name(Some(service.host().to_owned()))),
+                );
+                answers.push(silent(url, true, TOO_SLOW));
+            }),
+            Err(why) => answers.push(silent(format!("the name {}", service.host()), true, &why)),
+        }
+    }
+    let questions = targets.into_iter().zip(answers.clone()).enumerate();
+    let mut open: FuturesUnordered<_> = questions
+        .map(|(number, (target, asked))| async move { (number, ask(target, &asked, tls).await) })
+        .collect();
+    let mut deadline = Instant::now() + ANSWER_TIMEOUT;
+    while let Ok(Some((number, report))) = timeout_at(deadline, open.next()).await {
+        answers[number].report = report;
+        if answers[number].view().is_some_and(ClusterView::is_confirmed) {
+            deadline = deadline.min(Instant::now() + GRACE);
+        }
+    }
+    answers
+}
+
+/// Asks the leader of a view, or each member in turn if the leader is unknown. `own` are the URLs of this process.
+///
+/// # Errors
+/// The answer of each member that was asked.
+pub(crate) async fn request_change(
+    view: &ClusterView,
+    own: &[String],
+    change: Change,
+    tls: &Tls,
+) -> Result<(), AskError> {
+    let may_lead =
+        |voter: &&ListedMember| !view.is_confirmed() || view.leader == Leadership::Confirmed(voter.id);
+    let member =
+        |voter: &ListedMember| Member { id: voter.id, peer_ur_ls: voter.urls.clone(), ..Member::default() };
+    let members = view.voters().filter(may_lead).map(member).collect();
+    let known = KnownCluster { id: ClusterId(view.cluster), members, removed: Vec::new(), begun: Vec::new() };
+    let change = MemberChange { kind: Some(change), ..MemberChange::default() };
+    peers::request_change((&known, &own.iter().map(String::as_str).collect()), &change, tls).await
+}
+
+/// The URL of each address of the service.
+async fn addresses(service: &Url) -> Result<BTreeSet<String>, String> {
+    let found = timeout(ANSWER_TIMEOUT, lookup_host((service.host(), service.port()))).await;
+    let found = found.map_err(|_elapsed| TOO_SLOW.to_owned())?.map_err(|error| error.to_string())?;
+    let urls: BTreeSet<_> = found.map(|address| format!("{}://{address}", service.scheme())).collect();
+    match urls.len() {
+        1..=MAX_ADDRESSES => Ok(urls),
+        count => Err(format!("it has {count} addresses")),
+    }
+}
+
+async fn ask(target: Option<Target>, asked: &PeerAnswer, tls: &Tls) -> Result<MemberReport, String> {
+    let target = target.ok_or("invalid URL")?;
+    let call = async { HttpConnection::open(&target, tls).await?.get(REPORT_PATH, MAX_REPORT_BYTES).await };
+    let answer = call.await.map_err(|error| error.to_string())?;
+    match answer.status() {
+        StatusCode::OK => serde_json::from_slice(answer.body())
+            .map_err(|error| format!("this is not the peer port of a member: {error}")),
+        StatusCode::NOT_FOUND if asked.is_of_service => Err("it runs etcd or an earlier release".to_owned()),
+        StatusCode::NOT_FOUND => {
+            let known = peers::ask_members(std::slice::from_ref(&asked.place), tls).await;
+            Ok(of_earlier_release(&asked.place, known.map_err(|error| error.to_string())?))
+        }
+        status => Err(format!("HTTP status {status}")),
+    }
+}
+
+/// etcd and earlier releases answer only while they are members, and tell only their list.
+fn of_earlier_release(url: &str, known: KnownCluster) -> MemberReport {
+    let ids = |ids: Vec<MemberId>| ids.into_iter().map(|id| id.0).collect();
+    let view = ClusterView {
+        cluster: known.id.0,
+        own: 0,
+        takes_learner: !known.members.iter().any(|member| member.is_learner),
+        members: known.members.into_iter().map(ListedMember::from).collect(),
+        removed: ids(known.removed),
+        begun: ids(known.begun),
+        leader: Leadership::Unknown,
+        size: None,
+        last_entry: (0, 0),
+        founded: None,
+    };
+    MemberReport {
+        name: String::new(),
+        urls: vec![url.to_owned()],
+        service: None,
+        holds: Holding::Member(view),
+    }
+}

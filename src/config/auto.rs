@@ -1,0 +1,97 @@
+//! `--initial-cluster-state=auto`, and the flags that need it.
+
+use super::values::Values;
+use super::{Error, ListenConfig, TlsConfig, Url};
+
+const STATE: &str = "initial-cluster-state";
+const SERVICE: &str = "initial-cluster-service";
+const RESTORE: &str = "restore-from-backup";
+const ALONE: &str = "continue-alone";
+
+#[derive(Clone, Debug)]
+pub(crate) struct AutoConfig {
+    /// The peer URLs of this member, in order.
+    pub urls: Vec<String>,
+    /// Set if `--initial-cluster` has other URLs for this member than it advertises. A member with data starts anyway.
+    pub contradiction: Option<String>,
+    pub token: String,
+    pub service: Option<Url>,
+    pub restores: bool,
+    /// The code of `--continue-alone`.
+    pub recovery_code: Option<String>,
+}
+
+pub(super) fn is_chosen(values: &Values) -> bool {
+    values.text(STATE).trim().eq_ignore_ascii_case("auto")
+}
+
+/// `None` without `auto`. `own` are the peer URLs of this member.
+pub(super) fn build(
+    values: &Values,
+    own: &[Url],
+    contradiction: Option<String>,
+) -> Result<Option<AutoConfig>, Error> {
+    let needs = |flag, other: &str| values.wrong(flag, format!("it needs {other}"));
+    if !is_chosen(values) {
+        return match [SERVICE, RESTORE, ALONE].into_iter().find(|flag| values.is_changed(flag)) {
+            Some(flag) => Err(needs(flag, &format!("{}=auto", values.setting(flag).sibling(STATE)))),
+            None => Ok(None),
+        };
+    }
+    if let Some(flag) =
+        ["discovery-srv", "discovery-endpoints"].into_iter().find(|flag| values.is_given(flag))
+    {
+        let list = values.setting(flag).sibling("initial-cluster");
+        return Err(values.wrong(flag, format!("with auto, name the founders in {list} instead")));
+    }
+    if values.bool(RESTORE) && !values.is_given("backup-to") {
+        return Err(needs(RESTORE, &values.setting(RESTORE).sibling("backup-to").to_string()));
+    }
+    let mut urls: Vec<String> = own.iter().map(ToString::to_string).collect();
+    urls.sort_unstable();
+    urls.dedup();
+    Ok(Some(AutoConfig {
+        urls,
+        contradiction,
+        token: values.text("initial-cluster-token").to_owned(),
+        service: service(values)?,
+        restores: values.bool(RESTORE),
+        recovery_code: recovery_code(values)?,
+    }))
+}
+
+/// With `auto`, joining needs no step of an administrator. So only certificates keep strangers out.
+pub(super) fn warning(listen: &ListenConfig, tls: &TlsConfig) -> Option<String> {
+    let asks_for_certificate = tls.client_cert_auth || tls.trusted_ca.is_some();
+    let is_open = |url: &Url| url.socket_path().is_none() && !(url.is_secure() && asks_for_certificate);
+    listen.peer.iter().any(is_open).then(|| {
+        "the peer URLs need no certificate, so any process that reaches them can join the cluster and read all data; \
+         use https with --peer-trusted-ca-file"
+            .to_owned()
+    })
+}
+
+fn service(values: &Values) -> Result<Option<Url>, Error> {
+    if values.text(SERVICE).trim().is_empty() {
+        return Ok(None);
+    }
+    match Url::parse(values.text(SERVICE)).map_err(|error| values.wrong(SERVICE, error))? {
+        url if url.socket_path().is_some() => {
+            Err(values.wrong(SERVICE, "it must have a host name and a port"))
+        }
+        url => Ok(Some(url)),
+    }
+}
+
+fn recovery_code(values: &Values) -> Result<Option<String>, Error> {
+    let text = values.text(ALONE).trim();
+    match text.rsplit_once(':') {
+        _ if text.is_empty() => Ok(None),
+        Some((name, digits))
+            if digits.len() == 8 && digits.chars().all(|digit| digit.is_ascii_hexdigit()) =>
+        {
+            Ok(Some(format!("{name}:{}", digits.to_ascii_lowercase())))
+        }
+        _ => Err(values.wrong(ALONE, "copy it from the log or from /readyz; it looks like a:0123abcd")),
+    }
+}

@@ -1,0 +1,174 @@
+//! `--initial-cluster-state=auto` with real processes. Every start of a member has the same flags. This file has the
+//! parts that the tests share.
+
+mod founding;
+mod joining;
+mod majority;
+mod restoring;
+
+use std::fs;
+use std::net::TcpStream;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+
+use crate::cluster::members::{channel, retry_until_answered};
+use crate::support::http_client::{self, Answer};
+use crate::support::ports::free_port;
+use crate::support::server::{Launch, Process, decklog_program};
+use crate::support::until::wait_for_sync;
+
+/// Otherwise most changes of members would wait five seconds for the connections to count.
+const FAST: &str = "--strict-reconfig-check=false";
+
+/// Members named `m-0`, `m-1` and so on. None runs at first.
+struct Hosts {
+    launches: Vec<Launch>,
+    probe_ports: Vec<u16>,
+    processes: Vec<Option<Process>>,
+}
+
+impl Hosts {
+    /// `--initial-cluster` names the first `founders` of them.
+    fn new(count: usize, founders: usize, flags: &[&str]) -> Self {
+        let mut launches: Vec<_> = (0..count).map(|_| Launch::new(decklog_program(), flags)).collect();
+        let list: Vec<_> =
+            (0..founders).map(|host| format!("m-{host}={}", launches[host].peer_url())).collect();
+        let probe_ports: Vec<_> = (0..count).map(|_| free_port()).collect();
+        for (host, launch) in launches.iter_mut().enumerate() {
+            launch.more_flags.extend([
+                format!("--name=m-{host}"),
+                format!("--initial-cluster={}", list.join(",")),
+                format!("--listen-metrics-urls=http://127.0.0.1:{}", probe_ports[host]),
+                "--initial-cluster-state=auto".to_owned(),
+            ]);
+        }
+        Self { launches, probe_ports, processes: (0..count).map(|_| None).collect() }
+    }
+
+    /// Three members with the key `first`.
+    async fn founded(count: usize, flags: &[&str]) -> Self {
+        let mut hosts = Self::new(count, 3, flags);
+        hosts.start_until_ready(&[0, 1, 2]).await;
+        hosts.put(0, "first").await;
+        hosts
+    }
+
+    fn add_flag(&mut self, flag: &str) {
+        self.launches.iter_mut().for_each(|launch| launch.more_flags.push(flag.to_owned()));
+    }
+
+    fn start(&mut self, hosts: &[usize]) {
+        for host in hosts {
+            self.processes[*host] = None;
+            self.processes[*host] = Some(self.launches[*host].spawn());
+        }
+    }
+
+    async fn start_until_ready(&mut self, hosts: &[usize]) {
+        self.start(hosts);
+        self.until_ready(hosts).await;
+    }
+
+    fn kill(&mut self, hosts: &[usize]) {
+        hosts.iter().for_each(|host| self.processes[*host] = None);
+    }
+
+    fn lose_data(&mut self, hosts: &[usize]) {
+        self.kill(hosts);
+        hosts.iter().for_each(|host| {
+            fs::remove_dir_all(self.launches[*host].data_dir()).expect("it has a directory")
+        });
+    }
+
+    fn has_member(&self, host: usize) -> bool {
+        self.launches[host].data_dir().join("member/decklog.json").exists()
+    }
+
+    /// `None` while the port is closed. Panics if the process has ended.
+    fn probe(&mut self, host: usize, path: &str) -> Option<Answer> {
+        let ended = self.processes[host].as_mut().expect("it was started").status();
+        assert_eq!(ended, None, "{}", self.launches[host].log());
+        let mut stream = TcpStream::connect(("127.0.0.1", self.probe_ports[host])).ok()?;
+        let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+        std::io::Write::write_all(&mut stream, request.as_bytes()).ok()?;
+        http_client::read(&mut stream).ok()
+    }
+
+    async fn until_ready(&mut self, hosts: &[usize]) {
+        for host in hosts {
+            let ready =
+                wait_for_sync(|| self.probe(*host, "/readyz").filter(|answer| answer.status == 200)).await;
+            assert!(ready.is_some(), "m-{host} is not ready: {}", self.logs());
+        }
+    }
+
+    /// Waits until `/readyz` and the log have this reason. The member must be alive. Returns the whole reason.
+    async fn until_waiting(&mut self, host: usize, reason: &str) -> String {
+        let found = wait_for_sync(|| {
+            let answer = self.probe(host, "/readyz").filter(|answer| answer.body.contains(reason))?;
+            self.launches[host].log().contains(reason).then_some(answer)
+        });
+        let Some(answer) = found.await else { panic!("m-{host} does not say {reason:?}: {}", self.logs()) };
+        assert_eq!((answer.status, self.probe(host, "/livez").map(|live| live.status)), (503, Some(200)));
+        answer.body
+    }
+
+    async fn until_logged(&self, host: usize, text: &str) {
+        let found = wait_for_sync(|| self.launches[host].log().contains(text).then_some(())).await;
+        assert!(found.is_some(), "m-{host} does not log {text:?}: {}", self.logs());
+    }
+
+    /// Starts a member that must fail. Returns its log.
+    async fn refusal(&self, host: usize, flags: &[&str]) -> String {
+        let mut launch = self.launches[host].clone();
+        launch.more_flags.extend(flags.iter().map(ToString::to_string));
+        assert_eq!(
+            launch.spawn().ended().await.and_then(|status| status.code()),
+            Some(1),
+            "{}",
+            launch.log()
+        );
+        launch.log()
+    }
+
+    fn logs(&self) -> String {
+        self.launches
+            .iter()
+            .enumerate()
+            .map(|(host, launch)| format!("\n--- m-{host}\n{}", launch.log()))
+            .collect()
+    }
+
+    async fn put(&self, host: usize, key: &'static str) {
+        let request = pb::PutRequest { key: key.into(), ..pb::PutRequest::default() };
+        let mut client = KvClient::new(channel(&self.launches[host].client_url()));
+        retry_until_answered(async || client.put(request.clone()).await).await;
+    }
+
+    /// The id of the cluster, and the members by name.
+    async fn members(&self, host: usize) -> (u64, Vec<pb::Member>) {
+        let mut client = ClusterClient::new(channel(&self.launches[host].client_url()));
+        let request = pb::MemberListRequest { linearizable: true };
+        let mut answer = retry_until_answered(async || client.member_list(request).await).await.into_inner();
+        answer.members.sort_by(|one, other| one.name.cmp(&other.name));
+        (answer.header.expect("a header").cluster_id, answer.members)
+    }
+
+    /// Checks that exactly these hosts vote in one cluster, and that each has exactly these keys.
+    async fn check(&self, hosts: &[usize], keys: &[&str]) {
+        let (cluster, members) = self.members(hosts[0]).await;
+        let listed: Vec<_> = members.into_iter().map(|member| (member.name, member.is_learner)).collect();
+        assert_eq!(listed, hosts.iter().map(|host| (format!("m-{host}"), false)).collect::<Vec<_>>());
+        for host in hosts {
+            let request = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
+            let mut client = KvClient::new(channel(&self.launches[*host].client_url()));
+            let answer =
+                retry_until_answered(async || client.range(request.clone()).await).await.into_inner();
+            let found: Vec<_> = answer.kvs.iter().map(|pair| pair.decode().expect("a pair").key).collect();
+            assert_eq!(found, keys, "m-{host}");
+            assert_eq!(answer.header.expect("a header").cluster_id, cluster, "m-{host}");
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Members join, return without their data, and idle while they are not wanted.
+
+use std::fs;
+use std::process::Command;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+
+use super::{FAST, Hosts};
+use crate::cluster::members::channel;
+use crate::cluster::releases::released_program;
+use crate::support::captured::CapturedProcess;
+use crate::support::server::{Server, decklog_program};
+use crate::support::until::{LIMIT, until};
+
+impl Hosts {
+    async fn add_learner(&self, host: usize) -> u64 {
+        let request =
+            pb::MemberAddRequest { peer_ur_ls: vec![self.launches[host].peer_url()], is_learner: true };
+        let mut client = ClusterClient::new(channel(&self.launches[0].client_url()));
+        let added = client.member_add(request).await.expect("the learner is added");
+        added.into_inner().member.expect("the new member").id
+    }
+
+    fn resize(&self, words: &str) {
+        let mut command = Command::new(decklog_program());
+        command.arg("resize").args(words.split(' ')).args(["--endpoints", &self.launches[0].client_url()]);
+        let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the command ends");
+        assert_eq!(output.code, Some(0), "{}{}", output.stderr_text(), self.logs());
+    }
+
+    fn set_aside(&self, host: usize, folder: &str) -> usize {
+        let entries =
+            fs::read_dir(self.launches[host].folder.path().join(folder)).expect("the folder exists");
+        entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with("removed-")).count()
+    }
+}
+
+/// With the default flags, and with a member that is down at first.
+#[tokio::test]
+async fn a_member_without_data_gets_a_new_id() {
+    let mut hosts = Hosts::founded(3, &[]).await;
+    let (_, before) = hosts.members(0).await;
+    hosts.kill(&[2]);
+    hosts.lose_data(&[0]);
+    hosts.start(&[0]);
+    hosts.until_waiting(0, "m-2 does not answer").await;
+    assert!(!hosts.has_member(0));
+    hosts.start(&[2]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+    let (_, after) = hosts.members(0).await;
+    assert!(after[0].id != before[0].id && after[1..] == before[1..], "{after:?}");
+}
+
+#[tokio::test]
+async fn a_dead_learner_does_not_block_several_joiners() {
+    let mut hosts = Hosts::founded(6, &[FAST]).await;
+    hosts.add_learner(5).await;
+    // The patience with a learner is ten election timeouts.
+    hosts.add_flag("--election-timeout=500");
+    hosts.start(&[3, 4]);
+    hosts.until_waiting(3, "takes no further learner").await;
+    hosts.until_ready(&[3, 4]).await;
+    hosts.check(&[0, 1, 2, 3, 4], &["first"]).await;
+}
+
+#[tokio::test]
+async fn added_members_keep_their_id_and_namesakes_wait() {
+    let mut hosts = Hosts::founded(5, &[FAST]).await;
+    let id = hosts.add_learner(3).await;
+    hosts.start_until_ready(&[3]).await;
+    assert_eq!(hosts.members(0).await.1[3].id, id);
+    hosts.launches[4].more_flags.push("--name=m-3".to_owned());
+    hosts.start(&[4]);
+    hosts.until_waiting(4, "another member with the name m-3").await;
+    // A second process with the URL of a member that runs.
+    let url = hosts.launches[3].peer_url();
+    hosts.launches[4].more_flags.push(format!("--initial-advertise-peer-urls={url}"));
+    hosts.start(&[4]);
+    hosts.until_waiting(4, "is running").await;
+    hosts.check(&[0, 1, 2, 3], &["first"]).await;
+}
+
+#[tokio::test]
+async fn unwanted_members_idle_until_they_are_wanted() {
+    let mut hosts = Hosts::new(3, 3, &[FAST]);
+    hosts.launches[1].more_flags.push("--wal-dir=log-disk".to_owned());
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.put(0, "first").await;
+    // This member learns of its removal only at its next start.
+    hosts.kill(&[2]);
+    hosts.resize("1 --wait=removals");
+    hosts.start(&[2]);
+    for host in [1, 2] {
+        hosts.until_waiting(host, "the cluster has the size 1").await;
+        assert!(hosts.has_member(host) && hosts.set_aside(host, "data/member") == 0);
+    }
+    hosts.put(0, "second").await;
+    hosts.resize("3");
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+    assert_eq!([hosts.set_aside(1, "data/member"), hosts.set_aside(1, "log-disk")], [1, 1]);
+
+    // The data of removed members is a reason not to begin empty.
+    hosts.resize("1");
+    hosts.until_logged(1, "starting again").await;
+    hosts.until_waiting(1, "the cluster has the size 1").await;
+    hosts.until_waiting(2, "the cluster has the size 1").await;
+    hosts.lose_data(&[0]);
+    hosts.start(&[0]);
+    hosts.until_waiting(0, "has the data of a removed member").await;
+    let mut idle = hosts.processes[1].take().expect("it runs");
+    idle.signal("TERM");
+    assert_eq!(idle.ended().await.and_then(|status| status.code()), Some(0));
+}
+
+#[tokio::test]
+async fn only_two_sets_of_old_data_are_kept() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let mut client = ClusterClient::new(channel(&hosts.launches[0].client_url()));
+    for removals in 1..=3 {
+        let request = pb::MemberRemoveRequest { id: hosts.members(0).await.1[2].id };
+        // The answer is lost if the leader removes itself.
+        drop(client.member_remove(request).await);
+        until("it has joined again", async || {
+            hosts.launches[2].log().matches("set the data of the removed member aside").count() == removals
+        })
+        .await;
+        hosts.until_ready(&[2]).await;
+        assert_eq!(hosts.set_aside(2, "data/member"), removals.min(2));
+    }
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+/// The others cannot say what they hold, but they list their members.
+#[tokio::test]
+async fn members_of_an_earlier_release_are_joined() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(old) = released_program("db0c534", folder.path()) else { return };
+    let mut hosts = Hosts::new(3, 3, &[FAST]);
+    let with_auto = hosts.launches[0].clone();
+    for launch in &mut hosts.launches {
+        launch.program.clone_from(&old);
+        launch.more_flags.push("--initial-cluster-state=new".to_owned());
+    }
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.put(0, "first").await;
+    hosts.kill(&[0]);
+    hosts.launches[0] = with_auto;
+    hosts.start_until_ready(&[0]).await;
+    hosts.lose_data(&[0]);
+    hosts.start_until_ready(&[0]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+/// etcd changes its members only for its clients.
+#[tokio::test]
+async fn etcd_is_joined_after_member_add() {
+    let Some(etcd) = crate::support::peers::peer_or_skip("auto next to etcd", "etcd") else { return };
+    let mut hosts = Hosts::new(2, 2, &[]);
+    let mut launch = hosts.launches[0].clone();
+    launch.program = etcd;
+    launch.more_flags = vec!["--name=m-0".to_owned(), format!("--initial-cluster=m-0={}", launch.peer_url())];
+    let _etcd = Server::launch(launch).await;
+    hosts.put(0, "first").await;
+    hosts.start(&[1]);
+    hosts.until_waiting(1, "If the leader runs etcd").await;
+    hosts.add_learner(1).await;
+    hosts.until_ready(&[1]).await;
+    hosts.check(&[0, 1], &["first"]).await;
+}

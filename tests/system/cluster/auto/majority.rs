@@ -1,0 +1,68 @@
+//! A lost majority: the members wait, and the code in their logs works once.
+
+use super::{FAST, Hosts};
+
+/// The flag in the advice of a member.
+fn flag_in(advice: &str) -> String {
+    let (_, rest) = advice.split_once("with --continue-alone=").expect("the advice has the flag");
+    format!("--continue-alone={}", rest.split(';').next().expect("the code"))
+}
+
+#[tokio::test]
+async fn the_survivor_continues_alone_once() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+    hosts.lose_data(&[0, 2]);
+    hosts.start(&[0, 2]);
+    let lost = "has lost its data. Bring";
+    let flag = flag_in(&hosts.until_waiting(1, lost).await);
+    assert_eq!(flag_in(&hosts.until_waiting(0, lost).await), flag);
+    assert!(flag.starts_with("--continue-alone=m-1:") && !hosts.has_member(0));
+
+    // A restart alone forces nothing, and keeps the code.
+    hosts.start(&[1]);
+    assert_eq!(flag_in(&hosts.until_waiting(1, lost).await), flag);
+    hosts.add_flag(&flag);
+    hosts.start(&[1]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.put(0, "second").await;
+    let before = hosts.members(0).await;
+
+    hosts.kill(&[0, 1, 2]);
+    hosts.start(&[1]);
+    hosts.until_logged(1, "--continue-alone has no effect").await;
+    hosts.start(&[0, 2]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    assert_eq!(hosts.members(0).await, before);
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn members_that_were_given_up_return() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.kill(&[1, 2]);
+    let flag = flag_in(&hosts.until_waiting(0, "m-2 does not answer").await);
+    hosts.add_flag(&flag);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "second").await;
+    for host in [1, 2] {
+        hosts.start_until_ready(&[host]).await;
+    }
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn a_code_is_ignored_when_the_majority_is_back() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let before = hosts.members(0).await;
+    hosts.kill(&[1, 2]);
+    let flag = flag_in(&hosts.until_waiting(0, "m-2 does not answer").await);
+    hosts.kill(&[0]);
+    hosts.start_until_ready(&[1, 2]).await;
+    hosts.put(1, "second").await;
+    hosts.add_flag(&flag);
+    hosts.start_until_ready(&[0]).await;
+    hosts.until_logged(0, "a majority of the members is back").await;
+    assert_eq!(hosts.members(0).await, before);
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}

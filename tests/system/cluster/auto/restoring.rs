@@ -1,0 +1,81 @@
+//! All founders have lost their data, and the backup has some.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use super::{FAST, Hosts};
+use crate::support::captured::CapturedProcess;
+use crate::support::server::decklog_program;
+use crate::support::until::{LIMIT, until};
+
+fn output(words: &[&str]) -> (Option<i32>, String) {
+    let output = CapturedProcess::run(Command::new(decklog_program()).args(words), "", LIMIT);
+    let output = output.expect("the command ends");
+    (output.code, output.stdout_text())
+}
+
+async fn until_saved(backup: &Path, timeline: &str, keys: usize) {
+    let words = ["restore", "--dry-run", "--timeline", timeline, "--from", backup.to_str().expect("UTF-8")];
+    until("the backup has the keys", async || output(&words).1.contains(&format!("keys: {keys}"))).await;
+}
+
+#[tokio::test]
+async fn the_newest_point_is_restored_only_on_request() {
+    let backup = tempfile::tempdir().expect("a temporary folder");
+    let mut hosts = Hosts::founded(3, &[FAST, &format!("--backup-to={}", backup.path().display())]).await;
+    until_saved(backup.path(), "1", 1).await;
+    hosts.lose_data(&[0, 1, 2]);
+    hosts.launches[0].more_flags.push("--restore-from-backup".to_owned());
+    hosts.start(&[0, 1, 2]);
+    hosts.until_waiting(1, "start all founders with --restore-from-backup").await;
+    hosts.until_waiting(0, "has not agreed").await;
+    assert!(!hosts.has_member(0) && !hosts.has_member(1));
+    hosts.add_flag("--restore-from-backup");
+    hosts.start(&[1, 2]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.put(0, "second").await;
+
+    // The flag stays set. It changes neither a restart nor the return of one member.
+    let (cluster, _) = hosts.members(0).await;
+    hosts.kill(&[0, 1]);
+    hosts.lose_data(&[2]);
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    assert_eq!(hosts.members(2).await.0, cluster);
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+
+    until_saved(backup.path(), "2", 2).await;
+    hosts.lose_data(&[0, 1, 2]);
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn an_unusable_backup_never_leads_to_an_empty_cluster() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (backup, moved) = (folder.path().join("backup"), folder.path().join("moved"));
+    let mut hosts =
+        Hosts::new(1, 1, &["--restore-from-backup", &format!("--backup-to={}", backup.display())]);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "first").await;
+    until_saved(&backup, "1", 1).await;
+    hosts.lose_data(&[0]);
+    fs::rename(&backup, &moved).expect("the backup is moved");
+    fs::write(&backup, "").expect("a file takes its place");
+    hosts.start(&[0]);
+    hosts.until_waiting(0, "cannot be used").await;
+    assert!(!hosts.has_member(0));
+
+    // The operator may restore by hand instead, but not while the member runs.
+    let (launch, from) = (hosts.launches[0].clone(), format!("--from={}", moved.display()));
+    let (place, peer) = (format!("--data-dir={}", launch.data_dir().display()), launch.peer_url());
+    let (list, own) =
+        (format!("--initial-cluster=m-0={peer}"), format!("--initial-advertise-peer-urls={peer}"));
+    let words = ["restore", &from, &place, "--name=m-0", &list, &own];
+    assert_eq!(output(&words).0, Some(1));
+    hosts.kill(&[0]);
+    assert_eq!(output(&words).0, Some(0));
+    fs::remove_file(&backup).expect("the file is removed");
+    hosts.start_until_ready(&[0]).await;
+    hosts.check(&[0], &["first"]).await;
+}
