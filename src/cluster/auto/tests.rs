@@ -8,6 +8,7 @@ mod replica;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -106,7 +107,8 @@ fn one_cluster_keeps_its_writes_and_becomes_complete() {
         let counts = run.unwrap_or_else(|_printed| panic!("DECKLOG_AUTO_RUNS=1 DECKLOG_AUTO_SEED={seed}"));
         counts.into_iter().for_each(|(event, count)| *coverage.entry(event).or_insert(0) += count);
     }
-    println!("DECKLOG_AUTO_RUNS={runs} DECKLOG_AUTO_SEED={first}: {coverage:#?}");
+    let summary = format!("DECKLOG_AUTO_RUNS={runs} DECKLOG_AUTO_SEED={first}: {coverage:?}\n");
+    std::io::stderr().write_all(summary.as_bytes()).expect("stderr is open");
     assert!(runs < RUNS_FOR_COVERAGE || coverage.len() == 10, "some events never happened");
 }
 
