@@ -35,8 +35,17 @@ END
 }
 
 # Commands run on the node, with the variables of docs/helm.md.
+# A busy machine needs longer time limits, and a build without optimization needs cheaper logins.
+cat >"$work/shared/patience.yaml" <<END
+extraEnv:
+  - {name: ETCDCTL_DIAL_TIMEOUT, value: 60s}
+  - {name: ETCDCTL_COMMAND_TIMEOUT, value: 60s}
+  - {name: ETCD_BCRYPT_COST, value: "4"}
+END
+patient_helm='helm() { [[ $1 != install ]] || set -- "$@" --values /shared/patience.yaml; command helm "$@" --timeout 10m; }'
 run() { # run COMMANDS [VARIABLE=VALUE...]
-  on 1 env --chdir /root chart=/shared/chart image="$name/decklog" "${@:2}" bash -eo pipefail -c "$1" >>"$work/chart.log" 2>&1
+  on 1 env --chdir /root chart=/shared/chart image="$name/decklog" "${@:2}" \
+    bash -eo pipefail -c "$patient_helm; $1" >>"$work/chart.log" 2>&1
 }
 manual() { # manual HEADING NUMBER [VARIABLE=VALUE...]
   local commands
@@ -73,7 +82,7 @@ check() { # check SIZE EVENT: the cluster has that size, takes writes, and each 
   await_writes
   acknowledged | sed 's|^|/written/|; s/ .*//' | sort >"$work/acknowledged"
   for pod in $(seq --format "$set-%g" 0 $(($1 - 1))); do
-    missing=$(on 1 kubectl exec "$pod" -- etcdctl get /written/ --prefix --keys-only --command-timeout 60s | sort |
+    missing=$(on 1 kubectl exec "$pod" -- etcdctl get /written/ --prefix --keys-only | sort |
       comm -23 "$work/acknowledged" -)
     [[ -z $missing ]] || fail "$pod lacks acknowledged writes after $2:" $missing
   done

@@ -82,6 +82,9 @@ all_ready() { # all_ready NODES
 }
 
 init() { # init STORE-IMAGE: creates the cluster on node 1
+  # The chart has one node. On a busy machine, its controllers would lose their elections, and stop for minutes.
+  local election='{name: leader-elect, value: "true"}'
+  [[ ${stories[*]} != *chart* ]] || election=${election/true/false}
   start_node 1
   cat >"$work/shared/init.yaml" <<YAML
 apiVersion: kubeadm.k8s.io/v1beta4
@@ -98,7 +101,8 @@ controlPlaneEndpoint: $(address 1):6443
 networking: {podSubnet: 10.244.0.0/16}
 etcd: {local: {imageTag: ${1##*:}}}
 dns: {disabled: true}
-controllerManager: {extraArgs: [{name: flex-volume-plugin-dir, value: /opt/volume-plugins}]}
+controllerManager: {extraArgs: [{name: flex-volume-plugin-dir, value: /opt/volume-plugins}, $election]}
+scheduler: {extraArgs: [$election]}
 ---
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration

@@ -16,7 +16,7 @@ check 1 "the rollback to size 1"
 run 'helm rollback store --wait'
 check 3 "the rollback to size 3"
 
-run 'kubectl scale statefulset store --replicas 0 && kubectl wait --for delete pod/store-{0,1,2} --timeout 5m
+run 'kubectl scale statefulset store --replicas 0; kubectl wait --for delete pod/store-{0,1,2} --timeout 5m
   kubectl scale statefulset store --replicas 3'
 check 3 "the stop of all pods"
 
@@ -36,6 +36,6 @@ for port in store-{0,1,2}.store-headless.apps.svc.cluster.local:{2379,2380}; do 
 kill_pods 1
 check 3 "the new certificate"
 
-run 'helm uninstall store && kubectl wait --for delete pod/store-{0,1,2} --timeout 5m'
+run 'helm uninstall store; kubectl wait --for delete pod/store-{0,1,2} --timeout 5m'
 manual Install 1
 check 3 "uninstall and install"

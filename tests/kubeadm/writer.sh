@@ -4,7 +4,7 @@
 #   writer.sh URL FOLDER      FOLDER has `password` and `ca.crt`; each line of `acknowledged` gets a number and its time
 cd "$2" || exit
 exec 2>errors
-call() { curl --no-progress-meter --fail --max-time 5 --cacert ca.crt --header "Authorization: $token" "$1" --data "$2"; }
+call() { curl --no-progress-meter --fail --connect-timeout 3 --max-time 20 --cacert ca.crt --header "Authorization: $token" "$1" --data "$2"; }
 token=
 for ((number = 1; ; number++)); do
   [[ -n $token ]] ||
