@@ -4,49 +4,96 @@
 mod api_server;
 mod caller;
 mod cluster;
+mod compactor;
+mod events;
+mod lists;
 mod phase;
+mod pods;
 mod requests;
+mod values;
 
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
+use prost::Message;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use super::cases::RANGE;
 use super::connections::{self, Client};
 use crate::net::tls::TlsArguments;
+use crate::wire::etcdserverpb as pb;
 use caller::KubeCaller;
+use compactor::CompactionLog;
+use lists::ListOptions;
 use phase::Phase;
+use pods::RunningPods;
 
 /// Samples that wait to be counted. A full queue delays the callers.
 const SAMPLES: usize = 4096;
 /// Puts in flight while the store is filled.
 const FILL_CLIENTS: u64 = 64;
 
+/// The size of a large cluster, by its nodes.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Profile {
+    /// 150,000 pods, 1,000 writes and 3 MB a second, a store of 4 GB.
+    #[value(name = "5000")]
+    Small,
+    /// 500,000 pods, 5,600 writes and 15 MB a second, a store of 17 GB.
+    #[value(name = "30000")]
+    Medium,
+    /// 900,000 pods, 15,000 writes and 32 MB a second, a store of 35 GB.
+    #[value(name = "100000")]
+    Large,
+}
+
+/// The defaults of an option for the three profiles, as clap takes them.
+fn by_profile([small, medium, large]: [&'static str; 3]) -> [(&'static str, &'static str, &'static str); 3] {
+    [("profile", "5000", small), ("profile", "30000", medium), ("profile", "100000", large)]
+}
+
 /// Drives a server like the control plane of a Kubernetes cluster.
 ///
 /// The run has four phases. The fill phase creates the pods. The start phase lists and watches every resource, as an
 /// API server does. The steady phase runs the cluster. The restart phase drops all connections and starts the API
 /// server again.
+///
+/// With --profile, the fill phase also creates the events of one TTL, and is left out if the store has the pods. Each
+/// new pod replaces the oldest. Lists use RangeStream if the server has it, and keys are listed every minute. Events
+/// are not listed, because API servers do not cache them. There is no restart phase.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "decklog bench kube")]
 pub struct KubeOptions {
     /// URL of a server. Repeat the flag to use several servers in turn.
     #[arg(long = "endpoint", default_value = "127.0.0.1:2379")]
     pub endpoints: Vec<String>,
+    /// Nodes of a large cluster. Sets the defaults of the other options. The server's quota must fit the store.
+    #[arg(long)]
+    pub profile: Option<Profile>,
     /// Nodes of the cluster. Each renews its Lease object every 10 seconds.
-    #[arg(long, default_value_t = 1000)]
+    #[arg(long, default_value_t = 1000, default_value_ifs = by_profile(["5000", "30000", "100000"]))]
     pub nodes: u64,
-    /// Pods that exist during the whole run.
-    #[arg(long, default_value_t = 10_000)]
+    /// Pods that exist before the steady phase.
+    #[arg(long, default_value_t = 10_000, default_value_ifs = by_profile(["150000", "500000", "900000"]))]
     pub objects: u64,
     /// Size of a pod in bytes.
-    #[arg(long, default_value_t = 2000)]
+    #[arg(long, default_value_t = 2000, default_value_ifs = by_profile(["10000"; 3]))]
     pub object_size: usize,
     /// Pods created per second. Each is bound, changed and deleted, and has five events.
-    #[arg(long, default_value_t = 5.0)]
+    #[arg(long, default_value_t = 5.0, default_value_ifs = by_profile(["50", "250", "500"]))]
     pub churn: f64,
+    /// Seconds until an event expires.
+    #[arg(long, default_value_t = 3600)]
+    pub event_ttl: u32,
+    /// Seconds between two compactions, and the history that they keep. 0 for no compactions.
+    #[arg(long, default_value_t = 0, default_value_ifs = by_profile(["300"; 3]))]
+    pub compaction_interval: u32,
+    /// Watch without listing the objects first.
+    #[arg(long)]
+    pub no_lists: bool,
     /// Watches of each busy resource: leases, nodes, pods, events.
     #[arg(long, default_value_t = 1)]
     pub informers: usize,
@@ -54,10 +101,10 @@ pub struct KubeOptions {
     #[arg(long, default_value_t = 10_000)]
     pub page: i64,
     /// Seconds of the steady phase.
-    #[arg(long, default_value_t = 30.0)]
+    #[arg(long, default_value_t = 30.0, default_value_ifs = by_profile(["1320"; 3]))]
     pub seconds: f64,
     /// Seconds before the steady phase. The nodes register in this time.
-    #[arg(long, default_value_t = 5.0)]
+    #[arg(long, default_value_t = 5.0, default_value_ifs = by_profile(["15"; 3]))]
     pub warm_up: f64,
     /// Process id of a server. The CPU time, context switches, memory and written bytes of all servers are reported.
     #[arg(long = "pid")]
@@ -72,6 +119,10 @@ pub struct KubeOptions {
 impl KubeOptions {
     async fn connect(&self, count: usize) -> Result<Vec<Client>, connections::Error> {
         connections::connect(&self.endpoints, &self.tls, count).await
+    }
+
+    fn lists(&self) -> ListOptions {
+        ListOptions { streams: self.profile.is_some(), page: self.page, keys_only: false }
     }
 }
 
@@ -111,28 +162,42 @@ pub async fn drive(options: &KubeOptions) -> Result<KubeReport, Box<dyn std::err
     let clock = Instant::now();
     let filled = fill(options, clock).await?;
     let (started, informers) = start("start", options, clock).await?;
-    let steady = steady(options, clock, informers).await?;
-    // The steady phase has ended its watches, and with them their connections.
-    let (restarted, _informers) = start("restart", options, clock).await?;
-    let phases = vec![filled, started, steady, restarted];
+    let mut phases = vec![filled, started, steady(options, clock, informers).await?];
+    if options.profile.is_none() {
+        // The steady phase has ended its watches, and with them their connections.
+        phases.push(start("restart", options, clock).await?.0);
+    }
     Ok(KubeReport { options: options.clone(), phases })
 }
 
-/// Creates the pods that exist during the whole run.
-async fn fill(options: &KubeOptions, clock: Instant) -> Result<Phase, connections::Error> {
+/// Creates the objects that exist before the steady phase.
+async fn fill(options: &KubeOptions, clock: Instant) -> Result<Phase, Box<dyn std::error::Error>> {
     let (samples, received) = mpsc::channel(SAMPLES);
     let mut tasks = JoinSet::new();
-    for (first, client) in (0..).zip(options.connect(FILL_CLIENTS as usize).await?) {
+    let mut clients = options.connect(FILL_CLIENTS as usize).await?;
+    if options.profile.is_some() {
+        let counted = clients[0].unary(RANGE, requests::count("pods")).await?;
+        if pb::RangeResponse::decode(counted)?.count.cast_unsigned() >= options.objects.max(1) {
+            clients.clear();
+        }
+    }
+    let events_began = Arc::new(OnceLock::new());
+    for (first, client) in (0..).zip(clients) {
         let mut caller = KubeCaller::new(client, samples.clone(), clock);
-        let (objects, size) = (options.objects, options.object_size);
+        let (options, events_began) = (options.clone(), events_began.clone());
         tasks.spawn(async move {
-            for number in (first..objects).step_by(FILL_CLIENTS as usize) {
-                caller.create("create pod", cluster::pod_key(number), size, 0).await;
+            for number in (first..options.objects).step_by(FILL_CLIENTS as usize) {
+                caller.create("create pod", pods::key(number), options.object_size, 0).await;
+            }
+            let leases = options.profile.map_or(0, |_| events::leases_in_steady_state(&options));
+            for number in (first..leases).step_by(FILL_CLIENTS as usize) {
+                events::fill_lease(&mut caller, &options, number, *events_began.get_or_init(Instant::now))
+                    .await;
             }
         });
     }
     drop(samples);
-    Ok(phase::measure("fill", &options.pids, received, None).await)
+    Ok(phase::measure("fill", &options.pids, received, None, None).await)
 }
 
 /// Lists and watches every resource, each on its own connection.
@@ -146,10 +211,11 @@ async fn start(
     let mut tasks = JoinSet::new();
     for (resource, client) in resources.iter().zip(options.connect(resources.len()).await?) {
         let caller = KubeCaller::new(client, samples.clone(), clock);
-        tasks.spawn(api_server::list_and_watch(caller, resource, options.page));
+        let is_listed = !options.no_lists && (options.profile.is_none() || *resource != "events");
+        tasks.spawn(api_server::list_and_watch(caller, resource, is_listed.then(|| options.lists())));
     }
     drop(samples);
-    let phase = phase::measure(name, &options.pids, received, None).await;
+    let phase = phase::measure(name, &options.pids, received, None, None).await;
     let informers = tasks.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
     Ok((phase, informers))
 }
@@ -165,12 +231,25 @@ async fn steady(
     for informer in informers {
         tasks.spawn(informer.run(samples.clone(), clock));
     }
-    let callers = options.connect(cluster::CONNECTIONS).await?;
-    let callers = callers.into_iter().map(|client| KubeCaller::new(client, samples.clone(), clock));
-    cluster::spawn(options, callers.collect(), &mut tasks).await;
-    let warm_up = Duration::from_secs_f64(options.warm_up);
+    let callers = options.connect(cluster::CONNECTIONS).await?.into_iter();
+    let mut callers: Vec<_> = callers.map(|client| KubeCaller::new(client, samples.clone(), clock)).collect();
+    let running = match options.profile {
+        // Nobody takes samples yet, and a list in pages has many.
+        Some(_) => tokio::select! {
+            stored = RunningPods::stored(&mut callers[0], options) => stored?,
+            _ = phase::collect(&mut received, None, None) => unreachable!("this function has a sender"),
+        },
+        None => RunningPods::none(options.objects),
+    };
+    let compactions = (options.compaction_interval > 0).then(|| {
+        let (log, interval) = (Arc::<CompactionLog>::default(), options.compaction_interval.into());
+        let caller = callers[cluster::CONNECTIONS - 1].clone();
+        tasks.spawn(compactor::run(caller, Duration::from_secs(interval), options.pids.clone(), log.clone()));
+        log
+    });
+    cluster::spawn(options, callers, running, &mut tasks);
     // Samples of the warm-up are dropped.
-    phase::collect(&mut received, Some(warm_up)).await;
-    let time = Duration::from_secs_f64(options.seconds);
-    Ok(phase::measure("steady", &options.pids, received, Some(time)).await)
+    phase::collect(&mut received, Some(Duration::from_secs_f64(options.warm_up)), None).await;
+    let time = Some(Duration::from_secs_f64(options.seconds));
+    Ok(phase::measure("steady", &options.pids, received, time, compactions.as_deref()).await)
 }

@@ -1,4 +1,4 @@
-//! The watch cache of an API server. Lists each resource in pages, then watches it on its own stream.
+//! The watch cache of an API server. Lists each resource, then watches it on its own stream.
 
 use std::time::{Duration, Instant};
 
@@ -7,13 +7,14 @@ use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::caller::{KubeCaller, sent, undecodable};
+use super::caller::{KubeCaller, undecodable};
+use super::lists::{self, ListOptions};
 use super::phase::LatencySample;
-use super::requests::{self, Pages};
-use crate::tools::bench::cases::{RANGE, WATCH};
+use super::{requests, values};
+use crate::tools::bench::cases::WATCH;
 
 /// Resources that the cluster writes.
-const BUSY: [&str; 4] = ["events", "leases", "minions", "pods"];
+pub const BUSY: [&str; 4] = ["events", "leases", "minions", "pods"];
 /// Resources that an API server also watches.
 const QUIET: [&str; 54] = [
     "apiextensions.k8s.io/customresourcedefinitions",
@@ -92,24 +93,23 @@ pub struct Informer {
     is_busy: bool,
 }
 
-/// Reads all pages at one revision, and watches from the next revision.
+/// Lists a resource, and watches it from the next revision. Without `list`, it only watches new changes.
 ///
 /// # Errors
-/// When a page cannot be read, or the watch fails.
+/// When the list or the watch fails.
 pub async fn list_and_watch(
     mut caller: KubeCaller,
     resource: &'static str,
-    page: i64,
+    list: Option<ListOptions>,
 ) -> Result<Informer, Status> {
-    let mut pages = Pages::new(resource, page);
-    while let Some(request) = pages.next() {
-        let read = |answer| pages.received(answer).map_err(undecodable);
-        caller.try_call("list page", (RANGE, request), read).await?;
-    }
+    let start = match list {
+        Some(list) => lists::read(&mut caller, resource, list, &mut |_| Ok(())).await? + 1,
+        None => 0,
+    };
     let begun = Instant::now();
     let (requests, messages) = mpsc::channel(1);
     let ended = || Status::unknown("the watch ended at once");
-    requests.try_send(requests::watch(resource, pages.revision + 1)).map_err(|_full| ended())?;
+    requests.try_send(requests::watch(resource, start)).map_err(|_full| ended())?;
     let mut answers = caller.client.stream(WATCH, ReceiverStream::new(messages)).await?;
     answers.message().await?.ok_or_else(ended)?;
     caller.report(LatencySample { request: "watch", items: 0, outcome: Ok(begun.elapsed()) }).await;
@@ -131,7 +131,8 @@ impl Informer {
             };
             let ended = || Status::unknown("the watch ended");
             let answer = answer.and_then(|answer| answer.ok_or_else(ended));
-            let values = answer.and_then(|answer| requests::new_values(answer).map_err(undecodable));
+            let values = answer
+                .and_then(|answer| requests::new_values(answer).map_err(undecodable)?.ok_or_else(ended));
             let now = clock.elapsed();
             let values = match values {
                 Ok(values) => values,
@@ -144,7 +145,7 @@ impl Informer {
                     return;
                 }
             };
-            for sent in values.iter().filter_map(|value| sent(value)) {
+            for sent in values.iter().filter_map(|value| values::sent(value)) {
                 let outcome = Ok(now.saturating_sub(sent));
                 drop(samples.send(LatencySample { request: "event", items: 1, outcome }).await);
             }

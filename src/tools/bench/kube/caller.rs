@@ -1,21 +1,20 @@
-//! A client that reports every request, and the objects that it writes. Each value begins with the send time of its
-//! request. So the event for the value shows its own latency.
+//! A client that reports every request, and the objects that it writes.
 
 use std::time::{Duration, Instant};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use prost::{DecodeError, Message};
 use tokio::sync::mpsc::Sender;
 use tonic::Status;
 
 use super::phase::LatencySample;
 use super::requests::{self, TxnOutcome};
+use super::values;
 use crate::tools::bench::cases::{LEASE_GRANT, TXN};
 use crate::tools::bench::connections::Client;
 use crate::wire::etcdserverpb as pb;
 
-/// The byte that fills a value after the send time.
-const FILLER: u8 = b'.';
+const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 /// See the module.
 #[derive(Clone)]
@@ -27,8 +26,8 @@ pub struct KubeCaller {
 
 /// A stored object, as its last writer knows it.
 pub struct Object {
-    key: Bytes,
-    revision: i64,
+    pub key: Bytes,
+    pub revision: i64,
 }
 
 impl KubeCaller {
@@ -121,8 +120,19 @@ impl KubeCaller {
         id
     }
 
-    fn value(&self, bytes: usize) -> Bytes {
-        value(self.clock.elapsed(), bytes)
+    /// `None` after an error.
+    pub async fn status(&mut self) -> Option<pb::StatusResponse> {
+        let mut status = None;
+        let read = |answer| {
+            status = Some(pb::StatusResponse::decode(answer).map_err(undecodable)?);
+            Ok(1)
+        };
+        self.call("status", (STATUS, pb::StatusRequest::default().encode_to_vec().into()), read).await;
+        status
+    }
+
+    pub fn value(&self, bytes: usize) -> Bytes {
+        values::new(self.clock.elapsed(), bytes)
     }
 }
 
@@ -132,32 +142,4 @@ fn written(answer: Bytes) -> Result<TxnOutcome, Status> {
 
 pub fn undecodable(error: DecodeError) -> Status {
     Status::internal(error.to_string())
-}
-
-fn value(now: Duration, bytes: usize) -> Bytes {
-    let mut value = BytesMut::with_capacity(bytes.max(size_of::<u64>()));
-    value.put_u64_le(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
-    value.resize(bytes.max(size_of::<u64>()), FILLER);
-    value.freeze()
-}
-
-/// The send time of a value. `None` if another program wrote it.
-pub fn sent(value: &[u8]) -> Option<Duration> {
-    let (time, filler) = value.split_first_chunk()?;
-    let is_ours = filler.first().is_none_or(|byte| *byte == FILLER);
-    is_ours.then(|| Duration::from_nanos(u64::from_le_bytes(*time)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_value_contains_its_send_time() {
-        let now = Duration::from_nanos(123_456_789_012);
-        let stamped = value(now, 300);
-        assert_eq!((stamped.len(), sent(&stamped)), (300, Some(now)));
-        assert_eq!((value(now, 0).len(), sent(&value(now, 0))), (8, Some(now)));
-        assert_eq!((sent(b"short"), sent(b"a longer value")), (None, None));
-    }
 }

@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::mpsc::Receiver;
 use tonic::Status;
 
+use super::compactor::{CompactionLog, FinishedCompaction};
 use crate::tools::bench::cpu::{self, Usage, UsageCounters};
 use crate::tools::bench::report::Tally;
 
@@ -21,13 +22,20 @@ pub struct LatencySample {
     pub outcome: Result<Duration, Status>,
 }
 
-pub type Tallies = BTreeMap<&'static str, Tally>;
+type Tallies = BTreeMap<&'static str, Tally>;
+
+/// The names of requests that write begin with one of these words.
+const WRITES: [&str; 4] = ["create", "update", "renew", "delete"];
+/// With compactions, each write also counts in one of these two sums.
+const USUAL_WRITES: &str = "usual writes";
+const WRITES_IN_COMPACTION: &str = "in compaction";
 
 /// See the module.
 pub struct Phase {
     pub name: &'static str,
     took: Duration,
     tallies: Tallies,
+    compactions: Vec<FinishedCompaction>,
     used: Option<Usage>,
     written_bytes: Option<u64>,
     resident_bytes: Option<u64>,
@@ -39,16 +47,18 @@ pub async fn measure(
     pids: &[u32],
     mut samples: Receiver<LatencySample>,
     time: Option<Duration>,
+    compactions: Option<&CompactionLog>,
 ) -> Phase {
     let before = (UsageCounters::of(pids), cpu::written_bytes(pids));
     let began = Instant::now();
-    let tallies = collect(&mut samples, time).await;
+    let tallies = collect(&mut samples, time, compactions).await;
     let took = began.elapsed();
     let after = (UsageCounters::of(pids), cpu::written_bytes(pids));
     Phase {
         name,
         took,
         tallies,
+        compactions: compactions.map(CompactionLog::finished).unwrap_or_default(),
         used: after.0.zip(before.0).map(|(after, before)| after.since(&before)),
         written_bytes: after.1.zip(before.1).map(|(after, before)| after - before),
         resident_bytes: cpu::resident_bytes(pids),
@@ -56,7 +66,11 @@ pub async fn measure(
 }
 
 /// Counts samples until the time is over, or until all senders are gone.
-pub async fn collect(samples: &mut Receiver<LatencySample>, time: Option<Duration>) -> Tallies {
+pub async fn collect(
+    samples: &mut Receiver<LatencySample>,
+    time: Option<Duration>,
+    compactions: Option<&CompactionLog>,
+) -> Tallies {
     let mut tallies = Tallies::new();
     let mut batch = Vec::with_capacity(BATCH);
     let over = async {
@@ -75,21 +89,28 @@ pub async fn collect(samples: &mut Receiver<LatencySample>, time: Option<Duratio
         if received == 0 {
             return tallies;
         }
+        let sum = compactions.map(|log| if log.is_running() { WRITES_IN_COMPACTION } else { USUAL_WRITES });
         for sample in batch.drain(..) {
-            let tally = tallies.entry(sample.request).or_default();
-            tally.events += sample.items;
-            match sample.outcome {
-                Ok(took) => tally.done(took),
-                Err(status) => tally.failed(&status),
+            let sum = sum.filter(|_| WRITES.iter().any(|verb| sample.request.starts_with(verb)));
+            for name in std::iter::once(sample.request).chain(sum) {
+                let tally = tallies.entry(name).or_default();
+                tally.events += sample.items;
+                match &sample.outcome {
+                    Ok(took) => tally.done(*took),
+                    Err(status) => tally.failed(status),
+                }
             }
         }
     }
 }
 
 impl Phase {
-    /// Answered requests. Events do not count.
+    /// Answered requests. Events and sums do not count.
     pub fn operations(&self) -> u64 {
-        let requests = self.tallies.iter().filter(|(request, _)| **request != "event");
+        let requests = self
+            .tallies
+            .iter()
+            .filter(|(request, _)| !["event", USUAL_WRITES, WRITES_IN_COMPACTION].contains(request));
         requests.map(|(_, tally)| tally.operations).sum()
     }
 
@@ -114,6 +135,7 @@ impl Phase {
             "operations": self.operations(),
             "operations_per_second": self.per_second(),
             "requests": requests.collect::<Map<_, _>>(),
+            "compactions": self.compactions.iter().map(FinishedCompaction::json).collect::<Vec<_>>(),
             "server_cpu_seconds": self.used.map(|used| used.cpu.as_secs_f64()),
             "server_context_switches": self.used.map(|used| used.context_switches),
             "server_written_bytes": self.written_bytes,
@@ -132,6 +154,9 @@ impl Phase {
             for (error, count) in &tally.errors {
                 text += &format!("\n    error: {count} x {error}");
             }
+        }
+        for compaction in &self.compactions {
+            text += &format!("\n  {}", compaction.text());
         }
         if let Some(used) = self.used {
             let (cpu, switches) = (used.cpu.as_secs_f64(), used.context_switches);
@@ -166,7 +191,7 @@ mod tests {
             sender.try_send(sample).expect("there is room");
         }
         drop(sender);
-        let phase = measure("steady", &[std::process::id()], received, None).await;
+        let phase = measure("steady", &[std::process::id()], received, None, None).await;
         assert_eq!(phase.operations(), 1);
         let json = phase.json();
         assert_eq!(json["requests"]["get"]["items"], 4);
@@ -179,7 +204,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_phase_ends_with_its_time() {
         let (_sender, received) = tokio::sync::mpsc::channel(1);
-        let phase = measure("steady", &[], received, Some(Duration::from_secs(5))).await;
+        let phase = measure("steady", &[], received, Some(Duration::from_secs(5)), None).await;
         assert_eq!(phase.operations(), 0);
         assert!(phase.json()["server_cpu_seconds"].is_null());
     }

@@ -30,7 +30,15 @@ pub fn put(key: &Bytes, revision: i64, value: Bytes, lease: i64) -> Bytes {
     txn(key, revision, Request::RequestPut(put))
 }
 
-/// Deletes a key under the same condition.
+/// Writes several keys, without a condition.
+pub fn put_all(pairs: impl Iterator<Item = (String, Bytes)>, lease: i64) -> Bytes {
+    let puts =
+        pairs.map(|(key, value)| pb::PutRequest { key: key.into(), value, lease, ..Default::default() });
+    let success = puts.map(|put| pb::RequestOp { request: Some(Request::RequestPut(put)) }).collect();
+    pb::TxnRequest { success, ..Default::default() }.encode_to_vec().into()
+}
+
+/// Deletes a key under the condition of `put`.
 pub fn delete(key: &Bytes, revision: i64) -> Bytes {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
     txn(key, revision, Request::RequestDeleteRange(delete))
@@ -79,11 +87,16 @@ pub fn get(key: &Bytes) -> Bytes {
 }
 
 pub fn count(resource: &str) -> Bytes {
+    pb::RangeRequest { count_only: true, ..all_of(resource) }.encode_to_vec().into()
+}
+
+pub fn list(resource: &str, keys_only: bool) -> Bytes {
+    pb::RangeRequest { keys_only, ..all_of(resource) }.encode_to_vec().into()
+}
+
+fn all_of(resource: &str) -> pb::RangeRequest {
     let prefix = prefix(resource);
-    let range_end = end_of(&prefix);
-    pb::RangeRequest { key: prefix.into(), range_end, count_only: true, ..Default::default() }
-        .encode_to_vec()
-        .into()
+    pb::RangeRequest { range_end: end_of(&prefix), key: prefix.into(), ..Default::default() }
 }
 
 /// Lists a resource in pages, all at the same revision.
@@ -91,14 +104,15 @@ pub struct Pages {
     next: Option<Bytes>,
     range_end: Bytes,
     limit: i64,
+    keys_only: bool,
     /// 0 before the first page.
     pub revision: i64,
 }
 
 impl Pages {
-    pub fn new(resource: &str, limit: i64) -> Self {
+    pub fn new(resource: &str, limit: i64, keys_only: bool) -> Self {
         let prefix = prefix(resource);
-        Self { range_end: end_of(&prefix), next: Some(prefix.into()), limit, revision: 0 }
+        Self { range_end: end_of(&prefix), next: Some(prefix.into()), limit, keys_only, revision: 0 }
     }
 
     /// The request for the next page. `None` after the last.
@@ -107,17 +121,18 @@ impl Pages {
             key: self.next.clone()?,
             range_end: self.range_end.clone(),
             limit: self.limit,
+            keys_only: self.keys_only,
             revision: self.revision,
             ..Default::default()
         };
         Some(request.encode_to_vec().into())
     }
 
-    /// Takes an answer, and returns its number of objects.
+    /// Takes an answer, and returns its encoded pairs.
     ///
     /// # Errors
     /// When the bytes are not an answer to a range.
-    pub fn received(&mut self, answer: Bytes) -> Result<u64, DecodeError> {
+    pub fn received(&mut self, answer: Bytes) -> Result<Vec<Bytes>, DecodeError> {
         let page = Page::decode(answer)?;
         if self.revision == 0 {
             self.revision = page.header.unwrap_or_default().revision;
@@ -125,19 +140,31 @@ impl Pages {
         let last = page.pairs.last().filter(|_| page.more).cloned();
         let last = last.map(KeyValue::decode).transpose()?;
         self.next = last.map(|pair| [&pair.key[..], b"\0"].concat().into());
-        Ok(page.pairs.len() as u64)
+        Ok(page.pairs)
     }
 }
 
 /// An answer to a range. Its pairs stay encoded and are not copied.
 #[derive(Clone, PartialEq, Message)]
-struct Page {
+pub struct Page {
     #[prost(message, optional, tag = "1")]
-    header: Option<pb::ResponseHeader>,
+    pub header: Option<pb::ResponseHeader>,
     #[prost(bytes = "bytes", repeated, tag = "2")]
-    pairs: Vec<Bytes>,
+    pub pairs: Vec<Bytes>,
     #[prost(bool, tag = "3")]
     more: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct StreamedPage {
+    #[prost(message, optional, tag = "1")]
+    page: Option<Page>,
+}
+
+/// # Errors
+/// When the bytes are not a message of RangeStream.
+pub fn streamed_page(message: Bytes) -> Result<Page, DecodeError> {
+    Ok(StreamedPage::decode(message)?.page.unwrap_or_default())
 }
 
 pub fn watch(resource: &str, start_revision: i64) -> Bytes {
@@ -164,6 +191,8 @@ fn watch_request(union: RequestUnion) -> Bytes {
 /// An answer to a watch. Its events stay encoded and are not copied.
 #[derive(Clone, PartialEq, Message)]
 struct Changes {
+    #[prost(bool, tag = "4")]
+    canceled: bool,
     #[prost(bytes = "bytes", repeated, tag = "11")]
     events: Vec<Bytes>,
 }
@@ -175,14 +204,15 @@ struct Change {
     pair: Option<KeyValue>,
 }
 
-/// The new values in an answer to a watch. Deletions have none.
+/// The new values in an answer to a watch. Deletions have none. `None` if the server has canceled the watch.
 ///
 /// # Errors
 /// When the bytes are not an answer to a watch.
-pub fn new_values(answer: Bytes) -> Result<Vec<Bytes>, DecodeError> {
-    let changes = Changes::decode(answer)?.events.into_iter().map(Change::decode);
-    let values = changes.map(|change| Ok(change?.pair.unwrap_or_default().value));
-    values.filter(|value| value.as_ref().map_or(true, |value| !value.is_empty())).collect()
+pub fn new_values(answer: Bytes) -> Result<Option<Vec<Bytes>>, DecodeError> {
+    let Changes { canceled, events } = Changes::decode(answer)?;
+    let values = events.into_iter().map(|event| Ok(Change::decode(event)?.pair.unwrap_or_default().value));
+    let values = values.filter(|value| value.as_ref().map_or(true, |value| !value.is_empty()));
+    (!canceled).then(|| values.collect()).transpose()
 }
 
 #[cfg(test)]
@@ -196,7 +226,7 @@ mod tests {
 
     #[test]
     fn pages_continue_at_the_first_revision() {
-        let mut pages = Pages::new("pods", 2);
+        let mut pages = Pages::new("pods", 2, false);
         let request =
             |pages: &Pages| pages.next().map(|request| pb::RangeRequest::decode(request).expect("a range"));
         let first = request(&pages).expect("a first page");
@@ -210,10 +240,10 @@ mod tests {
             let header = Some(pb::ResponseHeader { revision, ..Default::default() });
             pb::RangeResponse { header, kvs, more, ..Default::default() }.encode_to_vec().into()
         };
-        assert_eq!(pages.received(answer(9, true)), Ok(1));
+        assert_eq!(pages.received(answer(9, true)).map(|pairs| pairs.len()), Ok(1));
         let second = request(&pages).expect("a second page");
         assert_eq!((&second.key[..], second.revision), (&b"/registry/pods/a\0"[..], 9));
-        assert_eq!(pages.received(answer(12, false)), Ok(1));
+        assert_eq!(pages.received(answer(12, false)).map(|pairs| pairs.len()), Ok(1));
         assert_eq!((request(&pages), pages.revision), (None, 9));
     }
 
@@ -240,7 +270,9 @@ mod tests {
         };
         let events = vec![event(b"new"), event(b""), event(b"newer")];
         let answer = pb::WatchResponse { events, ..Default::default() }.encode_to_vec();
-        assert_eq!(new_values(answer.into()), Ok(vec!["new".into(), "newer".into()]));
+        assert_eq!(new_values(answer.into()), Ok(Some(vec!["new".into(), "newer".into()])));
+        let canceled = pb::WatchResponse { canceled: true, ..Default::default() }.encode_to_vec();
+        assert_eq!(new_values(canceled.into()), Ok(None));
         assert!(new_values(Bytes::from_static(b"\xff")).is_err());
     }
 }

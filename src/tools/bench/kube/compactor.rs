@@ -1,0 +1,82 @@
+//! Compacts as an API server does: at each interval, to the revision that it saw one interval earlier. Records the
+//! time of each compaction, and the size of the servers after it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prost::Message;
+use serde_json::{Value, json};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use super::caller::KubeCaller;
+use crate::tools::bench::cpu;
+use crate::wire::etcdserverpb as pb;
+
+const COMPACT: &str = "/etcdserverpb.KV/Compact";
+
+/// The compactions of a phase.
+#[derive(Default)]
+pub struct CompactionLog {
+    is_running: AtomicBool,
+    finished: Mutex<Vec<FinishedCompaction>>,
+}
+
+#[derive(Clone, Copy)]
+pub struct FinishedCompaction {
+    took: Duration,
+    /// The size of the store on the disk afterwards.
+    disk_bytes: i64,
+    resident_bytes: Option<u64>,
+}
+
+impl CompactionLog {
+    pub fn is_running(&self) -> bool {
+        self.is_running.load(Ordering::Relaxed)
+    }
+
+    pub fn finished(&self) -> Vec<FinishedCompaction> {
+        self.finished.lock().clone()
+    }
+}
+
+impl FinishedCompaction {
+    pub fn json(&self) -> Value {
+        json!({
+            "seconds": self.took.as_secs_f64(),
+            "server_disk_bytes": self.disk_bytes,
+            "server_resident_bytes": self.resident_bytes,
+        })
+    }
+
+    pub fn text(&self) -> String {
+        let (seconds, disk) = (self.took.as_secs_f64(), self.disk_bytes as f64 / 1e6);
+        let resident = self.resident_bytes.map(|bytes| format!(", {:.0} MB resident", bytes as f64 / 1e6));
+        format!("compaction: {seconds:.1} s, then {disk:.0} MB on the disk{}", resident.unwrap_or_default())
+    }
+}
+
+pub async fn run(mut caller: KubeCaller, interval: Duration, pids: Vec<u32>, log: Arc<CompactionLog>) {
+    let mut turns = interval_at(Instant::now(), interval);
+    turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut earlier = None;
+    loop {
+        turns.tick().await;
+        let now = caller.status().await.and_then(|status| status.header).map(|header| header.revision);
+        let Some(revision) = std::mem::replace(&mut earlier, now) else {
+            continue;
+        };
+        // An API server does not wait for the removal. Here the response tells how long it takes.
+        let request = pb::CompactionRequest { revision, physical: true }.encode_to_vec().into();
+        let began = Instant::now();
+        log.is_running.store(true, Ordering::Relaxed);
+        let compacted = caller.try_call("compact", (COMPACT, request), |_| Ok(1)).await;
+        log.is_running.store(false, Ordering::Relaxed);
+        let took = began.elapsed();
+        if let (Ok(()), Some(status)) = (compacted, caller.status().await) {
+            let resident_bytes = cpu::resident_bytes(&pids);
+            log.finished.lock().push(FinishedCompaction { took, disk_bytes: status.db_size, resident_bytes });
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! The life of pods. Each has five writes and five events, and is deleted.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{interval, sleep};
+use tonic::Status;
+
+use super::KubeOptions;
+use super::caller::{KubeCaller, Object, undecodable};
+use super::events::{self, EventWriter};
+use super::lists::{self, ListOptions};
+use crate::wire::KeyValue;
+
+/// The time between two changes of a pod.
+const STEP: Duration = Duration::from_millis(200);
+const NAMESPACES: u64 = 100;
+
+pub fn key(number: u64) -> String {
+    format!("/registry/pods/namespace-{:02}/pod-{number:08}", number % NAMESPACES)
+}
+
+fn number_of(key: &[u8]) -> Option<u64> {
+    str::from_utf8(key).ok()?.rsplit_once("/pod-")?.1.parse().ok()
+}
+
+/// The pods that new ones replace, oldest first, and the number of the next new one. Each arrives when it runs.
+pub struct RunningPods {
+    oldest_first: VecDeque<oneshot::Receiver<Object>>,
+    next: u64,
+}
+
+impl RunningPods {
+    /// No pod is replaced. Each new one is deleted at the end of its own steps.
+    pub fn none(next: u64) -> Self {
+        Self { oldest_first: VecDeque::new(), next }
+    }
+
+    /// The pods that the store has.
+    ///
+    /// # Errors
+    /// When they cannot be listed.
+    pub async fn stored(caller: &mut KubeCaller, options: &KubeOptions) -> Result<Self, Status> {
+        let mut pods = Vec::new();
+        let list = ListOptions { keys_only: true, ..options.lists() };
+        lists::read(caller, "pods", list, &mut |pair| {
+            let pair: KeyValue = prost::Message::decode(pair).map_err(undecodable)?;
+            pods.extend(number_of(&pair.key).map(|number| (number, pair.mod_revision)));
+            Ok(())
+        })
+        .await?;
+        pods.sort_unstable();
+        let mut running = Self::none(pods.last().map_or(0, |(number, _)| number + 1));
+        for (number, revision) in pods {
+            let (sender, receiver) = oneshot::channel();
+            drop(sender.send(Object { key: key(number).into(), revision }));
+            running.oldest_first.push_back(receiver);
+        }
+        Ok(running)
+    }
+}
+
+/// Starts pods at the rate of the options.
+pub async fn run(caller: KubeCaller, events: EventWriter, options: KubeOptions, mut running: RunningPods) {
+    let mut starts = interval(Duration::from_secs_f64(1.0 / options.churn));
+    let mut lives = JoinSet::new();
+    for number in running.next.. {
+        starts.tick().await;
+        while lives.try_join_next().is_some() {}
+        let (started, own) = oneshot::channel();
+        running.oldest_first.push_back(own);
+        let replaced = running.oldest_first.pop_front().expect("a pod was just added");
+        let pod = Pod { caller: caller.clone(), events: events.clone(), number, bytes: options.object_size };
+        lives.spawn(pod.live(started, replaced));
+    }
+}
+
+struct Pod {
+    caller: KubeCaller,
+    events: EventWriter,
+    number: u64,
+    bytes: usize,
+}
+
+impl Pod {
+    /// The pod is created, bound, started and ready. Then the replaced one is marked as deleted, and deleted.
+    async fn live(mut self, started: oneshot::Sender<Object>, replaced: oneshot::Receiver<Object>) {
+        let mut pod = self.caller.create("create pod", key(self.number), self.bytes, 0).await;
+        let last = events::PER_POD - 1;
+        for step in 0..last {
+            self.step(&mut pod, step).await;
+        }
+        // Either end of a channel is gone only when the phase is over.
+        drop(started.send(pod));
+        let Ok(mut replaced) = replaced.await else { return };
+        self.step(&mut replaced, last).await;
+        sleep(STEP).await;
+        self.caller.delete("delete pod", replaced).await;
+    }
+
+    async fn step(&mut self, pod: &mut Object, step: u64) {
+        sleep(STEP).await;
+        if step > 0 {
+            self.caller.update("update pod", pod, self.bytes, 0).await;
+        }
+        self.events.create(self.number, step).await;
+    }
+}

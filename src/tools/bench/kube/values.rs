@@ -1,0 +1,71 @@
+//! The values of objects. Each begins with the send time of its request, so the event for the value shows its own
+//! latency. A quarter of the rest is random. No compression then gains more than a factor of four, which is about what
+//! a single real pod gives. Better compression would flatter the figures of a backup.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+
+/// Follows the send time, and tells our values from those of other programs.
+const MARK: u8 = b'.';
+const HEAD_BYTES: usize = size_of::<u64>() + 1;
+/// The fields that all objects share.
+const TEXT: &[u8] = br#"{"f:metadata":{"f:annotations":{},"f:generateName":{},"f:labels":{"f:app.kubernetes.io/name":{},
+"f:pod-template-hash":{}},"f:ownerReferences":{}},"f:spec":{"f:containers":{"f:env":{},"f:image":{},"f:ports":{},
+"f:resources":{"f:limits":{"f:cpu":{},"f:memory":{}}},"f:terminationMessagePath":{},"f:volumeMounts":{}},"f:dnsPolicy":{}},
+"f:status":{"f:conditions":{"f:lastProbeTime":{},"f:lastTransitionTime":{}},"f:containerStatuses":{},"f:hostIP":{}}}"#;
+/// Text and random bytes alternate in runs of these lengths.
+const TEXT_RUN: usize = 72;
+const RANDOM_RUN: usize = 24;
+
+pub fn new(now: Duration, bytes: usize) -> Bytes {
+    thread_local!(static RANDOM: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng()));
+    let mut value = BytesMut::with_capacity(bytes + HEAD_BYTES + TEXT_RUN + RANDOM_RUN);
+    value.put_u64_le(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
+    value.put_u8(MARK);
+    RANDOM.with_borrow_mut(|random| {
+        let runs = bytes.saturating_sub(HEAD_BYTES).div_ceil(TEXT_RUN + RANDOM_RUN);
+        for text in TEXT.chunks_exact(TEXT_RUN).cycle().take(runs) {
+            let mut run = [0; RANDOM_RUN];
+            random.fill_bytes(&mut run);
+            value.extend_from_slice(&run);
+            value.extend_from_slice(text);
+        }
+    });
+    value.truncate(bytes.max(size_of::<u64>()));
+    value.freeze()
+}
+
+/// The send time of a value. `None` if another program wrote it.
+pub fn sent(value: &[u8]) -> Option<Duration> {
+    let (time, rest) = value.split_first_chunk()?;
+    let is_ours = rest.first().is_none_or(|byte| *byte == MARK);
+    is_ours.then(|| Duration::from_nanos(u64::from_le_bytes(*time)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_contains_its_send_time() {
+        let now = Duration::from_nanos(123_456_789_012);
+        let stamped = new(now, 300);
+        assert_eq!((stamped.len(), sent(&stamped)), (300, Some(now)));
+        assert_eq!((new(now, 0).len(), sent(&new(now, 0))), (8, Some(now)));
+        assert_eq!((sent(b"short"), sent(b"a longer value")), (None, None));
+    }
+
+    #[test]
+    fn values_compress_to_about_a_quarter() {
+        for bytes in [400, 700, 10_000] {
+            let all: Vec<u8> = (0..200).flat_map(|_| new(Duration::ZERO, bytes)).collect();
+            let compressed = zstd::bulk::compress(&all, 3).expect("there is memory").len();
+            let factor = all.len() as f64 / compressed as f64;
+            assert!((3.0..4.0).contains(&factor), "{factor} for values of {bytes} bytes");
+        }
+    }
+}
