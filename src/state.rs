@@ -16,7 +16,7 @@ use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
 use crate::state::lease::Leases;
 use crate::state::members::{Members, Membership};
-use crate::state::mvcc::{Error, Keyspace, RecoveredKeyspace};
+use crate::state::mvcc::{Error, Keyspace, LeasedKeys, RecoveredIndex, RecoveredKeyspace};
 use crate::storage::{self, Store, TableWrite};
 
 /// The small tables. Only `apply` changes them. Cheap to clone; all clones share one state.
@@ -99,8 +99,15 @@ impl ReplicatedState {
         store: &dyn Store,
     ) -> Result<(Self, bool), storage::Error> {
         let RecoveredKeyspace { keyspace, attachments, compaction_is_open } = recovered;
+        let leased_keys = LeasedKeys::of(&attachments);
+        Self::of_index(RecoveredIndex { keyspace, leased_keys, compaction_is_open }, store)
+    }
+
+    /// See `with_tables`.
+    pub(crate) fn of_index(index: RecoveredIndex, store: &dyn Store) -> Result<(Self, bool), storage::Error> {
+        let RecoveredIndex { keyspace, leased_keys, compaction_is_open } = index;
         let tables = Tables {
-            leases: Leases::recover(store, &attachments)?,
+            leases: Leases::with_keys(store, leased_keys)?,
             alarms: Alarms::recover(store)?,
             members: Members::new(Membership::of_store(store)?),
             auth: Auth::recover(store)?,

@@ -11,10 +11,13 @@ use super::{
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 /// etcd also warns above this.
-const LARGE_QUOTA_BYTES: u64 = 8 << 30;
+const LARGE_QUOTA_BYTES: u64 = 40 << 30;
 const LARGE_REQUEST_BYTES: u64 = 10 << 20;
 /// The intervals for many changes, and for few.
 const DEFAULT_BATCH_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+/// While etcd's two flags have their defaults, bytes limit a slice, and the pause follows the writes of clients. etcd's
+/// pauses alone would take a minute for five minutes of a large cluster.
+const UNPACED_COMPACTION_BATCH: usize = 4096;
 const DEFAULT_COMPACTION_BATCH: usize = 1000;
 const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -186,7 +189,7 @@ fn limits(values: &mut Values) -> Result<LimitConfig, Error> {
     };
     if quota_bytes.is_some_and(|bytes| bytes > LARGE_QUOTA_BYTES) {
         let setting = values.setting("quota-backend-bytes");
-        values.warnings.push(format!("{setting} is above the recommended maximum of 8 GiB"));
+        values.warnings.push(format!("{setting} is above 40 GiB, the largest quota that was tested"));
     }
     let request = positive(values, "max-request-bytes")?;
     if request > LARGE_REQUEST_BYTES {
@@ -203,15 +206,17 @@ fn storage(values: &Values) -> StorageConfig {
         Duration::ZERO => DEFAULT_BATCH_INTERVALS,
         interval => [interval; 2],
     };
-    let compaction_batch = match usize::try_from(values.unsigned("compaction-batch-limit")) {
+    let (batch, pause) = ("compaction-batch-limit", "compaction-sleep-interval");
+    let given_batch = match usize::try_from(values.unsigned(batch)) {
         Ok(0) => DEFAULT_COMPACTION_BATCH,
         batch => batch.unwrap_or(usize::MAX),
     };
+    let is_paced = given_batch != DEFAULT_COMPACTION_BATCH || values.is_changed(pause);
     StorageConfig {
         batch_interval,
         small_batch_interval,
-        compaction_batch,
-        compaction_pause: values.duration("compaction-sleep-interval"),
+        compaction_batch: if is_paced { given_batch } else { UNPACED_COMPACTION_BATCH },
+        compaction_pause: if is_paced { values.duration(pause) } else { Duration::ZERO },
     }
 }
 

@@ -361,7 +361,12 @@ const FEATURES: &[Flag] = &[
         "1m",
         "Time between checks for a new compaction, whose hashes the members compare",
     ),
-    honoured("compaction-batch-limit", Unsigned, "1000", "Revisions per step of a compaction; 0 is 1000"),
+    honoured(
+        "compaction-batch-limit",
+        Unsigned,
+        "1000",
+        "Revisions per step of a compaction; 0 is 1000. If this and the pause have their defaults, compactions pace themselves",
+    ),
     honoured(
         "peer-skip-client-san-verification",
         Bool,

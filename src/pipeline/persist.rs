@@ -32,6 +32,11 @@ const PACE: Pace = Pace { bytes: 1 << 20, pause_factor: 1 };
 /// A slice takes 3 to 10 ms. With longer pauses, a defragmentation of 1 M keys exceeds etcdctl's timeout of 5 s on
 /// slow cores.
 const PACE_DURING_WRITES: Pace = Pace { bytes: 32 << 10, pause_factor: 2 };
+const MIN_DEFRAGMENT_PAUSE: Duration = Duration::from_millis(10);
+/// A slice does nothing while a reader completes its hash, and must then not be repeated at once.
+const MIN_COMPACTION_PAUSE: Duration = Duration::from_millis(1);
+/// While clients write, a compaction pauses for this part of the time that its slice took, and leaves them the disk.
+const COMPACTION_PAUSE_DIVISOR: u32 = 4;
 /// Clients count as writing for this time after a batch.
 const RECENT_WRITE_TIME: Duration = Duration::from_secs(1);
 /// The pause between two steps of the verification after a start. It is longer during writes, because both need the
@@ -98,7 +103,7 @@ pub struct Persist {
     began_compaction: Instant,
     removed_through: watch::Sender<Revision>,
     defragmenting: Vec<oneshot::Sender<Result<(), String>>>,
-    /// The pause before the next slice of a defragmentation.
+    /// The pause before the next slice of a compaction or a defragmentation.
     slice_pause: Duration,
     last_write: Option<Instant>,
     metrics: PersistMetrics,
@@ -221,8 +226,12 @@ impl Persist {
         }
         let began = Instant::now();
         let more = compaction.step(limit)?;
-        self.metrics.slice_milliseconds.observe(began.elapsed().as_secs_f64() * 1e3);
+        let took = began.elapsed();
+        self.metrics.slice_milliseconds.observe(took.as_secs_f64() * 1e3);
         if more {
+            let pause =
+                if self.has_recent_writes() { took / COMPACTION_PAUSE_DIVISOR } else { Duration::ZERO };
+            self.slice_pause = pause.max(MIN_COMPACTION_PAUSE);
             return Ok(());
         }
         let tables = compaction.finished()?;
@@ -243,7 +252,6 @@ impl Persist {
     /// # Errors
     /// I/O errors, because it is unknown which database is active. Other errors go to the callers of Defragment.
     fn step_defragment(&mut self) -> Result<(), storage::Error> {
-        self.slice_pause = Duration::ZERO;
         if self.defragmenting.is_empty() {
             return Ok(());
         }
@@ -251,7 +259,7 @@ impl Persist {
         let began = Instant::now();
         let done = match self.store.defragment(pace.bytes) {
             Ok(true) => {
-                self.slice_pause = began.elapsed() * pace.pause_factor;
+                self.slice_pause = (began.elapsed() * pace.pause_factor).max(MIN_DEFRAGMENT_PAUSE);
                 return Ok(());
             }
             Ok(false) => Ok(()),
@@ -348,6 +356,7 @@ impl Persist {
 
     /// Runs one slice of the work between batches.
     fn run_background_slice(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
+        self.slice_pause = Duration::ZERO;
         match self.step_compaction(options.compaction_batch) {
             Err(
                 Error::Store(storage::Error::Full { .. })

@@ -175,8 +175,8 @@ impl OpenedLog {
             let path = place.display().to_string();
             return Err(Error::StoreBehind { path, applied, first: LogIndex(needed.at_least.0 + 1) });
         }
-        let recovered = recovery.finish(store.clone())?;
-        let (state, compaction_is_open) = ReplicatedState::with_tables(recovered, &*store)?;
+        let recovered = recovery.finish_index(store.clone())?;
+        let (state, compaction_is_open) = ReplicatedState::of_index(recovered, &*store)?;
         if state.tables.members.now().is_removed(self.data_dir.member()) {
             return Err(Error::Removed(self.data_dir.member()));
         }

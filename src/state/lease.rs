@@ -4,7 +4,7 @@
 
 mod deadlines;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::base::ids::{LeaseId, Term};
 use crate::state::command::Rejection;
-use crate::state::mvcc::Attachment;
+use crate::state::mvcc::{Attachment, LeasedKeys};
 use crate::storage::{Error, Store, Table, TableWrite};
 use deadlines::Deadlines;
 
@@ -30,7 +30,7 @@ pub struct Leases(Arc<Mutex<Inner>>);
 #[derive(Default)]
 struct Inner {
     leases: HashMap<LeaseId, Lease>,
-    by_key: HashMap<Bytes, LeaseId>,
+    keys: LeasedKeys,
     /// Changed rows that `take_rows` has not returned yet.
     rows: Vec<TableWrite>,
     deadlines: Deadlines,
@@ -47,7 +47,6 @@ struct Lease {
     ttl: i64,
     /// Remaining seconds at the last checkpoint; 0 for no checkpoint.
     remaining: i64,
-    keys: BTreeSet<Bytes>,
 }
 
 /// A lease as stored in its row.
@@ -63,13 +62,13 @@ pub struct StoredLease {
 impl StoredLease {
     /// `None` for an invalid row.
     pub fn of_row(key: &[u8], value: &[u8]) -> Option<Self> {
-        let (id, Lease { ttl, remaining, .. }) = from_row(key, value)?;
+        let (id, Lease { ttl, remaining }) = from_row(key, value)?;
         Some(Self { id, ttl, remaining })
     }
 
     pub fn row(self) -> TableWrite {
         let Self { id, ttl, remaining } = self;
-        row(id, Some(&Lease { ttl, remaining, keys: BTreeSet::new() }))
+        row(id, Some(&Lease { ttl, remaining }))
     }
 }
 
@@ -95,7 +94,12 @@ impl Leases {
     /// # Errors
     /// A disk error, an invalid row, or a key with an unknown lease.
     pub fn recover(store: &dyn Store, attachments: &[Attachment]) -> Result<Self, Error> {
-        let mut inner = Inner::default();
+        Self::with_keys(store, LeasedKeys::of(attachments))
+    }
+
+    /// See `recover`.
+    pub(crate) fn with_keys(store: &dyn Store, keys: LeasedKeys) -> Result<Self, Error> {
+        let mut inner = Inner { keys, ..Inner::default() };
         for (key, value) in store.table(Table::Lease)? {
             let (id, lease) = from_row(&key, &value).ok_or_else(|| Error::Damaged {
                 place: "the lease table".to_owned(),
@@ -104,13 +108,9 @@ impl Leases {
             inner.leases.insert(id, lease);
             inner.deadlines.add(id);
         }
-        for Attachment { key, lease: id } in attachments {
-            let lease = inner.leases.get_mut(id).ok_or_else(|| Error::Damaged {
-                place: "the lease table".to_owned(),
-                detail: format!("lease {id} of key {key:?} is missing"),
-            })?;
-            lease.keys.insert(key.clone());
-            inner.by_key.insert(key.clone(), *id);
+        if let Some(id) = inner.keys.leases().filter(|id| !inner.leases.contains_key(id)).min() {
+            let detail = format!("lease {id} of key {:?} is missing", inner.keys.keys(id)[0]);
+            return Err(Error::Damaged { place: "the lease table".to_owned(), detail });
         }
         Ok(Self(Arc::new(Mutex::new(inner))))
     }
@@ -125,7 +125,7 @@ impl Leases {
 
     /// The sorted keys of a lease. Empty for an unknown lease.
     pub fn keys(&self, id: LeaseId) -> Vec<Bytes> {
-        self.0.lock().leases.get(&id).map(|lease| lease.keys.iter().cloned().collect()).unwrap_or_default()
+        self.0.lock().keys.keys(id)
     }
 
     /// Grants `ttl` seconds and returns them.
@@ -156,32 +156,21 @@ impl Leases {
     /// `LeaseNotFound`.
     pub fn revoke(&self, id: LeaseId) -> Result<Vec<Bytes>, Rejection> {
         let mut inner = self.0.lock();
-        let lease = inner.leases.remove(&id).ok_or(Rejection::LeaseNotFound)?;
-        for key in &lease.keys {
-            inner.by_key.remove(key);
-        }
+        inner.leases.remove(&id).ok_or(Rejection::LeaseNotFound)?;
         inner.rows.push(row(id, None));
         inner.deadlines.remove(id);
-        Ok(lease.keys.into_iter().collect())
+        Ok(inner.keys.remove(id))
     }
 
     /// Attaches a key to an existing lease, and detaches it from any other. The id 0 only detaches it.
     pub fn attach(&self, key: &Bytes, id: LeaseId) {
         let mut inner = self.0.lock();
-        if inner.by_key.get(key) == Some(&id) {
-            return;
-        }
-        inner.detach(key);
-        if id != LeaseId(0) {
-            // Copied, because a slice would keep the whole request in memory.
-            let key = Bytes::copy_from_slice(key);
-            inner.leases.get_mut(&id).expect("the lease was checked").keys.insert(key.clone());
-            inner.by_key.insert(key, id);
-        }
+        assert!(id == LeaseId(0) || inner.leases.contains_key(&id), "the lease was checked");
+        inner.keys.attach(key, id);
     }
 
     pub fn detach(&self, key: &Bytes) {
-        self.0.lock().detach(key);
+        self.0.lock().keys.attach(key, LeaseId(0));
     }
 
     /// Stores the remaining seconds of a lease for the next restart or leader. 0 means the full TTL.
@@ -216,9 +205,9 @@ impl Leases {
     /// Proposed checkpoints are forgotten. The snapshot may include them, or they are of an old term and have no
     /// effect.
     pub fn replace(&self, other: &Self) {
-        let Inner { leases, by_key, deadlines, .. } = std::mem::take(&mut *other.0.lock());
+        let Inner { leases, keys, deadlines, .. } = std::mem::take(&mut *other.0.lock());
         let inner = &mut *self.0.lock();
-        (inner.leases, inner.by_key, inner.deadlines) = (leases, by_key, deadlines);
+        (inner.leases, inner.keys, inner.deadlines) = (leases, keys, deadlines);
         inner.rows.clear();
         inner.pending_checkpoints.clear();
     }
@@ -270,7 +259,7 @@ impl Leases {
         let lease = inner.leases.get(&id)?;
         inner.deadlines.start(&inner.leases, now);
         let left = inner.deadlines.of(id)?.saturating_duration_since(now);
-        let keys = if keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
+        let keys = if keys { inner.keys.keys(id) } else { Vec::new() };
         Some(TimeToLive { remaining: whole_seconds(left), granted: lease.ttl, keys })
     }
 
@@ -323,7 +312,7 @@ impl Leases {
     /// The number of leases, and the number of keys attached to them.
     pub fn counts(&self) -> (usize, usize) {
         let inner = self.0.lock();
-        (inner.leases.len(), inner.by_key.len())
+        (inner.leases.len(), inner.keys.count())
     }
 }
 
@@ -344,14 +333,6 @@ impl Inner {
             if *pending_checkpoints == 0 {
                 self.pending_checkpoints.remove(&id);
             }
-        }
-    }
-
-    fn detach(&mut self, key: &Bytes) {
-        if let Some(id) = self.by_key.remove(key)
-            && let Some(lease) = self.leases.get_mut(&id)
-        {
-            lease.keys.remove(key);
         }
     }
 }
@@ -387,7 +368,7 @@ fn from_row(key: &[u8], value: &[u8]) -> Option<(LeaseId, Lease)> {
     let id = i64::from_be_bytes(key.try_into().ok()?);
     let (ttl, remaining) = value.split_first_chunk::<8>()?;
     let remaining = i64::from_be_bytes(remaining.try_into().ok()?);
-    Some((LeaseId(id), Lease { ttl: i64::from_be_bytes(*ttl), remaining, keys: BTreeSet::new() }))
+    Some((LeaseId(id), Lease { ttl: i64::from_be_bytes(*ttl), remaining }))
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ pub mod fuzzing;
 mod loading;
 mod opening;
 mod outline;
+mod read_ahead;
 mod rows;
 #[cfg(test)]
 pub(super) mod tests;

@@ -30,8 +30,10 @@ use crate::base::ids::{FullRevision, LogPosition, Revision};
 use crate::base::memory;
 use commit::{StoreWriter, WriteState};
 
-/// A slice of a compaction ends after this many bytes of revisions.
-const MAX_SLICE_BYTES: u64 = 2 << 20;
+/// A slice of a compaction ends after one byte of revisions in `SLICE_SHARE` of the memory, within `SLICE_BYTES`. Each
+/// slice costs two syncs, so larger ones are faster.
+const SLICE_SHARE: usize = 1024;
+const SLICE_BYTES: RangeInclusive<u64> = 2 << 20..=8 << 20;
 /// The same when the disk is nearly full: the slice must then fit into the ballast.
 const MAX_TIGHT_SLICE_BYTES: u64 = 256 << 10;
 
@@ -81,6 +83,11 @@ impl DiskStore {
     fn update_size(&self) {
         self.on_disk.store(self.engine.size_on_disk() + self.blocks.size_on_disk(), Ordering::Release);
     }
+}
+
+fn slice_bytes() -> u64 {
+    let share = memory::limit().map_or(0, |bytes| bytes / SLICE_SHARE);
+    (share as u64).clamp(*SLICE_BYTES.start(), *SLICE_BYTES.end())
 }
 
 impl Store for DiskStore {
@@ -160,7 +167,7 @@ impl Store for DiskStore {
         // Closes the open block, so that it can be compacted like all others.
         writer.state.open = OpenBlock::default();
         let end = FullRevision::start_of(Revision(through.0 + 1));
-        let max_bytes = if self.engine.is_nearly_full() { MAX_TIGHT_SLICE_BYTES } else { MAX_SLICE_BYTES };
+        let max_bytes = if self.engine.is_nearly_full() { MAX_TIGHT_SLICE_BYTES } else { slice_bytes() };
         let CompactedSlice { changes, dropped_bytes, next } =
             self.blocks.compact(from..end, ranges, limit, max_bytes, keep)?;
         if !changes.removed.is_empty() {

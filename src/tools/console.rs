@@ -4,7 +4,7 @@ mod password;
 
 use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -65,6 +65,32 @@ pub(crate) fn without_mark(mut text: Vec<u8>) -> io::Result<Vec<u8>> {
 pub(crate) fn progress(total: u64, counts: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(&format!("{{wide_bar}} {counts}, {{eta}} left"));
     ProgressBar::new(total).with_style(style.expect("the templates are constants"))
+}
+
+/// The progress of work that may take minutes: a bar on a terminal, and elsewhere a line now and then, for the log of
+/// a job.
+pub(crate) struct ByteProgress {
+    work: &'static str,
+    bar: ProgressBar,
+    next_line: Instant,
+}
+
+impl ByteProgress {
+    const LINE_INTERVAL: Duration = Duration::from_secs(10);
+
+    pub fn new(work: &'static str) -> Self {
+        let bar = progress(0, "{msg}: {decimal_bytes}/{decimal_total_bytes}").with_message(work);
+        Self { work, bar, next_line: Instant::now() + Self::LINE_INTERVAL }
+    }
+
+    pub fn set(&mut self, done: u64, total: u64) {
+        self.bar.set_length(total);
+        self.bar.set_position(done);
+        if self.bar.is_hidden() && Instant::now() >= self.next_line {
+            self.next_line = Instant::now() + Self::LINE_INTERVAL;
+            print_error(&format!("{}: {} of {} MB", self.work, done / 1_000_000, total / 1_000_000));
+        }
+    }
 }
 
 /// Like `progress`, for work of an unknown length.

@@ -21,7 +21,7 @@ use crate::tools::{console, pflag};
 use crate::{config, server};
 
 pub(crate) use file::status;
-pub(crate) use restore::{MemberArguments, RestoreOptions, restore, warn_about_connection_flags};
+pub(crate) use restore::{MemberArguments, RestoreOptions, check_file, restore, warn_about_connection_flags};
 
 /// Exit codes of etcdutl, other than 1.
 const BAD_OUTPUT: u8 = 4;

@@ -27,6 +27,7 @@ mod http;
 mod http2;
 mod kubernetes;
 mod large_answers;
+mod large_stores;
 mod locks;
 mod logging;
 mod manifests;

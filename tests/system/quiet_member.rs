@@ -11,8 +11,8 @@ use crate::support::until::until;
 
 const WRITES: u64 = 200;
 const PUTS_PER_WRITE: u64 = 50;
-/// One turn prunes at most 1536 keys.
-const MIN_PRUNING_TURNS: u64 = WRITES * PUTS_PER_WRITE / 1536;
+/// Each key is written twice, so that it has a history. One turn prunes at most 1536 such keys.
+const MIN_PRUNING_TURNS: u64 = WRITES * PUTS_PER_WRITE / 2 / 1536;
 
 fn wake_ups_of_apply(server: &Server) -> u64 {
     let threads = fs::read_dir(format!("/proc/{}/task", server.process.id())).expect("the process exists");
@@ -28,7 +28,8 @@ async fn apply_sleeps_until_a_compaction_needs_it() {
     let mut kv = KvClient::connect(server.launch.client_url()).await.expect("the server listens");
     let (before, mut revision) = (wake_ups_of_apply(&server), 0);
     for write in 0..WRITES {
-        let put = |number| PutRequest { key: format!("{write}/{number}").into(), ..PutRequest::default() };
+        let put =
+            |number| PutRequest { key: format!("{}/{number}", write / 2).into(), ..PutRequest::default() };
         let operation = |number| RequestOp { request: Some(Operation::RequestPut(put(number))) };
         let txn =
             TxnRequest { success: (0..PUTS_PER_WRITE).map(operation).collect(), ..TxnRequest::default() };

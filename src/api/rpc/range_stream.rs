@@ -92,7 +92,7 @@ async fn send_range(
                 permit.resize(max_bytes.min(MAX_EXPECTED_BYTES)).await?;
             }
             let read = move || cursor.next(pairs, max_bytes).map(|kvs| (cursor, kvs));
-            (cursor, kvs) = reads::run(account, pairs as u64, read).await?;
+            (cursor, kvs) = reads::run(account, reads::weight(&kv.reader, pairs as u64), read).await?;
         }
         let last = count_only || cursor.is_done();
         let bytes: usize = kvs.iter().map(|pair| pair.as_bytes().len() + 8).sum();

@@ -4,7 +4,7 @@
 use tonic::Status;
 
 use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES};
-use crate::base::long_work;
+use crate::base::{long_work, memory};
 use crate::client_error::read_error_status;
 use crate::state::mvcc::{self, LazyPairs, MayLoad, RangeOutput, ReadCost, Reader, Snapshot};
 use crate::telemetry::phases::CallPhase;
@@ -63,7 +63,7 @@ async fn answer_large(
     let phase = CallPhase::Memory.enter();
     let mut permit = account.take(Lane::Answers, bytes + pair_bytes).await?;
     drop(phase);
-    let (output, permit) = run(account, keys, move || {
+    let (output, permit) = run(account, weight(&reader, keys), move || {
         let output = read(&reader, reader.snapshot(), &mut |pairs| permit.try_resize(bytes + pairs))?;
         Ok((output, permit))
     })
@@ -77,6 +77,13 @@ async fn answer_large(
 /// Completes the cost of a read that sorts by value.
 pub(super) async fn with_sorts(account: &Account, cost: ReadCost) -> Result<ReadCost, Status> {
     if cost.has_sorts() { run(account, cost.keys, move || Ok(cost.count_sorts())).await } else { Ok(cost) }
+}
+
+/// The number of keys that `run` should assume for a read of pairs. In a store that the memory cannot cache, they come
+/// from the disk, and all connections of the thread would wait for it.
+pub(super) fn weight(reader: &Reader, keys: u64) -> u64 {
+    let exceeds_memory = || memory::limit().is_some_and(|bytes| reader.sizes().in_use > bytes as u64 / 2);
+    if keys > MAX_SMALL_KEYS && exceeds_memory() { keys.max(MAX_INLINE_KEYS + 1) } else { keys }
 }
 
 /// Runs work that examines this number of keys: inline, in the connection's turn, or on a blocking thread.

@@ -1,11 +1,11 @@
-//! Warns before the store reaches its quota, and may disarm NOSPACE when there is room again.
+//! Warns before the store reaches its quota, and if the memory cannot index a store of that size. May disarm NOSPACE
+//! when there is room again.
 
 use std::time::Duration;
 
 use crate::base::ids::MemberId;
-use crate::base::long_work;
 use crate::base::prefix::{self, KeySpan};
-use crate::base::ticks;
+use crate::base::{long_work, memory, ticks};
 use crate::pipeline::consensus::Handle;
 use crate::state::alarm::Alarms;
 use crate::state::command::Kind;
@@ -21,6 +21,14 @@ const DISARM_BELOW: u64 = 90;
 /// A warning is repeated only after the store was this far below its level.
 const MARGIN: u64 = 5;
 const NAMED_PREFIXES: usize = 5;
+/// The memory of a key of Kubernetes with its lease and its history.
+const INDEX_BYTES_PER_KEY: u64 = 250;
+/// The bytes in the store for each key of a large Kubernetes cluster. They stand in until the store has enough data.
+const USUAL_BYTES_PER_KEY: u64 = 3300;
+/// One part in this many of the quota is enough data to judge the rest.
+const SAMPLE_SHARE: u64 = 10;
+/// Nobody has raised a quota of this size.
+const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 pub(crate) struct QuotaMonitor {
     pub reader: Reader,
@@ -35,9 +43,10 @@ impl QuotaMonitor {
     /// Runs until it is dropped.
     pub async fn run(self) {
         let mut ticks = ticks::every(CHECK_INTERVAL);
-        let mut warned_at = 0;
+        let (mut warned_at, mut warned_of_memory) = (0, false);
         loop {
             ticks.tick().await;
+            warned_of_memory = warned_of_memory || self.warn_of_memory();
             let percent = self.reader.sizes().in_use.saturating_mul(100) / self.quota_bytes.max(1);
             warned_at = level(percent + MARGIN).min(warned_at);
             if level(percent) > warned_at {
@@ -48,6 +57,23 @@ impl QuotaMonitor {
                 self.disarm(percent).await;
             }
         }
+    }
+
+    /// Warns if the index of a full store would take more than half of the memory. Returns whether it did.
+    fn warn_of_memory(&self) -> bool {
+        let memory_bytes = memory::limit().map_or(u64::MAX, |bytes| bytes as u64);
+        let index_bytes =
+            full_index_bytes(self.quota_bytes, self.reader.sizes().in_use, self.reader.live_keys());
+        let is_too_large = index_bytes > memory_bytes / 2;
+        if is_too_large {
+            tracing::warn!(
+                quota_bytes = self.quota_bytes,
+                index_bytes,
+                memory_bytes,
+                "the memory is too small for the index of a full store: add memory, or lower --quota-backend-bytes"
+            );
+        }
+        is_too_large
     }
 
     async fn warn(&self, percent: u64) {
@@ -81,7 +107,35 @@ impl QuotaMonitor {
     }
 }
 
+/// An estimate of the index of a store that has reached its quota. It is 0 while there is no reason for one.
+fn full_index_bytes(quota_bytes: u64, bytes_in_use: u64, keys: u64) -> u64 {
+    let bytes_per_key = match bytes_in_use.checked_div(keys) {
+        Some(bytes) if bytes_in_use >= quota_bytes / SAMPLE_SHARE => bytes.max(1),
+        _ if quota_bytes > DEFAULT_QUOTA_BYTES => USUAL_BYTES_PER_KEY,
+        _ => return 0,
+    };
+    (quota_bytes / bytes_per_key).saturating_mul(INDEX_BYTES_PER_KEY)
+}
+
 /// The highest warning level that is reached, or 0.
 fn level(percent: u64) -> u64 {
     WARNING_LEVELS.into_iter().rfind(|level| percent >= *level).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_estimate_follows_the_stored_keys() {
+        const GIB: u64 = 1 << 30;
+        assert_eq!(full_index_bytes(2 * GIB, 0, 0), 0);
+        assert_eq!(
+            full_index_bytes(48 * GIB, 1000, 10) / GIB,
+            3,
+            "too little data, so the usual size counts"
+        );
+        assert_eq!(full_index_bytes(2 * GIB, GIB / 4, GIB / 400) / GIB, 4, "pairs of 100 bytes");
+        assert_eq!(full_index_bytes(48 * GIB, 8 * GIB, 8 << 10), (48 << 10) * 250, "pairs of 1 MiB");
+    }
 }

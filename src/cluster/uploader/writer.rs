@@ -22,6 +22,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// The time between two looks of another member. It steps in at the second look, so within twice this time.
 const LOOK_INTERVAL: Duration = Duration::from_secs(4);
 const QUIET_LOOK_INTERVAL: Duration = Duration::from_secs(90);
+const MAX_SEGMENT_BYTES: usize = 8 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// See the module. All durations in it are readings of the uptime.
@@ -69,7 +70,7 @@ struct Goal {
 impl SegmentWriter {
     pub fn new(parts: UploaderParts) -> Self {
         let UploaderParts { archive, keep, cluster, host, reader, metrics, start, memory } = parts;
-        let (note, segment_bytes) = (host.read_note(), memory / 8);
+        let (note, segment_bytes) = (host.read_note(), (memory / 8).min(MAX_SEGMENT_BYTES));
         // Reading a segment takes its size three times: as stored, decrypted, and decompressed.
         let recorder = Arc::new(Recorder::new(host.clone(), &start, memory - 3 * segment_bytes));
         let monitor = BackupMonitor::new(recorder.clone(), metrics);

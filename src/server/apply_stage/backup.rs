@@ -11,7 +11,8 @@ use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::server::Error;
 use crate::storage::datadir::{DataDir, Places};
 
-const MAX_MEMORY_BYTES: usize = 64 << 20;
+/// At 30 MB of writes a second, the buffer then bridges a target that stalls for some seconds.
+const MAX_MEMORY_BYTES: usize = 256 << 20;
 
 /// A backup whose settings are valid.
 pub struct CheckedBackup {

@@ -72,6 +72,11 @@ impl SnapshotStatus {
 /// # Errors
 /// `NoDigest`, `WrongDigest`, `Io`; `Damaged` for a truncated file, or one of another kind.
 pub fn check_digest(path: &Path) -> Result<(), Error> {
+    check_digest_with_progress(path, &mut |_| {})
+}
+
+/// The same. `checked` gets the bytes so far.
+pub(crate) fn check_digest_with_progress(path: &Path, checked: &mut dyn FnMut(u64)) -> Result<(), Error> {
     let database = File::open(path)?;
     let io_error = |source| Error::Io { path: path.display().to_string(), source };
     let mut file = fs::File::open(path).map_err(io_error)?;
@@ -89,6 +94,7 @@ pub fn check_digest(path: &Path) -> Result<(), Error> {
             0 => break,
             read => found.update(&buffer[..read]),
         }
+        checked(bytes - data.limit());
     }
     let (mut expected, found) = ([0; 32], found.finalize().into());
     file.read_exact(&mut expected).map_err(io_error)?;

@@ -35,8 +35,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Prunes up to `leaves` leaves of the index for the newest compaction. Returns `true` while there are
-    /// more.
+    /// Prunes up to `leaves` leaves of the index for the newest compaction, and passes those without history.
+    /// Returns `true` while there are more.
     pub fn prune(&mut self, leaves: usize) -> bool {
         for _ in 0..leaves {
             let Some(from) = self.prune_from.take() else {

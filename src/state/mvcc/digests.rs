@@ -31,16 +31,13 @@ pub(super) struct Digest {
 pub(super) struct Census {
     /// In order, and without overlaps.
     digests: Vec<Digest>,
-    /// The end of each digest. Searching these alone needs less memory traffic.
-    ends: Vec<Revision>,
     kept: Vec<u32>,
     next_key: Vec<u8>,
 }
 
 impl Census {
     pub fn new(digests: Vec<Digest>) -> Self {
-        let ends = digests.iter().map(|digest| digest.revisions.end).collect();
-        Self { kept: vec![0; digests.len()], ends, digests, next_key: Vec::new() }
+        Self { kept: vec![0; digests.len()], digests, next_key: Vec::new() }
     }
 
     /// Counts the kept changes of some more keys. Returns `true` while there are more.
@@ -49,13 +46,16 @@ impl Census {
             return false;
         }
         let mut entries = view.tree.range(&self.next_key, None);
-        for entry in entries.by_ref().take(COUNTED_KEYS) {
-            let Some(kept) = entry.history().kept_at(view.compacted).map(|kept| kept.modified().main) else {
-                continue;
-            };
-            let place = self.ends.partition_point(|end| *end <= kept);
-            if self.digests.get(place).is_some_and(|digest| digest.revisions.start <= kept) {
-                self.kept[place] += 1;
+        let kept =
+            entries.by_ref().take(COUNTED_KEYS).filter_map(|entry| entry.history().kept_at(view.compacted));
+        let mut revisions: Vec<_> = kept.map(|kept| kept.modified().main).collect();
+        // A search for each key would wait for memory at every step.
+        revisions.sort_unstable();
+        let mut digests = self.digests.iter().zip(&mut self.kept).peekable();
+        for revision in revisions {
+            while digests.next_if(|(digest, _)| digest.revisions.end <= revision).is_some() {}
+            if let Some((digest, kept)) = digests.peek_mut() {
+                **kept += u32::from(digest.revisions.start <= revision);
             }
         }
         entries.next().map(|entry| self.next_key = entry.key().to_vec()).is_some()

@@ -140,9 +140,13 @@ impl OlderVersions {
             from -= 1;
             length += self.runs[from].len();
         }
+        let newest = OldVersion::new(key, version);
+        if length == 1 {
+            return self.runs.push(Arc::new([newest]));
+        }
         let mut run = Vec::with_capacity(length);
         self.runs.drain(from..).for_each(|shorter| run.extend_from_slice(&shorter));
-        run.push(OldVersion::new(key, version));
+        run.push(newest);
         run.sort_by_key(|old| old.key);
         self.runs.push(run.into());
     }

@@ -25,14 +25,17 @@ pub fn prefetch<T>(items: &[T], part: impl Fn(&T) -> usize) {
 }
 
 impl Keys {
+    #[inline]
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
+    #[inline]
     pub fn get(&self, at: usize) -> &[u8] {
         &self.bytes[self.start(at)..self.ends[at] as usize]
     }
 
+    #[inline]
     fn start(&self, at: usize) -> usize {
         if at == 0 { 0 } else { self.ends[at - 1] as usize }
     }
@@ -68,7 +71,12 @@ impl Keys {
         if self.bytes.capacity() - self.bytes.len() < key.len() {
             self.bytes.reserve_exact(key.len() * 8);
         }
-        self.bytes.splice(start..start, key.iter().copied());
+        let end = self.bytes.len();
+        self.bytes.extend_from_slice(key);
+        if start < end {
+            self.bytes.copy_within(start..end, start + key.len());
+            self.bytes[start..start + key.len()].copy_from_slice(key);
+        }
         if self.ends.len() == self.ends.capacity() {
             self.ends.reserve_exact(8);
         }

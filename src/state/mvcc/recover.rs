@@ -12,8 +12,9 @@ use prost::Message;
 use super::Error;
 use super::compaction_hashes::{self, CompactionHashes};
 use super::history::Version;
+use super::leased_keys::LeasedKeys;
 use super::read::{Pairs, SharedKeyspace, SharedOwner, View, WriteBuffer};
-use super::tree::Tree;
+use super::tree::TreeBuilder;
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, Operations, REVISION};
 use crate::base::ids::{FullRevision, LeaseId, Revision};
 use crate::storage::{self, OutlinedChange, Store, Table};
@@ -38,6 +39,13 @@ pub struct RecoveredKeyspace {
     pub compaction_is_open: bool,
 }
 
+/// The same as the server takes it. A list of millions of attachments would delay its start.
+pub(crate) struct RecoveredIndex {
+    pub keyspace: Keyspace,
+    pub leased_keys: LeasedKeys,
+    pub compaction_is_open: bool,
+}
+
 impl Keyspace {
     /// Opens the key space of a store. An empty store is at revision 1.
     ///
@@ -59,8 +67,8 @@ impl Keyspace {
 pub struct Recovery {
     /// The pair of the change that is being added.
     pair: PairBuffer,
-    tree: Tree,
-    leases: HashMap<Bytes, LeaseId>,
+    tree: TreeBuilder,
+    leased_keys: LeasedKeys,
     last: FullRevision,
     failed: Option<Error>,
 }
@@ -79,20 +87,14 @@ impl Recovery {
         pair.merge(stored.pair).map_err(|source| Error::DamagedPair { at: stored.at, source })?;
         check(stored, pair)?;
         self.last = stored.at;
-        // Without leases, hashing every key would waste 5 % of the start.
-        if !self.leases.is_empty() {
-            self.leases.remove(pair.key.as_slice());
-        }
+        self.leased_keys.attach(&pair.key, LeaseId(if stored.tombstone { 0 } else { pair.lease }));
         if stored.tombstone {
-            self.tree.push(&pair.key, |_| Version::tombstone(stored.at));
+            self.tree.push(&pair.key, Version::tombstone(stored.at));
             return Ok(());
         }
         let created = Revision(pair.create_revision);
         let version = Version::put(stored.at, stored.pair_bytes, created, pair.version);
-        self.tree.push(&pair.key, |_| version);
-        if pair.lease != 0 {
-            self.leases.insert(Bytes::copy_from_slice(&pair.key), LeaseId(pair.lease));
-        }
+        self.tree.push(&pair.key, version);
         Ok(())
     }
 
@@ -101,6 +103,15 @@ impl Recovery {
     /// # Errors
     /// Storage errors, damaged pairs.
     pub fn finish(self, store: Arc<dyn Store>) -> Result<RecoveredKeyspace, Error> {
+        let RecoveredIndex { keyspace, leased_keys, compaction_is_open } = self.finish_index(store)?;
+        let of_lease = |lease| leased_keys.keys(lease).into_iter().map(move |key| Attachment { key, lease });
+        let mut attachments: Vec<_> = leased_keys.leases().flat_map(of_lease).collect();
+        attachments.sort_by(|left, right| left.key.cmp(&right.key));
+        Ok(RecoveredKeyspace { keyspace, attachments, compaction_is_open })
+    }
+
+    /// See `finish`.
+    pub(crate) fn finish_index(self, store: Arc<dyn Store>) -> Result<RecoveredIndex, Error> {
         if let Some(error) = self.failed {
             return Err(error);
         }
@@ -122,7 +133,7 @@ impl Recovery {
             pins: Arc::default(),
             digests: Default::default(),
         });
-        let view = View { revision, compacted, tree: self.tree, pairs };
+        let view = View { revision, compacted, tree: self.tree.finish(), pairs };
         let hashes = CompactionHashes::of_row(meta.get(compaction_hashes::ROW), compacted)?;
         let shared = SharedKeyspace { view: ArcSwap::from_pointee(view.clone()), hashes };
         let keyspace = Keyspace {
@@ -135,10 +146,11 @@ impl Recovery {
             hashes: Vec::new(),
             operations: Operations::default(),
         };
-        let leases = self.leases.into_iter();
-        let mut attachments: Vec<_> = leases.map(|(key, lease)| Attachment { key, lease }).collect();
-        attachments.sort_by(|left, right| left.key.cmp(&right.key));
-        Ok(RecoveredKeyspace { keyspace, attachments, compaction_is_open: scheduled > finished })
+        Ok(RecoveredIndex {
+            keyspace,
+            leased_keys: self.leased_keys,
+            compaction_is_open: scheduled > finished,
+        })
     }
 }
 

@@ -5,11 +5,13 @@
 //! A node has its keys in one byte string, and the versions in one array. Copying a node thus copies two blocks
 //! of memory. A key takes its own bytes and about 40 more.
 
+mod builder;
 mod count;
 mod leaf;
 
 use std::sync::Arc;
 
+pub use builder::TreeBuilder;
 use leaf::Leaf;
 
 use super::history::{History, Version};
@@ -98,8 +100,8 @@ impl Tree {
         version
     }
 
-    /// Applies a compaction at `revision` to the leaf that holds `from`. Returns the start of the next leaf, or
-    /// `None` after the last.
+    /// Applies a compaction at `revision` to the leaf that holds `from`. Returns the start of the next leaf that
+    /// may need it, or `None` after the last.
     pub fn compact_leaf(&mut self, from: &[u8], revision: Revision) -> Option<Vec<u8>> {
         let mut root = self.root.take()?;
         let mut next = None;
@@ -435,8 +437,11 @@ fn compact_below(node: &mut Arc<Node>, from: &[u8], revision: Revision, next: &m
         }
         Node::Inner(inner) => {
             let at = inner.child_of(from);
-            if at + 1 < inner.children.len() {
-                *next = Some(inner.lower_bounds.get(at + 1).to_vec());
+            // Most leaves of a large store have no history.
+            let is_clean =
+                |child: &usize| matches!(&*inner.children[*child], Node::Leaf(leaf) if !leaf.has_history());
+            if let Some(following) = (at + 1..inner.children.len()).find(|child| !is_clean(child)) {
+                *next = Some(inner.lower_bounds.get(following).to_vec());
             }
             let mut child = inner.children[at].clone();
             if !compact_below(&mut child, from, revision, next) {

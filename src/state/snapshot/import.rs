@@ -270,8 +270,8 @@ impl Indexing {
 /// Recovers the state as at a start. The index already has all changes.
 fn recover(staged_store: StagedStore, recovery: Recovery, header: Header) -> Result<ReceivedSnapshot, Error> {
     let store = &staged_store.store;
-    let recovered = recovery.finish(store.clone())?;
-    let (state, compaction_is_open) = ReplicatedState::with_tables(recovered, &**store)?;
+    let recovered = recovery.finish_index(store.clone())?;
+    let (state, compaction_is_open) = ReplicatedState::of_index(recovered, &**store)?;
     let keyspace = &state.keyspace;
     if (keyspace.revision(), keyspace.compacted()) != (header.revision, header.compacted) {
         return Err(Error::Damaged("its rows and its header have different revisions".to_owned()));

@@ -49,6 +49,11 @@ impl Blocks {
             }
             if slice.examined >= limit || slice.examined_bytes >= max_bytes {
                 next = Some(found.0.max(range.start));
+                // The disk reads the next slice while this one is written.
+                let blocks = std::iter::successors(Some(found), |(first, _)| {
+                    Some(self.next_to_compact(Bound::Excluded(*first), range.end, within, &slice.sparse)?.0)
+                });
+                self.read_ahead(blocks.take(slice.examined_blocks).map(|(_, place)| place));
                 break;
             }
             yielding::yield_cpu();
@@ -57,8 +62,12 @@ impl Blocks {
             };
             let changes =
                 block.entries().map(|entry| self.resolve_pair(entry)).collect::<Result<Vec<_>, _>>()?;
+            let is_all_within = first_reaching(within, block.first().main)
+                .is_some_and(|range| range.start <= block.first().main && block.last().main < range.end);
             slice.block((&block, found.1), &changes, &mut |change| {
-                !range.contains(&change.at) || !is_within(within, change.at.main) || keep(change)
+                let is_examined =
+                    range.contains(&change.at) && (is_all_within || is_within(within, change.at.main));
+                !is_examined || keep(change)
             });
         }
         slice.close_run();
@@ -77,8 +86,7 @@ impl Blocks {
         let index = self.index.read();
         let mut blocks = index.range((from, Bound::Unbounded)).peekable();
         let start = *blocks.peek()?.0;
-        let range = within.get(within.partition_point(|range| range.end <= start.main));
-        let in_range = range.map(|range| FullRevision::start_of(range.start));
+        let in_range = first_reaching(within, start.main).map(|range| FullRevision::start_of(range.start));
         let wanted = in_range.into_iter().chain(self.files.next_pair(sparse, start)).min();
         while let Some((first, indexed)) = blocks.next().filter(|(first, _)| **first < end) {
             let is_wanted =
@@ -93,6 +101,11 @@ impl Blocks {
     }
 }
 
+/// The first of these sorted ranges that ends after `revision`.
+fn first_reaching(ranges: &[Range<Revision>], revision: Revision) -> Option<&Range<Revision>> {
+    ranges.get(ranges.partition_point(|range| range.end <= revision))
+}
+
 /// A slice of a compaction. Blocks that lose changes, are small, or must move are repacked together with
 /// their neighbours.
 #[derive(Default)]
@@ -103,6 +116,7 @@ struct Slice {
     /// Remaining changes of the blocks that were removed since the last unmodified block.
     run: Vec<BlockEntry>,
     examined: usize,
+    examined_blocks: usize,
     examined_bytes: u64,
     dropped_bytes: u64,
 }
@@ -116,6 +130,7 @@ impl Slice {
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) {
         self.examined += changes.len();
+        self.examined_blocks += 1;
         self.examined_bytes += changes.iter().map(change_size).sum::<u64>();
         let mut moves = match place {
             BlockLocation::Row => block.len_bytes() >= MIN_BYTES_IN_FILE,

@@ -370,7 +370,7 @@ impl BlockFiles {
         fs::remove_file(&path).map_err(|source| io_error(&path, source))
     }
 
-    fn file(&self, number: u32) -> Option<Arc<File>> {
+    pub(super) fn file(&self, number: u32) -> Option<Arc<File>> {
         self.open.read().get(&number).cloned()
     }
 

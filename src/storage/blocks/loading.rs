@@ -16,6 +16,8 @@ use crate::base::ids::FullRevision;
 
 /// Limit for adjacent blocks that are read at once.
 const MAX_ADJACENT_BYTES: u32 = 256 << 10;
+/// A long read asks for one block in this many whether it is only on the disk, because the question has a cost.
+const PROBE_INTERVAL: usize = 16;
 
 /// Adjacent blocks in a file that were read at once.
 #[derive(Default)]
@@ -208,10 +210,19 @@ impl Blocks {
     ) -> Result<(), Error> {
         let (mut rest, mut adjacent) = (wanted, AdjacentBlocks::default());
         let mut blocks = Vec::with_capacity(MAX_UNCOUNTED_REFS);
+        let (mut loads, mut reads_ahead) = (0, false);
         while let Some(first) = rest.first() {
             rest = self.find_all_cached(rest, &mut blocks);
             if blocks.is_empty() {
                 let found = self.find_block(*first);
+                loads += 1;
+                if loads % PROBE_INTERVAL == 2
+                    && !reads_ahead
+                    && found.is_some_and(|found| self.is_only_on_disk(found.1))
+                {
+                    self.read_ahead_for(rest);
+                    reads_ahead = true;
+                }
                 let block =
                     found.map(|found| self.read_with_adjacent(found, rest, fills_cache, &mut adjacent));
                 let Some(block) = block.transpose()?.flatten() else {

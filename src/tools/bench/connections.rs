@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use http::header::{CONTENT_TYPE, HeaderValue, TE};
 use http::uri::PathAndQuery;
 use http_body_util::{BodyExt, Full};
 use tonic::Status;
@@ -44,13 +45,23 @@ impl Client {
     /// # Errors
     /// The status of a failed call.
     pub async fn call_and_discard(&mut self, path: &'static str, message: &[u8]) -> Result<(), Status> {
+        self.call(path, message, &mut |_| {}).await
+    }
+
+    /// Passes each part of the answer to `take`, from its prefix on. That costs much less than tonic's client.
+    async fn call(
+        &mut self,
+        path: &'static str,
+        message: &[u8],
+        take: &mut (dyn FnMut(&Bytes) + Send),
+    ) -> Result<(), Status> {
         let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
         put_prefix(u32::try_from(message.len()).expect("requests are small"), &mut framed);
         framed.put_slice(message);
-        let mut request = http::Request::post(path)
+        let mut request = http::Request::post(http::Uri::from_static(path))
             .version(http::Version::HTTP_2)
-            .header("te", "trailers")
-            .header("content-type", "application/grpc")
+            .header(TE, HeaderValue::from_static("trailers"))
+            .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
             .body(Body::new(Full::new(framed.freeze())))
             .expect("constant headers");
         if let Some(token) = self.token.as_ref().and_then(|token| token.to_str().ok()?.parse().ok()) {
@@ -66,6 +77,7 @@ impl Client {
             if let Some(data) = frame.data_ref() {
                 prefix.extend(data.iter().take(PREFIX_BYTES - prefix.len()));
                 bytes += data.len();
+                take(data);
             } else if let Some(trailers) = frame.trailers_ref() {
                 status = Status::from_header_map(trailers);
             }
@@ -83,13 +95,9 @@ impl Client {
     /// # Errors
     /// The status of a failed call.
     pub async fn unary(&mut self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
-        let path = PathAndQuery::from_static(path);
-        Ok(self
-            .calls()
-            .await?
-            .unary(with_token(message, self.token.as_ref()), path, RawCodec)
-            .await?
-            .into_inner())
+        let mut answer = Vec::new();
+        self.call(path, &message, &mut |part| answer.extend_from_slice(part)).await?;
+        Ok(Bytes::from(answer).slice(PREFIX_BYTES..))
     }
 
     /// # Errors

@@ -65,7 +65,7 @@ fn by_profile([small, medium, large]: [&'static str; 3]) -> [(&'static str, &'st
 /// new pod replaces the oldest. Lists use RangeStream if the server has it, and keys are listed every minute. Events
 /// are not listed, because API servers do not cache them. There is no restart phase.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "decklog bench kube")]
+#[command(name = "decklog bench kube", args_override_self = true)]
 pub struct KubeOptions {
     /// URL of a server. Repeat the flag to use several servers in turn.
     #[arg(long = "endpoint", default_value = "127.0.0.1:2379")]

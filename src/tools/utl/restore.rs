@@ -8,8 +8,9 @@ use clap::builder::BoolishValueParser;
 use super::{Error, only_file, warn};
 use crate::config::{self, Config, Invocation};
 use crate::server;
-use crate::state::etcd_files::{Restore, check_digest};
+use crate::state::etcd_files::{self, Restore, check_digest_with_progress};
 use crate::storage::datadir::{self, PathUse, Places, RestoreMark};
+use crate::tools::console::ByteProgress;
 
 /// Leaves room for all revisions that a cluster can ever write.
 const MAX_BUMP: u64 = 1 << 61;
@@ -114,17 +115,29 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
     let config = options.member.config()?;
     // These checks read the whole file. They run after the directory is marked, so that an interruption leaves a trace.
     server::restore(&config, |store, position, members| {
-        if !options.skip_hash_check {
-            check_digest(file)?;
-        }
         let bump = options.mark_compacted.then_some(options.bump_revision.cast_signed());
-        let state = Restore::open(file, bump)?;
+        // Together, both read the disk once. A wrong digest explains any other error.
+        let state = std::thread::scope(|threads| {
+            let opening = threads.spawn(|| Restore::open(file, bump));
+            let checked = if options.skip_hash_check { Ok(()) } else { check_file(file) };
+            checked.and(opening.join().expect("reading a file does not panic"))
+        })?;
         for lease in state.missing_leases() {
             warn(&format!("keys refer to the missing lease {:016x}; they stay until you revoke it", lease.0));
         }
-        Ok::<_, Error>(state.fill(store, position, members)?)
+        let (mut progress, total) = (ByteProgress::new("writing the store"), state.pair_bytes());
+        Ok::<_, Error>(
+            state.fill_with_progress(store, (position, members), &mut |done| progress.set(done, total))?,
+        )
     })?;
     Ok(format!("restored {} to {}\n", file.display(), config.data_dir.display()))
+}
+
+/// Checks the digest of a snapshot file, and shows the progress.
+pub(crate) fn check_file(path: &Path) -> Result<(), etcd_files::Error> {
+    let (mut progress, total) =
+        (ByteProgress::new("checking the file"), path.metadata().map_or(0, |found| found.len()));
+    check_digest_with_progress(path, &mut |done| progress.set(done, total))
 }
 
 impl MemberArguments {

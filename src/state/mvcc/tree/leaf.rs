@@ -151,6 +151,11 @@ impl Leaf {
         self.newest.extend_from_slice(&right.newest);
     }
 
+    /// Without old versions and deletions, no compaction changes the leaf.
+    pub fn has_history(&self) -> bool {
+        !self.older.is_empty() || self.deleted.0 != 0
+    }
+
     /// The effects of a compaction at `revision`, from the last slot to the first.
     pub fn compaction(&self, revision: Revision) -> Vec<(usize, Compacted)> {
         let slots = (0..self.newest.len()).rev();

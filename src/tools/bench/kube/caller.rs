@@ -1,9 +1,11 @@
 //! A client that reports every request, and the objects that it writes.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::{DecodeError, Message};
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc::Sender;
 use tonic::Status;
 
@@ -15,6 +17,8 @@ use crate::tools::bench::connections::Client;
 use crate::wire::etcdserverpb as pb;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+/// An API server limits its requests in flight, too. The wait for a place counts as latency.
+const MAX_IN_FLIGHT: usize = 500;
 
 /// See the module.
 #[derive(Clone)]
@@ -22,6 +26,8 @@ pub struct KubeCaller {
     pub client: Client,
     pub samples: Sender<LatencySample>,
     clock: Instant,
+    /// Shared by all clones.
+    in_flight: Arc<Semaphore>,
 }
 
 /// A stored object, as its last writer knows it.
@@ -32,7 +38,7 @@ pub struct Object {
 
 impl KubeCaller {
     pub fn new(client: Client, samples: Sender<LatencySample>, clock: Instant) -> Self {
-        Self { client, samples, clock }
+        Self { client, samples, clock, in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)) }
     }
 
     /// Like `try_call`, for requests whose failures only count.
@@ -56,7 +62,10 @@ impl KubeCaller {
         read: impl FnOnce(Bytes) -> Result<u64, Status>,
     ) -> Result<(), Status> {
         let sent = Instant::now();
-        let answer = self.client.unary(path, message).await;
+        let place = self.in_flight.acquire().await;
+        // Boxed, because each of many thousand nodes would keep the room for this future.
+        let answer = Box::pin(self.client.unary(path, message)).await;
+        drop(place);
         let took = sent.elapsed();
         let items = answer.and_then(read);
         let count = *items.as_ref().unwrap_or(&0);

@@ -1,0 +1,258 @@
+//! Which keys are attached to which lease. A large Kubernetes cluster has ten million such keys, its events. So the
+//! keys of a lease are packed into one block of memory, and a key costs its own bytes and about 30 more.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+
+use bytes::Bytes;
+use hashbrown::HashTable;
+
+use super::Attachment;
+use crate::base::ids::LeaseId;
+
+/// All writes wait while a table grows, so the keys are spread over many small tables.
+const TABLES: usize = 256;
+/// A record of a list is the length of its key in this many bytes, then the key.
+const LENGTH_BYTES: usize = size_of::<u32>();
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct LeasedKeys {
+    /// Empty before the first key.
+    tables: Vec<HashTable<KeyPlace>>,
+    hasher: RandomState,
+    lists: Vec<KeyList>,
+    list_of_lease: HashMap<LeaseId, u32>,
+    unused_lists: Vec<u32>,
+    count: usize,
+}
+
+/// Where the record of an attached key is.
+#[derive(Clone, Copy)]
+struct KeyPlace {
+    /// A table can grow without reading its keys.
+    hash: u32,
+    list: u32,
+    start: usize,
+}
+
+/// The records of one lease. Those that no table points to belong to detached keys.
+#[derive(Default)]
+struct KeyList {
+    lease: LeaseId,
+    records: Vec<u8>,
+    detached_bytes: usize,
+}
+
+#[derive(Clone, Copy)]
+struct KeyHash {
+    table: usize,
+    short: u32,
+}
+
+/// A table takes the bucket from the lower bits of a hash, and a tag from the upper ones.
+fn widened(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
+}
+
+fn key_at(records: &[u8], start: usize) -> &[u8] {
+    let (length, rest) = records[start..].split_first_chunk().expect("a record begins with a length");
+    &rest[..u32::from_le_bytes(*length) as usize]
+}
+
+/// Each key with the start of its record.
+fn keys_in(records: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    let mut next = 0;
+    std::iter::from_fn(move || {
+        let (start, key) = (next < records.len()).then(|| (next, key_at(records, next)))?;
+        next += LENGTH_BYTES + key.len();
+        Some((start, key))
+    })
+}
+
+impl KeyList {
+    /// Returns the start of the record.
+    fn push(&mut self, key: &[u8]) -> usize {
+        let start = self.records.len();
+        let length = u32::try_from(key.len()).expect("a request is smaller than 4 GiB");
+        if self.records.capacity() - start < LENGTH_BYTES + key.len() {
+            // Doubling would waste a third of the memory.
+            self.records.reserve_exact(LENGTH_BYTES + key.len() + start / 4);
+        }
+        self.records.extend_from_slice(&length.to_le_bytes());
+        self.records.extend_from_slice(key);
+        start
+    }
+}
+
+impl LeasedKeys {
+    pub fn of(attachments: &[Attachment]) -> Self {
+        let mut keys = Self::default();
+        attachments.iter().for_each(|Attachment { key, lease }| keys.attach(key, *lease));
+        keys
+    }
+
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    /// The leases that have keys, in no order.
+    pub fn leases(&self) -> impl Iterator<Item = LeaseId> {
+        self.list_of_lease.keys().copied()
+    }
+
+    /// Attaches a key to a lease, and detaches it from any other. The id 0 only detaches it.
+    pub fn attach(&mut self, key: &[u8], lease: LeaseId) {
+        if self.count == 0 && lease == LeaseId(0) {
+            return;
+        }
+        self.tables.resize_with(TABLES, HashTable::new);
+        let (hash, lists) = (self.hash(key), &self.lists);
+        let is_same = |place: &KeyPlace| {
+            place.hash == hash.short && key_at(&lists[place.list as usize].records, place.start) == key
+        };
+        if let Ok(found) = self.tables[hash.table].find_entry(widened(hash.short), is_same) {
+            if lists[found.get().list as usize].lease == lease {
+                return;
+            }
+            let (place, _) = found.remove();
+            self.note_detached(place.list, key);
+        }
+        if lease != LeaseId(0) {
+            let list = self.list_for(lease);
+            let place = KeyPlace { hash: hash.short, list, start: self.lists[list as usize].push(key) };
+            self.tables[hash.table].insert_unique(widened(hash.short), place, |place| widened(place.hash));
+            self.count += 1;
+        }
+    }
+
+    /// The sorted keys of a lease.
+    pub fn keys(&self, lease: LeaseId) -> Vec<Bytes> {
+        let Some(&list) = self.list_of_lease.get(&lease) else {
+            return Vec::new();
+        };
+        let KeyList { records, detached_bytes, .. } = &self.lists[list as usize];
+        let is_attached = |&(start, key): &(usize, &[u8])| {
+            let hash = self.hash(key);
+            let is_here = |place: &KeyPlace| (place.list, place.start) == (list, start);
+            self.tables[hash.table].find(widened(hash.short), is_here).is_some()
+        };
+        let attached = keys_in(records).filter(|record| *detached_bytes == 0 || is_attached(record));
+        let mut keys: Vec<_> = attached.map(|(_, key)| Bytes::copy_from_slice(key)).collect();
+        keys.sort_unstable();
+        keys
+    }
+
+    /// Detaches all keys of a lease, and returns them sorted.
+    pub fn remove(&mut self, lease: LeaseId) -> Vec<Bytes> {
+        let Some(&list) = self.list_of_lease.get(&lease) else {
+            return Vec::new();
+        };
+        let (records, mut keys) = (self.release(list), Vec::new());
+        for (start, key) in keys_in(&records) {
+            let hash = self.hash(key);
+            let is_here = |place: &KeyPlace| (place.list, place.start) == (list, start);
+            if let Ok(found) = self.tables[hash.table].find_entry(widened(hash.short), is_here) {
+                found.remove();
+                keys.push(Bytes::copy_from_slice(key));
+            }
+        }
+        self.count -= keys.len();
+        keys.sort_unstable();
+        keys
+    }
+
+    fn hash(&self, key: &[u8]) -> KeyHash {
+        let hash = self.hasher.hash_one(key);
+        KeyHash { table: (hash >> 32) as usize % TABLES, short: hash as u32 }
+    }
+
+    fn list_for(&mut self, lease: LeaseId) -> u32 {
+        *self.list_of_lease.entry(lease).or_insert_with(|| {
+            let list = self.unused_lists.pop().unwrap_or_else(|| {
+                self.lists.push(KeyList::default());
+                u32::try_from(self.lists.len() - 1).expect("there are fewer than 2^32 leases")
+            });
+            self.lists[list as usize].lease = lease;
+            list
+        })
+    }
+
+    /// Frees a list for another lease, and returns its records.
+    fn release(&mut self, list: u32) -> Vec<u8> {
+        let KeyList { lease, records, .. } = std::mem::take(&mut self.lists[list as usize]);
+        self.list_of_lease.remove(&lease);
+        self.unused_lists.push(list);
+        records
+    }
+
+    /// A key of this list has left its table. The list is packed again when most of it is unused.
+    fn note_detached(&mut self, list: u32, key: &[u8]) {
+        self.count -= 1;
+        let own = &mut self.lists[list as usize];
+        own.detached_bytes += LENGTH_BYTES + key.len();
+        if own.detached_bytes == own.records.len() {
+            self.release(list);
+        } else if own.detached_bytes > own.records.len() / 2 {
+            own.detached_bytes = 0;
+            let records = std::mem::take(&mut own.records);
+            for (start, key) in keys_in(&records) {
+                // Records only move to the front, so a moved one is never taken for a later one.
+                let (hash, is_here) =
+                    (self.hash(key), |place: &KeyPlace| (place.list, place.start) == (list, start));
+                if let Some(place) = self.tables[hash.table].find_mut(widened(hash.short), is_here) {
+                    place.start = self.lists[list as usize].push(key);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// A step attaches a key, or removes a lease if it has no key.
+        #[test]
+        fn leased_keys_agree_with_a_map(
+            steps in prop::collection::vec((prop::option::weighted(0.97, "[ab]{0,5}"), 0..4_i64), 0..500)
+        ) {
+            let (mut leased, mut map) = (LeasedKeys::default(), BTreeMap::new());
+            let keys_of = |map: &BTreeMap<Bytes, i64>, lease| -> Vec<Bytes> {
+                map.iter().filter(|(_, own)| **own == lease).map(|(key, _)| key.clone()).collect()
+            };
+            for (key, lease) in steps {
+                if let Some(key) = key {
+                    leased.attach(key.as_bytes(), LeaseId(lease));
+                    map.insert(Bytes::from(key), lease);
+                    map.retain(|_, own| *own != 0);
+                } else {
+                    prop_assert_eq!(leased.remove(LeaseId(lease)), keys_of(&map, lease));
+                    map.retain(|_, own| *own != lease);
+                }
+                prop_assert_eq!(leased.count(), map.len());
+                for lease in 0..4 {
+                    let keys = keys_of(&map, lease);
+                    prop_assert_eq!(leased.leases().any(|id| id == LeaseId(lease)), !keys.is_empty());
+                    prop_assert_eq!(leased.keys(LeaseId(lease)), keys);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn detached_keys_do_not_pile_up() {
+        let mut leased = LeasedKeys::default();
+        leased.attach(b"stays", LeaseId(1));
+        for turn in 0..10_000 {
+            leased.attach(b"moves", LeaseId(1 + turn % 2));
+        }
+        assert!(leased.lists.iter().map(|list| list.records.capacity()).sum::<usize>() < 100);
+        assert_eq!(leased.lists.len(), 2);
+    }
+}

@@ -1,0 +1,59 @@
+//! Asks the system for blocks before they are needed. A disk serves many reads at once several times faster than one
+//! after the other, which matters when the store is larger than the memory.
+
+use std::io::IoSliceMut;
+use std::num::NonZeroU64;
+
+use rustix::fs::Advice;
+use rustix::io::{Errno, ReadWriteFlags};
+
+use super::Blocks;
+use super::files::Extent;
+use super::rows::BlockLocation;
+use crate::base::ids::FullRevision;
+
+/// The system ignores the end of a longer request on many disks.
+const MAX_REQUEST_BYTES: u32 = 128 << 10;
+
+impl Blocks {
+    /// Whether a read of this block would wait for the disk.
+    pub(super) fn is_only_on_disk(&self, place: BlockLocation) -> bool {
+        let BlockLocation::File(extent, _) = place else { return false };
+        self.files.file(extent.file).is_some_and(|file| {
+            let (mut byte, middle) = ([0], u64::from(extent.start) + u64::from(extent.length / 2));
+            let read =
+                rustix::io::preadv2(&file, &mut [IoSliceMut::new(&mut byte)], middle, ReadWriteFlags::NOWAIT);
+            read == Err(Errno::AGAIN)
+        })
+    }
+
+    /// Begins to read the blocks of these sorted changes, without waiting.
+    pub(super) fn read_ahead_for(&self, wanted: &[FullRevision]) {
+        let mut places: Vec<_> = wanted.iter().filter_map(|at| Some(self.find_block(*at)?.1)).collect();
+        places.dedup();
+        self.read_ahead(places.into_iter());
+    }
+
+    /// Begins to read these blocks, without waiting.
+    pub(super) fn read_ahead(&self, places: impl Iterator<Item = BlockLocation>) {
+        let mut joined: Option<Extent> = None;
+        for place in places {
+            let BlockLocation::File(extent, _) = place else { continue };
+            match joined.and_then(|joined| joined.followed_by(extent)) {
+                Some(longer) if longer.length <= MAX_REQUEST_BYTES => joined = Some(longer),
+                _ => joined.replace(extent).into_iter().for_each(|joined| self.request(joined)),
+            }
+        }
+        joined.into_iter().for_each(|joined| self.request(joined));
+    }
+
+    fn request(&self, extent: Extent) {
+        let (Some(file), length) = (self.files.file(extent.file), NonZeroU64::new(extent.length.into()))
+        else {
+            return;
+        };
+        if let Err(error) = rustix::fs::fadvise(&file, extent.start.into(), length, Advice::WillNeed) {
+            tracing::debug!(%error, "cannot read a block file ahead");
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! What a large store needs, at a small size: the load of a profile, and the warning about its memory.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::support::captured::CapturedProcess;
+use crate::support::peers::peer_or_skip;
+use crate::support::server::{Server, decklog_program};
+use crate::support::turns;
+use crate::support::until::{LIMIT, until};
+
+/// Runs a profile with 250 pods and 2000 old events. Checks that no request fails.
+fn run_profile(server: &Server, seconds: &str) -> Value {
+    let mut command = Command::new(decklog_program());
+    command.args(["bench", "kube", "--json", "--profile=5000", "--endpoint", &server.launch.client_url()]);
+    command.args(["--nodes=30", "--objects=250", "--page=100", "--churn=20", "--event-ttl=20"]);
+    command.args(["--compaction-interval=1", "--warm-up=0", "--seconds", seconds]);
+    let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the tool ends in time");
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let result: Value = serde_json::from_str(&output.stdout_text()).expect("valid JSON");
+    for phase in ["fill", "start", "steady"] {
+        for (request, figures) in result[phase]["requests"].as_object().expect("an object") {
+            assert_eq!(figures["errors"], json!({}), "{phase}, {request}: {result}");
+        }
+    }
+    result
+}
+
+async fn assert_profile_runs(program: &Path, list: &str) -> Server {
+    let server = Server::start(program, &[]).await;
+    let result = run_profile(&server, "3");
+    let items = |phase: &str, request: &str| result[phase]["requests"][request]["items"].as_u64();
+    assert_eq!((items("fill", "create pod"), items("fill", "create events")), (Some(250), Some(2000)));
+    assert_eq!(items("start", list), Some(250), "the pods, but no events: {result}");
+    for request in ["create pod", "update pod", "delete pod", "create event", "event", "compact"] {
+        assert!(items("steady", request) > Some(0), "{request}: {result}");
+    }
+    assert!(result["steady"]["compactions"][0]["server_disk_bytes"].as_u64() > Some(2_500_000), "{result}");
+    server
+}
+
+#[tokio::test]
+async fn a_profile_streams_lists_and_fills_only_once() {
+    let _turn = turns::busy().await;
+    let server = assert_profile_runs(decklog_program(), "list stream").await;
+    assert_eq!(run_profile(&server, "1")["fill"]["operations"], 0);
+}
+
+#[tokio::test]
+async fn a_profile_lists_etcd_in_pages() {
+    let Some(etcd) = peer_or_skip("a_profile_lists_etcd_in_pages", "etcd") else { return };
+    let _turn = turns::busy().await;
+    assert_profile_runs(&etcd, "list page").await;
+}
+
+#[tokio::test]
+async fn a_quota_beyond_the_memory_gets_a_warning() {
+    let start =
+        async |memory| Server::start(decklog_program(), &["--quota-backend-bytes=40000000000", memory]).await;
+    let (large, small) = (start("--memory-limit=8GiB").await, start("--memory-limit=1GiB").await);
+    let warns = |server: &Server| server.launch.log().contains("too small for the index of a full store");
+    until("the small member has warned", async || warns(&small)).await;
+    assert!(!warns(&large), "{}", large.launch.log());
+}
