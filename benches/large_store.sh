@@ -1,0 +1,81 @@
+#!/usr/bin/env bash
+# Measures a large store under the load of `decklog bench kube --profile`. Needs root, for the memory limits, and jq.
+#
+#   benches/large_store.sh BINARY DIR PART...
+#
+#   one       one member with 8 GiB at profile 100000, then a start after kill -9; 35 minutes, 40 GB
+#   backup    the store of `one` with a continuous backup, and its restore; 25 minutes, 55 GB
+#   files     that store through snapshot save, restore, export and import; 15 minutes, 40 GB
+#   three     three members with 8 GB and 4 GiB each; one is away, and then wiped; 15 minutes, 40 GB
+#   etcd      etcd and Decklog in turn at profile 5000; etcd is in $DECKLOG_PEERS or target/peers; 25 minutes
+#
+# DIR keeps data, logs and the load tool's results. PROFILE chooses another profile, and KUBE_FLAGS has more flags for
+# the load tool, for example "--seconds 60".
+# shellcheck disable=SC2034 # The parts in benches/large_store use the variables.
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+(($# >= 3)) || { echo "usage: benches/large_store.sh BINARY DIR one|backup|files|three|etcd..." >&2; exit 2; }
+for program in jq curl ip /usr/bin/time; do
+  command -v $program >/dev/null || { echo "large_store.sh: $program is missing: install its package" >&2; exit 1; }
+done
+# A network of its own has no firewall rules, which would cost CPU.
+[[ -n ${LARGE_STORE_NETWORK:-} ]] || LARGE_STORE_NETWORK=own exec unshare --net "$0" "$@"
+ip link set lo up
+decklog=$(realpath "$1")
+etcd=$(realpath --canonicalize-missing "${DECKLOG_PEERS:-$root/target/peers}/bin/etcd")
+mkdir -p "$2"
+cd "$2"
+trap 'jobs -p | xargs --no-run-if-empty kill -9' EXIT
+read -ra kube_flags <<<"${KUBE_FLAGS:-}"
+declare -a pids
+
+client() { echo "http://127.0.0.$1:23790"; }
+peer() { echo "http://127.0.0.$1:23800"; }
+ctl() { "$decklog" ctl --endpoints "$(client "$1")" --command-timeout 1h "${@:2}"; } # ctl MEMBER ARGUMENTS...
+status() { ctl "$1" endpoint status -w fields | sed -n "s/^\"$2\" : //p"; }          # status MEMBER FIELD
+metric() { curl --silent "$(client "$1")/metrics" | awk "/^$2/ { sum += \$2 } END { print sum + 0 }"; }
+peak_mib() { awk '/VmHWM/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
+gigabytes() { du -s --block-size=1MB "$1" | awk '{ printf "%.1f GB", $1 / 1000 }'; }
+
+launch() { # launch MEMBER MIB PROGRAM DATA_DIR FLAGS...
+  LIMITED_MIB=$2 LIMITED_PROGRAM=$3 "$root/tests/limited.sh" --name "m$1" --data-dir "$4" \
+    --quota-backend-bytes $((40 << 30)) --listen-client-urls "$(client "$1")" --advertise-client-urls "$(client "$1")" \
+    --listen-peer-urls "$(peer "$1")" --initial-advertise-peer-urls "$(peer "$1")" "${@:5}" >>"$4.log" 2>&1 &
+  pids[$1]=$!
+}
+await_read() { # await_read MEMBER
+  until ctl "$1" get probe --command-timeout 1s --dial-timeout 200ms >/dev/null 2>&1; do
+    kill -0 "${pids[$1]}" || { echo "large_store.sh: the server has ended; see its log in $PWD" >&2; exit 1; }
+    sleep 0.1
+  done
+}
+stop() { # stop MEMBER [SIGNAL]
+  kill "-${2:-TERM}" "${pids[$1]}"
+  wait "${pids[$1]}" 2>/dev/null || true
+}
+
+kube() { # kube PROFILE RESULT FLAGS...: later flags replace earlier ones
+  "$decklog" bench kube --json --profile "${PROFILE:-$1}" "${@:3}" "${kube_flags[@]}" >"$2"
+}
+describe() { # describe RESULT
+  jq --raw-output '
+    def ms: . / 100 | round / 10;
+    def writes($name): .requests[$name] // empty | "\($name): p50 \(.latency_us.p50 | ms) ms, p99 \(.latency_us.p99 | ms) ms, max \(.latency_us.max | ms) ms";
+    "fill: \(.fill.seconds | round) s; lists of the start: \(.start.seconds | round) s",
+    (.steady
+      | "steady: \(.operations_per_second | round) requests a second for \(.seconds | round) s, \(.server_cpu_seconds | round) s of CPU, \(.server_resident_bytes / 1e6 | round) MB resident",
+        writes("usual writes"), writes("in compaction"), writes("event"),
+        (.compactions[] | "compaction: \(.seconds | round) s, then \(.server_disk_bytes / 1e8 | round / 10) GB on the disk and \(.server_resident_bytes / 1e6 | round) MB resident")),
+    "errors: \([(.fill, .start, .steady).requests[].errors] | add | tojson)"' "$1"
+}
+timed() { # timed NAME ARGUMENTS...: runs a command of Decklog
+  /usr/bin/time --output time --format "$1: %e s, %U + %S s of CPU, at most %M KiB" "$decklog" "${@:2}" >"$1.log" 2>&1 ||
+    { cat "$1.log" >&2; exit 1; }
+  cat time
+}
+
+for part in "${@:3}"; do
+  echo "== $part"
+  # shellcheck source=/dev/null
+  . "$root/benches/large_store/$part.sh"
+done
