@@ -6,7 +6,7 @@
 #   one       one member with 8 GiB at profile 100000, then a start after kill -9; 35 minutes, 40 GB
 #   backup    the store of `one` with a continuous backup, and its restore; 25 minutes, 55 GB
 #   files     that store through snapshot save, restore, export and import; 15 minutes, 40 GB
-#   three     three members with 8 GB and 4 GiB each; one is away, and then wiped; 15 minutes, 40 GB
+#   three     three members with 8 GB of data (THREE_MB) and 1 GiB; one is away, and then wiped; 25 minutes, 45 GB
 #   etcd      etcd and Decklog in turn at profile 5000; etcd is in $DECKLOG_PEERS or target/peers; 25 minutes
 #
 # DIR keeps data, logs and the load tool's results. PROFILE chooses another profile, and KUBE_FLAGS has more flags for

@@ -155,7 +155,7 @@ const MEMBER: &[Flag] = &[
         "quota-backend-bytes",
         Signed,
         "0",
-        "Maximum size of the live data in bytes; 0 is 2 GiB, a negative number is no limit",
+        "Maximum size of the data and its history in bytes; 0 is 2 GiB, a negative number is no limit",
     ),
     ignored("backend-bbolt-freelist-type", Text, "map", "Decklog does not use bbolt"),
     honoured(

@@ -45,6 +45,8 @@ const VERIFYING_PAUSE: Duration = Duration::from_millis(10);
 const VERIFYING_PAUSE_DURING_WRITES: Duration = Duration::from_millis(50);
 /// The interval at which a blocked compaction looks for its readers again.
 const READERS_PAUSE: Duration = Duration::from_millis(50);
+/// A compaction that is still blocked after this time is reported.
+const LONG_COMPACTION_TIME: Duration = Duration::from_secs(60);
 /// Cached data that is not read for this time is evicted, at the latest after twice the time.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The pause between two steps of an eviction.
@@ -100,7 +102,11 @@ pub struct Persist {
     unverified_from: Option<FullRevision>,
     scrub: Scrub,
     compaction: Option<Compaction>,
+    /// The newest compaction, while an earlier one runs. If it replaced that one, slow compactions would never end.
+    next_compaction: Option<Revision>,
     began_compaction: Instant,
+    /// When a blocked compaction was last reported.
+    reported_wait: Instant,
     removed_through: watch::Sender<Revision>,
     defragmenting: Vec<oneshot::Sender<Result<(), String>>>,
     /// The pause before the next slice of a compaction or a defragmentation.
@@ -135,7 +141,9 @@ impl Persist {
             unverified_from: Some(FullRevision::default()),
             scrub: Scrub::new(),
             compaction,
+            next_compaction: None,
             began_compaction: Instant::now(),
+            reported_wait: Instant::now(),
             removed_through,
             defragmenting: Vec::new(),
             slice_pause: Duration::ZERO,
@@ -193,6 +201,7 @@ impl Persist {
         staged_store.activate()?;
         (self.store, self.write_buffer, self.compaction) =
             (staged_store.store.clone(), write_buffer.clone(), None);
+        self.next_compaction = None;
         // The data was just written.
         self.unverified_from = None;
         self.answer_defragment(&Ok(()));
@@ -222,6 +231,12 @@ impl Persist {
             return Ok(());
         };
         if compaction.waits() {
+            if self.began_compaction.max(self.reported_wait).elapsed() >= LONG_COMPACTION_TIME {
+                self.reported_wait = Instant::now();
+                tracing::warn!(
+                    "the compaction frees no space until a snapshot, a base of the backup or a long read ends"
+                );
+            }
             return Ok(());
         }
         let began = Instant::now();
@@ -343,14 +358,19 @@ impl Persist {
             if self.progress.disk_full() {
                 self.update_disk_full(0)?;
             }
-            if let Some(revision) = work.compact {
-                self.begin_compaction(revision);
-            }
+            self.next_compaction = work.compact.or(self.next_compaction);
+            self.begin_next_compaction();
             if next_eviction <= Instant::now() {
                 let has_more = self.store.evict_unread();
                 next_eviction = Instant::now() + if has_more { EVICTION_PAUSE } else { EVICTION_INTERVAL };
             }
             self.run_background_slice(mailbox, options)?;
+        }
+    }
+
+    fn begin_next_compaction(&mut self) {
+        if let Some(revision) = self.next_compaction.take_if(|_| self.compaction.is_none()) {
+            self.begin_compaction(revision);
         }
     }
 
@@ -364,6 +384,7 @@ impl Persist {
             ) => mailbox.pause(FULL_DISK_PAUSE),
             stepped => stepped?,
         }
+        self.begin_next_compaction();
         self.metrics.defragment_in_flight.set(i64::from(!self.defragmenting.is_empty()));
         self.step_defragment()?;
         if !self.is_compacting() && self.defragmenting.is_empty() && !self.progress.disk_full() {

@@ -7,7 +7,7 @@
 //!
 //! A snapshot contains logical data: the changes that compactions left, and the rows of every table. It does not show
 //! how far a store has removed compacted changes. Two members at the same entry send the same data, except for the
-//! announced size.
+//! announced size, and for the hashes of unfinished compactions in a large store.
 
 mod export;
 mod format;

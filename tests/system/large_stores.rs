@@ -1,8 +1,10 @@
-//! What a large store needs, at a small size: the load of a profile, and the warning about its memory.
+//! What a large store needs, at a small size: the load of a profile, slow compactions, and the warning about its memory.
 
 use std::path::Path;
 use std::process::Command;
 
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::{CompactionRequest, PutRequest};
 use serde_json::{Value, json};
 
 use crate::support::captured::CapturedProcess;
@@ -63,4 +65,26 @@ async fn a_quota_beyond_the_memory_gets_a_warning() {
     let warns = |server: &Server| server.launch.log().contains("too small for the index of a full store");
     until("the small member has warned", async || warns(&small)).await;
     assert!(!warns(&large), "{}", large.launch.log());
+}
+
+/// Known bug: each compaction replaced the running one, so none ended if they came faster than they finished.
+#[tokio::test]
+async fn slow_compactions_end_although_more_arrive() {
+    let flags =
+        ["--compaction-batch-limit=1", "--compaction-sleep-interval=100ms", "--backend-batch-interval=10ms"];
+    let server = Server::start(decklog_program(), &flags).await;
+    let mut kv = KvClient::new(server.channel.clone());
+    until("a compaction has ended", async || {
+        let mut revision = 0;
+        // Each value fills a block, which takes a slice of its own.
+        for _ in 0..15 {
+            let put =
+                PutRequest { key: "key".into(), value: vec![7; 16 << 10].into(), ..PutRequest::default() };
+            revision =
+                kv.put(put).await.expect("it is written").into_inner().header.expect("a header").revision;
+        }
+        kv.compact(CompactionRequest { revision, physical: false }).await.expect("it is compacted");
+        server.launch.log().contains("finished compaction")
+    })
+    .await;
 }

@@ -27,15 +27,17 @@ type Blob = Result<SnapshotResponse, Status>;
 
 /// Reads on a blocking thread, at the speed of the client.
 pub fn stream(capture: SnapshotSource, permit: OwnedSemaphorePermit) -> ReceiverStream<Blob> {
-    let (sender, blobs) = mpsc::channel(MAX_QUEUED_BLOBS);
+    let (sender, blobs) = mpsc::channel(MAX_QUEUED_BLOBS + 1);
+    // A client that reads nothing still gets the error, and the thread need not wait for it again.
+    let for_error = sender.clone().try_reserve_owned().expect("the queue is new");
     tokio::task::spawn_blocking(move || {
         let client = Client { sender, timeout: CLIENT_TIMEOUT };
-        if let Err(error) = send(&Export::new(capture), &client)
+        let sent = send(&Export::new(capture), &client);
+        if let Err(error) = sent
             && !client.sender.is_closed()
         {
             tracing::warn!(%error, "cannot send the whole snapshot");
-            // The client may have disconnected in the meantime.
-            drop(client.send(Err(Status::unknown(format!("decklog: {error}")))));
+            for_error.send(Err(Status::unknown(format!("decklog: {error}"))));
         }
         drop(permit);
     });

@@ -21,8 +21,10 @@ const DISARM_BELOW: u64 = 90;
 /// A warning is repeated only after the store was this far below its level.
 const MARGIN: u64 = 5;
 const NAMED_PREFIXES: usize = 5;
-/// The memory of a key of Kubernetes with its lease and its history.
-const INDEX_BYTES_PER_KEY: u64 = 250;
+/// The index has this many bytes for a key, and the key itself.
+const INDEX_BYTES_PER_KEY: u64 = 100;
+/// The part of a stored pair that counts as its key. That fits an event of Kubernetes, whose lease has the key, too.
+const MAX_KEY_BYTES: u64 = 150;
 /// The bytes in the store for each key of a large Kubernetes cluster. They stand in until the store has enough data.
 const USUAL_BYTES_PER_KEY: u64 = 3300;
 /// One part in this many of the quota is enough data to judge the rest.
@@ -107,14 +109,17 @@ impl QuotaMonitor {
     }
 }
 
-/// An estimate of the index of a store that has reached its quota. It is 0 while there is no reason for one.
+/// An estimate of the index of a store that has reached its quota. Without a reason for one, it is that of today's keys.
 fn full_index_bytes(quota_bytes: u64, bytes_in_use: u64, keys: u64) -> u64 {
-    let bytes_per_key = match bytes_in_use.checked_div(keys) {
-        Some(bytes) if bytes_in_use >= quota_bytes / SAMPLE_SHARE => bytes.max(1),
-        _ if quota_bytes > DEFAULT_QUOTA_BYTES => USUAL_BYTES_PER_KEY,
-        _ => return 0,
-    };
-    (quota_bytes / bytes_per_key).saturating_mul(INDEX_BYTES_PER_KEY)
+    let stored_bytes = bytes_in_use.checked_div(keys).unwrap_or(USUAL_BYTES_PER_KEY).max(1);
+    let index_of =
+        |keys: u64, bytes: u64| keys.saturating_mul(INDEX_BYTES_PER_KEY + bytes.min(MAX_KEY_BYTES));
+    let expected = |bytes| index_of(quota_bytes / bytes, bytes);
+    if bytes_in_use >= quota_bytes / SAMPLE_SHARE {
+        return expected(stored_bytes);
+    }
+    let usual = if quota_bytes > DEFAULT_QUOTA_BYTES { expected(USUAL_BYTES_PER_KEY) } else { 0 };
+    usual.max(index_of(keys, stored_bytes))
 }
 
 /// The highest warning level that is reached, or 0.
@@ -130,6 +135,7 @@ mod tests {
     fn the_estimate_follows_the_stored_keys() {
         const GIB: u64 = 1 << 30;
         assert_eq!(full_index_bytes(2 * GIB, 0, 0), 0);
+        assert_eq!(full_index_bytes(2 * GIB, 20_000_000, 400_000), 60_000_000, "the keys of today");
         assert_eq!(
             full_index_bytes(48 * GIB, 1000, 10) / GIB,
             3,

@@ -19,6 +19,9 @@ use crate::storage::{self, StoredChange, Table, TableWrite};
 
 /// The number of hashes that are kept, as in etcd.
 const MAX_KEPT: usize = 10;
+/// In a larger store, an incomplete hash is expensive: it keeps an old index in memory, and completing it reads the
+/// store. Such a hash may be left out, as after a restart. Members then do not compare that compaction.
+pub(super) const LARGE_STORE_BYTES: u64 = 256 << 20;
 /// The meta row with the complete hashes. Each takes 24 bytes: its revision, the previously compacted revision,
 /// and the hash.
 pub(super) const ROW: &[u8] = b"compact-hashes";
@@ -48,10 +51,15 @@ impl CompactionHashes {
     pub fn begin(&self, hash: IncompleteHash) {
         let mut entries = self.0.lock();
         let oldest = if entries.len() == MAX_KEPT { entries.pop_front() } else { None };
+        // The first incomplete hash is that of the running compaction.
+        let mut incomplete =
+            (0..entries.len()).filter(|place| matches!(entries[*place], Entry::Incomplete(_)));
+        let waiting = incomplete.nth(1).filter(|_| hash.index.pairs.store.sizes().in_use > LARGE_STORE_BYTES);
+        let replaced = waiting.and_then(|place| entries.remove(place));
         entries.push_back(Entry::Incomplete(Arc::new(hash)));
         // Dropping an index may take long, so it happens without the lock.
         drop(entries);
-        drop(oldest);
+        drop((oldest, replaced));
     }
 
     /// The hash of the compaction at `revision`, if it is kept. Reads the store if the hash is incomplete.
@@ -105,6 +113,11 @@ impl CompactionHashes {
         for hash in self.incomplete(revision) {
             self.complete(&hash)?;
         }
+        Ok(self.complete_row(revision))
+    }
+
+    /// The meta row of those hashes up to `revision` that are complete.
+    pub fn complete_row(&self, revision: Revision) -> Option<TableWrite> {
         let mut value = Vec::new();
         for entry in self.0.lock().iter() {
             if let Entry::Complete(hash) = entry
@@ -116,11 +129,7 @@ impl CompactionHashes {
             }
         }
         let value = Some(Bytes::from(value)).filter(|value| !value.is_empty());
-        Ok(value.map(|value| TableWrite {
-            table: Table::Meta,
-            key: Bytes::from_static(ROW),
-            value: Some(value),
-        }))
+        value.map(|value| TableWrite { table: Table::Meta, key: Bytes::from_static(ROW), value: Some(value) })
     }
 
     /// Restores the hashes from their meta row, for a key space that is compacted at `compacted`.

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
+use super::compaction_hashes::LARGE_STORE_BYTES;
 use super::read::Snapshot;
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, REVISION, meta};
 use super::{Error, decode};
@@ -106,11 +107,15 @@ impl Snapshot {
         self.view.pairs.pins.pin(self.view.compacted, until)
     }
 
-    /// The meta row with the hashes of compactions. Reads the store if one of them is incomplete.
+    /// The meta row with the hashes of compactions. Reads a small store if one of them is incomplete, and leaves
+    /// that one out in a large store.
     ///
     /// # Errors
     /// A storage error.
     pub fn hashes_row(&self) -> Result<Option<TableWrite>, Error> {
+        if self.view.pairs.store.sizes().in_use > LARGE_STORE_BYTES {
+            return Ok(self.shared.hashes.complete_row(self.view.compacted));
+        }
         self.shared.hashes.row(self.view.compacted)
     }
 

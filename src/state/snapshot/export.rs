@@ -13,6 +13,9 @@ use crate::storage::{Table, TableWrite};
 
 /// Bytes of pairs in one read of the store.
 const SLICE_BYTES: usize = 256 << 10;
+/// A piece is sent after this many reads, even an empty one. Gigabytes of compacted changes may follow each other, and
+/// the receiver would give up during the silence.
+const MAX_READS_PER_PIECE: usize = 64;
 
 /// The state after one log entry. Compactions keep its data until it is dropped or its pin expires.
 pub struct SnapshotSource {
@@ -178,7 +181,12 @@ impl Iterator for Pieces {
     type Item = Result<Bytes, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        let mut reads = 0;
         while !self.encoder.has_enough() && !matches!(self.part, Part::Done) {
+            reads += usize::from(matches!(self.part, Part::Changes(_)));
+            if reads > MAX_READS_PER_PIECE {
+                return Some(Ok(self.encoder.piece()));
+            }
             if let Err(error) = self.read() {
                 self.part = Part::Done;
                 self.encoder = Encoder::default();

@@ -130,9 +130,11 @@ impl Encoder {
 
     /// The next piece, if any data is left.
     pub fn next_piece(&mut self) -> Option<Bytes> {
-        if self.buffer.len() == PIECE_HEADER_BYTES {
-            return None;
-        }
+        (self.buffer.len() > PIECE_HEADER_BYTES).then(|| self.piece())
+    }
+
+    /// The next piece, even if it is empty.
+    pub fn piece(&mut self) -> Bytes {
         let mut piece = if self.buffer.len() <= MAX_PIECE_BYTES {
             std::mem::replace(&mut self.buffer, Self::begin())
         } else {
@@ -153,7 +155,7 @@ impl Encoder {
         header.put_u32_le(length);
         header.put_u32_le(piece_checksum(self.number, length, payload));
         self.number += 1;
-        Some(piece.freeze())
+        piece.freeze()
     }
 }
 
