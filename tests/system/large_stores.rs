@@ -1,4 +1,4 @@
-//! What a large store needs, at a small size: the load of a profile, slow compactions, and the warning about its memory.
+//! The needs of a large store, at a small size: the load of a profile, slow compactions, and the warning about its memory.
 
 use std::path::Path;
 use std::process::Command;

@@ -29,7 +29,7 @@ const MAX_KEY_BYTES: u64 = 150;
 const USUAL_BYTES_PER_KEY: u64 = 3300;
 /// One part in this many of the quota is enough data to judge the rest.
 const SAMPLE_SHARE: u64 = 10;
-/// Nobody has raised a quota of this size.
+/// Only a higher quota gets a warning before there is data.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 pub(crate) struct QuotaMonitor {

@@ -234,7 +234,7 @@ async fn steady(
     let callers = options.connect(cluster::CONNECTIONS).await?.into_iter();
     let mut callers: Vec<_> = callers.map(|client| KubeCaller::new(client, samples.clone(), clock)).collect();
     let running = match options.profile {
-        // Nobody takes samples yet, and a list in pages has many.
+        // A list in pages would fill the queue of samples, which has no other reader yet.
         Some(_) => tokio::select! {
             stored = RunningPods::stored(&mut callers[0], options) => stored?,
             _ = phase::collect(&mut received, None, None) => unreachable!("this function has a sender"),

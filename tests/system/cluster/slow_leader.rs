@@ -72,6 +72,8 @@ async fn a_slow_leader_hands_over_beside_an_earlier_release() {
     slow_down(&cluster, 0);
     let line = write_until_handover(&cluster).await;
     assert!(line.contains(&format!("{:x}", cluster.id(1))), "{line}");
+    // A request to the old leader would wait for ever, because its own transfer wins.
+    cluster.transfer_leadership_to(1).await;
     cluster.transfer_leadership_to(2).await;
     cluster.put_at(1, "key", "through the earlier release").await;
     assert_eq!(cluster.count_at(0, "key").await, 1);

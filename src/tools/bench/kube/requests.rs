@@ -133,7 +133,7 @@ impl Pages {
     /// # Errors
     /// When the bytes are not an answer to a range.
     pub fn received(&mut self, answer: Bytes) -> Result<Vec<Bytes>, DecodeError> {
-        let page = Page::decode(answer)?;
+        let page = ListPage::decode(answer)?;
         if self.revision == 0 {
             self.revision = page.header.unwrap_or_default().revision;
         }
@@ -146,7 +146,7 @@ impl Pages {
 
 /// An answer to a range. Its pairs stay encoded and are not copied.
 #[derive(Clone, PartialEq, Message)]
-pub struct Page {
+pub struct ListPage {
     #[prost(message, optional, tag = "1")]
     pub header: Option<pb::ResponseHeader>,
     #[prost(bytes = "bytes", repeated, tag = "2")]
@@ -158,12 +158,12 @@ pub struct Page {
 #[derive(Clone, PartialEq, Message)]
 struct StreamedPage {
     #[prost(message, optional, tag = "1")]
-    page: Option<Page>,
+    page: Option<ListPage>,
 }
 
 /// # Errors
 /// When the bytes are not a message of RangeStream.
-pub fn streamed_page(message: Bytes) -> Result<Page, DecodeError> {
+pub fn streamed_page(message: Bytes) -> Result<ListPage, DecodeError> {
     Ok(StreamedPage::decode(message)?.page.unwrap_or_default())
 }
 
