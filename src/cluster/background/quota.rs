@@ -141,7 +141,7 @@ mod tests {
             3,
             "too little data, so the usual size counts"
         );
-        assert_eq!(full_index_bytes(2 * GIB, GIB / 4, GIB / 400) / GIB, 4, "pairs of 100 bytes");
+        assert_eq!(full_index_bytes(2 * GIB, GIB / 4, GIB / 400), 2 * GIB / 100 * 200, "pairs of 100 bytes");
         assert_eq!(full_index_bytes(48 * GIB, 8 * GIB, 8 << 10), (48 << 10) * 250, "pairs of 1 MiB");
     }
 }

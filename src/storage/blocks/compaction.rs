@@ -60,8 +60,10 @@ impl Blocks {
             let Some(block) = self.load(found, |_| true)? else {
                 continue;
             };
-            let changes =
-                block.entries().map(|entry| self.resolve_pair(entry)).collect::<Result<Vec<_>, _>>()?;
+            let mut changes = Vec::with_capacity(block.len());
+            for entry in block.entries() {
+                changes.push(self.resolve_pair(entry)?);
+            }
             let is_all_within = first_reaching(within, block.first().main)
                 .is_some_and(|range| range.start <= block.first().main && block.last().main < range.end);
             slice.block((&block, found.1), &changes, &mut |change| {
