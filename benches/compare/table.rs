@@ -118,6 +118,9 @@ fn starts(report: &Report) -> String {
         Spread::of(values.filter_map(|value| value["start_ms"].as_f64())).median
     };
     let (etcd, decklog) = (start(|case| &case.etcd), start(|case| &case.decklog));
+    if !etcd.is_finite() {
+        return String::new();
+    }
     let label = match report.mode {
         Mode::ThreeMembers => "Start of 3 members on empty directories until all serve",
         _ => "Start on an empty directory until it serves",

@@ -37,6 +37,9 @@ const MIN_DEFRAGMENT_PAUSE: Duration = Duration::from_millis(10);
 const MIN_COMPACTION_PAUSE: Duration = Duration::from_millis(1);
 /// While clients write, a compaction pauses for this part of the time that its slice took, and leaves them the disk.
 const COMPACTION_PAUSE_DIVISOR: u32 = 4;
+/// After a batch, a compaction may take as long as the batch took, up to this time. With a single slice after each
+/// batch, it would fall ever further behind busy writers.
+const MAX_COMPACTION_TURN: Duration = Duration::from_millis(500);
 /// Clients count as writing for this time after a batch.
 const RECENT_WRITE_TIME: Duration = Duration::from_secs(1);
 /// The pause between two steps of the verification after a start. It is longer during writes, because both need the
@@ -338,7 +341,10 @@ impl Persist {
             let verifies = self.unverified_from.map(|_| verifying);
             let timeout =
                 busy.then_some(slice_pause).or(full_disk_pause).or(verifies).unwrap_or(until_upkeep);
-            let Some(work) = mailbox.take(options, timeout) else {
+            // Each batch costs syncs, so fewer of them leave more time for a compaction.
+            let batch_interval =
+                if self.is_removing() { options.small_batch_interval } else { options.batch_interval };
+            let Some(work) = mailbox.take(&PersistOptions { batch_interval, ..*options }, timeout) else {
                 return Ok(());
             };
             self.defragmenting.extend(work.defragment);
@@ -349,11 +355,13 @@ impl Persist {
                 // next start applies them to it.
                 return Ok(());
             }
+            let mut write_time = Duration::ZERO;
             if let Some(batch) = work.batch {
-                self.last_write = Some(Instant::now());
+                let began = *self.last_write.insert(Instant::now());
                 self.update_disk_full(mailbox::bytes_of(&batch) as u64)?;
                 yielding::yield_cpu();
                 self.retry_until_space(mailbox, options, |this| this.write(&batch))?;
+                write_time = began.elapsed();
             }
             if self.progress.disk_full() {
                 self.update_disk_full(0)?;
@@ -364,8 +372,29 @@ impl Persist {
                 let has_more = self.store.evict_unread();
                 next_eviction = Instant::now() + if has_more { EVICTION_PAUSE } else { EVICTION_INTERVAL };
             }
+            self.run_background_turn(mailbox, options, write_time.min(MAX_COMPACTION_TURN))?;
+        }
+    }
+
+    /// Whether a compaction runs that no reader blocks.
+    fn is_removing(&self) -> bool {
+        self.compaction.as_ref().is_some_and(|compaction| !compaction.waits())
+    }
+
+    /// Runs one slice of the work between batches. A compaction goes on for `turn`, unless the operator sets its pace.
+    fn run_background_turn(
+        &mut self,
+        mailbox: &Mailbox,
+        options: &PersistOptions,
+        turn: Duration,
+    ) -> Result<(), Error> {
+        let end = Instant::now() + turn;
+        self.run_background_slice(mailbox, options)?;
+        while options.compaction_pause.is_zero() && self.is_removing() && Instant::now() < end {
+            mailbox.pause(MIN_COMPACTION_PAUSE);
             self.run_background_slice(mailbox, options)?;
         }
+        Ok(())
     }
 
     fn begin_next_compaction(&mut self) {

@@ -32,7 +32,7 @@ use commit::{StoreWriter, WriteState};
 
 /// A slice of a compaction ends after one byte of revisions in `SLICE_SHARE` of the memory, within `SLICE_BYTES`. Each
 /// slice costs two syncs, so larger ones are faster.
-const SLICE_SHARE: usize = 1024;
+const SLICE_SHARE: usize = 256;
 const SLICE_BYTES: RangeInclusive<u64> = 2 << 20..=8 << 20;
 /// The same when the disk is nearly full: the slice must then fit into the ballast.
 const MAX_TIGHT_SLICE_BYTES: u64 = 256 << 10;

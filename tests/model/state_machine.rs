@@ -198,11 +198,11 @@ impl Run {
     /// The hashes of the newest compactions must not change while the compactions remove data.
     fn check_compaction_hashes(&self) {
         for [compacted, revision] in self.naive.compactions.iter().rev().take(KEPT_HASHES).copied() {
-            // Without any key, etcd returns a different hash after the compaction.
-            if revision > self.interrupted && !self.naive.at(revision).is_empty() {
+            if revision > self.interrupted
+                && let Some(expected) = self.naive.compaction_hash(compacted, revision)
+            {
                 let hash = self.member.reader().hash_kv(revision).expect("the hash is kept");
-                let before = self.naive.hash(Pin { revision, compacted }, revision);
-                assert_eq!((hash.compacted.0, Ok(hash.hash)), (compacted, before), "compacted at {revision}");
+                assert_eq!((hash.compacted.0, hash.hash), (compacted, expected), "compacted at {revision}");
             }
         }
     }

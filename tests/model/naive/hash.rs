@@ -10,9 +10,8 @@ use super::{Event, NaiveModel, Pin, to_pair};
 
 impl NaiveModel {
     pub fn hash(&self, pin: Pin, requested: i64) -> Result<u32, ReadError> {
-        let begin = crc32c::crc32c(b"key");
         if requested < 0 {
-            return Ok(begin);
+            return Ok(checksum(std::iter::empty()));
         }
         let at = pin.resolve(requested)?;
         // The live keys at `at`. A key that this revision has deleted and put again is none.
@@ -27,10 +26,16 @@ impl NaiveModel {
             false if live.is_empty() => retained.contains(&event.id()),
             false => live.contains(&event.id()),
         };
-        let counted = self.events.iter().filter(|event| event.revision <= at).filter(counts);
-        Ok(counted.fold(begin, |hash, event| {
-            crc32c::crc32c_append(crc32c::crc32c_append(hash, &stored_key(event)), &stored_value(event))
-        }))
+        Ok(checksum(self.events.iter().filter(|event| event.revision <= at).filter(counts)))
+    }
+
+    /// The hash that a compaction takes. Unlike `hash`, it goes by the changes that it retains, and not by the live
+    /// keys. `None` if it retains nothing, because etcd's hash then depends on what its store has removed so far.
+    pub fn compaction_hash(&self, previous: i64, revision: i64) -> Option<u32> {
+        let retained = self.retained_changes(revision);
+        let changes = self.events.iter().filter(|event| event.revision <= revision);
+        let counted = changes.filter(|event| event.revision > previous || retained.contains(&event.id()));
+        (!retained.is_empty()).then(|| checksum(counted))
     }
 
     /// The last change of each key at or below a revision.
@@ -56,6 +61,12 @@ impl Event {
     pub fn id(&self) -> (i64, u32) {
         (self.revision, self.sub)
     }
+}
+
+fn checksum<'a>(events: impl Iterator<Item = &'a Event>) -> u32 {
+    events.fold(crc32c::crc32c(b"key"), |hash, event| {
+        crc32c::crc32c_append(crc32c::crc32c_append(hash, &stored_key(event)), &stored_value(event))
+    })
 }
 
 fn stored_key(event: &Event) -> Vec<u8> {
