@@ -5,12 +5,12 @@
 #   tests/recipes.sh BINARY [EXAMPLE...]      needs root, and etcd and etcdctl in PATH or $DECKLOG_PEERS
 #
 # A prompt names one host or several, which run the command in turn. The hosts `a$` to `d$` have the addresses 10.0.0.1
-# to 10.0.0.4, and `$` is the operator's machine. Each page gets fresh shells. All of this is in namespaces that end with
-# the script. Missing programs are installed as Debian packages.
+# to 10.0.0.4, and `$` is the operator's machine. Each section gets fresh shells, so it must set its own variables. All of
+# this is in namespaces that end with the script. Missing programs are installed as Debian packages.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 # Each example has fresh hosts. Its first page finds a new cluster, and each later one what the pages before it have left.
-examples=(cluster self-managing tls+users backup audit+troubleshooting migrating)
+examples=(cluster self-managing tls+users backup+lost-quorum audit+maintenance migrating)
 limit=60
 die() { echo "recipes: $*" >&2; exit 1; }
 
@@ -107,7 +107,9 @@ follow() { # follow TEXT: carries out the commands of a page, or of a part of it
   local line host hosts='' command='' expected='' before=$count
   open_fresh_shells
   while IFS= read -r line; do
-    if [[ $line == '> '* ]]; then
+    if [[ $line == '## '* ]]; then
+      open_fresh_shells
+    elif [[ $line == '> '* ]]; then
       command+=$'\n'${line#> }
     elif [[ $line == '```'* || $line =~ ^[a-d]*\$\  ]]; then
       for host in $hosts; do carry_out "$host" "$command" "${expected%$'\n'}"; done
@@ -116,7 +118,7 @@ follow() { # follow TEXT: carries out the commands of a page, or of a part of it
     else
       expected+=$line$'\n'
     fi
-  done < <(sed -n '/^```console$/,/^```$/p' <<<"$1")
+  done < <(sed -n '/^```console$/,/^```$/p; /^## /p' <<<"$1")
   ((count > before)) || die "a page of $example has no commands"
 }
 

@@ -156,14 +156,14 @@ pub fn table(report: &Report) -> String {
     head + &report.cases.iter().map(row).collect::<String>()
 }
 
-/// The row for the README.
+/// The sentence for the README. It is no row of the table, because its figures are counts and no ratios.
 pub fn headline(report: &Report) -> String {
     let floods = || report.cases.iter().filter(|case| case.name != NONE);
     let [decklog, etcd] = [Kind::Decklog, Kind::Etcd].map(|kind| {
         floods().filter(|case| rounds(case, kind).iter().any(|round| round["end"].is_string())).count()
     });
     format!(
-        "| [floods](benches/results/floods.md) in 512 MiB that kill the server or fail other clients, of {} | {decklog} / {etcd} |\n",
+        "\nOf {} [floods](benches/results/floods.md) on a member with 512 MiB, {decklog} killed Decklog or failed its other clients, and {etcd} did so to etcd.\n",
         floods().count()
     )
 }

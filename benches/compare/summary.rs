@@ -79,7 +79,7 @@ pub fn headlines(reports: &[Report]) -> String {
         .iter()
         .find(|report| report.mode == Mode::Floods)
         .map_or(String::new(), crate::floods::headline);
-    format!("{HEAD}{}{floods}{weakest}", rows(reports, |name| HEADLINES.contains(&name)))
+    format!("{HEAD}{}{weakest}{floods}", rows(reports, |name| HEADLINES.contains(&name)))
 }
 
 /// The table for docs/performance.md, below the dates and machines of its figures.

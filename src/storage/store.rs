@@ -3,7 +3,26 @@
 //!
 //! A write has three steps. `blocks` writes full blocks to files and adds its rows to a batch. `engine` writes the
 //! batch, which also has the rows of the small tables. Then `blocks` publishes the new revisions to readers. Reads go
-//! to `blocks`, which gets rows by the trait `BlockRows`. docs/storage.md describes the format.
+//! to `blocks`, which gets rows by the trait `BlockRows`.
+//!
+//! ```text
+//! CURRENT                   "decklog store 2 SUM N": db-N is live; SUM is the CRC32C of N (u64, big endian)
+//! db-N/                     the database with the rows below; a defragmentation writes db-(N+1)
+//! blocks-G/1, 2, ...        full blocks and large pairs; G is N / 2^32, and a received snapshot begins the next G
+//! blocks-G/outlines-1, ...  blocks without values, for a fast start
+//! ballast                   40 MiB that are reserved for a full disk
+//! ```
+//!
+//! The value of each row begins with the CRC32C of the rest: u32, little endian. Numbers in keys are big endian.
+//!
+//! | row | key | value after the checksum |
+//! | --- | --- | --- |
+//! | block | `b`, its first revision: main i64, sub u32 | count u32, changes, as in `blocks/block.rs` |
+//! | block in a file | the same | 0 u32, its extent, and that of its outline if it has one |
+//! | table | `t`, table u8, key | as in `store/tables.rs` |
+//! | applied entry | `a` | index, term, bytes in use: u64, big endian |
+//!
+//! An extent is file, start and length, each u32 and little endian.
 
 mod commit;
 mod memory_limit;

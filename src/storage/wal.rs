@@ -1,6 +1,13 @@
 //! The raft log on disk. It consists of segments of fixed size, which are zeroed before use and reused later. Each
-//! batch takes one record and one flush. Callers decide which entries are removed (`cut`). docs/storage.md has the
-//! format and the rules of recovery.
+//! batch takes one record and one flush. Callers decide which entries are removed (`cut`). `record` has the format,
+//! and docs/storage.md the rules of recovery.
+//!
+//! `ID.wal` is a segment of at least 16 MiB. IDs have 16 hexadecimal digits and rise by one. `N.spare` is a prepared
+//! segment. In the header of a record, `flushed` counts the synced bytes of the segment before that record. The length
+//! `0xffffffff` means that the next segment continues, `0xfffffffe` an orderly stop, and 0 the end of the log.
+//!
+//! Entries of kind 0 hold commands, and those of kind 2 a change of members, both as `EntryBatch` of `proto/log.proto`.
+//! Kind 255 marks that the log continues after a snapshot of this entry.
 
 mod kept;
 mod record;

@@ -1,5 +1,11 @@
 //! Crash tests with real processes. Every acknowledged write survives a crash or damaged files, or the next start is
 //! refused. Seeds are printed, and taken from `DECKLOG_CRASH_SEED`.
+//!
+//! After a kill, the system still has all written data in memory. So `trace.c` records every write, rename and sync of
+//! the server. From this trace, a test builds the disk after a power cut: all synced bytes, and any part of the rest.
+//!
+//! These variables set the number of cases: `DECKLOG_KILLS`, `DECKLOG_CUTS` (or `all`), `DECKLOG_RECOVERY_EVERY`,
+//! `DECKLOG_RECEIVED_CUTS`, `DECKLOG_FLIPS` and `DECKLOG_CONVERSION_CUTS`.
 
 mod conversion;
 mod damaged_files;

@@ -1,6 +1,7 @@
 //! Rules that neither the compiler nor clippy checks: module uses, file lengths, banned words.
 
 mod english;
+mod manual;
 mod modules;
 mod names;
 
@@ -55,6 +56,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/state/etcd_files/",
             "src/server/restore.rs",
             "src/telemetry/metrics/sample/process.rs",
+            "src/telemetry/metrics/table/tests.rs",
             "src/tools/bench/cpu.rs",
             "src/state/auth/jwt/tests.rs",
             "src/net/tls.rs",
@@ -139,7 +141,8 @@ fn documented_log_lines_exist_in_sources() {
     }
     let document = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/troubleshooting.md"));
     let document = document.expect("docs/troubleshooting.md is readable");
-    let cells = column(&document, "fault", 1).chain(column(&document, "it says", 0));
+    let messages = document.split("\n## ").flat_map(|section| column(section, "it says", 0));
+    let cells = column(&document, "fault", 1).chain(messages);
     let quoted: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
     assert!(quoted.len() > 15, "{quoted:#?}");
     let is_placeholder = |word: &str| matches!(word, "..." | "ID" | "X" | "Y" | "\"b\"");
@@ -152,21 +155,6 @@ fn documented_log_lines_exist_in_sources() {
         wrong.extend(parts.filter(|part| !sources.contains(part)));
     }
     assert!(wrong.is_empty(), "docs/troubleshooting.md quotes lines that are not in the sources: {wrong:#?}");
-}
-
-/// The first section of docs/storage.md lists each file of a data directory that docs/operations.md names.
-#[test]
-fn documents_list_the_same_data_files() {
-    let read = |name| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(name));
-    let operations = read("docs/operations.md").expect("docs/operations.md is readable");
-    let storage = read("docs/storage.md").expect("docs/storage.md is readable");
-    let (list, _) = storage.split_once("\n## ").expect("docs/storage.md has sections");
-    let places = column(&operations, "place", 0).filter_map(|cell| cell.split('`').nth(1));
-    let places: Vec<&str> = places.collect();
-    assert!(places.len() > 5, "{places:?}");
-    let missing = places.iter().filter(|file| !list.contains(&format!("DATA-DIR/{file} ")));
-    let missing: Vec<_> = missing.collect();
-    assert!(missing.is_empty(), "docs/storage.md does not list {missing:?}");
 }
 
 /// Shorter deadlines would fail on a busy machine.

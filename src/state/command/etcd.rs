@@ -1,5 +1,9 @@
 //! Entries in etcd's form. They reach the log by an import, and while the cluster is mixed.
 //! Such an entry keeps its bytes, so that etcd's members can get it back. A wrapper tells it from an `EntryBatch`.
+//!
+//! While the cluster is mixed, each command is an entry of its own. etcd's entries cannot name a term, so a command that
+//! is bound to one is appended only by that term's leader. Leases have no checkpoints then, because etcd's leader would
+//! not clear them. Incarnations are not enforced, because etcd has none.
 
 mod decode;
 mod encode;

@@ -7,6 +7,9 @@
 //! All numbers are little endian. A new pair above `MAX_PAIR_BYTES` gets an extent of its own in a block
 //! file. Its change then has the length of that extent as `length`. Instead of the pair, it has the
 //! extent's file and start, each u32.
+//!
+//! A pair is an encoded `mvccpb.KeyValue`. Flag 1 marks a deletion, whose pair has only its key. Flag 2 marks a pair
+//! with an extent of its own. That extent begins with the pair's CRC32C, and `length` includes both.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 

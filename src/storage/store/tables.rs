@@ -1,4 +1,19 @@
 //! The small tables. Each of their rows is a row of the database.
+//!
+//! | table | key | value, big endian |
+//! | --- | --- | --- |
+//! | 0 meta | `revision`, `compact-scheduled`, `compact-finished` | i64 |
+//! | | `compact-hashes` | for each compaction: revision, previous compaction, HashKV; 8 bytes each |
+//! | 1 lease | id i64 | TTL, remaining TTL: i64 |
+//! | 2 alarm | member u64, type i32 | empty, or `s` for a suspended alarm |
+//! | 3 member | id u64 | `etcdserverpb.Member` |
+//! | | `r`, id u64 of a removed member | empty |
+//! | | `d` | the target version of a downgrade, as text |
+//! | | `m` | etcd's cluster version while the cluster is mixed, as text |
+//! | | `s` | the wanted size of the cluster: u32 |
+//! | 4 auth | `s` | authentication is on u8, revision u64 |
+//! | | `u`, name of a user | `authpb.User` |
+//! | | `r`, name of a role | `authpb.Role` |
 
 use std::collections::HashMap;
 

@@ -1,4 +1,8 @@
-//! Every metric with the name, type, labels and buckets that etcd's users know.
+//! Every metric with the name, type, labels and buckets that etcd's users know. docs/metrics.md is generated from the
+//! rows of Decklog's own metrics.
+
+#[cfg(test)]
+mod tests;
 
 use prometheus::core::Collector;
 use prometheus::{
@@ -48,6 +52,9 @@ macro_rules! table {
         }
 
         impl $table {
+            #[cfg(test)]
+            const ROWS: &[tests::Row] = &[$(($name, stringify!($type), &[$($label),*], $help)),*];
+
             pub(super) fn new(registry: &Registry) -> Self {
                 $(let $field = make!($type, $name, $help, [$($label),*], $buckets);
                   register(registry, &$field);)*

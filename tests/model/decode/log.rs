@@ -78,7 +78,7 @@ fn any_entry_is_decoded_or_refused() {
     });
 }
 
-/// A record in the format of docs/storage.md. Its checksums are valid for any payload.
+/// A record in the format of `src/storage/wal/record.rs`. Its checksums are valid for any payload.
 fn record(offset: usize, length: u32, flushed: u32, payload: &[u8]) -> Vec<u8> {
     let sum = |bytes: &[u8]| {
         let sum = crc32c::crc32c_append(crc32c::crc32c(&1_u64.to_le_bytes()), &(offset as u64).to_le_bytes());

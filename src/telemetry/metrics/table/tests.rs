@@ -1,0 +1,61 @@
+//! Generates docs/metrics.md from the table of metrics, and checks that the file is current.
+
+use super::{InternalMetrics, MetricTable, UNUSED};
+
+/// The name of a metric, its type in the table, its labels and its help text.
+pub(super) type Row = (&'static str, &'static str, &'static [&'static str], &'static str);
+
+const INTRODUCTION: &str = "\
+# Metrics
+
+Made from `src/telemetry/metrics/table.rs` (`DECKLOG_WRITE_DOCS=1 cargo test --lib metrics_document`).
+
+`/metrics` has etcd's metrics under etcd's names, so its dashboards and alerts keep working. This page lists the metrics that Decklog adds.
+[deploy/alerts.yaml](../deploy/alerts.yaml) has alert rules for both kinds.
+
+| metric | type | labels | meaning |
+| --- | --- | --- | --- |
+";
+
+const LABELS: &str = "
+## Labels
+
+| label | values |
+| --- | --- |
+| `certificate` | the name of the flag that gives the certificate |
+| `check` | `start`, `periodic` or `compaction`: [when the members compared their data](cluster.md#compare-the-data) |
+| `kind` | `live` or `history` for bytes; `read` or `write` for calls |
+| `pool` | one of the [pools of memory](overload.md#the-pools) |
+| `prefix` | a child of `--metrics-prefix`. [Without that flag](usage.md#api-and-metrics), these metrics are absent |
+| `To` | the id of a member, in hexadecimal |
+
+## Metrics of etcd that stay at zero
+
+They describe bbolt's pages, etcd's snapshot files and its v2 store, which Decklog does not have.
+
+";
+
+fn markdown() -> String {
+    let all = InternalMetrics::ROWS.iter().chain(MetricTable::ROWS);
+    let mut own: Vec<&Row> = all.filter(|(name, ..)| name.starts_with("decklog_")).collect();
+    own.sort();
+    let mut text = INTRODUCTION.to_owned();
+    for (name, kind, labels, help) in own {
+        let kind = kind.trim_start_matches("Float").trim_end_matches("Vec").to_lowercase();
+        let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
+        text += &format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", "));
+    }
+    text += LABELS;
+    text.extend(UNUSED.iter().map(|(_, name, ..)| format!("- `{name}`\n")));
+    text
+}
+
+#[test]
+fn metrics_document_is_up_to_date() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/metrics.md");
+    if std::env::var_os("DECKLOG_WRITE_DOCS").is_some() {
+        std::fs::write(path, markdown()).expect("docs is writable");
+    }
+    let written = std::fs::read_to_string(path).expect("docs/metrics.md is there");
+    assert!(written == markdown(), "write it again: DECKLOG_WRITE_DOCS=1 cargo test --lib metrics_document");
+}
