@@ -1,10 +1,6 @@
 //! The stage after `apply`: it writes batches to the store and flushes them. Between batches, it runs compaction and
 //! defragmentation in slices. Only this stage writes to the store. It acknowledges nothing, because the log has
 //! already made the entries durable.
-//!
-//! A slice of a compaction has 2 to 8 MiB, depending on the memory. The next slice is read ahead while one is written.
-//! While clients write, the compaction pauses for a quarter of each slice's time. A running compaction is finished
-//! before the newest one begins.
 
 mod mailbox;
 mod scrub;
@@ -385,7 +381,7 @@ impl Persist {
         self.compaction.as_ref().is_some_and(|compaction| !compaction.waits())
     }
 
-    /// Runs one slice of the work between batches. A compaction goes on for `turn`, unless the operator sets its pace.
+    /// Runs one slice of the work between batches. A compaction continues for `turn`, unless the operator sets its pace.
     fn run_background_turn(
         &mut self,
         mailbox: &Mailbox,

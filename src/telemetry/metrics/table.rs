@@ -53,7 +53,7 @@ macro_rules! table {
 
         impl $table {
             #[cfg(test)]
-            const ROWS: &[tests::Row] = &[$(($name, stringify!($type), &[$($label),*], $help)),*];
+            const ROWS: &[tests::MetricRow] = &[$(($name, stringify!($type), &[$($label),*], $help)),*];
 
             pub(super) fn new(registry: &Registry) -> Self {
                 $(let $field = make!($type, $name, $help, [$($label),*], $buckets);

@@ -3,7 +3,7 @@
 use super::{InternalMetrics, MetricTable, UNUSED};
 
 /// The name of a metric, its type in the table, its labels and its help text.
-pub(super) type Row = (&'static str, &'static str, &'static [&'static str], &'static str);
+pub(super) type MetricRow = (&'static str, &'static str, &'static [&'static str], &'static str);
 
 const INTRODUCTION: &str = "\
 # Metrics
@@ -37,7 +37,7 @@ They describe bbolt's pages, etcd's snapshot files and its v2 store, which Deckl
 
 fn markdown() -> String {
     let all = InternalMetrics::ROWS.iter().chain(MetricTable::ROWS);
-    let mut own: Vec<&Row> = all.filter(|(name, ..)| name.starts_with("decklog_")).collect();
+    let mut own: Vec<&MetricRow> = all.filter(|(name, ..)| name.starts_with("decklog_")).collect();
     own.sort();
     let mut text = INTRODUCTION.to_owned();
     for (name, kind, labels, help) in own {
