@@ -36,7 +36,7 @@ gives '{}' "decklog:$version" 'store-2=https://store-2.store-headless.apps.svc.c
   --initial-root-password-file 'kind: NetworkPolicy' 'kind: PodDisruptionBudget' '!command:' '!exec:' '!monitoring.coreos.com'
 gives '{tls: {clients: false, peers: false}, auth: {enabled: false}, networkPolicy: {enabled: false}}' \
   '!https:' '!kind: Secret' '!password' '!NetworkPolicy'
-gives '{tls: {existingSecret: mine}, auth: {existingSecret: ours, secretKey: word}}' 'name: mine' 'name: ours' '!kind: Secret'
+gives '{tls: {existingSecret: mine}, auth: {existingSecret: "2024", secretKey: word}}' 'name: "mine"' 'name: "2024"' '!kind: Secret'
 gives '{tls: {issuerRef: {name: internal}}}' 'kind: Certificate' '"*.store-headless.apps.svc.cluster.local"' '!ca.key'
 gives '{monitoring: {serviceMonitor: true, alerts: true, labels: {release: ours}}}' \
   'kind: ServiceMonitor' 'alert: DecklogHasNoLeader' 'release: ours'
@@ -60,6 +60,7 @@ refuses 'auth: {enabled: null}' enabled
 refuses 'image: {tag: 1.10}' tag
 refuses 'volume: {size: 8GB}' size
 refuses 'compaction: {mode: hourly}' mode
+refuses 'compaction: {mode: revision}' 'number of revisions'
 refuses 'continueAlone: store-1' continueAlone
 refuses 'backup: {to: /tmp/backup}' s3://
 refuses 'backup: {to: "s3://a/b", existingClaim: c}' 'set only one'

@@ -4,7 +4,9 @@
 size: 3
 
 # The name of the StatefulSet and of the clients' Service; by default that of the release. It cannot change later.
+# Set it if this is a subchart, because the parent's objects may have the name of the release.
 fullnameOverride: ""
+# The DNS domain of the Kubernetes cluster. It cannot change after the members have formed their cluster.
 clusterDomain: cluster.local
 
 image:
@@ -36,7 +38,7 @@ tls:
 auth:
   # A new cluster gets the user root, and serves no client without a login.
   enabled: true
-  # Your Secret with root's password. By default, the chart generates one, and keeps it.
+  # Your Secret with root's password, without a line break at its end. By default, the chart generates one, and keeps it.
   existingSecret: ""
   secretKey: password
 
@@ -45,6 +47,7 @@ backup:
   to: ""
   # Instead: a PersistentVolumeClaim that all members can mount.
   existingClaim: ""
+  # How far back a restore can go.
   keep: 7d
   # A Secret whose entry `key` encrypts the backup.
   keySecret: ""
@@ -77,7 +80,8 @@ networkPolicy:
   enabled: true
   clientsFrom: []
 
-# Further flags of docs/flags.md, such as --quota-backend-bytes=4294967296. They override those of the chart.
+# Further flags of docs/flags.md, such as --quota-backend-bytes=4294967296. They override those of the chart,
+# except for the name, the data directory and the flags that decide on membership.
 extraArgs: []
 extraEnv: []
 extraVolumes: []

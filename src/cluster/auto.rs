@@ -1,11 +1,12 @@
 //! `--initial-cluster-state=auto`: a member asks the others what they hold, and then founds a cluster, joins one, or
-//! waits. `applicant` and `majority` decide, without clock, disk or network. `survey` asks, and `reporter` answers.
-//! `server` carries the decisions out.
+//! waits. `applicant`, `returning` and `majority` decide, without clock, disk or network. `survey` asks, and `reporter`
+//! answers. `server` carries the decisions out.
 
 mod applicant;
 mod majority;
 mod report;
 mod reporter;
+mod returning;
 mod status;
 mod survey;
 #[cfg(test)]
@@ -15,5 +16,6 @@ pub(crate) use applicant::{Applicant, ApplicantSettings, AutoNotes, BackupConten
 pub(crate) use majority::recovery_code;
 pub(crate) use report::{ClusterView, FoundingPlan, Holding, ListedMember, MemberReport, PeerAnswer};
 pub(crate) use reporter::Reporter;
+pub(crate) use returning::{ReturnVerdict, judge_return};
 pub(crate) use status::{AutoStatus, WaitLog};
-pub(crate) use survey::{REPORT_PATH, request_change, survey};
+pub(crate) use survey::{REPORT_PATH, request_change, survey, survey_within};

@@ -2,6 +2,7 @@
 //! `cluster/auto` has the rules.
 
 mod backup;
+mod returning;
 mod survivor;
 
 use std::time::{Duration, Instant};
@@ -105,17 +106,24 @@ async fn decide(
                       majority, the log names a code for --continue-alone";
         return Err(Error::Stage { stage: "the start", reason: reason.to_owned() });
     }
-    let stored = read_notes(config)?;
+    let mut stored = read_notes(config)?;
     let mut removed = None;
     if datadir::is_initialised(&config.data_dir) {
         // The start reports an identity that cannot be read.
-        let member = datadir::identity(&config.data_dir).ok().map(|identity| identity.member);
-        removed =
-            member.filter(|member| stored.as_ref().is_some_and(|notes| notes.removed == Some(member.0)));
-        if removed.is_none() {
+        let Ok(identity) = datadir::identity(&config.data_dir) else {
             status.publish(unopened(config, auto));
             return Ok(None);
+        };
+        if stored.as_ref().is_none_or(|notes| notes.removed != Some(identity.member.0)) {
+            status.publish(unopened(config, auto));
+            if returning::is_still_member(config, &identity, status, tls).await? {
+                return Ok(None);
+            }
+            tracing::warn!("this member was removed while it was down, and waits until a cluster wants it");
+            note_removal(config)?;
+            stored = read_notes(config)?;
         }
+        removed = Some(identity.member);
     }
     if let Some(contradiction) = &auto.contradiction {
         return Err(Error::FirstStart(contradiction.clone()));
@@ -152,11 +160,16 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
         return Ok(false);
     }
     let identity = datadir::identity(&config.data_dir)?;
-    let known = datadir::KnownMembers::of(&datadir::Places::of(&config.data_dir, None).home)?;
-    let seen = known.members().unwrap_or(identity.members).into_iter().flat_map(|member| member.peer_urls);
+    let seen = known_members(config, &identity)?.into_iter().flat_map(|member| member.peer_urls);
     let (removed, cluster) = (Some(identity.member.0), Some(identity.cluster.0));
     write_notes(config, &AutoNotes { id: new_id(), removed, cluster, seen: seen.collect(), founded: None })?;
     Ok(true)
+}
+
+/// The members of the cluster, as the data directory last knew them.
+fn known_members(config: &Config, identity: &MemberIdentity) -> Result<Vec<InitialMember>, Error> {
+    let known = datadir::KnownMembers::of(&datadir::Places::of(&config.data_dir, None).home)?;
+    Ok(known.members().unwrap_or_else(|| identity.members.clone()))
 }
 
 /// The plan by which the member in the directory has founded this cluster.

@@ -100,7 +100,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     runtime.shutdown_background();
     match result {
         Ok(text) => console::print(&text),
-        Err(error) => console::print_error(&format!("decklog resize: {error}")),
+        Err(error) => console::print_error(&format!("decklog resize: {}", without_program(&error))),
     }
 }
 
@@ -236,7 +236,12 @@ fn passing_reason(error: client::Error) -> Result<String, Error> {
             _ => {}
         }
     }
-    Ok(error.to_string().trim_start_matches("decklog: ").to_owned())
+    Ok(without_program(&error))
+}
+
+/// The server's own errors begin with its name, which this command's name already has.
+fn without_program(error: &impl ToString) -> String {
+    error.to_string().trim_start_matches("decklog: ").to_owned()
 }
 
 fn names<'a>(members: impl Iterator<Item = &'a Member>) -> String {

@@ -46,19 +46,19 @@ projected:
   sources:
     {{- if or .Values.tls.clients .Values.tls.peers }}
     - secret:
-        name: {{ include "decklog.tlsSecret" . }}
+        name: {{ include "decklog.tlsSecret" . | quote }}
         items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
     {{- end }}
     {{- if .Values.auth.enabled }}
     - secret:
-        name: {{ include "decklog.rootSecret" . }}
+        name: {{ include "decklog.rootSecret" . | quote }}
         items: [{key: {{ quote .Values.auth.secretKey }}, path: root-password}]
     {{- end }}
     {{- with .Values.backup.keySecret }}
-    - secret: {name: {{ . }}, items: [{key: key, path: backup.key}]}
+    - secret: {name: {{ quote . }}, items: [{key: key, path: backup.key}]}
     {{- end }}
     {{- with .Values.backup.s3CaConfigMap }}
-    - configMap: {name: {{ . }}, items: [{key: ca.crt, path: s3-ca.crt}]}
+    - configMap: {name: {{ quote . }}, items: [{key: ca.crt, path: s3-ca.crt}]}
     {{- end }}
 {{- end }}
 

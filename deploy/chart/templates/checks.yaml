@@ -6,6 +6,9 @@
 {{- if and .Values.tls.existingSecret .Values.tls.issuerRef }}
 {{- fail "tls.existingSecret and tls.issuerRef both provide the certificate: set only one" }}
 {{- end }}
+{{- if and (eq .Values.compaction.mode "revision") (not (regexMatch "^\"?[0-9]+\"?$" (toJson .Values.compaction.retention))) }}
+{{- fail "in the mode revision, compaction.retention is a number of revisions: set one, such as 100000" }}
+{{- end }}
 {{- with .Values.backup }}
 {{- if and .to .existingClaim }}
 {{- fail "backup.to and backup.existingClaim both name a target: set only one" }}

@@ -37,7 +37,8 @@ spec:
 {{- else }}
 {{- $old := lookup "v1" "Secret" .Release.Namespace (include "decklog.tlsSecret" .) }}
 {{- $data := $old.data }}
-{{- $serial := toString (int .Values.tls.serial) }}
+{{- /* The certificate has the domain in its names. */}}
+{{- $serial := printf "%d/%s" (int .Values.tls.serial) .Values.clusterDomain }}
 {{- if ne $serial (dig "metadata" "annotations" "decklog/serial" "" $old) }}
 {{- $ca := "" }}
 {{- if not $old }}

@@ -90,7 +90,7 @@ spec:
           envFrom:
             - configMapRef: {name: {{ $name }}}
             {{- with $backup.s3Secret }}
-            - secretRef: {name: {{ . }}}
+            - secretRef: {name: {{ quote . }}}
             {{- end }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
@@ -106,7 +106,7 @@ spec:
             {{- if .Values.auth.enabled }}
             - {name: ETCDCTL_USER, value: root}
             - name: ETCDCTL_PASSWORD
-              valueFrom: {secretKeyRef: {name: {{ include "decklog.rootSecret" . }}, key: {{ quote .Values.auth.secretKey }}}}
+              valueFrom: {secretKeyRef: {name: {{ include "decklog.rootSecret" . | quote }}, key: {{ quote .Values.auth.secretKey }}}}
             {{- end }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
@@ -137,7 +137,7 @@ spec:
         - {{ include "decklog.files" . | indent 10 | trim }}
         - {name: tmp, emptyDir: {}}
         {{- with $backup.existingClaim }}
-        - {name: backup, persistentVolumeClaim: {claimName: {{ . }}}}
+        - {name: backup, persistentVolumeClaim: {claimName: {{ quote . }}}}
         {{- end }}
         {{- range .Values.extraVolumes }}
         - {{ toJson . }}

@@ -30,6 +30,16 @@ const TOO_SLOW: &str = "timed out";
 
 /// Returns an answer for each URL, and for each address of the service. A service without addresses has one, too.
 pub(crate) async fn survey(urls: &BTreeSet<String>, service: Option<&Url>, tls: &Tls) -> Vec<PeerAnswer> {
+    survey_within(ANSWER_TIMEOUT, urls, service, tls).await
+}
+
+/// Like `survey`, with another time for the answers.
+pub(crate) async fn survey_within(
+    time: Duration,
+    urls: &BTreeSet<String>,
+    service: Option<&Url>,
+    tls: &Tls,
+) -> Vec<PeerAnswer> {
     let silent = |place: String, is_of_service, why: &str| PeerAnswer {
         place,
         is_of_service,
@@ -53,7 +63,7 @@ pub(crate) async fn survey(urls: &BTreeSet<String>, service: Option<&Url>, tls: 
     let mut open: FuturesUnordered<_> = questions
         .map(|(number, (target, asked))| async move { (number, ask(target, &asked, tls).await) })
         .collect();
-    let mut deadline = Instant::now() + ANSWER_TIMEOUT;
+    let mut deadline = Instant::now() + time;
     while let Ok(Some((number, report))) = timeout_at(deadline, open.next()).await {
         answers[number].report = report;
         if answers[number].view().is_some_and(ClusterView::is_confirmed) {

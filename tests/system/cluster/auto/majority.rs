@@ -45,10 +45,31 @@ async fn members_that_were_given_up_return() {
     hosts.add_flag(&flag);
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;
-    for host in [1, 2] {
-        hosts.start_until_ready(&[host]).await;
-    }
+    // Together they are a majority of the old cluster.
+    hosts.start_until_ready(&[1, 2]).await;
     hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn an_old_majority_waits_beside_a_new_cluster() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.kill(&[1, 2]);
+    hosts.lose_data(&[0]);
+    let all_founders = hosts.launches[0].clone();
+    let only_founder = format!("--initial-cluster=m-0={}", all_founders.peer_url());
+    hosts.launches[0].more_flags.push(only_founder);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "discarded").await;
+
+    hosts.start(&[1, 2]);
+    for host in [1, 2] {
+        hosts.until_waiting(host, "serves another cluster").await;
+    }
+    hosts.lose_data(&[0]);
+    hosts.launches[0] = all_founders;
+    hosts.start(&[0]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
 }
 
 #[tokio::test]
