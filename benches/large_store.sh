@@ -32,7 +32,7 @@ declare -a pids
 client() { echo "http://127.0.0.$1:23790"; }
 peer() { echo "http://127.0.0.$1:23800"; }
 ctl() { "$decklog" ctl --endpoints "$(client "$1")" --command-timeout 1h "${@:2}"; } # ctl MEMBER ARGUMENTS...
-status() { ctl "$1" endpoint status -w fields | sed -n "s/^\"$2\" : //p"; }          # status MEMBER FIELD
+status() { ctl "$1" endpoint status -w fields | sed -n "/^\"$2\" : /{s///p;q}"; } # status MEMBER FIELD
 metric() { curl --silent "$(client "$1")/metrics" | awk "/^$2/ { sum += \$2 } END { print sum + 0 }"; }
 peak_mib() { awk '/VmHWM/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
 gigabytes() { du -s --block-size=1MB "$1" | awk '{ printf "%.1f GB", $1 / 1000 }'; }

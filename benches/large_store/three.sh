@@ -35,7 +35,7 @@ sleep 60
 catch_up "away for 60 s"
 stop 3 KILL
 rm -rf three-3
-catch_up wiped --rejoin
+catch_up wiped --rejoin --promote-when-ready
 
 touch three-done
 wait "$loading"
