@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-const PROTO_FILES: [&str; 12] = [
+const PROTO_FILES: [&str; 13] = [
     "proto/rpc.proto",
     "proto/kv.proto",
     "proto/auth.proto",
@@ -15,6 +15,7 @@ const PROTO_FILES: [&str; 12] = [
     "proto/move.proto",
     "proto/size.proto",
     "proto/usage.proto",
+    "proto/console.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -226,10 +226,10 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// Every RPC for clients: service, method, whether the client streams, whether the server streams.
 pub const RPCS: &[(&str, &str, bool, bool)] = include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
 
-pub(crate) use generated::size;
 pub use generated::{
     authpb, decklog as log, etcdserverpb, health, membershippb, moving, peer, usage, v3electionpb, v3lockpb,
 };
+pub(crate) use generated::{console, size};
 
 #[expect(clippy::allow_attributes, clippy::too_many_lines, reason = "generated from proto/")]
 mod generated {
@@ -248,6 +248,10 @@ mod generated {
     /// The service behind `decklog du` and `decklog top`.
     pub mod usage {
         tonic::include_proto!("decklogusage");
+    }
+    /// The services behind the web console.
+    pub mod console {
+        tonic::include_proto!("decklogconsole");
     }
     /// Users, roles, permissions.
     pub mod authpb {

@@ -3,6 +3,7 @@
 
 mod auth;
 mod cluster;
+mod console;
 mod context;
 mod election;
 mod guard;

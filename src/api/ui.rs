@@ -1,6 +1,8 @@
 //! The web console at `/ui`. Its files are part of the program, and hold no data. The page calls the JSON gateway with
 //! the rights of its user. `decklog ui` serves the same files.
 
+pub(crate) mod search;
+
 use bytes::Bytes;
 use http::header::{
     ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, LOCATION, REFERRER_POLICY,
@@ -34,8 +36,8 @@ const FILES: &[(&str, &str, &str)] = files! {
     "text/javascript; charset=utf-8":
         "api.js" "browser.js" "bytes.js" "chart.js" "cluster.js" "dialog.js" "diff.js" "dom.js" "edit.js"
         "field.js" "format.js" "history.js" "key.js" "keys.js" "leases.js" "listing.js" "live.js" "load.js"
-        "main.js" "metrics.js" "protobuf.js" "rights.js" "space.js" "tree.js" "treemap.js" "users.js"
-        "value.js";
+        "main.js" "metrics.js" "protobuf.js" "rights.js" "search.js" "space.js" "tree.js" "treemap.js"
+        "users.js" "value.js";
 };
 
 /// The answer of a member with the console. `None` if the request is for another handler.

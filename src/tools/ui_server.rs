@@ -4,6 +4,7 @@
 //! It travels in a header, which the pages of other sites cannot set. Other local users do not know it.
 
 mod relay;
+mod search;
 mod survey;
 
 use std::convert::Infallible;

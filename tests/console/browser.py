@@ -88,6 +88,11 @@ class PageTest(unittest.TestCase):
         field.clear()
         field.send_keys(text)
 
+    def log_in(self, user: str, password: str) -> None:
+        self.type("[name=user]", user)
+        self.type("[name=password]", password)
+        self.click("Log in")
+
     def confirm(self, verb: str) -> None:
         self.click(verb, "dialog button")
         self.see_all([], "dialog")

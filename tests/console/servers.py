@@ -76,6 +76,12 @@ def fetch(url: str, body: object = None, headers: dict[str, str] | None = None, 
         return Answer(answer.status, answer.headers, answer.read())
 
 
+def relayed(link: str, path: str, body: object, method: str | None = None) -> Answer:
+    """A request to `decklog ui`, with the secret of its link."""
+    site, secret = link.split("/ui/#secret=")
+    return fetch(site + path, body, {"decklog-secret": secret}, method)
+
+
 class Member:
     def __init__(self, name: str, scheme: str) -> None:
         self.name = name

@@ -41,11 +41,6 @@ def expect_all_answers(link: str) -> None:
 
 
 class Access(PageTest):
-    def log_in(self, user: str, password: str) -> None:
-        self.type("[name=user]", user)
-        self.type("[name=password]", password)
-        self.click("Log in")
-
     def expect_rights_of_ann(self) -> None:
         self.click("Keys")
         self.see_all(["paint/ 1", "shared/ 1"], ".node")

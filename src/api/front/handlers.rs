@@ -12,6 +12,7 @@ use super::unary_calls::{Handler, answer};
 use crate::api::rpc::{self, Rule};
 use crate::api::v2::V2Api;
 use crate::wire::MessageDecoder;
+use crate::wire::console::names_server::Names;
 use crate::wire::etcdserverpb::auth_server::Auth;
 use crate::wire::etcdserverpb::cluster_server::Cluster;
 use crate::wire::etcdserverpb::kv_server::{Kv, KvServer};
@@ -115,6 +116,7 @@ const UNARY: &[UnaryRow] = &[
     ("/decklogsize.Size/SetSize", Rule::Admin, confirmed!(Admin, cluster.set_size)),
     ("/decklogusage.Usage/Space", Rule::User, by_service!(kv.space)),
     ("/decklogusage.Usage/Load", Rule::User, by_service!(kv.load)),
+    ("/decklogconsole.Names/Search", Rule::User, by_service!(kv.search)),
     ("/grpc.health.v1.Health/Check", Rule::Public, by_service!(health.check)),
     ("/grpc.health.v1.Health/List", Rule::Public, by_service!(health.list)),
 ];

@@ -36,9 +36,10 @@ export class Browser {
     this.#keepFresh();
   }
 
-  /** @param {Bytes} [key] */
-  href(key) {
-    return route("keys", { ...(this.prefix && { prefix: quote(this.prefix) }), ...(key && { key: quote(key) }) });
+  /** @param {Bytes} [key] @param {Bytes} [part] The part of a name that is searched. */
+  href(key = "", part = "") {
+    const given = Object.entries({ prefix: this.prefix, part, key }).filter(([, bytes]) => bytes);
+    return route("keys", Object.fromEntries(given.map(([name, bytes]) => [name, quote(bytes)])));
   }
 
   /** Starts or ends the watch, as the switch says. */

@@ -6,6 +6,7 @@ import { button, fill, h, route } from "./dom.js";
 import { create } from "./edit.js";
 import { KeyView } from "./key.js";
 import { mayWrite, ownRights } from "./rights.js";
+import { Matches } from "./search.js";
 import { moveByKey } from "./tree.js";
 
 const TYPING_MS = 250;
@@ -16,12 +17,8 @@ export function showKeys(first, signal) {
   const readable = rights.then((known) => known.readable);
   /** The tree reports an error. @param {(known: Rights) => boolean} test */
   const allows = (test) => rights.then(test, () => false);
-  const search = h("input", {
-    type: "search",
-    placeholder: "Search by prefix",
-    ariaLabel: "Prefix",
-    spellcheck: false,
-  });
+  const field = (/** @type {string} */ name) => h("input", { type: "search", name, spellcheck: false });
+  const [search, contains] = [field("prefix"), field("part")];
   const live = h("input", { type: "checkbox", checked: true, onchange: () => browser?.follow() });
   const tree = h("nav", { className: "tree", ariaLabel: "Keys", onkeydown: (event) => moveByKey(tree, event) });
   const detail = h("div", "detail");
@@ -29,39 +26,51 @@ export function showKeys(first, signal) {
   let browser;
   /** @type {KeyView | undefined} */
   let chosen;
+  /** They replace the tree while the user searches for a part of a name. @type {Matches | undefined} */
+  let matches;
 
   /** @param {Bytes} key */
   const written = async (key) => {
     browser?.root.notice(key, true);
     await browser?.root.refresh();
-    location.hash = browser?.href(key) ?? "";
+    location.hash = browser?.href(key, matches?.part) ?? "";
   };
   /** @type {PageUpdate} */
   const update = (params) => {
-    const [prefix, key] = ["prefix", "key"].map((name) => unquote(params.get(name) ?? ""));
+    const [prefix, part, key] = ["prefix", "part", "key"].map((name) => unquote(params.get(name) ?? ""));
     if (browser?.prefix !== prefix) {
       browser?.end.abort();
       browser = new Browser(prefix, readable, live, (changed) => chosen?.notice(changed));
       if (unquote(search.value) !== prefix) search.value = quote(prefix);
-      fill(tree, browser.root.element);
     }
+    if (matches?.prefix !== prefix || matches.part !== part) {
+      matches?.end.abort();
+      matches = part ? new Matches(prefix, part, readable, (found) => browser?.href(found, part) ?? "") : undefined;
+    }
+    if (unquote(contains.value) !== part) contains.value = quote(part);
     const { root, listed, feed } = browser;
+    const list = (matches ?? root).element;
+    if (!list.isConnected) fill(tree, list);
     chosen?.end.abort();
     const isWritable = allows((known) => mayWrite(known, key));
-    chosen = key ? new KeyView(key, browser.href(), written, isWritable) : undefined;
+    chosen = key ? new KeyView(key, browser.href("", part), written, isWritable) : undefined;
     fill(detail, chosen?.element ?? feed);
     for (const marked of tree.querySelectorAll("[aria-current]")) marked.ariaCurrent = null;
-    if (key) listed.then(() => (chosen?.key === key ? root.reveal(key) : undefined));
+    if (matches) matches.mark(key);
+    else if (key) listed.then(() => (chosen?.key === key ? root.reveal(key) : undefined));
   };
 
   let typing = 0;
-  search.oninput = () => {
+  const labels = [h("label", "", "Begins with", search), h("label", "", "Contains", contains)];
+  const filters = h("div", { className: "filters", role: "search" }, ...labels);
+  filters.oninput = () => {
     clearTimeout(typing);
-    typing = setTimeout(() => location.replace(route("keys", { prefix: search.value })), TYPING_MS);
+    const params = { prefix: search.value, ...(contains.value && { part: contains.value }) };
+    typing = setTimeout(() => location.replace(route("keys", params)), TYPING_MS);
   };
-  search.onkeydown = ({ key }) => {
+  filters.onkeydown = ({ key, target }) => {
     if (key === "ArrowDown") /** @type {HTMLElement | null} */ (tree.querySelector(".node"))?.focus();
-    if (key === "Enter" && search.value) {
+    if (key === "Enter" && target === search && search.value) {
       clearTimeout(typing);
       location.hash = route("keys", { prefix: search.value, key: search.value });
     }
@@ -70,10 +79,11 @@ export function showKeys(first, signal) {
     clearTimeout(typing);
     browser?.end.abort();
     chosen?.end.abort();
+    matches?.end.abort();
   };
   const add = button("New key", () => create(browser?.prefix ?? "", written));
   allows((known) => known.writable.length > 0).then((isAllowed) => isAllowed || add.remove());
   const tools = h("div", "row", h("h1", "grow", "Keys"), h("label", "row", live, "Live"), add);
   update(first);
-  return { view: h("div", "stack", h("section", "card stack", tools, search, tree), detail), update };
+  return { view: h("div", "stack", h("section", "card stack", tools, filters, tree), detail), update };
 }

@@ -55,6 +55,7 @@ type Responses = {
   "auth/user/get": { roles?: string[] };
   "auth/user/list": { users?: string[] };
   "cluster/member/list": { members?: Member[] };
+  "console/search": { keys?: string[]; next?: string; examined?: string };
   "kv/range": { header: Header; kvs?: KeyValue[]; more?: boolean; count?: string };
   "kv/txn": { succeeded?: boolean; responses?: { response_range?: { kvs?: KeyValue[] } }[] };
   "lease/leases": { leases?: { ID: string }[] };

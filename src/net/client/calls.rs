@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use crate::wire::{etcdserverpb as pb, moving, size, usage};
+use crate::wire::{console, etcdserverpb as pb, moving, size, usage};
 
 /// A request with one response.
 pub(crate) trait UnaryCall: Message {
@@ -133,6 +133,12 @@ impl UnaryCall for size::SetSizeRequest {
     const PATH: &str = "/decklogsize.Size/SetSize";
     // The tool repeats it, and shows the reason meanwhile.
     const IS_REPEATABLE: bool = WRITE;
+}
+
+impl UnaryCall for console::SearchRequest {
+    type Response = console::SearchResponse;
+    const PATH: &str = "/decklogconsole.Names/Search";
+    const IS_REPEATABLE: bool = READ;
 }
 
 impl UnaryCall for usage::SpaceRequest {

@@ -13,7 +13,7 @@ use super::{ClientSession, Token, with_token};
 use crate::wire::etcdserverpb::cluster_client::ClusterClient;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
 use crate::wire::etcdserverpb::{self as pb, RequestOp};
-use crate::wire::{moving, usage};
+use crate::wire::{console, moving, usage};
 
 /// A member notices the loss of its leader within two election timeouts, which are 2 s by default.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,6 +41,7 @@ pub(super) fn is_local(path: &str, message: &[u8]) -> bool {
         | pb::DefragmentRequest::PATH
         | pb::SnapshotRequest::PATH
         | pb::LeaseLeasesRequest::PATH
+        | console::SearchRequest::PATH
         | moving::MoveStatusRequest::PATH
         | usage::SpaceRequest::PATH
         | usage::LoadRequest::PATH => true,

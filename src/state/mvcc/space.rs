@@ -1,4 +1,5 @@
 //! Adds up the space that the children of a prefix take. It reads only the index, so writes keep no totals for it.
+//! The search for a part of a name walks the index in the same way.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,25 +22,34 @@ const HUGE_PAIR_BYTES: usize = 16 << 20;
 const OVERVIEW_LEVELS: usize = 2;
 
 impl Snapshot {
+    /// The keys of the index that are both in `wanted` and in `spans`, and whether each exists now. The spans are sorted
+    /// and do not overlap.
+    pub(crate) fn names<'a>(
+        &'a self,
+        wanted: &'a KeySpan,
+        spans: &'a [KeySpan],
+    ) -> impl Iterator<Item = (&'a [u8], bool)> {
+        self.entries(wanted, spans).map(|entry| (entry.key(), !entry.history().newest.is_tombstone()))
+    }
+
+    fn entries<'a>(&'a self, wanted: &'a KeySpan, spans: &'a [KeySpan]) -> impl Iterator<Item = Entry<'a>> {
+        spans.iter().flat_map(move |(from, to)| {
+            let to = [to, &wanted.1].into_iter().flatten().min();
+            self.view.tree.range(from.max(&wanted.0), to.map(|to| &to[..]))
+        })
+    }
+
     /// The `limit` largest children of `prefix`. Only keys in `spans` count, which are sorted and do not overlap.
     pub(crate) fn space(&self, prefix: &[u8], spans: &[KeySpan], limit: usize) -> SpaceResponse {
-        let (first, end) = prefix::span(prefix);
+        let wanted = prefix::span(prefix);
         let (mut largest, steps) = (Largest::new(limit), YieldCounter::new(true));
         let mut child: Option<(&[u8], Share)> = None;
-        for (from, to) in spans {
-            let to = [to, &end].into_iter().flatten().min();
-            for entry in self.view.tree.range(from.max(&first), to.map(|to| &to[..])) {
-                let name = prefix::child(entry.key(), prefix.len());
-                if let Some((name, share)) = child.take_if(|(before, _)| *before != name) {
-                    largest.add(name, share);
-                }
-                add_key(
-                    &mut child.get_or_insert((name, Share::default())).1,
-                    entry,
-                    self.compacted(),
-                    &steps,
-                );
+        for entry in self.entries(&wanted, spans) {
+            let name = prefix::child(entry.key(), prefix.len());
+            if let Some((name, share)) = child.take_if(|(before, _)| *before != name) {
+                largest.add(name, share);
             }
+            add_key(&mut child.get_or_insert((name, Share::default())).1, entry, self.compacted(), &steps);
         }
         if let Some((name, share)) = child {
             largest.add(name, share);

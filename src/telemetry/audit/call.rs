@@ -39,6 +39,7 @@ const READS: &[&str] = &[
     "MoveStatus",
     "Space",
     "Load",
+    "Search",
 ];
 /// The methods for health checks, and streams whose messages are recorded one by one.
 const ROUTINE: [&str; 4] = ["Check", "List", "Watch", "LeaseKeepAlive"];

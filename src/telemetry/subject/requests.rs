@@ -8,7 +8,7 @@ use crate::state::command::{Kind, MemberChange};
 use crate::state::members::size::set_by;
 use crate::wire::log::auth_change::Kind as AuthKind;
 use crate::wire::log::member_change::Kind as MemberKind;
-use crate::wire::{etcdserverpb as pb, moving, size, usage, v3electionpb, v3lockpb};
+use crate::wire::{console, etcdserverpb as pb, moving, size, usage, v3electionpb, v3lockpb};
 
 /// Further peer URLs of a request are left out.
 const MAX_URLS: usize = 16;
@@ -90,6 +90,12 @@ impl CallSubject {
             "Txn" => Self::of_command(&Kind::Txn(decode(message)?)),
             "Space" => key("prefix", decode::<usage::SpaceRequest>(message)?.prefix),
             "Load" => key("prefix", decode::<usage::LoadRequest>(message)?.prefix),
+            "Search" => {
+                let console::SearchRequest { from, to, .. } = decode(message)?;
+                // In a range, the byte 0 is both the lowest key and the lack of an end.
+                let [from, to] = [from, to].map(|bound| bound.max(Bytes::from_static(&[0])));
+                Self::default().with_range("get", &from, &to).with("keys_only", true)
+            }
             "Lock" => Self::of_queue(&decode::<v3lockpb::LockRequest>(message)?.name),
             "Unlock" => key("delete", decode::<v3lockpb::UnlockRequest>(message)?.key),
             "Campaign" => Self::of_queue(&decode::<v3electionpb::CampaignRequest>(message)?.name),

@@ -14,24 +14,27 @@ use hyper::body::Incoming;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
 use serde_json::{Value, json};
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
+use super::search;
 use crate::api::front::encode_json;
 use crate::api::ui::{self, JSON};
-use crate::net::client::{self, EtcdClient, StreamedCall};
+use crate::net::client::{self, EtcdClient, StreamedCall, UnaryCall};
 use crate::wire::DESCRIPTORS;
+use crate::wire::console::SearchRequest;
 use crate::wire::etcdserverpb::WatchRequest;
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
 /// The unary calls, by their paths in the gateway. All but `TXN` only read.
-const CALLS: [(&str, &str); 14] = [
+const CALLS: [(&str, &str); 15] = [
     ("/v3/auth/role/get", "/etcdserverpb.Auth/RoleGet"),
     ("/v3/auth/role/list", "/etcdserverpb.Auth/RoleList"),
     ("/v3/auth/status", "/etcdserverpb.Auth/AuthStatus"),
     ("/v3/auth/user/get", "/etcdserverpb.Auth/UserGet"),
     ("/v3/auth/user/list", "/etcdserverpb.Auth/UserList"),
     ("/v3/cluster/member/list", "/etcdserverpb.Cluster/MemberList"),
+    ("/v3/console/search", SearchRequest::PATH),
     ("/v3/kv/range", "/etcdserverpb.KV/Range"),
     ("/v3/kv/txn", TXN),
     ("/v3/lease/leases", "/etcdserverpb.Lease/LeaseLeases"),
@@ -63,8 +66,14 @@ pub(super) async fn call(client: &EtcdClient, path: &str, request: &[u8]) -> Res
     let known = CALLS.iter().find(|(known, _)| *known == path);
     let (_, rpc) = known.ok_or_else(|| Status::not_found("the console does not make this call"))?;
     let method = method(rpc)?;
-    let request = encode_json(&method.input(), request).map_err(invalid)?;
-    let answer = client.unary(rpc, request.into(), *rpc != TXN).await.map_err(status_of)?;
+    let request = Bytes::from(encode_json(&method.input(), request).map_err(invalid)?);
+    let answer = match client.unary(rpc, request.clone(), *rpc != TXN).await.map_err(status_of) {
+        Err(status) if *rpc == SearchRequest::PATH && status.code() == Code::Unimplemented => {
+            let request = SearchRequest::decode(request).map_err(invalid)?;
+            search::by_ranges(client, request).await?.encode_to_vec().into()
+        }
+        answer => answer?,
+    };
     to_json(&method, &answer)
 }
 

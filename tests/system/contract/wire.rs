@@ -12,8 +12,15 @@ use serde_json::Value;
 use crate::contract::tables::{assert_same, table, text};
 
 /// Packages that are not etcd's: log entries, messages between members, and gRPC's health service.
-const OTHER_PACKAGES: [&str; 6] =
-    ["decklog", "decklogmove", "decklogpeer", "decklogsize", "decklogusage", "grpc.health.v1"];
+const OTHER_PACKAGES: [&str; 7] = [
+    "decklog",
+    "decklogconsole",
+    "decklogmove",
+    "decklogpeer",
+    "decklogsize",
+    "decklogusage",
+    "grpc.health.v1",
+];
 
 #[test]
 fn wire_format_matches_etcd() {
