@@ -57,6 +57,9 @@ struct Arguments {
     /// through a tunnel.
     #[arg(long)]
     cluster: bool,
+    /// Refuse all changes, whatever rights the user has.
+    #[arg(long)]
+    read_only: bool,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -73,6 +76,7 @@ enum Error {
 
 struct Site {
     secret: String,
+    read_only: bool,
     client: EtcdClient,
     members: MemberClients,
 }
@@ -87,7 +91,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         .unwrap_or_else(|error| console::print_error(&format!("decklog ui: {error}")))
 }
 
-async fn serve(Arguments { port, cluster, connection }: Arguments) -> Result<ExitCode, Error> {
+async fn serve(Arguments { port, cluster, read_only, connection }: Arguments) -> Result<ExitCode, Error> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| Error::Listen(port, error))?;
     let client = connection.client(console::ask_password).await?;
@@ -104,7 +108,7 @@ async fn serve(Arguments { port, cluster, connection }: Arguments) -> Result<Exi
         (false, false) => Trusted::VerifiedServers,
         (false, true) => Trusted::Endpoints,
     };
-    let site = Rc::new(Site { secret, client, members: MemberClients::new(trusted) });
+    let site = Rc::new(Site { secret, read_only, client, members: MemberClients::new(trusted) });
     let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");
@@ -133,11 +137,12 @@ impl Site {
         let whole = match (request.method(), request.uri().path()) {
             (_, "/") => ui::redirect(),
             _ if !self.admits(&request) => ui::response(StatusCode::FORBIDDEN, TEXT, NO_SECRET),
-            (&Method::POST, _) => return relay::answer(&self.client, request).await,
+            (&Method::POST, _) => return relay::answer(&self.client, request, self.read_only).await,
             (&Method::GET, "/metrics") => self.metrics().await,
             (&Method::GET, "/ui/members.json") => relay::response(self.members.survey(&self.client).await),
             (&Method::GET, ui::SESSION) => {
-                let session = json!({ "endpoints": self.client.endpoints(), "user": self.client.user() });
+                let (endpoints, user) = (self.client.endpoints(), self.client.user());
+                let session = json!({ "endpoints": endpoints, "user": user, "read_only": self.read_only });
                 ui::response(StatusCode::OK, JSON, session.to_string())
             }
             _ => ui::response(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"),

@@ -23,6 +23,8 @@ export const session = {
   /** The endpoints of `decklog ui`. Empty if a member serves the page. */
   endpoints: /** @type {string[]} */ ([]),
   user: "",
+  /** `decklog ui --read-only` refuses all writes, so the page offers none. */
+  isReadOnly: false,
   /** Called when the server wants a login. */
   onRefused: () => {},
 };
@@ -34,9 +36,10 @@ export async function connect() {
     localStorage.setItem("secret", secret);
     history.replaceState(null, "", "#/cluster");
   }
-  /** @type {{ endpoints?: string[], user?: string }} */
+  /** @type {{ endpoints?: string[], user?: string, read_only?: boolean }} */
   const found = await (await send("session.json")).json();
   session.endpoints = found.endpoints ?? [];
+  session.isReadOnly = found.read_only ?? false;
   session.user = found.user ?? sessionStorage.getItem("user") ?? "";
 }
 

@@ -2,7 +2,7 @@
 
 import { connect, logIn, logOut, session } from "./api.js";
 import { showCluster } from "./cluster.js";
-import { button, fill, h, note, problem, route } from "./dom.js";
+import { badge, button, fill, h, note, problem, route } from "./dom.js";
 import { showKeys } from "./keys.js";
 import { showLeases } from "./leases.js";
 import { showLoad } from "./load.js";
@@ -42,6 +42,7 @@ function turnTo(name, show, params = new URLSearchParams()) {
     account,
     h("span", "muted", session.endpoints.join(", ")),
     h("strong", "", session.user),
+    session.isReadOnly && badge("read only", "accent"),
     canLogOut && button("Log out", leave),
   );
 }

@@ -13,8 +13,14 @@ export function rangeOf({ key = "", range_end = "" }) {
   return { from, to: end === "\0" ? END : end || `${from}\0` };
 }
 
-/** Only a cluster with a quorum tells roles. Without one, the last answer serves. @param {AbortSignal} signal */
+/** @param {AbortSignal} signal @returns {Promise<Rights>} */
 export async function ownRights(signal) {
+  const rights = await grantedRights(signal);
+  return session.isReadOnly ? { ...rights, writable: [] } : rights;
+}
+
+/** Only a cluster with a quorum tells roles. Without one, the last answer serves. @param {AbortSignal} signal */
+async function grantedRights(signal) {
   if (!session.user) return ALL_RIGHTS;
   const item = `rights of ${session.user}`;
   // On etcd, only root gets the status.

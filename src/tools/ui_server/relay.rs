@@ -25,9 +25,10 @@ use crate::wire::DESCRIPTORS;
 use crate::wire::console::SearchRequest;
 use crate::wire::etcdserverpb::WatchRequest;
 
-const TXN: &str = "/etcdserverpb.KV/Txn";
-/// The unary calls, by their paths in the gateway. All but `TXN` only read.
-const CALLS: [(&str, &str); 15] = [
+/// The only call with which the page writes.
+const TXN: (&str, &str) = ("/v3/kv/txn", "/etcdserverpb.KV/Txn");
+/// The unary calls that cannot write, whatever their request is, by their paths in the gateway.
+const READS: [(&str, &str); 14] = [
     ("/v3/auth/role/get", "/etcdserverpb.Auth/RoleGet"),
     ("/v3/auth/role/list", "/etcdserverpb.Auth/RoleList"),
     ("/v3/auth/status", "/etcdserverpb.Auth/AuthStatus"),
@@ -36,7 +37,6 @@ const CALLS: [(&str, &str); 15] = [
     ("/v3/cluster/member/list", "/etcdserverpb.Cluster/MemberList"),
     ("/v3/console/search", SearchRequest::PATH),
     ("/v3/kv/range", "/etcdserverpb.KV/Range"),
-    ("/v3/kv/txn", TXN),
     ("/v3/lease/leases", "/etcdserverpb.Lease/LeaseLeases"),
     ("/v3/lease/timetolive", "/etcdserverpb.Lease/LeaseTimeToLive"),
     ("/v3/maintenance/status", "/etcdserverpb.Maintenance/Status"),
@@ -46,7 +46,11 @@ const CALLS: [(&str, &str); 15] = [
 ];
 
 /// Answers a POST.
-pub(super) async fn answer(client: &EtcdClient, request: Request<Incoming>) -> Response<Body> {
+pub(super) async fn answer(
+    client: &EtcdClient,
+    request: Request<Incoming>,
+    is_read_only: bool,
+) -> Response<Body> {
     let (head, body) = request.into_parts();
     // Base64 makes bytes longer.
     let body = Limited::new(body, client.settings().max_request_bytes.saturating_mul(2)).collect().await;
@@ -56,19 +60,25 @@ pub(super) async fn answer(client: &EtcdClient, request: Request<Incoming>) -> R
             Ok(lines) => return ui::response(StatusCode::OK, JSON, "").map(|_empty| lines),
             Err(status) => Err(status),
         },
-        (path, Ok(body)) => call(client, path, &body.to_bytes()).await,
+        (path, Ok(body)) if path == TXN.0 && !is_read_only => call(client, TXN.1, &body.to_bytes()).await,
+        (path, Ok(_)) if path == TXN.0 => Err(Status::permission_denied("decklog ui runs with --read-only")),
+        (path, Ok(body)) => read(client, path, &body.to_bytes()).await,
     };
     response(answer).map(Body::new)
 }
 
-/// Makes the unary call that has this path in the gateway.
-pub(super) async fn call(client: &EtcdClient, path: &str, request: &[u8]) -> Result<Value, Status> {
-    let known = CALLS.iter().find(|(known, _)| *known == path);
+/// Makes the call of `READS` that has this path in the gateway.
+pub(super) async fn read(client: &EtcdClient, path: &str, request: &[u8]) -> Result<Value, Status> {
+    let known = READS.iter().find(|(known, _)| *known == path);
     let (_, rpc) = known.ok_or_else(|| Status::not_found("the console does not make this call"))?;
+    call(client, rpc, request).await
+}
+
+async fn call(client: &EtcdClient, rpc: &'static str, request: &[u8]) -> Result<Value, Status> {
     let method = method(rpc)?;
     let request = Bytes::from(encode_json(&method.input(), request).map_err(invalid)?);
-    let answer = match client.unary(rpc, request.clone(), *rpc != TXN).await.map_err(status_of) {
-        Err(status) if *rpc == SearchRequest::PATH && status.code() == Code::Unimplemented => {
+    let answer = match client.unary(rpc, request.clone(), rpc != TXN.1).await.map_err(status_of) {
+        Err(status) if rpc == SearchRequest::PATH && status.code() == Code::Unimplemented => {
             let request = SearchRequest::decode(request).map_err(invalid)?;
             search::by_ranges(client, request).await?.encode_to_vec().into()
         }
@@ -95,11 +105,11 @@ pub(super) fn status_of(error: client::Error) -> Status {
 /// Requests and responses are lines. The stream ends with its first error.
 async fn watch(client: &EtcdClient, lines: &[u8]) -> Result<Body, Status> {
     let method = method(WatchRequest::PATH)?;
-    let read = |line: &[u8]| {
+    let parse = |line: &[u8]| {
         let request = encode_json(&method.input(), line).map_err(invalid)?;
         WatchRequest::decode(request.as_slice()).map_err(invalid)
     };
-    let mut requests = lines.trim_ascii().split(|byte| *byte == b'\n').map(read);
+    let mut requests = lines.trim_ascii().split(|byte| *byte == b'\n').map(parse);
     let first = requests.next().expect("a split has at least one part")?;
     let others: Vec<_> = requests.collect::<Result<_, _>>()?;
     // A watch continues after its last request. With open requests, it would outlive the page.

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::relay::{call, status_of};
+use super::relay::{read, status_of};
 use crate::net::client::{ClientIdentity, EtcdClient};
 use crate::wire::etcdserverpb::{Member, MemberListRequest};
 
@@ -69,9 +69,9 @@ impl MemberClients {
             known.map_or_else(|| client.only(url), Ok).map_err(status_of)?.with_limit(Some(MEMBER_LIMIT));
         self.clients.borrow_mut().insert(url.to_owned(), own.clone());
         own.within_limit(own.connect()).await.map_err(status_of)?;
-        let status = call(&own, "/v3/maintenance/status", b"{}").await?;
+        let status = read(&own, "/v3/maintenance/status", b"{}").await?;
         // etcd does not have this call.
-        let moving = call(&own, "/v3/move/status", b"{}").await.ok();
+        let moving = read(&own, "/v3/move/status", b"{}").await.ok();
         Ok(json!({ "status": status, "move": moving }))
     }
 
