@@ -5,9 +5,10 @@ import { quote, toText, unquote } from "./bytes.js";
 import { ask, Objection } from "./dialog.js";
 import { diffView } from "./diff.js";
 import { h, note } from "./dom.js";
-import { valueField } from "./field.js";
+import { jsonTest, valueField } from "./field.js";
 import { count, number } from "./format.js";
-import { comparable, isJson } from "./value.js";
+import { isJson } from "./json.js";
+import { comparable } from "./value.js";
 
 /** The key is not the one that the user has seen. */
 class Conflict extends Error {
@@ -53,12 +54,16 @@ function subject(pair) {
 export function create(prefix, done) {
   const name = h("input", { className: "mono", value: quote(prefix), required: true, spellcheck: false });
   const value = valueField("");
-  const act = async () => {
-    const key = unquote(name.value);
-    await put(key, undefined, value.read());
+  /** @param {Bytes} [accepted] A value that the user wants although it is no JSON. @returns {Promise<void>} */
+  const save = async (accepted) => {
+    const [key, fresh] = [unquote(name.value), value.read()];
+    if (fresh !== accepted && jsonTest("")(toText(fresh) ?? "") && !holdsJson(fresh)) {
+      throw new Objection("This value begins like JSON, but is not JSON.", "Write it anyway", () => save(fresh));
+    }
+    await put(key, undefined, fresh);
     done(key);
   };
-  ask({ title: "New key", verb: "Create", act }, h("label", "", "Key", name), value.element);
+  ask({ title: "New key", verb: "Create", act: () => save() }, h("label", "", "Key", name), value.element);
 }
 
 /** @param {KeyValue} pair @param {() => void} done */

@@ -2,6 +2,7 @@
 
 import { toArray, toHex, toText } from "./bytes.js";
 import { button, choice, fill, h, note } from "./dom.js";
+import { indent, isJson, JSON_TOKEN } from "./json.js";
 import { kubernetesFields } from "./protobuf.js";
 
 /** @typedef {import("./protobuf.js").Field} Field */
@@ -9,10 +10,8 @@ import { kubernetesFields } from "./protobuf.js";
 
 /** Longer texts are shown on request, and without colours. */
 const SHORT_CHARACTERS = 100_000;
-const MAX_INDENT = 32;
 /** The fields of an object, on all its levels together. */
 const MAX_FIELDS = 5000;
-const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[^\s"{}[\],:]+|\S/g;
 
 /** The forms that a value has, the most readable first. @param {Bytes} value @returns {Form[]} */
 function formsOf(value) {
@@ -56,29 +55,6 @@ function plain(text) {
   const view = h("pre", "code", text.slice(0, SHORT_CHARACTERS));
   if (text.length > SHORT_CHARACTERS) view.append(button("Show the rest", () => fill(view, text), "more"));
   return view;
-}
-
-/** @param {string} text */
-export function isJson(text) {
-  try {
-    return JSON.parse(text) instanceof Object;
-  } catch {
-    return false;
-  }
-}
-
-/** Changes only white space. Parsing and printing would round large numbers. @param {string} json */
-export function indent(json) {
-  let [depth, text] = [0, ""];
-  const newLine = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
-  for (const [token] of json.matchAll(JSON_TOKEN)) {
-    const step = Number(token === "{" || token === "[") - Number(token === "}" || token === "]");
-    depth += step;
-    if (step < 0) text += newLine();
-    text += token === ":" ? ": " : token;
-    if (step > 0 || token === ",") text += newLine();
-  }
-  return text;
 }
 
 /** @param {string} json */
