@@ -73,7 +73,9 @@ class ReadOnly(PageTest):
         self.click("History")
         self.see("current", ".version")
         self.assertEqual(self.texts(".title button"), [])
-        self.assertNotIn("New key", self.texts("button"))
+        self.click("app/", ".node")
+        self.see_all(["app/ Export"], ".folder-actions")
+        self.assertFalse({"New key", "Import"} & set(self.texts("button")))
 
         passed = {labels.split('"')[1] for labels, count in calls().items() if count != before[labels]}
         self.assertEqual(passed | {"Watch"}, READS)

@@ -117,3 +117,16 @@ class Search(PageTest):
         self.assertLessEqual(max(len(response["keys"]) for response in responses), 3)
         self.driver.get(f"{member.page}#/keys?prefix=1&part=09999")
         self.see_all(["109999"], ".node")
+
+        # The limits of a folder need a store of this size, too.
+        member.put("0", "")
+        self.driver.get(f"{member.page}#/keys?prefix=0")
+        self.click("Delete folder")
+        self.see("100,001 keys", "dialog")
+        self.click("Delete", "dialog button")
+        self.see("too many keys", "dialog")
+        self.confirm("Cancel")
+        self.click("Export")
+        self.click("Export", "dialog button")
+        self.see("exceeds the limits", "dialog")
+        self.assertEqual(member.get("0"), b"")

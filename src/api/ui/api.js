@@ -1,10 +1,12 @@
 // Calls to the server of this page: a member, or `decklog ui`. There are no cookies, so other sites have no rights.
 
 /** gRPC's status codes. */
+export const INVALID = 3;
 export const DENIED = 7;
 export const OUT_OF_RANGE = 11;
 export const UNIMPLEMENTED = 12;
 export const UNAVAILABLE = 14;
+export const UNAUTHENTICATED = 16;
 
 const NEEDS_LOGIN = /(user name is empty|invalid auth token|revision of auth store is old)$/;
 /** The errors of a member's login when most members are down. */

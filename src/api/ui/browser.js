@@ -21,14 +21,15 @@ export class Browser {
   /**
    * @param {Bytes} prefix @param {Promise<KeyRange[]>} readable @param {HTMLInputElement} live
    * @param {(key?: Bytes) => void} onChange Without a key, any may have changed.
+   * @param {(path: Bytes) => void} onFolder
    */
-  constructor(prefix, readable, live, onChange) {
+  constructor(prefix, readable, live, onChange, onFolder) {
     this.prefix = prefix;
     this.readable = readable;
     this.live = live;
     this.onChange = onChange;
     /** @type {import("./tree.js").Tree} */
-    const tree = { readable, signal: this.end.signal, href: (key) => this.href(key) };
+    const tree = { readable, signal: this.end.signal, href: (key) => this.href(key), onFolder };
     // The search field shows the folders of the prefix.
     this.root = new Folder(tree, prefix, prefix.lastIndexOf("/") + 1);
     this.listed = this.root.refresh();

@@ -16,7 +16,7 @@ export class Objection extends Error {
 }
 
 /**
- * The dialog stays open if the action fails, and shows why.
+ * The dialog stays open if the action fails, and shows why. The returned signal fires when it closes.
  * @param {{ title: string, verb: string, tone?: string, act: Action }} action @param {Content[]} children
  */
 export function ask({ title, verb, tone = "primary", act }, ...children) {
@@ -67,4 +67,15 @@ export function ask({ title, verb, tone = "primary", act }, ...children) {
   document.body.append(dialog);
   dialog.showModal();
   (form.querySelector("input") ?? form.querySelector("textarea") ?? cancel).focus();
+  return open.signal;
+}
+
+/** Reports the result of an action. @param {string} title @param {Content[]} children */
+export function tell(title, ...children) {
+  const close = button("Close", () => dialog.close(), "primary");
+  const content = h("div", "stack", h("h2", "", title), ...children, h("div", "row end", close));
+  const dialog = h("dialog", { ariaLabel: title, onclose: () => dialog.remove() }, content);
+  dialog.oncancel = () => dialog.close();
+  document.body.append(dialog);
+  dialog.showModal();
 }

@@ -131,6 +131,13 @@ export function load(parent, content) {
   return parent;
 }
 
+/** Has the browser save a file. @param {string} name @param {BlobPart[]} parts */
+export function download(name, parts) {
+  const href = URL.createObjectURL(new Blob(parts, { type: "application/octet-stream" }));
+  h("a", { href, download: name }).click();
+  URL.revokeObjectURL(href);
+}
+
 /** Waits, and then goes on waiting while the tab is hidden. @param {number} milliseconds */
 export async function pause(milliseconds) {
   await new Promise((resolve) => setTimeout(resolve, milliseconds));

@@ -43,11 +43,16 @@ function difference(theirs, own) {
   return [note("Overwriting it removes the lines with -, and adds those with +."), diffView(...comparable(value, own))];
 }
 
+/** @param {Bytes} key A key or a folder. */
+export function kubernetesWarning(key) {
+  const warning = "This goes past the API server of Kubernetes, and past all its checks.";
+  return key.startsWith("/registry/") && h("p", "note warn", warning);
+}
+
 /** @param {KeyValue} pair */
 function subject(pair) {
   const key = atob(pair.key);
-  const warning = "This goes past the API server of Kubernetes, and past all its checks.";
-  return [h("p", "mono", quote(key)), key.startsWith("/registry/") && h("p", "note warn", warning)];
+  return [h("p", "mono", quote(key)), kubernetesWarning(key)];
 }
 
 /** @param {Bytes} prefix @param {(key: Bytes) => void} done */

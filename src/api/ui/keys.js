@@ -4,6 +4,7 @@ import { Browser } from "./browser.js";
 import { quote, unquote } from "./bytes.js";
 import { button, fill, h, route } from "./dom.js";
 import { create } from "./edit.js";
+import { folderActions, importFolder } from "./folder.js";
 import { KeyView } from "./key.js";
 import { mayWrite, ownRights } from "./rights.js";
 import { Matches } from "./search.js";
@@ -21,6 +22,7 @@ export function showKeys(first, signal) {
   const [search, contains] = [field("prefix"), field("part")];
   const live = h("input", { type: "checkbox", checked: true, onchange: () => browser?.follow() });
   const tree = h("nav", { className: "tree", ariaLabel: "Keys", onkeydown: (event) => moveByKey(tree, event) });
+  const folder = h("div", { className: "row folder-actions", role: "group", ariaLabel: "Folder" });
   const detail = h("div", "detail");
   /** @type {Browser | undefined} */
   let browser;
@@ -35,12 +37,24 @@ export function showKeys(first, signal) {
     await browser?.root.refresh();
     location.hash = browser?.href(key, matches?.part) ?? "";
   };
+  const writtenMany = () => {
+    browser?.root.invalidate();
+    browser?.root.refresh();
+    chosen?.notice();
+  };
+  /** The tree reports an error. @param {Bytes} path */
+  const chooseFolder = (path) =>
+    rights.then(
+      (known) => fill(folder, ...folderActions(path, known, writtenMany)),
+      () => {},
+    );
   /** @type {PageUpdate} */
   const update = (params) => {
     const [prefix, part, key] = ["prefix", "part", "key"].map((name) => unquote(params.get(name) ?? ""));
     if (browser?.prefix !== prefix) {
       browser?.end.abort();
-      browser = new Browser(prefix, readable, live, (changed) => chosen?.notice(changed));
+      browser = new Browser(prefix, readable, live, (changed) => chosen?.notice(changed), chooseFolder);
+      chooseFolder(prefix);
       if (unquote(search.value) !== prefix) search.value = quote(prefix);
     }
     if (matches?.prefix !== prefix || matches.part !== part) {
@@ -51,6 +65,8 @@ export function showKeys(first, signal) {
     const { root, listed, feed } = browser;
     const list = (matches ?? root).element;
     if (!list.isConnected) fill(tree, list);
+    // The actions work on a whole folder, and not on the matches.
+    folder.hidden = matches !== undefined;
     chosen?.end.abort();
     const isWritable = allows((known) => mayWrite(known, key));
     chosen = key ? new KeyView(key, browser.href("", part), written, isWritable) : undefined;
@@ -82,8 +98,14 @@ export function showKeys(first, signal) {
     matches?.end.abort();
   };
   const add = button("New key", () => create(browser?.prefix ?? "", written));
-  allows((known) => known.writable.length > 0).then((isAllowed) => isAllowed || add.remove());
-  const tools = h("div", "row", h("h1", "grow", "Keys"), h("label", "row", live, "Live"), add);
+  const additions = h(
+    "div",
+    "row",
+    button("Import", () => importFolder(writtenMany)),
+    add,
+  );
+  allows((known) => known.writable.length > 0).then((isAllowed) => isAllowed || additions.remove());
+  const tools = h("div", "row", h("h1", "grow", "Keys"), h("label", "row", live, "Live"), additions);
   update(first);
-  return { view: h("div", "stack", h("section", "card stack", tools, filters, tree), detail), update };
+  return { view: h("div", "stack", h("section", "card stack", tools, filters, tree, folder), detail), update };
 }

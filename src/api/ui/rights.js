@@ -67,3 +67,9 @@ export function within(ranges, prefix) {
   }));
   return parts.filter((part) => part.from < part.to);
 }
+
+/** Whether the ranges have all keys with a prefix. @param {KeyRange[]} ranges @param {Bytes} prefix */
+export function covers(ranges, prefix) {
+  const { from, to } = prefixRange(prefix);
+  return ranges.some((one) => one.from <= from && to <= one.to);
+}

@@ -11,6 +11,7 @@ import { childOf, list } from "./listing.js";
  * @property {Promise<KeyRange[]>} readable
  * @property {AbortSignal} signal
  * @property {(key: Bytes) => string} href
+ * @property {(path: Bytes) => void} onFolder Gets the folder that the user has clicked.
  */
 /** @typedef {{ item: HTMLElement, label: HTMLElement, keys?: HTMLElement, folder?: Folder }} Row */
 
@@ -111,12 +112,18 @@ export class Folder {
     const name = h("span", "name", quote(path.slice(this.hidden)) || "(this prefix)");
     const keys = isFolder ? h("span", "muted") : undefined;
     const label = isFolder
-      ? h("button", { ariaExpanded: "false", onclick: () => this.#toggle(path, row) }, name, keys)
+      ? h("button", { ariaExpanded: "false", onclick: () => this.#choose(path, row) }, name, keys)
       : h("a", { href: this.tree.href(path) }, name);
     Object.assign(label, { className: "node", title: quote(path) });
     label.onanimationend = () => label.classList.remove("changed");
     const row = { item: h("li", "", label), label, keys };
     return row;
+  }
+
+  /** @param {Bytes} path @param {Row} row */
+  #choose(path, row) {
+    this.tree.onFolder(path);
+    this.#toggle(path, row);
   }
 
   /** @param {Bytes} path @param {Row} row */

@@ -21,6 +21,11 @@ type KeyValue = {
   version?: string;
   lease?: string;
 };
+type OperationResponse = {
+  response_range?: { kvs?: KeyValue[] };
+  response_delete_range?: { deleted?: string };
+  response_txn?: { succeeded?: boolean };
+};
 type WatchEvent = { type?: "DELETE"; kv: KeyValue };
 type WatchResponse = {
   created?: boolean;
@@ -57,7 +62,7 @@ type Responses = {
   "cluster/member/list": { members?: Member[] };
   "console/search": { keys?: string[]; next?: string; examined?: string };
   "kv/range": { header: Header; kvs?: KeyValue[]; more?: boolean; count?: string };
-  "kv/txn": { succeeded?: boolean; responses?: { response_range?: { kvs?: KeyValue[] } }[] };
+  "kv/txn": { succeeded?: boolean; responses?: OperationResponse[] };
   "lease/leases": { leases?: { ID: string }[] };
   "lease/timetolive": { TTL?: string; grantedTTL?: string; keys?: string[] };
   "maintenance/status": MemberStatus;

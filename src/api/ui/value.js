@@ -1,7 +1,7 @@
 // The forms of a value: a Kubernetes object, JSON, text and hex.
 
 import { toArray, toHex, toText } from "./bytes.js";
-import { button, choice, fill, h, note } from "./dom.js";
+import { button, choice, download, fill, h, note } from "./dom.js";
 import { indent, isJson, JSON_TOKEN } from "./json.js";
 import { kubernetesFields } from "./protobuf.js";
 
@@ -36,7 +36,8 @@ export function valueView(value, wanted) {
     fill(body, form.draw?.() ?? plain(form.text()));
   };
   const names = forms.map(({ name }) => name);
-  const tools = [choice(names, show, wanted.name), h("span", "grow"), button("Download", () => download(value))];
+  const save = button("Download", () => download("value", [toArray(value)]));
+  const tools = [choice(names, show, wanted.name), h("span", "grow"), save];
   return h("div", "stack", h("div", "row", ...tools), body);
 }
 
@@ -104,11 +105,4 @@ function fieldTree(all) {
       return h("details", { open: name !== "managedFields" }, h("summary", "", label), ...draw(children));
     });
   return [...draw(all), isCut && note("Further fields are not shown.")];
-}
-
-/** @param {Bytes} value */
-function download(value) {
-  const href = URL.createObjectURL(new Blob([toArray(value)], { type: "application/octet-stream" }));
-  h("a", { href, download: "value" }).click();
-  URL.revokeObjectURL(href);
 }

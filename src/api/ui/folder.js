@@ -1,0 +1,162 @@
+// The dialogs that export, import and delete a folder: all keys that begin with a prefix.
+
+import { call } from "./api.js";
+import { prefixRange, quote, rangeFields, unquote } from "./bytes.js";
+import { ask, tell } from "./dialog.js";
+import { button, download, fill, h, load, messageOf, note } from "./dom.js";
+import { kubernetesWarning } from "./edit.js";
+import { count, number, plural } from "./format.js";
+import { covers, within } from "./rights.js";
+import { countKeys, exported, Import, LIMITS, MAX_KEYS, readExport } from "./transfer.js";
+
+/** The name of a folder, and the actions that the rights allow. @param {Bytes} prefix @param {Rights} rights @param {() => void} done */
+export function folderActions(prefix, { readable, writable }, done) {
+  const mayDelete = prefix !== "" && covers(readable, prefix) && covers(writable, prefix);
+  return [
+    h("span", prefix ? "mono grow" : "muted grow", quote(prefix) || "All keys"),
+    within(readable, prefix).length > 0 && button("Export", () => exportFolder(prefix, readable)),
+    mayDelete && button("Delete folder", () => deleteFolder(prefix, done), "bad"),
+  ];
+}
+
+/** @param {Bytes} prefix */
+const scope = (prefix) =>
+  prefix ? h("p", "", "All keys that begin with ", h("strong", "mono", quote(prefix))) : h("p", "", "All keys");
+
+/** @param {Bytes} prefix @param {KeyRange[]} readable */
+function exportFolder(prefix, readable) {
+  const progress = h("p", { className: "remark", role: "status" });
+  /** @param {number} done @param {number} all */
+  const report = (done, all) => fill(progress, `Read ${count(done)} of ${plural(all, "key")}…`);
+  const act = async () => {
+    const reading = exported(prefix, within(readable, prefix), report, closed);
+    const { parts, keys, revision } = await reading.finally(() => fill(progress));
+    const name = `${prefix.match(/\w+/g)?.join("-").slice(0, 100) ?? "keys"}-${revision}.json`;
+    download(name, parts);
+    tell("Exported", h("p", "", `${name} has ${plural(keys, "key")}, as of revision ${count(number(revision))}.`));
+  };
+  const closed = ask(
+    { title: "Export this folder", verb: "Export", act },
+    scope(prefix),
+    !covers(readable, prefix) && h("p", "note warn", "The file will have only the keys that you may read."),
+    note(`The file has the keys and values of one revision, and is not encrypted. The limits are ${LIMITS}.`),
+    progress,
+  );
+}
+
+/** @param {Bytes} prefix @param {() => void} done */
+function deleteFolder(prefix, done) {
+  const [keys, amount] = [prefixRange(prefix), h("div")];
+  /** The count that the user sees. @type {{ keys: number, revision: string } | undefined} */
+  let shown;
+  const recount = async () => {
+    shown = await countKeys([keys], closed);
+    return [h("p", "figure", plural(shown.keys, "key"))];
+  };
+  const act = async () => {
+    if (!shown) {
+      fill(amount, ...(await recount()));
+      throw new Error("Check the number of keys first. Nothing was deleted.");
+    }
+    if (shown.keys > MAX_KEYS) throw new Error("This folder has too many keys. Use etcdctl del --prefix.");
+    // No key may be deleted that was not counted.
+    const create_revision = String(BigInt(shown.revision) + 1n);
+    const compare = [{ ...rangeFields(keys), target: "CREATE", result: "LESS", create_revision }];
+    const success = [{ request_delete_range: rangeFields(keys) }];
+    const { succeeded, responses } = await call("kv/txn", { compare, success }).finally(done);
+    if (!succeeded) {
+      fill(amount, ...(await recount()));
+      throw new Error("Another client has added keys meanwhile. Nothing was deleted. Check the new number.");
+    }
+    const deleted = plural(number(responses?.[0].response_delete_range?.deleted), "key");
+    tell("Deleted", h("p", "", `Deleted ${deleted} that began with `, h("strong", "mono", quote(prefix))));
+  };
+  const closed = ask(
+    { title: "Delete this folder?", verb: "Delete", tone: "danger", act },
+    scope(prefix),
+    amount,
+    kubernetesWarning(prefix),
+    note(`One transaction deletes them all, ${count(MAX_KEYS)} at most. To keep a copy, export the folder first.`),
+  );
+  load(amount, recount());
+}
+
+/** @param {Import} work */
+function outcome({ pairs, done, skipped }) {
+  const kept = skipped ? `, and skipped ${count(skipped)} that existed` : "";
+  return `Wrote ${count(done - skipped)} of ${plural(pairs.length, "key")}${kept}.`;
+}
+
+/** The place where an import has stopped. @param {Import} work */
+function remainder({ pairs, prefix, done, unsure }) {
+  const first = quote(prefix + pairs[done].key);
+  if (!unsure) return `The file's keys from ${first} on were not written.`;
+  return `The next ${plural(unsure, "key")}, from ${first} on, may or may not be written. No later key was written.`;
+}
+
+/** @param {() => void} done */
+export function importFolder(done) {
+  const file = h("input", { type: "file", accept: ".json,application/json", required: true });
+  const target = h("input", { className: "mono", name: "folder", spellcheck: false });
+  const overwrite = h("input", { type: "checkbox", name: "overwrite" });
+  const [summary, warning] = [h("div", "stack remark"), h("div", "remark")];
+  const progress = h("p", { className: "remark", role: "status" });
+  /** @type {ReturnType<typeof readExport> | undefined} */
+  let content;
+  /** It stays after a failure, so that the next attempt continues it. @type {Import | undefined} */
+  let work;
+
+  /** @param {Awaited<ReturnType<typeof readExport>>} content */
+  const describe = ({ prefix, pairs }) => {
+    target.value = quote(prefix);
+    warn();
+    const leased = pairs.filter((pair) => pair.hasLease).length;
+    const lasting = `${plural(leased, "key")} had a lease. Imported keys have none, so they do not expire.`;
+    return [h("p", "figure", plural(pairs.length, "key")), leased > 0 && h("p", "note warn", lasting)];
+  };
+  const warn = () => fill(warning, kubernetesWarning(unquote(target.value)));
+  target.oninput = warn;
+  file.onchange = () => {
+    content = file.files?.[0] && readExport(file.files[0]);
+    if (!content) return fill(summary);
+    // A slow file must not replace the description of the next one.
+    file.disabled = true;
+    const described = content.then(describe).finally(() => {
+      file.disabled = false;
+    });
+    load(summary, described);
+  };
+  const act = async () => {
+    work ??= new Import((await content)?.pairs ?? [], unquote(target.value), overwrite.checked);
+    for (const field of [file, target, overwrite]) field.disabled = true;
+    try {
+      while (work.done < work.pairs.length && !closed.aborted) {
+        fill(progress, outcome(work));
+        await work.step();
+      }
+    } catch (error) {
+      const report = `${messageOf(error).replace(/\.$/, "")}. ${outcome(work)} ${remainder(work)}`;
+      if (closed.aborted) tell("The import has stopped", h("p", "", report));
+      if (!work.done && !work.unsure) {
+        work = undefined;
+        for (const field of [file, target, overwrite]) field.disabled = false;
+      }
+      throw new Error(report);
+    } finally {
+      fill(progress);
+      done();
+    }
+    if (work.done === work.pairs.length) tell("Imported", h("p", "", outcome(work)));
+    else tell("The import has stopped", h("p", "", `${outcome(work)} ${remainder(work)}`));
+  };
+  const closed = ask(
+    { title: "Import keys", verb: "Import", act },
+    h("label", "", "File of an export", file),
+    summary,
+    h("label", "", "Into the folder", target),
+    h("label", "row", overwrite, "Overwrite keys that exist"),
+    warning,
+    note(`The limits are ${LIMITS}. An import takes many transactions, so Cancel or an error leaves a part written.`),
+    progress,
+  );
+}

@@ -1,0 +1,156 @@
+"""Export, import and deletion of a folder."""
+
+import base64
+import json
+from pathlib import Path
+
+from .browser import PageTest
+from .servers import PEERS, Member, encoded, until
+from .test_access import add_users
+
+# The page awaits `hook(body)` before each of its requests.
+HOOK = "const real = fetch; window.fetch = async (url, init) => (await hook(init.body ?? ''), real(url, init));"
+
+
+def pairs(member: Member, prefix: str, *flags: str) -> dict[bytes, bytes]:
+    kvs = json.loads(member.ctl("get", "--prefix", prefix, "--write-out=json", *flags)).get("kvs", [])
+    return {base64.b64decode(kv["key"])[len(prefix) :]: base64.b64decode(kv.get("value", "")) for kv in kvs}
+
+
+def file_of(keys: list[str]) -> str:
+    return json.dumps({"kvs": [{"key": encoded(key)} for key in keys]})
+
+
+class Folders(PageTest):
+    def setUp(self) -> None:
+        super().setUp()
+        self.downloads = self.machine.folder / "downloads"
+        behaviour = {"behavior": "allow", "downloadPath": str(self.downloads)}
+        self.driver.execute_cdp_cmd("Browser.setDownloadBehavior", behaviour)
+
+    def saved(self, report: str) -> Path:
+        self.finish(report)
+        return until("the file", lambda: [file for file in self.downloads.glob("*.json") if file.stat().st_size])[0]
+
+    def finish(self, report: str) -> None:
+        self.see(report, "dialog")
+        self.confirm("Close")
+
+    def choose(self, text: str) -> None:
+        """Gives the dialog a new file."""
+        file = self.machine.folder / f"{len(list(self.machine.folder.iterdir()))}.json"
+        file.write_text(text)
+        self.find("[type=file]").send_keys(str(file))
+
+    def hold_second_request(self, word: str) -> None:
+        """The second request with this word waits for `release`."""
+        wait = "new Promise((resolve) => { window.release = resolve })"
+        script = f"let seen = 0; const hook = (body) => body.includes('{word}') && ++seen === 2 && {wait};"
+        self.driver.execute_script(script + HOOK)
+
+    def wait_until_held(self) -> None:
+        until("the held request", lambda: self.driver.execute_script("return 'release' in window"))
+
+    def round_trip(self, member: Member, link: str) -> None:
+        content = {b"\xff\x00": bytes(range(256)), b"": b"", **{f"n/{n:02}".encode(): b"" for n in range(30)}}
+        member.put_all([f"app/n/{number:02}" for number in range(15)])
+        member.put_all([*(f"app/n/{number:02}" for number in range(15, 30)), "app/", "app0", "apple"])
+        revision = member.put(b"app/\xff\x00", bytes(range(256)), member.call("lease/grant", {"TTL": 600})["ID"])
+        self.driver.get(link)
+        self.click("Keys")
+        self.see_all(["All keys Export"], ".folder-actions")
+        self.click("app/", ".node")
+        self.click("Export")
+        self.hold_second_request(f'"revision":"{revision}","limit"')
+        self.click("Export", "dialog button")
+        self.wait_until_held()
+        member.put("app/n/29", "too late")
+        self.driver.execute_script("release()")
+        file = self.saved(f"has 32 keys, as of revision {revision}.")
+
+        self.click("Delete folder")
+        self.see("32 keys", "dialog .figure")
+        member.put("app/new", "")
+        self.click("Delete", "dialog button")
+        self.see("Another client has added keys", "dialog")
+        self.assertEqual(len(pairs(member, "app/")), 33)
+        self.see("33 keys", "dialog .figure")
+        self.click("Delete", "dialog button")
+        self.finish("Deleted 33 keys")
+        self.see_all(["app0", "apple"], ".node")
+
+        member.put("app/n/00", "kept")
+        self.click("Import")
+        self.choose(file.read_text())
+        self.see("32 keys 1 key had a lease", "dialog")
+        self.click("Import", "dialog button")
+        self.finish("Wrote 31 of 32 keys, and skipped 1 that existed.")
+        self.assertEqual(pairs(member, "app/"), {**content, b"n/00": b"kept"})
+
+        member.put("copy/n/00", "replaced")
+        self.click("Import")
+        self.choose(file.read_text())
+        self.see("32 keys", "dialog")
+        self.type("[name=folder]", "copy/")
+        self.find("[name=overwrite]").click()
+        self.click("Import", "dialog button")
+        self.finish("Wrote 32 of 32 keys.")
+        self.assertEqual(pairs(member, "copy/"), content)
+
+    def test_a_folder_survives_on_a_member(self) -> None:
+        member = self.machine.member("--max-txn-ops=20")
+        self.round_trip(member, member.page)
+
+    def test_a_folder_survives_on_etcd(self) -> None:
+        [member] = self.machine.cluster("a", "--max-txn-ops=20", program=PEERS / "etcd")
+        self.round_trip(member, self.machine.ui(member))
+
+    def test_rights_limit_the_work_on_folders(self) -> None:
+        member = self.machine.member("--bcrypt-cost=4")
+        add_users(member)
+        self.driver.get(self.machine.ui(member, "--user=ann:sesame"))
+        self.click("Keys")
+        self.click("shared/", ".node")
+        self.see_all(["shared/ Export"], ".folder-actions")
+        self.click("Export")
+        self.see("only the keys that you may read", "dialog")
+        self.click("Export", "dialog button")
+        kvs = json.loads(self.saved("has 1 key,").read_text())["kvs"]
+        self.assertEqual(kvs, [{"key": encoded("shared/b"), "value": encoded("seen")}])
+
+        self.click("Import")
+        self.choose(file_of([*(f"paint/{number:03}" for number in range(150)), "vault/key"]))
+        self.click("Import", "dialog button")
+        self.see("denied. Wrote 100 of 151 keys. The file's keys from paint/100 on were not written.", "dialog")
+        self.assertEqual(len(pairs(member, "paint/", "--user=root:secret")), 101)
+
+    def test_an_import_says_where_it_has_stopped(self) -> None:
+        member = self.machine.member()
+        self.driver.get(f"{member.page}#/keys")
+        self.click("Import")
+        for text, cause in [
+            ('{"kvs": [', "it is not JSON"),
+            ("null", 'it has no list "kvs"'),
+            ('{"kvs": [{"key": "YQ=="}, {"key": "Yg==", "value": "?"}]}', "value 2 is not base64"),
+            (file_of(["a", "a"]), "key 2 repeats an earlier one"),
+            (file_of(["a"] * 100_001), "exceeds the limits: 100,000 keys and a file of 100 MiB"),
+        ]:
+            self.choose(text)
+            self.see(cause, "dialog")
+        self.choose(file_of([f"a/{number:03}" for number in range(350)]))
+        self.see("350 keys", "dialog")
+        self.hold_second_request("request_put")
+        self.click("Import", "dialog button")
+        self.wait_until_held()
+        self.confirm("Cancel")
+        self.driver.execute_script("release()")
+        self.finish("Wrote 200 of 350 keys. The file's keys from a/200 on were not written.")
+        self.assertEqual(len(pairs(member, "a/")), 200)
+
+        self.click("Import")
+        self.choose(member.ctl("get", "--prefix", "a/", "--write-out=json"))
+        self.see("200 keys", "dialog")
+        self.machine.kill(member.name)
+        self.click("Import", "dialog button")
+        self.see("Wrote 0 of 200 keys. The next 100 keys, from a/000 on, may or may not be written.", "dialog")
+        self.confirm("Cancel")
