@@ -249,6 +249,8 @@ mod generated {
     pub mod usage {
         tonic::include_proto!("decklogusage");
     }
+    /// The messages of the console name this package as `proto/` does.
+    use moving as decklogmove;
     /// The services behind the web console.
     pub mod console {
         tonic::include_proto!("decklogconsole");

@@ -23,6 +23,7 @@ mod removal;
 mod service;
 mod snapshot_fetch;
 mod snapshot_transfer;
+mod status;
 mod unknown_peers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,6 +55,7 @@ use link::Link;
 pub use outbound::Outbound;
 pub use service::PeerService;
 pub use snapshot_fetch::{FetchError, SnapshotFetch};
+pub(crate) use status::STATUS_PATH;
 
 /// Headers of a call: the cluster, the sender and the receiver. All ids are hexadecimal.
 const CLUSTER: &str = "decklog-cluster";

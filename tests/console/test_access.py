@@ -114,8 +114,12 @@ class Access(PageTest):
     def test_ui_logs_in_at_named_and_verified_members(self) -> None:
         first, second = self.machine.cluster("ab", "--bcrypt-cost=4")
         add_users(first)
-        self.driver.get(self.machine.ui(first, "--user=root:secret"))
-        self.see(f"No details of b: {second.url} has no verified TLS", ".note")
+        link = self.machine.ui(first, "--user=root:secret")
+        self.assertIn(f"{second.url} has no verified TLS", str(survey(link)))
+        # The first member asks the second, and needs no password for that.
+        self.driver.get(link)
+        self.see(f"up {second.url} Decklog", "tr")
+        self.assertIn(b"user name is empty", fetch(f"{first.url}/v3/console/members", {}).body)
         for flag in ("--cluster", f"--endpoints={second.url.removeprefix('http://')}"):
             expect_all_answers(self.machine.ui(first, "--user=root:secret", flag))
 

@@ -40,6 +40,21 @@ class ClusterPage(PageTest):
         self.machine.kill(leader.name)
         self.see("does not answer", ".problem")
 
+    def test_a_follower_shows_all_members(self) -> None:
+        members = self.machine.cluster("abc", "--enable-ui")
+        leader = until("leader", lambda: next(filter(is_leader, members), None))
+        own, lost = (member for member in members if member is not leader)
+        self.driver.get(own.page)
+
+        def rows(pattern: str) -> int:
+            return sum(bool(re.search(pattern, text)) for text in self.texts("tr"))
+
+        until("full rows", lambda: rows(r" up \S+ Decklog [\d.]+ [\d.]+ \w*B \d+ entr") == 3)
+        self.assertEqual(fetch(f"{own.peer_url}/decklog/status").status, 403)
+        self.assertEqual(fetch(f"{own.url}/decklog/status").status, 404)
+        self.machine.kill(lost.name)
+        until("lag", lambda: leader.put("key", "value") and rows(rf"unreachable {lost.url} .* [1-9][\d,]* entr"))
+
     def test_a_move_is_shown(self) -> None:
         member = self.machine.member()
         self.driver.get(member.page)

@@ -17,6 +17,7 @@ READS = {
     "LeaseTimeToLive",
     "Load",
     "MemberList",
+    "MemberStatuses",
     "MoveStatus",
     "Range",
     "RoleGet",

@@ -15,6 +15,7 @@ use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body_util::Full;
 use hyper::body::Incoming;
+use prost::Message;
 use tokio::sync::watch;
 use tonic::Status;
 use tower_service::Service;
@@ -34,7 +35,7 @@ use crate::api::ui;
 use crate::api::v2::{V2Api, V2Body};
 use crate::base::budget::{Account, Budget};
 use crate::cluster::auto::{REPORT_PATH, Reporter};
-use crate::cluster::peers::{PeerService, is_etcd_route};
+use crate::cluster::peers::{PeerService, STATUS_PATH, is_etcd_route};
 use crate::pipeline::consensus::Handle;
 use crate::telemetry::audit::CallEnding;
 use crate::telemetry::metrics::Metrics;
@@ -122,6 +123,8 @@ impl Dispatcher {
             Box::pin(self.peer(request, caller.clone()))
         } else if serves.peer && is_etcd_route(request.uri().path()) {
             Box::pin(self.etcd_peer(request, caller.clone()))
+        } else if serves.peer && request.uri().path() == STATUS_PATH {
+            Box::pin(self.status_for_peer(request, caller.clone()))
         } else if serves.grpc && is_grpc {
             self.grpc(request.map(RequestSource::client), caller.clone())
         } else if is_grpc {
@@ -182,6 +185,20 @@ impl Dispatcher {
         let response = self.members.answer_etcd(request).await;
         audited.end_etcd_request(response.status());
         response.map(ResponseBody::uncounted)
+    }
+
+    async fn status_for_peer(
+        self: Arc<Self>,
+        mut request: Request<Incoming>,
+        caller: Arc<Caller>,
+    ) -> Response<ResponseBody> {
+        let mut audited = self.audit_peer(&mut request, &caller);
+        let refusal = self.members.check_status_request(request.headers().clone()).await.err();
+        audited.end_peer_call(refusal.as_ref());
+        ResponseBody::of_http(match refusal {
+            Some(refusal) => plain(StatusCode::FORBIDDEN, &format!("{}\n", refusal.message())),
+            None => Response::new(self.services.maintenance.own_status().await.encode_to_vec().into()),
+        })
     }
 
     async fn http(

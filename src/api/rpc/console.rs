@@ -1,15 +1,28 @@
 //! The services that only the web console needs.
 
+use futures_util::future::join_all;
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use super::KvService;
+use super::{KvService, MaintenanceService};
 use crate::api::ui::search::{MAX_FOUND_BYTES, NameSearch};
 use crate::base::budget::{Account, Lane};
+use crate::base::ids::MemberId;
 use crate::base::long_work;
+use crate::base::version::DECKLOG_VERSION;
 use crate::base::yielding::YieldCounter;
 use crate::client_error::ClientError;
 use crate::wire::console::names_server::Names;
-use crate::wire::console::{SearchRequest, SearchResponse};
+use crate::wire::console::overview_server::Overview;
+use crate::wire::console::{
+    MemberStatus, MemberStatusesRequest, MemberStatusesResponse, SearchRequest, SearchResponse,
+};
+use crate::wire::etcdserverpb::StatusRequest;
+use crate::wire::etcdserverpb::maintenance_server::Maintenance;
+use crate::wire::moving::MoveStatusResponse;
+
+/// Further calls wait, so that clients cannot fill the connections on which members forward their requests.
+static SURVEYS: Semaphore = Semaphore::const_new(8);
 
 #[tonic::async_trait]
 impl Names for KvService {
@@ -35,5 +48,36 @@ impl Names for KvService {
             Ok(search.end(None))
         };
         long_work::read(scan).await?.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl Overview for MaintenanceService {
+    async fn member_statuses(
+        &self,
+        request: Request<MemberStatusesRequest>,
+    ) -> Result<Response<MemberStatusesResponse>, Status> {
+        let _turn = Account::of(request.extensions()).turn_for_scan().await;
+        let _place = SURVEYS.acquire().await.expect("the semaphore is never closed");
+        let answers = self.members.list().into_iter().map(|member| async move {
+            let answer = match MemberId(member.id) {
+                id if id == self.headers.member => Ok(self.own_status().await),
+                id => self.peers.status_of(id).await,
+            };
+            (member.id, answer.unwrap_or_else(|error| MemberStatus { error, ..MemberStatus::default() }))
+        });
+        Ok(Response::new(MemberStatusesResponse { members: join_all(answers).await.into_iter().collect() }))
+    }
+}
+
+impl MaintenanceService {
+    pub(crate) async fn own_status(&self) -> MemberStatus {
+        let mixed = self.members.now().mixed().unwrap_or_default().to_owned();
+        MemberStatus {
+            status: self.status(Request::new(StatusRequest {})).await.ok().map(Response::into_inner),
+            r#move: Some(MoveStatusResponse { decklog_version: DECKLOG_VERSION.to_owned(), mixed }),
+            lags: self.consensus.progress().lags().into_iter().map(|(id, entries)| (id.0, entries)).collect(),
+            error: String::new(),
+        }
     }
 }

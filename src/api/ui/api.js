@@ -89,9 +89,22 @@ export async function metricsText(signal) {
   return (await send("../metrics", undefined, signal)).text();
 }
 
-/** The status of all members. Only `decklog ui` can ask them. @param {AbortSignal} signal @returns {Promise<Survey>} */
+/**
+ * The status of all members. A member of Decklog asks the others. `decklog ui` also asks each at its client URL, which
+ * works for etcd, too.
+ * @param {AbortSignal} signal
+ */
 export async function survey(signal) {
-  return session.endpoints.length ? (await send("members.json", undefined, signal)).json() : {};
+  /** @type {Promise<Survey> | Survey} */
+  const direct = session.endpoints.length ? send("members.json", undefined, signal).then((got) => got.json()) : {};
+  const [answers, passed] = await Promise.all([
+    direct,
+    call("console/members", {}, signal).catch(unless(UNIMPLEMENTED)),
+  ]);
+  for (const [id, answer] of Object.entries(passed?.members ?? {})) {
+    if (answer.status || !answers[id]) answers[id] = answer;
+  }
+  return answers;
 }
 
 /**

@@ -43,7 +43,8 @@ export function showCluster(_params, signal) {
     ]);
     if (!own) return [heading("Cluster"), note("etcd shows its status only to the role root. The other pages work.")];
     const scrape = new Scrape(typeof text === "string" ? text : "");
-    answers[own.header.member_id ?? ""] = { status: own, move };
+    const ownId = own.header.member_id ?? "";
+    answers[ownId] = { lags: answers[ownId]?.lags, status: own, move };
     const cluster = { members, own, move, answers, scrape };
     const name = nameOf(cluster, own.header.member_id);
     return [
@@ -144,7 +145,8 @@ function moving({ own, move, answers }) {
 /** The committed entries that a member lacks, if they are known. @param {Cluster} cluster @param {Member} member */
 function lag({ own, answers, scrape }, { ID }) {
   if (ID === own.leader) return 0;
-  const byLeader = scrape.sum("decklog_peer_lag_entries", ({ To }) => To === hexId(ID));
+  const told = answers[own.leader ?? ""]?.lags?.[ID];
+  const byLeader = told ? number(told) : scrape.sum("decklog_peer_lag_entries", ({ To }) => To === hexId(ID));
   const [status, leader] = [answers[ID]?.status, answers[own.leader ?? ""]?.status];
   return byLeader ?? (status && leader && Math.max(number(leader.raftIndex) - number(status.raftAppliedIndex), 0));
 }
@@ -169,12 +171,10 @@ function memberTable(cluster) {
     ];
   });
   const titles = ["Name", "Id", "Role", "State", "Client URLs", "Program", ">On disk", ">Lag"];
-  const lacksLag = own.leader !== undefined && members.some((member) => lag(cluster, member) === undefined);
-  const hint = "The leader's console shows the lag of all members. decklog ui asks each member that it can reach.";
   // A member that runs, but was not asked or gave no answer.
   const unasked = sorted.filter((member) => answers[member.ID]?.error && isReachable(cluster, member));
   const causes = unasked.map(({ ID }) => note(`No details of ${nameOf(cluster, ID)}: ${answers[ID].error}`));
-  return card("Members", table(titles, rows), lacksLag && note(hint), ...causes);
+  return card("Members", table(titles, rows), ...causes);
 }
 
 /** @param {Scrape} now @param {Scrape} before */

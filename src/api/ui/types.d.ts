@@ -60,6 +60,7 @@ type Responses = {
   "auth/user/get": { roles?: string[] };
   "auth/user/list": { users?: string[] };
   "cluster/member/list": { members?: Member[] };
+  "console/members": { members?: Survey };
   "console/search": { keys?: string[]; next?: string; examined?: string };
   "kv/range": { header: Header; kvs?: KeyValue[]; more?: boolean; count?: string };
   "kv/txn": { succeeded?: boolean; responses?: OperationResponse[] };
@@ -75,5 +76,8 @@ type Responses = {
   "usage/space": { total?: Share; children?: Share[]; others?: Share; other_children?: string };
 };
 
-/** The answers of the members to `decklog ui`, by their ids. */
-type Survey = Record<string, { status?: MemberStatus; move?: MoveStatus; error?: string }>;
+/** The answers of the members, by their ids. Only the leader has `lags`, and tells them only to other members. */
+type Survey = Record<
+  string,
+  { status?: MemberStatus; move?: MoveStatus; lags?: Record<string, string>; error?: string }
+>;

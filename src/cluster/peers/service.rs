@@ -74,7 +74,7 @@ impl PeerService {
     }
 
     /// Checks that the caller is another member. Only these may forward the requests of their clients.
-    async fn check_member(&self, metadata: &MetadataMap) -> Result<(), Status> {
+    pub(super) async fn check_member(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let id = self.caller(metadata).await?.id;
         if !self.members.now().contains(id) {
             // A new leader may not have applied the addition of the caller yet.

@@ -135,6 +135,12 @@ impl UnaryCall for size::SetSizeRequest {
     const IS_REPEATABLE: bool = WRITE;
 }
 
+impl UnaryCall for console::MemberStatusesRequest {
+    type Response = console::MemberStatusesResponse;
+    const PATH: &str = "/decklogconsole.Overview/MemberStatuses";
+    const IS_REPEATABLE: bool = READ;
+}
+
 impl UnaryCall for console::SearchRequest {
     type Response = console::SearchResponse;
     const PATH: &str = "/decklogconsole.Names/Search";

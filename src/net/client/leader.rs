@@ -41,6 +41,7 @@ pub(super) fn is_local(path: &str, message: &[u8]) -> bool {
         | pb::DefragmentRequest::PATH
         | pb::SnapshotRequest::PATH
         | pb::LeaseLeasesRequest::PATH
+        | console::MemberStatusesRequest::PATH
         | console::SearchRequest::PATH
         | moving::MoveStatusRequest::PATH
         | usage::SpaceRequest::PATH

@@ -40,6 +40,7 @@ const READS: &[&str] = &[
     "Space",
     "Load",
     "Search",
+    "MemberStatuses",
 ];
 /// The methods for health checks, and streams whose messages are recorded one by one.
 const ROUTINE: [&str; 4] = ["Check", "List", "Watch", "LeaseKeepAlive"];

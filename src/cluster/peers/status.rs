@@ -1,0 +1,60 @@
+//! Members tell each other their status, for the console's table of members.
+//!
+//! This is a route and not a call of the service `Peer`, whose trait is public. It uses the same connection and headers.
+
+use std::future::poll_fn;
+use std::time::Duration;
+
+use http::{HeaderMap, Request, StatusCode, Uri};
+use http_body_util::{BodyExt, Limited};
+use prost::Message;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::metadata::MetadataMap;
+use tower_service::Service;
+
+use super::ask::root_cause;
+use super::{PeerService, Peers};
+use crate::base::ids::MemberId;
+use crate::wire::console::MemberStatus;
+
+/// The response to a GET is an encoded `MemberStatus`.
+pub(crate) const STATUS_PATH: &str = "/decklog/status";
+const MAX_STATUS_BYTES: usize = 64 << 10;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Peers {
+    /// Asks another member. The error says why it has told nothing.
+    pub(crate) async fn status_of(&self, member: MemberId) -> Result<MemberStatus, String> {
+        if self.runs_etcd(member) {
+            return Err("it runs etcd, which tells its status only to clients".to_owned());
+        }
+        let mut channel = self.channel(member).ok_or("there is no link to it")?;
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = Uri::from_static(STATUS_PATH);
+        *request.headers_mut() = self.request(member, ()).into_parts().0.into_headers();
+        let failed = |error: tonic::transport::Error| root_cause(&error).to_string();
+        let ask = async {
+            poll_fn(|context| channel.poll_ready(context)).await.map_err(failed)?;
+            let (head, body) = channel.call(request).await.map_err(failed)?.into_parts();
+            let body = Limited::new(body, MAX_STATUS_BYTES).collect().await;
+            let body = body.map_err(|error| error.to_string())?.to_bytes();
+            match head.status {
+                StatusCode::OK => MemberStatus::decode(body).map_err(|error| error.to_string()),
+                StatusCode::NOT_FOUND => {
+                    Err("its release does not tell its status to other members".to_owned())
+                }
+                other => Err(format!("it has answered {other}")),
+            }
+        };
+        let answer = tokio::time::timeout(STATUS_TIMEOUT, ask).await;
+        answer.unwrap_or_else(|_elapsed| Err("it has not answered".to_owned()))
+    }
+}
+
+impl PeerService {
+    /// Only other members get the status.
+    pub(crate) async fn check_status_request(&self, headers: HeaderMap) -> Result<(), Status> {
+        self.check_member(&MetadataMap::from_headers(headers)).await
+    }
+}
