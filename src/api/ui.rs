@@ -35,9 +35,9 @@ const FILES: &[(&str, &str, &str)] = files! {
     "text/css; charset=utf-8": "base.css" "pages.css";
     "text/javascript; charset=utf-8":
         "api.js" "browser.js" "bytes.js" "chart.js" "cluster.js" "dialog.js" "diff.js" "dom.js" "edit.js"
-        "field.js" "folder.js" "format.js" "history.js" "json.js" "key.js" "keys.js" "leases.js"
-        "listing.js" "live.js" "load.js" "main.js" "metrics.js" "protobuf.js" "rights.js" "search.js"
-        "space.js" "transfer.js" "tree.js" "treemap.js" "users.js" "value.js";
+        "field.js" "folder.js" "format.js" "history.js" "json.js" "key.js" "keys.js" "kinds.js"
+        "leases.js" "listing.js" "live.js" "load.js" "main.js" "metrics.js" "protobuf.js" "rights.js"
+        "search.js" "space.js" "transfer.js" "tree.js" "treemap.js" "users.js" "value.js";
 };
 
 /// The answer of a member with the console. `None` if the request is for another handler.

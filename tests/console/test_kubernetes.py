@@ -3,6 +3,45 @@
 from .browser import PageTest
 
 MAPS = "/api/v1/namespaces/shop/configmaps"
+CONTAINER = {
+    "name": "web",
+    "image": "nginx:1.27",
+    "resources": {"limits": {"memory": "64Mi"}},
+    "livenessProbe": {"tcpSocket": {"port": "http"}},
+}
+POD = {"containers": [CONTAINER], "volumes": [{"name": "scratch", "emptyDir": {}}]}
+TEMPLATE = {"metadata": {"labels": {"app": "web"}}, "spec": POD}
+# The path of an object's kind, its folder in the store, its content, and what the page shows.
+OBJECTS: list[tuple[str, str, dict[str, object], list[str]]] = [
+    (
+        "/apis/apps/v1/namespaces/shop/deployments",
+        "deployments/shop",
+        {"spec": {"replicas": 0, "selector": {"matchLabels": {"app": "web"}}, "template": TEMPLATE}},
+        [
+            "spec replicas 0 selector matchLabels app web template",
+            "name scratch volumeSource emptyDir {} containers name web image nginx:1.27",
+            "resources limits memory 64Mi",
+            "tcpSocket port http",
+            "hostNetwork false",
+            "maxSurge 25%",
+        ],
+    ),
+    (
+        "/api/v1/namespaces/shop/services",
+        "services/specs/shop",
+        {"spec": {"ports": [{"port": 80, "targetPort": 8080}]}},
+        ["ports protocol TCP port 80 targetPort 8080"],
+    ),
+    ("/api/v1/nodes", "minions", {"status": {"capacity": {"cpu": "2"}}}, ["status capacity cpu 2"]),
+    (
+        "/apis/rbac.authorization.k8s.io/v1/clusterroles",
+        "clusterroles",
+        {"rules": [{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}]},
+        ['rules verbs get apiGroups "" resources pods'],
+    ),
+    # This kind is not in the table.
+    ("/apis/scheduling.k8s.io/v1/priorityclasses", "priorityclasses", {"value": 7}, ["name web", "2 7"]),
+]
 
 
 class Kubernetes(PageTest):
@@ -31,9 +70,9 @@ class Kubernetes(PageTest):
         self.see(f"uid {made['metadata']['uid']} creationTimestamp {made['metadata']['creationTimestamp']}", ".code")
         self.see("labels app web annotations note für alle ownerReferences kind Namespace name shop", ".code")
         self.see("controller true finalizers example.com/keep", ".code")
-        self.see("2 1 colour 2 red", ".code")
+        self.see("data colour red", ".code")
         self.click("History")
-        self.see("2: blue", "del")
+        self.see("colour: blue", "del")
         self.see("manager: painter", "ins")
         self.click("Put this version back")
         self.see("goes past the API server", "dialog")
@@ -49,3 +88,9 @@ class Kubernetes(PageTest):
         self.click("Leases")
         self.click("/registry/events/shop/seen")
         self.see("kind Event", ".code")
+
+        for path, folder, content, texts in OBJECTS:
+            send("POST", path, {"metadata": {"name": "web"}, **content})
+            self.driver.get(f"{member.page}#/keys?key=/registry/{folder}/web")
+            for text in texts:
+                self.see(text, ".code")

@@ -1,64 +1,36 @@
-// The objects that Kubernetes stores as protobuf. Type and metadata are the same for all kinds, and get their names.
-// Other fields keep their numbers, and their types are guessed.
+// The objects that Kubernetes stores as protobuf. Type and metadata get their names, and so do all fields of the common
+// kinds. Other fields keep their numbers, and their types are guessed.
 
 import { toHex, toText } from "./bytes.js";
+import { KINDS, MESSAGES } from "./kinds.js";
 
 /** @typedef {{ name: string, value?: string, children?: Field[] }} Field */
 /** @typedef {{ number: number, value: Bytes | bigint }} RawField */
-/** @typedef {Record<number, [name: string, type?: "text" | "time" | "map" | "flag" | Schema]>} Names */
-/** @typedef {{ names: Names }} Schema */
+/** @typedef {Record<number, string[] | undefined>} Names The name and the type of each field, as in kinds.js. */
 
 const MAGIC = "k8s\0";
 const MAX_DEPTH = 24;
 
-// The numbers are those of k8s.io/apimachinery, pkg/apis/meta/v1/generated.proto.
-/** @type {Names} */
-const OWNER = {
-  1: ["kind", "text"],
-  3: ["name", "text"],
-  4: ["uid", "text"],
-  5: ["apiVersion", "text"],
-  6: ["controller", "flag"],
-  7: ["blockOwnerDeletion", "flag"],
-};
-/** @type {Names} */
-const MANAGED = {
-  1: ["manager", "text"],
-  2: ["operation", "text"],
-  3: ["apiVersion", "text"],
-  4: ["time", "time"],
-  6: ["fieldsType", "text"],
-  7: ["fieldsV1", { names: { 1: ["raw", "text"] } }],
-  8: ["subresource", "text"],
-};
-/** @type {Names} */
-const METADATA = {
-  1: ["name", "text"],
-  2: ["generateName", "text"],
-  3: ["namespace", "text"],
-  4: ["selfLink", "text"],
-  5: ["uid", "text"],
-  6: ["resourceVersion", "text"],
-  7: ["generation"],
-  8: ["creationTimestamp", "time"],
-  9: ["deletionTimestamp", "time"],
-  10: ["deletionGracePeriodSeconds"],
-  11: ["labels", "map"],
-  12: ["annotations", "map"],
-  13: ["ownerReferences", { names: OWNER }],
-  14: ["finalizers", "text"],
-  17: ["managedFields", { names: MANAGED }],
-};
+/** @param {string} table */
+const rows = (table) => Array.from(table.trim().split("\n"), (line) => line.split(" "));
+/** @param {string[]} fields @returns {Names} */
+const namesOf = (fields) =>
+  Object.fromEntries(fields.map((field) => field.split(":")).map(([number, ...rest]) => [number, rest]));
+
+const NAMES = new Map(rows(MESSAGES).map(([message, ...fields]) => [message, namesOf(fields)]));
+const NAMES_OF_KINDS = new Map(
+  rows(KINDS).map(([version, kind, message]) => [`${version} ${kind}`, NAMES.get(message)]),
+);
+const TYPE = namesOf(["1:apiVersion:text", "2:kind:text"]);
+const ANY_KIND = namesOf(["1:metadata:meta.ObjectMeta"]);
 
 /** The fields of an object. `undefined` if the value is none. @param {Bytes} value */
 export function kubernetesFields(value) {
   const envelope = value.startsWith(MAGIC) ? split(value.slice(MAGIC.length)) : undefined;
   const [type, object] = [1, 2].map((number) => split(bytesOf(envelope, number)));
   if (!type?.length || !object) return undefined;
-  return [
-    ...describe(type, { 1: ["apiVersion", "text"], 2: ["kind", "text"] }, 0),
-    ...describe(object, { 1: ["metadata", { names: METADATA }] }, 0),
-  ];
+  const names = NAMES_OF_KINDS.get(`${bytesOf(type, 1)} ${bytesOf(type, 2)}`) ?? ANY_KIND;
+  return [...describe(type, TYPE, 0), ...describe(object, names, 0)];
 }
 
 /** The fields of a message. `undefined` if the bytes are none. @param {Bytes} bytes */
@@ -93,32 +65,47 @@ function bytesOf(fields, number) {
   return typeof value === "string" ? value : "";
 }
 
+/** @param {RawField[]} fields @param {number} number */
+const numberOf = (fields, number) => Number(fields.find((field) => field.number === number)?.value ?? 0);
+
 /** @param {Bytes} bytes */
 const textOf = (bytes) => toText(bytes) ?? `0x${toHex(bytes, "")}`;
 
-/** Kubernetes also encodes empty fields, which are left out here. @param {RawField[]} raw @param {Names} names @param {number} depth */
+/** @param {RawField[]} raw @param {Names} names @param {number} depth */
 function describe(raw, names, depth) {
   /** @type {Field[]} */
   const fields = [];
-  for (const { number, value } of raw.filter((field) => field.value !== "")) {
-    const [name, type] = names[number] ?? [String(number)];
-    if (typeof value === "bigint") {
-      if (value !== 0n || name !== "generation")
-        fields.push({ name, value: String(type === "flag" ? value !== 0n : value) });
-      continue;
-    }
-    const inner = type === "text" || depth > MAX_DEPTH || (!type && isPlainText(value)) ? undefined : split(value);
-    if (!inner) fields.push({ name, value: textOf(value) });
-    else if (type === "time") fields.push({ name, value: timeOf(inner) });
-    else if (type === "map") {
+  for (const { number, value } of raw) {
+    const [name, type] = names[number] ?? [String(number), ""];
+    const entry = type.startsWith("*") && typeof value === "string" && split(value);
+    if (entry) {
       if (fields.at(-1)?.name !== name) fields.push({ name, children: [] });
-      fields.at(-1)?.children?.push({ name: textOf(bytesOf(inner, 1)), value: textOf(bytesOf(inner, 2)) });
-    } else {
-      const children = describe(inner, typeof type === "object" ? type.names : {}, depth + 1);
-      if (children.length) fields.push({ name, children });
+      const content = contentOf(bytesOf(entry, 2), type.slice(1), depth + 1);
+      fields.at(-1)?.children?.push({ name: textOf(bytesOf(entry, 1)), value: "", ...content });
+    } else if (value !== 0n || name !== "generation") {
+      const content = contentOf(value, type, depth);
+      if (content) fields.push({ name, ...content });
     }
   }
   return fields;
+}
+
+/**
+ * Kubernetes also encodes the texts and times that are not set. They have no content.
+ * @param {Bytes | bigint} value @param {string} type @param {number} depth @returns {Omit<Field, "name"> | undefined}
+ */
+function contentOf(value, type, depth) {
+  if (typeof value === "bigint") return { value: String(type === "flag" ? value !== 0n : value) };
+  const names = NAMES.get(type);
+  if (!value && !names) return type === "texts" ? { value: '""' } : undefined;
+  const isText = type.startsWith("text") || depth > MAX_DEPTH || (!type && isPlainText(value));
+  const inner = isText ? undefined : split(value);
+  if (!inner) return { value: textOf(value) };
+  if (type === "time") return { value: timeOf(inner) };
+  if (type === "quantity") return { value: textOf(bytesOf(inner, 1)) };
+  if (type === "either") return { value: textOf(bytesOf(inner, 3)) || String(numberOf(inner, 2)) };
+  const children = describe(inner, names ?? {}, depth + 1);
+  return children.length ? { children } : names && { value: "{}" };
 }
 
 /** Short words often are valid messages by chance. Messages with a text as field 1 begin with a line feed. @param {Bytes} bytes */
@@ -126,6 +113,5 @@ const isPlainText = (bytes) => !bytes.startsWith("\n") && toText(bytes) !== unde
 
 /** @param {RawField[]} time */
 function timeOf(time) {
-  const seconds = time.find((field) => field.number === 1)?.value ?? 0;
-  return new Date(Number(seconds) * 1000).toJSON()?.replace(".000", "") ?? "invalid time";
+  return new Date(numberOf(time, 1) * 1000).toJSON()?.replace(".000", "") ?? "invalid time";
 }
