@@ -2,8 +2,8 @@
 
 pub(crate) mod auto;
 pub mod background;
+pub(crate) mod backup_writer;
 pub(crate) mod corruption;
 pub mod discovery;
 pub mod leader;
 pub mod peers;
-pub(crate) mod uploader;

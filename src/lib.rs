@@ -25,8 +25,9 @@ mod telemetry;
 pub mod client_error;
 // The stages of a write.
 mod pipeline;
-// The continuous backup in a folder or in S3.
-mod archive;
+// The continuous backup in a folder or in S3. It is public only for an earlier name.
+#[doc(hidden)]
+pub mod backup;
 // The replicated state.
 pub mod state;
 // The files of the store and of the log.
@@ -47,12 +48,12 @@ pub use cluster::{background, discovery, leader};
 pub use net::login;
 pub use pipeline::{apply, persist};
 pub use renamed::{
-    bench, command, consensus, datadir, inbox, lease, metrics, mvcc, peers, rpc, snapshot, watch,
+    bench, command, consensus, console, datadir, inbox, lease, metrics, mvcc, peers, rpc, snapshot, watch,
 };
 pub use server::{process, turn};
 pub use state::{alarm, auth, etcd_files, members};
 pub use telemetry::logging;
-pub use tools::{backup, console, health, inspect, run_tool};
+pub use tools::{health, inspect, run_tool, terminal};
 
 #[deprecated(since = "0.2.0", note = "use `reply_queue`")]
 pub mod courier {

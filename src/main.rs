@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use decklog::config::{self, Invocation};
-use decklog::{console, logging, process, run_tool, server};
+use decklog::{logging, process, run_tool, server, terminal};
 use tokio::sync::oneshot;
 
 #[global_allocator]
@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     }
     let env: Vec<_> = std::env::vars_os().collect();
     match server::configure(&program, &args, &env) {
-        Ok(Invocation::Print(text)) => console::print(&text),
+        Ok(Invocation::Print(text)) => terminal::print(&text),
         Ok(Invocation::Serve(config)) => {
             let log_is_elsewhere = config.log.has_other_outputs();
             match serve(*config) {

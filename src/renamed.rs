@@ -51,6 +51,16 @@ modules! {
     };
 }
 
+#[doc(hidden)]
+pub mod console {
+    pub use crate::tools::terminal::{print, print_error};
+}
+
+/// `decklog::backup` was the command `decklog snapshot`. The layer that has this path today exports the item.
+pub mod backup {
+    pub use crate::tools::snapshot::run;
+}
+
 /// Methods under their earlier names. Each row has the earlier name, the present one, and the signature.
 macro_rules! methods {
     ($($(#[$generic:ident])? impl $owner:ty {

@@ -1,8 +1,7 @@
 //! The commands of the program other than the server, and the choice among them.
 
-pub mod backup;
+mod backup;
 pub mod bench;
-pub mod console;
 mod convert;
 mod ctl;
 mod ctl_v2;
@@ -11,9 +10,10 @@ pub mod health;
 pub mod inspect;
 mod moving;
 mod pflag;
-mod recovery;
 mod resize;
+pub(crate) mod snapshot;
 mod table;
+pub mod terminal;
 mod ui_server;
 mod usage;
 mod utl;
@@ -56,7 +56,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
     };
     let args = args.to_vec();
     Some(match Tool::try_parse_from([word]).ok()? {
-        Tool::Backup => recovery::backup(args),
+        Tool::Backup => backup::run(args),
         Tool::Bench => bench::run(args),
         Tool::Du => usage::du(args),
         Tool::Export => convert::export(args),
@@ -67,8 +67,8 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Inspect => inspect::run(args),
         Tool::Move => moving::run(args),
         Tool::Resize => resize::run(args),
-        Tool::Restore => recovery::restore(args),
-        Tool::Snapshot => backup::run(args),
+        Tool::Restore => backup::restore(args),
+        Tool::Snapshot => snapshot::run(args),
         Tool::Top => usage::top(args),
         Tool::Ui => ui_server::run(args),
         Tool::Utl => utl::run(args),

@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 use crate::api::front::dispatch::Observers;
 use crate::base::ids::{LogIndex, MemberId};
 use crate::base::reply_queue::Outbox;
+use crate::cluster::backup_writer::BackupWriter;
 use crate::cluster::peers::Peers;
-use crate::cluster::uploader::Uploader;
 use crate::pipeline::apply::Applier;
 use crate::pipeline::consensus::{CommittedEntry, Handle, Install, Progress};
 use crate::pipeline::persist::Mailbox;
@@ -53,7 +53,7 @@ pub struct ApplyStage {
     /// The end of the raft log at the start. Entries up to here may have been acknowledged before the start, so the
     /// time at which they are applied says nothing about them.
     pub replayed_through: LogIndex,
-    pub backup: Option<Uploader>,
+    pub backup: Option<BackupWriter>,
     pub audit: Option<Box<AppliedChanges>>,
 }
 
@@ -87,8 +87,8 @@ impl ApplyStage {
         if let Some(audit) = &self.audit {
             audit.log.skip(before, self.applier.revision());
         }
-        if let Some(uploader) = &self.backup {
-            uploader.recorder.skip_to(self.applier.position(), self.applier.revision());
+        if let Some(writer) = &self.backup {
+            writer.recorder.skip_to(self.applier.position(), self.applier.revision());
         }
         self.alarm_log.log_changes();
         tracing::info!(index, "installed a received snapshot");
@@ -96,7 +96,7 @@ impl ApplyStage {
 
     fn turn(&mut self, entries: Vec<CommittedEntry>, more_is_queued: bool) -> Result<(), Error> {
         let (began, commands) = (Instant::now(), entries.len());
-        let stamp = self.backup.as_ref().map(|uploader| uploader.recorder.stamp());
+        let stamp = self.backup.as_ref().map(|writer| writer.recorder.stamp());
         let mut audit = self.audit.take();
         if let Some(audit) = &mut audit {
             let new = entries.iter().filter(|entry| entry.position.index > self.applier.position().index);
@@ -125,10 +125,7 @@ impl ApplyStage {
         self.audit = audit;
         if self.backup.is_some() || self.audit.is_some() {
             let effects = self.applier.take_effects();
-            self.backup
-                .iter()
-                .zip(stamp)
-                .for_each(|(uploader, stamp)| uploader.recorder.record(&effects, stamp));
+            self.backup.iter().zip(stamp).for_each(|(writer, stamp)| writer.recorder.record(&effects, stamp));
             self.audit.iter_mut().for_each(|audit| audit.end(&effects.changes));
         }
         if has_alarms {

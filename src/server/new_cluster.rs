@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::archive::Archive;
+use crate::backup::Archive;
 use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::storage::datadir::{self, MemberIdentity, Places};
 

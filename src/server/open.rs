@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::Error;
 use super::auto::continues_alone;
 use super::bootstrap::to_initial_member;
-use super::restore_store::restore_store;
+use super::repair_store::repair_store;
 use crate::api::front::dispatch::{HttpScope, ListenerServices};
 use crate::api::front::listener::{Security, ServiceListener};
 use crate::base::ids::{LogIndex, LogPosition, MemberId};
@@ -241,7 +241,7 @@ pub async fn open(
             if others.is_empty() {
                 return Err(Error::LostAlone(Box::new(lost)));
             }
-            restore_store(&mut log, (&others, tls), &lost).await?;
+            repair_store(&mut log, (&others, tls), &lost).await?;
             open_store_when_unlocked(&mut log).await?
         }
         opened => opened?,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::Error;
 use super::bootstrap::new_incarnation;
 use super::open::{importer_at, membership_of};
-use crate::archive::{self, Archive, Replay};
+use crate::backup::{self, Archive, Replay};
 use crate::base::ids::{FullRevision, LogIndex, LogPosition, Revision};
 use crate::config::Config;
 use crate::pipeline::consensus::{self, BEGINNING};
@@ -59,7 +59,7 @@ pub(crate) fn fill_from_backup(
     position: LogPosition,
     members: &Membership,
     show: &dyn Fn(u64),
-) -> Result<ReceivedSnapshot, archive::Error> {
+) -> Result<ReceivedSnapshot, backup::Error> {
     let (raised, mut done) = (Revision(raised), 0_u64);
     let rows = replay.rows().chain(meta_rows(raised, Some(raised), Some(raised))).chain(members.rows());
     store.begin_local(position, (raised, raised), rows.collect())?;

@@ -1,147 +1,214 @@
-//! `decklog snapshot`: saves, checks and restores snapshots. The file format is etcd's. Flags, output and exit codes
-//! are those of etcdctl and etcdutl.
+//! `decklog backup` and `decklog restore`: the commands that read a continuous backup. None of them changes its data.
 
-mod save;
+mod changes;
+mod choice;
+mod list;
+mod restore;
+mod scratch;
+#[cfg(test)]
+mod tests;
+mod times;
+mod undo;
+mod verify;
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
-use clap::builder::BoolishValueParser;
-use clap::error::ErrorKind;
-use clap::{ArgAction, Args, Parser, Subcommand};
-use tokio::runtime::Builder;
+use clap::{Args, Parser};
 
-use crate::net::client::{self, ChannelOptions, ClientIdentity, ClientSettings, EtcdClient};
-use crate::net::login::UserArguments;
+use crate::backup::{self, Archive, Timeline, records};
+use crate::config::{AwsVariables, BackupLocation};
+use crate::net::client;
 use crate::net::tls::TlsArguments;
-use crate::tools::{console, utl};
-pub(super) use save::{SaveError, save_to};
+use crate::server;
+use crate::state::{etcd_files, snapshot};
+use crate::tools::{terminal, utl};
 
-/// Pings find a dead server. A server may read for a long time before it sends the first bytes, so a timeout would not
-/// do.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// An exit code of etcdutl.
-const BAD_ARGUMENTS: u8 = 128;
-
-/// Save, check and restore snapshots in etcd's file format.
-#[derive(Debug, Parser)]
-#[command(name = "decklog snapshot")]
-struct Options {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, Subcommand)]
+/// Look into a continuous backup. S3 is reached by the AWS_* variables.
+#[derive(Parser)]
+#[command(name = "decklog backup", bin_name = "decklog backup")]
 enum Command {
-    /// Save the state of a server to a file.
-    Save(SaveOptions),
-    /// Check a snapshot file and show its summary.
-    Status {
+    /// Show which moments can be restored, and the gaps between them.
+    List(Source),
+    /// Read all that restores need, compare hashes, and restore the newest moment into a temporary directory.
+    Verify(Source),
+    /// Show when keys were written or deleted.
+    Changes {
         #[command(flatten)]
-        options: utl::StatusOptions,
-        /// Output format: fields, json, simple or table.
-        #[arg(short, long, default_value = "simple")]
-        write_out: String,
+        source: Source,
+        #[command(flatten)]
+        filter: changes::ChangeFilter,
     },
-    /// Create a data directory from a snapshot file. Each member of the new cluster needs one.
-    Restore(Box<utl::RestoreOptions>),
+    /// Ask the running cluster for a new base, after which its writes need no earlier object.
+    RequestBase(Source),
 }
 
-#[derive(Args, Debug)]
-struct SaveOptions {
-    /// File to write.
-    file: PathBuf,
-    /// URL of the server. Without a scheme, any TLS flag turns TLS on.
-    #[arg(long, env = "ETCDCTL_ENDPOINTS", default_value = "127.0.0.1:2379")]
-    endpoints: String,
-    /// Set this to false to use TLS without another TLS flag.
-    #[arg(long, env = TlsArguments::variable("ETCDCTL_INSECURE_TRANSPORT"), value_parser = BoolishValueParser::new())]
-    #[arg(action = ArgAction::Set, default_value = "true")]
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    insecure_transport: bool,
+#[derive(Args)]
+struct Source {
+    /// Directory of the backup, or s3://BUCKET/PREFIX.
+    #[arg(value_name = "URL")]
+    location: BackupLocation,
     #[command(flatten)]
-    tls: TlsArguments,
-    #[command(flatten)]
-    user: UserArguments,
+    reading: Reading,
+}
+
+#[derive(Args)]
+struct Reading {
+    /// Keys of an encrypted backup, as for the server.
+    #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_KEY_FILE"), value_name = "FILE")]
+    backup_key_file: Option<PathBuf>,
+    /// Use only this timeline. Each cluster that has written to the backup has its own.
+    #[arg(long, value_name = "NUMBER")]
+    timeline: Option<u64>,
 }
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
+    Archive(#[from] backup::Error),
+    #[error(transparent)]
+    Choice(#[from] choice::Error),
+    #[error(transparent)]
     Utl(#[from] utl::Error),
     #[error(transparent)]
-    Client(#[from] client::Error),
+    Server(#[from] server::Error),
     #[error(transparent)]
-    Save(#[from] SaveError),
+    Snapshot(#[from] snapshot::Error),
+    #[error(transparent)]
+    EtcdFile(#[from] etcd_files::Error),
+    #[error(transparent)]
+    Client(#[from] client::Error),
+    #[error("there is no backup in {0}")]
+    Empty(BackupLocation),
+    #[error("the backup has no timeline {0}; decklog backup list shows its timelines")]
+    NoTimeline(u64),
+    #[error("faults in the backup: {0}")]
+    Faults(usize),
+    #[error(
+        "a cluster in this backup may have been restored from this moment; give every member the same point:{0}"
+    )]
+    SeveralPoints(String),
+    #[error("the server prunes timeline {0} faster than it can be read; raise --backup-keep")]
+    Overtaken(u64),
+    #[error(
+        "keys of the cluster are newer than the end of the backup; to replace them anyway, give --revision {0}"
+    )]
+    NewerThanBackup(i64),
+    #[error("{0} exists; choose another name")]
+    FileExists(PathBuf),
+    #[error("{0}: {1}")]
+    Io(PathBuf, io::Error),
     #[error("cannot start: {0}")]
     Runtime(io::Error),
-    #[error("snapshot must be requested to one selected node, not multiple {0:?}")]
-    Endpoints(String),
+    #[error("cannot print: {0}")]
+    Print(io::Error),
+    #[error("{0}; repeat the command to put back the remaining keys")]
+    Interrupted(client::Error),
+    #[error("keys that changed meanwhile, and were not put back: {0}")]
+    Raced(usize),
+    #[error("keys that the cluster refused, and that were not put back: {0}")]
+    Refused(usize),
 }
 
-impl Error {
-    fn exit_code(&self) -> ExitCode {
-        match self {
-            Self::Utl(error) => error.exit_code(),
-            Self::Endpoints(_) => BAD_ARGUMENTS.into(),
-            _ => ExitCode::FAILURE,
-        }
-    }
+/// A backup with at least one timeline.
+struct OpenBackup {
+    archive: Archive,
+    timelines: Vec<Timeline>,
+    /// The one that the user has chosen.
+    only: Option<u64>,
+    /// The time on this machine after the listing.
+    now: i64,
 }
 
-/// Runs the tool with the arguments after `snapshot`.
-pub fn run(args: Vec<OsString>) -> ExitCode {
-    let args = std::iter::once(OsString::from("decklog snapshot")).chain(args);
-    let options = match Options::try_parse_from(args) {
-        Ok(options) => options,
-        Err(error) => {
-            let printed = error.print().is_ok();
-            return match error.kind() {
-                _ if printed && !error.use_stderr() => ExitCode::SUCCESS,
-                ErrorKind::MissingRequiredArgument => BAD_ARGUMENTS.into(),
-                _ => ExitCode::FAILURE,
-            };
+/// Runs `decklog backup` with the arguments after its name.
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
+    let open = |source: &Source| source.reading.open(&source.location);
+    let done = match Command::parse_from(std::iter::once("decklog backup".into()).chain(args)) {
+        Command::List(source) => open(&source).and_then(|backup| list::run(&backup)),
+        Command::Verify(source) => open(&source).and_then(|backup| verify::run(&backup)),
+        Command::Changes { source, filter } => {
+            open(&source).and_then(|backup| changes::run(&backup, &filter))
         }
-    };
-    let done = match &options.command {
-        Command::Save(options) => save(options),
-        Command::Status { options, write_out } => utl::status(options, write_out).map_err(Error::from),
-        Command::Restore(options) => utl::restore(options).map_err(Error::from),
+        Command::RequestBase(source) => open(&source).and_then(|backup| request_base(&backup)),
     };
     match done {
-        Ok(text) => console::print(&text),
-        Err(error) => {
-            console::print_error(&format!("Error: {error}"));
-            error.exit_code()
+        // The reader has seen enough, as with `head`.
+        Err(Error::Print(error)) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(error) => terminal::print_error(&format!("decklog backup: {error}")),
+        Ok(()) => ExitCode::SUCCESS,
+    }
+}
+
+/// Runs `decklog restore` with the arguments after its name.
+pub(crate) fn restore(args: Vec<OsString>) -> ExitCode {
+    match restore::RestoreCommand::parse_from(std::iter::once("decklog restore".into()).chain(args)).run() {
+        Err(error) => terminal::print_error(&format!("decklog restore: {error}")),
+        Ok(()) => ExitCode::SUCCESS,
+    }
+}
+
+fn request_base(backup: &OpenBackup) -> Result<(), Error> {
+    let timeline = choice::only_one(backup.chosen().collect())?;
+    backup.archive.request_base(timeline.number, timeline.last)?;
+    say(&format!(
+        "Requested a base of timeline {}. Its cluster begins one within 10 s; decklog backup list shows the result.",
+        timeline.number
+    ));
+    Ok(())
+}
+
+impl Reading {
+    fn open(&self, location: &BackupLocation) -> Result<OpenBackup, Error> {
+        let variables = AwsVariables::of(&std::env::vars_os().collect::<Vec<_>>());
+        let warn = |cause: &str| {
+            terminal::print_error(&format!("Warning: {cause}"));
+        };
+        let archive = Archive::open_patiently(location, self.backup_key_file.as_deref(), &variables, warn)?;
+        let backup =
+            OpenBackup { timelines: archive.catalog()?, archive, only: self.timeline, now: records::now() };
+        match self.timeline {
+            _ if backup.timelines.is_empty() => Err(Error::Empty(location.clone())),
+            Some(number) if backup.chosen().next().is_none() => Err(Error::NoTimeline(number)),
+            _ => Ok(backup),
         }
     }
 }
 
-fn warn(text: &str) {
-    console::print_error(&format!("Warning: {text}"));
+impl OpenBackup {
+    /// All timelines, unless the user has chosen one.
+    fn chosen(&self) -> impl Iterator<Item = &Timeline> {
+        self.timelines.iter().filter(|timeline| self.only.is_none_or(|only| only == timeline.number))
+    }
 }
 
-fn save(options: &SaveOptions) -> Result<String, Error> {
-    if options.endpoints.contains(',') {
-        return Err(Error::Endpoints(options.endpoints.clone()));
+/// Prints a line. A failure does not end the work, whose exit code still counts.
+fn say(line: &str) {
+    terminal::print(&format!("{line}\n"));
+}
+
+/// Prints lines that are the purpose of the work.
+fn print(text: &str) -> Result<(), Error> {
+    io::stdout().write_all(text.as_bytes()).map_err(Error::Print)
+}
+
+/// A key on one line. Text stays text, but control characters and other bytes are escaped.
+fn shown(key: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in key.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            if letter.is_control() { text.extend(letter.escape_default()) } else { text.push(letter) }
+        }
+        text += &chunk.invalid().escape_ascii().to_string();
     }
-    let endpoint = options.endpoints.trim();
-    let mut channel = ChannelOptions::of_flags(&options.tls)?;
-    channel.asks_for_tls |= !options.insecure_transport;
-    channel.keepalive = Some((PING_INTERVAL, PING_INTERVAL));
-    if channel.asks_for_tls && endpoint.to_ascii_lowercase().starts_with("http://") {
-        warn("the TLS flags have no effect, because the endpoint begins with http://");
-    }
-    let identity = options.user.split().map_or(ClientIdentity::Anonymous, |(name, password)| {
-        ClientIdentity::User { name: name.to_owned(), password: password.to_owned() }
-    });
-    let client = EtcdClient::new(ClientSettings::new(channel, identity), &[endpoint.to_owned()])?;
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
-    runtime.block_on(async {
-        client.connect().await?;
-        Ok(save_to(&client, &options.file).await?)
-    })
+    text
+}
+
+fn has_prefix(prefixes: &[OsString], key: &[u8]) -> bool {
+    prefixes.iter().any(|prefix| key.starts_with(prefix.as_encoded_bytes()))
+}
+
+fn no_faults(count: usize) -> Result<(), Error> {
+    if count == 0 { Ok(()) } else { Err(Error::Faults(count)) }
 }

@@ -22,7 +22,7 @@ use clap::{Parser, ValueEnum};
 
 use crate::net::login::UserArguments;
 use crate::net::tls::TlsArguments;
-use crate::tools::console;
+use crate::tools::terminal;
 
 const KUBE_HELP: &str = "\
 `decklog bench kube` drives a server like the control plane of a Kubernetes cluster.
@@ -181,10 +181,10 @@ fn block_on<T>(driving: impl Future<Output = Result<T, Box<dyn Error>>>) -> Resu
 
 /// A run without a single answered operation has failed.
 fn print(text: &str, operations: u64) -> ExitCode {
-    let printed = console::print(&format!("{text}\n"));
+    let printed = terminal::print(&format!("{text}\n"));
     if operations == 0 { ExitCode::FAILURE } else { printed }
 }
 
 fn fail(error: &str) -> ExitCode {
-    console::print_error(&format!("decklog bench: {error}"))
+    terminal::print_error(&format!("decklog bench: {error}"))
 }

@@ -11,7 +11,7 @@ use crate::base::version::etcd_cluster_version;
 use crate::config::{self, Config, Invocation};
 use crate::server::convert::{self, Conversion, Converted};
 use crate::storage::datadir::{self, Places};
-use crate::tools::console;
+use crate::tools::terminal;
 
 /// Convert the data directory of a stopped member of etcd 3.4 to 3.7 for Decklog. The old data is kept.
 #[derive(Debug, Parser)]
@@ -97,19 +97,19 @@ impl Directory {
         convert: impl FnOnce(&Conversion<'_>) -> Result<Converted, convert::Error>,
     ) -> ExitCode {
         let report = |line: &str| {
-            console::print_error(line);
+            terminal::print_error(line);
         };
         let converted = check_owner(owner).and_then(|()| self.config()).and_then(|config| {
             Ok(convert(&Conversion { config: &config, is_dry_run: self.dry_run, report: &report })?)
         });
         let path = self.data_dir.display();
         match converted {
-            Ok(Converted::Possible) => console::print(&format!("{path} can be converted for {program}\n")),
+            Ok(Converted::Possible) => terminal::print(&format!("{path} can be converted for {program}\n")),
             Ok(Converted::Done(kept)) => {
                 let kept = kept.iter().map(|folder| format!("the old data is in {}\n", folder.display()));
-                console::print(&format!("{path} is ready for {program}\n{}", kept.collect::<String>()))
+                terminal::print(&format!("{path} is ready for {program}\n{}", kept.collect::<String>()))
             }
-            Err(error) => console::print_error(&format!("decklog: {error}")),
+            Err(error) => terminal::print_error(&format!("decklog: {error}")),
         }
     }
 

@@ -32,7 +32,7 @@ use crate::base::version::ETCD_VERSION;
 use crate::net::client::{ClientIdentity, ConnectionArguments, EtcdClient};
 use crate::net::tls::TlsArguments;
 use crate::tools::pflag::{self, DividedLine, Shell};
-use crate::tools::{console, utl};
+use crate::tools::{terminal, utl};
 use failure::{CtlResult, Exit, ExitWith};
 pub(crate) use keys::prefix_range;
 use printer::Printer;
@@ -155,7 +155,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         V2_COMMANDS.iter().find(|(word, _)| line.unknown.as_deref() == Some(word))
         && line.commands.is_empty()
     {
-        return console::print_error(&format!(
+        return terminal::print_error(&format!(
             "Error: unknown command \"{word}\" for \"etcdctl\"\n\
              It belongs to the v2 API: use \"etcdctl {replacement}\", or set ETCDCTL_API=2."
         ));
@@ -164,7 +164,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         && noun == "snapshot"
         && verb != "save"
     {
-        console::print_error(&format!("Deprecated: Use `etcdutl snapshot {verb}` instead.\n"));
+        terminal::print_error(&format!("Deprecated: Use `etcdutl snapshot {verb}` instead.\n"));
         // Scripts keep one set of flags for all commands.
         if line.drop_global_flags("write_out") {
             utl::warn_about_connection_flags();
@@ -184,11 +184,11 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         Command::Options => {
             let flags = Globals::augment_args(clap::Command::new("etcdctl")).disable_help_flag(true);
             let flags = flags.help_template("All commands have these flags:\n\n{options}\n").render_help();
-            console::print(&flags.to_string())
+            terminal::print(&flags.to_string())
         }
         Command::Version => {
             let (api, _patch) = ETCD_VERSION.rsplit_once('.').unwrap_or_default();
-            console::print(&format!("etcdctl version: {ETCD_VERSION}\nAPI version: {api}\n"))
+            terminal::print(&format!("etcdctl version: {ETCD_VERSION}\nAPI version: {api}\n"))
         }
         command => {
             let done = environment::check(&matches).and_then(|()| run_with_server(command, globals));
@@ -253,7 +253,7 @@ impl Context {
                 return Err(Exit::usage(format!("empty string is passed to --{name} option")));
             }
         }
-        self.connection.client(console::ask_password).await.map_err(Exit::of_settings)
+        self.connection.client(terminal::ask_password).await.map_err(Exit::of_settings)
     }
 
     /// A client for short requests, which have a time limit.

@@ -13,7 +13,7 @@ use http::Method;
 use tokio::signal::unix::SignalKind;
 
 use crate::base::version::ETCD_VERSION;
-use crate::tools::console;
+use crate::tools::terminal;
 use arguments::{KeyCommand, V2Arguments, V2Format};
 use endpoints::{KeyCall, V2Endpoints};
 use output::{KeyAnswer, V2Failure};
@@ -22,11 +22,11 @@ use output::{KeyAnswer, V2Failure};
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let arguments = match V2Arguments::try_parse_from(args) {
         Ok(arguments) => arguments,
-        Err(error) if error.use_stderr() => return console::print_error(error.to_string().trim_end()),
-        Err(help) => return console::print(&help.to_string()),
+        Err(error) if error.use_stderr() => return terminal::print_error(error.to_string().trim_end()),
+        Err(help) => return terminal::print(&help.to_string()),
     };
     let Some(command) = arguments.command.as_ref().filter(|_| !arguments.version) else {
-        return console::print(&match arguments.version {
+        return terminal::print(&match arguments.version {
             true => format!("etcdctl version: {ETCD_VERSION}\nAPI version: 2\n"),
             false => <V2Arguments as clap::CommandFactory>::command().render_help().to_string(),
         });
@@ -44,11 +44,11 @@ async fn execute(arguments: &V2Arguments, command: &KeyCommand) -> Result<ExitCo
     }
     let (call, format) = (call(command)?, arguments.output);
     if let KeyCommand::Watch { forever, recursive, after_index, .. } = *command {
-        let mut interrupt = console::handle_signal(SignalKind::interrupt()).map_err(V2Failure::plain)?;
+        let mut interrupt = terminal::handle_signal(SignalKind::interrupt()).map_err(V2Failure::plain)?;
         let since = if after_index == 0 { 0 } else { after_index.saturating_add(1) };
         let print = |event: &KeyAnswer| {
             let title = if recursive { event.title() } else { String::new() };
-            let printed = console::print(&(title + &event.text(format)));
+            let printed = terminal::print(&(title + &event.text(format)));
             (!forever || printed != ExitCode::SUCCESS).then_some(printed)
         };
         return tokio::select! {
@@ -60,16 +60,16 @@ async fn execute(arguments: &V2Arguments, command: &KeyCommand) -> Result<ExitCo
     let is_simple = format == V2Format::Simple;
     Ok(match command {
         KeyCommand::Get { .. } if answer.node.dir => {
-            console::print_error(&format!("{}: is a directory", answer.node.key))
+            terminal::print_error(&format!("{}: is a directory", answer.node.key))
         }
         KeyCommand::Ls { slash, .. } if is_simple => {
-            console::print(&answer.listing(if *slash { "/" } else { "" }))
+            terminal::print(&answer.listing(if *slash { "/" } else { "" }))
         }
         KeyCommand::Mkdir(_) | KeyCommand::Setdir(_) | KeyCommand::Updatedir(_) if is_simple => {
             ExitCode::SUCCESS
         }
         KeyCommand::Rm { .. } | KeyCommand::Rmdir { .. } if is_simple && answer.node.dir => ExitCode::SUCCESS,
-        _ => console::print(&answer.text(format)),
+        _ => terminal::print(&answer.text(format)),
     })
 }
 

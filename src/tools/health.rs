@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::config::{Url, UrlError};
 use crate::net::tls::{self, TlsArguments};
 use crate::net::{HttpConnection, Target, Tls};
-use crate::tools::console;
+use crate::tools::terminal;
 
 /// More than any server answers at /health.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
@@ -72,8 +72,8 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         }
     };
     match check(&options) {
-        Ok(url) => console::print(&format!("{url} is healthy\n")),
-        Err(error) => console::print_error(&format!("decklog health: {error}")),
+        Ok(url) => terminal::print(&format!("{url} is healthy\n")),
+        Err(error) => terminal::print_error(&format!("decklog health: {error}")),
     }
 }
 

@@ -23,7 +23,7 @@ use crate::storage::datadir::{self, MemberIdentity, Places};
 use crate::storage::disk::{Disk, RealDisk, private_file};
 use crate::storage::wal::{self, InspectedRecord, Owner, WalEntry};
 use crate::storage::{DiskStore, DiskStoreOptions, Store, Table};
-use crate::tools::console;
+use crate::tools::terminal;
 use crate::wire::etcdserverpb::Member;
 use summary::{OmittedRecords, Summary};
 
@@ -75,11 +75,11 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     let (entries, records) = (options.entries, options.records || options.entries);
     let mut report = Report { entries, records, ..Report::default() };
     let result = report.directory(&options);
-    let printed = console::print(&format!("{}{}", report.head, report.text));
+    let printed = terminal::print(&format!("{}{}", report.head, report.text));
     match result {
         Ok(()) if !report.damaged => printed,
         Ok(()) => ExitCode::FAILURE,
-        Err(error) => console::print_error(&format!("decklog inspect: {error}")),
+        Err(error) => terminal::print_error(&format!("decklog inspect: {error}")),
     }
 }
 
@@ -308,7 +308,7 @@ impl Copy {
 impl Drop for Copy {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            console::print_error(&format!("decklog inspect: cannot remove {}: {error}", self.0.display()));
+            terminal::print_error(&format!("decklog inspect: cannot remove {}: {error}", self.0.display()));
         }
     }
 }

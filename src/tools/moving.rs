@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::base::version::oldest_mixing_etcd;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
-use crate::tools::{console, table};
+use crate::tools::{table, terminal};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::{MoveStatusRequest, SetMixedRequest};
 use survey::{MemberState, Survey};
@@ -81,10 +81,10 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(step.run())) {
         Ok(Verdict(text, is_yes)) => {
-            let printed = console::print(&text);
+            let printed = terminal::print(&text);
             if is_yes { printed } else { ExitCode::FAILURE }
         }
-        Err(error) => console::print_error(&format!("decklog move: {error}")),
+        Err(error) => terminal::print_error(&format!("decklog move: {error}")),
     }
 }
 
@@ -94,7 +94,7 @@ impl Step {
         | Self::Status { cluster, .. }
         | Self::Finish(cluster)
         | Self::Back { cluster, .. }) = self;
-        let client = cluster.connection.client(console::ask_password).await?;
+        let client = cluster.connection.client(terminal::ask_password).await?;
         let mut survey = Survey::of(&client).await?;
         let text = match self {
             Self::Check(_) => return check(&mut survey).await,

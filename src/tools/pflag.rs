@@ -12,7 +12,7 @@ use clap::builder::{OsStringValueParser, Resettable, TypedValueParser};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, Parser, ValueEnum};
 
-use crate::tools::{console, go};
+use crate::tools::{go, terminal};
 
 #[derive(Clone, Copy, ValueEnum)]
 pub(crate) enum Shell {
@@ -43,7 +43,7 @@ pub(crate) fn completion<T: Parser>(shell: Shell) -> ExitCode {
     let name = command.get_name().to_owned();
     command = command.mut_args(|flag| flag.global(true)).disable_help_subcommand(true);
     clap_complete::generate(shell, &mut command, name, &mut script);
-    console::print(&String::from_utf8_lossy(&script))
+    terminal::print(&String::from_utf8_lossy(&script))
 }
 
 impl DividedLine {
@@ -114,22 +114,22 @@ impl DividedLine {
     pub(crate) fn parse<T: Parser>(mut self) -> Result<(T, ArgMatches), ExitCode> {
         let name = [&[self.root.get_name().to_owned()], &self.commands[..]].concat().join(" ");
         let fail =
-            |text: String| console::print_error(&format!("Error: {text}\nRun '{name} --help' for usage."));
+            |text: String| terminal::print_error(&format!("Error: {text}\nRun '{name} --help' for usage."));
         if let Some(word) = &self.unknown {
             let text = format!("unknown command {word:?} for {name:?}");
             if self.commands.is_empty() {
                 return Err(fail(text + &self.suggestion(word)));
             }
             // cobra prints the help and succeeds, and scripts may depend on that.
-            console::print_error(&format!("Warning: {text}"));
+            terminal::print_error(&format!("Warning: {text}"));
             self.rest.clear();
         }
         let parsed = self.matches().and_then(|matches| Ok((T::from_arg_matches(&matches)?, matches)));
         parsed.map_err(|error| match error.kind() {
-            ErrorKind::DisplayHelp => console::print(&error.render().to_string()),
+            ErrorKind::DisplayHelp => terminal::print(&error.render().to_string()),
             ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
                 self.rest = vec!["--help".into()];
-                console::print(&self.matches().err().unwrap_or(error).render().to_string())
+                terminal::print(&self.matches().err().unwrap_or(error).render().to_string())
             }
             _ => fail(self.describe(&error)),
         })

@@ -14,7 +14,7 @@ use tonic::Code;
 use crate::config::{parse_duration, read_password_file};
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
 use crate::state::members::size::{is_wanted, number_of};
-use crate::tools::console;
+use crate::tools::terminal;
 use crate::wire::etcdserverpb::Member;
 use crate::wire::size::{GetSizeRequest, SetSizeRequest, SizeResponse};
 
@@ -93,20 +93,20 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let resize = Resize::parse_from(std::iter::once("decklog resize".into()).chain(args));
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return console::print_error(&format!("decklog resize: {}", Error::from(error))),
+        Err(error) => return terminal::print_error(&format!("decklog resize: {}", Error::from(error))),
     };
     let result = runtime.block_on(resize.run());
     // The lookup of a name may still be running.
     runtime.shutdown_background();
     match result {
-        Ok(text) => console::print(&text),
-        Err(error) => console::print_error(&format!("decklog resize: {}", without_program(&error))),
+        Ok(text) => terminal::print(&text),
+        Err(error) => terminal::print_error(&format!("decklog resize: {}", without_program(&error))),
     }
 }
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
-        let client = self.connection()?.client(console::ask_password).await?;
+        let client = self.connection()?.client(terminal::ask_password).await?;
         let mut progress = ResizeProgress::default();
         let members = match timeout(self.timeout, self.reach_size(&client, &mut progress)).await {
             Ok(members) => members?,
@@ -212,7 +212,7 @@ impl Resize {
 impl ResizeProgress {
     fn report(&mut self, reason: String) {
         if reason != self.waits_for {
-            console::print(&format!("Waiting: {reason}.\n"));
+            terminal::print(&format!("Waiting: {reason}.\n"));
             self.waits_for = reason;
         }
     }

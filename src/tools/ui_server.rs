@@ -34,7 +34,7 @@ use tonic::body::Body;
 
 use crate::api::ui::{self, JSON, TEXT};
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
-use crate::tools::console;
+use crate::tools::terminal as console;
 use survey::{MemberClients, Trusted};
 
 const SECRET_HEADER: &str = "decklog-secret";

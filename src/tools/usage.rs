@@ -11,8 +11,8 @@ use tonic::Code;
 
 use crate::base::prefix;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
-use crate::tools::console;
 use crate::tools::table::size;
+use crate::tools::terminal;
 use crate::wire::usage::{LoadRequest, LoadResponse, Share, SpaceRequest, Traffic};
 
 /// Show keys, live bytes and history for the children of a prefix, the largest first.
@@ -60,8 +60,8 @@ pub(crate) fn top(args: Vec<OsString>) -> ExitCode {
         let mut code = ExitCode::SUCCESS;
         for (load, endpoint) in join_all(client.endpoints().into_iter().map(ask)).await {
             let shown = match load {
-                Ok(load) => console::print(&describe_load(&endpoint, &load)),
-                Err(error) => console::print_error(&format!("decklog top: {endpoint}: {}", explain(&error))),
+                Ok(load) => terminal::print(&describe_load(&endpoint, &load)),
+                Err(error) => terminal::print_error(&format!("decklog top: {endpoint}: {}", explain(&error))),
             };
             code = if shown == ExitCode::SUCCESS { code } else { shown };
         }
@@ -74,11 +74,11 @@ fn run(
     query: &Query,
     show: impl AsyncFnOnce(EtcdClient) -> Result<ExitCode, client::Error>,
 ) -> ExitCode {
-    let work = async { show(query.connection.client(console::ask_password).await?).await };
+    let work = async { show(query.connection.client(terminal::ask_password).await?).await };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let shown = runtime.map_err(|error| error.to_string());
     let shown = shown.and_then(|runtime| runtime.block_on(work).map_err(|error| explain(&error)));
-    shown.unwrap_or_else(|error| console::print_error(&format!("decklog {name}: {error}")))
+    shown.unwrap_or_else(|error| terminal::print_error(&format!("decklog {name}: {error}")))
 }
 
 fn explain(error: &client::Error) -> String {
@@ -121,7 +121,7 @@ impl Du {
         if space.other_children > 0 {
             text += &row(&space.others.unwrap_or_default(), &format!("({} more)", space.other_children));
         }
-        Ok(console::print(&(text + &row(&space.total.unwrap_or_default(), "(total)"))))
+        Ok(terminal::print(&(text + &row(&space.total.unwrap_or_default(), "(total)"))))
     }
 }
 

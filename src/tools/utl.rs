@@ -17,7 +17,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use crate::base::version::ETCD_VERSION;
 use crate::state::etcd_files;
 use crate::storage::{self, datadir};
-use crate::tools::{console, pflag};
+use crate::tools::{pflag, terminal};
 use crate::{config, server};
 
 pub(crate) use file::status;
@@ -185,9 +185,9 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         Command::Version => Ok(format!("etcdutl version: {ETCD_VERSION}\nAPI version: {}\n", api_version())),
     };
     match done {
-        Ok(text) => console::print(&text),
+        Ok(text) => terminal::print(&text),
         Err(error) => {
-            console::print_error(&format!("Error: {error}"));
+            terminal::print_error(&format!("Error: {error}"));
             error.exit_code()
         }
     }
@@ -195,12 +195,12 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 /// Prints a line on standard error, where etcdutl has its log. Returns the empty output.
 fn inform(line: String) -> String {
-    console::print_error(line.trim_end());
+    terminal::print_error(line.trim_end());
     String::new()
 }
 
 fn warn(text: &str) {
-    console::print_error(&format!("Warning: {text}"));
+    terminal::print_error(&format!("Warning: {text}"));
 }
 
 /// etcd's version without its last number.

@@ -13,14 +13,12 @@ const COMMON: [&str; 2] = ["wire", "base"];
 struct Module {
     /// Below `src`: a layer, or a layer and a module in it.
     path: &'static str,
+    /// How other rows name it: by its last word, or by its path if a lower module has that word, too.
+    name: &'static str,
     may_use: BTreeSet<&'static str>,
 }
 
 impl Module {
-    fn name(&self) -> &'static str {
-        self.path.rsplit_once('/').map_or(self.path, |(_, name)| name)
-    }
-
     fn layer(&self) -> &'static str {
         self.path.split_once('/').map_or(self.path, |(layer, _)| layer)
     }
@@ -28,8 +26,15 @@ impl Module {
 
 /// The layers are in their order, from the top.
 fn modules() -> Vec<Module> {
-    let rows = column(DOCUMENT, "module", 0).zip(column(DOCUMENT, "module", 1));
-    rows.map(|(path, uses)| Module { path, may_use: uses.split_terminator(", ").collect() }).collect()
+    let last_word = |path: &'static str| path.rsplit_once('/').map_or(path, |(_, word)| word);
+    let paths: Vec<_> = column(DOCUMENT, "module", 0).collect();
+    let rows = paths.iter().zip(column(DOCUMENT, "module", 1)).enumerate();
+    rows.map(|(row, (&path, uses))| {
+        let is_taken = paths[row + 1..].iter().any(|lower| last_word(lower) == last_word(path));
+        let name = if is_taken { path } else { last_word(path) };
+        Module { path, name, may_use: uses.split_terminator(", ").collect() }
+    })
+    .collect()
 }
 
 /// The module that contains a path which begins with these two words.
@@ -57,13 +62,15 @@ fn modules_use_only_allowed_modules() {
         }
         for (layer, child) in used_paths(&file.text) {
             match find(&modules, &layer, &child) {
+                // The layer `backup` has a released path, whose item it must export.
+                None if layer == "renamed" && child == module.path => {}
                 None => wrong.push(format!("{}: crate::{layer} lacks its layer, or a row", file.name)),
                 Some(other) if other.path == module.path || COMMON.contains(&other.path) => {}
-                Some(other) => drop(used.entry(module.path).or_default().insert(other.name())),
+                Some(other) => drop(used.entry(module.path).or_default().insert(other.name)),
             }
         }
     }
-    for Module { path, may_use } in &modules {
+    for Module { path, may_use, .. } in &modules {
         let uses = used.remove(path).unwrap_or_default();
         wrong.extend(uses.difference(may_use).map(|name| format!("{path} uses {name}")));
         wrong.extend(may_use.difference(&uses).map(|name| format!("{path} no longer uses {name}")));
@@ -76,7 +83,7 @@ fn layers_use_only_lower_layers() {
     let modules = modules();
     let height = |module: &Module| modules.iter().rposition(|other| other.layer() == module.layer());
     for module in &modules {
-        for other in modules.iter().filter(|other| module.may_use.contains(other.name())) {
+        for other in modules.iter().filter(|other| module.may_use.contains(other.name)) {
             assert!(
                 height(other) >= height(module),
                 "{} uses {}, which is above it",
@@ -90,7 +97,7 @@ fn layers_use_only_lower_layers() {
 #[test]
 fn module_uses_have_no_cycle() {
     let mut left: BTreeMap<_, _> =
-        modules().into_iter().map(|module| (module.name(), module.may_use)).collect();
+        modules().into_iter().map(|module| (module.name, module.may_use)).collect();
     while !left.is_empty() {
         let free = |may_use: &BTreeSet<&str>| may_use.iter().all(|name| !left.contains_key(name));
         let lowest: Vec<_> =

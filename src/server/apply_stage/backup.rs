@@ -4,9 +4,11 @@ use std::path::absolute;
 use std::sync::Arc;
 
 use super::ApplyStage;
-use crate::archive::Archive;
+use crate::backup::Archive;
 use crate::base::memory;
-use crate::cluster::uploader::{BackupNoteFile, RecorderStart, ServerHost, Uploader, UploaderParts};
+use crate::cluster::backup_writer::{
+    BackupNoteFile, BackupWriter, BackupWriterParts, RecorderStart, ServerHost,
+};
 use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::server::Error;
 use crate::storage::datadir::{DataDir, Places};
@@ -58,7 +60,7 @@ impl ApplyStage {
         };
         let (position, revision) = (self.applier.position(), self.applier.revision());
         self.applier.keep_effects();
-        self.backup = Some(Uploader::start(UploaderParts {
+        self.backup = Some(BackupWriter::start(BackupWriterParts {
             archive,
             keep: config.keep,
             cluster: data_dir.cluster(),

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::{ApplyStage, capture, give_snapshot};
 use crate::base::inbox::{Receiver, WaitResult};
-use crate::cluster::uploader::Uploader;
+use crate::cluster::backup_writer::BackupWriter;
 use crate::pipeline::consensus::{Committed, CommittedEntry, DirectApply};
 use crate::server::turn::Error;
 
@@ -67,7 +67,7 @@ impl ApplyThread {
                 WaitResult::Closed => break,
             }
         }
-        shared.stage.backup.iter().for_each(Uploader::finish);
+        shared.stage.backup.iter().for_each(BackupWriter::finish);
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 
-use crate::archive::{self, Archive, Bounds, Replay, RestorePoint, Timeline};
+use crate::backup::{self as archive, Archive, Bounds, Replay, RestorePoint, Timeline};
 use crate::cluster::auto::BackupContent;
 use crate::config::{BackupConfig, Config};
 use crate::server;

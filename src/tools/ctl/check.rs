@@ -13,7 +13,7 @@ use super::printer::print;
 use super::{Context, input};
 use crate::net::HttpConnection;
 use crate::net::client::EtcdClient;
-use crate::tools::{console, go};
+use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
@@ -101,7 +101,7 @@ impl CheckVerb {
 
 impl Check {
     async fn perf(&self, rate: u32) -> CtlResult {
-        let (start, bar) = (Instant::now(), console::progress(PERF_TIME.as_secs(), "{pos}/{len} s"));
+        let (start, bar) = (Instant::now(), terminal::progress(PERF_TIME.as_secs(), "{pos}/{len} s"));
         let turns = stream::iter(0..)
             .then(|turn| tokio::time::sleep_until((start + Duration::from_secs(turn) / rate).into()));
         let turns = turns
@@ -140,7 +140,7 @@ impl Check {
             "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {} concurrent clients].\n",
             self.writers
         ))?;
-        let bar = console::progress(keys, "{pos}/{len} keys");
+        let bar = terminal::progress(keys, "{pos}/{len} keys");
         let results = self.write(stream::iter(0..keys).map(|_| bar.inc(1)), 512, 512).await?;
         let is_complete = bar.position() == keys;
         drop(bar);

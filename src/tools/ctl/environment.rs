@@ -5,7 +5,7 @@ use clap::{ArgMatches, CommandFactory};
 
 use super::Line;
 use super::failure::{CtlResult, Exit, FAILED};
-use crate::tools::console;
+use crate::tools::terminal;
 
 /// Variables that are no global flags, each with the command that reads it.
 const OTHERS: [(&str, &str); 3] =
@@ -27,7 +27,7 @@ pub(super) fn check(matches: &ArgMatches) -> CtlResult {
             && !OTHERS.iter().any(|(id, command)| is_it(id) && matches.subcommand_name() == Some(command))
         {
             // Its value may be a secret.
-            console::print_error(&format!("Warning: unrecognized environment variable {variable}"));
+            terminal::print_error(&format!("Warning: unrecognized environment variable {variable}"));
         }
     }
     Ok(())

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use crate::client_error::ClientError;
 use crate::net::client::{DEADLINE_EXCEEDED, Error};
-use crate::tools::console;
+use crate::tools::terminal;
 
 pub(super) const FAILED: u8 = 1;
 pub(super) const BAD_CONNECTION: u8 = 2;
@@ -74,7 +74,7 @@ impl Exit {
     /// Prints the cause, and returns the text. For commands that continue after a failure.
     pub(super) fn into_text(self) -> String {
         if let Some(cause) = self.cause {
-            console::print_error(&format!("Cause: {cause}"));
+            terminal::print_error(&format!("Cause: {cause}"));
         }
         self.text
     }
@@ -83,7 +83,7 @@ impl Exit {
         let code = self.code;
         let text = self.into_text();
         if !text.is_empty() {
-            console::print_error(&format!("Error: {text}"));
+            terminal::print_error(&format!("Error: {text}"));
         }
         code.into()
     }

@@ -8,7 +8,7 @@ use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
 use super::failure::{CtlResult, Exit, ExitWith, FAILED, INVALID_INPUT};
-use crate::tools::{console, go};
+use crate::tools::{go, terminal};
 
 /// A thread reads them, so that the connection is served while a user types.
 pub(super) struct InputLines(mpsc::Receiver<io::Result<Vec<u8>>>);
@@ -23,7 +23,7 @@ impl InputLines {
                 // A last line without its end may have been cut off.
                 let is_end = read.is_ok() && line.pop() != Some(b'\n');
                 let line =
-                    read.and_then(|_| if number == 1 { console::without_mark(line) } else { Ok(line) });
+                    read.and_then(|_| if number == 1 { terminal::without_mark(line) } else { Ok(line) });
                 if is_end || sender.blocking_send(line).is_err() {
                     break;
                 }
@@ -77,8 +77,8 @@ pub(super) fn words(line: &[u8]) -> CtlResult<Vec<OsString>> {
 
 /// From now on, SIGINT and SIGTERM complete the future instead of ending the process.
 pub(super) fn stop_signal() -> CtlResult<impl Future<Output = ()>> {
-    let mut interrupt = console::handle_signal(SignalKind::interrupt()).exit_with(FAILED)?;
-    let mut terminate = console::handle_signal(SignalKind::terminate()).exit_with(FAILED)?;
+    let mut interrupt = terminal::handle_signal(SignalKind::interrupt()).exit_with(FAILED)?;
+    let mut terminate = terminal::handle_signal(SignalKind::terminate()).exit_with(FAILED)?;
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => {}

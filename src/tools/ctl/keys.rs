@@ -15,7 +15,7 @@ use super::fields::FieldLines;
 use super::printer::{OutputFormat, Printer, SimpleLines, print};
 use crate::base::prefix::span;
 use crate::net::client::EtcdClient;
-use crate::tools::{console, go};
+use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::wire::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
@@ -301,7 +301,7 @@ impl DelFlags {
         }
         let (key, range_end) = self.choice.of_words("del", &self.words)?;
         if self.words.len() == 2 && !self.range {
-            console::print_error(&format!(
+            terminal::print_error(&format!(
                 "Warning: the keys from {} up to {} are deleted in two seconds; --range skips this pause",
                 go::quote(&key),
                 go::quote(&range_end)
@@ -324,7 +324,7 @@ impl CompactionFlags {
         let [revision] = exactly(self.words, "compaction command needs 1 argument")?;
         let revision = go::parse_int(&revision, 10).exit_with(FAILED)?;
         let client = context.client().await?;
-        let spinner = console::spinner("compacting".to_owned());
+        let spinner = terminal::spinner("compacting".to_owned());
         client.call(CompactionRequest { revision, physical: self.physical }).await?;
         drop(spinner);
         print(format!("compacted revision {revision}\n"))

@@ -14,7 +14,7 @@ use super::{Context, logged_in};
 use crate::client_error::ClientError;
 use crate::net::client::{EtcdClient, NamedMessage, UnaryCall};
 use crate::net::tls::TlsArguments;
-use crate::tools::{backup, console, go, table};
+use crate::tools::{go, snapshot, table, terminal};
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::{
     AlarmRequest, AlarmResponse, DefragmentRequest, HashKvRequest, HashKvResponse, MemberListRequest,
@@ -178,7 +178,7 @@ async fn ask_all<C: UnaryCall + Copy>(
             (endpoint, Ok(response)) => found.push((endpoint, response)),
             (endpoint, Err(exit)) => {
                 let why = failed.insert(exit.into_text());
-                console::print_error(&format!("Failed to get the {subject} of endpoint {endpoint} ({why})"));
+                terminal::print_error(&format!("Failed to get the {subject} of endpoint {endpoint} ({why})"));
             }
         }
     }
@@ -209,7 +209,7 @@ async fn health(endpoint: Endpoint) -> Health {
                 format!("Active Alarm(s): {}", names.collect::<String>())
             }
             Err(error) => {
-                console::print_error(&format!("Cause: {error}"));
+                terminal::print_error(&format!("Cause: {error}"));
                 "Unable to fetch the alarm list".to_owned()
             }
         },
@@ -245,7 +245,7 @@ fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
     let printed = forms.lines(healthy.iter().map(line)).print();
     for Health { endpoint, error, .. } in unhealthy.iter().filter(|_| printer.format == OutputFormat::Simple)
     {
-        console::print_error(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
+        terminal::print_error(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
     }
     if unhealthy.is_empty() { printed } else { Err(Exit::new(FAILED, "unhealthy cluster")) }
 }
@@ -306,14 +306,14 @@ fn print_hashes(printer: Printer, found: &[(String, HashKvResponse)]) -> CtlResu
 pub(super) async fn defragment(choice: &EndpointChoice, context: &Context) -> CtlResult {
     let mut result = Ok(());
     for (endpoint, client) in log_in_at_all(choice.clients(context).await?).await? {
-        let (start, spinner) = (Instant::now(), console::spinner(format!("defragmenting {endpoint}")));
+        let (start, spinner) = (Instant::now(), terminal::spinner(format!("defragmenting {endpoint}")));
         let done = async { Ok::<_, Exit>(client?.call(DefragmentRequest {}).await?) }.await;
         drop(spinner);
         let what = format!("etcd member[{endpoint}]. took {}", go::duration(start.elapsed()));
         match done {
             Ok(_) => result = result.and(print(format!("Finished defragmenting {what}\n"))),
             Err(exit) => {
-                console::print_error(&format!("Failed to defragment {what}. ({})", exit.into_text()));
+                terminal::print_error(&format!("Failed to defragment {what}. ({})", exit.into_text()));
                 result = Err(Exit::quiet(FAILED));
             }
         }
@@ -356,8 +356,8 @@ impl SnapshotVerb {
             return Err(Exit::new(INTERRUPTED, format!("{text} [{}]", endpoints.join(" "))));
         }
         let client = logged_in(client).await.map_err(|exit| exit.with_code(INTERRUPTED))?;
-        let saved = backup::save_to(&client, &file).await.map_err(|error| match error {
-            backup::SaveError::Client(error) => Exit::from(error).with_code(INTERRUPTED),
+        let saved = snapshot::save_to(&client, &file).await.map_err(|error| match error {
+            snapshot::SaveError::Client(error) => Exit::from(error).with_code(INTERRUPTED),
             error => Exit::new(INTERRUPTED, error),
         });
         print(saved?)

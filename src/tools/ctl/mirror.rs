@@ -17,7 +17,7 @@ use crate::client_error::ClientError;
 use crate::net::client::EtcdClient;
 use crate::net::login::UserArguments;
 use crate::net::tls::TlsArguments;
-use crate::tools::console;
+use crate::tools::terminal;
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use crate::wire::{EventType, KeyValue};
@@ -112,7 +112,7 @@ impl MirrorFlags {
         flags.user = UserArguments { user: self.dest_user.clone(), password: self.dest_password.clone() };
         (flags.endpoints, flags.insecure_transport) = (vec![endpoint], self.dest_insecure_transport);
         (flags.discovery_srv, flags.auth_jwt_token) = (None, None);
-        let client = flags.client(|prompt| console::ask_password(&format!("Destination {prompt}"))).await;
+        let client = flags.client(|prompt| terminal::ask_password(&format!("Destination {prompt}"))).await;
         logged_in(client.map_err(Exit::of_settings)?).await
     }
 }
@@ -129,7 +129,7 @@ impl Mirror {
     async fn copy_keys(&self) -> CtlResult<i64> {
         let (key, range_end) = prefix_range(self.prefix.clone());
         let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..RangeRequest::default() };
-        let bar = console::progress(0, "{pos}/{len} keys");
+        let bar = terminal::progress(0, "{pos}/{len} keys");
         loop {
             let page = self.source.call(request.clone()).await?;
             if request.revision == 0 {

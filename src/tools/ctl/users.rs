@@ -7,7 +7,7 @@ use super::printer::{Printer, print};
 use super::{Context, roles};
 use crate::client_error::ClientError;
 use crate::net::client::NamedMessage;
-use crate::tools::console;
+use crate::tools::terminal;
 use crate::wire::authpb::UserAddOptions;
 use crate::wire::etcdserverpb::{self as pb, ResponseHeader};
 
@@ -134,7 +134,7 @@ impl UserVerb {
                     (None, Some(("", _))) => return Err(Exit::usage("empty user name is not allowed")),
                     (None, Some((name, password))) => {
                         if password.is_empty() {
-                            console::print_error(
+                            terminal::print_error(
                                 "Warning: the password is empty; for a user with only a certificate, use --no-password",
                             );
                         }
@@ -223,20 +223,20 @@ async fn get(name: String, detail: bool, context: &Context) -> CtlResult {
 
 /// The first word of the first line, as in etcdctl.
 fn read_word() -> CtlResult<String> {
-    let line = console::read_line().exit_with(FAILED)?;
+    let line = terminal::read_line().exit_with(FAILED)?;
     let mut words = line.split_whitespace();
     let missing =
         || Exit::usage("empty password").with_cause("the first line of standard input has no password");
     let password = words.next().ok_or_else(missing)?.to_owned();
     if words.next().is_some() {
-        console::print_error("Warning: the password is only the first word of the input");
+        terminal::print_error("Warning: the password is only the first word of the input");
     }
     Ok(password)
 }
 
 fn ask_twice(name: &str) -> CtlResult<String> {
     let ask = |prompt: String| {
-        console::ask_password(&prompt)
+        terminal::ask_password(&prompt)
             .map_err(|error| Exit::usage(format!("failed to ask password: {error}")))
     };
     let password = ask(format!("Password of {name}: "))?;

@@ -16,7 +16,7 @@ use super::printer::{Printer, print};
 use super::watcher::{ResumingWatch, change};
 use crate::client_error::ClientError;
 use crate::tools::pflag::DividedLine;
-use crate::tools::{console, go};
+use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::wire::{EncodedEvent, Event, EventType};
 
@@ -118,7 +118,7 @@ async fn interact(context: &Context, from_variables: &[OsString]) -> CtlResult {
         let line =
             line.map_err(|exit| exit.reworded(|why| format!("error reading watch request line: {why}")))?;
         let invalid = |why: &str| {
-            console::print_error(&format!("Invalid command {} ({why})", String::from_utf8_lossy(&line)))
+            terminal::print_error(&format!("Invalid command {} ({why})", String::from_utf8_lossy(&line)))
         };
         match &input::words(&line)?[..] {
             [verb, ..] if verb == "progress" => progress.send_replace(()),
@@ -148,7 +148,7 @@ async fn interact(context: &Context, from_variables: &[OsString]) -> CtlResult {
 /// Prints the responses until the server ends the watch.
 async fn follow(watch: CtlResult<ResumingWatch>, printer: Printer, command: Vec<OsString>) -> CtlResult {
     let failed = |exit: Exit| {
-        console::print_error(&format!("watch was canceled ({})", exit.into_text()));
+        terminal::print_error(&format!("watch was canceled ({})", exit.into_text()));
         show(printer, &WatchResponse { canceled: true, ..WatchResponse::default() }, &[])
     };
     let mut watch = match watch {
@@ -164,7 +164,7 @@ async fn follow(watch: CtlResult<ResumingWatch>, printer: Printer, command: Vec<
         if response.canceled {
             let is_compacted = response.compact_revision != 0;
             let why = if is_compacted { ClientError::Compacted.text() } else { &response.cancel_reason };
-            console::print_error(&format!("watch was canceled ({why})"));
+            terminal::print_error(&format!("watch was canceled ({why})"));
             return show(printer, &response, &[]);
         }
         if response.events.is_empty() {
@@ -222,7 +222,7 @@ async fn run_for_event(command: &[OsString], revision: i64, event: &Event) -> Ct
     ];
     execute(command, &variables).await.map_err(|exit| {
         let words: Vec<_> = command.iter().map(|word| go::quote(word.as_encoded_bytes())).collect();
-        console::print_error(&format!("command [{}] error ({})", words.join(" "), exit.into_text()));
+        terminal::print_error(&format!("command [{}] error ({})", words.join(" "), exit.into_text()));
         Exit::quiet(FAILED)
     })
 }

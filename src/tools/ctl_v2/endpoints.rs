@@ -19,7 +19,7 @@ use super::arguments::{V2Arguments, flag_or};
 use super::output::{KeyAnswer, V2Failure};
 use crate::net::tls::TlsArguments;
 use crate::net::{HttpConnection, Target, Tls, collect_answer};
-use crate::tools::console;
+use crate::tools::terminal;
 
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 const MAX_ANSWER_BYTES: usize = 2 << 30;
@@ -102,7 +102,7 @@ impl V2Endpoints {
         }
         let user = flag_or(&arguments.username, "ETCDCTL_USERNAME").map(|user| match user.contains(':') {
             true => Ok(user),
-            false => console::ask_password("Password: ").map(|password| format!("{user}:{password}")),
+            false => terminal::ask_password("Password: ").map(|password| format!("{user}:{password}")),
         });
         let user = user.transpose().map_err(V2Failure::plain)?;
         Ok(Self {
@@ -180,7 +180,7 @@ impl V2Endpoints {
         let (path, body) = call.target_and_body();
         if self.prints_requests {
             let data = if body.is_empty() { String::new() } else { format!(" -d {body:?}") };
-            console::print_error(&format!("cURL Command: curl -X {} {url}{path}{data}", call.method));
+            terminal::print_error(&format!("cURL Command: curl -X {} {url}{path}{data}", call.method));
         }
         let mut request = Request::builder()
             .method(&call.method)

@@ -7,7 +7,7 @@ use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use super::arguments::V2Format;
-use crate::tools::console;
+use crate::tools::terminal;
 
 const BAD_CONNECTION: u8 = 2;
 const SERVER_ERROR: u8 = 4;
@@ -121,12 +121,12 @@ impl V2Failure {
 
     pub fn report(&self) -> ExitCode {
         let (line, code) = match self {
-            Self::Plain(text) => return console::print_error(text),
+            Self::Plain(text) => return terminal::print_error(text),
             Self::Missing(_) => (format!("Error:  {}", self.cause()), BAD_ARGUMENTS),
             Self::Sync(_) => (format!("Error:  {}", self.cause()), BAD_CONNECTION),
             _ => (format!("Error:  {}", self.cause()), SERVER_ERROR),
         };
-        console::print_error(&line);
+        terminal::print_error(&line);
         code.into()
     }
 

@@ -10,7 +10,7 @@ use crate::config::{self, Config, Invocation};
 use crate::server;
 use crate::state::etcd_files::{self, Restore, check_digest_with_progress};
 use crate::storage::datadir::{self, PathUse, Places, RestoreMark};
-use crate::tools::console::ByteProgress;
+use crate::tools::terminal::ByteProgress;
 
 /// Leaves room for all revisions that a cluster can ever write.
 const MAX_BUMP: u64 = 1 << 61;

@@ -1,0 +1,100 @@
+//! A backup in a folder, which several machines may share. A file gets its name only when it is complete and synced.
+
+use std::fs;
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use crate::backup::{Error, ObjectFlaw};
+use crate::storage::disk::{make_directory, private_file, sync_name};
+
+/// The methods are those of `ArchiveTarget`.
+pub(in crate::backup) struct BackupFolder(pub PathBuf);
+
+impl BackupFolder {
+    pub fn create(&self, name: &str, content: &[u8]) -> Result<(), Error> {
+        let path = self.0.join(name);
+        // A full disk must not hide this answer.
+        if self.exists(name)? {
+            return Err(Error::Exists(name.to_owned()));
+        }
+        if let Some(folder) = path.parent().filter(|folder| !folder.is_dir()) {
+            make_directory(folder).map_err(at(folder))?;
+        }
+        let draft = path.with_extension(format!("{:016x}.part", rand::random::<u64>()));
+        let written = private_file().create_new(true).open(&draft).and_then(|mut file| {
+            file.write_all(content)?;
+            file.sync_all()
+        });
+        let named = written.and_then(|()| give_name(&draft, &path));
+        let removed = unless_missing(fs::remove_file(&draft));
+        match named {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(Error::Exists(name.to_owned())),
+            named => named.and(removed).and_then(|_| sync_name(&path)).map_err(at(&path)),
+        }
+    }
+
+    pub fn get(&self, name: &str) -> Result<Bytes, Error> {
+        let path = self.0.join(name);
+        let content = unless_missing(fs::read(&path)).map_err(at(&path))?;
+        content.map(Bytes::from).ok_or_else(|| ObjectFlaw::Missing.at(name))
+    }
+
+    pub fn exists(&self, name: &str) -> Result<bool, Error> {
+        let path = self.0.join(name);
+        path.try_exists().map_err(at(&path))
+    }
+
+    pub fn children(&self, name: &str) -> Result<Vec<String>, Error> {
+        let path = self.0.join(name);
+        let entries = unless_missing(fs::read_dir(&path)).map_err(at(&path))?.into_iter().flatten();
+        let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        names.collect::<io::Result<_>>().map_err(at(&path))
+    }
+
+    pub fn remove(&self, name: &str, children: &[String]) -> Result<(), Error> {
+        let folder = self.0.join(name);
+        for path in children.iter().map(|child| folder.join(child)) {
+            unless_missing(fs::remove_file(&path)).map_err(at(&path))?;
+        }
+        match unless_missing(fs::remove_dir(&folder)) {
+            // POSIX allows both errors for a folder that is not empty.
+            Err(error) if matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::AlreadyExists) => {
+                sync_removals(&folder)
+            }
+            removed => removed.map(drop),
+        }
+        .map_err(at(&folder))
+    }
+}
+
+/// Fails if the name is taken. NFS can do this only by a link, and file systems without links only by a rename.
+fn give_name(draft: &Path, path: &Path) -> io::Result<()> {
+    match fs::hard_link(draft, path) {
+        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
+            Ok(renameat_with(CWD, draft, CWD, path, RenameFlags::NOREPLACE)?)
+        }
+        linked => linked,
+    }
+}
+
+/// Keeps the order of removals through a power cut. Some shares cannot sync a folder, and writing accepts that, too.
+fn sync_removals(folder: &Path) -> io::Result<()> {
+    match fs::File::open(folder)?.sync_all() {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(()),
+        synced => synced,
+    }
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |source| Error::Io { path: path.display().to_string(), source }
+}

@@ -1,0 +1,246 @@
+//! A backup in a bucket of S3. The library signs requests and gets credentials. This module adapts to the demands of the
+//! store, and lets readers wait out its outages.
+
+mod connections;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use http::Uri;
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use parking_lot::Mutex;
+use tokio::runtime::Runtime;
+
+use crate::backup::{Error, ObjectFlaw};
+use crate::config::{AwsVariables, NamedFile, Setting, TlsConfig};
+use crate::net::Tls;
+use connections::{S3Connections, STALL_LIMIT};
+
+/// The writer tries again by itself, and a person does not want to wait for a wrong address.
+const RETRIES: usize = 3;
+/// How long a command repeats a read that fails, once the store has answered.
+const OUTAGE_LIMIT: Duration = Duration::from_secs(600);
+const OUTAGE_PAUSE: Duration = Duration::from_secs(2);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+/// A store names one of these headers when it refuses a put without a checksum.
+const CHECKSUM_HEADERS: [&str; 2] = ["content-md5", "x-amz-checksum"];
+/// Each of these variables chooses a source of credentials. Without any, the library asks the machine for its role.
+const CREDENTIALS: [&str; 4] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+];
+const NO_CREDENTIALS: &str =
+    "; unless this machine has a role, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+
+/// The methods are those of `ArchiveTarget`.
+pub(in crate::backup) struct BackupBucket {
+    store: AmazonS3,
+    /// The same bucket, with a checksum in each put, and a request for each removal. Object Lock demands the first, and
+    /// some stores the second. Neither is the default, because other stores refuse checksums, and bulk removal is faster.
+    fallback: AmazonS3,
+    needs_checksum: AtomicBool,
+    has_answered: AtomicBool,
+    outage_warner: Option<OutageWarner>,
+    prefix: Path,
+    /// Follows each error.
+    hint: &'static str,
+    /// Drives the connections while a thread waits in `run`. Only `drop` takes it.
+    runtime: Option<Runtime>,
+}
+
+struct OutageWarner {
+    warn: fn(&str),
+    /// The time of the last warning. A lock, held only to read or replace it.
+    warned: Mutex<Option<Instant>>,
+}
+
+impl BackupBucket {
+    pub fn open(bucket: &str, prefix: &str, variables: &AwsVariables) -> Result<Self, Error> {
+        let mut builder = AmazonS3Builder::new();
+        for (name, value) in &variables.0 {
+            if let Ok(key) = name.to_ascii_lowercase().parse() {
+                check(name, value).map_err(|what| Error::Settings(format!("{name} {what}")))?;
+                builder = builder.with_config(key, value);
+            }
+        }
+        let cas = variables.0.get_key_value("AWS_CA_BUNDLE");
+        let cas = cas.map(|(name, path)| NamedFile { path: path.into(), setting: Setting::variable(name) });
+        let tls = Tls::load(TlsConfig::of_client(cas, None, false)).map_err(settings)?;
+        let retry =
+            RetryConfig { max_retries: RETRIES, retry_timeout: STALL_LIMIT, ..RetryConfig::default() };
+        let builder =
+            builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(S3Connections::new(tls));
+        let store = builder.clone().build().map_err(settings)?;
+        let fallback = builder.with_credentials(store.credentials().clone());
+        let fallback = fallback.with_checksum_algorithm(Checksum::SHA256).with_disable_bulk_delete(true);
+        let has_credentials = CREDENTIALS.iter().any(|name| variables.0.contains_key(*name));
+        Ok(Self {
+            store,
+            fallback: fallback.build().map_err(settings)?,
+            needs_checksum: AtomicBool::new(false),
+            has_answered: AtomicBool::new(false),
+            outage_warner: None,
+            prefix: Path::parse(prefix).map_err(settings)?,
+            hint: if has_credentials { "" } else { NO_CREDENTIALS },
+            runtime: Some(
+                tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(settings)?,
+            ),
+        })
+    }
+
+    pub fn wait_out_outages(&mut self, warn: fn(&str)) {
+        self.outage_warner = Some(OutageWarner { warn, warned: Mutex::new(None) });
+    }
+
+    /// Waits for calls of the other methods. Several threads may do so at once.
+    pub fn run<T>(&self, calls: impl Future<Output = T>) -> T {
+        self.runtime.as_ref().expect("the bucket is not dropped").block_on(calls)
+    }
+
+    pub async fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        let Err(error) = self.put(&self.path(name), content).await else { return Ok(()) };
+        // The library takes every status 409 for an existing object, but that status has other causes, too.
+        if matches!(error, object_store::Error::AlreadyExists { .. }) && self.exists(name).await? {
+            return Err(Error::Exists(name.to_owned()));
+        }
+        Err(self.failed(&error))
+    }
+
+    pub async fn get(&self, name: &str) -> Result<Bytes, Error> {
+        let path = self.path(name);
+        match self.read(async || self.store.get(&path).await?.bytes().await).await {
+            Ok(content) => Ok(content),
+            Err(object_store::Error::NotFound { .. }) => Err(ObjectFlaw::Missing.at(name)),
+            Err(error) => Err(self.failed(&error)),
+        }
+    }
+
+    pub async fn exists(&self, name: &str) -> Result<bool, Error> {
+        let path = self.path(name);
+        match self.read(async || self.store.head(&path).await).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            Err(error) => Err(self.failed(&error)),
+        }
+    }
+
+    pub async fn children(&self, name: &str) -> Result<Vec<String>, Error> {
+        let path = self.path(name);
+        let listed = self.read(async || self.store.list_with_delimiter(Some(&path)).await).await;
+        let listed = listed.map_err(|error| self.failed(&error))?;
+        let paths = listed.common_prefixes.iter().chain(listed.objects.iter().map(|object| &object.location));
+        Ok(paths.filter_map(Path::filename).map(str::to_owned).collect())
+    }
+
+    pub async fn remove(&self, name: &str, children: &[String]) -> Result<(), Error> {
+        let remove_from = async |store: &AmazonS3| {
+            let paths: Vec<_> =
+                children.iter().map(|child| Ok(self.path(&format!("{name}/{child}")))).collect();
+            let removed = store.delete_stream(stream::iter(paths).boxed()).map(|removed| match removed {
+                Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+                Err(error) => Err(error),
+            });
+            removed.try_collect::<()>().await
+        };
+        let Err(error) = remove_from(&self.store).await else { return Ok(()) };
+        tracing::debug!(%error, "cannot remove objects in bulk; trying one by one");
+        remove_from(&self.fallback).await.map_err(|error| self.failed(&error))
+    }
+
+    async fn put(&self, path: &Path, content: Bytes) -> object_store::Result<()> {
+        if !self.needs_checksum.load(Ordering::Relaxed) {
+            match self.store.put_opts(path, content.clone().into(), PutMode::Create.into()).await {
+                Err(error) if asks_for_checksum(&error) => self.needs_checksum.store(true, Ordering::Relaxed),
+                put => return put.map(drop),
+            }
+        }
+        self.fallback.put_opts(path, content.into(), PutMode::Create.into()).await.map(drop)
+    }
+
+    /// Repeats a read during an outage, if that was asked for. A missing object and a missing right are answers.
+    async fn read<T>(&self, attempt: impl AsyncFn() -> object_store::Result<T>) -> object_store::Result<T> {
+        let mut first_failure = None;
+        loop {
+            let result = attempt().await;
+            let Err(error @ object_store::Error::Generic { .. }) = &result else {
+                self.has_answered.store(true, Ordering::Relaxed);
+                return result;
+            };
+            let is_hopeful = self.has_answered.load(Ordering::Relaxed)
+                && first_failure.get_or_insert_with(Instant::now).elapsed() < OUTAGE_LIMIT;
+            let Some(warner) = self.outage_warner.as_ref().filter(|_| is_hopeful) else { return result };
+            warner.report(&self.failed(error));
+            tokio::time::sleep(OUTAGE_PAUSE).await;
+        }
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.prefix.parts().chain(Path::from(name).parts()).collect()
+    }
+
+    /// The text may contain an answer of several lines.
+    fn failed(&self, error: &object_store::Error) -> Error {
+        let text = match error {
+            // The library's own words would claim that the object exists.
+            object_store::Error::AlreadyExists { source, .. } => source.to_string(),
+            error => error.to_string(),
+        };
+        let words: Vec<&str> = text.trim_start_matches("Generic S3 error:").split_whitespace().collect();
+        Error::S3(words.join(" ") + self.hint)
+    }
+}
+
+impl Drop for BackupBucket {
+    /// Dropping the runtime would wait for the lookup of a name that has already timed out.
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl OutageWarner {
+    fn report(&self, error: &Error) {
+        let mut warned = self.warned.lock();
+        if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned = Some(Instant::now());
+            drop(warned);
+            (self.warn)(&format!("{error}; trying again for up to {} minutes", OUTAGE_LIMIT.as_secs() / 60));
+        }
+    }
+}
+
+fn asks_for_checksum(error: &object_store::Error) -> bool {
+    let text = error.to_string().to_ascii_lowercase();
+    CHECKSUM_HEADERS.iter().any(|header| text.contains(header))
+}
+
+fn settings(error: impl std::error::Error) -> Error {
+    Error::Settings(error.to_string())
+}
+
+/// The library panics on values that no URL or header can hold.
+fn check(name: &str, value: &str) -> Result<(), &'static str> {
+    let is_url = || {
+        let url = url::Url::parse(value).ok().filter(|_| value.parse::<Uri>().is_ok());
+        url.is_some_and(|url| {
+            value.starts_with(&format!("{}://", url.scheme())) && url.scheme().starts_with("http")
+        })
+    };
+    let is_word = || value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if name.contains("ENDPOINT") && !is_url() {
+        Err("must be a URL such as https://s3.example.com:9000")
+    } else if name.ends_with("REGION") && !is_word() {
+        Err("must be a name such as eu-west-1")
+    } else if !name.ends_with("FILE") && !value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+        Err("has a line break, or a character that is not ASCII")
+    } else {
+        Ok(())
+    }
+}

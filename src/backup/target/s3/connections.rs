@@ -1,0 +1,196 @@
+//! Carries the requests of the S3 library over this program's own connections, so they follow the same rules of TLS as
+//! all others. Connections are used again, because a restore would otherwise exhaust the local ports. A request has no
+//! time limit while its bytes move.
+
+use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream;
+use http::header::CONTENT_LENGTH;
+use http::{Request, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt, Limited, StreamBody};
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
+    HttpService,
+};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+use tonic::body::Body;
+
+use crate::backup::object::MAX_OBJECT_BYTES;
+use crate::backup::target::MAX_AT_ONCE;
+use crate::net::{HttpConnection, Target, Tls};
+
+/// A request fails when none of its bytes has moved for this time.
+pub(super) const STALL_LIMIT: Duration = Duration::from_secs(60);
+/// An older connection is not used again, because a firewall may have forgotten it without telling either end.
+const IDLE_LIMIT: Duration = Duration::from_secs(15);
+/// An upload shows its progress after each piece of this size.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// See the module. Clones share their connections, so all requests must run on one runtime.
+#[derive(Clone)]
+pub(super) struct S3Connections {
+    tls: Tls,
+    /// At most `MAX_AT_ONCE`; others are closed. A lock, held only to add or take one.
+    idle: Arc<Mutex<Vec<IdleConnection>>>,
+}
+
+struct IdleConnection {
+    target: Target,
+    connection: HttpConnection,
+    since: Instant,
+}
+
+impl S3Connections {
+    pub fn new(tls: Tls) -> Self {
+        Self { tls, idle: Arc::default() }
+    }
+
+    async fn exchange(
+        &self,
+        target: Target,
+        request: &Request<Bytes>,
+        progress: &Arc<Notify>,
+    ) -> io::Result<Response<Bytes>> {
+        let mut begun = None;
+        // The server may have closed the idle connection. Then the request is repeated on a new one.
+        if let Some(mut connection) = self.take_idle(&target)
+            && connection.is_reusable().await
+        {
+            begun = connection.send(in_pieces(request, progress)).await.ok().map(|begun| (connection, begun));
+        }
+        let (connection, response) = match begun {
+            Some(begun) => begun,
+            None => {
+                let mut connection = HttpConnection::open(&target, &self.tls).await?;
+                let response = connection.send(in_pieces(request, progress)).await?;
+                (connection, response)
+            }
+        };
+        let (head, body) = response.into_parts();
+        let body = read_body(body, progress).await?;
+        let mut idle = self.idle.lock();
+        if idle.len() < MAX_AT_ONCE {
+            idle.push(IdleConnection { target, connection, since: Instant::now() });
+        }
+        Ok(Response::from_parts(head, body))
+    }
+
+    fn take_idle(&self, target: &Target) -> Option<HttpConnection> {
+        let mut idle = self.idle.lock();
+        idle.retain(|idle| idle.since.elapsed() < IDLE_LIMIT);
+        let place = idle.iter().rposition(|idle| idle.target == *target)?;
+        Some(idle.remove(place).connection)
+    }
+}
+
+impl std::fmt::Debug for S3Connections {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("S3Connections").finish_non_exhaustive()
+    }
+}
+
+impl HttpConnector for S3Connections {
+    fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpService for S3Connections {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let (mut head, body) = request.into_parts();
+        let invalid = || HttpError::new(HttpErrorKind::Unknown, io::Error::other("the URL is invalid"));
+        let target = Target::of(&head.uri.to_string()).ok_or_else(invalid)?;
+        head.uri = head.uri.path_and_query().ok_or_else(invalid)?.clone().into();
+        // A signed request has its own `Host`, which must stay as it is.
+        let request = Request::from_parts(head, body.collect().await?.to_bytes());
+        let progress = Arc::new(Notify::new());
+        match unless_stalled(self.exchange(target, &request, &progress), &progress).await {
+            Some(Ok(response)) => Ok(response.map(HttpResponseBody::from)),
+            // The library repeats these. The writer of an object expects to meet its own first attempt.
+            Some(Err(error)) => Err(HttpError::new(HttpErrorKind::Request, error)),
+            None => {
+                let stalled = io::Error::other(format!("no data has moved for {STALL_LIMIT:?}"));
+                Err(HttpError::new(HttpErrorKind::Timeout, stalled))
+            }
+        }
+    }
+}
+
+/// `None` if `progress` is not notified for `STALL_LIMIT`.
+async fn unless_stalled<T>(work: impl Future<Output = T>, progress: &Notify) -> Option<T> {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut work => return Some(done),
+            () = progress.notified() => {}
+            () = sleep(STALL_LIMIT) => return None,
+        }
+    }
+}
+
+/// A copy of the request that notifies `progress` as the connection takes its body.
+fn in_pieces(request: &Request<Bytes>, progress: &Arc<Notify>) -> Request<Body> {
+    let (mut head, body) = request.clone().into_parts();
+    if body.is_empty() {
+        return Request::from_parts(head, Body::empty());
+    }
+    head.headers.insert(CONTENT_LENGTH, body.len().into());
+    let progress = progress.clone();
+    let pieces = (0..body.len()).step_by(PIECE_BYTES).map(move |start| {
+        progress.notify_one();
+        Ok::<_, Infallible>(Frame::data(body.slice(start..body.len().min(start + PIECE_BYTES))))
+    });
+    Request::from_parts(head, Body::new(StreamBody::new(stream::iter(pieces))))
+}
+
+async fn read_body<B>(body: B, progress: &Notify) -> io::Result<Bytes>
+where
+    B: http_body::Body<Data = Bytes, Error: std::error::Error + Send + Sync + 'static>,
+{
+    let body = body.map_frame(|frame| {
+        progress.notify_one();
+        frame
+    });
+    Ok(Limited::new(body, MAX_OBJECT_BYTES).collect().await.map_err(io::Error::other)?.to_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::StreamExt;
+
+    use super::*;
+
+    /// Moves a body of ten pieces, with a pause before each.
+    async fn transfer(pause: Duration) -> [Option<usize>; 2] {
+        let progress = Arc::new(Notify::new());
+        let content = Bytes::from(vec![7; 10 * PIECE_BYTES - 1]);
+        let slowly = |body: Body| {
+            StreamBody::new(body.into_data_stream().then(move |piece| async move {
+                sleep(pause).await;
+                piece.map(Frame::data)
+            }))
+        };
+        let request = Request::new(content);
+        let upload = BodyExt::collect(slowly(in_pieces(&request, &progress).into_body()));
+        let uploaded = unless_stalled(upload, &progress).await.map(|body| body.unwrap().to_bytes().len());
+        let download = read_body(slowly(in_pieces(&request, &Arc::default()).into_body()), &progress);
+        [uploaded, unless_stalled(download, &progress).await.map(|body| body.unwrap().len())]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_stalled_transfer_times_out() {
+        assert_eq!(transfer(STALL_LIMIT / 2).await, [Some(10 * PIECE_BYTES - 1); 2]);
+        assert_eq!(transfer(STALL_LIMIT * 2).await, [None; 2]);
+    }
+}

@@ -1,0 +1,127 @@
+//! Saves the effects of applied entries in the backup. Owns the threads that do so. `apply` only fills a buffer, and
+//! never waits for the target.
+//!
+//! `recorder` gives entries their times, `writer` turns them into segments, `kinship` finds the timeline for these, and
+//! `upkeep` writes bases and prunes. They get clocks and threads from a `BackupHost`, so a simulation can drive them.
+
+mod buffer;
+mod clock;
+mod host;
+mod kinship;
+mod monitor;
+mod note;
+mod recorder;
+mod upkeep;
+mod writer;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::thread::{self, Builder};
+use std::time::Duration;
+
+use crate::backup::{self, Archive};
+use crate::base::ids::ClusterId;
+use crate::pipeline::consensus::ConsensusError;
+use crate::state::mvcc::{self, Reader};
+use crate::telemetry::metrics::Metrics;
+pub(crate) use host::{BackupHost, ServerHost};
+pub(crate) use note::{BackupNote, BackupNoteFile};
+pub(crate) use recorder::{Recorder, RecorderStart};
+pub(crate) use writer::SegmentWriter;
+
+const TICK: Duration = Duration::from_millis(200);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+const CONTACT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a stop waits for the last segment.
+const STOP_LIMIT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Archive(#[from] backup::Error),
+    /// This member cannot tell whether its state is the newest. The backup is not at fault.
+    #[error(transparent)]
+    Consensus(#[from] ConsensusError),
+    #[error(transparent)]
+    Store(#[from] mvcc::Error),
+    #[error("cannot start a thread: {0}")]
+    Thread(#[from] io::Error),
+    #[error(
+        "the backup is encrypted with the key {0}, which this member lacks; give all members the same \
+         --backup-key-file, or begin a new backup with another --backup-to"
+    )]
+    MissingKey(String),
+    #[error("the newest segment of timeline {0} is gone; check that the target is mounted")]
+    Lost(u64),
+}
+
+/// The parts of a server that its backup needs.
+pub(crate) struct BackupWriterParts {
+    pub archive: Archive,
+    /// How long each moment can be restored.
+    pub keep: Duration,
+    pub cluster: ClusterId,
+    pub host: Arc<dyn BackupHost>,
+    pub reader: Reader,
+    pub metrics: Metrics,
+    pub start: RecorderStart,
+    /// Waiting entries and the segment on its way take this many bytes at most, apart from one very large entry.
+    pub memory: usize,
+}
+
+/// The end of the backup that `apply` holds.
+pub(crate) struct BackupWriter {
+    pub recorder: Arc<Recorder>,
+    /// Closes when the thread ends.
+    ended: Receiver<()>,
+}
+
+impl BackupWriter {
+    /// # Errors
+    /// A thread cannot start.
+    pub fn start(parts: BackupWriterParts) -> io::Result<Self> {
+        let mut writer = SegmentWriter::new(parts);
+        let (recorder, monitor) = (writer.recorder().clone(), writer.monitor().clone());
+        // These have their own threads, because a target can hold the writer for ever.
+        repeat("backup-monitor", SAMPLE_INTERVAL, recorder.clone(), move |_| monitor.sample())?;
+        repeat("backup-contact", CONTACT_INTERVAL, recorder.clone(), Recorder::confirm_contact)?;
+        let (alive, ended) = sync_channel(0);
+        Builder::new().name("backup".to_owned()).spawn(move || {
+            while writer.recorder().buffer.wait(TICK) {
+                writer.step();
+            }
+            writer.finish();
+            drop(alive);
+        })?;
+        Ok(Self { recorder, ended })
+    }
+
+    /// Saves the rest, unless that takes long.
+    pub fn finish(&self) {
+        self.recorder.buffer.close();
+        if self.ended.recv_timeout(STOP_LIMIT) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!("stopping before the backup is complete");
+        }
+    }
+}
+
+/// Starts a thread that does some work again and again, until the server stops.
+fn repeat(
+    name: &str,
+    pause: Duration,
+    recorder: Arc<Recorder>,
+    work: impl Fn(&Recorder) + Send + 'static,
+) -> io::Result<()> {
+    let run = move || {
+        while !recorder.buffer.is_closed() {
+            work(&recorder);
+            thread::park_timeout(pause);
+        }
+    };
+    Builder::new().name(name.to_owned()).spawn(run).map(drop)
+}
+
+fn micros(time: Duration) -> i64 {
+    i64::try_from(time.as_micros()).unwrap_or(i64::MAX)
+}

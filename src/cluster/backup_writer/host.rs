@@ -1,0 +1,100 @@
+//! All that the writer of the backup needs of its member and of the machine. The simulation has its own.
+
+use std::io;
+use std::sync::Arc;
+use std::thread::Builder;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+
+use super::{BackupNote, BackupNoteFile, Error};
+use crate::backup::{SegmentAuthor, block_on, records};
+use crate::base::ids::{MemberId, Term};
+use crate::pipeline::consensus::{ConsensusError, Handle};
+use crate::state::snapshot::SnapshotSource;
+use crate::storage::datadir::{Incarnation, KnownMembers};
+
+pub(crate) trait BackupHost: Send + Sync {
+    /// In microseconds since 1970. It may jump.
+    fn time_of_day(&self) -> i64;
+    /// A clock that never jumps.
+    fn uptime(&self) -> Duration;
+    /// The current term, if this member leads.
+    fn led_term(&self) -> Option<Term>;
+    /// Waits until every entry that was committed before this call is applied. Returns the newest index.
+    fn catch_up(&self) -> Result<u64, Error>;
+    /// The state after the newest applied entry.
+    fn capture(&self) -> Result<SnapshotSource, Error>;
+    /// `None` if the data directory has no incarnation number.
+    fn author(&self) -> Option<SegmentAuthor>;
+    /// Whether an author belongs to this cluster. `None` if this member has never met one with that id.
+    fn knows(&self, author: SegmentAuthor) -> Option<bool>;
+    /// The note about this target, from before the start.
+    fn read_note(&self) -> Option<BackupNote>;
+    fn write_note(&self, note: &BackupNote) -> io::Result<()>;
+    /// Runs long work, while the writer continues.
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
+}
+
+/// A member of a running server.
+pub(crate) struct ServerHost {
+    pub consensus: Handle,
+    pub member: MemberId,
+    pub incarnation: Incarnation,
+    pub known: Arc<KnownMembers>,
+    pub note: BackupNoteFile,
+}
+
+impl BackupHost for ServerHost {
+    fn time_of_day(&self) -> i64 {
+        records::now()
+    }
+
+    /// Unlike `Instant`, this clock continues while the machine is suspended, as the time of day does.
+    fn uptime(&self) -> Duration {
+        Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
+    }
+
+    fn led_term(&self) -> Option<Term> {
+        let status = self.consensus.status();
+        status.is_leader.then_some(status.term)
+    }
+
+    fn catch_up(&self) -> Result<u64, Error> {
+        // A barrier would wait for its whole time limit, and count as a failed read of a client.
+        if self.consensus.status().leader.0 == 0 {
+            return Err(ConsensusError::NoLeader.into());
+        }
+        block_on(self.consensus.read_barrier())??;
+        Ok(self.consensus.status().applied.index.0)
+    }
+
+    fn capture(&self) -> Result<SnapshotSource, Error> {
+        Ok(block_on(self.consensus.provide_snapshot())??)
+    }
+
+    fn author(&self) -> Option<SegmentAuthor> {
+        let author = SegmentAuthor { member: self.member.0, incarnation: self.incarnation.0 };
+        (self.incarnation != Incarnation::default()).then_some(author)
+    }
+
+    fn knows(&self, author: SegmentAuthor) -> Option<bool> {
+        let (member, incarnation) = (MemberId(author.member), Incarnation(author.incarnation));
+        if member == self.member {
+            return Some(incarnation == self.incarnation);
+        }
+        self.known.is_same(member, incarnation)
+    }
+
+    fn read_note(&self) -> Option<BackupNote> {
+        self.note.read()
+    }
+
+    fn write_note(&self, note: &BackupNote) -> io::Result<()> {
+        self.note.write(note)
+    }
+
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        Builder::new().name("backup-base".to_owned()).spawn(work).map(drop)
+    }
+}

@@ -1,0 +1,272 @@
+//! Finds the timeline that has the history of this cluster. Ids do not tell: a restored, emptied or copied cluster may
+//! have the same ones. Three things do: the author of the newest segment, its position, and its effects.
+//!
+//! | position | author is of this cluster | author is unknown |
+//! | --- | --- | --- |
+//! | an entry that this member has | continue | continue if effects are equal, else after a gap |
+//! | earlier | continue after a gap | continue after a gap if effects are equal |
+//!
+//! In all other cases, and if any effect differs, the member begins a timeline. A gap and a timeline both start from a
+//! new base, so doubt cannot spoil a restore.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::buffer::HeldEntries;
+use super::{Error, Recorder};
+use crate::backup::records::{self, Effect};
+use crate::backup::{self, Archive, Moment, ObjectFlaw, Segment};
+use crate::base::ids::Revision;
+use crate::state::mvcc::{self, Reader};
+use crate::storage::StoredChange;
+use crate::wire::EncodedKeyValue;
+
+/// A member reads at most this many segments to find an effect that it can compare.
+const MAX_COMPARED: u64 = 16;
+/// A member asks for this many next segments by name. That costs less than listings.
+const MAX_PROBES: u64 = 4;
+/// A timeline is continued after at most this many damaged segments.
+const MAX_DAMAGED: u64 = 4;
+
+/// The place of this member's next segment.
+pub(super) enum Continuation {
+    /// After this segment, which ends with an entry of this member.
+    Unbroken(Segment),
+    /// After this segment, and a gap.
+    AfterGap(Segment),
+    /// At the beginning of this timeline.
+    First(u64),
+}
+
+impl Continuation {
+    /// The segment that this member can continue without a gap.
+    pub fn head(&self) -> Option<&Segment> {
+        self.previous().filter(|_| matches!(self, Self::Unbroken(_)))
+    }
+
+    pub fn previous(&self) -> Option<&Segment> {
+        match self {
+            Self::Unbroken(segment) | Self::AfterGap(segment) => Some(segment),
+            Self::First(_) => None,
+        }
+    }
+
+    /// The timeline and the number of the next segment.
+    pub fn next(&self) -> (u64, u64) {
+        match self {
+            Self::Unbroken(segment) | Self::AfterGap(segment) => (segment.timeline, segment.number + 1),
+            Self::First(timeline) => (*timeline, 1),
+        }
+    }
+}
+
+/// Whether a log has the history of this member.
+#[derive(Clone, Copy, PartialEq)]
+enum Kinship {
+    Proven,
+    /// It is an earlier part of that history, or cannot be compared.
+    Possible,
+    /// It may have that history, and has a key that this member lacks.
+    Locked,
+    Foreign,
+}
+
+/// The result of comparing the newest effects that both a log and this member have.
+#[derive(Clone, Copy, PartialEq)]
+enum Effects {
+    Equal,
+    Different,
+    /// They are pruned, compacted or unreadable, or there are none.
+    Unknown,
+}
+
+pub(super) struct KinshipCheck<'a> {
+    pub archive: &'a Archive,
+    pub recorder: &'a Recorder,
+    pub cluster: &'a str,
+    pub reader: &'a Reader,
+}
+
+impl KinshipCheck<'_> {
+    /// `known` is the segment that was the newest before.
+    ///
+    /// # Errors
+    /// `MissingKey` if a segment of this member would hide an encrypted backup, or reveal its data.
+    pub fn find(&self, known: Option<&Segment>) -> Result<Continuation, Error> {
+        if let Some(known) = known
+            && let Some(number) = self.newest_after(known)?
+            && let Some((head, Kinship::Proven)) = self.judge(known.timeline, number)?
+        {
+            return Ok(Continuation::Unbroken(head));
+        }
+        let (mut free, mut candidate, mut any_key) = (1, None, None);
+        for timeline in self.archive.timelines()?.into_iter().rev() {
+            // A folder without segments or bases may be that of a member that is writing its first one.
+            let Some(number) = self.archive.last_segment(timeline)? else {
+                free = free.max(timeline + u64::from(!self.archive.bases(timeline)?.is_empty()));
+                continue;
+            };
+            free = free.max(timeline + 1);
+            match self.judge(timeline, number)? {
+                Some((head, Kinship::Proven)) => return Ok(Continuation::Unbroken(head)),
+                Some((head, Kinship::Foreign)) => any_key = any_key.or(head.key),
+                judged => candidate = candidate.or(judged),
+            }
+        }
+        let place = match (candidate, any_key) {
+            (Some((Segment { key: Some(key), .. }, Kinship::Locked)), _) => {
+                return Err(Error::MissingKey(key));
+            }
+            (Some((head, _)), _) => Continuation::AfterGap(head),
+            // This cluster may have been restored from that timeline.
+            (None, Some(key)) if self.archive.key_id().is_none() => return Err(Error::MissingKey(key)),
+            (None, _) => Continuation::First(free),
+        };
+        // A member that is cut off, or has just joined, must not record its old state as the present one.
+        self.recorder.catch_up()?;
+        Ok(place)
+    }
+
+    /// `None` if there are no newer segments, or many.
+    fn newest_after(&self, known: &Segment) -> Result<Option<u64>, Error> {
+        for number in known.number..known.number + MAX_PROBES {
+            if !self.archive.has_segment(known.timeline, number + 1)? {
+                return Ok(Some(number).filter(|number| *number > known.number));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Judges a timeline by its newest segment. `None` if its end cannot be read.
+    fn judge(&self, timeline: u64, newest: u64) -> Result<Option<(Segment, Kinship)>, Error> {
+        for number in (newest.saturating_sub(MAX_DAMAGED)..=newest).rev() {
+            let head = match self.archive.segment(timeline, number) {
+                Ok(head) => head,
+                Err(backup::Error::Unusable { flaw: ObjectFlaw::Newer(_), .. }) => break,
+                Err(error) => {
+                    let flaw = error.into_flaw()?;
+                    tracing::debug!(%flaw, "the end of a timeline cannot be read");
+                    continue;
+                }
+            };
+            let kinship = match self.kinship(&head)? {
+                // The next segment follows the damaged ones, and begins a run.
+                Kinship::Proven if number < newest => Kinship::Possible,
+                kinship => kinship,
+            };
+            // The encryption may have begun in the damaged segments. Then only their base tells so.
+            if number < newest
+                && !matches!(kinship, Kinship::Foreign)
+                && let Some(key) = self.archive.key_after(timeline, number)?
+                && !self.archive.has_key(&key)
+            {
+                return Ok(Some((Segment { number: newest, key: Some(key), ..head }, Kinship::Locked)));
+            }
+            return Ok(Some((Segment { number: newest, ..head }, kinship)));
+        }
+        Ok(None)
+    }
+
+    fn kinship(&self, head: &Segment) -> Result<Kinship, Error> {
+        let is_own_author = head.header.author.and_then(|author| self.recorder.host.knows(author));
+        if head.header.cluster != self.cluster || is_own_author == Some(false) {
+            return Ok(Kinship::Foreign);
+        }
+        let (is_own_author, buffer, end) = (is_own_author.is_some(), &self.recorder.buffer, head.header.end);
+        // The segment was read before, so afterwards this member has all entries that its own cluster put there.
+        if end.index > buffer.end().index && end.index > self.recorder.catch_up()? {
+            return Ok(Kinship::Foreign);
+        }
+        let (start, own) = {
+            let held = buffer.held();
+            (held.start, held.from(end.index).next().map(|(after, _)| after))
+        };
+        let is_held = [Some(start), own].iter().flatten().any(|own| own.is_same_entry(&end));
+        let is_earlier = end.index < start.index && end.term <= start.term && end.revision <= start.revision;
+        if !is_held && !is_earlier {
+            return Ok(Kinship::Foreign);
+        }
+        if head.key.as_ref().is_some_and(|key| !self.archive.has_key(key)) {
+            // These entries are saved, so they must not count as a backlog of this member.
+            if is_own_author && is_held {
+                buffer.forget_through(end.index);
+            }
+            return Ok(Kinship::Locked);
+        }
+        // A restore with a key refuses objects without encryption, so the first encrypted segment begins a run.
+        let begins_encryption = head.key.is_none() && self.archive.key_id().is_some();
+        let effects = self.compare(head)?;
+        let is_own = is_own_author || effects == Effects::Equal;
+        Ok(match effects {
+            Effects::Different => Kinship::Foreign,
+            _ if is_own && is_held && !begins_encryption => Kinship::Proven,
+            _ if is_own || is_held => Kinship::Possible,
+            _ => Kinship::Foreign,
+        })
+    }
+
+    fn compare(&self, head: &Segment) -> Result<Effects, Error> {
+        let archive = if head.key.is_some() { self.archive.clone() } else { self.archive.without_keys() };
+        let mut number = head.header.entries_in.unwrap_or(head.number);
+        for _ in 0..MAX_COMPARED {
+            let read = archive.read_segments(head.timeline, number..=number).next();
+            let (segment, entries) = match read.expect("one segment is read") {
+                Ok(read) => read,
+                Err(error) => return Ok(error.into_flaw().map(|_| Effects::Unknown)?),
+            };
+            // Taken after the download, so that a slow target keeps no lost entries in memory.
+            let held = self.recorder.buffer.held();
+            let (earlier, common) =
+                entries.split_at(entries.partition_point(|(after, _)| after.index <= held.start.index));
+            let effects = compare_with_buffer(common, &held);
+            if effects != Effects::Unknown {
+                return Ok(effects);
+            }
+            if let Some(put) = earlier.iter().rev().find_map(|(_, effects)| first_put(effects.clone())) {
+                return self.compare_with_store(put);
+            }
+            number = segment.header.entries_in.unwrap_or(number.saturating_sub(1));
+        }
+        Ok(Effects::Unknown)
+    }
+
+    /// Clusters that one script has filled may differ only in their values.
+    fn compare_with_store(&self, put: StoredChange) -> Result<Effects, Error> {
+        let (mut is_own, pair) = (false, EncodedKeyValue::from_encoded(put.pair));
+        let snapshot = self.reader.snapshot();
+        let visited = snapshot.changes(put.at.main, put.at.main, &mut |own| {
+            is_own |= own.at == put.at && own.pair == pair;
+            ControlFlow::Continue(())
+        });
+        match visited {
+            Ok(_) => Ok(if is_own { Effects::Equal } else { Effects::Different }),
+            // A compaction keeps the pair, unless its key has changed since.
+            Err(mvcc::Error::Compacted) => {
+                let key = pair.decode().map(|pair| pair.key).unwrap_or_default();
+                let kept = snapshot.previous(&key, Revision(put.at.main.0 + 1))?;
+                Ok(if kept == Some(pair) { Effects::Equal } else { Effects::Unknown })
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Equal entries without any effect prove nothing.
+fn compare_with_buffer(entries: &[(Moment, Bytes)], held: &HeldEntries) -> Effects {
+    let Some((first, _)) = entries.first() else { return Effects::Unknown };
+    let mut own = held.from(first.index);
+    for (after, effects) in entries {
+        if !own.next().is_some_and(|own| own.0.is_same_entry(after) && own.1 == effects) {
+            return Effects::Different;
+        }
+    }
+    if entries.iter().all(|(_, effects)| effects.is_empty()) { Effects::Unknown } else { Effects::Equal }
+}
+
+fn first_put(mut effects: Bytes) -> Option<StoredChange> {
+    std::iter::from_fn(|| records::take_effect(&mut effects).ok()).find_map(|effect| match effect {
+        Effect::Change(change) if !change.tombstone => Some(change),
+        _ => None,
+    })
+}

@@ -1,0 +1,125 @@
+//! Tells in the log and in metrics how the backup is doing.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::Recorder;
+use crate::backup::Segment;
+use crate::telemetry::metrics::Metrics;
+
+/// A write that is unsaved for this many seconds gets a warning.
+const LATE_SECONDS: i64 = 10;
+/// A lasting fault is logged this often.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// See the module. Clones share their state.
+#[derive(Clone)]
+pub(super) struct BackupMonitor {
+    recorder: Arc<Recorder>,
+    metrics: Metrics,
+    /// A lock, held only to read or replace fields.
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The time of the oldest write that cannot be restored, because its run has no base yet.
+    without_base_since: Option<i64>,
+    /// The time at the end of the newest segment, while this member is the writer.
+    saved_through: Option<i64>,
+    /// The last logged failure.
+    logged: Option<(&'static str, Instant)>,
+    /// The last warning that the backup is behind.
+    warned: Option<Instant>,
+}
+
+impl BackupMonitor {
+    pub fn new(recorder: Arc<Recorder>, metrics: Metrics) -> Self {
+        metrics.internal().backup_enabled.set(1);
+        Self { recorder, metrics, state: Arc::default() }
+    }
+
+    pub fn failed(&self, what: &'static str, error: &dyn Display) {
+        self.metrics.backup_failures.inc();
+        let mut state = self.state.lock();
+        if state.logged.is_none_or(|(logged, at)| logged != what || at.elapsed() >= LOG_INTERVAL) {
+            state.logged = Some((what, Instant::now()));
+            tracing::warn!(%error, "{what}");
+        }
+    }
+
+    /// This member has written a segment, whose entries are still in the buffer. `earlier` is the timeline that its
+    /// cluster had on this target.
+    pub fn saved(&self, segment: &Segment, earlier: Option<u64>) {
+        if segment.begins_run() {
+            self.set_has_base(false);
+            self.report_run(segment, earlier);
+        }
+        self.state.lock().saved_through = Some(segment.header.end.time);
+    }
+
+    fn report_run(&self, first: &Segment, earlier: Option<u64>) {
+        let timeline = first.timeline;
+        if first.number > 1 {
+            self.metrics.backup_gaps.inc();
+            tracing::warn!(
+                timeline,
+                "some moments are missing from the backup; it continues with a new base"
+            );
+        } else if let Some(earlier) = earlier {
+            self.metrics.backup_gaps.inc();
+            tracing::warn!(
+                timeline,
+                earlier,
+                "began a timeline of the backup, because the earlier one is gone or has another history; check that \
+                 the target is mounted"
+            );
+        } else if timeline > 1 {
+            tracing::warn!(
+                timeline,
+                revision = first.header.end.revision,
+                "began a timeline of the backup, next to the backup of other data; that is expected only for a restored \
+                 or a second cluster"
+            );
+        } else {
+            tracing::info!(timeline, "began a timeline of the backup");
+        }
+    }
+
+    pub fn set_has_base(&self, has_base: bool) {
+        let oldest = || self.recorder.buffer.unsaved_since().unwrap_or_else(|| self.recorder.now().time);
+        let since = &mut self.state.lock().without_base_since;
+        *since = (!has_base).then(|| since.unwrap_or_else(oldest));
+    }
+
+    /// Another member writes the log now, and reports a missing base.
+    pub fn resign(&self) {
+        let state = &mut *self.state.lock();
+        (state.without_base_since, state.saved_through) = (None, None);
+    }
+
+    /// Sets the gauges. A member that cannot read the target does not learn what the others save. So an alert must
+    /// also look at the time of their last save.
+    pub fn sample(&self) {
+        let (unsaved_since, now) = (self.recorder.buffer.unsaved_since(), self.recorder.now().time);
+        let state = &mut *self.state.lock();
+        if let (Some(time), None) = (state.saved_through, state.without_base_since) {
+            self.metrics.internal().backup_last_save.set(time / 1_000_000);
+        }
+        let since = [unsaved_since, state.without_base_since].into_iter().flatten().min();
+        let seconds = since.map_or(0, |since| now.saturating_sub(since).max(0) / 1_000_000);
+        self.metrics.backup_unsaved_seconds.set(seconds);
+        if seconds < LATE_SECONDS && state.warned.take().is_some() {
+            tracing::info!("the backup has caught up");
+        } else if seconds >= LATE_SECONDS && state.warned.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            tracing::warn!(
+                oldest_unsaved_seconds = seconds,
+                "the backup is behind, as far as this member knows"
+            );
+            state.warned = Some(Instant::now());
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Decides when the member that writes the log also writes a base, reads the backup again, and prunes. That work runs
+//! as a job on another thread, so that segments continue meanwhile. Ages are measured by `Segment::running_time`.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::time::{Duration, Instant};
+
+use super::monitor::BackupMonitor;
+use super::{BackupHost, micros};
+use crate::backup::{Archive, Base, Error, Segment};
+use crate::state::snapshot::SnapshotSource;
+
+/// A newer base is written after this time, or after the time that moments are kept.
+const BASE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// It is also written when the log has twice the size of the base, and at least this one. That bounds a restore.
+const MIN_LOG_BYTES: u64 = 256 << 20;
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
+/// The current base and its segments are read this often, and after each start.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
+const ROOM_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// See the module. Its points in time are readings of the uptime.
+pub(super) struct Upkeep {
+    archive: Archive,
+    keep: Duration,
+    host: Arc<dyn BackupHost>,
+    monitor: BackupMonitor,
+    running: Option<RunningJob>,
+    /// The base that protects the present, and the time until which that is believed.
+    inspected: Option<(Option<Base>, Duration)>,
+    /// The newest segment after which an operator has requested a base.
+    requested_after: Option<(u64, u64)>,
+    next_request: Duration,
+    next_audit: Duration,
+    next_room: Duration,
+    /// The end of the pause after a failure.
+    not_before: Duration,
+}
+
+/// Each task ends with pruning.
+enum Task {
+    Inspect,
+    Audit,
+    MakeRoom,
+    WriteBase(SnapshotSource),
+}
+
+struct RunningJob {
+    /// The base that protects the present.
+    result: Receiver<Result<Option<Base>, Error>>,
+    writes_base: bool,
+    /// The job reads or writes the whole base.
+    checks_base: bool,
+}
+
+struct Job {
+    archive: Archive,
+    monitor: BackupMonitor,
+    head: Segment,
+    /// Bases up to this running time are older than all moments that are kept.
+    old_through: i64,
+}
+
+impl Upkeep {
+    pub fn new(archive: Archive, keep: Duration, host: Arc<dyn BackupHost>, monitor: BackupMonitor) -> Self {
+        Self {
+            archive,
+            keep,
+            host,
+            monitor,
+            running: None,
+            inspected: None,
+            requested_after: None,
+            next_request: Duration::ZERO,
+            next_audit: Duration::ZERO,
+            next_room: Duration::ZERO,
+            not_before: Duration::ZERO,
+        }
+    }
+
+    /// Whether a base should be written now. Begins an inspection if the answer needs one.
+    pub fn needs_base(&mut self, head: &Segment, running_time: i64) -> io::Result<bool> {
+        if !self.is_ready() {
+            return Ok(false);
+        }
+        self.read_requests(head);
+        let now = self.host.uptime();
+        let Some((base, _)) = self.inspected.as_ref().filter(|(_, until)| now < *until) else {
+            let task = if now >= self.next_audit { Task::Audit } else { Task::Inspect };
+            return self.begin(task, head, running_time).map(|()| false);
+        };
+        let base = base.as_ref().filter(|base| protects(base, head));
+        self.monitor.set_has_base(base.is_some());
+        Ok(base.is_none_or(|base| self.is_outdated(base, head, running_time)))
+    }
+
+    /// `state` is that at the end of `head`, which this member has just written.
+    pub fn write_base(&mut self, head: &Segment, state: SnapshotSource) -> io::Result<()> {
+        self.begin(Task::WriteBase(state), head, head.running_time())
+    }
+
+    /// Prunes now and then while segments fail, because the target may be full.
+    pub fn make_room(&mut self, head: &Segment, running_time: i64) -> io::Result<()> {
+        if self.is_ready() && self.host.uptime() >= self.next_room {
+            self.next_room = self.host.uptime() + ROOM_INTERVAL.min(self.keep);
+            self.begin(Task::MakeRoom, head, running_time)?;
+        }
+        Ok(())
+    }
+
+    /// Another member may have written a base.
+    pub fn forget(&mut self) {
+        self.inspected = None;
+    }
+
+    /// Another member writes the log now.
+    pub fn resign(&mut self) {
+        self.monitor.resign();
+        self.forget();
+    }
+
+    /// Waits for a base that is being written. Other work can be interrupted without a loss.
+    pub fn wait_for_base(&mut self) {
+        if let Some(Ok(result)) =
+            self.running.as_ref().filter(|job| job.writes_base).map(|job| job.result.recv())
+        {
+            self.end_job(result);
+        }
+    }
+
+    fn is_ready(&mut self) -> bool {
+        if let Some(Ok(result)) = self.running.as_ref().map(|job| job.result.try_recv()) {
+            self.end_job(result);
+        }
+        self.running.is_none() && self.host.uptime() >= self.not_before
+    }
+
+    fn end_job(&mut self, result: Result<Option<Base>, Error>) {
+        let (now, job) = (self.host.uptime(), self.running.take().expect("the result is that of a job"));
+        match result {
+            Ok(base) => {
+                // Damage must be found again by each inspection, until a new base is written.
+                if job.checks_base && base.is_some() {
+                    self.next_audit = now + AUDIT_INTERVAL;
+                }
+                self.inspected = Some((base, now + INSPECTION_INTERVAL.min(self.keep)));
+            }
+            Err(error) => {
+                self.monitor.failed("cannot write or read a base of the backup; trying again", &error);
+                self.not_before = now + RETRY_PAUSE;
+            }
+        }
+    }
+
+    fn read_requests(&mut self, head: &Segment) {
+        if self.host.uptime() < self.next_request {
+            return;
+        }
+        self.next_request = self.host.uptime() + REQUEST_INTERVAL;
+        match self.archive.requests(head.timeline) {
+            Ok(requests) => {
+                let newest = requests.into_iter().filter(|segment| *segment <= head.number).max();
+                self.requested_after = newest.map(|segment| (head.timeline, segment));
+            }
+            Err(error) => self.monitor.failed("cannot read the requests for a base of the backup", &error),
+        }
+    }
+
+    fn is_outdated(&self, base: &Base, head: &Segment, running_time: i64) -> bool {
+        // A base from the future has a negative age.
+        let age = running_time.saturating_sub(base.running_time());
+        let is_old = !(0..=micros(BASE_INTERVAL.min(self.keep))).contains(&age) && head.number > base.number;
+        let log_bytes = head.header.log_bytes.saturating_sub(base.header.log_bytes);
+        let is_outgrown = log_bytes > MIN_LOG_BYTES.max(base.header.bytes.saturating_mul(2));
+        let is_requested = self
+            .requested_after
+            .is_some_and(|(timeline, last)| timeline == base.timeline && last >= base.number);
+        is_old || is_outgrown || is_requested || base.key.as_deref() != self.archive.key_id()
+    }
+
+    fn begin(&mut self, task: Task, head: &Segment, running_time: i64) -> io::Result<()> {
+        let job = Job {
+            archive: self.archive.clone(),
+            monitor: self.monitor.clone(),
+            head: head.clone(),
+            old_through: running_time.saturating_sub(micros(self.keep)),
+        };
+        let writes_base = matches!(task, Task::WriteBase(_));
+        let checks_base = writes_base || matches!(task, Task::Audit);
+        let (sender, result) = sync_channel(1);
+        // The receiver is gone after a stop.
+        self.host.spawn(Box::new(move || drop(sender.send(job.run(task)))))?;
+        self.running = Some(RunningJob { result, writes_base, checks_base });
+        Ok(())
+    }
+}
+
+impl Job {
+    fn run(&self, task: Task) -> Result<Option<Base>, Error> {
+        let needs_room = matches!(task, Task::MakeRoom);
+        let current = || self.archive.current_base(self.head.timeline);
+        let base = match task {
+            Task::Inspect | Task::MakeRoom => current(),
+            Task::Audit => current().map(|base| base.filter(|base| self.is_intact(base))),
+            Task::WriteBase(state) => self.write_base(state).and_then(|()| current()),
+        };
+        // A missing base is more urgent, unless the target may be full.
+        let lacks_base = base.as_ref().is_ok_and(|base| !base.iter().any(|base| protects(base, &self.head)));
+        if needs_room || !lacks_base {
+            self.prune();
+        }
+        base
+    }
+
+    fn write_base(&self, state: SnapshotSource) -> Result<(), Error> {
+        let (began, base) = (Instant::now(), self.archive.write_base(&self.head, state)?);
+        let (name, revision, bytes) = (base.name(), base.header.end.revision, base.header.bytes);
+        tracing::info!(name, revision, bytes, took = ?began.elapsed(), "wrote a base of the backup");
+        Ok(())
+    }
+
+    /// Reads all that a restore of the present needs. A target that fails proves nothing against its objects.
+    fn is_intact(&self, base: &Base) -> bool {
+        if !protects(base, &self.head) {
+            return false;
+        }
+        let checked =
+            self.archive.check_base(base).and_then(|()| self.archive.check_log(base, self.head.number));
+        let Err(error) = checked else { return true };
+        let what = match error.is_flaw() {
+            true => "the backup cannot restore the present; writing a new base",
+            false => "cannot check the objects of the backup",
+        };
+        self.monitor.failed(what, &error);
+        !error.is_flaw()
+    }
+
+    /// A target that forbids removals can still take a backup.
+    fn prune(&self) {
+        // A base after `head` is another member's, whose running time this one has not seen.
+        let is_old = |base: &Base| base.number <= self.head.number && base.running_time() <= self.old_through;
+        match self.archive.prune(self.head.timeline, &is_old) {
+            Ok(Some(oldest)) => {
+                let (before, revision) = (oldest.name(), oldest.header.end.revision);
+                tracing::info!(before, revision, "removed the old objects of the backup");
+            }
+            Ok(None) => {}
+            Err(error) => self.monitor.failed("cannot remove old objects of the backup", &error),
+        }
+    }
+}
+
+/// Whether the log leads from a base to this segment without a gap.
+fn protects(base: &Base, head: &Segment) -> bool {
+    (base.timeline, base.header.run) == (head.timeline, head.header.run)
+}

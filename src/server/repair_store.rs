@@ -1,0 +1,116 @@
+//! Restores the store of a member that has lost it, but still has its log, term and vote. The member fetches a snapshot
+//! from another one before it takes part in anything. Its log then continues after the snapshot. A crash at any point
+//! is safe. The snapshot counts only once the log refers to it, and the next start finishes or repeats the work.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Error;
+use super::open::{OpenedLog, snapshot_importer};
+use crate::base::ids::MemberId;
+use crate::cluster::peers::{self, FetchError, KnownCluster, SnapshotFetch};
+use crate::config::InitialMember;
+use crate::net::Tls;
+use crate::pipeline::consensus::{self, NeededSnapshot};
+use crate::state::snapshot::{self, Importer, ReceivedSnapshot};
+use crate::storage;
+
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+
+/// The id and the peer URLs of another member.
+type Other = (MemberId, Vec<String>);
+
+/// Moves the rest of the store aside, and installs a snapshot of another member. Retries until a member provides one.
+///
+/// # Errors
+/// `Removed`; errors of the disk; a log that contradicts the snapshot.
+pub async fn repair_store(
+    log: &mut OpenedLog,
+    (others, tls): (&[InitialMember], &Tls),
+    lost: &Error,
+) -> Result<(), Error> {
+    let aside = if lost.store_is_empty() { None } else { log.data_dir.set_store_aside()? };
+    let kept = aside.map_or_else(|| "nothing was left".to_owned(), |path| path.display().to_string());
+    tracing::error!(%lost, kept, "the store is lost; fetching a snapshot from another member");
+    let Some(NeededSnapshot { at_least, confirmed }) = consensus::needed_snapshot(&log.content) else {
+        return Ok(());
+    };
+    let importer = snapshot_importer(&log.data_dir)?;
+    let (cluster, member) = (log.data_dir.cluster(), log.data_dir.member());
+    let wanted =
+        SnapshotFetch { cluster, member, incarnation: log.data_dir.incarnation(), at_least, confirmed };
+    let others: Vec<Other> = others.iter().map(to_other).collect();
+    let (mut logged, mut pause) = (String::new(), FIRST_PAUSE);
+    loop {
+        match ask_all(&wanted, &others, (&importer, tls)).await? {
+            Ok(received) => return install_snapshot(log, received),
+            Err(why) if why != logged => {
+                tracing::warn!(%why, "no other member can provide a snapshot yet; retrying");
+                logged = why;
+            }
+            Err(_already_logged) => {}
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(MAX_PAUSE);
+    }
+}
+
+fn to_other(member: &InitialMember) -> Other {
+    (member.id, member.peer_urls.iter().map(ToString::to_string).collect())
+}
+
+/// Asks each member, at each of its URLs, for a snapshot. The inner error says why all of them failed.
+async fn ask_all(
+    wanted: &SnapshotFetch,
+    remembered: &[Other],
+    (importer, tls): (&Importer, &Tls),
+) -> Result<Result<ReceivedSnapshot, String>, Error> {
+    let mut failed = BTreeSet::new();
+    for (id, urls) in current_members(wanted, remembered, tls).await? {
+        for url in urls {
+            match wanted.fetch(id, &url, (importer, tls)).await {
+                Ok(received) => return Ok(Ok(received)),
+                Err(FetchError::Removed) => return Err(Error::Removed(wanted.member)),
+                Err(FetchError::Store(snapshot::Error::Store(fault))) if is_own(&fault) => {
+                    return Err(Error::Store(fault));
+                }
+                Err(error) => drop(failed.insert(error.to_string())),
+            }
+        }
+    }
+    Ok(Err(failed.into_iter().collect::<Vec<_>>().join("; ")))
+}
+
+/// Whether the fault is in this member's disk, and not in the received data.
+fn is_own(fault: &storage::Error) -> bool {
+    !matches!(fault, storage::Error::Damaged { .. })
+}
+
+/// The other members, as the first of them to answer lists them. Without an answer, the remembered ones.
+async fn current_members(
+    wanted: &SnapshotFetch,
+    remembered: &[Other],
+    tls: &Tls,
+) -> Result<Vec<Other>, Error> {
+    let urls: Vec<String> = remembered.iter().flat_map(|(_, urls)| urls.clone()).collect();
+    let known = match peers::ask_members(&urls, tls).await {
+        Ok(known) if known.id == wanted.cluster => known,
+        _ => return Ok(remembered.to_vec()),
+    };
+    let KnownCluster { members, removed, .. } = known;
+    if removed.contains(&wanted.member) {
+        return Err(Error::Removed(wanted.member));
+    }
+    let others = members.into_iter().filter(|member| member.id != wanted.member.0);
+    Ok(others.map(|member| (MemberId(member.id), member.peer_ur_ls)).collect())
+}
+
+fn install_snapshot(log: &mut OpenedLog, received: ReceivedSnapshot) -> Result<(), Error> {
+    let position = received.position();
+    consensus::restart_after(&mut log.wal, &mut log.content, position, || received.keep_files())
+        .map_err(Error::of_log)?;
+    received.store_swap.staged_store.activate()?;
+    tracing::info!(index = position.index.0, "restored the lost store from a snapshot of another member");
+    Ok(())
+}

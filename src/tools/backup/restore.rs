@@ -1,0 +1,194 @@
+//! `decklog restore`: finds a moment, and makes a data directory or a snapshot of it. `undo` has the third use.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, Seek, Write};
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Parser};
+use sha2::{Digest, Sha256};
+
+use super::choice::WantedMoment;
+use super::scratch::{self, RaisedState, Unfinished};
+use super::{Error, Reading, say, times, undo};
+use crate::backup::{MAX_BUMP, RestorePoint, Timeline};
+use crate::config::{BackupLocation, Config};
+use crate::net::client::ConnectionArguments;
+use crate::server;
+use crate::state::etcd_files::Export;
+use crate::storage::disk::{private_file, sync_name};
+use crate::tools::terminal;
+use crate::tools::utl::MemberArguments;
+
+const MEMBER_FLAGS: [&str; 6] = [
+    "data_dir",
+    "wal_dir",
+    "name",
+    "initial_cluster",
+    "initial_cluster_token",
+    "initial_advertise_peer_urls",
+];
+const UNDO_FLAGS: [&str; 4] = ["endpoints", "discovery_srv", "prefix", "overwrite"];
+
+/// Restore a moment from a continuous backup, by default the newest. S3 is reached by the AWS_* variables.
+#[derive(Parser)]
+#[command(name = "decklog restore", bin_name = "decklog restore")]
+#[command(group = ArgGroup::new("moment").args(["revision", "time", "point"]))]
+// clap waives `requires` if the required flag conflicts with a given one. So each flag for a running cluster must also
+// conflict with the other outputs itself.
+#[command(group = ArgGroup::new("undo").args(UNDO_FLAGS).multiple(true).conflicts_with("to_snapshot").conflicts_with_all(MEMBER_FLAGS))]
+#[command(mut_arg("endpoints", |into| {
+    into.long("into").env(None).default_value(None).requires("prefix")
+        .help("Put keys back into the running cluster at these endpoints, as new writes")
+}))]
+#[command(mut_arg("discovery_srv", |domain| domain.env(None).hide(true).requires("endpoints")))]
+pub(super) struct RestoreCommand {
+    /// Directory of the backup, or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "URL")]
+    from: BackupLocation,
+    #[command(flatten)]
+    reading: Reading,
+    /// Restore the last moment with this revision.
+    #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
+    revision: Option<i64>,
+    /// Restore this time: 2026-12-25T14:30:00Z, "2026-12-25 14:30" in the zone of this machine, or "10m ago".
+    #[arg(long, value_parser = times::parse)]
+    time: Option<i64>,
+    /// Restore exactly what the restore of another member has printed.
+    #[arg(long)]
+    point: Option<RestorePoint>,
+    /// Raise the revision by at least this much more, because clients have seen revisions that the backup lacks.
+    #[arg(long, value_name = "NUMBER", default_value = "0", conflicts_with_all = ["point", "endpoints"])]
+    #[arg(value_parser = clap::value_parser!(i64).range(0..=MAX_BUMP))]
+    bump_revision: i64,
+    /// Read the backup and show the result, but write nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Write a snapshot in etcd's format, instead of a data directory.
+    #[arg(long, value_name = "FILE", conflicts_with_all = MEMBER_FLAGS)]
+    to_snapshot: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "The new member")]
+    member: MemberArguments,
+    /// Put back the keys that begin with this. May be repeated.
+    #[arg(long, requires = "endpoints", help_heading = "Into a running cluster")]
+    prefix: Vec<OsString>,
+    /// Also replace keys that exist with another value.
+    #[arg(long, requires = "endpoints", help_heading = "Into a running cluster")]
+    overwrite: bool,
+    #[command(flatten, next_help_heading = "Into a running cluster")]
+    connection: ConnectionArguments,
+}
+
+impl RestoreCommand {
+    pub fn run(&self) -> Result<(), Error> {
+        let is_undo = !self.connection.endpoints.is_empty();
+        // Mistakes are found before the long work.
+        match &self.to_snapshot {
+            Some(file) if file.symlink_metadata().is_ok() => return Err(Error::FileExists(file.clone())),
+            None if !is_undo && !self.dry_run => drop(self.member.config()?),
+            _ => {}
+        }
+        let wanted = (self.revision.map(WantedMoment::Revision))
+            .or(self.time.map(WantedMoment::Time))
+            .or(self.point.map(WantedMoment::Point));
+        self.time.inspect(|time| say(&format!("Wanted: {}", times::shown(*time))));
+        let backup = self.reading.open(&self.from)?;
+        let (replay, point) = wanted.unwrap_or(WantedMoment::Newest).find(&backup)?;
+        let end = if replay.has_reached_bound { "" } else { "; the backup has no later moment" };
+        let (moment, timeline) = (times::described(&replay.moment), replay.base.timeline);
+        say(&format!("Found:  {moment}, timeline {timeline}, keys: {}{end}", replay.keys()));
+        if is_undo {
+            let undo = undo::Undo {
+                prefixes: &self.prefix,
+                overwrites: self.overwrite,
+                is_dry_run: self.dry_run,
+                is_moment_named: wanted.is_some(),
+            };
+            return undo.run(&backup.archive, &replay, &self.connection);
+        }
+        let point = self.choose_point(point, &backup.timelines)?;
+        say(&format!("Point:  {point}; every member of the new cluster needs the same --point"));
+        let state = (&backup.archive, &replay, point.raised);
+        let made = match &self.to_snapshot {
+            _ if self.dry_run => "Nothing was written. The new cluster would continue".to_owned(),
+            Some(file) => {
+                format!("Wrote {}. It continues", write_snapshot(file, state).map(|()| file.display())?)
+            }
+            None => format!("Restored {}. It continues", self.write_directory(point, state)?.display()),
+        };
+        say(&format!("{made} at revision {}.", point.raised));
+        Ok(())
+    }
+
+    /// Members are often restored one by one, while the first ones already write a timeline. A later member could then
+    /// belong to their cluster, or begin another one from the same moment.
+    fn choose_point(&self, found: RestorePoint, timelines: &[Timeline]) -> Result<RestorePoint, Error> {
+        let point = found.bumped(self.bump_revision);
+        let mut rivals = if self.point.is_some() { Vec::new() } else { point.rivals(timelines) };
+        if !self.dry_run && self.to_snapshot.is_none() {
+            // With the flags of the member, the id of the cluster tells whether that timeline began at this moment.
+            for (number, rival) in std::mem::take(&mut rivals) {
+                let cluster = format!("{:x}", self.member_at(rival)?.member.cluster_id.0);
+                let head = timelines
+                    .iter()
+                    .find(|other| other.number == number)
+                    .and_then(|other| other.head.as_ref());
+                rivals.extend(
+                    head.is_none_or(|head| head.header.cluster == cluster).then_some((number, rival)),
+                );
+            }
+        }
+        let join = |(timeline, rival): &(u64, RestorePoint)| {
+            format!("\n  to join the cluster of timeline {timeline}: --point {rival}")
+        };
+        let choices =
+            rivals.iter().map(join).collect::<String>() + &format!("\n  for a new cluster: --point {point}");
+        let doubt = Error::SeveralPoints(choices);
+        match &self.to_snapshot {
+            _ if rivals.is_empty() => {}
+            None if self.dry_run => say(&format!("Note:   {doubt}")),
+            None if self.member.config()?.member.initial.len() > 1 => return Err(doubt),
+            _ => {}
+        }
+        Ok(point)
+    }
+
+    /// The point becomes a part of the cluster's id. So members with different data refuse each other.
+    fn member_at(&self, point: RestorePoint) -> Result<Config, Error> {
+        let mut member = self.member.clone();
+        member.initial_cluster_token += &format!("/{point}");
+        Ok(member.config()?)
+    }
+
+    fn write_directory(&self, point: RestorePoint, state: RaisedState<'_>) -> Result<PathBuf, Error> {
+        let config = self.member_at(point)?;
+        server::restore(&config, |store, position, members| scratch::fill(state, store, position, members))?;
+        Ok(config.data_dir)
+    }
+}
+
+/// The file gets its name only when it is complete.
+fn write_snapshot(path: &Path, state: RaisedState<'_>) -> Result<(), Error> {
+    let (part, at) = (scratch::temporary_name(path), |error| Error::Io(path.to_owned(), error));
+    let _unfinished = Unfinished::at(&part).map_err(Error::Runtime)?;
+    let file = private_file().read(true).create_new(true).open(&part).map_err(at)?;
+    let written = scratch::with_state(path, state, |state| {
+        let _spinner = terminal::spinner(format!("writing {}", path.display()));
+        Export::new(state).save((&file, &part), &mut |_| {})?;
+        append_digest(&file).and_then(|()| fs::rename(&part, path)).and_then(|()| sync_name(path)).map_err(at)
+    });
+    if written.is_err()
+        && let Err(error) = fs::remove_file(&part)
+    {
+        tracing::debug!(%error, "cannot remove the partial file");
+    }
+    written
+}
+
+fn append_digest(mut file: &File) -> io::Result<()> {
+    let mut digest = Sha256::new();
+    file.rewind()?;
+    io::copy(&mut file, &mut digest)?;
+    file.write_all(&digest.finalize())?;
+    file.sync_all()
+}

@@ -1,0 +1,94 @@
+//! Removes temporary files when a signal ends the command. They hold decrypted data, and each run would add more.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::task::Poll;
+
+use parking_lot::Mutex;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::tools::terminal;
+
+const SIGNALS: [SignalKind; 3] = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()];
+/// The command still writes while its directory is removed, so a removal can find new files.
+const REMOVAL_ATTEMPTS: usize = 100;
+
+/// `None` until a thread waits for the signals. That thread holds the lock from a signal to the end of the process, so
+/// the command can report neither a success nor the errors that the removal causes.
+static PATHS: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
+
+/// A file or directory that a signal removes, until this is dropped.
+pub(in crate::tools::backup) struct Unfinished(PathBuf);
+
+impl Unfinished {
+    /// The path must be the command's own.
+    pub fn at(path: &Path) -> io::Result<Self> {
+        let mut paths = PATHS.lock();
+        if paths.is_none() {
+            listen()?;
+        }
+        paths.get_or_insert_default().push(path.to_owned());
+        Ok(Self(path.to_owned()))
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        if let Some(paths) = PATHS.lock().as_mut() {
+            paths.retain(|path| *path != self.0);
+        }
+    }
+}
+
+fn listen() -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let mut signals = Vec::new();
+    for kind in SIGNALS.into_iter().filter(|kind| !is_ignored(*kind)) {
+        let _context = runtime.enter();
+        signals.push((kind, signal(kind)?));
+    }
+    let first = std::future::poll_fn(move |context| {
+        let arrived = signals
+            .iter_mut()
+            .find_map(|(kind, signal)| signal.poll_recv(context).is_ready().then_some(*kind));
+        arrived.map_or(Poll::Pending, Poll::Ready)
+    });
+    std::thread::Builder::new().name("signals".to_owned()).spawn(move || end(runtime.block_on(first)))?;
+    Ok(())
+}
+
+/// A handler would undo what `nohup` has arranged.
+fn is_ignored(kind: SignalKind) -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (kind.as_raw_value() - 1)) != 0)
+}
+
+fn end(kind: SignalKind) {
+    let paths = PATHS.lock();
+    for path in paths.iter().flatten() {
+        if let Err(error) = remove(path) {
+            terminal::print_error(&format!(
+                "decklog: cannot remove the unfinished {}: {error}",
+                path.display()
+            ));
+        }
+    }
+    // Shells give this code to a process that the signal has ended.
+    std::process::exit(128 + kind.as_raw_value());
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    for _ in 0..REMOVAL_ATTEMPTS {
+        match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+            Err(error) if error.kind() == ErrorKind::NotFound && !path.exists() => return Ok(()),
+            Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::DirectoryNotEmpty) => {
+                return Err(error);
+            }
+            _ => {}
+        }
+    }
+    Err(ErrorKind::DirectoryNotEmpty.into())
+}

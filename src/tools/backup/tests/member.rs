@@ -1,0 +1,209 @@
+//! A simulated member: a real state machine, recorder and writer, on a machine whose clock and threads the test turns.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::target::{SimBucket, SimLink};
+use super::world::{BOOT_TIME, KEEP};
+use crate::backup::{Archive, SegmentAuthor};
+use crate::base::ids::{ClusterId, LogIndex, LogPosition, Term};
+use crate::cluster::backup_writer::{
+    BackupHost, BackupNote, BackupWriterParts, Error, RecorderStart, SegmentWriter,
+};
+use crate::pipeline::apply::Applier;
+use crate::pipeline::consensus::ConsensusError;
+use crate::state::ReplicatedState;
+use crate::state::snapshot::SnapshotSource;
+use crate::storage::MemoryStore;
+use crate::telemetry::metrics::Metrics;
+
+/// Small, so that outages overflow the buffer.
+const MEMORY_BYTES: usize = 64 << 10;
+static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics::new(false));
+
+pub(super) type SimEntry = (LogPosition, Bytes);
+
+pub(super) struct SimMember {
+    pub machine: Arc<SimMachine>,
+    pub link: Arc<SimLink>,
+    pub key_file: Option<PathBuf>,
+    /// `None` while it is down.
+    pub writer: Option<SegmentWriter>,
+    pub is_cut_off: bool,
+    /// The number of entries in its raft log, and of those in its store.
+    pub logged: usize,
+    pub stored: usize,
+}
+
+pub(super) struct SimMachine {
+    bucket: Arc<Mutex<SimBucket>>,
+    own: SegmentAuthor,
+    /// All members of its cluster.
+    authors: Vec<SegmentAuthor>,
+    pub state: Mutex<MachineState>,
+}
+
+#[derive(Default)]
+pub(super) struct MachineState {
+    applier: Option<Applier>,
+    jobs: Vec<Box<dyn FnOnce() + Send>>,
+    note: Option<BackupNote>,
+    pub clock_error: i64,
+    pub led_term: Option<Term>,
+    pub has_leader: bool,
+}
+
+impl SimMember {
+    pub fn new(
+        bucket: Arc<Mutex<SimBucket>>,
+        link: SimLink,
+        own: SegmentAuthor,
+        authors: Vec<SegmentAuthor>,
+    ) -> Self {
+        let machine = Arc::new(SimMachine { bucket, own, authors, state: Mutex::default() });
+        Self {
+            machine,
+            link: Arc::new(link),
+            key_file: None,
+            writer: None,
+            is_cut_off: false,
+            logged: 0,
+            stored: 0,
+        }
+    }
+
+    /// Recovers the store, and applies the rest of the raft log again.
+    pub fn start(&mut self, cluster: ClusterId, log: &[SimEntry]) {
+        let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
+        let mut applier = Applier::new(state, LogPosition::default());
+        apply(&mut applier, &log[..self.stored]);
+        applier.keep_effects();
+        let replayed_through = LogIndex(self.logged as u64);
+        let start =
+            RecorderStart { position: applier.position(), revision: applier.revision(), replayed_through };
+        let (host, reader) = (self.machine.clone(), applier.reader());
+        self.machine.state.lock().applier = Some(applier);
+        let archive =
+            Archive::on(self.link.clone(), self.key_file.as_deref()).expect("the key file is valid");
+        let (keep, metrics, memory) = (KEEP, METRICS.clone(), MEMORY_BYTES);
+        let parts = BackupWriterParts { archive, keep, cluster, host, reader, metrics, start, memory };
+        self.writer = Some(SegmentWriter::new(parts));
+        self.turn(&log[self.stored..self.logged]);
+    }
+
+    /// Loses the buffer and the running jobs.
+    pub fn crash(&mut self) {
+        self.writer = None;
+        self.link.faults.lock().requests_left = None;
+        let state = &mut *self.machine.state.lock();
+        (state.applier, state.jobs, state.led_term, state.has_leader) = (None, Vec::new(), None, false);
+    }
+
+    pub fn is_reachable(&self) -> bool {
+        self.writer.is_some() && !self.is_cut_off
+    }
+
+    pub fn catch_up(&mut self, log: &[SimEntry]) {
+        self.turn(&log[self.logged..]);
+        self.logged = log.len();
+    }
+
+    /// Gets the whole state as a snapshot, without the effects of single entries.
+    pub fn install(&mut self, log: &[SimEntry]) {
+        let (position, revision) = self.machine.with_applier(|applier| {
+            apply(applier, &log[self.logged..]);
+            applier.take_effects();
+            (applier.position(), applier.revision())
+        });
+        self.writer.as_ref().expect("the member runs").recorder().skip_to(position, revision);
+        (self.logged, self.stored) = (log.len(), log.len());
+    }
+
+    pub fn run_jobs(&self) {
+        let jobs = std::mem::take(&mut self.machine.state.lock().jobs);
+        jobs.into_iter().for_each(|job| job());
+    }
+
+    fn turn(&self, entries: &[SimEntry]) {
+        let recorder = self.writer.as_ref().expect("the member runs").recorder();
+        let stamp = recorder.stamp();
+        let effects = self.machine.with_applier(|applier| {
+            apply(applier, entries);
+            applier.take_effects()
+        });
+        recorder.record(&effects, stamp);
+    }
+}
+
+/// A job holds its machine, so only a crash frees both.
+impl Drop for SimMember {
+    fn drop(&mut self) {
+        self.crash();
+    }
+}
+
+fn apply(applier: &mut Applier, entries: &[SimEntry]) {
+    for (position, data) in entries {
+        applier.apply(*position, data, &mut |_, _| {}).expect("the entry is valid");
+        applier.publish();
+    }
+}
+
+impl SimMachine {
+    fn with_applier<T>(&self, work: impl FnOnce(&mut Applier) -> T) -> T {
+        work(self.state.lock().applier.as_mut().expect("the member runs"))
+    }
+}
+
+impl BackupHost for SimMachine {
+    fn time_of_day(&self) -> i64 {
+        self.bucket.lock().now + self.state.lock().clock_error
+    }
+
+    fn uptime(&self) -> Duration {
+        Duration::from_micros((self.bucket.lock().now - BOOT_TIME).cast_unsigned())
+    }
+
+    fn led_term(&self) -> Option<Term> {
+        self.state.lock().led_term
+    }
+
+    /// A member with a leader applies each entry at once.
+    fn catch_up(&self) -> Result<u64, Error> {
+        if !self.state.lock().has_leader {
+            return Err(ConsensusError::NoLeader.into());
+        }
+        Ok(self.with_applier(|applier| applier.position().index.0))
+    }
+
+    fn capture(&self) -> Result<SnapshotSource, Error> {
+        Ok(self.with_applier(|applier| applier.capture(Instant::now() + Duration::from_secs(3600))))
+    }
+
+    fn author(&self) -> Option<SegmentAuthor> {
+        Some(self.own)
+    }
+
+    fn knows(&self, author: SegmentAuthor) -> Option<bool> {
+        self.authors.iter().find(|known| known.member == author.member).map(|known| *known == author)
+    }
+
+    fn read_note(&self) -> Option<BackupNote> {
+        self.state.lock().note.clone()
+    }
+
+    fn write_note(&self, note: &BackupNote) -> io::Result<()> {
+        self.state.lock().note = Some(note.clone());
+        Ok(())
+    }
+
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        self.state.lock().jobs.push(work);
+        Ok(())
+    }
+}

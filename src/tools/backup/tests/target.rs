@@ -1,0 +1,175 @@
+//! A target in memory. It checks each change: a cluster keeps to its timelines, never drops their encryption, and never
+//! prunes a moment that it should keep.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::world::{KEEP, SECOND};
+use crate::backup::{EachObject, Error, ObjectFlaw, ObjectTarget};
+
+#[derive(Default)]
+pub(super) struct SimBucket {
+    /// The true time.
+    pub now: i64,
+    pub objects: BTreeMap<String, Bytes>,
+    pub timelines: BTreeMap<u64, SimTimeline>,
+}
+
+pub(super) struct SimTimeline {
+    pub cluster: usize,
+    /// The true time of each segment.
+    written: BTreeMap<u64, i64>,
+}
+
+/// One member's way to the bucket, or that of a restore.
+pub(super) struct SimLink {
+    bucket: Arc<Mutex<SimBucket>>,
+    cluster: usize,
+    pub faults: Mutex<LinkFaults>,
+}
+
+pub(super) struct LinkFaults {
+    random: SmallRng,
+    /// The chance that a request is lost, and the chance that its response is.
+    pub loss: f64,
+    /// The member crashes after this many requests, so no later one arrives.
+    pub requests_left: Option<u32>,
+}
+
+/// The timeline of an object, its kind, and the number of its segment.
+fn parse(name: &str) -> Option<(u64, &str, u64)> {
+    let parts: Vec<&str> = name.strip_prefix("timeline-")?.split('/').collect();
+    let number = parts.get(if *parts.get(1)? == "log" { 3 } else { 2 })?;
+    Some((parts[0].parse().ok()?, parts[1], number.parse().ok()?))
+}
+
+/// A damaged object has no head, and does not count.
+fn is_encrypted(content: &[u8]) -> bool {
+    let head = content.split(|byte| *byte == b'\n').nth(1);
+    head.is_some_and(|head| !String::from_utf8_lossy(head).contains("\"encryption\":null"))
+}
+
+impl SimBucket {
+    /// The timelines of a cluster, from the oldest.
+    pub fn timelines_of(&self, cluster: usize) -> Vec<u64> {
+        self.timelines
+            .iter()
+            .filter(|(_, timeline)| timeline.cluster == cluster)
+            .map(|(number, _)| *number)
+            .collect()
+    }
+
+    /// The segments of the complete bases.
+    pub fn bases(&self, timeline: u64) -> Vec<u64> {
+        let manifests =
+            self.objects.keys().filter(|name| name.ends_with("/manifest")).filter_map(|name| parse(name));
+        manifests.filter(|(its, _, _)| *its == timeline).map(|(_, _, number)| number).collect()
+    }
+
+    fn check_creation(&mut self, cluster: usize, name: &str, content: &[u8]) {
+        let Some((number, kind, segment)) = parse(name) else { return };
+        let new = || SimTimeline { cluster, written: BTreeMap::new() };
+        let timeline = self.timelines.entry(number).or_insert_with(new);
+        assert_eq!(timeline.cluster, cluster, "another cluster writes {name}");
+        if kind == "log" {
+            // If damage has destroyed all encrypted segments and manifests, no member can know of the encryption.
+            let prefix = format!("timeline-{number}/");
+            let is_evidence = |name: &str| {
+                name.starts_with(&prefix) && (name.contains("/log/") || name.ends_with("/manifest"))
+            };
+            let was_encrypted =
+                || self.objects.iter().any(|(name, content)| is_evidence(name) && is_encrypted(content));
+            assert!(is_encrypted(content) || !was_encrypted(), "{name} is not encrypted");
+            timeline.written.entry(segment).or_insert(self.now);
+        }
+    }
+
+    fn check_removal(&self, cluster: usize, name: &str) {
+        let Some((number, kind, segment)) = parse(name) else { return };
+        let timeline = &self.timelines[&number];
+        assert_eq!(timeline.cluster, cluster, "another cluster removes {name}");
+        if kind == "log" || name.ends_with("/manifest") {
+            let is_old =
+                |base: &u64| timeline.written[base] <= self.now - KEEP.as_secs().cast_signed() * SECOND;
+            let is_replaced = self.bases(number).iter().any(|base| *base > segment && is_old(base));
+            assert!(is_replaced, "{name} is removed too early");
+        }
+    }
+}
+
+impl SimLink {
+    pub fn new(bucket: Arc<Mutex<SimBucket>>, cluster: usize, seed: u64) -> Self {
+        let faults = LinkFaults { random: SmallRng::seed_from_u64(seed), loss: 0.0, requests_left: None };
+        Self { bucket, cluster, faults: Mutex::new(faults) }
+    }
+
+    fn request<T>(&self, work: impl FnOnce(&mut SimBucket) -> Result<T, Error>) -> Result<T, Error> {
+        let LinkFaults { random, loss, requests_left } = &mut *self.faults.lock();
+        if *requests_left == Some(0) || random.random_bool(*loss) {
+            return Err(Error::S3("the request is lost".to_owned()));
+        }
+        *requests_left = requests_left.map(|left| left - 1);
+        let done = work(&mut self.bucket.lock());
+        if random.random_bool(*loss) { Err(Error::S3("the response is lost".to_owned())) } else { done }
+    }
+}
+
+impl ObjectTarget for SimLink {
+    fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        self.request(|bucket| {
+            if bucket.objects.contains_key(name) {
+                return Err(Error::Exists(name.to_owned()));
+            }
+            bucket.check_creation(self.cluster, name, &content);
+            bucket.objects.insert(name.to_owned(), content);
+            Ok(())
+        })
+    }
+
+    fn get(&self, name: &str) -> Result<Bytes, Error> {
+        let missing = || Error::Unusable { name: name.to_owned(), flaw: ObjectFlaw::Missing };
+        self.request(|bucket| bucket.objects.get(name).cloned().ok_or_else(missing))
+    }
+
+    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> EachObject<'a> {
+        Box::new(names.map(|name| self.get(&name)))
+    }
+
+    fn exists(&self, name: &str) -> Result<bool, Error> {
+        self.request(|bucket| Ok(bucket.objects.contains_key(name)))
+    }
+
+    fn children(&self, name: &str) -> Result<Vec<String>, Error> {
+        let folder = if name.is_empty() { String::new() } else { format!("{name}/") };
+        self.request(|bucket| {
+            let (mut children, mut from) = (Vec::new(), folder.clone());
+            while let Some(rest) =
+                bucket.objects.range(from..).next().and_then(|(name, _)| name.strip_prefix(&folder))
+            {
+                let (child, is_folder) =
+                    rest.split_once('/').map_or((rest, false), |(child, _)| (child, true));
+                // The character 0 follows the slash.
+                from = format!("{folder}{child}{}", if is_folder { '0' } else { '\0' });
+                children.push(child.to_owned());
+            }
+            Ok(children)
+        })
+    }
+
+    fn remove(&self, name: &str, children: &[String]) -> Result<(), Error> {
+        children.iter().map(|child| format!("{name}/{child}")).try_for_each(|name| {
+            self.request(|bucket| {
+                if bucket.objects.contains_key(&name) {
+                    bucket.check_removal(self.cluster, &name);
+                }
+                bucket.objects.remove(&name);
+                Ok(())
+            })
+        })
+    }
+}

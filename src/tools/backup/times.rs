@@ -1,0 +1,123 @@
+//! Times as people type and read them. Within the program, a time is a number of microseconds since 1970.
+
+use chrono::{
+    DateTime, Days, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta,
+    TimeZone,
+};
+
+use crate::backup::Moment;
+
+const FORMS: &str = "write 2026-12-25T14:30:00Z, \"2026-12-25 14:30\", 14:30, \"yesterday 14:30\", \"10m ago\" or \
+                     @SECONDS; a zone is UTC or an offset such as +01:00";
+/// After ISO 8601 come the outputs of `date` in common locales, and of `date -R`. Their zone is taken out before.
+const DATE_AND_TIME: [&str; 7] = [
+    "%Y-%m-%d %H:%M:%S%.f",
+    "%Y-%m-%d %H:%M",
+    "%a %b %e %H:%M:%S %Y",
+    "%a %b %e %I:%M:%S %p %Y",
+    "%a %e %b %H:%M:%S %Y",
+    "%a %e %b %Y %I:%M:%S %p",
+    "%a %e %b %Y %H:%M:%S",
+];
+/// Seconds since 1970 have this many digits, from 2001 to 2286. Other numbers need an `@`.
+const DIGITS_OF_SECONDS: usize = 10;
+
+/// A time without a zone is in that of this machine.
+pub(super) fn parse(text: &str) -> Result<i64, String> {
+    let (text, now) = (text.trim(), Local::now());
+    let upper = text.to_ascii_uppercase();
+    let time = if upper.ends_with("AGO") {
+        now.checked_sub_signed(duration(text[..text.len() - "AGO".len()].trim())?)
+            .map(|time| time.timestamp_micros())
+    } else if let Some(time) = since_1970(text) {
+        Some(time)
+    } else {
+        let (rest, zone) = split_zone(&upper);
+        match zone {
+            Some(zone) => on_clock(&rest, &now.with_timezone(&zone))?,
+            None => on_clock(&rest, &now)?,
+        }
+    };
+    time.ok_or_else(|| FORMS.to_owned())
+}
+
+fn duration(text: &str) -> Result<TimeDelta, &'static str> {
+    // `--backup-keep` reads this unit as a month, and people who type in capitals mean a minute.
+    if text.split(|letter: char| !letter.is_ascii_alphabetic()).any(|unit| unit == "M") {
+        return Err("M may mean minutes or months; write min or months");
+    }
+    let duration = humantime::parse_duration(&text.to_ascii_lowercase()).ok();
+    duration.and_then(|duration| TimeDelta::from_std(duration).ok()).ok_or(FORMS)
+}
+
+fn since_1970(text: &str) -> Option<i64> {
+    let number = text.strip_prefix('@').unwrap_or(text);
+    let (seconds, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let is_number = [seconds, fraction].iter().all(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
+    let is_meant = !seconds.is_empty() && (text.starts_with('@') || seconds.len() == DIGITS_OF_SECONDS);
+    (is_number && is_meant).then(|| format!("{seconds}{fraction:0<6.6}").parse().ok())?
+}
+
+/// Takes the zone out of a text in capitals. It is a word of its own, or it ends the time of day.
+fn split_zone(text: &str) -> (String, Option<FixedOffset>) {
+    let mut text = text.replace(", ", " ").replace(',', ".");
+    if text.starts_with(|first: char| first.is_ascii_digit()) {
+        // The T of ISO 8601 follows a digit, unlike that of UTC.
+        let joint = text.find('T').filter(|at| text.as_bytes()[at - 1].is_ascii_digit());
+        joint.into_iter().for_each(|at| text.replace_range(at..=at, " "));
+    }
+    let (mut words, mut zone) = (Vec::new(), None);
+    for word in text.split_whitespace() {
+        let is_time = word.starts_with(|first: char| first.is_ascii_digit()) && word.contains(':');
+        let start = if is_time { word.find(['+', '-', 'Z', 'U', 'G']).unwrap_or(word.len()) } else { 0 };
+        let found = offset(&word[start..]).filter(|_| zone.is_none());
+        zone = zone.or(found);
+        words.push(if found.is_some() { &word[..start] } else { word });
+    }
+    words.retain(|word| !word.is_empty());
+    (words.join(" "), zone)
+}
+
+/// Other names of zones are refused, because several zones share them.
+fn offset(word: &str) -> Option<FixedOffset> {
+    if ["Z", "UTC", "GMT"].contains(&word) {
+        return FixedOffset::east_opt(0);
+    }
+    let time = DateTime::parse_from_str(&format!("2000-01-01 00:00 {word}"), "%Y-%m-%d %H:%M %#z");
+    time.ok().map(|time| *time.offset())
+}
+
+/// Reads a date, a time of day or both, as the clock of `now` shows them. `None` for any other text.
+fn on_clock<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Option<i64>, &'static str> {
+    let full = DATE_AND_TIME.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok());
+    let midnight = || Some(text.parse::<NaiveDate>().ok()?.and_time(NaiveTime::MIN));
+    let recent = || {
+        let (days, time) = match text.split_once(' ') {
+            Some(("YESTERDAY", time)) => (1, time),
+            Some(("TODAY", time)) => (0, time),
+            _ => (0, text),
+        };
+        Some(now.date_naive().checked_sub_days(Days::new(days))?.and_time(time.parse().ok()?))
+    };
+    match full.or_else(midnight).or_else(recent).map(|time| now.timezone().from_local_datetime(&time)) {
+        None => Ok(None),
+        Some(MappedLocalTime::Single(time)) => Ok(Some(time.timestamp_micros())),
+        Some(_) => Err("the clocks changed then, so this time is not unique; add its zone, such as +01:00"),
+    }
+}
+
+/// The time from `earlier` to `later`, rounded up to a second.
+pub(super) fn distance(earlier: i64, later: i64) -> String {
+    let seconds = later.saturating_sub(earlier).max(0).cast_unsigned().div_ceil(1_000_000);
+    humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string()
+}
+
+/// In the zone of this machine. `parse` reads it back without a loss.
+pub(super) fn shown(time: i64) -> String {
+    let local = DateTime::from_timestamp_micros(time).map(|time| time.with_timezone(&Local));
+    local.map_or_else(|| time.to_string(), |time| time.format("%Y-%m-%d %H:%M:%S%.6f %:z").to_string())
+}
+
+pub(super) fn described(moment: &Moment) -> String {
+    format!("revision {} at {}", moment.revision, shown(moment.time))
+}

@@ -1,0 +1,230 @@
+//! `decklog restore --into`: puts keys of an earlier moment back into a running cluster, as new writes. It deletes
+//! nothing. Each write has the condition that its key is still as the difference has shown it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use prost::Message;
+use tonic::{Code, Status};
+
+use super::{Error, has_prefix, say, shown};
+use crate::backup::{self, Archive, Replay, block_on};
+use crate::client_error::ClientError;
+use crate::net::client::{self, ConnectionArguments, EtcdClient};
+use crate::state::lease::StoredLease;
+use crate::storage::Table;
+use crate::tools::ctl::prefix_range;
+use crate::tools::terminal;
+use crate::wire::KeyValue;
+use crate::wire::etcdserverpb::{self as pb, compare, request_op};
+
+const KEYS_PER_PAGE: i64 = 500;
+const WRITES_AT_ONCE: usize = 32;
+/// A short lease can end between its grant and the write, if the cluster is slow.
+const GRANTS_PER_KEY: usize = 3;
+const TOO_LARGE_HINT: &str = "The condition of a write makes it larger than the original put. Raise --max-request-bytes of \
+                              the members and of this command, and repeat the command.";
+
+pub(super) struct Undo<'a> {
+    pub prefixes: &'a [OsString],
+    pub overwrites: bool,
+    pub is_dry_run: bool,
+    /// Otherwise the moment is the end of the backup, which may have stopped long ago.
+    pub is_moment_named: bool,
+}
+
+/// The pairs of the moment, compared with those of the cluster.
+#[derive(Default)]
+struct Difference {
+    /// Each with the revision that its key has now, or 0 if the key is gone.
+    lost: BTreeMap<Bytes, (KeyValue, i64)>,
+    /// Keys that did not exist at the moment.
+    added: BTreeSet<Bytes>,
+    equal: BTreeSet<Bytes>,
+}
+
+impl Undo<'_> {
+    pub fn run(
+        &self,
+        archive: &Archive,
+        replay: &Replay,
+        connection: &ConnectionArguments,
+    ) -> Result<(), Error> {
+        let mut difference = Difference::default();
+        archive.pairs(replay, &|key| has_prefix(self.prefixes, key), &mut |change| {
+            // Copied, because a slice would keep its whole object in memory.
+            let pair = KeyValue::decode(&*change.pair);
+            let pair = pair.map_err(|error| backup::Error::damaged(&replay.base.name(), error))?;
+            difference.lost.insert(pair.key.clone(), (pair, 0));
+            Ok(())
+        })?;
+        if difference.lost.is_empty() {
+            say(
+                "That moment has no key with such a prefix. To undo a deletion, give a revision before its own.",
+            );
+        }
+        let work = async {
+            let client = connection.client(terminal::ask_password).await?;
+            for prefix in self.prefixes {
+                difference.compare(&client, Bytes::copy_from_slice(prefix.as_encoded_bytes())).await?;
+            }
+            self.show(&difference);
+            difference.lost.retain(|_, (_, revision)| self.overwrites || *revision == 0);
+            let end = replay.moment.revision;
+            if !self.is_moment_named && difference.lost.values().any(|(_, revision)| *revision > end) {
+                return Err(Error::NewerThanBackup(end));
+            }
+            if self.is_dry_run {
+                say(&format!("Nothing was written. Keys to put back: {}", difference.lost.len()));
+                return Ok(());
+            }
+            put_back(&client, replay, difference.lost.into_values().collect()).await
+        };
+        block_on(work).map_err(Error::Runtime)?
+    }
+
+    fn show(&self, difference: &Difference) {
+        let changed = if self.overwrites { "changed, to replace" } else { "changed, stays" };
+        for (key, (_, revision)) in &difference.lost {
+            let fate = if *revision == 0 { "deleted, to put back" } else { changed };
+            say(&format!("{fate:20}  {}", shown(key)));
+        }
+        difference.added.iter().for_each(|key| say(&format!("{:20}  {}", "new, stays", shown(key))));
+        say(&format!("Keys that are as they were: {}", difference.equal.len()));
+        if !self.overwrites && difference.lost.values().any(|(_, revision)| *revision != 0) {
+            say("To replace the changed keys, too, add --overwrite.");
+        }
+    }
+}
+
+impl Difference {
+    async fn compare(&mut self, client: &EtcdClient, prefix: Bytes) -> Result<(), client::Error> {
+        let (mut key, range_end) = prefix_range(prefix);
+        loop {
+            let (range_end, limit) = (range_end.clone(), KEYS_PER_PAGE);
+            let page = client.call(pb::RangeRequest { key, range_end, limit, ..Default::default() }).await?;
+            key = Bytes::new();
+            for pair in &page.kvs {
+                let invalid = |error: prost::DecodeError| client::Error::Broken(error.to_string());
+                let now = pair.decode().map_err(invalid)?;
+                key = [&*now.key, &[0]].concat().into();
+                self.add(&now);
+            }
+            if !page.more || key.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Prefixes may overlap, so a key may come twice.
+    fn add(&mut self, now: &KeyValue) {
+        let key = Bytes::copy_from_slice(&now.key);
+        match self.lost.get_mut(&key) {
+            Some((then, revision)) if (&then.value, then.lease) != (&now.value, now.lease) => {
+                *revision = now.mod_revision;
+            }
+            Some(_) => {
+                self.lost.remove(&key);
+                self.equal.insert(key);
+            }
+            None if self.equal.contains(&key) => {}
+            None => drop(self.added.insert(key)),
+        }
+    }
+}
+
+/// A key that the cluster refuses does not keep the others from coming back.
+async fn put_back(
+    client: &EtcdClient,
+    replay: &Replay,
+    mut pairs: Vec<(KeyValue, i64)>,
+) -> Result<(), Error> {
+    let rows = replay.rows().filter(|row| row.table == Table::Lease);
+    let leases = rows.filter_map(|row| StoredLease::of_row(&row.key, row.value.as_ref()?));
+    let ttls: BTreeMap<i64, i64> = leases.map(|lease| (lease.id.0, lease.ttl)).collect();
+    // The keys of a lease come together, and the shortest leases last, so that few end while the command runs.
+    pairs.sort_by_key(|(pair, _)| (ttls.get(&pair.lease).copied().map(Reverse), pair.lease));
+    let bar = terminal::progress(pairs.len() as u64, "writing key {pos}/{len}");
+    let writes = stream::iter(pairs).map(async |(pair, revision)| {
+        let lease = ttls.get(&pair.lease).map(|ttl| pb::LeaseGrantRequest { id: pair.lease, ttl: *ttl });
+        (pair.key.clone(), write(client, put_if_unchanged(pair, revision), lease).await)
+    });
+    let mut writes = writes.buffer_unordered(WRITES_AT_ONCE);
+    let (mut written, mut raced, mut refused) = (0_u64, Vec::new(), Vec::new());
+    while let Some((key, result)) = writes.next().await {
+        match result {
+            Ok(true) => written += 1,
+            Ok(false) => raced.push(key),
+            Err(client::Error::Refused(status)) if concerns_one_key(&status) => refused.push((key, status)),
+            Err(error) => return Err(Error::Interrupted(error)),
+        }
+        bar.inc(1);
+    }
+    bar.finish_and_clear();
+    raced.iter().for_each(|key| say(&format!("{:20}  {}", "changed meanwhile", shown(key))));
+    for (key, status) in &refused {
+        say(&format!("{:20}  {}: {}", "refused", shown(key), status.message()));
+    }
+    say(&format!("Keys put back: {written}"));
+    if refused.iter().any(|(_, status)| is_too_large(status)) {
+        say(TOO_LARGE_HINT);
+    }
+    match (refused.len(), raced.len()) {
+        (0, 0) => Ok(()),
+        (0, raced) => Err(Error::Raced(raced)),
+        (refused, _) => Err(Error::Refused(refused)),
+    }
+}
+
+/// Returns whether the condition held. A key must not outlive its purpose. So a lease that has ended is granted when
+/// its key needs it, and ends again unless its owner renews it.
+async fn write(
+    client: &EtcdClient,
+    put: pb::TxnRequest,
+    lease: Option<pb::LeaseGrantRequest>,
+) -> Result<bool, client::Error> {
+    let mut grants = lease.into_iter().cycle().take(GRANTS_PER_KEY);
+    loop {
+        let error = match client.call(put.clone()).await {
+            Ok(response) => return Ok(response.succeeded),
+            Err(error) => error,
+        };
+        let grant = grants.next().filter(|_| is_refusal(&error, ClientError::LeaseNotFound));
+        match client.call(grant.ok_or(error)?).await {
+            Err(error) if !is_refusal(&error, ClientError::LeaseExist) => return Err(error),
+            _ => {}
+        }
+    }
+}
+
+fn is_refusal(error: &client::Error, kind: ClientError) -> bool {
+    matches!(error, client::Error::Refused(status) if status.message() == kind.text())
+}
+
+/// Other refusals, such as that of a full store, would meet all later keys, too.
+fn concerns_one_key(status: &Status) -> bool {
+    is_too_large(status) || matches!(status.code(), Code::PermissionDenied | Code::NotFound)
+}
+
+/// The second text is that of gRPC, on either side.
+fn is_too_large(status: &Status) -> bool {
+    status.message() == ClientError::RequestTooLarge.text() || status.message().contains("larger than max")
+}
+
+fn put_if_unchanged(KeyValue { key, value, lease, .. }: KeyValue, revision: i64) -> pb::TxnRequest {
+    let is_unchanged = pb::Compare {
+        key: key.clone(),
+        target: compare::CompareTarget::Mod.into(),
+        target_union: Some(compare::TargetUnion::ModRevision(revision)),
+        ..Default::default()
+    };
+    let put = request_op::Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() });
+    pb::TxnRequest {
+        compare: vec![is_unchanged],
+        success: vec![pb::RequestOp { request: Some(put) }],
+        failure: vec![],
+    }
+}

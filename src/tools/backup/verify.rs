@@ -1,0 +1,182 @@
+//! `decklog backup verify`: proves a backup by restoring it. The server recorded the hash of its state with each base.
+//! The base before it and the segments between must give that hash. The newest moment goes into a real store, too.
+
+use std::thread;
+use std::time::Duration;
+
+use super::choice::{self, last_point};
+use super::times::described;
+use super::{Error, OpenBackup, list, no_faults, say, scratch};
+use crate::backup::{self, Archive, Base, Bounds, Replay, Span, Timeline, state_hash};
+use crate::tools::terminal;
+
+/// A server begins a base within a second after a gap. `verify` waits this many seconds for it.
+const GRACE_SECONDS: i64 = 10;
+/// A timeline is checked this often at most, if a running server prunes all that was listed.
+const ATTEMPTS: usize = 4;
+
+/// The check of one timeline.
+pub(super) struct TimelineCheck<'a> {
+    backup: &'a OpenBackup,
+    timeline: &'a Timeline,
+    say: &'a dyn Fn(&str),
+    pub faults: usize,
+    /// The newest state so far, and the way to read it.
+    newest: Option<(Archive, Replay)>,
+}
+
+pub(super) fn run(backup: &OpenBackup) -> Result<(), Error> {
+    let mut faults = 0;
+    for timeline in backup.chosen() {
+        faults += verify(backup, timeline)?;
+    }
+    no_faults(faults).inspect(|()| say("The backup is intact."))
+}
+
+/// Returns the number of faults.
+fn verify(backup: &OpenBackup, listed: &Timeline) -> Result<usize, Error> {
+    let mut relisted = wait_for_base(backup, listed)?;
+    for _ in 0..ATTEMPTS {
+        let mut check = TimelineCheck::run(backup, relisted.as_ref().unwrap_or(listed), &say)?;
+        if check.restore_newest()? || check.faults > 0 {
+            return Ok(check.faults);
+        }
+        relisted = Some(backup.archive.timeline(listed.number)?);
+    }
+    Err(Error::Overtaken(listed.number))
+}
+
+/// Lists a timeline again, while it lacks a base that a running server may be writing.
+fn wait_for_base(backup: &OpenBackup, listed: &Timeline) -> Result<Option<Timeline>, Error> {
+    let age = listed.head.as_ref().map(|head| backup.now.saturating_sub(head.header.end.time) / 1_000_000);
+    let mut relisted = None;
+    for _ in age.map_or(0, |age| age.max(0))..GRACE_SECONDS {
+        if relisted.as_ref().unwrap_or(listed).lacks_base() {
+            while_showing("a base that is being written", || thread::park_timeout(Duration::from_secs(1)));
+            relisted = Some(backup.archive.timeline(listed.number)?);
+        }
+    }
+    Ok(relisted)
+}
+
+impl<'a> TimelineCheck<'a> {
+    /// Reads all objects that a restore could need.
+    pub fn run(backup: &'a OpenBackup, timeline: &'a Timeline, say: &'a dyn Fn(&str)) -> Result<Self, Error> {
+        let mut check = Self { backup, timeline, say, faults: list::show(timeline, say), newest: None };
+        for span in &timeline.spans {
+            check.span(span)?;
+        }
+        for (_, flaw) in choice::setbacks(backup, timeline)? {
+            say(&format!("  CLOCK: {flaw}; these moments can be restored by --revision, but not by --time"));
+        }
+        Ok(check)
+    }
+
+    fn span(&mut self, span: &Span) -> Result<(), Error> {
+        let (archive, mut bases) = (list::reader_of(self.backup, self.timeline, span), Vec::new());
+        if archive.key_id() != self.backup.archive.key_id() {
+            let end = described(&span.end);
+            (self.say)(&format!(
+                "  note: the moments up to {end} are not encrypted; restore them without the key file"
+            ));
+        }
+        for base in &span.bases {
+            let Err(error) = while_showing(&base.name(), || archive.check_base(base)) else {
+                bases.push(base);
+                continue;
+            };
+            match self.unless_pruned(base, error)? {
+                Some(flaw) if bases.is_empty() => self.flaw(base, &flaw),
+                Some(flaw) => self.fault(&format!("{flaw}; a restore uses an earlier base instead")),
+                None => {}
+            }
+        }
+        for (place, base) in bases.iter().enumerate() {
+            if let Err(error) = self.log(&archive, base, bases.get(place + 1).copied(), span)
+                && let Some(flaw) = self.unless_pruned(base, error)?
+            {
+                self.flaw(base, &flaw);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the segments from a base to the next one, or to the end of the span.
+    fn log(
+        &mut self,
+        archive: &Archive,
+        base: &Base,
+        next: Option<&Base>,
+        span: &Span,
+    ) -> Result<(), backup::Error> {
+        let (last, name) =
+            (next.map_or(span.last, |next| next.number), format!("the log after {}", base.name()));
+        let replay = while_showing(&name, || archive.replay(base, last, Bounds::NONE, &|| ()))?;
+        let (_, replay) = self.newest.insert((archive.clone(), replay));
+        replay.broken_by.take().map_or(Ok(()), Err)?;
+        let (Some(next), moment) = (next, described(&replay.moment)) else { return Ok(()) };
+        if while_showing(&moment, || archive.hash_of(replay))? == archive.recorded_hash(next)? {
+            (self.say)(&format!("  ok: the log gives the hash of the server for {moment}"));
+        } else {
+            self.fault(&format!("{} and its segments do not give the hash of {}", base.name(), next.name()));
+        }
+        Ok(())
+    }
+
+    /// Returns whether there was a moment to restore.
+    fn restore_newest(&mut self) -> Result<bool, Error> {
+        let Some((archive, replay)) = self.newest.take() else { return Ok(false) };
+        let (place, moment) = (std::env::temp_dir().join("decklog-verify"), described(&replay.moment));
+        let raised = replay.moment.revision.saturating_add(1);
+        let restored =
+            scratch::with_state(&place, (&archive, &replay, raised), |state| Ok(state_hash(state)?));
+        let hashes =
+            restored.and_then(|hash| Ok((hash, while_showing(&moment, || archive.hash_of(&replay))?)));
+        let (hash, expected) = match hashes {
+            Err(Error::Archive(error)) => {
+                return self.unless_pruned(&replay.base, error)?.map_or(Ok(false), |flaw| Err(flaw.into()));
+            }
+            hashes => hashes?,
+        };
+        if hash == expected {
+            (self.say)(&format!("  ok: restored {moment}; keys: {}, hash {}", replay.keys(), &hash[..16]));
+        } else {
+            self.fault(&format!("the restored store of {moment} has another hash than the backup"));
+        }
+        Ok(true)
+    }
+
+    /// The flaw of a base or its log, unless that base was pruned since the listing. Any other error ends the check.
+    fn unless_pruned(&mut self, base: &Base, error: backup::Error) -> Result<Option<backup::Error>, Error> {
+        let flaw = error.into_flaw()?;
+        if !self.backup.archive.is_pruned(base)? {
+            return Ok(Some(flaw));
+        }
+        (self.say)(&format!("  note: {} was pruned meanwhile", base.name()));
+        self.newest = None;
+        Ok(None)
+    }
+
+    /// Reports a flaw of a base, or of its log.
+    fn flaw(&mut self, base: &Base, flaw: &backup::Error) {
+        let mut text =
+            format!("{flaw}; {}", last_point(self.newest.as_ref().map(|(_, replay)| &replay.moment)));
+        let newest = self.timeline.spans.last().and_then(|span| span.bases.last());
+        if newest.is_some_and(|newest| newest.number == base.number) && !flaw.is_about_keys() {
+            text += &format!("; {}", list::REMEDY);
+        }
+        self.fault(&text);
+    }
+
+    fn fault(&mut self, text: &str) {
+        (self.say)(&format!("  FAULT: {text}"));
+        self.faults += 1;
+    }
+}
+
+fn while_showing<T>(subject: &str, work: impl FnOnce() -> T) -> T {
+    let spinner = terminal::spinner(format!("checking {subject}"));
+    let done = work();
+    spinner.finish_and_clear();
+    done
+}
