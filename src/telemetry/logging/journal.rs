@@ -46,6 +46,6 @@ fn entry(identifier: &str, origin: Origin, line: &str) -> String {
         Level::INFO => 6,
         _ => 7,
     };
-    let module = origin.module;
+    let module = origin.target();
     format!("PRIORITY={priority}\nPACKAGE={module}\nSYSLOG_IDENTIFIER={identifier}\nMESSAGE={line}")
 }

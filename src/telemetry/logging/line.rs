@@ -1,5 +1,6 @@
 //! Formats a log line: a JSON object with etcd's field names, or text for a console. No value can break the line.
 
+use std::borrow::Cow;
 use std::fmt::{self, Write};
 use std::io;
 
@@ -12,6 +13,12 @@ use super::queue::LossReport;
 
 /// Room for most lines without a second allocation.
 const USUAL_BYTES: usize = 512;
+/// Modules whose lines show a released name, because users filter on it.
+const RELEASED_TARGETS: [(&str, &str); 3] = [
+    ("decklog::backup", "decklog::archive"),
+    ("decklog::cluster::backup_writer", "decklog::cluster::uploader"),
+    ("decklog::server::repair_store", "decklog::server::restore_store"),
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LineFormat {
@@ -25,6 +32,16 @@ pub struct Origin {
     pub level: Level,
     pub module: &'static str,
     pub line: u32,
+}
+
+impl Origin {
+    /// The module as users see it.
+    pub(super) fn target(self) -> Cow<'static, str> {
+        let released = RELEASED_TARGETS
+            .iter()
+            .find_map(|(present, released)| Some([released, self.module.strip_prefix(present)?].concat()));
+        released.map_or(Cow::Borrowed(self.module), Cow::Owned)
+    }
 }
 
 impl LineFormat {
@@ -66,7 +83,8 @@ struct Line {
 }
 
 impl Line {
-    fn begin(format: LineFormat, Origin { level, module, line }: Origin) -> Self {
+    fn begin(format: LineFormat, origin: Origin) -> Self {
+        let (level, module, line) = (origin.level, origin.target(), origin.line);
         let mut text = String::with_capacity(USUAL_BYTES);
         let time = |text: &mut String| SystemTime.format_time(&mut Writer::new(text)).unwrap_or_default();
         match format {
@@ -170,4 +188,21 @@ impl Write for Escape<'_> {
 /// Only a value that fails to format itself gives an error. It is cut off there.
 fn put(text: &mut impl Write, value: fmt::Arguments<'_>) {
     text.write_fmt(value).unwrap_or_default();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_show_the_released_names_of_modules() {
+        for (module, shown) in [
+            ("decklog::backup::prune", "decklog::archive::prune"),
+            ("decklog::cluster::backup_writer", "decklog::cluster::uploader"),
+            ("decklog::server::auto::backup", "decklog::server::auto::backup"),
+        ] {
+            let line = Line::begin(LineFormat::Json, Origin { level: Level::INFO, module, line: 7 }).end();
+            assert!(line.contains(&format!(r#""caller":"{shown}:7""#)), "{line}");
+        }
+    }
 }
