@@ -2,6 +2,7 @@
 
 pub(crate) mod budget;
 pub(crate) mod etcd_url;
+pub(crate) mod hex;
 pub mod ids;
 pub mod inbox;
 pub(crate) mod long_work;

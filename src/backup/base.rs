@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use super::object::{self, StoredObject, hex};
+use super::object::{self, StoredObject};
 use super::records::{self, Effect, Moment};
 use super::{Archive, Error, ObjectFlaw, Segment, names};
+use crate::base::hex::hex;
 use crate::base::ids::FullRevision;
 use crate::base::yielding::yield_cpu;
 use crate::state::mvcc::etcd_pair;

@@ -11,7 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use super::Error;
-use super::object::hex;
+use crate::base::hex::hex;
 use crate::net::tls::files::as_utf8;
 
 const KEY_BYTES: usize = 32;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::key::BackupKeys;
 use super::{Error, ObjectFlaw};
+use crate::base::hex::hex;
 
 /// Limits an object, and its content. That is above the largest command.
 pub(crate) const MAX_OBJECT_BYTES: usize = 1 << 30;
@@ -135,8 +136,4 @@ impl<A: DeserializeOwned> StoredObject<A> {
 
 pub(super) fn decode<T: DeserializeOwned>(name: &str, json: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(json).map_err(|error| Error::damaged(name, error))
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -265,9 +265,9 @@ fn says_lost_data(status: &Status) -> bool {
 /// The endpoint and the dialer for calls to a member. `None` if the URL is invalid.
 fn endpoint(url: &str, tls: &Tls) -> Option<(Endpoint, Dialer)> {
     let target = Target::of(url)?;
-    // The URL is always plain: the dialer adds TLS.
-    let endpoint = Endpoint::from_shared(format!("http://{}", target.authority())).ok()?;
-    let endpoint = endpoint
+    let endpoint = target
+        .grpc_endpoint()
+        .ok()?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(KEEPALIVE)

@@ -10,6 +10,7 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::time::timeout;
+use tonic::transport::Endpoint;
 use tower_service::Service;
 
 use super::proxy::Proxy;
@@ -89,6 +90,14 @@ impl Target {
             Location::Host(host, port) => format!("{host}:{port}"),
             Location::Unix(_) => "localhost".to_owned(),
         }
+    }
+
+    /// The settings of a gRPC channel to this server. Their scheme is always plain, because the connector adds TLS.
+    ///
+    /// # Errors
+    /// If the host cannot be part of a URL.
+    pub(crate) fn grpc_endpoint(&self) -> Result<Endpoint, tonic::transport::Error> {
+        Endpoint::from_shared(format!("http://{}", self.authority()))
     }
 
     /// Connects to the first address that answers, with TLS if the URL asks for it.

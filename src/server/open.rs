@@ -241,7 +241,7 @@ pub async fn open(
             if others.is_empty() {
                 return Err(Error::LostAlone(Box::new(lost)));
             }
-            repair_store(&mut log, (&others, tls), &lost).await?;
+            repair_store(&mut log, &others, tls, &lost).await?;
             open_store_when_unlocked(&mut log).await?
         }
         opened => opened?,

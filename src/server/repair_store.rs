@@ -1,4 +1,4 @@
-//! Restores the store of a member that has lost it, but still has its log, term and vote. The member fetches a snapshot
+//! Repairs the store of a member that has lost it, but still has its log, term and vote. The member fetches a snapshot
 //! from another one before it takes part in anything. Its log then continues after the snapshot. A crash at any point
 //! is safe. The snapshot counts only once the log refers to it, and the next start finishes or repeats the work.
 
@@ -27,7 +27,8 @@ type Other = (MemberId, Vec<String>);
 /// `Removed`; errors of the disk; a log that contradicts the snapshot.
 pub async fn repair_store(
     log: &mut OpenedLog,
-    (others, tls): (&[InitialMember], &Tls),
+    others: &[InitialMember],
+    tls: &Tls,
     lost: &Error,
 ) -> Result<(), Error> {
     let aside = if lost.store_is_empty() { None } else { log.data_dir.set_store_aside()? };
@@ -43,7 +44,7 @@ pub async fn repair_store(
     let others: Vec<Other> = others.iter().map(to_other).collect();
     let (mut logged, mut pause) = (String::new(), FIRST_PAUSE);
     loop {
-        match ask_all(&wanted, &others, (&importer, tls)).await? {
+        match ask_all(&wanted, &others, &importer, tls).await? {
             Ok(received) => return install_snapshot(log, received),
             Err(why) if why != logged => {
                 tracing::warn!(%why, "no other member can provide a snapshot yet; retrying");
@@ -64,7 +65,8 @@ fn to_other(member: &InitialMember) -> Other {
 async fn ask_all(
     wanted: &SnapshotFetch,
     remembered: &[Other],
-    (importer, tls): (&Importer, &Tls),
+    importer: &Importer,
+    tls: &Tls,
 ) -> Result<Result<ReceivedSnapshot, String>, Error> {
     let mut failed = BTreeSet::new();
     for (id, urls) in current_members(wanted, remembered, tls).await? {

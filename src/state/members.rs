@@ -212,8 +212,7 @@ impl Membership {
         }
         match &change.kind {
             Some(Change::Add(member)) => {
-                // Only a log of etcd begins without members. A member that joins such a cluster may replay all of it.
-                if self.members.is_empty() {
+                if self.is_before_log_of_etcd() {
                     self.mixed = Some(FIRST_ETCD_VERSION.to_owned());
                 }
                 self.members.insert(MemberId(member.id), member.clone());
@@ -239,6 +238,13 @@ impl Membership {
             None => {}
         }
         Ok(())
+    }
+
+    /// Whether an entry that adds a member is the first one of a log that etcd began, and so turns the mixed mode on.
+    /// etcd adds its founders by entries, which a member that joins may replay. Decklog's founders precede its log, and
+    /// the last voter cannot be removed. So no other membership that applies an entry is empty.
+    fn is_before_log_of_etcd(&self) -> bool {
+        self.members.is_empty()
     }
 
     /// Sets the name and the client URLs that a member announces. `false` if the member is unknown.
@@ -379,6 +385,15 @@ mod tests {
 
     fn change(kind: Change) -> MemberChange {
         MemberChange { kind: Some(kind), max_learners: Some(1) }
+    }
+
+    #[test]
+    fn only_the_first_member_of_a_log_turns_the_mixed_mode_on() {
+        let add = change(Change::Add(member(2, "http://b:1", false)));
+        let mut of_etcd = Membership::default();
+        assert_eq!((of_etcd.apply(&add), of_etcd.mixed()), (Ok(()), Some(FIRST_ETCD_VERSION)));
+        let mut founded = Membership::new(vec![member(1, "http://a:1", false)]);
+        assert_eq!((founded.apply(&add), founded.mixed()), (Ok(()), None));
     }
 
     #[test]

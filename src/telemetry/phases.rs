@@ -3,6 +3,8 @@
 
 use std::cell::Cell;
 use std::fmt::Write;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -96,6 +98,12 @@ impl PhaseClock {
             (self.phase, self.since) = (CURRENT.get(), Instant::now());
         }
         polled
+    }
+
+    /// Measures each poll of a future. The caller pins it, so that it is not moved into a second future.
+    #[inline]
+    pub fn measured<F: Future>(&mut self, mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        poll_fn(move |context| self.measure(|| future.as_mut().poll(context)))
     }
 
     /// Counts the current wait, if there is one.

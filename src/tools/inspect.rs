@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use clap::Parser;
 
+use crate::base::hex::hex;
 use crate::base::ids::FullRevision;
 use crate::state::command;
 use crate::state::members::SIZE_KEY;
@@ -286,10 +287,6 @@ fn numbers(value: &[u8]) -> String {
         i64::from_be_bytes(bytes).to_string()
     });
     numbers.collect::<Vec<_>>().join(", ")
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A temporary copy of a directory. Only its owner has access. It is removed on drop.

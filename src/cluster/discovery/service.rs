@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::Error;
@@ -94,9 +94,7 @@ struct Registry<'a> {
 
 impl<'a> Registry<'a> {
     async fn open(service: &'a DiscoveryService, dialer: Dialer) -> Result<Self, Failure> {
-        // The scheme has no effect here: the dialer knows whether to use TLS.
-        let endpoint = Endpoint::from_shared(format!("http://{}", dialer.target.authority()));
-        let endpoint = endpoint.map_err(|error| refused(&error.to_string()))?;
+        let endpoint = dialer.target.grpc_endpoint().map_err(|error| refused(&error.to_string()))?;
         let endpoint = endpoint
             .timeout(service.request_timeout)
             .http2_keep_alive_interval(service.keepalive_time)

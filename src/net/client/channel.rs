@@ -14,7 +14,7 @@ use rustls::{AlertDescription, Error as TlsError};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tower_service::Service;
 
 use super::error::Error;
@@ -89,9 +89,8 @@ impl ChannelOptions {
     /// # Errors
     /// The cause, with a remedy where one is known.
     pub(crate) async fn connect(&self, target: &Target) -> io::Result<Channel> {
-        // The scheme does not matter, because the target decides about TLS.
-        let endpoint = Endpoint::from_shared(format!("http://{}", target.authority()));
-        let mut endpoint = endpoint
+        let mut endpoint = target
+            .grpc_endpoint()
             .map_err(io::Error::other)?
             .initial_stream_window_size(self.stream_window_bytes)
             .initial_connection_window_size(WINDOW_BYTES);

@@ -1,7 +1,7 @@
 //! A gRPC call, from its headers to its response. The headers are read and dropped before the call's future is made.
 //! A small future saves CPU. It is copied when it is boxed, and is loaded again after each wait.
 
-use std::future::{poll_fn, ready};
+use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
@@ -67,9 +67,8 @@ impl OpenCall {
         Box::pin(async move {
             let Observation { dispatcher, clock, request, .. } = &mut self.observation;
             let answer = {
-                let mut answer = pin!(dispatcher.answer_unary(row, (extensions, &mut body), request));
-                let measured = poll_fn(|context| clock.measure(|| answer.as_mut().poll(context)));
-                self.cancellation.before(pin!(measured)).await
+                let answer = pin!(dispatcher.answer_unary(row, (extensions, &mut body), request));
+                self.cancellation.before(pin!(clock.measured(answer))).await
             };
             self.respond(answer.flatten().map(ServiceAnswer::Message))
         })
@@ -79,9 +78,8 @@ impl OpenCall {
         Box::pin(async move {
             let Observation { dispatcher, clock, .. } = &mut self.observation;
             let answer = {
-                let mut answer = pin!(dispatcher.answer_stream(request));
-                let measured = poll_fn(|context| clock.measure(|| answer.as_mut().poll(context)));
-                self.cancellation.before(pin!(measured)).await
+                let answer = pin!(dispatcher.answer_stream(request));
+                self.cancellation.before(pin!(clock.measured(answer))).await
             };
             self.respond(answer.flatten().map(ServiceAnswer::Stream))
         })
