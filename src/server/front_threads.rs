@@ -3,6 +3,7 @@
 use std::thread::{Builder, JoinHandle, available_parallelism};
 
 use super::thread_runtime::ThreadRuntime;
+use crate::base::budget::Account;
 
 /// More threads do not help, because the later stages are the limit then.
 const MAX_THREADS: usize = 16;
@@ -25,7 +26,10 @@ where
         let runtime =
             tokio::runtime::Builder::new_current_thread().global_queue_interval(1).enable_all().build()?;
         let runtime = ThreadRuntime::from(runtime);
-        Builder::new().name(format!("front-{number}")).spawn(move || runtime.block_on(serve))
+        Builder::new().name(format!("front-{number}")).spawn(move || {
+            Account::require_on_this_thread();
+            runtime.block_on(serve)
+        })
     };
     queues.into_iter().enumerate().map(begin).collect()
 }

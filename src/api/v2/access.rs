@@ -15,6 +15,7 @@ use super::V2Api;
 use super::error::{REFUSED, V2Error, V2Fault};
 use super::node::{KEYS, NodePath};
 use crate::api::rpc::Caller;
+use crate::base::budget::Account;
 use crate::client_error::ClientError;
 use crate::state::auth::{Access, Identity, ROOT, UserDirectory};
 use crate::telemetry::audit::AuditedCall;
@@ -25,6 +26,8 @@ pub(super) struct V2User {
     users: Arc<UserDirectory>,
     /// It names the real user in the audit lines of the v3 calls.
     audited: Option<AuditedCall>,
+    /// It is charged for the v3 calls that write.
+    account: Account,
 }
 
 /// The kinds of node that a user may read or change at one path.
@@ -38,9 +41,9 @@ impl V2Api {
     /// As in etcd, a password overrides the client certificate.
     pub(super) async fn log_in(&self, head: &Parts, caller: &Caller) -> Result<V2User, Status> {
         let (guard, audited) = (&self.auth.guard, AuditedCall::of(&head.extensions).cloned());
-        let users = guard.auth.now();
+        let (users, account) = (guard.auth.now(), Account::of(&head.extensions).clone());
         if !users.is_enabled() {
-            return Ok(V2User { identity: Identity::default(), users, audited });
+            return Ok(V2User { identity: Identity::default(), users, audited, account });
         }
         let (user, password) = match head.headers.get(AUTHORIZATION) {
             Some(header) => {
@@ -61,7 +64,7 @@ impl V2Api {
             self.auth.check_password(&users, &user, &password, &caller.to_string()).await?;
         }
         audited.iter().for_each(|audited| audited.set_user(&user));
-        Ok(V2User { identity: Identity { user, revision: users.revision() }, users, audited })
+        Ok(V2User { identity: Identity { user, revision: users.revision() }, users, audited, account })
     }
 
     /// The user for the server's own work.
@@ -71,6 +74,7 @@ impl V2Api {
             identity: Identity { user: ROOT.to_owned(), revision: users.revision() },
             users,
             audited: None,
+            account: Account::internal().clone(),
         }
     }
 
@@ -104,12 +108,13 @@ impl V2User {
     pub fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
         request.extensions_mut().insert(self.identity.clone());
+        request.extensions_mut().insert(self.account.clone());
         request
     }
 
     /// A v3 request with all rights. The caller has checked those of the user.
     pub fn checked_request<M>(&self, message: M) -> Request<M> {
-        let mut request = Request::new(message);
+        let mut request = self.request(message);
         request.extensions_mut().insert(Identity { user: ROOT.to_owned(), revision: self.identity.revision });
         if let Some(audited) = &self.audited {
             request.extensions_mut().insert(audited.clone());

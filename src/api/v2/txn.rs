@@ -1,10 +1,12 @@
 //! The parts of v3 transactions, and their results.
 
 use bytes::Bytes;
+use tonic::Request;
 
 use super::V2Api;
 use super::access::V2User;
 use super::error::{V2Error, V2Fault};
+use crate::base::budget::Account;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::wire::etcdserverpb::kv_server::Kv;
@@ -30,7 +32,10 @@ impl V2Api {
         compare: Vec<pb::Compare>,
         success: Vec<pb::RequestOp>,
     ) -> Result<TxnResult, V2Error> {
-        let request = user.checked_request(pb::TxnRequest { compare, success, failure: Vec::new() });
+        self.run_txn(user.checked_request(pb::TxnRequest { compare, success, failure: Vec::new() })).await
+    }
+
+    async fn run_txn(&self, request: Request<pb::TxnRequest>) -> Result<TxnResult, V2Error> {
         let response = self.kv.txn(request).await?.into_inner();
         let (mut pairs, mut counts): (Vec<EncodedKeyValue>, _) = (Vec::new(), Vec::new());
         for answer in response.responses.into_iter().filter_map(|answer| answer.response) {
@@ -61,8 +66,11 @@ impl V2Api {
     ) -> Result<TxnResult, V2Error> {
         let local =
             |range| operation(Operation::RequestRange(pb::RangeRequest { serializable: true, ..range }));
-        let ranges = ranges.into_iter().map(local).collect();
-        self.txn(user, Vec::new(), ranges).await
+        let success = ranges.into_iter().map(local).collect();
+        let mut request = user.checked_request(pb::TxnRequest { success, ..pb::TxnRequest::default() });
+        // A listing holds the connection's memory for answers, so its pages would wait for the listing itself.
+        request.extensions_mut().insert(Account::internal().clone());
+        self.run_txn(request).await
     }
 }
 

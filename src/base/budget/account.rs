@@ -1,5 +1,6 @@
 //! A connection's part of the budget: its shares, its turns, and the memory that waits for its client.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -19,6 +20,11 @@ use super::{Allowance, Budget, Lane, Permit};
 const MAX_LOGINS: usize = 4;
 /// A client that sends less at a time makes no progress.
 const MIN_PROGRESS_BYTES: usize = 512;
+
+thread_local! {
+    /// See `Account::require_on_this_thread`.
+    static IS_REQUIRED: Cell<bool> = const { Cell::new(false) };
+}
 
 /// See the module. Cheap to clone. Each request of the connection has it among its extensions.
 #[derive(Clone)]
@@ -85,9 +91,21 @@ impl Account {
         &INTERNAL
     }
 
-    /// The account of a request.
+    /// For threads that serve clients. A request without an account would escape the budget there, so in a debug build
+    /// it ends the process. Thus every test of a route also checks its account.
+    pub fn require_on_this_thread() {
+        IS_REQUIRED.set(true);
+    }
+
+    /// The account of a request. A program that calls the library's services itself has none, and gets no limit.
     pub fn of(extensions: &Extensions) -> &Self {
-        extensions.get().unwrap_or_else(|| Self::internal())
+        extensions.get().unwrap_or_else(|| {
+            debug_assert!(
+                !IS_REQUIRED.get(),
+                "a request needs its connection's account, or `Account::internal`"
+            );
+            Self::internal()
+        })
     }
 
     pub fn budget(&self) -> &Budget {

@@ -148,3 +148,16 @@ proptest! {
         prop_assert!(budget.usage().all(|pool| pool.used == 0));
     }
 }
+
+#[test]
+fn a_request_without_an_account_fails_only_on_a_thread_for_clients() {
+    let fails = |prepare: fn()| {
+        let look_up = move || {
+            prepare();
+            Account::of(&http::Extensions::new()).share_bytes(Lane::Writes)
+        };
+        std::thread::spawn(look_up).join().is_err()
+    };
+    assert!(!fails(|| {}));
+    assert_eq!(fails(Account::require_on_this_thread), cfg!(debug_assertions));
+}
