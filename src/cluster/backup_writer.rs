@@ -27,7 +27,7 @@ use crate::state::mvcc::{self, Reader};
 use crate::telemetry::metrics::Metrics;
 pub(crate) use host::{BackupHost, ServerHost};
 pub(crate) use note::{BackupNote, BackupNoteFile};
-pub(crate) use recorder::{Recorder, RecorderStart};
+pub(crate) use recorder::{Recorder, RecorderStart, TurnStamp};
 pub(crate) use writer::SegmentWriter;
 
 const TICK: Duration = Duration::from_millis(200);

@@ -6,6 +6,7 @@ mod effects;
 mod etcd;
 mod kv;
 mod lease;
+mod observer;
 mod txn;
 
 use std::time::Instant;
@@ -24,6 +25,7 @@ use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 pub(crate) use effects::AppliedEffects;
 use etcd::EtcdRules;
 pub(crate) use etcd::EtcdSettings;
+pub(crate) use observer::{CommandObserver, Unobserved};
 
 /// Leaves of the index that are pruned after each batch during a compaction.
 const PRUNED_LEAVES_PER_BATCH: usize = 64;
@@ -132,46 +134,88 @@ impl Applier {
         data: &Bytes,
         applied: &mut dyn FnMut(&'static str, &CommandResult),
     ) -> Result<Vec<CommandResult>, Error> {
+        self.apply_observed(position, data, applied)
+    }
+
+    /// Like `apply`, with an observer that also sees the commands.
+    pub(crate) fn apply_observed(
+        &mut self,
+        position: LogPosition,
+        data: &Bytes,
+        observer: &mut (impl CommandObserver + ?Sized),
+    ) -> Result<Vec<CommandResult>, Error> {
         if position.index <= self.position.index {
             return Ok(Vec::new());
         }
         let batch = if data.is_empty() { Batch::default() } else { command::decode(position.index.0, data)? };
-        if let Some(proposer) = command::etcd::proposer(data) {
-            let command = batch.commands.into_iter().next();
-            if command.is_none() {
-                self.report_v2_write(data);
-            }
-            return self.apply_etcd_entry(position, (proposer, command), applied);
-        }
         let mut outcomes = Vec::with_capacity(batch.commands.len());
-        for command in batch.commands {
-            let name = command::name(&command);
-            let is_stale = command.only_in_term != 0 && command.only_in_term != position.term.0;
-            let done = if is_stale { Err(Rejection::OtherTerm.into()) } else { self.command(command) };
-            let outcome = match done {
-                Ok(outcome) => Ok(outcome),
-                Err(Failure::Rejected(rejection)) => Err(rejection),
-                Err(Failure::Fatal(fault)) => return Err(fault.into()),
-            };
-            self.note_command();
-            applied(name, &outcome);
-            outcomes.push(outcome);
+        if let Some(proposer) = command::etcd::proposer(data) {
+            match batch.commands.into_iter().next() {
+                Some(command) => {
+                    observer.before(position.index, MemberId(batch.proposer), &command);
+                    let name = command::name(&command);
+                    let done = self.etcd_command(position, proposer, command)?;
+                    self.finish_command(name, done, &mut outcomes, observer)?;
+                }
+                None => self.report_v2_write(data),
+            }
+        } else {
+            self.apply_commands(position, batch, &mut outcomes, observer)?;
         }
         self.position = position;
         self.note_entry();
         Ok(outcomes)
     }
 
-    /// The same for an entry of another member, or of an earlier start. It has the same checks and effects, but nothing
-    /// is read for the outcomes. So an answer that is too large for the memory cannot stop every member at every start.
+    #[inline(always)]
+    fn apply_commands(
+        &mut self,
+        position: LogPosition,
+        batch: Batch,
+        outcomes: &mut Vec<CommandResult>,
+        observer: &mut (impl CommandObserver + ?Sized),
+    ) -> Result<(), mvcc::Error> {
+        for command in batch.commands {
+            observer.before(position.index, MemberId(batch.proposer), &command);
+            let name = command::name(&command);
+            let is_stale = command.only_in_term != 0 && command.only_in_term != position.term.0;
+            let done = if is_stale { Err(Rejection::OtherTerm.into()) } else { self.command(command) };
+            self.finish_command(name, done, outcomes, observer)?;
+        }
+        Ok(())
+    }
+
+    /// Gives the result of a command to the backup, the observer and `outcomes`.
+    #[inline(always)]
+    fn finish_command(
+        &mut self,
+        name: &'static str,
+        done: Result<Outcome, Failure>,
+        outcomes: &mut Vec<CommandResult>,
+        observer: &mut (impl CommandObserver + ?Sized),
+    ) -> Result<(), mvcc::Error> {
+        let outcome = match done {
+            Ok(outcome) => Ok(outcome),
+            Err(Failure::Rejected(rejection)) => Err(rejection),
+            Err(Failure::Fatal(fault)) => return Err(fault),
+        };
+        self.note_command();
+        observer.after(name, &outcome);
+        outcomes.push(outcome);
+        Ok(())
+    }
+
+    /// Like `apply_observed`, for an entry of another member, or of an earlier start. It has the same checks and effects,
+    /// but nothing is read for the outcomes. So an answer that is too large for the memory cannot stop every member at
+    /// every start.
     pub(crate) fn apply_without_caller(
         &mut self,
         position: LogPosition,
         data: &Bytes,
-        applied: &mut dyn FnMut(&'static str, &CommandResult),
+        observer: &mut (impl CommandObserver + ?Sized),
     ) -> Result<(), Error> {
         self.caller = Caller::Absent;
-        let outcomes = self.apply(position, data, applied);
+        let outcomes = self.apply_observed(position, data, observer);
         self.caller = Caller::Waiting;
         outcomes.map(drop)
     }

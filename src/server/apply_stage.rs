@@ -3,6 +3,7 @@
 
 mod alarm_log;
 mod backup;
+mod observer;
 mod thread;
 
 use std::sync::Arc;
@@ -13,14 +14,12 @@ use tokio::sync::oneshot;
 use crate::api::front::dispatch::Observers;
 use crate::base::ids::{LogIndex, MemberId};
 use crate::base::reply_queue::Outbox;
-use crate::cluster::backup_writer::BackupWriter;
 use crate::cluster::peers::Peers;
 use crate::pipeline::apply::Applier;
 use crate::pipeline::consensus::{CommittedEntry, Handle, Install, Progress};
 use crate::pipeline::persist::Mailbox;
 use crate::pipeline::watch::HubInput;
 use crate::server::turn::{ApplyTurn, Error};
-use crate::state::command::{self, CommandResult};
 use crate::state::snapshot::SnapshotSource;
 use crate::storage::datadir::Format;
 use crate::telemetry::audit::AppliedChanges;
@@ -28,6 +27,7 @@ use crate::telemetry::metrics::Metrics;
 
 pub use alarm_log::AlarmLog;
 pub use backup::CheckedBackup;
+pub use observer::StageObserver;
 pub use thread::ApplyThread;
 
 /// Time limit for reading out a snapshot, plus one second for each `CAPTURE_BYTES_PER_SECOND` of its size. Compactions
@@ -47,14 +47,12 @@ pub struct ApplyStage {
     pub metrics: Metrics,
     /// A longer turn is logged.
     pub warn_after: Duration,
-    pub alarm_log: AlarmLog,
     /// The format of the data directory.
     pub format: Format,
     /// The end of the raft log at the start. Entries up to here may have been acknowledged before the start, so the
     /// time at which they are applied says nothing about them.
     pub replayed_through: LogIndex,
-    pub backup: Option<BackupWriter>,
-    pub audit: Option<Box<AppliedChanges>>,
+    pub observer: StageObserver,
 }
 
 impl ApplyStage {
@@ -63,13 +61,14 @@ impl ApplyStage {
         if let Some(log) = &observers.audit {
             log.begin(member, self.applier.revision());
             self.applier.keep_effects();
-            self.audit = Some(Box::new(AppliedChanges::new(log.clone(), member, self.replayed_through)));
+            self.observer.audit =
+                Some(Box::new(AppliedChanges::new(log.clone(), member, self.replayed_through)));
         }
         self
     }
 
-    fn next_turn(&mut self, more_is_queued: bool) -> ApplyTurn<'_> {
-        ApplyTurn {
+    fn next_turn(&mut self, more_is_queued: bool) -> (ApplyTurn<'_>, &mut StageObserver) {
+        let turn = ApplyTurn {
             applier: &mut self.applier,
             mailbox: &self.mailbox,
             hub: &mut self.hub,
@@ -78,59 +77,23 @@ impl ApplyStage {
             metrics: &self.metrics,
             format: Some(&self.format),
             more_is_queued,
-        }
+        };
+        (turn, &mut self.observer)
     }
 
     fn install(&mut self, install: Install) {
         let (index, before) = (install.position.index.0, self.applier.revision());
-        self.next_turn(false).install(install);
-        if let Some(audit) = &self.audit {
-            audit.log.skip(before, self.applier.revision());
-        }
-        if let Some(writer) = &self.backup {
-            writer.recorder.skip_to(self.applier.position(), self.applier.revision());
-        }
-        self.alarm_log.log_changes();
+        self.next_turn(false).0.install(install);
+        self.observer.installed(before, &self.applier);
         tracing::info!(index, "installed a received snapshot");
     }
 
     fn turn(&mut self, entries: Vec<CommittedEntry>, more_is_queued: bool) -> Result<(), Error> {
         let (began, commands) = (Instant::now(), entries.len());
-        let stamp = self.backup.as_ref().map(|writer| writer.recorder.stamp());
-        let mut audit = self.audit.take();
-        if let Some(audit) = &mut audit {
-            let new = entries.iter().filter(|entry| entry.position.index > self.applier.position().index);
-            audit.begin(self.applier.revision(), new.map(|entry| (entry.position.index, &entry.data)));
-        }
-        let turn = self.next_turn(more_is_queued);
-        let mut last = began;
-        let apply_seconds = &turn.metrics.apply_seconds;
-        // Most commands are of the same kind as the previous one, so its histogram is reused.
-        let mut before = None;
-        let mut has_alarms = false;
-        let mut count = |name: &'static str, outcome: &CommandResult| {
-            let (now, kind) = (Instant::now(), (name, outcome.is_ok()));
-            let (_, seconds) = before.take_if(|(its, _)| *its == kind).unwrap_or_else(|| {
-                has_alarms |= name == command::ALARM;
-                let success = if kind.1 { "true" } else { "false" };
-                (kind, apply_seconds.with_label_values(&["v3", name, success]))
-            });
-            seconds.observe((now - last).as_secs_f64());
-            (last, before) = (now, Some((kind, seconds)));
-            if let Some(audit) = &mut audit {
-                audit.add(outcome);
-            }
-        };
-        turn.apply(entries, &mut count)?;
-        self.audit = audit;
-        if self.backup.is_some() || self.audit.is_some() {
-            let effects = self.applier.take_effects();
-            self.backup.iter().zip(stamp).for_each(|(writer, stamp)| writer.recorder.record(&effects, stamp));
-            self.audit.iter_mut().for_each(|audit| audit.end(&effects.changes));
-        }
-        if has_alarms {
-            self.alarm_log.log_changes();
-        }
+        self.observer.begin_turn(began, &self.applier);
+        let (turn, observer) = self.next_turn(more_is_queued);
+        turn.apply_observed(entries, observer)?;
+        self.observer.end_turn(&mut self.applier);
         let took = began.elapsed();
         if took > self.warn_after && commands > 0 {
             self.metrics.slow_applies.inc();

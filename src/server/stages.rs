@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::Error;
-use super::apply_stage::{AlarmLog, ApplyStage, ApplyThread, CheckedBackup};
+use super::apply_stage::{AlarmLog, ApplyStage, ApplyThread, CheckedBackup, StageObserver};
 use super::auto::AutoStart;
 use super::certificates;
 use super::consensus_thread::ConsensusThread;
@@ -124,6 +124,7 @@ pub(super) fn start(
     let mailbox = Arc::new(Mailbox::default());
     let parts = persist_parts(store, &state.keyspace, &progress, &metrics);
     let (persist, removed_through) = Persist::new(parts, compaction_is_open);
+    let alarm_log = AlarmLog::new(tables.alarms.clone(), reader.clone(), config.limits.quota_bytes);
     let apply = ApplyStage {
         applier: Applier::new(state, applied)
             .with_etcd(super::convert::etcd_settings(config, &data_dir.store())),
@@ -136,10 +137,8 @@ pub(super) fn start(
         metrics: metrics.clone(),
         warn_after: config.warn.apply,
         format: data_dir.format().clone(),
-        alarm_log: AlarmLog::new(tables.alarms.clone(), reader.clone(), config.limits.quota_bytes),
         replayed_through,
-        backup: None,
-        audit: None,
+        observer: StageObserver::new(alarm_log, metrics.apply_seconds.clone()),
     };
     let apply = apply.with_backup(backup, &data_dir)?.with_audit(&observers, data_dir.member());
     let apply = ApplyThread::new(apply, committed);

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crate::base::ids::Revision;
 use crate::base::reply_queue::Outbox;
-use crate::pipeline::apply::{self, Applier};
+use crate::pipeline::apply::{self, Applier, CommandObserver};
 use crate::pipeline::consensus::{CommittedEntry, Install, Progress, Replies};
 use crate::pipeline::persist::Mailbox;
 use crate::pipeline::watch::HubInput;
@@ -63,18 +63,27 @@ impl ApplyTurn<'_> {
     /// # Errors
     /// See `Error`.
     pub fn apply(
-        mut self,
+        self,
         entries: Vec<CommittedEntry>,
         applied: &mut dyn FnMut(&'static str, &CommandResult),
+    ) -> Result<(), Error> {
+        self.apply_observed(entries, applied)
+    }
+
+    /// Like `apply`, with an observer that also sees the commands.
+    pub(crate) fn apply_observed(
+        mut self,
+        entries: Vec<CommittedEntry>,
+        observer: &mut (impl CommandObserver + ?Sized),
     ) -> Result<(), Error> {
         let is_idle = entries.len() == 1 && !self.more_is_queued;
         let mut answers: Vec<(Replies, Vec<CommandResult>)> = Vec::with_capacity(entries.len());
         for entry in entries {
             if entry.replies.are_closed() {
-                self.applier.apply_without_caller(entry.position, &entry.data, applied)?;
+                self.applier.apply_without_caller(entry.position, &entry.data, observer)?;
                 continue;
             }
-            let outcomes = self.applier.apply(entry.position, &entry.data, applied)?;
+            let outcomes = self.applier.apply_observed(entry.position, &entry.data, observer)?;
             answers.push((entry.replies, outcomes));
         }
         let (revision, changes) = self.publish()?;

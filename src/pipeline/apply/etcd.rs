@@ -7,8 +7,7 @@ use crate::base::ids::{LeaseId, LogPosition};
 use crate::state::auth::{self, Authorizer, Identity};
 use crate::state::command::etcd::{EtcdPatch, Proposer};
 use crate::state::command::{
-    self, AuthChange, AuthError, Command, CommandResult, Kind, MemberChange, Outcome, Rejection,
-    UndecodableEntry,
+    self, AuthChange, AuthError, Command, Kind, MemberChange, Outcome, Rejection, UndecodableEntry,
 };
 use crate::state::lease::{MAX_TTL, MISSING_TTL};
 use crate::state::mvcc::TxnPath;
@@ -67,30 +66,6 @@ impl Applier {
         self
     }
 
-    /// Applies the command of an entry in etcd's form. Nothing has changed after an error about the entry.
-    pub(super) fn apply_etcd_entry(
-        &mut self,
-        position: LogPosition,
-        (proposer, command): (Proposer, Option<Command>),
-        applied: &mut dyn FnMut(&'static str, &CommandResult),
-    ) -> Result<Vec<CommandResult>, Error> {
-        let mut outcomes = Vec::new();
-        if let Some(command) = command {
-            let name = command::name(&command);
-            let outcome = match self.etcd_command(position, proposer, command)? {
-                Ok(outcome) => Ok(outcome),
-                Err(Failure::Rejected(rejection)) => Err(rejection),
-                Err(Failure::Fatal(fault)) => return Err(fault.into()),
-            };
-            self.note_command();
-            applied(name, &outcome);
-            outcomes.push(outcome);
-        }
-        self.position = position;
-        self.note_entry();
-        Ok(outcomes)
-    }
-
     /// Warns of the first write to etcd's v2 store.
     pub(super) fn report_v2_write(&mut self, data: &bytes::Bytes) {
         if !self.etcd.has_reported_v2
@@ -103,7 +78,8 @@ impl Applier {
         }
     }
 
-    fn etcd_command(
+    /// Executes the command of an entry in etcd's form. Nothing has changed after an error about the entry.
+    pub(super) fn etcd_command(
         &mut self,
         position: LogPosition,
         proposer: Proposer,
@@ -122,7 +98,7 @@ impl Applier {
             Proposer::Decklog => self.check_enforced_alarms(&kind, true).and_then(|()| {
                 Ok(auth::check(&self.tables.auth.now(), &self.tables.leases, &identity, &kind)?)
             }),
-            Proposer::Etcd => self.verdict_of_etcd(position, (&kind, &identity), bounds)?,
+            Proposer::Etcd => self.verdict_of_etcd(position, &kind, &identity, bounds)?,
         };
         Ok(checked.map_err(Failure::from).and_then(|()| self.execute_as_etcd(kind, proposer, bounds[1])))
     }
@@ -131,7 +107,8 @@ impl Applier {
     fn verdict_of_etcd(
         &self,
         position: LogPosition,
-        (kind, identity): (&Kind, &Identity),
+        kind: &Kind,
+        identity: &Identity,
         [oldest, newest]: [EtcdPatch; 2],
     ) -> Result<Result<(), Rejection>, Error> {
         let in_doubt = |why: &str| UndecodableEntry::of_etcd(position.index.0, why);

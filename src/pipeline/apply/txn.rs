@@ -128,8 +128,10 @@ mod tests {
         });
         let entry = Batch { commands: commands.collect(), ..Batch::default() }.encode_to_vec().into();
         let (position, mut outcomes) = (LogPosition { index: LogIndex(1), term: Term(1) }, Vec::new());
+        let keep: &mut dyn FnMut(&'static str, &crate::state::command::CommandResult) =
+            &mut |_, outcome| outcomes.push(outcome.clone());
         Applier::new(state, LogPosition::default())
-            .apply_without_caller(position, &entry, &mut |_, outcome| outcomes.push(outcome.clone()))
+            .apply_without_caller(position, &entry, keep)
             .expect("the entry is valid");
         outcomes
     }

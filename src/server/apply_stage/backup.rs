@@ -60,7 +60,7 @@ impl ApplyStage {
         };
         let (position, revision) = (self.applier.position(), self.applier.revision());
         self.applier.keep_effects();
-        self.backup = Some(BackupWriter::start(BackupWriterParts {
+        self.observer.backup = Some(BackupWriter::start(BackupWriterParts {
             archive,
             keep: config.keep,
             cluster: data_dir.cluster(),

@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 
 use super::{ApplyStage, capture, give_snapshot};
 use crate::base::inbox::{Receiver, WaitResult};
-use crate::cluster::backup_writer::BackupWriter;
 use crate::pipeline::consensus::{Committed, CommittedEntry, DirectApply};
 use crate::server::turn::Error;
 
@@ -52,7 +51,7 @@ impl ApplyThread {
     /// See `Error`.
     pub fn run(&mut self) -> Result<(), Error> {
         let (mut batches, mut shared) = (VecDeque::new(), self.shared.lock());
-        shared.stage.alarm_log.log_changes();
+        shared.stage.observer.start();
         loop {
             let until = shared.stage.applier.is_pruning().then(|| Instant::now() + PRUNE_PAUSE);
             shared.is_idle = until.is_none();
@@ -67,7 +66,7 @@ impl ApplyThread {
                 WaitResult::Closed => break,
             }
         }
-        shared.stage.backup.iter().for_each(BackupWriter::finish);
+        shared.stage.observer.finish();
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use super::{Conversion, Converted, Error, MEBIBYTE};
 use crate::base::etcd_url::etcd_can_parse;
 use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::config::Config;
-use crate::pipeline::apply::{self, Applier};
+use crate::pipeline::apply::{self, Applier, Unobserved};
 use crate::pipeline::consensus;
 use crate::server::open::OpenedLog;
 use crate::state::etcd_files::{self, EtcdLog, Export, StoppedEtcd, minor_version};
@@ -128,7 +128,7 @@ fn convert(
 fn apply(conversion: &Conversion<'_>, applier: &mut Applier, entries: &[WalEntry]) -> Result<bool, Error> {
     for entry in entries {
         let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
-        match applier.apply_without_caller(position, &entry.data, &mut |_, _| {}) {
+        match applier.apply_without_caller(position, &entry.data, &mut Unobserved) {
             Err(apply::Error::Entry(_)) if etcd_files::unwrapped(entry).is_some() => {
                 (conversion.report)(&format!("entry {} and the later ones are left to etcd", entry.index));
                 return Ok(false);

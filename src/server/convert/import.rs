@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{Conversion, Converted, Error, MEBIBYTE};
 use crate::base::ids::{LogIndex, LogPosition, Term};
-use crate::pipeline::apply::Applier;
+use crate::pipeline::apply::{Applier, Unobserved};
 use crate::server::bootstrap::{new_incarnation, to_initial_member};
 use crate::server::open::importer_at;
 use crate::server::restore::RESTORED;
@@ -212,7 +212,7 @@ impl<'a> Import<'a> {
                 write(&mut applier)?;
             }
         }
-        applier.apply_without_caller(self.state, &Bytes::new(), &mut |_, _| {})?;
+        applier.apply_without_caller(self.state, &Bytes::new(), &mut Unobserved)?;
         if self.mixed.is_none() {
             let native = MemberChange { kind: Some(Change::Mixed(String::new())), ..MemberChange::default() };
             tables.members.apply(&native).expect("the mode can always change");
@@ -247,6 +247,6 @@ impl<'a> Import<'a> {
 fn apply(applier: &mut Applier, log: &EtcdLog, index: u64) -> Result<usize, Error> {
     let entry = log.wrapped(index)?;
     let position = LogPosition { index: LogIndex(index), term: Term(entry.term) };
-    applier.apply_without_caller(position, &entry.data, &mut |_, _| {})?;
+    applier.apply_without_caller(position, &entry.data, &mut Unobserved)?;
     Ok(entry.data.len())
 }

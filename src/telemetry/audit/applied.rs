@@ -1,8 +1,5 @@
 //! The `applied` lines. They report changes whose caller is on another member, has gone, or is the server itself.
 
-use std::collections::VecDeque;
-
-use bytes::Bytes;
 use prost::Message;
 use serde::Serialize;
 
@@ -25,8 +22,8 @@ pub(crate) struct AppliedChanges {
     own: MemberId,
     /// The entries up to here were in the log at the start.
     replayed_through: LogIndex,
-    /// The commands that will be applied, each with its entry and the member that proposed it. In etcd's entries that is 0.
-    commands: VecDeque<(LogIndex, MemberId, Command)>,
+    /// The command that is being applied, with its entry and the member that proposed it. In etcd's entries that is 0.
+    command: Option<(LogIndex, MemberId, Command)>,
     changes: Vec<Change>,
     /// The revision after the last command.
     revision: Revision,
@@ -61,30 +58,22 @@ struct Effect {
 
 impl AppliedChanges {
     pub fn new(log: AuditLog, own: MemberId, replayed_through: LogIndex) -> Self {
-        Self {
-            log,
-            own,
-            replayed_through,
-            commands: VecDeque::new(),
-            changes: Vec::new(),
-            revision: Revision(0),
-        }
+        Self { log, own, replayed_through, command: None, changes: Vec::new(), revision: Revision(0) }
     }
 
-    /// Begins a turn with the data of the entries that it will apply.
-    pub fn begin<'a>(&mut self, revision: Revision, entries: impl Iterator<Item = (LogIndex, &'a Bytes)>) {
+    /// Begins a turn at the revision of the previous one.
+    pub fn begin(&mut self, revision: Revision) {
         self.revision = revision;
-        for (index, data) in entries {
-            // An entry that cannot be decoded stops the server when it is applied.
-            let Ok(batch) = command::decode(0, data) else { continue };
-            let proposer = MemberId(batch.proposer);
-            self.commands.extend(batch.commands.into_iter().map(|command| (index, proposer, command)));
-        }
     }
 
-    /// Takes the result of the next command.
+    /// Keeps a command, because applying consumes it. The copy shares its keys and values.
+    pub fn keep(&mut self, index: LogIndex, proposer: MemberId, command: &Command) {
+        self.command = Some((index, proposer, command.clone()));
+    }
+
+    /// Takes the result of that command.
     pub fn add(&mut self, result: &CommandResult) {
-        let Some((index, proposer, command)) = self.commands.pop_front() else { return };
+        let Some((index, proposer, command)) = self.command.take() else { return };
         let (Some(kind), Ok(outcome)) = (&command.kind, result) else { return };
         let revision = revision_of(outcome).filter(|revision| *revision > self.revision);
         if revision.is_none() && !is_administration(kind) {
