@@ -2,9 +2,13 @@
 
 use std::fs;
 
+use decklog::wire::etcdserverpb::auth_client::AuthClient;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::request_op::Request as Operation;
-use decklog::wire::etcdserverpb::{CompactionRequest, PutRequest, RequestOp, TxnRequest};
+use decklog::wire::etcdserverpb::{
+    AuthRoleAddRequest, AuthRoleListRequest, CompactionRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest,
+};
 
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::until;
@@ -41,4 +45,41 @@ async fn apply_sleeps_until_a_compaction_needs_it() {
     kv.compact(CompactionRequest { revision, physical: false }).await.expect("it is compacted");
     let turns = || server.metric("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds_count");
     until("the index is pruned without further writes", async || turns() >= MIN_PRUNING_TURNS as f64).await;
+}
+
+/// The first role raises the format of the data directory, and that fails without the file that names the format.
+#[tokio::test]
+async fn an_error_in_a_direct_turn_stops_the_member() {
+    let server = Server::start(decklog_program(), &[]).await;
+    let mut kv = KvClient::new(server.channel.clone());
+    let mut acknowledged = 0;
+    until("the consensus thread applies a write", async || {
+        let before = wake_ups_of_apply(&server);
+        kv.put(PutRequest { key: "key".into(), ..PutRequest::default() }).await.expect("it is written");
+        acknowledged += 1;
+        wake_ups_of_apply(&server) == before
+    })
+    .await;
+
+    let identity = server.launch.data_dir().join("member/decklog.json");
+    let aside = server.launch.folder.path().join("aside");
+    fs::rename(&identity, &aside).expect("the file exists");
+    let added =
+        AuthClient::new(server.channel.clone()).role_add(AuthRoleAddRequest { name: "role".into() }).await;
+    assert!(added.is_err(), "a turn that failed has acknowledged its write: {added:?}");
+    let (status, launch) = server.ended().await;
+    let log = launch.log();
+    assert_eq!(status.code(), Some(1), "{log}");
+    let cause = log.lines().last().unwrap_or_default();
+    assert!(cause.contains("decklog.json") && cause.contains("No such file"), "{log}");
+
+    // The entry was committed before the turn, so the next start applies it.
+    fs::rename(&aside, &identity).expect("the file exists");
+    let server = Server::launch(launch).await;
+    let range = RangeRequest { key: "key".into(), ..RangeRequest::default() };
+    let pairs =
+        KvClient::new(server.channel.clone()).range(range).await.expect("it is read").into_inner().kvs;
+    assert_eq!(pairs[0].decode().expect("a pair").version, acknowledged);
+    let roles = AuthClient::new(server.channel.clone()).role_list(AuthRoleListRequest {}).await;
+    assert_eq!(roles.expect("they are read").into_inner().roles, ["role"]);
 }

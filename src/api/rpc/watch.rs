@@ -56,8 +56,14 @@ impl WatchService {
         let metrics = self.metrics.clone();
         let (open, responses_closed) = oneshot::channel();
         let (fault_sender, fault) = oneshot::channel();
-        let guard = (self.guard.clone(), extensions);
-        let forward = forward_requests((incoming, requests), guard, fault_sender, metrics.clone());
+        let forward = forward_requests(
+            incoming,
+            requests,
+            self.guard.clone(),
+            extensions,
+            fault_sender,
+            metrics.clone(),
+        );
         tokio::spawn(async move {
             // A request may wait for a response to be taken, which never happens after the client has gone.
             tokio::select! {
@@ -74,8 +80,10 @@ impl WatchService {
 /// Passes requests to the hub. A client may close its side of the stream early. As in etcd, its watchers then live
 /// until the responses are dropped. An unreadable request ends the responses with its error.
 async fn forward_requests(
-    (mut incoming, requests): (Streaming<pb::WatchRequest>, StreamRequests),
-    (guard, extensions): (Guard, Extensions),
+    mut incoming: Streaming<pb::WatchRequest>,
+    requests: StreamRequests,
+    guard: Guard,
+    extensions: Extensions,
     fault: oneshot::Sender<Status>,
     metrics: Metrics,
 ) {
@@ -279,15 +287,4 @@ fn pieces(events: impl IntoIterator<Item = EncodedEvent>, max_bytes: usize) -> V
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pieces_keep_all_events_in_order_below_the_limit() {
-        let events: Vec<_> = (0u8..10).map(|i| EncodedEvent::from_encoded(vec![i; 12].into())).collect();
-        let split = pieces(events.clone(), 61);
-        assert_eq!(split.iter().map(Vec::len).collect::<Vec<_>>(), [3, 3, 3, 1]);
-        assert_eq!(split.concat(), events);
-        assert_eq!(pieces(events, 1).len(), 10);
-    }
-}
+mod tests;

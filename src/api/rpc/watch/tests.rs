@@ -1,0 +1,92 @@
+//! Fragments, and a stream whose hub and reply queue are driven by hand.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use http_body_util::Full;
+use prost::Message;
+
+use super::*;
+use crate::base::ids::{ClusterId, MemberId};
+use crate::base::reply_queue::ReplyQueue;
+use crate::pipeline::consensus::idle_loop;
+use crate::pipeline::watch::{HubLimits, HubOptions, HubThread, connect};
+use crate::state::auth::{Auth, Tokens};
+use crate::state::lease::Leases;
+use crate::state::members::Membership;
+use crate::state::mvcc::{Keyspace, Reader};
+use crate::storage::MemoryStore;
+use crate::storage::wal::WalOptions;
+use crate::wire::MessageDecoder;
+
+/// More than a stream may have open.
+const REQUESTS: usize = 100;
+/// The hub's own check for closed streams never comes within a test.
+const OPTIONS: HubOptions =
+    HubOptions { progress_interval: Duration::from_secs(600), limits: HubLimits::DEFAULT };
+
+fn service(hub: HubHandle, reader: Reader) -> WatchService {
+    let (members, metrics) =
+        (Membership::new(vec![pb::Member { id: 1, ..Default::default() }]), Metrics::new(false));
+    let consensus = idle_loop(Arc::default(), WalOptions::default(), &members, &metrics).1.handle;
+    let guard = Guard {
+        auth: Auth::default(),
+        leases: Leases::default(),
+        consensus: consensus.clone(),
+        tokens: Tokens::Simple { ttl: Duration::ZERO },
+        accepts_certificate_names: false,
+    };
+    let headers = Headers { cluster: ClusterId(2), member: MemberId(1), consensus, reader };
+    WatchService { hub, headers, max_fragment_bytes: 1 << 20, metrics, guard }
+}
+
+fn create_requests() -> Streaming<pb::WatchRequest> {
+    let create = pb::WatchCreateRequest { key: "key".into(), ..Default::default() };
+    let request =
+        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
+    let message = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
+    let body = Full::new(Bytes::from(message.repeat(REQUESTS)));
+    Streaming::new_request(MessageDecoder::default(), body, None, None)
+}
+
+/// Lets the tasks of this thread and the hub take turns, until none of them has work left.
+async fn settle(hub: &mut HubThread) {
+    for _ in 0..REQUESTS {
+        tokio::task::yield_now().await;
+        hub.turn(Instant::now()).expect("the store works");
+    }
+}
+
+/// Known bug: responses that were on their way kept the permits for requests, so the stream and its watchers stayed.
+#[tokio::test]
+async fn a_stream_ends_with_its_client_while_a_request_waits() {
+    let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    let (mut hub, _changes, handle) = connect(keyspace.reader(), OPTIONS);
+    let (service, stats) = (service(handle.clone(), keyspace.reader()), handle.stats());
+    let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    // The queue delivers only when it is polled, so the responses stay on their way until then.
+    let mut reply_queue = pin!(ReplyQueue::run());
+    assert_eq!(reply_queue.as_mut().now_or_never(), None);
+
+    let responses = service.open(Extensions::new(), create_requests()).await.expect("the hub runs");
+    settle(&mut hub).await;
+    let created = count(&stats.watchers);
+    assert!((1..REQUESTS as u64).contains(&created), "a request must wait, but {created} have passed");
+
+    drop(responses);
+    assert_eq!(reply_queue.as_mut().now_or_never(), None);
+    settle(&mut hub).await;
+    assert_eq!((count(&stats.streams), count(&stats.watchers)), (0, 0), "streams and watchers");
+}
+
+#[test]
+fn pieces_keep_all_events_in_order_below_the_limit() {
+    let events: Vec<_> = (0u8..10).map(|i| EncodedEvent::from_encoded(vec![i; 12].into())).collect();
+    let split = pieces(events.clone(), 61);
+    assert_eq!(split.iter().map(Vec::len).collect::<Vec<_>>(), [3, 3, 3, 1]);
+    assert_eq!(split.concat(), events);
+    assert_eq!(pieces(events, 1).len(), 10);
+}
