@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_member_of_a_log_turns_the_mixed_mode_on() {
+    fn only_a_first_member_begins_the_mixed_mode() {
         let add = change(Change::Add(member(2, "http://b:1", false)));
         let mut of_etcd = Membership::default();
         assert_eq!((of_etcd.apply(&add), of_etcd.mixed()), (Ok(()), Some(FIRST_ETCD_VERSION)));

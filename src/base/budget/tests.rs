@@ -150,7 +150,7 @@ proptest! {
 }
 
 #[test]
-fn a_request_without_an_account_fails_only_on_a_thread_for_clients() {
+fn only_threads_for_clients_require_an_account() {
     let fails = |prepare: fn()| {
         let look_up = move || {
             prepare();

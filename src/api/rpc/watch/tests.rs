@@ -62,7 +62,7 @@ async fn settle(hub: &mut HubThread) {
 
 /// Known bug: responses that were on their way kept the permits for requests, so the stream and its watchers stayed.
 #[tokio::test]
-async fn a_stream_ends_with_its_client_while_a_request_waits() {
+async fn a_waiting_stream_ends_with_its_client() {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
     let (mut hub, _changes, handle) = connect(keyspace.reader(), OPTIONS);
     let (service, stats) = (service(handle.clone(), keyspace.reader()), handle.stats());
