@@ -1,5 +1,5 @@
 //! Decides whether a member that has its data may start. Pure. Members that return together could be a majority of a
-//! cluster that has been given up meanwhile, and would then serve its old data beside the new cluster.
+//! cluster that has been given up meanwhile, and would then serve its old data while the new cluster runs.
 
 use super::report::{ClusterView, PeerAnswer};
 

@@ -43,11 +43,11 @@ async fn an_outage_is_reported_and_leaves_no_gap() {
     assert_eq!(backup.restored_state(&["--revision", &during.to_string()]).await.texts(), ["during=1"]);
 }
 
-/// The writes exceed the buffer, so the server must drop some.
+/// The writes exceed the buffer of this memory limit, so the server must drop some.
 #[tokio::test]
 async fn a_long_outage_leaves_a_gap() {
     let (_turn, backup) = (turns::busy().await, Backup::in_folder());
-    let server = backup.serve(&[]).await;
+    let server = backup.serve(&["--memory-limit=1GiB"]).await;
     let before = put(&server, "key", "before").await;
     backup.wait_until_saved(1, before).await;
     take_away(&backup);
