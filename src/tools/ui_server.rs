@@ -34,7 +34,7 @@ use tonic::body::Body;
 
 use crate::api::ui::{self, JSON, TEXT};
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
-use crate::tools::terminal as console;
+use crate::tools::terminal;
 use survey::{MemberClients, Trusted};
 
 const SECRET_HEADER: &str = "decklog-secret";
@@ -88,17 +88,17 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let served = runtime.map(|runtime| LocalSet::new().block_on(&runtime, serve(arguments)));
     served
         .unwrap_or_else(|error| Err(error.into()))
-        .unwrap_or_else(|error| console::print_error(&format!("decklog ui: {error}")))
+        .unwrap_or_else(|error| terminal::print_error(&format!("decklog ui: {error}")))
 }
 
 async fn serve(Arguments { port, cluster, read_only, connection }: Arguments) -> Result<ExitCode, Error> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| Error::Listen(port, error))?;
-    let client = connection.client(console::ask_password).await?;
+    let client = connection.client(terminal::ask_password).await?;
     client.within_limit(client.connect()).await?;
     let secret = Alphanumeric.sample_string(&mut rand::rng(), SECRET_LETTERS);
     let link = format!("http://{}/ui/#secret={secret}", listener.local_addr()?);
-    if console::print(&format!("Open {link}\nKeep the link private: it has your rights.\n"))
+    if terminal::print(&format!("Open {link}\nKeep the link private: it has your rights.\n"))
         != ExitCode::SUCCESS
     {
         return Ok(ExitCode::FAILURE);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 
-use crate::backup::{self as archive, Archive, Bounds, Replay, RestorePoint, Timeline};
+use crate::backup::{self, Archive, Bounds, Replay, RestorePoint, Timeline};
 use crate::cluster::auto::BackupContent;
 use crate::config::{BackupConfig, Config};
 use crate::server;
@@ -16,7 +16,7 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error(transparent)]
-    Archive(#[from] archive::Error),
+    Archive(#[from] backup::Error),
     #[error(transparent)]
     Server(#[from] server::Error),
     #[error(transparent)]
@@ -99,7 +99,7 @@ impl BackupReader {
     }
 }
 
-fn open(config: &BackupConfig) -> Result<Archive, archive::Error> {
+fn open(config: &BackupConfig) -> Result<Archive, backup::Error> {
     Archive::open(&config.location, config.key_file.as_deref(), &config.variables)
 }
 
