@@ -125,7 +125,7 @@ fn unit_variables_start_a_member() {
     assert_eq!(config.data_dir.to_str(), Some(state.as_str()));
     let lines = unit.lines().filter_map(|line| line.strip_prefix("#   ETCD_"));
     let example: Vec<_> = lines.map(|line| variable(&format!("ETCD_{line}"))).collect();
-    assert_eq!(example.len(), 6);
+    assert_eq!(example.len(), 7);
     let config = load(&[], &[variables_of_unit, example].concat());
     assert_eq!((config.warnings.as_slice(), config.member.initial.len()), (&[][..], 3));
 }
