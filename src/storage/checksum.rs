@@ -56,7 +56,7 @@ fn damaged(place: String) -> Error {
     Error::Damaged { place, detail: "its checksum is wrong".to_owned() }
 }
 
-/// The effect of some bytes on a CRC32C that they continue. Applying it takes 32 steps, however many bytes there are.
+/// The effect of some bytes on a CRC32C that they continue. Applying it takes one product, however many bytes there are.
 /// `crc32c::crc32c_combine` computes the same, but takes microseconds each time, and a compaction needs millions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChecksumSuffix {
@@ -86,14 +86,11 @@ impl ChecksumSuffix {
 }
 
 /// The product of two polynomials, modulo that of CRC32C.
-fn multiply(left: u32, mut right: u32) -> u32 {
-    const POLYNOMIAL: u32 = 0x82f6_3b78;
-    let mut product = 0;
-    for bit in (0..32).rev() {
-        product ^= right * (left >> bit & 1);
-        right = (right >> 1) ^ (POLYNOMIAL * (right & 1));
-    }
-    product
+fn multiply(left: u32, right: u32) -> u32 {
+    // The highest bit of `product` is the coefficient of x^0, too, so its lower half begins with x^32.
+    let product = (0..32).fold(0, |sum, bit| sum ^ u64::from(right * (left >> bit & 1)) << (bit + 1));
+    // Without its two inversions, a CRC multiplies by x^32 and reduces.
+    (product >> 32) as u32 ^ !crc32c::crc32c_append(!0, &product.to_le_bytes()[..4])
 }
 
 #[cfg(test)]

@@ -90,6 +90,11 @@ impl Blocks {
         let start = *blocks.peek()?.0;
         let in_range = first_reaching(within, start.main).map(|range| FullRevision::start_of(range.start));
         let wanted = in_range.into_iter().chain(self.files.next_pair(sparse, start)).min();
+        if sparse.is_empty() {
+            let (first, indexed) = index.range(start..=wanted?.max(start)).next_back()?;
+            return (*first < end).then_some(((*first, indexed.place), *first == start));
+        }
+        // Only the blocks themselves tell in which file they are.
         while let Some((first, indexed)) = blocks.next().filter(|(first, _)| **first < end) {
             let is_wanted =
                 wanted.is_some_and(|at| blocks.peek().is_none_or(|(following, _)| at < **following));
