@@ -87,8 +87,15 @@ impl ChecksumSuffix {
 
 /// The product of two polynomials, modulo that of CRC32C.
 fn multiply(left: u32, right: u32) -> u32 {
-    // The highest bit of `product` is the coefficient of x^0, too, so its lower half begins with x^32.
-    let product = (0..32).fold(0, |sum, bit| sum ^ u64::from(right * (left >> bit & 1)) << (bit + 1));
+    // Integers multiply like polynomials if only every fourth bit is set, because no carry reaches the next such bit.
+    let part = |of: u64, first_bit: u32| of & 0x1111_1111_1111_1111 << (first_bit % 4);
+    let mut product = 0;
+    for (from_left, from_right) in (0..16).map(|pair| (pair / 4, pair % 4)) {
+        let of_parts = part(left.into(), from_left) * part(right.into(), from_right);
+        product ^= part(of_parts, from_left + from_right);
+    }
+    // The highest bit becomes the coefficient of x^0, so the lower half begins with x^32.
+    product <<= 1;
     // Without its two inversions, a CRC multiplies by x^32 and reduces.
     (product >> 32) as u32 ^ !crc32c::crc32c_append(!0, &product.to_le_bytes()[..4])
 }

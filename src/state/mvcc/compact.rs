@@ -74,9 +74,7 @@ impl Drop for Compaction {
         *self.snapshot.view.pairs.digests.lock() = match std::mem::replace(&mut self.phase, Phase::NotBegun) {
             Phase::NotBegun => return,
             Phase::Counting(census) => census.abandon(),
-            Phase::Removing(rewrite) => {
-                rewrite.finish(self.next.map_or(Revision(i64::MAX), |next| next.main))
-            }
+            Phase::Removing(rewrite) => rewrite.finish(self.revision(), self.next),
         };
     }
 }
@@ -185,7 +183,10 @@ impl Compaction {
     fn count(&mut self, hashing: &[HashGuard<'_>]) {
         let view = &self.snapshot.view;
         let mut census = match std::mem::replace(&mut self.phase, Phase::NotBegun) {
-            Phase::NotBegun => Census::new(std::mem::take(&mut *view.pairs.digests.lock())),
+            Phase::NotBegun => {
+                let unpruned = hashing.iter().find_map(|hash| hash.unpruned_index(view.compacted));
+                Census::new(std::mem::take(&mut *view.pairs.digests.lock()), unpruned)
+            }
             Phase::Counting(census) => census,
             removing @ Phase::Removing(_) => return self.phase = removing,
         };

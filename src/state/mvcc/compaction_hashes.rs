@@ -13,6 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::digests::Digest;
 use super::hash::{self, HashKv};
 use super::read::View;
+use super::tree::Tree;
 use super::{Error, decode};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::{self, StoredChange, Table, TableWrite};
@@ -229,6 +230,13 @@ impl IncompleteHash {
 }
 
 impl HashGuard<'_> {
+    /// If this is the hash of the compaction at `revision`: the index before that compaction pruned it, and the
+    /// revision of the previous compaction.
+    pub fn unpruned_index(&self, revision: Revision) -> Option<(Tree, Revision)> {
+        let IncompleteHash { index, previous, .. } = self.of;
+        (index.compacted == revision).then(|| (index.tree.clone(), *previous))
+    }
+
     /// Whether this hash needs all changes of a digest, or none of them.
     pub fn can_skip(&self, digest: &Digest) -> bool {
         let Range { start, end } = digest.revisions;

@@ -2,11 +2,13 @@
 //! drops nothing, and still compute HashKV over them, because checksums of the kind CRC32C can be joined.
 //!
 //! A compaction only ever removes changes. So a digest is still true if the index keeps as many changes in its
-//! revisions as it has counted. Digests are only in memory: the first compaction after a start reads the whole store.
+//! revisions as it has counted, or has lost none of them. Digests are only in memory: the first compaction
+//! after a start reads the whole store.
 
 use std::ops::Range;
 
 use super::read::View;
+use super::tree::{Entry, Tree};
 use super::{etcd_pair, hash};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::StoredChange;
@@ -15,7 +17,7 @@ use crate::storage::checksum::ChecksumSuffix;
 /// A digest covers about one block of the store, which a compaction reads as a whole.
 const DIGEST_BYTES: u64 = if cfg!(test) { 256 } else { 15 << 10 };
 /// Keys that one step counts. The store writes no batch meanwhile.
-const COUNTED_KEYS: usize = 1 << 18;
+const COUNTED_KEYS: usize = if cfg!(test) { 150 } else { 1 << 18 };
 
 /// The changes that the store has in some revisions.
 #[derive(Clone, Debug)]
@@ -27,35 +29,59 @@ pub(super) struct Digest {
     pub hash: ChecksumSuffix,
 }
 
+/// What one compaction leaves for the next.
+#[derive(Default)]
+pub(super) struct Digests {
+    /// In order, and without overlaps.
+    list: Vec<Digest>,
+    /// The revision of that compaction, if it has finished. All digests were true then.
+    true_at: Option<Revision>,
+}
+
 /// Finds the digests whose changes a compaction keeps, in steps.
 pub(super) struct Census {
-    /// In order, and without overlaps.
     digests: Vec<Digest>,
-    kept: Vec<u32>,
+    /// For each digest, the changes that were found so far: the lost ones with `unpruned`, and else the kept ones.
+    found: Vec<u32>,
+    /// An index that still has all changes of the digests, and the revision of the compaction that left them. Only keys
+    /// with history lose changes, so the census can pass most keys of a large store.
+    unpruned: Option<(Tree, Revision)>,
     next_key: Vec<u8>,
 }
 
 impl Census {
-    pub fn new(digests: Vec<Digest>) -> Self {
-        Self { kept: vec![0; digests.len()], digests, next_key: Vec::new() }
+    /// `unpruned` is the index before this compaction pruned it, with the revision of the previous compaction.
+    pub fn new(digests: Digests, unpruned: Option<(Tree, Revision)>) -> Self {
+        let unpruned = unpruned.filter(|(_, previous)| digests.true_at == Some(*previous));
+        Self { found: vec![0; digests.list.len()], digests: digests.list, unpruned, next_key: Vec::new() }
     }
 
-    /// Counts the kept changes of some more keys. Returns `true` while there are more.
+    /// Counts the changes of some more keys. Returns `true` while there are more.
     pub fn step(&mut self, view: &View) -> bool {
         if self.digests.is_empty() {
             return false;
         }
-        let mut entries = view.tree.range(&self.next_key, None);
-        let kept =
-            entries.by_ref().take(COUNTED_KEYS).filter_map(|entry| entry.history().kept_at(view.compacted));
-        let mut revisions: Vec<_> = kept.map(|kept| kept.modified().main).collect();
+        let kept_at = |entry: Entry<'_>, revision| Some(entry.history().kept_at(revision)?.modified());
+        let tree = self.unpruned.as_ref().map_or(&view.tree, |(tree, _)| tree);
+        let mut entries = tree.range(&self.next_key, None);
+        let mut changes: Vec<_> = match &self.unpruned {
+            Some((_, previous)) => (std::iter::from_fn(|| entries.next_with_history()).take(COUNTED_KEYS))
+                .filter_map(|entry| {
+                    kept_at(entry, *previous).filter(|old| kept_at(entry, view.compacted) != Some(*old))
+                })
+                .map(|lost| lost.main)
+                .collect(),
+            None => (entries.by_ref().take(COUNTED_KEYS))
+                .filter_map(|entry| Some(kept_at(entry, view.compacted)?.main))
+                .collect(),
+        };
         // A search for each key would wait for memory at every step.
-        revisions.sort_unstable();
-        let mut digests = self.digests.iter().zip(&mut self.kept).peekable();
-        for revision in revisions {
+        changes.sort_unstable();
+        let mut digests = self.digests.iter().zip(&mut self.found).peekable();
+        for revision in changes {
             while digests.next_if(|(digest, _)| digest.revisions.end <= revision).is_some() {}
-            if let Some((digest, kept)) = digests.peek_mut() {
-                **kept += u32::from(digest.revisions.start <= revision);
+            if let Some((digest, found)) = digests.peek_mut() {
+                **found += u32::from(digest.revisions.start <= revision);
             }
         }
         entries.next().map(|entry| self.next_key = entry.key().to_vec()).is_some()
@@ -63,7 +89,9 @@ impl Census {
 
     /// The digests that the compaction need not read. `may_skip` can exclude more of them.
     pub fn finish(self, through: Revision, may_skip: impl Fn(&Digest) -> bool) -> Rewrite {
-        let is_true = |place: usize| self.digests.get(place).is_some_and(|of| of.changes == self.kept[place]);
+        let expected = |digest: &Digest| if self.unpruned.is_some() { 0 } else { digest.changes };
+        let is_true =
+            |place: usize| self.digests.get(place).is_some_and(|of| expected(of) == self.found[place]);
         let is_between_true = |place: usize| (place == 0 || is_true(place - 1)) && is_true(place + 1);
         let skipped: Vec<bool> = (self.digests.iter().enumerate())
             .map(|(place, digest)| {
@@ -78,8 +106,8 @@ impl Census {
         Rewrite::new(unchanged, through)
     }
 
-    pub fn abandon(self) -> Vec<Digest> {
-        self.digests
+    pub fn abandon(self) -> Digests {
+        Digests { list: self.digests, true_at: None }
     }
 }
 
@@ -164,11 +192,13 @@ impl Rewrite {
         }
     }
 
-    /// The digests for the next compaction. The store has removed the dropped changes before `removed_before`.
-    pub fn finish(mut self, removed_before: Revision) -> Vec<Digest> {
-        self.made.retain(|digest| digest.revisions.end <= removed_before);
+    /// The digests that the compaction at `through` leaves. If it has not finished, it would have continued at `next`.
+    pub fn finish(mut self, through: Revision, next: Option<FullRevision>) -> Digests {
+        if let Some(next) = next {
+            self.made.retain(|digest| digest.revisions.end <= next.main);
+        }
         self.made.extend(self.unchanged);
-        self.made
+        Digests { list: self.made, true_at: next.is_none().then_some(through) }
     }
 }
 

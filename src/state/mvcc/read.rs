@@ -47,7 +47,7 @@ pub(super) struct Pairs {
     pub store: Arc<dyn Store>,
     pub pins: Arc<Pins>,
     /// A compaction takes them at its first step, and puts new ones back at its end.
-    pub digests: parking_lot::Mutex<Vec<super::digests::Digest>>,
+    pub digests: parking_lot::Mutex<super::digests::Digests>,
 }
 
 impl Pairs {

@@ -154,6 +154,15 @@ pub struct Range<'a> {
 }
 
 impl<'a> Range<'a> {
+    /// Like `next`, but passes the leaves that have no old version and no deletion.
+    pub(super) fn next_with_history(&mut self) -> Option<Entry<'a>> {
+        while self.leaf.as_ref().is_some_and(|(leaf, slots)| slots.is_empty() || !leaf.has_history()) {
+            self.leaf = None;
+            self.next_leaf();
+        }
+        self.next()
+    }
+
     fn descend_to(&mut self, mut node: &'a Node, from: &[u8]) {
         loop {
             node.prefetch();

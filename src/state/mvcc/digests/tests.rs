@@ -100,7 +100,7 @@ impl Twins {
             unchecked.push(revision);
             let mut compaction = Compaction::begin(&self.keyspaces[0].reader());
             let is_replaced = unchecked.len() < 5 && self.random.random_ratio(1, 3);
-            let steps = if is_replaced { self.random.random_range(0..6) } else { usize::MAX };
+            let steps = if is_replaced { self.random.random_range(0..8) } else { usize::MAX };
             if (0..steps).all(|_| compaction.step(self.random.random_range(1..40)).expect("stepped")) {
                 continue;
             }
@@ -113,6 +113,27 @@ impl Twins {
             }
         }
     }
+}
+
+#[test]
+fn the_census_passes_keys_without_history() {
+    let mut twins = Twins::new(Arc::new(MemoryStore::new()), 0);
+    let mut steps_after = |puts: usize| {
+        let keyspace = &mut twins.keyspaces[0];
+        for key in 0..puts {
+            keyspace.write().put(format!("key-{key}").into(), vec![7; 100].into(), LeaseId(0));
+        }
+        keyspace.compact(keyspace.revision().0).expect("compacted");
+        keyspace.prune(usize::MAX);
+        twins.publish();
+        let mut compaction = Compaction::begin(&twins.keyspaces[0].reader());
+        let steps = (1..).find(|_| !compaction.step(usize::MAX).expect("stepped"));
+        compaction.finished().expect("finished");
+        twins.assert_only_kept_changes();
+        (steps, compaction.removed())
+    };
+    assert_eq!(steps_after(10 * COUNTED_KEYS), (Some(1), 0));
+    assert_eq!(steps_after(3), (Some(1), 3));
 }
 
 proptest! {
