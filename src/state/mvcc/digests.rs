@@ -29,7 +29,7 @@ pub(super) struct Digest {
     pub hash: ChecksumSuffix,
 }
 
-/// What one compaction leaves for the next.
+/// The digests that one compaction leaves for the next.
 #[derive(Default)]
 pub(super) struct Digests {
     /// In order, and without overlaps.
