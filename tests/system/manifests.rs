@@ -127,5 +127,7 @@ fn unit_variables_start_a_member() {
     let example: Vec<_> = lines.map(|line| variable(&format!("ETCD_{line}"))).collect();
     assert_eq!(example.len(), 7);
     let config = load(&[], &[variables_of_unit, example].concat());
-    assert_eq!((config.warnings.as_slice(), config.member.initial.len()), (&[][..], 3));
+    // The example has no certificates, and its comment says so.
+    assert_eq!((config.warnings.len(), config.member.initial.len()), (1, 3), "{:?}", config.warnings);
+    assert!(config.warnings[0].starts_with("the peer URLs need no certificate"), "{:?}", config.warnings);
 }
