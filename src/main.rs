@@ -2,17 +2,12 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
-use decklog::config::{self, Invocation};
-use decklog::{logging, process, run_tool, server, terminal};
-use tokio::sync::oneshot;
+use decklog::config::Invocation;
+use decklog::{logging, run_tool, server, terminal};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// Enough for the runtime to deliver a signal that has arrived.
-const SIGNAL_TIME: Duration = Duration::from_millis(10);
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os();
@@ -24,109 +19,10 @@ fn main() -> ExitCode {
     let env: Vec<_> = std::env::vars_os().collect();
     match server::configure(&program, &args, &env) {
         Ok(Invocation::Print(text)) => terminal::print(&text),
-        Ok(Invocation::Serve(config)) => {
-            let log_is_elsewhere = config.log.has_other_outputs();
-            match serve(*config) {
-                Ok(()) => {
-                    logging::finish();
-                    ExitCode::SUCCESS
-                }
-                Err(error) => {
-                    // `fail` prints the error on stderr in any case.
-                    if log_is_elsewhere {
-                        tracing::error!(%error, "decklog cannot continue");
-                    }
-                    fail(&*error)
-                }
-            }
+        Ok(Invocation::Serve(config)) => server::run(*config),
+        Err(error) => {
+            logging::print_exit_reason(&format!("decklog: {error}"));
+            ExitCode::FAILURE
         }
-        Err(error) => fail(&error),
-    }
-}
-
-fn fail(error: &dyn std::error::Error) -> ExitCode {
-    logging::print_exit_reason(&format!("decklog: {error}"));
-    ExitCode::FAILURE
-}
-
-fn serve(config: config::Config) -> Result<(), Box<dyn std::error::Error>> {
-    logging::begin_for(&config)?;
-    process::abort_on_panic(logging::print_exit_reason);
-    process::use_small_pages();
-    let max_open_files = process::use_all_files()?;
-    for warning in &config.warnings {
-        tracing::warn!("{warning}");
-    }
-    let notify_socket = config.notify_socket.clone();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let early_stop = EarlyStop::begin()?;
-    runtime.block_on(async {
-        let mut signals = process::StopSignals::listen()?;
-        let mut running = match server::start(config.clone(), max_open_files).await {
-            Err(server::Error::Removed(_)) if server::note_removal(&config)? => return wait_for_a_cluster(),
-            started => started?,
-        };
-        drop(early_stop);
-        tracing::info!(addresses = ?running.addresses(), "ready to serve client requests");
-        process::notify_ready(notify_socket.as_deref());
-        let removed = running.removed();
-        let is_removed = tokio::select! {
-            signal = signals.wait() => {
-                tracing::info!(signal, "stopping");
-                false
-            }
-            () = removed => {
-                tracing::error!("this member has been removed from the cluster; stopping");
-                true
-            }
-            failed = running.failed() => return Err(failed.into()),
-        };
-        running.stop().await?;
-        if is_removed && server::note_removal(&config)? {
-            // A stop signal may have arrived meanwhile.
-            if tokio::time::timeout(SIGNAL_TIME, signals.wait()).await.is_err() {
-                return wait_for_a_cluster();
-            }
-        }
-        tracing::info!("stopped");
-        Ok(())
-    })
-}
-
-/// With `--initial-cluster-state=auto`, a removed member does not exit.
-fn wait_for_a_cluster() -> Result<(), Box<dyn std::error::Error>> {
-    tracing::info!("this member was removed; starting again, to wait until a cluster wants it");
-    logging::finish();
-    Err(format!("cannot start again: {}", process::start_again()).into())
-}
-
-/// Ends the process at a stop signal, until this is dropped. It has its own thread, because opening the data blocks the
-/// main one. The start may end at any point, as it may in a crash.
-struct EarlyStop {
-    _until: oneshot::Sender<()>,
-}
-
-impl EarlyStop {
-    fn begin() -> std::io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-        let mut signals = runtime.block_on(async { process::StopSignals::listen() })?;
-        let (until, started) = oneshot::channel();
-        let watch = async move {
-            tokio::select! {
-                biased;
-                _ = started => {}
-                signal = signals.wait() => Self::stop(signal),
-            }
-        };
-        std::thread::Builder::new().name("signals".to_owned()).spawn(move || runtime.block_on(watch))?;
-        Ok(Self { _until: until })
-    }
-
-    fn stop(signal: &str) {
-        let hint = "an unfinished snapshot from another member is sent anew at the next start. If a startup probe \
-                    ends long starts, point it at /livez instead of /readyz";
-        tracing::info!(signal, hint, "stopping before the server is ready");
-        logging::finish();
-        std::process::exit(0);
     }
 }

@@ -16,6 +16,7 @@ mod peer_thread;
 pub mod process;
 mod repair_store;
 mod restore;
+mod run;
 mod save_members;
 mod stages;
 mod stop;
@@ -47,6 +48,8 @@ use open::ServerTls;
 pub use open::bootstrap;
 pub(crate) use restore::fill_from_backup;
 pub use restore::restore;
+#[doc(hidden)]
+pub use run::run;
 pub use stop::{RunningServer, StopResult};
 pub use tuning::persist_metrics;
 // The names of 0.1.0.
