@@ -1,6 +1,7 @@
 """The page "Cluster"."""
 
 import re
+import signal
 
 from .browser import PageTest
 from .servers import PEERS, Member, encoded, fetch, until
@@ -54,6 +55,16 @@ class ClusterPage(PageTest):
         self.assertEqual(fetch(f"{own.url}/decklog/status").status, 404)
         self.machine.kill(lost.name)
         until("lag", lambda: leader.put("key", "value") and rows(rf"unreachable {lost.url} .* [1-9][\d,]* entr"))
+
+    def test_a_hanging_etcd_is_not_up(self) -> None:
+        members = self.machine.cluster("abc", program=PEERS / "etcd")
+        leader = until("leader", lambda: next(filter(is_leader, members), None))
+        hanging = next(member for member in members if member is not leader)
+        self.driver.get(self.machine.ui(leader))
+        self.see("Healthy 3 of 3 members", ".tile")
+        self.machine.processes[hanging.name].send_signal(signal.SIGSTOP)
+        self.see("2 of 3 members", ".tile")
+        self.assertNotIn("Healthy", " ".join(self.texts(".tile")))
 
     def test_a_move_is_shown(self) -> None:
         member = self.machine.member()

@@ -36,10 +36,10 @@ class Folders(PageTest):
         self.see(report, "dialog")
         self.confirm("Close")
 
-    def choose(self, text: str) -> None:
+    def choose(self, text: str, encoding: str = "utf-8") -> None:
         """Gives the dialog a new file."""
         file = self.machine.folder / f"{len(list(self.machine.folder.iterdir()))}.json"
-        file.write_text(text)
+        file.write_text(text, encoding)
         self.find("[type=file]").send_keys(str(file))
 
     def hold_second_request(self, word: str) -> None:
@@ -72,10 +72,14 @@ class Folders(PageTest):
         self.see("32 keys", "dialog .figure")
         member.put("app/new", "")
         self.click("Delete", "dialog button")
-        self.see("Another client has added keys", "dialog")
-        self.assertEqual(len(pairs(member, "app/")), 33)
         self.see("33 keys", "dialog .figure")
+        self.see("Another client has added or changed keys", "dialog")
+        member.put("app/new", "changed")
         self.click("Delete", "dialog button")
+        self.see("Another client has added or changed keys", "dialog")
+        self.assertEqual(len(pairs(member, "app/")), 33)
+        member.put("app/new", "changed again")
+        self.click("Also delete changing keys", "dialog button")
         self.finish("Deleted 33 keys")
         self.see_all(["app0", "apple"], ".node")
 
@@ -124,6 +128,46 @@ class Folders(PageTest):
         self.see("denied. Wrote 100 of 151 keys. The file's keys from paint/100 on were not written.", "dialog")
         self.assertEqual(len(pairs(member, "paint/", "--user=root:secret")), 101)
 
+    def test_an_import_shows_its_doubts_and_names(self) -> None:
+        member = self.machine.member()
+        for name in "abc":
+            member.put(f"app/{name}", "kept")
+        self.driver.get(f"{member.page}#/keys")
+        self.click("Import")
+        self.choose(member.ctl("get", "--prefix", "app/", "--write-out=json", "--limit=1"), "utf-16")
+        self.see("incomplete: it lacks 2 keys", "dialog")
+        self.type("[name=folder]", "/registry/")
+        self.see("app/a becomes /registry/app/a This goes past the API server", "dialog")
+        self.choose(member.ctl("get", "--prefix", "app/", "--write-out=json", "--keys-only"))
+        self.see("No key in this file has a value", "dialog")
+        self.find("[name=overwrite]").click()
+        self.click("Import", "dialog button")
+        self.see("would erase the values", "dialog")
+        self.assertEqual(member.get("app/a"), b"kept")
+        self.click("Erase them", "dialog button")
+        self.finish("Wrote 3 of 3 keys.")
+
+    def test_a_deletion_warns_of_kubernetes_below_it(self) -> None:
+        member = self.machine.member()
+        member.put("/registry/pods/a", "")
+        self.driver.get(f"{member.page}#/keys")
+        self.click("/", ".node")
+        self.see_all(["/ Export Delete folder"], ".folder-actions")
+        self.click("Delete folder")
+        self.see("1 key This goes past the API server", "dialog")
+        self.confirm("Cancel")
+
+    def test_an_export_without_a_quorum_asks_first(self) -> None:
+        own, other = self.machine.cluster("ab", "--enable-ui")
+        own.put("key", "value")
+        self.machine.kill(other.name)
+        self.driver.get(f"{own.page}#/keys")
+        self.click("Export")
+        self.click("Export", "dialog button")
+        self.see("cannot confirm that this member's data is current", "dialog")
+        self.click("Export it anyway", "dialog button")
+        self.assertEqual(json.loads(self.saved("has 1 key,").read_text())["kvs"][0]["value"], encoded("value"))
+
     def test_an_import_says_where_it_has_stopped(self) -> None:
         member = self.machine.member()
         self.driver.get(f"{member.page}#/keys")
@@ -132,6 +176,8 @@ class Folders(PageTest):
             ('{"kvs": [', "it is not JSON"),
             ("null", 'it has no list "kvs"'),
             ('{"kvs": [{"key": "YQ=="}, {"key": "Yg==", "value": "?"}]}', "value 2 is not base64"),
+            ('{"kvs": [{"key": "app/db"}]}', "key 1 is not base64"),
+            (member.ctl("get", "--prefix", "none/", "--write-out=json"), "This file has no keys"),
             (file_of(["a", "a"]), "key 2 repeats an earlier one"),
             (file_of(["a"] * 100_001), "exceeds the limits: 100,000 keys and a file of 100 MiB"),
         ]:

@@ -78,15 +78,21 @@ function isReachable({ answers, scrape }, { ID }) {
   return Boolean(answers[ID]?.status || scrape.sum("etcd_network_active_peers", ({ Remote }) => Remote === hexId(ID)));
 }
 
+/** A connection proves little: etcd keeps the one to a member that hangs. @param {Cluster} cluster @param {Member} member */
+const isOnlyConnected = (cluster, member) => Boolean(cluster.answers[member.ID]?.error) && isReachable(cluster, member);
+
 /** @param {Cluster} cluster */
 function health(cluster) {
   const { members, own } = cluster;
   const reachable = members.filter((member) => isReachable(cluster, member)).length;
-  let [text, tone] = reachable < members.length ? ["Degraded", "warn"] : ["Healthy", "good"];
+  const silent = members.filter((member) => isOnlyConnected(cluster, member)).length;
+  let [text, tone] = silent ? ["Unsure", "warn"] : ["Healthy", "good"];
+  if (reachable < members.length) [text, tone] = ["Degraded", "warn"];
   if (faults(cluster).length) [text, tone] = ["Alarm", "bad"];
   if (!own.leader) [text, tone] = ["No leader", "bad"];
   const alarms = tone === "bad" ? "" : ", no alarms";
-  return tile("Health", h("span", tone, text), `${reachable} of ${plural(members.length, "member")}${alarms}`);
+  const up = `${reachable - silent} of ${plural(members.length, "member")}`;
+  return tile("Health", h("span", tone, text), `${up}${silent ? `, ${silent} only connected` : ""}${alarms}`);
 }
 
 /** @param {Cluster} cluster */
@@ -139,7 +145,10 @@ function certificate({ move, scrape }) {
 function moving({ own, move, answers }) {
   const mixed = Object.values(answers).find((answer) => answer.move?.mixed)?.move?.mixed;
   if (mixed) return tile("Move", h("span", "warn", "In progress"), `members may run etcd ${mixed}`);
-  return move ? tile("Move", "None", "all members run Decklog") : tile("Move", "None", `this is etcd ${own.version}`);
+  if (move) return tile("Move", "None", "all members run Decklog");
+  // etcd does not know of a move, so only a member of Decklog could report one.
+  const isUnknown = Object.values(answers).some((answer) => answer.error);
+  return tile("Move", isUnknown ? "–" : "None", `this member is etcd ${own.version}`);
 }
 
 /** The committed entries that a member lacks, if they are known. @param {Cluster} cluster @param {Member} member */
@@ -158,7 +167,8 @@ function memberTable(cluster) {
   const rows = sorted.map((member) => {
     const { status, move, error } = answers[member.ID] ?? {};
     const entries = lag(cluster, member);
-    const state = isReachable(cluster, member) ? badge("up", "good") : badge("unreachable", "bad");
+    let state = isReachable(cluster, member) ? badge("up", "good") : badge("unreachable", "bad");
+    if (isOnlyConnected(cluster, member)) state = badge("connected", "warn");
     return [
       h("strong", "", member.name ?? "not started"),
       h("span", "mono muted", hexId(member.ID)),
@@ -171,9 +181,8 @@ function memberTable(cluster) {
     ];
   });
   const titles = ["Name", "Id", "Role", "State", "Client URLs", "Program", ">On disk", ">Lag"];
-  // A member that runs, but was not asked or gave no answer.
-  const unasked = sorted.filter((member) => answers[member.ID]?.error && isReachable(cluster, member));
-  const causes = unasked.map(({ ID }) => note(`No details of ${nameOf(cluster, ID)}: ${answers[ID].error}`));
+  const silent = sorted.filter((member) => isOnlyConnected(cluster, member));
+  const causes = silent.map(({ ID }) => note(`No details of ${nameOf(cluster, ID)}: ${answers[ID].error}`));
   return card("Members", table(titles, rows), ...causes);
 }
 

@@ -43,10 +43,13 @@ function difference(theirs, own) {
   return [note("Overwriting it removes the lines with -, and adds those with +."), diffView(...comparable(value, own))];
 }
 
+/** The prefix of Kubernetes' objects. */
+export const KUBERNETES = "/registry/";
+
 /** @param {Bytes} key A key or a folder. */
 export function kubernetesWarning(key) {
   const warning = "This goes past the API server of Kubernetes, and past all its checks.";
-  return key.startsWith("/registry/") && h("p", "note warn", warning);
+  return key.startsWith(KUBERNETES) && h("p", "note warn", warning);
 }
 
 /** @param {KeyValue} pair */

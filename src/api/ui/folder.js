@@ -1,13 +1,16 @@
 // The dialogs that export, import and delete a folder: all keys that begin with a prefix.
 
-import { call } from "./api.js";
+import { ApiError, call, DENIED, UNAUTHENTICATED } from "./api.js";
 import { prefixRange, quote, rangeFields, unquote } from "./bytes.js";
-import { ask, tell } from "./dialog.js";
+import { ask, Objection, tell } from "./dialog.js";
 import { button, download, fill, h, load, messageOf, note } from "./dom.js";
-import { kubernetesWarning } from "./edit.js";
+import { KUBERNETES, kubernetesWarning } from "./edit.js";
 import { count, number, plural } from "./format.js";
 import { covers, within } from "./rights.js";
 import { countKeys, exported, Import, LIMITS, MAX_KEYS, readExport } from "./transfer.js";
+
+/** @typedef {import("./transfer.js").Pair} Pair */
+/** @typedef {Awaited<ReturnType<typeof readExport>>} ExportFile */
 
 /** The name of a folder, and the actions that the rights allow. @param {Bytes} prefix @param {Rights} rights @param {() => void} done */
 export function folderActions(prefix, { readable, writable }, done) {
@@ -28,8 +31,17 @@ function exportFolder(prefix, readable) {
   const progress = h("p", { className: "remark", role: "status" });
   /** @param {number} done @param {number} all */
   const report = (done, all) => fill(progress, `Read ${count(done)} of ${plural(all, "key")}…`);
-  const act = async () => {
-    const reading = exported(prefix, within(readable, prefix), report, closed);
+  const ranges = within(readable, prefix);
+  /** @param {unknown} error @returns {never} */
+  const offerOldData = (error) => {
+    if (!(error instanceof ApiError) || [DENIED, UNAUTHENTICATED].includes(error.code)) throw error;
+    const message = `The cluster cannot confirm that this member's data is current: ${error.message}`;
+    throw new Objection(message, "Export it anyway", async () => save(await countKeys(ranges, closed)));
+  };
+  const act = async () => save(await countKeys(ranges, closed, false).catch(offerOldData));
+  /** @param {{ keys: number, revision: string }} counted */
+  const save = async (counted) => {
+    const reading = exported(prefix, ranges, counted, report, closed);
     const { parts, keys, revision } = await reading.finally(() => fill(progress));
     const name = `${prefix.match(/\w+/g)?.join("-").slice(0, 100) ?? "keys"}-${revision}.json`;
     download(name, parts);
@@ -51,31 +63,34 @@ function deleteFolder(prefix, done) {
   let shown;
   const recount = async () => {
     shown = await countKeys([keys], closed);
-    return [h("p", "figure", plural(shown.keys, "key"))];
+    const hasObjects = KUBERNETES.startsWith(prefix) && (await countKeys([prefixRange(KUBERNETES)], closed)).keys > 0;
+    return [h("p", "figure", plural(shown.keys, "key")), kubernetesWarning(hasObjects ? KUBERNETES : prefix)];
   };
-  const act = async () => {
+  /** @param {boolean} acceptsChanges Whether counted keys may have new values. @returns {Promise<void>} */
+  const remove = async (acceptsChanges) => {
     if (!shown) {
       fill(amount, ...(await recount()));
       throw new Error("Check the number of keys first. Nothing was deleted.");
     }
     if (shown.keys > MAX_KEYS) throw new Error("This folder has too many keys. Use etcdctl del --prefix.");
     // No key may be deleted that was not counted.
-    const create_revision = String(BigInt(shown.revision) + 1n);
-    const compare = [{ ...rangeFields(keys), target: "CREATE", result: "LESS", create_revision }];
+    const next = String(BigInt(shown.revision) + 1n);
+    const limit = acceptsChanges ? { target: "CREATE", create_revision: next } : { target: "MOD", mod_revision: next };
+    const compare = [{ ...rangeFields(keys), result: "LESS", ...limit }];
     const success = [{ request_delete_range: rangeFields(keys) }];
     const { succeeded, responses } = await call("kv/txn", { compare, success }).finally(done);
     if (!succeeded) {
       fill(amount, ...(await recount()));
-      throw new Error("Another client has added keys meanwhile. Nothing was deleted. Check the new number.");
+      const message = "Another client has added or changed keys meanwhile. Nothing was deleted. Check the number.";
+      throw new Objection(message, "Also delete changing keys", () => remove(true));
     }
     const deleted = plural(number(responses?.[0].response_delete_range?.deleted), "key");
     tell("Deleted", h("p", "", `Deleted ${deleted} that began with `, h("strong", "mono", quote(prefix))));
   };
   const closed = ask(
-    { title: "Delete this folder?", verb: "Delete", tone: "danger", act },
+    { title: "Delete this folder?", verb: "Delete", tone: "danger", act: () => remove(false) },
     scope(prefix),
     amount,
-    kubernetesWarning(prefix),
     note(`One transaction deletes them all, ${count(MAX_KEYS)} at most. To keep a copy, export the folder first.`),
   );
   load(amount, recount());
@@ -94,29 +109,51 @@ function remainder({ pairs, prefix, done, unsure }) {
   return `The next ${plural(unsure, "key")}, from ${first} on, may or may not be written. No later key was written.`;
 }
 
+/** @param {Pair[]} pairs */
+const lacksValues = (pairs) => pairs.length > 0 && pairs.every(({ value }) => value === "");
+
+/** The ways in which a file may differ from the keys that it was made from. @param {ExportFile} file */
+function doubts({ pairs, missing }) {
+  const leased = pairs.filter((pair) => pair.hasLease).length;
+  return [
+    leased > 0 && `${plural(leased, "key")} had a lease. Imported keys have none, so they do not expire.`,
+    missing > 0 && `This file is incomplete: it lacks ${plural(missing, "key")} of its folder.`,
+    lacksValues(pairs) && "No key in this file has a value, as in the output of --keys-only.",
+  ].map((text) => text && h("p", "note warn", text));
+}
+
+/** An example of the new names. @param {ExportFile} file @param {Bytes} folder */
+function preview({ prefix, pairs }, folder) {
+  const last = pairs.at(-1);
+  if (!last) return [];
+  const [before, after] = [prefix, folder].map((start) => h("strong", "mono", quote(start + last.key)));
+  const object = pairs.find(({ key }) => (folder + key).startsWith(KUBERNETES));
+  return [h("p", "", "For example, ", before, " becomes ", after), object && kubernetesWarning(KUBERNETES)];
+}
+
 /** @param {() => void} done */
 export function importFolder(done) {
   const file = h("input", { type: "file", accept: ".json,application/json", required: true });
   const target = h("input", { className: "mono", name: "folder", spellcheck: false });
   const overwrite = h("input", { type: "checkbox", name: "overwrite" });
-  const [summary, warning] = [h("div", "stack remark"), h("div", "remark")];
+  const [summary, names] = [h("div", "stack remark"), h("div", "stack remark")];
   const progress = h("p", { className: "remark", role: "status" });
   /** @type {ReturnType<typeof readExport> | undefined} */
   let content;
   /** It stays after a failure, so that the next attempt continues it. @type {Import | undefined} */
   let work;
 
-  /** @param {Awaited<ReturnType<typeof readExport>>} content */
-  const describe = ({ prefix, pairs }) => {
-    target.value = quote(prefix);
-    warn();
-    const leased = pairs.filter((pair) => pair.hasLease).length;
-    const lasting = `${plural(leased, "key")} had a lease. Imported keys have none, so they do not expire.`;
-    return [h("p", "figure", plural(pairs.length, "key")), leased > 0 && h("p", "note warn", lasting)];
+  /** @param {ExportFile} read */
+  const describe = (read) => {
+    target.value = quote(read.prefix);
+    const showNames = () => fill(names, ...preview(read, unquote(target.value)));
+    target.oninput = showNames;
+    showNames();
+    return [h("p", "figure", plural(read.pairs.length, "key")), ...doubts(read)];
   };
-  const warn = () => fill(warning, kubernetesWarning(unquote(target.value)));
-  target.oninput = warn;
   file.onchange = () => {
+    target.oninput = null;
+    fill(names);
     content = file.files?.[0] && readExport(file.files[0]);
     if (!content) return fill(summary);
     // A slow file must not replace the description of the next one.
@@ -127,6 +164,10 @@ export function importFolder(done) {
     load(summary, described);
   };
   const act = async () => {
+    if (work || !overwrite.checked || !lacksValues((await content)?.pairs ?? [])) return write();
+    throw new Objection("This would erase the values of the keys that exist.", "Erase them", write);
+  };
+  const write = async () => {
     work ??= new Import((await content)?.pairs ?? [], unquote(target.value), overwrite.checked);
     for (const field of [file, target, overwrite]) field.disabled = true;
     try {
@@ -154,8 +195,8 @@ export function importFolder(done) {
     h("label", "", "File of an export", file),
     summary,
     h("label", "", "Into the folder", target),
-    h("label", "row", overwrite, "Overwrite keys that exist"),
-    warning,
+    names,
+    h("label", "row", overwrite, "Overwrite keys that exist, and detach their leases"),
     note(`The limits are ${LIMITS}. An import takes many transactions, so Cancel or an error leaves a part written.`),
     progress,
   );

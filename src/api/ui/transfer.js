@@ -21,11 +21,15 @@ const TOO_LARGE = /too many operations|request is too large|larger than max/;
 /** After other errors, such as a timeout, a write may still have happened. */
 const REFUSALS = [INVALID, DENIED, UNAUTHENTICATED];
 
-/** The number of keys in some ranges, at one revision. @param {KeyRange[]} ranges @param {AbortSignal} signal */
-export async function countKeys(ranges, signal) {
+/**
+ * The number of keys in some ranges, at one revision.
+ * @param {KeyRange[]} ranges @param {AbortSignal} signal
+ * @param {boolean} serializable Accepts the revision of a member that lags. Otherwise a quorum is needed.
+ */
+export async function countKeys(ranges, signal, serializable = true) {
   let [keys, revision] = [0, "0"];
   for (const one of ranges) {
-    const answer = await range({ ...rangeFields(one), count_only: true, revision }, signal);
+    const answer = await call("kv/range", { ...rangeFields(one), count_only: true, revision, serializable }, signal);
     if (revision === "0") revision = answer.header.revision ?? revision;
     keys += number(answer.count);
   }
@@ -33,12 +37,11 @@ export async function countKeys(ranges, signal) {
 }
 
 /**
- * The file of an export, in parts. All pairs are of one revision.
- * @param {Bytes} prefix @param {KeyRange[]} ranges @param {(done: number, all: number) => void} report
- * @param {AbortSignal} signal
+ * The file of an export, in parts. All pairs are of the revision at which they were counted.
+ * @param {Bytes} prefix @param {KeyRange[]} ranges @param {{ keys: number, revision: string }} counted
+ * @param {(done: number, all: number) => void} report @param {AbortSignal} signal
  */
-export async function exported(prefix, ranges, report, signal) {
-  const { keys, revision } = await countKeys(ranges, signal);
+export async function exported(prefix, ranges, { keys, revision }, report, signal) {
   const tooLarge = new Error(`This folder exceeds the limits: ${LIMITS}. Nothing was saved. Use etcdctl get --prefix.`);
   if (keys > MAX_KEYS) throw tooLarge;
   const parts = [`{"header":{"revision":${revision}},"prefix":"${btoa(prefix)}","count":${keys},"kvs":[`];
@@ -69,6 +72,12 @@ function explainCompaction(error) {
   throw isLost ? new Error(`Nothing was saved, so try again. The revision is gone: ${error.message}`) : error;
 }
 
+/** Windows PowerShell saves the output of a command as UTF-16. @param {File} file */
+async function textOf(file) {
+  const bytes = new Uint8Array(await file.arrayBuffer());
+  return new TextDecoder(bytes[0] === 0xff && bytes[1] === 0xfe ? "utf-16le" : "utf-8").decode(bytes);
+}
+
 /** Checks a whole file, so that a damaged one writes nothing. The keys lose the file's prefix. @param {File} file */
 export async function readExport(file) {
   const tooLarge = new Error(`This file exceeds the limits: ${LIMITS}.`);
@@ -77,12 +86,17 @@ export async function readExport(file) {
   /** @param {unknown} base64 @param {string} name */
   const decode = (base64, name) => {
     try {
-      if (typeof base64 === "string") return atob(base64);
+      // `atob` alone accepts most words, because it needs no padding.
+      if (typeof base64 === "string" && base64.length % 4 === 0) return atob(base64);
     } catch {}
     throw invalid(`${name} is not base64`);
   };
-  /** @type {{ prefix?: unknown, kvs?: ({ key?: unknown, value?: unknown, lease?: unknown } | null)[] } | null} */
-  const content = await new Response(file).json().catch(() => Promise.reject(invalid("it is not JSON")));
+  /** @typedef {{ key?: unknown, value?: unknown, lease?: unknown } | null} Entry */
+  /** @type {{ header?: unknown, prefix?: unknown, count?: unknown, kvs?: Entry[] } | null} */
+  const content = await textOf(file)
+    .then(JSON.parse)
+    .catch(() => Promise.reject(invalid("it is not JSON")));
+  if (content?.header && content.kvs === undefined) throw new Error("This file has no keys.");
   if (!Array.isArray(content?.kvs)) throw invalid('it has no list "kvs"');
   if (content.kvs.length > MAX_KEYS) throw tooLarge;
   const [prefix, seen] = [decode(content.prefix ?? "", "its prefix"), new Set()];
@@ -94,7 +108,8 @@ export async function readExport(file) {
     seen.add(key);
     return { key: key.slice(prefix.length), value, hasLease: Boolean(pair?.lease) };
   });
-  return { prefix, pairs };
+  // With `--limit`, etcdctl counts keys that it does not print.
+  return { prefix, pairs, missing: Math.max(Number(content.count) - pairs.length || 0, 0) };
 }
 
 /** Writes pairs in their order, one transaction after the other. It can continue after a failure. */
