@@ -15,6 +15,8 @@ use crate::servers::{Cluster, Kind, Programs, round_order};
 use crate::usage;
 
 const MEMORY_MIB: u32 = 512;
+/// The load tool needs several seconds to prepare 1000 values of 1 MB. A shorter flood may end before its first request.
+const MIN_SECONDS: f64 = 15.0;
 const FILL: [&str; 7] = ["fill", "--keys", "100000", "--value-size", "1000", "--clients", "200"];
 const QUIET: [&str; 7] = ["put", "--clients", "20", "--connections", "1", "--rate", "100"];
 const METHOD: &str = "One member has 512 MiB and 100 MB of data. One client floods it from a process with low priority. \
@@ -69,8 +71,11 @@ impl Drop for Flood {
 }
 
 /// # Errors
-/// A server does not start, or cannot be filled.
+/// The floods are too short, or a server does not start or cannot be filled.
 pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
+    if options.seconds < MIN_SECONDS {
+        return Err(format!("a short flood may never reach the server: use --seconds {MIN_SECONDS}"));
+    }
     let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
     let mut cases = Vec::new();
     for round in 0..options.rounds {

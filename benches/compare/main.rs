@@ -8,7 +8,7 @@
 //! cargo bench --bench compare -- --store                  # memory, disk and restart of a full store
 //! cargo bench --bench compare -- --kubernetes             # the load of a control plane
 //! cargo bench --bench compare -- --busy-host              # long work while other programs use all cores
-//! cargo bench --bench compare -- --floods                 # one client floods a server with little memory
+//! cargo bench --bench compare -- --floods --seconds 15    # one client floods a server with little memory
 //! cargo bench --bench compare -- --limits                 # limits of Decklog itself, without etcd
 //! ```
 //!
