@@ -25,8 +25,9 @@ path = "../../tests/fuzz/fuzzer.rs"
 [dependencies]
 decklog.path = "../.."
 libfuzzer-sys = "0.4.9"
-tokio = "1"
-$(grep -E '^(aws-lc-rs|base64|bytes|futures-util|prost|prost-reflect|rcgen|tempfile) =' Cargo.toml)
+$(grep '^tempfile =' Cargo.toml)
+# A target may use any dependency of the library. They are all built anyway.
+$(awk '/^\[/ { inside = $0 == "[dependencies]"; next } inside' Cargo.toml)
 
 # The targets never call most dependencies, so optimizing them would only lengthen the build.
 [profile.dev]
