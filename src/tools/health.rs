@@ -24,7 +24,7 @@ const MAX_ANSWER_BYTES: usize = 64 << 10;
 #[derive(Debug, Parser)]
 #[command(name = "decklog health")]
 struct Options {
-    /// URL of the server: http://host:port, https://host:port or unix:///path.
+    /// The server: http://host:port, https://host:port, unix:///path, or host:port, which uses TLS if a flag of TLS is set.
     #[arg(long, default_value = "http://127.0.0.1:2379")]
     endpoint: String,
     /// Time limit in seconds, including the time to connect.
@@ -78,7 +78,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 }
 
 fn check(options: &Options) -> Result<Url, Error> {
-    let url = Url::parse(&options.endpoint)?;
+    let url = endpoint_url(&options.endpoint, options.tls.asks_for_tls())?;
     let target = Target::of(url.as_str()).ok_or_else(|| UrlError::Scheme(options.endpoint.clone()))?;
     let time = Duration::try_from_secs_f64(options.timeout).ok().filter(|time| !time.is_zero());
     let time = time.ok_or(Error::Timeout(options.timeout))?;
@@ -93,6 +93,18 @@ fn check(options: &Options) -> Result<Url, Error> {
     let answer = answer.map_err(failed)?;
     check_answer(&url, &answer)?;
     Ok(url)
+}
+
+/// As for etcdctl, an endpoint may lack its scheme.
+fn endpoint_url(endpoint: &str, asks_for_tls: bool) -> Result<Url, UrlError> {
+    match Url::parse(endpoint) {
+        Err(UrlError::Scheme(address)) if !address.contains("://") => {
+            let scheme = if asks_for_tls { "https" } else { "http" };
+            let host = if address.starts_with(':') { "localhost" } else { "" };
+            Url::parse(&format!("{scheme}://{host}{address}"))
+        }
+        parsed => parsed,
+    }
 }
 
 async fn ask(target: &Target, tls: &Tls) -> std::io::Result<Response<Bytes>> {
@@ -117,6 +129,19 @@ mod tests {
         let url = Url::parse("http://127.0.0.1:2379").expect("a URL");
         let answer = Response::builder().status(status).body(body.into()).expect("a valid status");
         check_answer(&url, &answer).map_or_else(|error| error.to_string(), |()| format!("{url} is healthy"))
+    }
+
+    #[test]
+    fn an_endpoint_without_a_scheme_follows_the_flags() {
+        let url =
+            |endpoint, asks_for_tls| endpoint_url(endpoint, asks_for_tls).map(|url| url.to_string()).ok();
+        assert_eq!(url("[::1]:2379", false).as_deref(), Some("http://[::1]:2379"));
+        assert_eq!(url(" a:2379 ", true).as_deref(), Some("https://a:2379"));
+        assert_eq!(url(":2379", false).as_deref(), Some("http://localhost:2379"));
+        assert_eq!(url("http://a:2381", true).as_deref(), Some("http://a:2381"));
+        // A mistyped scheme must not mean plain text.
+        assert_eq!(url("htps://a:2379", false), None);
+        assert_eq!(url("", false), None);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use clap::{Args, Parser};
 use tokio::time::{Instant, sleep};
 
 use crate::base::version::oldest_mixing_etcd;
+use crate::client_error::ClientError;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
 use crate::tools::{table, terminal};
 use crate::wire::etcdserverpb as pb;
@@ -66,6 +67,8 @@ enum Error {
     Client(#[from] client::Error),
     #[error(transparent)]
     Runtime(#[from] std::io::Error),
+    #[error("authentication is on, so the members refuse ({0}): add --user root")]
+    NoLogin(client::Error),
     #[error("nothing was changed: {}", .0.join("; "))]
     NotReady(Vec<String>),
     #[error("member {0} has not applied the change yet; check it, and run this command again")]
@@ -95,7 +98,12 @@ impl Step {
         | Self::Finish(cluster)
         | Self::Back { cluster, .. }) = self;
         let client = cluster.connection.client(terminal::ask_password).await?;
-        let mut survey = Survey::of(&client).await?;
+        let mut survey = Survey::of(&client).await.map_err(|error| match &error {
+            client::Error::Refused(status) if status.message() == ClientError::UserEmpty.text() => {
+                Error::NoLogin(error)
+            }
+            _ => Error::Client(error),
+        })?;
         let text = match self {
             Self::Check(_) => return check(&mut survey).await,
             Self::Status { hash, .. } => {

@@ -33,6 +33,7 @@ async fn probe_reports_the_health_in_one_line() {
     let server = Server::start(decklog_program(), &[]).await;
     let url = server.launch.client_url();
     assert_eq!(probe(&["--endpoint", &url]), healthy(&url));
+    assert_eq!(probe(&["--endpoint", url.trim_start_matches("http://")]), healthy(&url));
     let raise =
         AlarmRequest { action: AlarmAction::Activate.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
     MaintenanceClient::new(server.channel.clone()).alarm(raise).await.expect("the alarm is raised");

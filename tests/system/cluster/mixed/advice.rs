@@ -104,6 +104,7 @@ async fn the_way_back_names_its_conditions() {
     for words in ["ctl user add root:root", "ctl user grant-role root root", "ctl auth enable"] {
         expect(urls, words, true, "").await;
     }
+    expect(urls, "move status", false, "user name is empty): add --user root").await;
     for words in ["move back --to 3.6 --user=root:root", "move status --user=root:root"] {
         expect(urls, words, true, "Authentication is on, so the two programs cannot mix: stop all").await;
     }
