@@ -8,8 +8,8 @@
 #   bug     the wrong behaviour
 #   known   the project or issue where it was found first
 #   test    the arguments of `cargo test`
-#   env     the first seed and the number of seeds
-#   found   for a rare bug, the number of seeds until a test found it
+#   env     the first seed and the number of seeds. Every change of a simulation changes what its seeds do, so take
+#           about three times as many as the table reports.
 #
 # All patches are applied together to a copy of HEAD in target/bugs, which is built once. DECKLOG_BUG enables one of
 # them by its number. Without it every test must pass, and with it the test of that bug must fail.
@@ -72,7 +72,7 @@ for patch in "${patches[@]}"; do
   name=$(basename "$patch" .patch) test=$(field "$patch" test) env=$(field "$patch" env)
   [ -n "$test" ] || continue # 00-switch.patch has no test
   if [ -n "$list" ]; then
-    row "$patch" "$(field "$patch" found)"
+    row "$patch" "not tried"
     continue
   fi
   if [ -z "${sound[$test $env]:-}" ]; then

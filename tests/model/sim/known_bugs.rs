@@ -1,7 +1,7 @@
 //! One short test for each known bug. The numbers are issues of etcd and TiKV.
 
 use decklog::command::Kind;
-use decklog::consensus::ConsensusError;
+use decklog::consensus::{ConsensusError, KeptLogLimit, Message, MessageType};
 use decklog::ids::Revision;
 use decklog::storage::disk::Fault;
 use decklog::wire::etcdserverpb as pb;
@@ -144,4 +144,32 @@ fn a_removed_leader_first_informs_the_remaining_members() {
     assert!(script.knows_removed(1, 2) && script.knows_removed(2, 2));
     script.crash(2);
     script.lead(1);
+}
+
+/// A member that lost its leader right after a snapshot campaigned from its old log position. The log no longer had
+/// that position, so raft panicked.
+#[test]
+fn a_member_can_campaign_right_after_a_snapshot() {
+    let mut script = Script::new(3);
+    script.lead(3);
+    script.process(3).node.keep_log(KeptLogLimit::for_all(0));
+    for _ in 0..20 {
+        let put = pb::PutRequest { key: "a".into(), value: vec![0; 1000].into(), ..Default::default() };
+        drop(script.process(3).propose(&Kind::Put(put).into()));
+        script.settle(|message| message.to != 1);
+    }
+    script.process(3).persist();
+    script.process(3).cut_log().expect("the log works");
+    for _ in 0..ELECTION_TICKS {
+        script.process(3).node.tick();
+        script.settle(|_| true);
+    }
+    let snapshot = script.snapshots.pop().expect("member 1 needs a snapshot");
+    assert!(script.process(1).receive_snapshot(&snapshot));
+    script.run(1);
+    assert_eq!(script.process(1).applied(), script.process(3).applied());
+    // These ticks come before the next run, which would tell raft the applied index.
+    (0..2 * ELECTION_TICKS).for_each(|_| script.process(1).node.tick());
+    let kinds: Vec<_> = script.run(1).iter().map(Message::get_msg_type).collect();
+    assert!(kinds.contains(&MessageType::MsgRequestPreVote), "member 1 does not campaign: {kinds:?}");
 }

@@ -9,7 +9,9 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::log::member_change::Kind as Change;
 
 use super::disks::Disks;
-use super::process::{Answer, ELECTION_TICKS, InitialCluster, Outgoing, Process, RunOutput};
+use super::process::{
+    Answer, ELECTION_TICKS, InitialCluster, Outgoing, Process, RunOutput, SnapshotInTransit,
+};
 
 /// See the module. The ids of the members begin with 1.
 pub struct Script {
@@ -17,6 +19,8 @@ pub struct Script {
     disks: Vec<Disks>,
     processes: Vec<Option<Process>>,
     starts: u64,
+    /// Snapshots that leaders have sent. The test delivers them.
+    pub snapshots: Vec<SnapshotInTransit>,
 }
 
 impl Script {
@@ -24,7 +28,7 @@ impl Script {
         let members: Vec<_> = (1..=size).map(|id| pb::Member { id, ..pb::Member::default() }).collect();
         let disks = members.iter().map(|_| Disks::default()).collect();
         let processes = members.iter().map(|_| None).collect();
-        let mut script = Self { members, disks, processes, starts: 0 };
+        let mut script = Self { members, disks, processes, starts: 0, snapshots: Vec::new() };
         (1..=size).for_each(|id| script.start(id));
         script
     }
@@ -56,7 +60,9 @@ impl Script {
     pub fn run(&mut self, id: u64) -> Vec<Message> {
         let mut outgoing = Outgoing::new(&self.disks[Self::index(id)]);
         if let Some(process) = &mut self.processes[Self::index(id)] {
-            process.run(&mut outgoing, false, &mut RunOutput::default()).expect("no fault is injected here");
+            let mut output = RunOutput::default();
+            process.run(&mut outgoing, false, &mut output).expect("no fault is injected here");
+            self.snapshots.append(&mut output.snapshots);
         }
         outgoing.messages
     }
