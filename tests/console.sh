@@ -19,4 +19,11 @@ if [[ -x $web/bin/biome ]]; then
 else
   echo "SKIPPED types and style of the console: micromamba is missing"
 fi
-exec "$DECKLOG_PEERS/selenium/bin/python" -m unittest discover --verbose -s console -t . "${@:2}"
+
+# Chromium aborts its requests whenever a network interface appears, even those to loopback. Each start of a container
+# adds one, so the tests get their own network if this user may make one.
+own_network=()
+if unshare --net true 2>/dev/null; then
+  own_network=(unshare --net sh -c 'ip link set lo up && exec "$@"' sh)
+fi
+exec "${own_network[@]}" "$DECKLOG_PEERS/selenium/bin/python" -m unittest discover --verbose -s console -t . "${@:2}"

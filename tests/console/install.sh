@@ -3,7 +3,7 @@
 #
 #   tests/console/install.sh DIR
 #
-# Chromium, its driver and jq are installed as Debian packages, which needs root or sudo. The rest goes into DIR: Prometheus
+# Chromium, its driver, jq and ip are installed as Debian packages, which needs root or sudo. The rest goes into DIR: Prometheus
 # from Debian, selenium from PyPI, and TypeScript and Biome from conda-forge if micromamba exists.
 set -euo pipefail
 mkdir -p "${1:?usage: tests/console/install.sh DIR}/bin"
@@ -13,11 +13,12 @@ trap 'rm -rf "$work"' EXIT
 as_root=()
 [[ $(id -u) == 0 ]] || as_root=(sudo)
 
-if ! command -v chromedriver >/dev/null || ! command -v jq >/dev/null || [[ ! -x $dir/bin/promtool ]]; then
+has_packages() { hash chromedriver ip jq 2>/dev/null; }
+if ! has_packages || [[ ! -x $dir/bin/promtool ]]; then
   "${as_root[@]}" apt-get update -qq
 fi
-if ! command -v chromedriver >/dev/null || ! command -v jq >/dev/null; then
-  "${as_root[@]}" apt-get install -qq --yes --no-install-recommends chromium chromium-driver jq openssl >/dev/null
+if ! has_packages; then
+  "${as_root[@]}" apt-get install -qq --yes --no-install-recommends chromium chromium-driver iproute2 jq openssl >/dev/null
 fi
 if [[ ! -x $dir/bin/promtool ]]; then
   # An installation would start Prometheus as a service. From Debian 13 on, promtool has its own package.
