@@ -59,6 +59,16 @@ class KeysPage(PageTest):
         self.see("No keys.")
         until("pause", flood)
 
+    def test_leases_have_the_ids_of_etcdctl(self) -> None:
+        for lease, shown in [("255", "00000000000000ff"), ("-5", "-000000000000005")]:
+            self.member.call("lease/grant", {"ID": lease, "TTL": 600})
+            self.assertIn(shown, self.member.ctl("lease", "list").split())
+            self.member.put(lease, "", lease)
+            self.open(lease)
+            self.see(shown, "a.mono")
+            self.click("Leases")
+            self.see(shown, "td")
+
     def test_an_edit_never_overwrites_another_change(self) -> None:
         lease = self.member.call("lease/grant", {"TTL": 600})["ID"]
         self.member.put("colour", "blue", lease)

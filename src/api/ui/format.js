@@ -33,5 +33,11 @@ export function duration(seconds) {
 /** @param {number} part */
 export const percent = (part) => (part > 0 && part < 0.001 ? "< 0.1 %" : `${Number((part * 100).toFixed(1))} %`);
 
-/** The id of a member or lease, as etcdctl prints it. @param {string | undefined} decimal */
+/** The id of a member or cluster, as etcdctl prints it. @param {string | undefined} decimal */
 export const hexId = (decimal) => BigInt(decimal ?? 0).toString(16);
+
+/** The id of a lease, as etcdctl prints it: 16 characters, with the sign. @param {string} decimal */
+export function leaseId(decimal) {
+  const hex = hexId(decimal);
+  return hex.startsWith("-") ? `-${hex.slice(1).padStart(15, "0")}` : hex.padStart(16, "0");
+}

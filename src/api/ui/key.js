@@ -4,7 +4,7 @@ import { range } from "./api.js";
 import { quote } from "./bytes.js";
 import { badge, button, choice, fill, h, note, patch, pause, problem, route } from "./dom.js";
 import { edit, remove } from "./edit.js";
-import { count, hexId, number, size } from "./format.js";
+import { count, leaseId, number, size } from "./format.js";
 import { historyView } from "./history.js";
 import { valueView } from "./value.js";
 
@@ -118,6 +118,6 @@ function facts({ value = "", version, create_revision, mod_revision, lease }) {
     fact("Version", count(number(version))),
     fact("Created at revision", count(number(create_revision))),
     fact("Changed at revision", count(number(mod_revision))),
-    fact("Lease", lease ? h("a", { className: "mono", href: route("leases", { id: lease }) }, hexId(lease)) : "none"),
+    fact("Lease", lease ? h("a", { className: "mono", href: route("leases", { id: lease }) }, leaseId(lease)) : "none"),
   );
 }

@@ -2,7 +2,7 @@
 
 import { call, DENIED, unless } from "./api.js";
 import { badge, h, heading, keyLink, meter, note, paged, polled, route, table } from "./dom.js";
-import { count, duration, hexId, number, plural } from "./format.js";
+import { count, duration, leaseId, number, plural } from "./format.js";
 
 const KEYS_IN_LIST = 3;
 const KEYS_OF_ONE = 200;
@@ -40,7 +40,7 @@ export function showLeases(params, signal) {
 /** @param {string} id @param {number} maxKeys @param {AbortSignal} signal */
 async function row(id, maxKeys, signal) {
   const { TTL, grantedTTL, keys = [] } = await call("lease/timetolive", { ID: id, keys: true }, signal);
-  const link = h("a", { className: "mono whole", href: route("leases", { id }) }, hexId(id));
+  const link = h("a", { className: "mono whole", href: route("leases", { id }) }, leaseId(id));
   const [left, granted] = [number(TTL), number(grantedTTL)];
   if (left < 0) return [link, badge("ended"), "", "", ""];
   const shown = keys.map(atob).sort().slice(0, maxKeys);
