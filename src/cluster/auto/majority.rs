@@ -58,10 +58,9 @@ pub(crate) fn without_leader(cluster: u64, answers: &[PeerAnswer]) -> MajorityVe
     ))
 }
 
-/// Whether a majority of the voters in a view answers, and has not removed its member.
+/// Whether a majority of the voters in a view answers, and has not dropped its member.
 fn is_in_majority(view: &ClusterView, answers: &[PeerAnswer]) -> bool {
-    let accepts =
-        |answer: &&PeerAnswer| answer.view().is_some_and(|other| !other.removed.contains(&view.own));
+    let accepts = |answer: &&PeerAnswer| answer.view().is_some_and(|other| !other.has_dropped(view.own));
     let is_present =
         |voter: &&ListedMember| answers.iter().filter(accepts).any(|it| it.is_from(view.cluster, voter));
     view.voters().filter(is_present).count() > view.voters().count() / 2

@@ -109,6 +109,19 @@ impl ClusterView {
     pub fn is_confirmed(&self) -> bool {
         matches!(self.leader, Leadership::Confirmed(_))
     }
+
+    /// Whether this view has no trace of a member that was added before the question. A current view of the same
+    /// history would list it, or have removed it.
+    pub fn has_forgotten(&self, id: u64) -> bool {
+        self.is_confirmed() && self.member(id).is_none() && !self.removed.contains(&id)
+    }
+
+    /// Whether the cluster has continued without this member. A survivor that continued alone has removed the members
+    /// that it knew, and forgotten any that were added while it lagged. A cluster that has removed nobody is no such
+    /// survivor: it was founded or restored again with the same id.
+    pub fn has_dropped(&self, id: u64) -> bool {
+        self.removed.contains(&id) || (self.has_forgotten(id) && !self.removed.is_empty())
+    }
 }
 
 impl ListedMember {

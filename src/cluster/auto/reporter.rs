@@ -104,7 +104,7 @@ impl Reporter {
                 tokio::select! {
                     verdict = self.judge(&tls) => {
                         let reason = match verdict {
-                            MajorityVerdict::Led(view) if view.removed.contains(&self.own.0) => {
+                            MajorityVerdict::Led(view) if view.has_dropped(self.own.0) => {
                                 return peers.note_removal();
                             }
                             MajorityVerdict::Missing(why) => why,

@@ -15,9 +15,12 @@ pub(crate) enum ReturnVerdict {
 /// Judges the start of the member `own` by the answers from the peer URLs of the other members that it knows. Silence
 /// never delays a start, because a whole cluster must be able to start at once.
 pub(crate) fn judge_return(cluster: u64, own: u64, answers: &[PeerAnswer]) -> ReturnVerdict {
-    let ours = || answers.iter().filter_map(PeerAnswer::view).filter(|view| view.cluster == cluster);
+    // A cluster that was founded or restored again may have the same id.
+    let is_ours =
+        |view: &&ClusterView| view.cluster == cluster && (view.has_dropped(own) || !view.has_forgotten(own));
+    let ours = || answers.iter().filter_map(PeerAnswer::view).filter(is_ours);
     // A member that was forced by mistake must not end a majority that still has each other.
-    if ours().any(|view| !view.removed.contains(&own)) {
+    if ours().any(|view| !view.has_dropped(own)) {
         return ReturnVerdict::Start;
     }
     if ours().next().is_some() {
@@ -71,6 +74,16 @@ mod tests {
         assert_eq!(judge_return(CLUSTER, OWN, std::slice::from_ref(&forced)), ReturnVerdict::Removed);
         let accepting = answer(URL, CLUSTER, &[], Leadership::Absent);
         assert_eq!(judge_return(CLUSTER, OWN, &[forced, accepting]), ReturnVerdict::Start);
+    }
+
+    #[test]
+    fn only_a_current_view_can_forget_a_member() {
+        let verdict = |removed, leader| judge_return(CLUSTER, OWN, &[answer(URL, CLUSTER, removed, leader)]);
+        assert_eq!(verdict(&[5], Leadership::Confirmed(1)), ReturnVerdict::Removed);
+        assert_eq!(verdict(&[5], Leadership::Absent), ReturnVerdict::Start);
+        assert_eq!(verdict(&[5], Leadership::Unknown), ReturnVerdict::Start);
+        // The data here may be the only real one, so it is not set aside.
+        assert!(matches!(verdict(&[], Leadership::Confirmed(1)), ReturnVerdict::Wait(_)));
     }
 
     #[test]

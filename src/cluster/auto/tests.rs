@@ -143,13 +143,13 @@ impl SimulatedCluster {
         }
         self.has_faults = false;
         self.cuts.clear();
-        if self.becomes_complete() || (self.empty_obsolete_directories() && self.becomes_complete()) {
+        if self.recovers() {
             self.count("runs without a lost majority");
         } else {
             assert!(!self.majority_survives(None), "a majority has its data, but {}", self.describe());
             self.follow_advice();
             self.empty_obsolete_directories();
-            assert!(self.becomes_complete(), "the operator has followed the advice, but {}", self.describe());
+            assert!(self.recovers(), "the operator has followed the advice, but {}", self.describe());
         }
         self.coverage
     }
@@ -339,6 +339,11 @@ impl SimulatedCluster {
         !survivors.is_empty()
             && last.is_majority(&ids)
             && survivors.iter().all(|(_, it)| it.is_majority(&ids))
+    }
+
+    /// An obsolete directory may show only now, when a growth starts its host again.
+    fn recovers(&mut self) -> bool {
+        self.becomes_complete() || (self.empty_obsolete_directories() && self.becomes_complete())
     }
 
     fn becomes_complete(&mut self) -> bool {

@@ -68,7 +68,7 @@ impl SimulatedCluster {
         }
         let Some(leader) = self.leader_of(host) else {
             match self.verdict(host) {
-                MajorityVerdict::Led(view) if view.removed.contains(&own.id) => self.note_removal(host),
+                MajorityVerdict::Led(view) if view.has_dropped(own.id) => self.note_removal(host),
                 _ if self.random.random_ratio(1, 6) => self.campaign(host),
                 _ => {}
             }

@@ -87,3 +87,41 @@ async fn a_code_is_ignored_when_the_majority_is_back() {
     assert_eq!(hosts.members(0).await, before);
     hosts.check(&[0, 1, 2], &["first", "second"]).await;
 }
+
+#[tokio::test]
+async fn members_that_the_survivor_never_knew_return() {
+    let mut hosts = Hosts::new(5, 5, &[FAST]);
+    hosts.start_until_ready(&[0, 1, 2, 3, 4]).await;
+    hosts.put(0, "first").await;
+    hosts.kill(&[0]);
+    for host in [1, 2, 3] {
+        hosts.lose_data(&[host]);
+        hosts.start_until_ready(&[host]).await;
+    }
+    hosts.put(1, "lost").await;
+    hosts.kill(&[1, 2, 3, 4]);
+    hosts.start(&[0]);
+    let flag = flag_in(&hosts.until_waiting(0, "m-4 does not answer").await);
+    hosts.add_flag(&flag);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "second").await;
+    // The survivor could not remove their new ids. Together they are a majority of the old cluster.
+    hosts.start_until_ready(&[1, 2, 3]).await;
+    hosts.check(&[0, 1, 2, 3], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn a_running_member_learns_that_it_was_forgotten() {
+    let mut hosts = Hosts::founded(4, &[FAST]).await;
+    hosts.kill(&[0]);
+    hosts.start_until_ready(&[3]).await;
+    hosts.kill(&[1, 2]);
+    hosts.start(&[0]);
+    let flag = flag_in(&hosts.until_waiting(0, "m-2 does not answer").await);
+    hosts.add_flag(&flag);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "second").await;
+    hosts.until_logged(3, "set the data of the removed member aside").await;
+    hosts.until_ready(&[3]).await;
+    hosts.check(&[0, 3], &["first", "second"]).await;
+}
