@@ -119,10 +119,9 @@ impl Dispatcher {
         let mut call = Call::begin(self.metrics.clone(), rpc, guard);
         let mut observation = Observation::new(self, caller.clone(), call.began);
         observation.begin(&mut request);
+        // Also with authentication off: a lagging member may learn at the read barrier that it is on.
+        observation.token = token_header(request.headers()).cloned();
         let this = &*observation.dispatcher;
-        if this.services.auth.guard.auth.is_enabled() {
-            observation.token = token_header(request.headers()).cloned();
-        }
         let CallOptions { timeout, is_compressed, wants_leader, version, .. } =
             match this.options(&request, &mut call) {
                 Ok(options) => options,

@@ -1,4 +1,5 @@
-//! A token that has ended stays ended, also if a member that lags still accepts it.
+//! Tokens at a member that lags. A new one counts at once. One that has ended stays ended, also if that member still
+//! accepts it.
 
 use decklog::wire::v3lockpb::LockRequest;
 use decklog::wire::v3lockpb::lock_client::LockClient;
@@ -98,6 +99,30 @@ async fn an_ended_token_changes_nothing_through_lagging_members() {
         LeaseClient::new(endpoint.clone()).lease_leases(list).await
     });
     assert_eq!(leases.await.get_ref().leases.len(), [OWN_LEASE, OTHERS_LEASE].len());
+}
+
+#[tokio::test]
+async fn a_token_may_arrive_before_authentication_is_applied() {
+    let cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"])).await;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    let (at_leader, at_follower) = (channel(&cluster.urls()[leader]), channel(&cluster.urls()[follower]));
+    read_locally(&at_follower, "").await.expect("the follower serves");
+    for other in [leader, (leader + 2) % 3] {
+        cluster.network.set(other, follower, Link { is_blocked: true, ..Link::default() });
+    }
+    prepare(&at_leader).await.expect("users and keys are created");
+    let token = log_in(&at_leader, "part").await.expect("the password is correct");
+    let (answer, ()) = tokio::join!(read(&at_follower, &token), async {
+        // This read follows the other one on their connection.
+        read_locally(&at_follower, "").await.expect("the follower still needs no login");
+        cluster.network.heal();
+    });
+    match answer {
+        Ok(count) => assert_eq!(count, 1),
+        // Only a very slow machine gets here.
+        Err(refused) => assert_eq!(refused.code(), Code::Unavailable, "{refused}"),
+    }
 }
 
 /// A client may send the headers of a call with a good token, and its message much later.
