@@ -26,6 +26,8 @@ const BYTES_PER_ANSWER: f64 = 12e6;
 async fn start_call(server: &Server, method: &str, request: &impl Message) -> RecvStream {
     let address = format!("127.0.0.1:{}", server.launch.client_port);
     let connection = TcpStream::connect(&address).await.expect("the server listens");
+    // As in every gRPC client. Otherwise updates of the window wait for delayed acknowledgements, 40 ms each.
+    connection.set_nodelay(true).expect("every socket has this option");
     let (mut client, connection) = h2::client::handshake(connection).await.expect("the server speaks HTTP/2");
     tokio::spawn(connection);
     let call = Request::post(format!("http://{address}/etcdserverpb.KV/{method}"))
@@ -93,9 +95,13 @@ async fn large_answers_take_little_memory_and_survive_compaction() {
     kv.put(pb::PutRequest { key: "new".into(), ..Default::default() }).await.expect("the server answers");
     let compaction = pb::CompactionRequest { revision: revision + 1, physical: false };
     kv.compact(compaction).await.expect("the server answers");
-    let mut answers = futures_util::future::join_all(ranges.into_iter().take(3).map(read_answer)).await;
-    let mut operations = read_answer::<pb::TxnResponse>(txns.remove(0)).await.responses;
-    operations.push(read_answer::<pb::TxnResponse>(txns.pop().expect("an answer")).await.responses.remove(0));
+    // All are read at the same time, because a compaction waits only 30 s for an answer that nobody reads.
+    let (mut answers, read_only, written) = tokio::join!(
+        futures_util::future::join_all(ranges.into_iter().take(3).map(read_answer)),
+        read_answer::<pb::TxnResponse>(txns.remove(0)),
+        read_answer::<pb::TxnResponse>(txns.pop().expect("an answer")),
+    );
+    let operations = read_only.responses.into_iter().chain(written.responses.into_iter().take(1));
     for operation in operations {
         let Some(Response::ResponseRange(range)) = operation.response else { panic!("not a range") };
         answers.push(range);
