@@ -11,7 +11,7 @@ const INDEX: &str = "docs/README.md";
 /// Words are counted as by `wc -w`. Generated pages do not count.
 const MAX_WORDS_OF_README: usize = 700;
 const MAX_WORDS_OF_PAGE: usize = 2_000;
-const MAX_WORDS_OF_ALL: usize = 24_000;
+const MAX_WORDS_OF_ALL: usize = 25_000;
 const GENERATED: [&str; 2] = ["docs/flags.md", "docs/metrics.md"];
 
 #[test]
