@@ -88,7 +88,7 @@ class Folders(PageTest):
         self.choose(file.read_text())
         self.see("32 keys 1 key had a lease", "dialog")
         self.click("Import", "dialog button")
-        self.finish("Wrote 31 of 32 keys, and skipped 1 that existed.")
+        self.finish("Wrote 31 of 32 keys into app/, and skipped 1 that existed.")
         self.assertEqual(pairs(member, "app/"), {**content, b"n/00": b"kept"})
 
         member.put("copy/n/00", "replaced")
@@ -98,7 +98,7 @@ class Folders(PageTest):
         self.type("[name=folder]", "copy/")
         self.find("[name=overwrite]").click()
         self.click("Import", "dialog button")
-        self.finish("Wrote 32 of 32 keys.")
+        self.finish("Wrote 32 of 32 keys into copy/.")
         self.assertEqual(pairs(member, "copy/"), content)
 
     def test_a_folder_survives_on_a_member(self) -> None:
@@ -124,6 +124,7 @@ class Folders(PageTest):
 
         self.click("Import")
         self.choose(file_of([*(f"paint/{number:03}" for number in range(150)), "vault/key"]))
+        self.see("151 keys", "dialog")
         self.click("Import", "dialog button")
         self.see("denied. Wrote 100 of 151 keys. The file's keys from paint/100 on were not written.", "dialog")
         self.assertEqual(len(pairs(member, "paint/", "--user=root:secret")), 101)
@@ -140,12 +141,46 @@ class Folders(PageTest):
         self.see("app/a becomes /registry/app/a This goes past the API server", "dialog")
         self.choose(member.ctl("get", "--prefix", "app/", "--write-out=json", "--keys-only"))
         self.see("No key in this file has a value", "dialog")
+        self.find("[name=folder]").clear()
         self.find("[name=overwrite]").click()
         self.click("Import", "dialog button")
         self.see("would erase the values", "dialog")
         self.assertEqual(member.get("app/a"), b"kept")
         self.click("Erase them", "dialog button")
         self.finish("Wrote 3 of 3 keys.")
+
+    def test_an_import_keeps_the_typed_folder(self) -> None:
+        member = self.machine.member()
+        member.put("/app/v1/db", "kept")
+        self.driver.get(f"{member.page}#/keys")
+        self.click("Import")
+        self.type("[name=folder]", "/staging")
+        self.find("[name=overwrite]").click()
+        self.choose(json.dumps({"prefix": encoded("/app/v1/"), "kvs": [{"key": encoded("/app/v1/db"), "value": "true"}]}))
+        self.see("becomes /stagingdb /staging does not end with /", "dialog")
+        self.see("1 value is not text", "dialog")
+        self.see(r"/app/v1/db = \xb6\xbb\x9e", "dialog")
+        self.find("[name=folder]").send_keys("/")
+        self.see("becomes /staging/db Overwrite", "dialog")
+        self.click("Import", "dialog button")
+        self.finish("Wrote 1 of 1 key into /staging/.")
+        self.assertEqual(pairs(member, "/"), {b"app/v1/db": b"kept", b"staging/db": b"\xb6\xbb\x9e"})
+
+    def test_the_actions_follow_the_selection(self) -> None:
+        member = self.machine.member()
+        member.put_all(["prod/b", "prod2/c", "scratch/a"])
+        self.driver.get(f"{member.page}#/keys?key=scratch/a")
+        self.see_all(["scratch/"], ".node.chosen .name")
+        for label, folder in [("prod/", "prod/"), ("a", "scratch/"), ("b", "prod/")]:
+            self.click(label, ".node")
+            self.see_all([f"{folder} Export Delete folder"], ".folder-actions")
+            self.see_all([folder], ".node.chosen .name")
+        self.driver.back()
+        self.see_all(["scratch/ Export Delete folder"], ".folder-actions")
+        self.type("[name=prefix]", "prod")
+        self.click("Delete folder")
+        self.see("prod does not end with /, so this includes folders such as prod2/. 2 keys", "dialog")
+        self.confirm("Cancel")
 
     def test_a_deletion_warns_of_kubernetes_below_it(self) -> None:
         member = self.machine.member()
@@ -173,7 +208,7 @@ class Folders(PageTest):
         self.driver.get(f"{member.page}#/keys")
         self.click("Import")
         for text, cause in [
-            ('{"kvs": [', "it is not JSON"),
+            ('{"kvs":\n[', "is not JSON. Line 2, column 2: Expected a value."),
             ("null", 'it has no list "kvs"'),
             ('{"kvs": [{"key": "YQ=="}, {"key": "Yg==", "value": "?"}]}', "value 2 is not base64"),
             ('{"kvs": [{"key": "app/db"}]}', "key 1 is not base64"),

@@ -148,6 +148,11 @@ class KeysPage(PageTest):
         self.click("Save")
         self.see("The old value is JSON", "dialog")
         self.assertEqual(self.member.get("json"), indented)
+        self.find("textarea").send_keys("1}")
+        self.see("Valid JSON", "dialog")
+        self.see_all([""], "dialog .fault")
+        self.type("textarea", '{"broken": ')
+        self.click("Save")
         self.confirm("Write it anyway")
         self.assertEqual(self.member.get("json"), b'{"broken": ')
 

@@ -57,7 +57,7 @@ class Search(PageTest):
         self.click("Search further")
         self.see_all(PODS[:200], ".node")
         self.type("[name=prefix]", "vault/")
-        self.see("0 matches in 0 keys.", ".matches")
+        self.see("0 matches in 0 keys. Only names are searched, not values.", ".matches")
 
     def expect_limits(self, send: Send) -> None:
         responses = steps(send, b"web-", b"paint/", b"paint0", limit=1 << 40)

@@ -26,9 +26,12 @@ export function ask({ title, verb, tone = "primary", act }, ...children) {
   const form = h("form", "stack", h("h2", "", title), ...children, fault, h("div", "row end", cancel, submit));
   const dialog = h("dialog", { ariaLabel: title }, form);
   let hasInput = false;
+  /** A difference to another value helps while the user edits. Any other report is about the earlier input. */
+  let hasDetails = false;
 
   /** @param {unknown} error */
   const report = (error) => {
+    hasDetails = error instanceof Objection && error.details.length > 0;
     if (!(error instanceof Objection)) return fill(fault, problem(error));
     const overrule = button(error.verb, () => run(error.overrule), "danger");
     fill(fault, problem(error), ...error.details, h("div", "row", overrule));
@@ -50,6 +53,7 @@ export function ask({ title, verb, tone = "primary", act }, ...children) {
 
   form.oninput = () => {
     hasInput = true;
+    if (!hasDetails) fill(fault);
   };
   form.onsubmit = (event) => {
     event.preventDefault();

@@ -1,7 +1,7 @@
 // The dialogs that export, import and delete a folder: all keys that begin with a prefix.
 
 import { ApiError, call, DENIED, UNAUTHENTICATED } from "./api.js";
-import { prefixRange, quote, rangeFields, unquote } from "./bytes.js";
+import { prefixRange, quote, rangeFields, toText, unquote } from "./bytes.js";
 import { ask, Objection, tell } from "./dialog.js";
 import { button, download, fill, h, load, messageOf, note } from "./dom.js";
 import { KUBERNETES, kubernetesWarning } from "./edit.js";
@@ -11,6 +11,9 @@ import { countKeys, exported, Import, LIMITS, MAX_KEYS, readExport } from "./tra
 
 /** @typedef {import("./transfer.js").Pair} Pair */
 /** @typedef {Awaited<ReturnType<typeof readExport>>} ExportFile */
+
+const SHOWN_VALUES = 3;
+const SHOWN_BYTES = 40;
 
 /** The name of a folder, and the actions that the rights allow. @param {Bytes} prefix @param {Rights} rights @param {() => void} done */
 export function folderActions(prefix, { readable, writable }, done) {
@@ -22,9 +25,15 @@ export function folderActions(prefix, { readable, writable }, done) {
   ];
 }
 
+/** @param {Bytes} prefix @param {string} effect */
+const slashWarning = (prefix, effect) =>
+  /[^/]$/.test(prefix) && h("p", "note warn", `${quote(prefix)} does not end with /, so ${effect}.`);
+
 /** @param {Bytes} prefix */
-const scope = (prefix) =>
-  prefix ? h("p", "", "All keys that begin with ", h("strong", "mono", quote(prefix))) : h("p", "", "All keys");
+const scope = (prefix) => [
+  prefix ? h("p", "", "All keys that begin with ", h("strong", "mono", quote(prefix))) : h("p", "", "All keys"),
+  slashWarning(prefix, `this includes folders such as ${quote(prefix)}2/`),
+];
 
 /** @param {Bytes} prefix @param {KeyRange[]} readable */
 function exportFolder(prefix, readable) {
@@ -49,7 +58,7 @@ function exportFolder(prefix, readable) {
   };
   const closed = ask(
     { title: "Export this folder", verb: "Export", act },
-    scope(prefix),
+    ...scope(prefix),
     !covers(readable, prefix) && h("p", "note warn", "The file will have only the keys that you may read."),
     note(`The file has the keys and values of one revision, and is not encrypted. The limits are ${LIMITS}.`),
     progress,
@@ -89,7 +98,7 @@ function deleteFolder(prefix, done) {
   };
   const closed = ask(
     { title: "Delete this folder?", verb: "Delete", tone: "danger", act: () => remove(false) },
-    scope(prefix),
+    ...scope(prefix),
     amount,
     note(`One transaction deletes them all, ${count(MAX_KEYS)} at most. To keep a copy, export the folder first.`),
   );
@@ -97,9 +106,10 @@ function deleteFolder(prefix, done) {
 }
 
 /** @param {Import} work */
-function outcome({ pairs, done, skipped }) {
+function outcome({ pairs, prefix, done, skipped }) {
+  const place = prefix ? ` into ${quote(prefix)}` : "";
   const kept = skipped ? `, and skipped ${count(skipped)} that existed` : "";
-  return `Wrote ${count(done - skipped)} of ${plural(pairs.length, "key")}${kept}.`;
+  return `Wrote ${count(done - skipped)} of ${plural(pairs.length, "key")}${place}${kept}.`;
 }
 
 /** The place where an import has stopped. @param {Import} work */
@@ -122,13 +132,30 @@ function doubts({ pairs, missing }) {
   ].map((text) => text && h("p", "note warn", text));
 }
 
+/** A word such as "true" is valid base64, so a file that was edited by hand may mean other bytes. @param {ExportFile} file */
+function binaryValues({ prefix, pairs }) {
+  const binary = pairs.filter(({ value }) => toText(value) === undefined);
+  if (!binary.length) return [];
+  const examples = binary.slice(0, SHOWN_VALUES).map(({ key, value }) => {
+    const shown = quote(value.slice(0, SHOWN_BYTES)) + (value.length > SHOWN_BYTES ? "…" : "");
+    return h("p", "mono", `${quote(prefix + key)} = ${shown}`);
+  });
+  const amount = plural(binary.length, "value is", "values are");
+  return [h("p", "note warn", `${amount} not text. If you have edited the file, write values as base64.`), ...examples];
+}
+
 /** An example of the new names. @param {ExportFile} file @param {Bytes} folder */
 function preview({ prefix, pairs }, folder) {
   const last = pairs.at(-1);
   if (!last) return [];
   const [before, after] = [prefix, folder].map((start) => h("strong", "mono", quote(start + last.key)));
   const object = pairs.find(({ key }) => (folder + key).startsWith(KUBERNETES));
-  return [h("p", "", "For example, ", before, " becomes ", after), object && kubernetesWarning(KUBERNETES)];
+  const isJoined = folder !== prefix && pairs.some(({ key }) => !key.startsWith("/"));
+  return [
+    h("p", "", "For example, ", before, " becomes ", after),
+    isJoined && slashWarning(folder, "the keys are written beside that folder"),
+    object && kubernetesWarning(KUBERNETES),
+  ];
 }
 
 /** @param {() => void} done */
@@ -142,14 +169,18 @@ export function importFolder(done) {
   let content;
   /** It stays after a failure, so that the next attempt continues it. @type {Import | undefined} */
   let work;
+  let isTyped = false;
+  target.addEventListener("input", () => {
+    isTyped = true;
+  });
 
   /** @param {ExportFile} read */
   const describe = (read) => {
-    target.value = quote(read.prefix);
+    if (!isTyped) target.value = quote(read.prefix);
     const showNames = () => fill(names, ...preview(read, unquote(target.value)));
     target.oninput = showNames;
     showNames();
-    return [h("p", "figure", plural(read.pairs.length, "key")), ...doubts(read)];
+    return [h("p", "figure", plural(read.pairs.length, "key")), ...doubts(read), ...binaryValues(read)];
   };
   file.onchange = () => {
     target.oninput = null;
@@ -164,6 +195,7 @@ export function importFolder(done) {
     load(summary, described);
   };
   const act = async () => {
+    if (file.disabled && !work) throw new Error("The file was still being read. Check the folder, and try again.");
     if (work || !overwrite.checked || !lacksValues((await content)?.pairs ?? [])) return write();
     throw new Objection("This would erase the values of the keys that exist.", "Erase them", write);
   };

@@ -43,11 +43,13 @@ export function showKeys(first, signal) {
     chosen?.notice();
   };
   /** The tree reports an error. @param {Bytes} path */
-  const chooseFolder = (path) =>
+  const chooseFolder = (path) => {
+    browser?.root.mark(path);
     rights.then(
       (known) => fill(folder, ...folderActions(path, known, writtenMany)),
       () => {},
     );
+  };
   /** @type {PageUpdate} */
   const update = (params) => {
     const [prefix, part, key] = ["prefix", "part", "key"].map((name) => unquote(params.get(name) ?? ""));
@@ -57,6 +59,9 @@ export function showKeys(first, signal) {
       chooseFolder(prefix);
       if (unquote(search.value) !== prefix) search.value = quote(prefix);
     }
+    // The actions follow the chosen key, but never reach beyond the typed prefix.
+    const parent = key.slice(0, key.lastIndexOf("/") + 1);
+    if (key) chooseFolder(parent.startsWith(prefix) ? parent : prefix);
     if (matches?.prefix !== prefix || matches.part !== part) {
       matches?.end.abort();
       matches = part ? new Matches(prefix, part, readable, (found) => browser?.href(found, part) ?? "") : undefined;
@@ -81,6 +86,7 @@ export function showKeys(first, signal) {
   const filters = h("div", { className: "filters", role: "search" }, ...labels);
   filters.oninput = () => {
     clearTimeout(typing);
+    chooseFolder(unquote(search.value));
     const params = { prefix: search.value, ...(contains.value && { part: contains.value }) };
     typing = setTimeout(() => location.replace(route("keys", params)), TYPING_MS);
   };

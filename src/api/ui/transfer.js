@@ -4,6 +4,7 @@
 import { ApiError, call, DENIED, INVALID, OUT_OF_RANGE, range, UNAUTHENTICATED } from "./api.js";
 import { rangeFields } from "./bytes.js";
 import { count, number, size } from "./format.js";
+import { firstMistake } from "./json.js";
 
 /** @typedef {{ key: Bytes, value: Bytes, hasLease: boolean }} Pair */
 
@@ -91,11 +92,12 @@ export async function readExport(file) {
     } catch {}
     throw invalid(`${name} is not base64`);
   };
+  const text = await textOf(file);
+  const mistake = firstMistake(text);
+  if (mistake) throw new Error(`This file is not JSON. ${mistake.message}`);
   /** @typedef {{ key?: unknown, value?: unknown, lease?: unknown } | null} Entry */
   /** @type {{ header?: unknown, prefix?: unknown, count?: unknown, kvs?: Entry[] } | null} */
-  const content = await textOf(file)
-    .then(JSON.parse)
-    .catch(() => Promise.reject(invalid("it is not JSON")));
+  const content = JSON.parse(text);
   if (content?.header && content.kvs === undefined) throw new Error("This file has no keys.");
   if (!Array.isArray(content?.kvs)) throw invalid('it has no list "kvs"');
   if (content.kvs.length > MAX_KEYS) throw tooLarge;

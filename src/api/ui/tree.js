@@ -11,7 +11,8 @@ import { childOf, list } from "./listing.js";
  * @property {Promise<KeyRange[]>} readable
  * @property {AbortSignal} signal
  * @property {(key: Bytes) => string} href
- * @property {(path: Bytes) => void} onFolder Gets the folder that the user has clicked.
+ * @property {(path: Bytes) => void} onFolder Gets the folder that the user has clicked, or that of a clicked key.
+ * @property {Bytes} [marked] The folder that the actions mean.
  */
 /** @typedef {{ item: HTMLElement, label: HTMLElement, keys?: HTMLElement, folder?: Folder }} Row */
 
@@ -51,6 +52,15 @@ export class Folder {
     const row = this.#rows.get(childOf(this.prefix, key).path);
     if (row?.folder) row.folder.notice(key, isAddedOrDeleted);
     else row?.label.classList.add("changed");
+  }
+
+  /** Marks a folder, now or when it is listed. @param {Bytes} marked */
+  mark(marked) {
+    this.tree.marked = marked;
+    for (const [path, { label, keys, folder }] of this.#rows) {
+      if (keys) label.classList.toggle("chosen", path === marked);
+      folder?.mark(marked);
+    }
   }
 
   /** Opens the folders of a key, and marks it if it is on their pages. @param {Bytes} key */
@@ -113,8 +123,9 @@ export class Folder {
     const keys = isFolder ? h("span", "muted") : undefined;
     const label = isFolder
       ? h("button", { ariaExpanded: "false", onclick: () => this.#choose(path, row) }, name, keys)
-      : h("a", { href: this.tree.href(path) }, name);
+      : h("a", { href: this.tree.href(path), onclick: () => this.tree.onFolder(this.prefix) }, name);
     Object.assign(label, { className: "node", title: quote(path) });
+    label.classList.toggle("chosen", isFolder && path === this.tree.marked);
     label.onanimationend = () => label.classList.remove("changed");
     const row = { item: h("li", "", label), label, keys };
     return row;
