@@ -31,7 +31,7 @@ impl Size for ClusterService {
             return Ok(self.size_response(None, members.list()));
         }
         refuse_while_mixed(&self.consensus, "a wanted size")?;
-        self.leader.peers.all_know(RELEASE_OF_SIZE)?;
+        self.leader.peers.all_staying_know(RELEASE_OF_SIZE, |name| size::is_wanted(name, wanted))?;
         if let Some(new) = wanted.filter(|_| wanted != members.wanted_size()) {
             size::check(&members.list(), new).map_err(|refusal| match refusal {
                 SizeRefusal::Missing { .. } => Status::unavailable(format!("decklog: {refusal}")),

@@ -53,10 +53,19 @@ impl Peers {
 
     /// The same as `all_know_this_release`, for the data of any release.
     pub(crate) fn all_know(&self, needed: u32) -> Result<(), Status> {
+        self.all_staying_know(needed, |_name| true)
+    }
+
+    /// Like `all_know`, but members that are to be removed need not have connected. They may have an older release, and
+    /// would then be refused. So the others must be a quorum.
+    pub(crate) fn all_staying_know(&self, needed: u32, stays: impl Fn(&str) -> bool) -> Result<(), Status> {
         if self.0.tables.needed_release() >= needed {
             return Ok(());
         }
         let releases = self.0.releases.lock();
+        let voters = self.0.tables.members.now().voters();
+        let is_known = |id: &&u64| **id == self.0.member.0 || releases.contains_key(&MemberId(**id));
+        let knows_quorum = voters.iter().filter(is_known).count() > voters.len() / 2;
         for member in self.0.tables.members.list().iter().filter(|member| member.id != self.0.member.0) {
             let (id, name) = (member.id, &member.name);
             match releases.get(&MemberId(id)) {
@@ -67,6 +76,7 @@ impl Peers {
                     );
                     return Err(Status::failed_precondition(text));
                 }
+                None if knows_quorum && !stays(name) => {}
                 None => {
                     let text = format!(
                         "decklog: member {id:x} ({name}) has not connected yet, and may not support this request: \

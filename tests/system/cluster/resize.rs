@@ -80,6 +80,19 @@ async fn shrinking_waits_until_the_quorum_is_safe() {
 }
 
 #[tokio::test]
+async fn the_first_size_drops_dead_members() {
+    let mut cluster = Cluster::start(3).await;
+    until("all members have names", async || names(&cluster, 0).await == "m0 m1 m2").await;
+    cluster.kill(2);
+    cluster.kill(0);
+    cluster.launch(0).await;
+    cluster.put_at(0, "key", "value").await;
+    let at = format!("--endpoints={}", cluster.urls()[0]);
+    expect(&format!("resize 3 --timeout=3s {at}"), 1, "(m2) has not connected yet").await;
+    expect(&format!("resize 2 {at}"), 0, "Voters: m0, m1.").await;
+}
+
+#[tokio::test]
 async fn growing_waits_for_voters_and_passes_the_size_on() {
     let options = Options::with_flags(&["--strict-reconfig-check=false", "--promote-when-ready"]);
     let mut cluster = Cluster::start_with(1, options).await;
