@@ -345,6 +345,7 @@ impl Stages {
                 reader: self.reader.clone(),
                 consensus: self.consensus.clone(),
                 alarms: self.tables.alarms.clone(),
+                members: self.tables.members.clone(),
                 member: self.data_dir.member(),
                 quota_bytes,
                 disarms: config.member.clears_nospace_alarm,

@@ -7,6 +7,7 @@
 //! `DECKLOG_CLUSTER_RUNS` and `DECKLOG_CLUSTER_SEED` set the number of runs and the first seed.
 //! `DECKLOG_CLUSTER_FAULTS` names the faults.
 
+mod alarms;
 mod audit;
 mod auto;
 mod backup;

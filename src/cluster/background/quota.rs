@@ -9,6 +9,7 @@ use crate::base::{long_work, memory, ticks};
 use crate::pipeline::consensus::Handle;
 use crate::state::alarm::Alarms;
 use crate::state::command::Kind;
+use crate::state::members::Members;
 use crate::state::mvcc::Reader;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
@@ -36,6 +37,7 @@ pub(crate) struct QuotaMonitor {
     pub reader: Reader,
     pub consensus: Handle,
     pub alarms: Alarms,
+    pub members: Members,
     pub member: MemberId,
     pub quota_bytes: u64,
     pub disarms: bool,
@@ -94,12 +96,14 @@ impl QuotaMonitor {
         );
     }
 
-    /// Only this member's alarm. Another member may have a smaller quota.
+    /// Disarms one alarm: this member's, or one whose member is gone. Another member may have a smaller quota.
     async fn disarm(&self, percent: u64) {
-        let (kind, member_id) = (pb::AlarmType::Nospace, self.member.0);
-        if !self.alarms.list(kind).iter().any(|alarm| alarm.member_id == member_id) {
+        let kind = pb::AlarmType::Nospace;
+        let may_disarm = |id: &u64| *id == self.member.0 || !self.members.now().contains(MemberId(*id));
+        let Some(member_id) = self.alarms.list(kind).iter().map(|alarm| alarm.member_id).find(may_disarm)
+        else {
             return;
-        }
+        };
         let request =
             pb::AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm: kind.into() };
         match self.consensus.propose(Kind::Alarm(request).into()).await {

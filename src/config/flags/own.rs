@@ -73,7 +73,7 @@ pub(super) const INSIGHT: &[Flag] = &[
         "clear-nospace-alarm",
         Bool,
         "false",
-        "Disarm this member's NOSPACE alarm when the store is below 90 % of its quota again",
+        "Disarm NOSPACE of this member and of removed ones when the store is below 90 % of its quota again",
     ),
 ];
 
