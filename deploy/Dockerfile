@@ -9,6 +9,6 @@ USER 65532:65532
 WORKDIR /data
 EXPOSE 2379 2380
 # A member is healthy if a linearizable read succeeds. Without a quorum it is alive, but not healthy.
-HEALTHCHECK --interval=10s --timeout=10s --start-period=30s --retries=3 CMD ["/decklog", "health", "--timeout", "8"]
+HEALTHCHECK --interval=10s --timeout=10s --start-period=30s --retries=3 CMD ["/decklog", "health", "--endpoint", "http://127.0.0.1:2379", "--timeout", "8"]
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/decklog"]

@@ -4,6 +4,7 @@
 mod arguments;
 mod calls;
 mod channel;
+mod endpoints;
 mod error;
 mod leader;
 
@@ -31,6 +32,7 @@ use crate::wire::etcdserverpb::AuthenticateRequest;
 pub(crate) use arguments::ConnectionArguments;
 pub(crate) use calls::{NamedMessage, StreamedCall, UnaryCall};
 pub(crate) use channel::ChannelOptions;
+pub(crate) use endpoints::EndpointOrigin;
 pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_old_token};
 use error::{Fate, cause};
 

@@ -20,6 +20,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
 
+use crate::net::client::EndpointOrigin;
 use crate::net::login::UserArguments;
 use crate::net::tls::TlsArguments;
 use crate::tools::terminal;
@@ -61,8 +62,9 @@ pub enum Case {
 pub struct BenchOptions {
     /// Load to generate.
     pub case: Case,
-    /// URL of a server. Repeat the flag to use several servers in turn.
-    #[arg(long = "endpoint", default_value = "127.0.0.1:2379")]
+    /// Servers, separated by commas. They are used in turn.
+    #[arg(long, visible_alias = "endpoint", env = TlsArguments::variable("ETCDCTL_ENDPOINTS"))]
+    #[arg(value_name = "URLS", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub endpoints: Vec<String>,
     /// Requests in flight. For watch-fanout and watch-keys, the number of watchers.
     #[arg(long, default_value_t = 100)]
@@ -139,6 +141,8 @@ pub struct BenchOptions {
 #[command(name = "decklog bench", after_help = KUBE_HELP)]
 struct Arguments {
     #[command(flatten)]
+    origin: EndpointOrigin,
+    #[command(flatten)]
     options: BenchOptions,
     #[command(flatten)]
     lag: watching::WatcherLag,
@@ -154,13 +158,18 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     driven.unwrap_or_else(|code| code)
 }
 
-fn run_case(Arguments { options, lag }: Arguments) -> Result<ExitCode, ExitCode> {
+fn run_case(Arguments { origin, mut options, lag }: Arguments) -> Result<ExitCode, ExitCode> {
+    options.endpoints =
+        origin.without_discovery(&options.endpoints).map_err(|error| fail(&error.to_string()))?;
     let result = block_on(drive::drive(&options, lag))?;
     let text = if options.json { result.json().to_string() } else { result.text() };
     Ok(print(&text, result.operations()))
 }
 
-fn run_kube(options: kube::KubeOptions) -> Result<ExitCode, ExitCode> {
+fn run_kube(mut options: kube::KubeOptions) -> Result<ExitCode, ExitCode> {
+    options.endpoints =
+        options.origin.without_discovery(&options.endpoints).map_err(|error| fail(&error.to_string()))?;
+    terminal::print_error(&format!("decklog bench: the target is {}", options.endpoints.join(",")));
     let result = block_on(kube::drive(&options))?;
     let text = if options.json { result.json().to_string() } else { result.text() };
     Ok(print(&text, result.operations()))

@@ -13,6 +13,7 @@ use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use crate::config::{Url, UrlError};
+use crate::net::client::EndpointOrigin;
 use crate::net::tls::{self, TlsArguments};
 use crate::net::{HttpConnection, Target, Tls};
 use crate::tools::terminal;
@@ -20,14 +21,18 @@ use crate::tools::terminal;
 /// More than any server answers at /health.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
 
-/// Checks the health of a server. Prints one line, and exits with 0 if it is healthy, else with 1.
+/// Checks the health of servers. Prints one line for each, and exits with 0 if all are healthy, else with 1.
 #[derive(Debug, Parser)]
 #[command(name = "decklog health")]
 struct Options {
-    /// The server: http://host:port, https://host:port, unix:///path, or host:port, which uses TLS if a flag of TLS is set.
-    #[arg(long, default_value = "http://127.0.0.1:2379")]
-    endpoint: String,
-    /// Time limit in seconds, including the time to connect.
+    #[command(flatten)]
+    origin: EndpointOrigin,
+    /// Servers, separated by commas: http://host:port, https://host:port, unix:///path, or host:port, which uses TLS if
+    /// a flag of TLS is set.
+    #[arg(long, visible_alias = "endpoint", env = TlsArguments::variable("ETCDCTL_ENDPOINTS"))]
+    #[arg(value_name = "URLS", value_delimiter = ',', default_value = "http://127.0.0.1:2379")]
+    endpoints: Vec<String>,
+    /// Time limit for each server in seconds, including the time to connect.
     #[arg(long, default_value_t = 10.0)]
     timeout: f64,
     #[command(flatten)]
@@ -71,15 +76,21 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
             return if printed && !error.use_stderr() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
         }
     };
-    match check(&options) {
+    let endpoints = match options.origin.without_discovery(&options.endpoints) {
+        Ok(endpoints) => endpoints,
+        Err(error) => return terminal::print_error(&format!("decklog health: {error}")),
+    };
+    let codes = endpoints.iter().map(|endpoint| match check(endpoint, &options) {
         Ok(url) => terminal::print(&format!("{url} is healthy\n")),
         Err(error) => terminal::print_error(&format!("decklog health: {error}")),
-    }
+    });
+    let failures = codes.filter(|code| *code != ExitCode::SUCCESS).count();
+    if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn check(options: &Options) -> Result<Url, Error> {
-    let url = endpoint_url(&options.endpoint, options.tls.asks_for_tls())?;
-    let target = Target::of(url.as_str()).ok_or_else(|| UrlError::Scheme(options.endpoint.clone()))?;
+fn check(endpoint: &str, options: &Options) -> Result<Url, Error> {
+    let url = endpoint_url(endpoint, options.tls.asks_for_tls())?;
+    let target = Target::of(url.as_str()).ok_or_else(|| UrlError::Scheme(endpoint.to_owned()))?;
     let time = Duration::try_from_secs_f64(options.timeout).ok().filter(|time| !time.is_zero());
     let time = time.ok_or(Error::Timeout(options.timeout))?;
     // A container may have etcdctl's variables for another port, with files that this user cannot read.

@@ -14,7 +14,7 @@ use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Parser, Subcommand};
 use tokio::runtime::Builder;
 
-use crate::net::client::{self, ChannelOptions, ClientIdentity, ClientSettings, EtcdClient};
+use crate::net::client::{self, ChannelOptions, ClientIdentity, ClientSettings, EndpointOrigin, EtcdClient};
 use crate::net::login::UserArguments;
 use crate::net::tls::TlsArguments;
 use crate::tools::{terminal, utl};
@@ -52,6 +52,8 @@ enum Command {
 
 #[derive(Args, Debug)]
 struct SaveOptions {
+    #[command(flatten)]
+    origin: EndpointOrigin,
     /// File to write.
     file: PathBuf,
     /// URL of the server. Without a scheme, any TLS flag turns TLS on.
@@ -128,17 +130,17 @@ fn save(options: &SaveOptions) -> Result<String, Error> {
     if options.endpoints.contains(',') {
         return Err(Error::Endpoints(options.endpoints.clone()));
     }
-    let endpoint = options.endpoints.trim();
+    let endpoints = options.origin.without_discovery(std::slice::from_ref(&options.endpoints))?;
     let mut channel = ChannelOptions::of_flags(&options.tls)?;
     channel.asks_for_tls |= !options.insecure_transport;
     channel.keepalive = Some((PING_INTERVAL, PING_INTERVAL));
-    if channel.asks_for_tls && endpoint.to_ascii_lowercase().starts_with("http://") {
+    if channel.asks_for_tls && endpoints[0].to_ascii_lowercase().starts_with("http://") {
         warn("the TLS flags have no effect, because the endpoint begins with http://");
     }
     let identity = options.user.split().map_or(ClientIdentity::Anonymous, |(name, password)| {
         ClientIdentity::User { name: name.to_owned(), password: password.to_owned() }
     });
-    let client = EtcdClient::new(ClientSettings::new(channel, identity), &[endpoint.to_owned()])?;
+    let client = EtcdClient::new(ClientSettings::new(channel, identity), &endpoints)?;
     let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
     runtime.block_on(async {
         client.connect().await?;

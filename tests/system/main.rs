@@ -38,6 +38,7 @@ mod range_stream;
 mod released;
 mod snapshots;
 mod startup;
+mod targets;
 mod tls;
 mod traces;
 mod usage;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
+use super::endpoints::{self, EndpointOrigin};
 use super::{ChannelOptions, ClientIdentity, ClientSettings, Error, EtcdClient};
 use crate::config::parse_duration;
 use crate::net::login::UserArguments;
@@ -21,6 +22,8 @@ const FOREVER: Duration = Duration::from_secs(1 << 30);
 
 #[derive(Args, Clone)]
 pub(crate) struct ConnectionArguments {
+    #[command(flatten)]
+    origin: EndpointOrigin,
     /// Servers, separated by commas. The first one that answers and has a leader is used.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_ENDPOINTS"), value_name = "URLS")]
     #[arg(value_delimiter = ',', default_value = "127.0.0.1:2379")]
@@ -77,15 +80,11 @@ impl ConnectionArguments {
         &self,
         ask: impl FnOnce(&str) -> io::Result<String>,
     ) -> Result<EtcdClient, Error> {
-        let domain = self.discovery_srv.as_deref().filter(|domain| !domain.is_empty());
-        let mut endpoints = match domain {
+        let domain = self.origin.domain(self.discovery_srv.as_deref());
+        let endpoints = match domain {
             Some(domain) => self.discover(domain).await?,
-            // Docker's env files keep the quotes around a value.
-            None => {
-                self.endpoints.iter().map(|text| text.trim().trim_matches(['"', '\'']).to_owned()).collect()
-            }
+            None => endpoints::trimmed(&self.endpoints),
         };
-        endpoints.retain(|endpoint| !endpoint.is_empty());
         let mut channel = ChannelOptions::of_flags(&self.tls)?;
         channel.server_name = domain.filter(|_| !self.insecure_discovery).map(str::to_owned);
         channel.asks_for_tls |= !self.insecure_transport || channel.server_name.is_some();

@@ -21,6 +21,10 @@ pub(crate) enum Error {
     Tls(#[from] tls::Error),
     #[error("dns lookup errors: {0}")]
     Dns(String),
+    #[error(
+        "ETCDCTL_DISCOVERY_SRV is set, but this command reads no SRV records: name the server with --endpoints"
+    )]
+    NoDiscovery,
     #[error("cannot read the password: {0}")]
     Password(io::Error),
     #[error("--auth-jwt-token has characters that no token has")]

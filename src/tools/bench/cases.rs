@@ -18,7 +18,7 @@ pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 pub const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 pub const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-const PREFIX: &[u8] = b"bench/";
+pub const PREFIX: &[u8] = b"bench/";
 /// In the mixed case, one out of this many requests is a put.
 const MIXED_PUT_EVERY: u32 = 5;
 

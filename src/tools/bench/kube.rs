@@ -6,6 +6,7 @@ mod caller;
 mod cluster;
 mod compactor;
 mod events;
+mod foreign_keys;
 mod lists;
 mod phase;
 mod pods;
@@ -23,6 +24,7 @@ use tokio::task::JoinSet;
 
 use super::cases::RANGE;
 use super::connections::{self, Client};
+use crate::net::client::EndpointOrigin;
 use crate::net::tls::TlsArguments;
 use crate::wire::etcdserverpb as pb;
 use caller::KubeCaller;
@@ -67,9 +69,15 @@ fn by_profile([small, medium, large]: [&'static str; 3]) -> [(&'static str, &'st
 #[derive(Clone, Debug, Parser)]
 #[command(name = "decklog bench kube", args_override_self = true)]
 pub struct KubeOptions {
-    /// URL of a server. Repeat the flag to use several servers in turn.
-    #[arg(long = "endpoint", default_value = "127.0.0.1:2379")]
+    #[command(flatten)]
+    pub(super) origin: EndpointOrigin,
+    /// Servers, separated by commas. They are used in turn.
+    #[arg(long, visible_alias = "endpoint", env = TlsArguments::variable("ETCDCTL_ENDPOINTS"))]
+    #[arg(value_name = "URLS", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub endpoints: Vec<String>,
+    /// Run although the store has keys of other programs. They may be overwritten or deleted, and lose their history.
+    #[arg(long)]
+    pub allow_foreign_keys: bool,
     /// Nodes of a large cluster. Sets the defaults of the other options. The server's quota must fit the store.
     #[arg(long)]
     pub profile: Option<Profile>,
@@ -157,8 +165,11 @@ impl KubeReport {
 }
 
 /// # Errors
-/// When the server cannot be reached, or a list or a watch fails.
+/// When the server cannot be reached, has foreign keys, or a list or a watch fails.
 pub async fn drive(options: &KubeOptions) -> Result<KubeReport, Box<dyn std::error::Error>> {
+    if !options.allow_foreign_keys {
+        foreign_keys::refuse(options).await?;
+    }
     let clock = Instant::now();
     let filled = fill(options, clock).await?;
     let (started, informers) = start("start", options, clock).await?;

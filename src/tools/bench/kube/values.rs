@@ -41,8 +41,9 @@ pub fn new(now: Duration, bytes: usize) -> Bytes {
 
 /// The send time of a value. `None` if another program wrote it.
 pub fn sent(value: &[u8]) -> Option<Duration> {
-    let (time, rest) = value.split_first_chunk()?;
-    let is_ours = rest.first().is_none_or(|byte| *byte == MARK);
+    let (time, rest) = value.split_first_chunk::<8>()?;
+    // No run lasts two years, so the highest byte is 0. Text has no such byte.
+    let is_ours = matches!(time, [.., 0]) && rest.first().is_none_or(|byte| *byte == MARK);
     is_ours.then(|| Duration::from_nanos(u64::from_le_bytes(*time)))
 }
 
@@ -57,6 +58,7 @@ mod tests {
         assert_eq!((stamped.len(), sent(&stamped)), (300, Some(now)));
         assert_eq!((new(now, 0).len(), sent(&new(now, 0))), (8, Some(now)));
         assert_eq!((sent(b"short"), sent(b"a longer value")), (None, None));
+        assert_eq!((sent(b"8 letter"), sent(b"10.20.30.40")), (None, None));
     }
 
     #[test]
