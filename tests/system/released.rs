@@ -1,8 +1,10 @@
 //! The data and flags of released versions still work. `released/` has a folder for each, named after its commit:
 //!
 //! - `one-killed`, `one-stopped`, `three-stopped`: data directories that the release wrote
+//! - `moved-stopped`: three members that were taken over from etcd, if the release could do that
 //! - `one.json`: the revision and the pairs of the single member
 //! - `snapshot.db`: the same data as a snapshot, if the release could save one
+//! - `backup`: the same data as a backup whose key is 32 zero bytes, if the release could write one
 //! - `flags.txt`: each flag with its default
 
 use std::fs;
@@ -28,14 +30,42 @@ struct Release {
     commit: &'static str,
     /// HashKV of the single member.
     hash_of_one: u32,
-    hash_of_three: u32,
+    /// The directories of three members, each with its HashKV.
+    clusters: &'static [(&'static str, u32)],
     /// The single member has the users `root` and `reader`, and there is a snapshot.
     has_users: bool,
+    has_backup: bool,
 }
 
-const RELEASES: [Release; 2] = [
-    Release { commit: "f862fe8", hash_of_one: 3_824_729_120, hash_of_three: 1_006_109_146, has_users: false },
-    Release { commit: "2b39058", hash_of_one: 1_934_867_822, hash_of_three: 3_973_858_040, has_users: true },
+const RELEASES: [Release; 4] = [
+    Release {
+        commit: "f862fe8",
+        hash_of_one: 3_824_729_120,
+        clusters: &[("three-stopped", 1_006_109_146)],
+        has_users: false,
+        has_backup: false,
+    },
+    Release {
+        commit: "2b39058",
+        hash_of_one: 1_934_867_822,
+        clusters: &[("three-stopped", 3_973_858_040)],
+        has_users: true,
+        has_backup: false,
+    },
+    Release {
+        commit: "db0c534",
+        hash_of_one: 3_592_470_890,
+        clusters: &[("three-stopped", 314_115_324), ("moved-stopped", 3_377_180_010)],
+        has_users: true,
+        has_backup: true,
+    },
+    Release {
+        commit: "f7bf632",
+        hash_of_one: 3_443_418_010,
+        clusters: &[("three-stopped", 3_454_771_831), ("moved-stopped", 3_956_296_276)],
+        has_users: true,
+        has_backup: true,
+    },
 ];
 
 /// The three members, with the peer ports that their data has.
@@ -56,7 +86,8 @@ impl Release {
         output(Command::new("xz").arg("-dc").arg(self.file(&format!("{name}.xz"))))
     }
 
-    async fn check_single_member(&self, server: &Server) {
+    /// Returns how far the revision of the server is above that of the release.
+    async fn check_pairs(&self, server: &Server) -> i64 {
         let mut kv = KvClient::new(server.channel.clone());
         let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() };
         let answer = kv.range(all).await.expect("the server answers").into_inner();
@@ -65,10 +96,15 @@ impl Release {
             let (key, value) = (BASE64_STANDARD.encode(pair.key), BASE64_STANDARD.encode(pair.value));
             json!([key, value, pair.create_revision, pair.mod_revision, pair.version, pair.lease])
         });
-        let revision = answer.header.expect("a header").revision;
-        let found = json!({"revision": revision, "count": answer.count, "kvs": pairs.collect::<Value>()});
         let expected: Value = serde_json::from_slice(&self.read("one.json")).expect("JSON");
-        assert!(found == expected, "the pairs of {} differ", self.commit);
+        assert!(pairs.collect::<Value>() == expected["kvs"], "the pairs of {} differ", self.commit);
+        assert_eq!(answer.count, expected["count"], "{}", self.commit);
+        answer.header.expect("a header").revision - expected["revision"].as_i64().expect("a number")
+    }
+
+    async fn check_single_member(&self, server: &Server) {
+        let mut kv = KvClient::new(server.channel.clone());
+        assert_eq!(self.check_pairs(server).await, 0, "{}", self.commit);
         assert_eq!(hash(server).await, self.hash_of_one, "{}", self.commit);
         let old = RangeRequest { key: "/registry/pods/p3".into(), revision: 210, ..RangeRequest::default() };
         let old = kv.range(old).await.expect("the revision is kept").into_inner();
@@ -147,10 +183,30 @@ async fn snapshots_are_restored() {
 }
 
 #[tokio::test]
+async fn backups_are_verified_and_restored() {
+    for release in RELEASES.iter().filter(|release| release.has_backup) {
+        let launch = Launch::new(decklog_program(), &[]);
+        let (folder, peer) = (launch.folder.path(), launch.peer_url());
+        release.unpack("backup", &folder.join("backup"));
+        fs::write(folder.join("key"), BASE64_STANDARD.encode([0; 32])).expect("written");
+        let member = format!("--name=one --initial-cluster=one={peer} --initial-advertise-peer-urls={peer}");
+        for words in ["backup verify backup", &format!("restore --from=backup --data-dir=data {member}")] {
+            let mut command = Command::new(decklog_program());
+            output(command.current_dir(folder).env("ETCD_BACKUP_KEY_FILE", "key").args(words.split(' ')));
+        }
+        assert!(
+            release.check_pairs(&Server::launch(launch).await).await > 0,
+            "a restore raises the revision"
+        );
+    }
+}
+
+#[tokio::test]
 async fn directories_of_three_members_form_their_cluster() {
-    for release in &RELEASES {
+    let clusters = RELEASES.iter().flat_map(|release| release.clusters.iter().map(move |one| (release, one)));
+    for (release, (directory, expected_hash)) in clusters {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        release.unpack("three-stopped", folder.path());
+        release.unpack(directory, folder.path());
         let mut servers = MEMBERS.map(|(name, peer_port)| {
             let flags =
                 [format!("--name={name}"), format!("--data-dir={}", folder.path().join(name).display())];
@@ -162,7 +218,7 @@ async fn directories_of_three_members_form_their_cluster() {
         });
         for server in &mut servers {
             server.wait_until_it_serves().await;
-            assert_eq!(hash(server).await, release.hash_of_three, "{}", release.commit);
+            assert_eq!(hash(server).await, *expected_hash, "{directory} of {}", release.commit);
         }
         let mut kv = KvClient::new(servers[2].channel.clone());
         until("the cluster accepts a put", async || kv.put(put()).await.is_ok()).await;
