@@ -26,15 +26,11 @@ esac
 binary=$(realpath "$1")
 peers=${DECKLOG_PEERS:-$root/target/peers}
 
-skip() { echo "SKIPPED kubeadm: $*"; exit 0; }
-[[ $(id -u) == 0 ]] || skip "root is required"
-docker version >/dev/null 2>&1 || skip "the Docker engine does not answer"
-for program in containerd ctr runc iptables; do command -v "$program" >/dev/null || skip "$program is missing"; done
-if ! found=$("$root/tests/kubernetes.sh" "$peers" 2>&1); then
-  command -v micromamba >/dev/null || skip "micromamba is missing"
-  echo "$found" >&2
-  exit 1
-fi
+cannot_run() { echo "kubeadm: cannot run: $*" >&2; exit 1; }
+[[ $(id -u) == 0 ]] || cannot_run "root is required"
+docker version >/dev/null 2>&1 || cannot_run "the Docker engine does not answer"
+for program in containerd ctr runc iptables; do command -v "$program" >/dev/null || cannot_run "$program is missing"; done
+"$root/tests/kubernetes.sh" "$peers" >/dev/null
 "$root/tests/peers.sh" "$peers" >/dev/null
 [[ ${stories[*]} != *chart* ]] || "$root/tests/old_clients.sh" "$peers" >/dev/null # has CoreDNS
 [[ ${stories[*]} != *disasters* ]] || "$root/tests/s3.sh" "$peers" >/dev/null

@@ -13,19 +13,16 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  # The gate needs Debian. Mounts and namespaces need the privileges. The container has neither micromamba nor a Docker
-  # engine, so the gate skips the tests that need them, and names these.
+  # The gate needs Debian. Mounts and namespaces need the privileges. Tests with released programs run nightly.
   gate:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
       image: rust:1.95-bookworm # the compiler of benches/guard/x86_64.txt
-      options: --privileged --init
+      options: --privileged --init --volume /var/lib/docker
     steps:
       - uses: actions/checkout@v4
-      - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update -qq && apt-get install -qq --yes iproute2 python3-pip python3-venv
-      - run: rustup component add clippy rustfmt
+      - uses: ./.github/actions/prepare
       - run: .ci/run
 
   oldest-rust:

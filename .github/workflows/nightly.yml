@@ -13,17 +13,17 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [random, kubeadm, conversion, bugs, fuzz, advisories]
+        part: [long, upgrades, random, kubeadm, conversion, shipped, bugs, fuzz, advisories]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init
+      options: --privileged --init --volume /var/lib/docker
     steps:
       - uses: actions/checkout@v4
-      - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update -qq && apt-get install -qq --yes iproute2 python3-pip python3-venv
-      - run: rustup component add clippy rustfmt
+        with:
+          fetch-depth: 0 # the commits of the releases
+      - uses: ./.github/actions/prepare
       - run: .ci/nightly ${{ matrix.part }}
       - if: failure()
         uses: actions/upload-artifact@v4

@@ -15,19 +15,19 @@ use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership;
 use crate::support::peers::skip_on_this_machine;
 
-/// The program of the first release, if released programs are kept next to the project.
+/// The program of the first release, if this machine has it.
 pub fn first_release(directory: &Path) -> Option<PathBuf> {
     released_program("f862fe8", directory)
 }
 
-/// Unpacks the program that was released from this commit.
+/// Unpacks the program that was released from this commit. `tests/released.sh` builds it.
 pub fn released_program(commit: &str, directory: &Path) -> Option<PathBuf> {
-    let project = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let releases = std::env::var_os("DECKLOG_RELEASED")
-        .map_or_else(|| project.join("../shared/released"), PathBuf::from);
+    let peers = PathBuf::from(std::env::var_os("DECKLOG_PEERS").unwrap_or("target/peers".into()));
+    let releases = std::env::var_os("DECKLOG_RELEASED").map_or_else(|| peers.join("released"), PathBuf::from);
     let archive = releases.join(commit).join("decklog.xz");
     if !archive.exists() {
-        skip_on_this_machine("members of an earlier release", &format!("there is no {}", archive.display()));
+        let reason = format!("there is no {}; tests/released.sh builds it", archive.display());
+        skip_on_this_machine("members of an earlier release", &reason);
         return None;
     }
     let program = directory.join("decklog");

@@ -10,8 +10,9 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/limited.sh");
 
 /// Puts the server into a cgroup. If this process may not create one, the server only gets the flag for its memory.
 pub fn limit(launch: &mut Launch) {
-    // Unoptimized code needs several times the CPU.
-    let cpu_percent = if env!("DECKLOG_OPT_LEVEL") == "0" { 0 } else { 50 };
+    // Unoptimized code needs several times the CPU. Another build than that of the tests counts as optimized.
+    let is_optimized = env!("DECKLOG_OPT_LEVEL") != "0" || std::env::var_os("DECKLOG_PROGRAM").is_some();
+    let cpu_percent = if is_optimized { 50 } else { 0 };
     let limits = [("LIMITED_MIB", MEMORY_BYTES >> 20), ("LIMITED_CPU_PERCENT", cpu_percent)];
     let limits = limits.map(|(name, value)| (name, value.to_string()));
     let tried = Command::new(SCRIPT).envs(limits.clone()).env("LIMITED_PROGRAM", "true").output();
