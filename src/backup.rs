@@ -6,6 +6,8 @@
 
 mod base;
 mod catalog;
+mod choice;
+mod dates;
 mod key;
 mod log;
 mod names;
@@ -15,6 +17,7 @@ mod point;
 mod prune;
 pub(crate) mod records;
 mod replay;
+mod survey;
 mod target;
 mod times;
 
@@ -29,6 +32,10 @@ pub use crate::renamed::backup::run;
 use crate::state::snapshot;
 pub(crate) use base::{Base, state_hash};
 pub(crate) use catalog::{Span, Timeline};
+pub(crate) use choice::{
+    BackupSummary, RestoreCandidate, RestoreChoice, TimelineEnd, TimelineOrigin, TimelineSummary,
+};
+pub(crate) use dates::{described, distance, shown_time};
 use key::BackupKeys;
 pub(crate) use log::{Segment, SegmentAuthor, SegmentHeader};
 pub(crate) use object::MAX_OBJECT_BYTES;
@@ -65,6 +72,8 @@ pub(crate) enum Error {
     Exists(String),
     #[error("{name} {flaw}")]
     Unusable { name: String, flaw: ObjectFlaw },
+    #[error("the backup does not have the point {0}")]
+    NoPoint(RestorePoint),
     #[error(transparent)]
     State(#[from] snapshot::Error),
 }

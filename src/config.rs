@@ -24,6 +24,7 @@ mod ids;
 mod member;
 mod number;
 mod password_file;
+mod restore;
 mod setting;
 mod signing;
 mod size;
@@ -42,6 +43,7 @@ pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
 pub(crate) use duration::parse as parse_duration;
 pub use ids::new_member as new_member_id;
 pub(crate) use password_file::read as read_password_file;
+pub(crate) use restore::{RestoreConfig, RestoreSource};
 pub use setting::Setting;
 pub use signing::{SIGNING_METHODS, SigningKind, SigningMethod};
 pub(crate) use telemetry::{AuditConfig, RotationConfig, TelemetryConfig, TracingConfig};
@@ -98,6 +100,7 @@ pub struct MemberConfig {
     pub(crate) auto: Option<AutoConfig>,
     pub(crate) mixes_with_untested_etcd: bool,
     pub(crate) backup: Option<BackupConfig>,
+    pub(crate) restore: RestoreConfig,
     pub(crate) telemetry: TelemetryConfig,
     /// In bytes. `None` for the limit of the container or the machine.
     pub(crate) memory_limit: Option<u64>,
@@ -368,6 +371,9 @@ pub(crate) fn load_with(
             config.map_err(|error| error.in_file(&path))?
         }
     };
+    if let Some(source) = &mut config.member.restore.source {
+        source.variables = AwsVariables::of(env);
+    }
     if let Some(backup) = &mut config.member.backup {
         backup.variables = AwsVariables::of(env);
     }

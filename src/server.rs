@@ -46,8 +46,8 @@ pub use auto::note_removal;
 pub use configure::configure;
 use open::ServerTls;
 pub use open::bootstrap;
-pub(crate) use restore::fill_from_backup;
 pub use restore::restore;
+pub(crate) use restore::{fill_from_backup, restore_replacing};
 #[doc(hidden)]
 pub use run::run;
 pub use stop::{RunningServer, StopResult};

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::object::{self, StoredObject};
 use super::records::{self, Moment};
-use super::{Archive, Error, SegmentTimes, names};
+use super::{Archive, Error, SegmentTimes, TimelineOrigin, names};
 
 /// The readable head of a segment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -25,6 +25,7 @@ pub(crate) struct SegmentHeader {
     pub entries_in: Option<u64>,
     #[serde(default)]
     pub times: SegmentTimes,
+    pub origin: Option<TimelineOrigin>,
 }
 
 /// The member that wrote a segment. Clusters with the same flags have the same ids, but each data directory draws its
@@ -49,6 +50,10 @@ pub(crate) struct Segment {
 impl Segment {
     pub fn name(&self) -> String {
         names::segment(self.timeline, self.number)
+    }
+
+    pub fn cluster(&self) -> Option<u64> {
+        u64::from_str_radix(&self.header.cluster, 16).ok()
     }
 
     /// Whether entries may be missing before it.

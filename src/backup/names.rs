@@ -1,6 +1,7 @@
 //! The layout of a backup. Numbers have a fixed width, so that names sort like them.
 //!
 //! ```text
+//! restored-REVISION
 //! timeline-T/log/GROUP/SEGMENT
 //! timeline-T/base/SEGMENT/PART
 //! timeline-T/base/SEGMENT/manifest
@@ -10,6 +11,7 @@
 /// Segments in one folder. S3 lists this many names in one answer, so two requests find the newest segment.
 const GROUP_SIZE: u64 = 1000;
 const TIMELINE: &str = "timeline-";
+const RESTORED: &str = "restored-";
 const REQUEST: &str = "base-request-";
 pub(super) const MANIFEST: &str = "manifest";
 
@@ -24,6 +26,15 @@ pub(super) fn request(timeline: u64, segment: u64) -> String {
 /// The segment in the last part of the name of a request.
 pub(super) fn requested_after(name: &str) -> Option<u64> {
     number(name.strip_prefix(REQUEST)?)
+}
+
+pub(super) fn restored(revision: i64) -> String {
+    format!("{RESTORED}{revision}")
+}
+
+/// The revision in the name of the note of a restore.
+pub(super) fn restored_at(name: &str) -> Option<u64> {
+    number(name.strip_prefix(RESTORED)?)
 }
 
 pub(super) fn log(timeline: u64) -> String {

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::{Moment, Replay, Timeline};
+use super::{Bounds, Moment, Timeline};
 
 /// A restored cluster begins at a multiple of this revision, and at least this far above all saved ones.
 pub(crate) const REVISION_STEP: i64 = 1_000_000_000;
@@ -14,7 +14,7 @@ const MAX_REVISION: i64 = 1 << 61;
 pub(crate) const MAX_BUMP: i64 = MAX_REVISION / 4;
 
 /// See the module. It stays the same while the backup grows.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RestorePoint {
     pub timeline: u64,
     pub index: u64,
@@ -24,13 +24,12 @@ pub(crate) struct RestorePoint {
 }
 
 impl RestorePoint {
-    /// The point of a new cluster, whose revisions no timeline has.
-    pub fn of(replay: &Replay, timelines: &[Timeline]) -> Self {
-        let Moment { index, revision, .. } = replay.moment;
-        let ends = timelines.iter().filter_map(|timeline| Some(timeline.extent()?.1.revision));
-        // The rounding gives all members the same number, even if the old cluster still writes.
-        let raised = (ends.fold(revision, i64::max).min(MAX_BUMP) / REVISION_STEP + 2) * REVISION_STEP;
-        Self { timeline: replay.base.timeline, index, revision, raised }
+    pub fn bounds(self) -> Bounds {
+        Bounds { index: self.index, revision: self.revision, ..Bounds::NONE }
+    }
+
+    pub fn is_at(self, moment: &Moment) -> bool {
+        (self.index, self.revision) == (moment.index, moment.revision)
     }
 
     /// Raises the revision by at least `bump` more, which is at most `MAX_BUMP`.

@@ -5,7 +5,6 @@ use super::{Error, ListenConfig, TlsConfig, Url};
 
 const STATE: &str = "initial-cluster-state";
 const SERVICE: &str = "initial-cluster-service";
-const RESTORE: &str = "restore-from-backup";
 const ALONE: &str = "continue-alone";
 
 #[derive(Clone, Debug)]
@@ -16,7 +15,6 @@ pub(crate) struct AutoConfig {
     pub contradiction: Option<String>,
     pub token: String,
     pub service: Option<Url>,
-    pub restores: bool,
     /// The code of `--continue-alone`.
     pub recovery_code: Option<String>,
 }
@@ -33,7 +31,7 @@ pub(super) fn build(
 ) -> Result<Option<AutoConfig>, Error> {
     let needs = |flag, other: &str| values.wrong(flag, format!("it needs {other}"));
     if !is_chosen(values) {
-        return match [SERVICE, RESTORE, ALONE].into_iter().find(|flag| values.is_changed(flag)) {
+        return match [SERVICE, ALONE].into_iter().find(|flag| values.is_changed(flag)) {
             Some(flag) => Err(needs(flag, &format!("{}=auto", values.setting(flag).sibling(STATE)))),
             None => Ok(None),
         };
@@ -44,9 +42,6 @@ pub(super) fn build(
         let list = values.setting(flag).sibling("initial-cluster");
         return Err(values.wrong(flag, format!("with auto, name the founders in {list} instead")));
     }
-    if values.bool(RESTORE) && !values.is_given("backup-to") {
-        return Err(needs(RESTORE, &values.setting(RESTORE).sibling("backup-to").to_string()));
-    }
     let mut urls: Vec<String> = own.iter().map(ToString::to_string).collect();
     urls.sort_unstable();
     urls.dedup();
@@ -55,7 +50,6 @@ pub(super) fn build(
         contradiction,
         token: values.text("initial-cluster-token").to_owned(),
         service: service(values)?,
-        restores: values.bool(RESTORE),
         recovery_code: recovery_code(values)?,
     }))
 }

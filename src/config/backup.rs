@@ -93,7 +93,8 @@ impl fmt::Display for BackupLocation {
 pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
     let (to, keep, key_file) = ("backup-to", "backup-keep", "backup-key-file");
     if !values.is_given(to) {
-        return match [keep, key_file].into_iter().find(|flag| values.is_changed(flag)) {
+        let is_used = |flag| flag == key_file && values.is_changed("restore-from");
+        return match [keep, key_file].into_iter().find(|flag| values.is_changed(flag) && !is_used(*flag)) {
             Some(flag) => Err(values.wrong(flag, format!("it needs {}", values.setting(flag).sibling(to)))),
             None => Ok(None),
         };

@@ -46,6 +46,7 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         rejoins: values.bool("rejoin"),
         mixes_with_untested_etcd: values.bool("mix-with-untested-etcd"),
         backup: super::backup::build(values)?,
+        restore: super::restore::build(values)?,
         telemetry: super::telemetry::build(values)?,
         memory_limit: memory_limit(values)?,
         serves_ui: serves_ui(values)?,

@@ -138,7 +138,7 @@ async fn decide(
     let application = Application {
         applicant: Applicant::new(settings(config, auto), notes, removed.is_some()),
         directory: VacantDirectory::lock(config)?,
-        backup: BackupReader::new(config.member.backup.clone(), auto.restores),
+        backup: BackupReader::new(config),
         log: WaitLog::default(),
         config,
         auto,

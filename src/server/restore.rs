@@ -7,8 +7,9 @@ use std::sync::Arc;
 use super::Error;
 use super::bootstrap::new_incarnation;
 use super::open::{importer_at, membership_of};
-use crate::backup::{self, Archive, Replay};
+use crate::backup::{self, Archive, Replay, TimelineEnd};
 use crate::base::ids::{FullRevision, LogIndex, LogPosition, Revision};
+use crate::cluster::backup_writer::BackupNoteFile;
 use crate::config::Config;
 use crate::pipeline::consensus::{self, BEGINNING};
 use crate::state::members::Membership;
@@ -32,6 +33,15 @@ pub fn restore<E: From<Error>>(
     config: &Config,
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
 ) -> Result<(), E> {
+    restore_replacing(config, &[], fill)
+}
+
+/// The same for a cluster that takes the place of these timelines of a backup.
+pub(crate) fn restore_replacing<E: From<Error>>(
+    config: &Config,
+    replaces: &[TimelineEnd],
+    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
+) -> Result<(), E> {
     let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
     let user = ServiceUser::of(&places.root);
     let new_folders = [&places.log, &places.home].map(|folder| missing_above(folder)).concat();
@@ -39,6 +49,11 @@ pub fn restore<E: From<Error>>(
     if let Err(error) = make(config, &places, fill) {
         discard(&places, &mark, &new_folders);
         return Err(error);
+    }
+    if !replaces.is_empty()
+        && let Err(error) = BackupNoteFile::note_restore(&places.home, replaces)
+    {
+        tracing::warn!(%error, "cannot note the origin of the data; the next restore will ask for a choice");
     }
     mark.remove().map_err(Error::DataDir)?;
     let mut own_folders = [&*places.home, &*places.log].into_iter().chain(new_folders);

@@ -18,7 +18,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser};
 
-use crate::backup::{self, Archive, Timeline, records};
+use crate::backup::{self, Archive, BackupSummary, Timeline, records};
 use crate::config::{AwsVariables, BackupLocation};
 use crate::net::client;
 use crate::net::tls::TlsArguments;
@@ -116,6 +116,7 @@ enum Error {
 struct OpenBackup {
     archive: Archive,
     timelines: Vec<Timeline>,
+    summary: BackupSummary,
     /// The one that the user has chosen.
     only: Option<u64>,
     /// The time on this machine after the listing.
@@ -166,8 +167,9 @@ impl Reading {
             terminal::print_error(&format!("Warning: {cause}"));
         };
         let archive = Archive::open_patiently(location, self.backup_key_file.as_deref(), &variables, warn)?;
-        let backup =
-            OpenBackup { timelines: archive.catalog()?, archive, only: self.timeline, now: records::now() };
+        let timelines = archive.catalog()?;
+        let summary = archive.summary(&timelines)?;
+        let backup = OpenBackup { timelines, summary, archive, only: self.timeline, now: records::now() };
         match self.timeline {
             _ if backup.timelines.is_empty() => Err(Error::Empty(location.clone())),
             Some(number) if backup.chosen().next().is_none() => Err(Error::NoTimeline(number)),

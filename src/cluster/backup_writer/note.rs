@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup::TimelineEnd;
 use crate::storage::disk::{private_file, sync_name};
 
 const FILE: &str = "backup.json";
@@ -22,6 +23,9 @@ pub(crate) struct BackupNote {
 struct StoredNote {
     target: String,
     note: BackupNote,
+    /// The timelines that a restore has replaced. It stays until the cluster has its own timeline.
+    #[serde(default)]
+    replaces: Vec<TimelineEnd>,
 }
 
 /// The place of the note about one target. A note about another target does not count.
@@ -47,12 +51,21 @@ impl BackupNoteFile {
         }
     }
 
-    /// Replaces the file as a whole.
     pub fn write(&self, note: &BackupNote) -> io::Result<()> {
-        let stored = StoredNote { target: self.target.clone(), note: note.clone() };
+        self.store(&StoredNote { target: self.target.clone(), note: note.clone(), replaces: Vec::new() })
+    }
+
+    /// Writes the first note of a restored member, which is about no target yet.
+    pub fn note_restore(folder: &Path, replaces: &[TimelineEnd]) -> io::Result<()> {
+        let note = BackupNote { timeline: 0, key: None };
+        Self::new(folder, "").store(&StoredNote { target: String::new(), note, replaces: replaces.to_vec() })
+    }
+
+    /// Replaces the file as a whole.
+    fn store(&self, stored: &StoredNote) -> io::Result<()> {
         let draft = self.path.with_extension("json.new");
         let mut file = private_file().truncate(true).open(&draft)?;
-        file.write_all(&serde_json::to_vec(&stored)?)?;
+        file.write_all(&serde_json::to_vec(stored)?)?;
         file.sync_all()?;
         fs::rename(&draft, &self.path)?;
         sync_name(&self.path)

@@ -313,6 +313,7 @@ impl SegmentWriter {
             author: self.recorder.host.author(),
             entries_in: entries_in.filter(|_| bytes == 0),
             times: self.times(previous, entries, goal)?,
+            origin: previous.and_then(|segment| segment.header.origin.clone()),
         })
     }
 

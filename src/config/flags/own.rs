@@ -24,6 +24,19 @@ pub(super) const HEALING: &[Flag] = &[
         "With auto: restore the newest point in --backup-to when all founders are empty; may stay set",
     ),
     honoured(
+        "accept-restore",
+        Text,
+        "",
+        "With auto: the code of a point that empty founders restore, once; may stay set",
+    ),
+    honoured(
+        "restore-from",
+        Text,
+        "",
+        "With auto: a snapshot file, or another cluster's backup, with which empty founders begin",
+    ),
+    honoured("restore-point", Text, "", "The point in --restore-from, instead of the newest"),
+    honoured(
         "continue-alone",
         Text,
         "",

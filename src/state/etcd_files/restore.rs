@@ -109,6 +109,10 @@ impl Restore {
         StoredCluster::read(&self.file, &self.file.buckets()?)
     }
 
+    pub(crate) fn revision(&self) -> Revision {
+        self.revision
+    }
+
     /// The size of all pairs with their revisions.
     pub(crate) fn pair_bytes(&self) -> u64 {
         self.pair_bytes

@@ -77,6 +77,11 @@ pub fn check_digest(path: &Path) -> Result<(), Error> {
 
 /// The same. `checked` gets the bytes so far.
 pub(crate) fn check_digest_with_progress(path: &Path, checked: &mut dyn FnMut(u64)) -> Result<(), Error> {
+    checked_digest(path, checked).map(drop)
+}
+
+/// The same, and returns the digest.
+pub(crate) fn checked_digest(path: &Path, checked: &mut dyn FnMut(u64)) -> Result<[u8; 32], Error> {
     let database = File::open(path)?;
     let io_error = |source| Error::Io { path: path.display().to_string(), source };
     let mut file = fs::File::open(path).map_err(io_error)?;
@@ -98,5 +103,5 @@ pub(crate) fn check_digest_with_progress(path: &Path, checked: &mut dyn FnMut(u6
     }
     let (mut expected, found) = ([0; 32], found.finalize().into());
     file.read_exact(&mut expected).map_err(io_error)?;
-    if expected == found { Ok(()) } else { Err(Error::WrongDigest { expected, found }) }
+    if expected == found { Ok(found) } else { Err(Error::WrongDigest { expected, found }) }
 }

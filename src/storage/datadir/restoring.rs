@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf, absolute};
 use super::layout::MEMBER;
 use super::vacancy::is_abandoned;
 use super::{Error, Places, io_error};
+use crate::storage::access::LOST_AND_FOUND;
 use crate::storage::disk::{private_file, sync_names};
 
 /// The file in `member/`. It contains the path of the log, which may be outside.
@@ -78,8 +79,9 @@ impl RestoreMark {
     pub fn is_free(root: &Path) -> bool {
         // A restore that ended before its mark has left an empty `member/`.
         let is_left_over = |entry: fs::DirEntry| {
-            entry.file_name() == MEMBER
-                && (Self::is_in(root) || is_empty(&entry.path()) || is_abandoned(root))
+            entry.file_name() == LOST_AND_FOUND
+                || (entry.file_name() == MEMBER
+                    && (Self::is_in(root) || is_empty(&entry.path()) || is_abandoned(root)))
         };
         match fs::read_dir(root) {
             Ok(mut entries) => entries.all(|entry| entry.is_ok_and(is_left_over)),

@@ -115,7 +115,7 @@ impl WantedMoment {
         let replay = replay?;
         let point = match self {
             Self::Point(point) => point,
-            _ => RestorePoint::of(&replay, &backup.timelines),
+            _ => backup.summary.point(timeline.number, &replay.moment),
         };
         Ok((replay, point))
     }

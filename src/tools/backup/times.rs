@@ -5,7 +5,7 @@ use chrono::{
     TimeZone,
 };
 
-use crate::backup::Moment;
+pub(super) use crate::backup::{described, distance, shown_time as shown};
 
 const FORMS: &str = "write 2026-12-25T14:30:00Z, \"2026-12-25 14:30\", 14:30, \"yesterday 14:30\", \"10m ago\" or \
                      @SECONDS; a zone is UTC or an offset such as +01:00";
@@ -104,20 +104,4 @@ fn on_clock<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Option<i64>, &
         Some(MappedLocalTime::Single(time)) => Ok(Some(time.timestamp_micros())),
         Some(_) => Err("the clocks changed then, so this time is not unique; add its zone, such as +01:00"),
     }
-}
-
-/// The time from `earlier` to `later`, rounded up to a second.
-pub(super) fn distance(earlier: i64, later: i64) -> String {
-    let seconds = later.saturating_sub(earlier).max(0).cast_unsigned().div_ceil(1_000_000);
-    humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string()
-}
-
-/// In the zone of this machine. `parse` reads it back without a loss.
-pub(super) fn shown(time: i64) -> String {
-    let local = DateTime::from_timestamp_micros(time).map(|time| time.with_timezone(&Local));
-    local.map_or_else(|| time.to_string(), |time| time.format("%Y-%m-%d %H:%M:%S%.6f %:z").to_string())
-}
-
-pub(super) fn described(moment: &Moment) -> String {
-    format!("revision {} at {}", moment.revision, shown(moment.time))
 }

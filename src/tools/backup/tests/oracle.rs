@@ -26,8 +26,10 @@ pub(super) struct Outcomes {
 }
 
 fn open(world: &SimWorld, archive: Archive) -> OpenBackup {
+    let timelines = archive.catalog().expect("the target works");
     OpenBackup {
-        timelines: archive.catalog().expect("the target works"),
+        summary: archive.summary(&timelines).expect("the target works"),
+        timelines,
         archive,
         only: None,
         now: world.now(),

@@ -1,0 +1,243 @@
+//! The choice of what to restore, for `decklog restore` and for founders. It uses no clock, disk or network.
+//!
+//! The newest timeline is taken only if it is whole, and has replaced every other one. Otherwise an operator accepts a
+//! point by its code. A code depends on the ends of all timelines, so it covers only the losses that were shown.
+
+use aws_lc_rs::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+
+use super::{MAX_BUMP, Moment, REVISION_STEP, RestorePoint, described};
+use crate::base::hex::hex;
+
+/// A candidate is raised by this much more if a timeline has unknown revisions. That is above 500 restores.
+const BLIND_BUMP: i64 = 1000 * REVISION_STEP;
+
+/// All that the choice knows of a backup.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BackupSummary {
+    /// From the oldest.
+    pub timelines: Vec<TimelineSummary>,
+    /// The highest revision at which founders have begun, or 0. They note it before they serve.
+    pub restored: i64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TimelineSummary {
+    pub number: u64,
+    pub cluster: Option<u64>,
+    /// The number of its newest segment. It grows while the cluster runs, even without writes.
+    pub last_segment: u64,
+    /// The number of segments at its end that cannot be read.
+    pub unread_segments: u64,
+    /// The first and the last moment. `None` if nothing can be read.
+    pub extent: Option<(Moment, Moment)>,
+    /// The newest moment that can be restored.
+    pub restorable: Option<Moment>,
+    /// Why that moment is not its end.
+    pub flaw: Option<String>,
+    /// `None` if an earlier release has written to it.
+    pub origin: Option<TimelineOrigin>,
+}
+
+/// How a timeline began. Each segment repeats it, so it outlasts pruning.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct TimelineOrigin {
+    /// The hash of the token and the peer URLs in the flags. A drill has another one than production.
+    pub founders: u64,
+    /// The timelines whose place it took, by a restore or a forced start. A cluster that began empty has none.
+    pub replaces: Vec<TimelineEnd>,
+    /// Whether a copied data directory began it.
+    pub is_of_copy: bool,
+}
+
+/// How far a timeline had come when another one replaced it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct TimelineEnd {
+    pub timeline: u64,
+    pub cluster: Option<u64>,
+    pub segment: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum RestoreChoice {
+    Nothing,
+    Point(RestorePoint),
+    Doubt { reasons: Vec<String>, candidates: Vec<RestoreCandidate> },
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct RestoreCandidate {
+    pub point: RestorePoint,
+    /// The value of `--accept-restore`.
+    pub code: String,
+}
+
+impl BackupSummary {
+    /// `founders` is that of the cluster to be made, as in `TimelineOrigin`. `code` is the operator's word.
+    pub fn choose(&self, founders: u64, code: Option<&str>) -> RestoreChoice {
+        if let Some(point) = self.accepted(code) {
+            return RestoreChoice::Point(point);
+        }
+        let (mut reasons, mut candidates) = (self.doubts(founders), self.candidates());
+        // A code that was never used still says that the operator does not want the newest point.
+        if let Some(wanted) = code.and_then(point_in).filter(|point| point.raised > self.highest_revision()) {
+            reasons.push("the code in --accept-restore is of another state of the backup".to_owned());
+            let is_earlier = |it: &RestoreCandidate| {
+                it.point.timeline == wanted.timeline
+                    && (wanted.index, wanted.revision) < (it.point.index, it.point.revision)
+            };
+            if let Some(later) = candidates.iter().find(|it| is_earlier(it)) {
+                let raised = later.point.raised.max(wanted.raised);
+                candidates.insert(0, self.candidate(RestorePoint { raised, ..wanted }));
+            }
+        }
+        match candidates.last() {
+            _ if !reasons.is_empty() => RestoreChoice::Doubt { reasons, candidates },
+            Some(newest) => RestoreChoice::Point(newest.point),
+            None => RestoreChoice::Nothing,
+        }
+    }
+
+    /// The point of a code, if the backup has not changed since the code was shown.
+    pub fn accepted(&self, code: Option<&str>) -> Option<RestorePoint> {
+        point_in(code?).filter(|point| Some(self.candidate(*point).code.as_str()) == code)
+    }
+
+    /// The newest point of each timeline that has one.
+    pub fn candidates(&self) -> Vec<RestoreCandidate> {
+        let points = self.timelines.iter().filter_map(|it| Some(self.point(it.number, &it.restorable?)));
+        points.map(|point| self.candidate(point.bumped(self.blind_bump()))).collect()
+    }
+
+    pub fn candidate(&self, point: RestorePoint) -> RestoreCandidate {
+        RestoreCandidate { point, code: format!("{point}:{}", self.seal(&point.to_string())) }
+    }
+
+    /// Eight digits that tie a text to the content of the backup. An idle cluster does not change them.
+    pub fn seal(&self, subject: &str) -> String {
+        let mut text = format!("{subject} {}", self.restored);
+        for timeline in &self.timelines {
+            let Moment { index, term, revision, .. } = timeline.extent.unwrap_or_default().1;
+            let (cluster, unread) = (timeline.cluster.unwrap_or(0), timeline.unread_segments);
+            text += &format!(" {} {cluster} {index} {term} {revision} {unread}", timeline.number);
+        }
+        hex(&digest(&SHA256, text.as_bytes()).as_ref()[..4])
+    }
+
+    /// The point of a new cluster that begins with this moment.
+    pub fn point(&self, timeline: u64, moment: &Moment) -> RestorePoint {
+        let Moment { index, revision, .. } = *moment;
+        RestorePoint { timeline, index, revision, raised: self.raised_above(revision) }
+    }
+
+    /// A revision far above this one and all known ones. The rounding gives all members the same number, even if the
+    /// old cluster still writes.
+    pub fn raised_above(&self, revision: i64) -> i64 {
+        (self.highest_revision().max(revision).min(MAX_BUMP) / REVISION_STEP + 2) * REVISION_STEP
+    }
+
+    /// A timeline that cannot be read, and may have higher revisions than all others.
+    pub fn unknown_timeline(&self) -> Option<u64> {
+        let is_replaced = |old: &TimelineSummary| {
+            self.timelines.iter().any(|new| new.replaced_end(old) == Some(old.last_segment))
+        };
+        self.timelines.iter().find(|it| it.extent.is_none() && !is_replaced(it)).map(|it| it.number)
+    }
+
+    /// The addition to a raised revision where no operator can name one.
+    pub fn blind_bump(&self) -> i64 {
+        self.unknown_timeline().map_or(0, |_| BLIND_BUMP)
+    }
+
+    /// The timelines that a restore replaces.
+    pub fn ends(&self) -> Vec<TimelineEnd> {
+        let end = |it: &TimelineSummary| TimelineEnd {
+            timeline: it.number,
+            cluster: it.cluster,
+            segment: it.last_segment,
+        };
+        self.timelines.iter().map(end).collect()
+    }
+
+    /// Describes the writes in the backup that a point lacks. Without a point, these are all.
+    pub fn losses(&self, point: Option<RestorePoint>) -> String {
+        let own = self.timelines.iter().find(|it| point.is_some_and(|point| point.timeline == it.number));
+        let losses = self.timelines.iter().filter_map(|timeline| {
+            let number = timeline.number;
+            let end = match (timeline.extent, timeline.unread_segments) {
+                (None, _) => "its unknown end".to_owned(),
+                (Some((_, end)), 0) => described(&end),
+                (Some((_, end)), _) => format!("its unknown end, beyond {}", described(&end)),
+            };
+            let Some(point) = point.filter(|point| point.timeline == number) else {
+                let is_replaced = own.is_some_and(|own| own.doubt_about(timeline).is_none());
+                return (!is_replaced)
+                    .then(|| format!("the writes that only timeline {number} has, up to {end}"));
+            };
+            let is_end = |(_, end): (_, Moment)| (end.index, end.revision) == (point.index, point.revision);
+            (timeline.flaw.is_some() || !timeline.extent.is_some_and(is_end))
+                .then(|| format!("the later writes of timeline {number}, up to {end}"))
+        });
+        let losses: Vec<String> = losses.collect();
+        if losses.is_empty() { "no saved write".to_owned() } else { losses.join(", and ") }
+    }
+
+    /// The reasons against taking the newest timeline for the last state of the cluster of these founders.
+    pub fn rivalries(&self, founders: u64) -> Vec<String> {
+        let Some((newest, earlier)) = self.timelines.split_last() else { return Vec::new() };
+        let founders_of = |it: &TimelineSummary| it.origin.as_ref().map(|origin| origin.founders);
+        let reasons = earlier.iter().filter_map(|old| {
+            // Production may have been lost before it could show that it ran next to a drill.
+            let is_stranger =
+                founders_of(newest).is_some_and(|it| it != founders && Some(it) != founders_of(old));
+            let why = newest.doubt_about(old).or(is_stranger.then_some("may be of other founders than"))?;
+            Some(format!("timeline {} {why} timeline {}", newest.number, old.number))
+        });
+        reasons.collect()
+    }
+
+    fn doubts(&self, founders: u64) -> Vec<String> {
+        let mut reasons = self.rivalries(founders);
+        if let Some(newest) = self.timelines.last().filter(|it| it.flaw.is_some() || it.restorable.is_none())
+        {
+            let why = newest.flaw.as_deref().unwrap_or("it has no base");
+            reasons.push(format!("timeline {} cannot be restored up to its end: {why}", newest.number));
+        }
+        reasons
+    }
+
+    fn highest_revision(&self) -> i64 {
+        self.timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).fold(self.restored, i64::max)
+    }
+}
+
+impl TimelineSummary {
+    /// `None` if this timeline took the place of an old one, which has not continued since.
+    fn doubt_about(&self, old: &Self) -> Option<&'static str> {
+        let has_continued = match (&self.origin, self.extent, old.extent) {
+            (Some(_), ..) => self.replaced_end(old).map(|segment| segment != old.last_segment),
+            // Only a restore makes the revision jump.
+            (None, Some((first, _)), Some((_, end))) => (first.revision.saturating_sub(end.revision)
+                >= REVISION_STEP / 2)
+                .then_some(end.time > first.time),
+            (None, ..) => None,
+        };
+        match has_continued {
+            Some(false) => None,
+            Some(true) => Some("began before the end of"),
+            None => Some("is not known to descend from"),
+        }
+    }
+
+    fn replaced_end(&self, old: &Self) -> Option<u64> {
+        let is_meant = |end: &&TimelineEnd| {
+            end.timeline == old.number && end.cluster.zip(old.cluster).is_none_or(|(one, other)| one == other)
+        };
+        self.origin.as_ref()?.replaces.iter().find(is_meant).map(|end| end.segment)
+    }
+}
+
+fn point_in(code: &str) -> Option<RestorePoint> {
+    code.split_once(':')?.0.parse().ok()
+}

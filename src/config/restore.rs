@@ -1,0 +1,82 @@
+//! The flags that tell founders with which data they begin. Reads no file.
+
+use std::path::PathBuf;
+
+use super::values::Values;
+use super::{AwsVariables, BackupLocation, Error, auto};
+
+const NEWEST: &str = "restore-from-backup";
+const ACCEPT: &str = "accept-restore";
+const FROM: &str = "restore-from";
+const POINT: &str = "restore-point";
+const TO: &str = "backup-to";
+
+#[derive(Clone, Debug)]
+pub(crate) struct RestoreConfig {
+    /// Whether the newest point in `--backup-to` is restored, unless it is in doubt.
+    pub takes_newest: bool,
+    /// The code of `--accept-restore`.
+    pub code: Option<String>,
+    pub source: Option<RestoreSource>,
+}
+
+/// A backup that is only read, or a snapshot file.
+#[derive(Clone, Debug)]
+pub(crate) struct RestoreSource {
+    pub location: BackupLocation,
+    pub point: Option<String>,
+    pub key_file: Option<PathBuf>,
+    pub variables: AwsVariables,
+}
+
+/// The caller adds the variables.
+pub(super) fn build(values: &Values) -> Result<RestoreConfig, Error> {
+    let given = |flag| Some(values.text(flag).trim().to_ascii_lowercase()).filter(|text| !text.is_empty());
+    for (flag, needed) in [(NEWEST, TO), (ACCEPT, TO), (FROM, FROM), (POINT, FROM)] {
+        let name = |other| values.setting(flag).sibling(other);
+        if values.is_changed(flag) && !auto::is_chosen(values) {
+            return Err(values.wrong(flag, format!("it needs {}=auto", name("initial-cluster-state"))));
+        }
+        if values.is_changed(flag) && !values.is_given(needed) {
+            return Err(values.wrong(flag, format!("it needs {}", name(needed))));
+        }
+    }
+    let (code, point) = (given(ACCEPT), given(POINT));
+    if code.as_deref().is_some_and(|code| !is_code(code)) {
+        let remedy =
+            "copy it from the log or from decklog restore --dry-run; it looks like 1-9-7-2000000000:0123abcd";
+        return Err(values.wrong(ACCEPT, remedy));
+    }
+    if point.as_deref().is_some_and(|point| !is_point(point)) {
+        return Err(
+            values.wrong(POINT, "copy it from decklog restore --dry-run; it looks like 1-9-7-2000000000")
+        );
+    }
+    let source = values.is_changed(FROM).then(|| source(values, point)).transpose()?;
+    Ok(RestoreConfig { takes_newest: values.bool(NEWEST), code, source })
+}
+
+fn source(values: &Values, point: Option<String>) -> Result<RestoreSource, Error> {
+    let location: BackupLocation = values.text(FROM).parse().map_err(|what| values.wrong(FROM, what))?;
+    if values.text(TO).parse().as_ref() == Ok(&location) {
+        let [to, newest] = [TO, NEWEST].map(|other| values.setting(FROM).sibling(other));
+        let remedy =
+            format!("a drill needs another {to}, or none; to restore this cluster's backup, use {newest}");
+        return Err(values.wrong(FROM, remedy));
+    }
+    let key_file = values.is_given("backup-key-file").then(|| values.text("backup-key-file").into());
+    Ok(RestoreSource { location, point, key_file, variables: AwsVariables::default() })
+}
+
+fn is_code(text: &str) -> bool {
+    text.split_once(':').is_some_and(|(subject, digits)| {
+        (subject == "source" || is_point(subject))
+            && digits.len() == 8
+            && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+    })
+}
+
+fn is_point(text: &str) -> bool {
+    let numbers: Result<Vec<i64>, _> = text.split('-').map(str::parse).collect();
+    matches!(numbers.as_deref(), Ok([_, _, revision, raised]) if revision < raised)
+}
