@@ -6,8 +6,8 @@ chmod 0755 "$work"
 declare -A job_ids
 trap 'kill "${job_ids[@]}" 2>/dev/null || true; rm -rf "$work"' EXIT
 export DECKLOG_PEERS=${DECKLOG_PEERS:-$PWD/target/peers} DECKLOG_REQUIRE_PEERS=1
-# A build that nobody edits is faster without the records for the next one.
-[[ -z ${CI:-} ]] || export CARGO_INCREMENTAL=0
+# A build that nobody edits is faster without the records for the next one, and without lines in backtraces.
+[[ -z ${CI:-} ]] || export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
 
 die() { echo "$0: $*" >&2; exit 1; }
 
@@ -85,4 +85,4 @@ set_seeds() { # set_seeds NUMBER
   done
 }
 
-long_tests() { grep '^[a-z]' .ci/long-tests; }
+long_tests() { grep '^[^#]' .ci/long-tests; }

@@ -24,7 +24,7 @@ if found=$(versions 2>/dev/null); then
   exit 0
 fi
 
-mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' | { grep -m1 '/debian/$' || true; })
+mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' 'Created-By: Packages' | { grep -m1 '/debian/$' || true; })
 [ -n "$mirror" ] || die "the apt sources of this system have no Debian mirror"
 
 work=$(mktemp -d)
