@@ -78,11 +78,14 @@ pub(crate) enum Error {
     State(#[from] snapshot::Error),
 }
 
-/// Why an object cannot be used. Another attempt would have the same result.
+/// Why an object cannot be used. Another attempt would have the same result, unless it is `Unreadable`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ObjectFlaw {
     #[error("is missing")]
     Missing,
+    /// The target answers, but not for this object: it is archived, forbidden, or on a bad sector.
+    #[error("cannot be read: {0}")]
+    Unreadable(String),
     #[error("is damaged: {0}")]
     Damaged(String),
     #[error("is swapped: it was written as {0}")]
@@ -114,6 +117,10 @@ impl Error {
     /// Whether an object is at fault, and not the way to it.
     pub fn is_flaw(&self) -> bool {
         matches!(self, Self::Unusable { .. })
+    }
+
+    pub fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Unusable { flaw: ObjectFlaw::Unreadable(_), .. })
     }
 
     /// Whether the object is intact, but does not fit the key file.
@@ -190,6 +197,11 @@ impl Archive {
             }
         }
         Err(Error::NotExclusive)
+    }
+
+    /// Whether a folder has no trace of a backup that had this timeline, as when it is not mounted.
+    pub fn has_vanished(&self, timeline: u64) -> Result<bool, Error> {
+        Ok(self.target.is_folder() && !self.target.exists(PROBE)? && self.last_segment(timeline)?.is_none())
     }
 
     /// The numbers of all timelines, from the oldest.

@@ -1,9 +1,11 @@
 //! A base: the leases, users and existing keys at the end of one segment. It is written in small parts while writes
 //! continue. Its manifest comes last, so a base without one does not count.
 
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::object::{self, StoredObject};
@@ -23,6 +25,8 @@ const PART_LIMIT: Duration = Duration::from_secs(60);
 /// The whole base gets this time, and one second for each `MIN_BYTES_PER_SECOND` that are done.
 const BASE_LIMIT: Duration = Duration::from_secs(600);
 const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
+/// The pauses before one object is tried again, in seconds. Together they stay well below `PART_LIMIT`.
+const RETRY_SECONDS: [u64; 4] = [1, 2, 4, 8];
 
 /// The readable head of a manifest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -150,12 +154,37 @@ fn encode(
     Ok(hex(hash.finish().as_ref()))
 }
 
+/// A full folder needs pruning, and no patience.
+fn may_pass(error: &Error) -> bool {
+    match error {
+        Error::Io { source, .. } => {
+            !matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        }
+        error => matches!(error, Error::S3(_)) || error.is_unreadable(),
+    }
+}
+
 impl Archive {
     /// Saves the state at the end of a segment. Only the writer of that segment may call this, and only once.
     pub fn write_base(&self, after: &Segment, state: SnapshotSource) -> Result<Base, Error> {
         let (timeline, number) = (after.timeline, after.number);
+        self.write_parts_and_manifest(after, state).inspect_err(|_| {
+            // The manifest may have arrived although its answer has not.
+            let is_complete = self.target.exists(&names::manifest(timeline, number));
+            let removed =
+                is_complete.and_then(
+                    |is_complete| if is_complete { Ok(()) } else { self.remove_base(timeline, number) },
+                );
+            if let Err(error) = removed {
+                tracing::debug!(%error, "cannot remove an incomplete base");
+            }
+        })
+    }
+
+    fn write_parts_and_manifest(&self, after: &Segment, state: SnapshotSource) -> Result<Base, Error> {
+        let (timeline, number) = (after.timeline, after.number);
         let (mut parts, mut bytes) = (Vec::new(), 0);
-        let encoded = encode(state, &mut |content| {
+        let state = encode(state, &mut |content| {
             parts.push(self.write_checked(
                 &names::part(timeline, number, parts.len() as u64),
                 (),
@@ -163,11 +192,6 @@ impl Archive {
             )?);
             bytes += content.len() as u64;
             Ok(())
-        });
-        let state = encoded.inspect_err(|_| {
-            if let Err(error) = self.remove_base(timeline, number) {
-                tracing::debug!(%error, "cannot remove an incomplete base");
-            }
         })?;
         let header = BaseHeader {
             segment: after.digest.clone(),
@@ -184,16 +208,26 @@ impl Archive {
         Ok(Base { timeline, number, key: self.key_id().map(str::to_owned), header })
     }
 
-    /// Creates an object, and reads it back. Returns its digest.
+    /// Returns the digest of the object. A short outage must not cost the parts that are written already.
     fn write_checked(&self, name: &str, about: impl Serialize, content: &[u8]) -> Result<String, Error> {
         let (object, digest) = object::seal(name, about, &[content], &self.keys);
+        let mut pauses = RETRY_SECONDS.into_iter();
+        loop {
+            let Err(error) = self.create_and_compare(name, &object) else { return Ok(digest) };
+            let Some(seconds) = pauses.next().filter(|_| may_pass(&error)) else { return Err(error) };
+            tracing::debug!(%error, "cannot write an object of a base; trying again");
+            self.target.pause(Duration::from_secs(seconds));
+        }
+    }
+
+    fn create_and_compare(&self, name: &str, object: &Bytes) -> Result<(), Error> {
         match self.target.create(name, object.clone()) {
             // A repeated request finds the object of its first attempt.
             Ok(()) | Err(Error::Exists(_)) => {}
             Err(error) => return Err(error),
         }
-        let is_same = self.target.get(name)? == object;
-        if is_same { Ok(digest) } else { Err(Error::damaged(name, "it differs from what was written")) }
+        let is_same = self.target.get(name)? == *object;
+        if is_same { Ok(()) } else { Err(Error::damaged(name, "it differs from what was written")) }
     }
 
     /// The numbers of all bases, also of incomplete ones, in ascending order.
@@ -228,15 +262,26 @@ impl Archive {
         read: &dyn Fn(),
         take: &mut dyn FnMut(&str, Effect) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        self.read_parts(base, read, &mut Err, take)
+    }
+
+    /// The same. `pass` gets the flaw of a part, and may let the reading continue without that part.
+    pub(super) fn read_parts(
+        &self,
+        base: &Base,
+        read: &dyn Fn(),
+        pass: &mut dyn FnMut(Error) -> Result<(), Error>,
+        take: &mut dyn FnMut(&str, Effect) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let digests = self.open_manifest(base)?.parts;
         let names = (0..digests.len() as u64).map(|part| names::part(base.timeline, base.number, part));
         let objects = self.target.get_each(Box::new(names.clone()));
         for ((name, digest), bytes) in names.zip(digests).zip(objects) {
-            let part = StoredObject::<()>::parse(&name, bytes?)?;
-            if part.digest != digest {
-                return Err(ObjectFlaw::OutOfChain.at(&name));
-            }
-            let mut effects = part.content(&self.keys)?;
+            let content = bytes.and_then(|bytes| match StoredObject::<()>::parse(&name, bytes)? {
+                part if part.digest == digest => part.content(&self.keys),
+                _ => Err(ObjectFlaw::OutOfChain.at(&name)),
+            });
+            let mut effects = content.or_else(|error| pass(error.into_flaw()?).map(|()| Bytes::new()))?;
             read();
             while !effects.is_empty() {
                 take(&name, records::take_effect(&mut effects).map_err(|what| Error::damaged(&name, what))?)?;

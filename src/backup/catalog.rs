@@ -1,11 +1,15 @@
 //! The moments that a backup can restore, as far as names and heads show it. Needs no key, and reads few segments.
 
+use super::log::MAX_HOLE;
 use super::records::Moment;
 use super::{Archive, Base, Error, ObjectFlaw, Segment, names};
 
 const MAX_LISTINGS: usize = 4;
+/// The search for the head ends after this many unreadable segments, because a whole timeline may be archived.
+const MAX_UNREADABLE: usize = 16;
 
 /// The history of one cluster.
+#[derive(Default)]
 pub(crate) struct Timeline {
     pub number: u64,
     /// In order, with a gap between any two.
@@ -62,7 +66,15 @@ impl Archive {
     pub fn catalog(&self) -> Result<Vec<Timeline>, Error> {
         let mut timelines = Vec::new();
         for number in self.timelines()? {
-            timelines.extend(Some(self.timeline(number)?).filter(|timeline| timeline.last > 0));
+            match self.timeline(number) {
+                Ok(timeline) if timeline.last == 0 && timeline.flaws.is_empty() => {}
+                Ok(timeline) => timelines.push(timeline),
+                Err(error) => timelines.push(Timeline {
+                    number,
+                    flaws: vec![error.into_flaw()?],
+                    ..Timeline::default()
+                }),
+            }
         }
         Ok(timelines)
     }
@@ -102,17 +114,49 @@ impl Archive {
                 None => spans.push(self.span(base, &segments, last)?),
             }
         }
-        let mut heads = segments.iter().rev().map(|segment| self.segment(number, *segment));
-        let head = heads.find(|head| !head.as_ref().is_err_and(Error::is_flaw)).transpose()?;
+        let head = self.head(number, &segments)?;
         let first = segments.first().copied().unwrap_or(last);
         Ok(Timeline { number, spans, head, first, last, flaws, unfinished })
+    }
+
+    fn head(&self, timeline: u64, segments: &[u64]) -> Result<Option<Segment>, Error> {
+        let mut unreadable = 0;
+        for number in segments.iter().rev() {
+            match self.segment(timeline, *number) {
+                Ok(head) => return Ok(Some(head)),
+                Err(error) => unreadable += usize::from(error.into_flaw()?.is_unreadable()),
+            }
+            if unreadable == MAX_UNREADABLE {
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the missing segments between two others of a base's run provably had no entries.
+    fn is_empty_hole(&self, base: &Base, before: u64, after: u64) -> Result<bool, Error> {
+        let log_bytes = match before == base.number {
+            true => Ok(base.header.log_bytes),
+            false => self.segment(base.timeline, before).map(|segment| segment.header.log_bytes),
+        };
+        match log_bytes.and_then(|log_bytes| Ok((log_bytes, self.segment(base.timeline, after)?))) {
+            Ok((log_bytes, next)) => {
+                Ok(after - before <= MAX_HOLE && next.has_next_entries(base.header.run, log_bytes))
+            }
+            Err(error) => error.into_flaw().map(|_| false),
+        }
     }
 
     /// The span that begins with a base. `newest` is the number that the timeline has reached.
     fn span(&self, base: Base, segments: &[u64], newest: u64) -> Result<Span, Error> {
         let later = &segments[segments.partition_point(|number| *number <= base.number)..];
-        let following = (base.number + 1..).zip(later).take_while(|(expected, found)| expected == *found);
-        let mut last = base.number + following.count() as u64;
+        let mut last = base.number;
+        for next in later {
+            if *next > last + 1 && !self.is_empty_hole(&base, last, *next)? {
+                break;
+            }
+            last = *next;
+        }
         let missing = || ObjectFlaw::Missing.at(&names::segment(base.timeline, last + 1));
         let (mut end, mut broken_by) = (base.header.end, (last < newest).then(missing));
         // A base is written after its segment. If that one is gone with all later ones, the log was lost.

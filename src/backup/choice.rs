@@ -105,7 +105,7 @@ impl BackupSummary {
     }
 
     /// The newest point of each timeline that has one.
-    pub fn candidates(&self) -> Vec<RestoreCandidate> {
+    fn candidates(&self) -> Vec<RestoreCandidate> {
         let points = self.timelines.iter().filter_map(|it| Some(self.point(it.number, &it.restorable?)));
         points.map(|point| self.candidate(point.bumped(self.blind_bump()))).collect()
     }
@@ -184,7 +184,7 @@ impl BackupSummary {
     }
 
     /// The reasons against taking the newest timeline for the last state of the cluster of these founders.
-    pub fn rivalries(&self, founders: u64) -> Vec<String> {
+    fn rivalries(&self, founders: u64) -> Vec<String> {
         let Some((newest, earlier)) = self.timelines.split_last() else { return Vec::new() };
         let founders_of = |it: &TimelineSummary| it.origin.as_ref().map(|origin| origin.founders);
         let reasons = earlier.iter().filter_map(|old| {

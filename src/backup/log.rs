@@ -8,6 +8,9 @@ use super::object::{self, StoredObject};
 use super::records::{self, Moment};
 use super::{Archive, Error, SegmentTimes, TimelineOrigin, names};
 
+/// A restore passes at most this many lost segments in a row, if they had no entries. That is more than an idle day.
+pub(super) const MAX_HOLE: u64 = 2048;
+
 /// The readable head of a segment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SegmentHeader {
@@ -44,6 +47,8 @@ pub(crate) struct Segment {
     pub digest: String,
     /// The id of its key.
     pub key: Option<String>,
+    /// The size of its entries.
+    pub bytes: u64,
     pub header: SegmentHeader,
 }
 
@@ -61,9 +66,21 @@ impl Segment {
         self.header.run == self.number
     }
 
+    /// Whether no entry lies between this segment and an earlier one with this `run` and these `log_bytes`.
+    pub(super) fn has_next_entries(&self, run: u64, log_bytes: u64) -> bool {
+        self.header.run == run && log_bytes.checked_add(self.bytes) == Some(self.header.log_bytes)
+    }
+
     fn of(timeline: u64, number: u64, object: &StoredObject<SegmentHeader>) -> Self {
         let key = object.key().map(str::to_owned);
-        Self { timeline, number, digest: object.digest.clone(), key, header: object.about().clone() }
+        Self {
+            timeline,
+            number,
+            digest: object.digest.clone(),
+            key,
+            bytes: object.content_bytes(),
+            header: object.about().clone(),
+        }
     }
 }
 
@@ -81,10 +98,11 @@ impl Archive {
         let name = names::segment(timeline, number);
         let (object, digest) =
             object::seal(&name, &header, &pieces.iter().map(Bytes::as_ref).collect::<Vec<_>>(), &self.keys);
+        let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
         // The target may be slow.
         drop(pieces);
         self.target.create(&name, object)?;
-        Ok(Segment { timeline, number, digest, key: self.key_id().map(str::to_owned), header })
+        Ok(Segment { timeline, number, digest, key: self.key_id().map(str::to_owned), bytes, header })
     }
 
     pub fn has_segment(&self, timeline: u64, number: u64) -> Result<bool, Error> {

@@ -109,6 +109,10 @@ impl<A: DeserializeOwned> StoredObject<A> {
         &self.head.about
     }
 
+    pub fn content_bytes(&self) -> u64 {
+        self.head.bytes as u64
+    }
+
     /// The id of the key that it is encrypted with.
     pub fn key(&self) -> Option<&str> {
         self.head.encryption.as_ref().map(|encryption| encryption.key.as_str())

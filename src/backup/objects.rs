@@ -1,5 +1,7 @@
 //! The operations on whole objects that a backup needs. A folder and S3 provide them, and so does the simulation.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::Error;
@@ -15,6 +17,9 @@ pub(crate) trait ObjectTarget: Send + Sync {
     fn exists(&self, name: &str) -> Result<bool, Error>;
     fn children(&self, name: &str) -> Result<Vec<String>, Error>;
     fn remove(&self, name: &str, children: &[String]) -> Result<(), Error>;
+    fn is_folder(&self) -> bool;
+    /// Waits before a request is repeated.
+    fn pause(&self, time: Duration);
 }
 
 impl ObjectTarget for ArchiveTarget {
@@ -40,5 +45,13 @@ impl ObjectTarget for ArchiveTarget {
 
     fn remove(&self, name: &str, children: &[String]) -> Result<(), Error> {
         Self::remove(self, name, children)
+    }
+
+    fn is_folder(&self) -> bool {
+        matches!(self, Self::Folder(_))
+    }
+
+    fn pause(&self, time: Duration) {
+        std::thread::park_timeout(time);
     }
 }

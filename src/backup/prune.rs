@@ -104,6 +104,7 @@ impl Archive {
             match self.manifest(timeline, base) {
                 Ok(manifest) if manifest.key().is_some() => return Ok(manifest.key().map(str::to_owned)),
                 Ok(_) => {}
+                Err(error) if error.is_unreadable() => return Err(error),
                 Err(error) => warn_about(&error.into_flaw()?),
             }
         }

@@ -105,6 +105,16 @@ pub(crate) fn take_entry(entries: &mut Bytes) -> Result<(Moment, Bytes), &'stati
     Ok((after, take_with_length(entries)?))
 }
 
+/// The moment before an entry, with the term and the time of that entry.
+pub(crate) fn moment_before((after, effects): &(Moment, Bytes)) -> Moment {
+    let mut effects = effects.clone();
+    let revision = std::iter::from_fn(|| take_effect(&mut effects).ok()).find_map(|effect| match effect {
+        Effect::Change(change) => Some(change.at.main.0.saturating_sub(1)),
+        Effect::Row(_) => None,
+    });
+    Moment { index: after.index.saturating_sub(1), revision: revision.unwrap_or(after.revision), ..*after }
+}
+
 pub(crate) fn take_effect(effects: &mut Bytes) -> Result<Effect, &'static str> {
     let kind = effects.try_get_u8().or(Err(CUT_OFF))?;
     let mut body = take_with_length(effects)?;

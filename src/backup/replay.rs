@@ -2,12 +2,15 @@
 //! checks them, and learns which change of each key is the newest. The second returns these changes. So values never
 //! stay in memory, and a restored store gets no history.
 
+mod rescue;
+
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::base::EffectHash;
+use super::log::MAX_HOLE;
 use super::records::{self, Effect, Moment};
 use super::{Archive, Base, Error, ObjectFlaw, Segment, names};
 use crate::base::ids::FullRevision;
@@ -47,6 +50,10 @@ pub(crate) struct Replay {
     pub next_sure: Option<Moment>,
     /// The segment that ended the replay before its bounds did.
     pub broken_by: Option<Error>,
+    /// The first segment of each hole that was passed, because it had no entries.
+    pub bridged: Vec<u64>,
+    /// After a rescue: the segments that were applied.
+    rescued: Option<Vec<u64>>,
     rows: BTreeMap<(Table, Bytes), Bytes>,
     /// The newest change of each key that exists.
     live: HashMap<Box<[u8]>, FullRevision>,
@@ -59,19 +66,7 @@ impl Archive {
     /// A flaw of the base, or an invalid record; errors of the target.
     pub fn replay(&self, base: &Base, last: u64, bounds: Bounds, read: &dyn Fn()) -> Result<Replay, Error> {
         self.check_segment_of(base)?;
-        let (moment, rows, live) = (base.header.end, BTreeMap::new(), HashMap::new());
-        let mut replay = Replay {
-            base: base.clone(),
-            last: base.number,
-            moment,
-            has_reached_bound: false,
-            last_sure: Some(moment).filter(|_| !base.header.is_end_unsure),
-            has_unsure_effects: base.header.is_end_unsure,
-            next_sure: None,
-            broken_by: None,
-            rows,
-            live,
-        };
+        let mut replay = Replay::before(base);
         self.read_base(base, read, &mut |name, effect| {
             replay.apply(effect).map_err(|what| Error::damaged(name, what))
         })?;
@@ -81,6 +76,7 @@ impl Archive {
                 segment => segment?,
             };
             read();
+            replay.bridged.extend(Some(replay.last + 1).filter(|next| *next < segment.number));
             replay.last = segment.number;
             if !replay.add(&segment, entries, bounds).map_err(|what| Error::damaged(&segment.name(), what))? {
                 return Ok(Replay { has_reached_bound: true, ..replay });
@@ -107,8 +103,14 @@ impl Archive {
             Effect::Change(change) if wanted.next_if_eq(&change.at).is_some() => take(change),
             _ => Ok(()),
         };
-        self.read_base(&replay.base, &|| (), &mut offer)?;
-        for segment in self.chain(&replay.base, replay.last) {
+        // If a rescue needs a part that is lost only now, its pairs are missed below.
+        let mut pass = |flaw| if replay.rescued.is_some() { Ok(()) } else { Err(flaw) };
+        self.read_parts(&replay.base, &|| (), &mut pass, &mut offer)?;
+        let segments: Box<dyn Iterator<Item = _>> = match &replay.rescued {
+            Some(numbers) => Box::new(self.read_segments(replay.base.timeline, numbers.iter().copied())),
+            None => Box::new(self.chain(&replay.base, replay.last)),
+        };
+        for segment in segments {
             let (segment, entries) = segment?;
             let name = segment.name();
             for (_, mut effects) in entries {
@@ -156,20 +158,36 @@ impl Archive {
         self.chain(base, last).try_for_each(|read| read.map(drop))
     }
 
-    /// The segments after a base. Each must continue the one before it.
+    /// The segments after a base. Each must continue the one before it, or follow a hole without entries.
     fn chain(
         &self,
         base: &Base,
         last: u64,
     ) -> impl Iterator<Item = Result<(Segment, Vec<(Moment, Bytes)>), Error>> {
-        let (mut previous, run) = (base.header.segment.clone(), base.header.run);
-        self.read_segments(base.timeline, base.number + 1..=last).map(move |read| {
-            let (segment, entries) = read?;
-            if segment.header.previous.as_ref() != Some(&previous) || segment.header.run != run {
-                return Err(ObjectFlaw::OutOfChain.at(&segment.name()));
+        let (mut previous, run, mut log_bytes) =
+            (base.header.segment.clone(), base.header.run, base.header.log_bytes);
+        let mut reads = self.read_segments(base.timeline, base.number + 1..=last);
+        std::iter::from_fn(move || {
+            let mut hole = None;
+            for (_, read) in (0..MAX_HOLE).zip(&mut reads) {
+                let (segment, entries) = match read {
+                    Ok(read) => read,
+                    Err(flaw) if flaw.is_flaw() && !flaw.is_about_keys() => {
+                        hole.get_or_insert(flaw);
+                        continue;
+                    }
+                    Err(error) => return Some(Err(error)),
+                };
+                let is_linked =
+                    segment.header.previous.as_ref() == Some(&previous) && segment.header.run == run;
+                match hole {
+                    Some(flaw) if !segment.has_next_entries(run, log_bytes) => return Some(Err(flaw)),
+                    None if !is_linked => return Some(Err(ObjectFlaw::OutOfChain.at(&segment.name()))),
+                    _ => (previous, log_bytes) = (segment.digest.clone(), segment.header.log_bytes),
+                }
+                return Some(Ok((segment, entries)));
             }
-            previous.clone_from(&segment.digest);
-            Ok((segment, entries))
+            hole.map(Err)
         })
     }
 
@@ -195,6 +213,28 @@ impl Replay {
     pub fn rows(&self) -> impl Iterator<Item = TableWrite> {
         let rows = self.rows.clone().into_iter();
         rows.map(|((table, key), value)| TableWrite { table, key, value: Some(value) })
+    }
+
+    pub fn add_row(&mut self, row: TableWrite) {
+        self.rows.extend(row.value.map(|value| ((row.table, row.key), value)));
+    }
+
+    /// The moment of a base, without its content yet.
+    fn before(base: &Base) -> Self {
+        Self {
+            base: base.clone(),
+            last: base.number,
+            moment: base.header.end,
+            has_reached_bound: false,
+            last_sure: Some(base.header.end).filter(|_| !base.header.is_end_unsure),
+            has_unsure_effects: base.header.is_end_unsure,
+            next_sure: None,
+            broken_by: None,
+            bridged: Vec::new(),
+            rescued: None,
+            rows: BTreeMap::new(),
+            live: HashMap::new(),
+        }
     }
 
     /// Applies the entries of a segment. Returns `false` if a bound is reached.

@@ -1,6 +1,7 @@
 //! The place of a backup: a store of whole objects, which a folder and S3 both provide.
 
 mod folder;
+mod mounts;
 mod s3;
 
 use std::io;

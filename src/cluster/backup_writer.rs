@@ -11,6 +11,7 @@ mod kinship;
 mod monitor;
 mod note;
 mod recorder;
+mod unsaved;
 mod upkeep;
 mod writer;
 
@@ -26,8 +27,10 @@ use crate::pipeline::consensus::ConsensusError;
 use crate::state::mvcc::{self, Reader};
 use crate::telemetry::metrics::Metrics;
 pub(crate) use host::{BackupHost, ServerHost};
-pub(crate) use note::{BackupNote, BackupNoteFile};
+use monitor::BackupMonitor;
+pub(crate) use note::{BackupNote, BackupNoteFile, MemberLineage};
 pub(crate) use recorder::{Recorder, RecorderStart, TurnStamp};
+pub(crate) use unsaved::UnsavedFile;
 pub(crate) use writer::SegmentWriter;
 
 const TICK: Duration = Duration::from_millis(200);
@@ -54,6 +57,13 @@ pub(crate) enum Error {
     MissingKey(String),
     #[error("the newest segment of timeline {0} is gone; check that the target is mounted")]
     Lost(u64),
+    #[error(
+        "the folder no longer has the backup of this member; check that the target is mounted. If that backup is \
+         lost, create an empty file named decklog-backup in the folder, and a new one begins"
+    )]
+    Vanished,
+    #[error("{0}; that timeline may be of this cluster, so make it readable, or choose another --backup-to")]
+    Unreadable(backup::Error),
 }
 
 /// The parts of a server that its backup needs.
@@ -62,6 +72,7 @@ pub(crate) struct BackupWriterParts {
     /// How long each moment can be restored.
     pub keep: Duration,
     pub cluster: ClusterId,
+    pub lineage: MemberLineage,
     pub host: Arc<dyn BackupHost>,
     pub reader: Reader,
     pub metrics: Metrics,
@@ -73,6 +84,8 @@ pub(crate) struct BackupWriterParts {
 /// The end of the backup that `apply` holds.
 pub(crate) struct BackupWriter {
     pub recorder: Arc<Recorder>,
+    monitor: BackupMonitor,
+    unsaved: UnsavedFile,
     /// Closes when the thread ends.
     ended: Receiver<()>,
 }
@@ -80,11 +93,13 @@ pub(crate) struct BackupWriter {
 impl BackupWriter {
     /// # Errors
     /// A thread cannot start.
-    pub fn start(parts: BackupWriterParts) -> io::Result<Self> {
+    pub fn start(parts: BackupWriterParts, unsaved: UnsavedFile) -> io::Result<Self> {
         let mut writer = SegmentWriter::new(parts);
         let (recorder, monitor) = (writer.recorder().clone(), writer.monitor().clone());
+        unsaved.take(&recorder.buffer);
+        let sampled = monitor.clone();
         // These have their own threads, because a target can hold the writer for ever.
-        repeat("backup-monitor", SAMPLE_INTERVAL, recorder.clone(), move |_| monitor.sample())?;
+        repeat("backup-monitor", SAMPLE_INTERVAL, recorder.clone(), move |_| sampled.sample())?;
         repeat("backup-contact", CONTACT_INTERVAL, recorder.clone(), Recorder::confirm_contact)?;
         let (alive, ended) = sync_channel(0);
         Builder::new().name("backup".to_owned()).spawn(move || {
@@ -94,14 +109,26 @@ impl BackupWriter {
             writer.finish();
             drop(alive);
         })?;
-        Ok(Self { recorder, ended })
+        Ok(Self { recorder, monitor, unsaved, ended })
     }
 
-    /// Saves the rest, unless that takes long.
+    /// Saves the rest, unless that takes long. Then it is kept for the next start.
     pub fn finish(&self) {
         self.recorder.buffer.close();
         if self.ended.recv_timeout(STOP_LIMIT) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!("stopping before the backup is complete");
+        }
+        match self.unsaved.keep(&self.recorder.buffer) {
+            Ok(true) => tracing::warn!(
+                "the backup may lack the newest writes; this member keeps them for its next start"
+            ),
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "cannot keep the writes that the backup lacks"),
+        }
+        if self.monitor.lacks_base() {
+            tracing::warn!(
+                "stopping before the backup has a base; the newest writes cannot be restored until a member writes one"
+            );
         }
     }
 }

@@ -3,6 +3,7 @@
 mod changes;
 mod choice;
 mod list;
+mod rescue;
 mod restore;
 mod scratch;
 #[cfg(test)]
@@ -34,7 +35,7 @@ enum Command {
     List(Source),
     /// Read all that restores need, compare hashes, and restore the newest moment into a temporary directory.
     Verify(Source),
-    /// Show when keys were written or deleted.
+    /// Show when keys, users and roles were written or deleted.
     Changes {
         #[command(flatten)]
         source: Source,
@@ -90,6 +91,11 @@ enum Error {
         "a cluster in this backup may have been restored from this moment; give every member the same point:{0}"
     )]
     SeveralPoints(String),
+    #[error(
+        "timeline {0} cannot be read, so its revisions are unknown; give a number above all that its clients have \
+         seen as --bump-revision"
+    )]
+    UnknownRevisions(u64),
     #[error("the server prunes timeline {0} faster than it can be read; raise --backup-keep")]
     Overtaken(u64),
     #[error(
@@ -117,6 +123,8 @@ struct OpenBackup {
     archive: Archive,
     timelines: Vec<Timeline>,
     summary: BackupSummary,
+    /// That of the cluster to be restored, as in `TimelineOrigin`, or 0.
+    founders: u64,
     /// The one that the user has chosen.
     only: Option<u64>,
     /// The time on this machine after the listing.
@@ -169,7 +177,8 @@ impl Reading {
         let archive = Archive::open_patiently(location, self.backup_key_file.as_deref(), &variables, warn)?;
         let timelines = archive.catalog()?;
         let summary = archive.summary(&timelines)?;
-        let backup = OpenBackup { timelines, summary, archive, only: self.timeline, now: records::now() };
+        let backup =
+            OpenBackup { timelines, summary, founders: 0, archive, only: self.timeline, now: records::now() };
         match self.timeline {
             _ if backup.timelines.is_empty() => Err(Error::Empty(location.clone())),
             Some(number) if backup.chosen().next().is_none() => Err(Error::NoTimeline(number)),

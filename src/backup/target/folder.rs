@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::backup::{Error, ObjectFlaw};
+use super::mounts::missing_mount;
+use crate::backup::{Error, ObjectFlaw, PROBE, names};
 use crate::storage::disk::{make_directory, private_file, sync_name};
 
 /// The methods are those of `ArchiveTarget`.
@@ -19,6 +20,9 @@ impl BackupFolder {
         // A full disk must not hide this answer.
         if self.exists(name)? {
             return Err(Error::Exists(name.to_owned()));
+        }
+        if name == PROBE {
+            self.children("")?;
         }
         if let Some(folder) = path.parent().filter(|folder| !folder.is_dir()) {
             make_directory(folder).map_err(at(folder))?;
@@ -38,7 +42,7 @@ impl BackupFolder {
 
     pub fn get(&self, name: &str) -> Result<Bytes, Error> {
         let path = self.0.join(name);
-        let content = unless_missing(fs::read(&path)).map_err(at(&path))?;
+        let content = unless_missing(fs::read(&path)).map_err(|error| self.unreadable(name, error))?;
         content.map(Bytes::from).ok_or_else(|| ObjectFlaw::Missing.at(name))
     }
 
@@ -47,11 +51,19 @@ impl BackupFolder {
         path.try_exists().map_err(at(&path))
     }
 
+    /// Fails for the top of a folder that has no backup, and is known to lack its mount.
     pub fn children(&self, name: &str) -> Result<Vec<String>, Error> {
-        let path = self.0.join(name);
-        let entries = unless_missing(fs::read_dir(&path)).map_err(at(&path))?.into_iter().flatten();
-        let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-        names.collect::<io::Result<_>>().map_err(at(&path))
+        let (path, failed) = (self.0.join(name), |error| self.unreadable(name, error));
+        let entries = unless_missing(fs::read_dir(&path)).map_err(failed)?.into_iter().flatten();
+        let children = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        let children: Vec<String> = children.collect::<io::Result<_>>().map_err(failed)?;
+        if name.is_empty()
+            && names::timelines(&children).is_empty()
+            && let Some(why) = missing_mount(&self.0)
+        {
+            return Err(at(&self.0)(io::Error::other(why)));
+        }
+        Ok(children)
     }
 
     pub fn remove(&self, name: &str, children: &[String]) -> Result<(), Error> {
@@ -67,6 +79,14 @@ impl BackupFolder {
             removed => removed.map(drop),
         }
         .map_err(at(&folder))
+    }
+
+    /// An object is at fault only if the folder as a whole works.
+    fn unreadable(&self, name: &str, error: io::Error) -> Error {
+        match !name.is_empty() && fs::read_dir(&self.0).is_ok() {
+            true => ObjectFlaw::Unreadable(error.to_string()).at(name),
+            false => at(&self.0.join(name))(error),
+        }
     }
 }
 

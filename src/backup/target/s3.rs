@@ -117,6 +117,10 @@ impl BackupBucket {
         match self.read(async || self.store.get(&path).await?.bytes().await).await {
             Ok(content) => Ok(content),
             Err(object_store::Error::NotFound { .. }) => Err(ObjectFlaw::Missing.at(name)),
+            // An archived object has this status, too.
+            Err(error @ object_store::Error::PermissionDenied { .. }) => {
+                Err(ObjectFlaw::Unreadable(self.failed(&error).to_string()).at(name))
+            }
             Err(error) => Err(self.failed(&error)),
         }
     }

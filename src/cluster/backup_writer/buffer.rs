@@ -115,6 +115,36 @@ impl EntryBuffer {
         }
     }
 
+    /// Puts entries of the last run before the start of a new buffer. Returns `false` unless they lead to that start.
+    pub fn resume(&self, start: Moment, mut entries: Bytes, unsure: &[(u64, u64)]) -> bool {
+        let mut state = self.state.lock();
+        // The raft log has the later ones.
+        if state.start.index <= start.index {
+            return true;
+        }
+        let mut earlier = Self::new(start, self.capacity).state.into_inner();
+        earlier.unsaved_since = None;
+        while earlier.end.index < state.start.index
+            && let Ok((after, effects)) = records::take_entry(&mut entries)
+        {
+            if unsure.iter().any(|(first, last)| (*first..=*last).contains(&after.index)) {
+                earlier.add_unsure(after.index);
+            }
+            records::put_entry(&mut earlier.open, after, |out| out.extend_from_slice(&effects));
+            earlier.end = after;
+            earlier.unsaved_since.get_or_insert(after.time);
+            if earlier.open.len() >= CHUNK_BYTES {
+                earlier.seal();
+                earlier.shrink_to(self.capacity);
+            }
+        }
+        let fits = earlier.end.is_same_entry(&state.start);
+        if fits {
+            *state = earlier;
+        }
+        fits
+    }
+
     /// Loses all entries.
     pub fn restart_at(&self, moment: Moment) {
         self.state.lock().restart_at(moment);

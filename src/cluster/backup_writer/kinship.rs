@@ -8,15 +8,18 @@
 //!
 //! In all other cases, and if any effect differs, the member begins a timeline. A gap and a timeline both start from a
 //! new base, so doubt cannot spoil a restore.
+//!
+//! A copied directory and a forced survivor have the history of a timeline whose cluster may still run. They never
+//! continue it, but begin one that replaces it.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
 use super::buffer::HeldEntries;
-use super::{Error, Recorder};
+use super::{Error, MemberLineage, Recorder};
 use crate::backup::records::{self, Effect};
-use crate::backup::{self, Archive, Moment, ObjectFlaw, Segment};
+use crate::backup::{self, Archive, Moment, ObjectFlaw, REVISION_STEP, Segment};
 use crate::base::ids::Revision;
 use crate::state::mvcc::{self, Reader};
 use crate::storage::StoredChange;
@@ -35,8 +38,8 @@ pub(super) enum Continuation {
     Unbroken(Segment),
     /// After this segment, and a gap.
     AfterGap(Segment),
-    /// At the beginning of this timeline.
-    First(u64),
+    /// At the beginning of this timeline. The segment is the newest one of the timeline that it replaces.
+    First(u64, Option<Segment>),
 }
 
 impl Continuation {
@@ -48,15 +51,24 @@ impl Continuation {
     pub fn previous(&self) -> Option<&Segment> {
         match self {
             Self::Unbroken(segment) | Self::AfterGap(segment) => Some(segment),
-            Self::First(_) => None,
+            Self::First(..) => None,
         }
+    }
+
+    pub fn ancestor(&self) -> Option<&Segment> {
+        if let Self::First(_, ancestor) = self { ancestor.as_ref() } else { None }
+    }
+
+    /// Changes when another member saves a segment of this history.
+    pub fn progress(&self) -> (u64, u64) {
+        self.ancestor().map_or(self.next(), |head| (head.timeline, head.number))
     }
 
     /// The timeline and the number of the next segment.
     pub fn next(&self) -> (u64, u64) {
         match self {
             Self::Unbroken(segment) | Self::AfterGap(segment) => (segment.timeline, segment.number + 1),
-            Self::First(timeline) => (*timeline, 1),
+            Self::First(timeline, _) => (*timeline, 1),
         }
     }
 }
@@ -69,6 +81,8 @@ enum Kinship {
     Possible,
     /// It may have that history, and has a key that this member lacks.
     Locked,
+    /// This member comes from that history, and must not continue it.
+    Ancestor,
     Foreign,
 }
 
@@ -86,6 +100,9 @@ pub(super) struct KinshipCheck<'a> {
     pub recorder: &'a Recorder,
     pub cluster: &'a str,
     pub reader: &'a Reader,
+    pub lineage: &'a MemberLineage,
+    /// The timeline in the note of this member.
+    pub noted: Option<u64>,
 }
 
 impl KinshipCheck<'_> {
@@ -100,15 +117,28 @@ impl KinshipCheck<'_> {
         {
             return Ok(Continuation::Unbroken(head));
         }
-        let (mut free, mut candidate, mut any_key) = (1, None, None);
-        for timeline in self.archive.timelines()?.into_iter().rev() {
-            // A folder without segments or bases may be that of a member that is writing its first one.
-            let Some(number) = self.archive.last_segment(timeline)? else {
-                free = free.max(timeline + u64::from(!self.archive.bases(timeline)?.is_empty()));
-                continue;
+        let (mut free, mut candidate, mut ancestor, mut any_key) = (1, None, None, None);
+        for (age, timeline) in self.archive.timelines()?.into_iter().rev().enumerate() {
+            let newest = self.archive.last_segment(timeline).map_err(Error::from);
+            let judged = match newest.and_then(|newest| newest.map(|it| self.judge(timeline, it)).transpose())
+            {
+                Ok(Some(judged)) => judged,
+                // A folder without segments or bases may be that of a member that is writing its first one.
+                Ok(None) => {
+                    free = free.max(timeline + u64::from(!self.archive.bases(timeline)?.is_empty()));
+                    continue;
+                }
+                Err(Error::Archive(error)) if error.is_unreadable() => match self.may_be_own(timeline, age) {
+                    true => return Err(Error::Unreadable(error)),
+                    false => None,
+                },
+                Err(error) => return Err(error),
             };
             free = free.max(timeline + 1);
-            match self.judge(timeline, number)? {
+            match judged {
+                Some((head, Kinship::Ancestor)) => {
+                    (any_key, ancestor) = (any_key.or(head.key.clone()), ancestor.or(Some(head)))
+                }
                 Some((head, Kinship::Proven)) => return Ok(Continuation::Unbroken(head)),
                 Some((head, Kinship::Foreign)) => any_key = any_key.or(head.key),
                 judged => candidate = candidate.or(judged),
@@ -121,11 +151,17 @@ impl KinshipCheck<'_> {
             (Some((head, _)), _) => Continuation::AfterGap(head),
             // This cluster may have been restored from that timeline.
             (None, Some(key)) if self.archive.key_id().is_none() => return Err(Error::MissingKey(key)),
-            (None, _) => Continuation::First(free),
+            (None, _) => Continuation::First(free, ancestor),
         };
         // A member that is cut off, or has just joined, must not record its old state as the present one.
         self.recorder.catch_up()?;
         Ok(place)
+    }
+
+    /// Whether an unreadable timeline must be waited for. `age` is the number of newer ones.
+    fn may_be_own(&self, timeline: u64, age: usize) -> bool {
+        let is_replaced = self.lineage.replaces.iter().any(|end| end.timeline == timeline);
+        self.noted.map_or(age == 0 && !is_replaced, |noted| noted == timeline)
     }
 
     /// `None` if there are no newer segments, or many.
@@ -144,13 +180,14 @@ impl KinshipCheck<'_> {
             let head = match self.archive.segment(timeline, number) {
                 Ok(head) => head,
                 Err(backup::Error::Unusable { flaw: ObjectFlaw::Newer(_), .. }) => break,
+                Err(error) if error.is_unreadable() => return Err(error.into()),
                 Err(error) => {
                     let flaw = error.into_flaw()?;
                     tracing::debug!(%flaw, "the end of a timeline cannot be read");
                     continue;
                 }
             };
-            let kinship = match self.kinship(&head)? {
+            let kinship = match self.apart_from_copies(&head, self.kinship(&head)?) {
                 // The next segment follows the damaged ones, and begins a run.
                 Kinship::Proven if number < newest => Kinship::Possible,
                 kinship => kinship,
@@ -168,6 +205,24 @@ impl KinshipCheck<'_> {
         Ok(None)
     }
 
+    /// A copy and its original have the same authors and effects, so only their notes keep them apart.
+    fn apart_from_copies(&self, head: &Segment, kinship: Kinship) -> Kinship {
+        let is_of_copy = head.header.origin.as_ref().is_some_and(|origin| origin.is_of_copy)
+            && self.noted < Some(head.timeline);
+        match kinship {
+            Kinship::Locked | Kinship::Ancestor | Kinship::Foreign => kinship,
+            _ if !self.lineage.is_copy && is_of_copy && self.noted.is_some() => Kinship::Foreign,
+            _ if !self.lineage.is_copy => kinship,
+            // Another member of a cluster that was copied as a whole has begun it.
+            _ if is_of_copy && head.header.author != self.recorder.host.author() => kinship,
+            Kinship::Proven => {
+                self.recorder.buffer.forget_through(head.header.end.index);
+                Kinship::Ancestor
+            }
+            Kinship::Possible => Kinship::Ancestor,
+        }
+    }
+
     fn kinship(&self, head: &Segment) -> Result<Kinship, Error> {
         let is_own_author = head.header.author.and_then(|author| self.recorder.host.knows(author));
         if head.header.cluster != self.cluster || is_own_author == Some(false) {
@@ -175,7 +230,12 @@ impl KinshipCheck<'_> {
         }
         let (is_own_author, buffer, end) = (is_own_author.is_some(), &self.recorder.buffer, head.header.end);
         // The segment was read before, so afterwards this member has all entries that its own cluster put there.
-        if end.index > buffer.end().index && end.index > self.recorder.catch_up()? {
+        let is_ahead = end.index > buffer.end().index && end.index > self.recorder.catch_up()?;
+        // Only a forced start makes the revision of a cluster jump.
+        if buffer.end().revision.saturating_sub(end.revision) >= REVISION_STEP / 2 {
+            return Ok(Kinship::Ancestor);
+        }
+        if is_ahead {
             return Ok(Kinship::Foreign);
         }
         let (start, own) = {

@@ -62,13 +62,20 @@ impl BackupMonitor {
     }
 
     fn report_run(&self, first: &Segment, earlier: Option<u64>) {
-        let timeline = first.timeline;
+        let (timeline, origin) = (first.timeline, first.header.origin.as_ref());
         if first.number > 1 {
             self.metrics.backup_gaps.inc();
             tracing::warn!(
                 timeline,
                 "some moments are missing from the backup; it continues with a new base"
             );
+        } else if origin.is_some_and(|origin| origin.is_of_copy) {
+            tracing::warn!(
+                timeline,
+                "began a timeline of the backup, because the data directory was copied or moved"
+            );
+        } else if origin.is_some_and(|origin| !origin.replaces.is_empty()) {
+            tracing::info!(timeline, "began a timeline of the backup, after a restore or a forced start");
         } else if let Some(earlier) = earlier {
             self.metrics.backup_gaps.inc();
             tracing::warn!(
@@ -93,6 +100,10 @@ impl BackupMonitor {
         let oldest = || self.recorder.buffer.unsaved_since().unwrap_or_else(|| self.recorder.now().time);
         let since = &mut self.state.lock().without_base_since;
         *since = (!has_base).then(|| since.unwrap_or_else(oldest));
+    }
+
+    pub fn lacks_base(&self) -> bool {
+        self.state.lock().without_base_since.is_some()
     }
 
     /// Another member writes the log now, and reports a missing base.

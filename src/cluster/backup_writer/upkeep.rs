@@ -21,6 +21,8 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 const ROOM_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// The pause doubles with each base that fails, because Object Lock keeps the parts of every attempt.
+const MAX_BASE_PAUSE: Duration = Duration::from_secs(900);
 
 /// See the module. Its points in time are readings of the uptime.
 pub(super) struct Upkeep {
@@ -36,8 +38,10 @@ pub(super) struct Upkeep {
     next_request: Duration,
     next_audit: Duration,
     next_room: Duration,
+    next_base: Duration,
     /// The end of the pause after a failure.
     not_before: Duration,
+    base_pause: Duration,
 }
 
 /// Each task ends with pruning.
@@ -77,7 +81,9 @@ impl Upkeep {
             next_request: Duration::ZERO,
             next_audit: Duration::ZERO,
             next_room: Duration::ZERO,
+            next_base: Duration::ZERO,
             not_before: Duration::ZERO,
+            base_pause: RETRY_PAUSE,
         }
     }
 
@@ -94,7 +100,7 @@ impl Upkeep {
         };
         let base = base.as_ref().filter(|base| protects(base, head));
         self.monitor.set_has_base(base.is_some());
-        Ok(base.is_none_or(|base| self.is_outdated(base, head, running_time)))
+        Ok(now >= self.next_base && base.is_none_or(|base| self.is_outdated(base, head, running_time)))
     }
 
     /// `state` is that at the end of `head`, which this member has just written.
@@ -146,11 +152,19 @@ impl Upkeep {
                 if job.checks_base && base.is_some() {
                     self.next_audit = now + AUDIT_INTERVAL;
                 }
+                if job.writes_base && base.is_some() {
+                    self.base_pause = RETRY_PAUSE;
+                    self.monitor.set_has_base(true);
+                }
                 self.inspected = Some((base, now + INSPECTION_INTERVAL.min(self.keep)));
             }
             Err(error) => {
                 self.monitor.failed("cannot write or read a base of the backup; trying again", &error);
                 self.not_before = now + RETRY_PAUSE;
+                if job.writes_base {
+                    self.next_base = now + self.base_pause;
+                    self.base_pause = MAX_BASE_PAUSE.min(self.base_pause * 2);
+                }
             }
         }
     }

@@ -11,8 +11,10 @@ use super::buffer::SegmentEntries;
 use super::kinship::{Continuation, KinshipCheck};
 use super::monitor::BackupMonitor;
 use super::upkeep::Upkeep;
-use super::{BackupNote, BackupWriterParts, Error, Recorder, micros};
-use crate::backup::{self, Archive, Moment, Segment, SegmentHeader, SegmentTimes};
+use super::{BackupNote, BackupWriterParts, Error, MemberLineage, Recorder, micros};
+use crate::backup::{
+    self, Archive, Moment, Segment, SegmentHeader, SegmentTimes, TimelineEnd, TimelineOrigin,
+};
 use crate::state::mvcc::Reader;
 
 /// The longest time between two segments, while there are writes.
@@ -22,6 +24,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// The time between two looks of another member. It steps in at the second look, so within twice this time.
 const LOOK_INTERVAL: Duration = Duration::from_secs(4);
 const QUIET_LOOK_INTERVAL: Duration = Duration::from_secs(90);
+/// A copy begins its timeline after this many looks without progress. If only this member was moved, the others
+/// continue the old one before that.
+const STALLS_FOR_COPY: u32 = 3;
 const MAX_SEGMENT_BYTES: usize = 8 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -39,6 +44,9 @@ pub(crate) struct SegmentWriter {
     /// The end of the pause after a failure.
     not_before: Duration,
     note: Option<BackupNote>,
+    /// The note is written once after each start, because that of an earlier release does not show a copy.
+    is_noted: bool,
+    lineage: MemberLineage,
     /// The digest of the newest known segment, and since when it is known.
     known_since: (String, Duration),
 }
@@ -57,6 +65,8 @@ struct Look {
     at: Duration,
     place: Continuation,
     has_unsaved: bool,
+    /// The number of looks before it with the same result.
+    stalls: u32,
 }
 
 /// The moment with which a series of segments ends.
@@ -69,7 +79,8 @@ struct Goal {
 
 impl SegmentWriter {
     pub fn new(parts: BackupWriterParts) -> Self {
-        let BackupWriterParts { archive, keep, cluster, host, reader, metrics, start, memory } = parts;
+        let BackupWriterParts { archive, keep, cluster, lineage, host, reader, metrics, start, memory } =
+            parts;
         let (note, segment_bytes) = (host.read_note(), (memory / 8).min(MAX_SEGMENT_BYTES));
         // Reading a segment takes its size three times: as stored, decrypted, and decompressed.
         let recorder = Arc::new(Recorder::new(host.clone(), &start, memory - 3 * segment_bytes));
@@ -86,6 +97,8 @@ impl SegmentWriter {
             phase: Phase::Untested,
             not_before: Duration::ZERO,
             note,
+            is_noted: false,
+            lineage,
             known_since: (String::new(), Duration::ZERO),
         }
     }
@@ -105,8 +118,8 @@ impl SegmentWriter {
         }
         let is_leader = self.recorder.host.led_term().is_some();
         self.change_phase(|writer, phase| match phase {
-            Phase::Untested => Ok(writer.archive.check_exclusive().map(|()| Phase::Watching(None))?),
-            Phase::Watching(look) if is_leader => {
+            Phase::Untested => writer.test_target(),
+            Phase::Watching(look) if is_leader && !writer.lineage.is_copy => {
                 let place = writer.find_place(look.as_ref())?;
                 writer.take_over(place)
             }
@@ -148,6 +161,30 @@ impl SegmentWriter {
         }
     }
 
+    fn test_target(&self) -> Result<Phase, Error> {
+        self.check_mounted()?;
+        self.archive.check_exclusive()?;
+        Ok(Phase::Watching(None))
+    }
+
+    /// Objects below a mount point would fill the wrong disk, and be hidden by the next mount.
+    fn check_mounted(&self) -> Result<(), Error> {
+        match &self.note {
+            Some(note) if self.archive.has_vanished(note.timeline)? => {
+                self.check_key().and(Err(Error::Vanished))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The target may be empty, or a member of an earlier release may have written without encryption.
+    fn check_key(&self) -> Result<(), Error> {
+        match self.note.as_ref().and_then(|note| note.key.clone()) {
+            Some(key) if self.archive.key_id().is_none() => Err(Error::MissingKey(key)),
+            _ => Ok(()),
+        }
+    }
+
     /// Learns what other members have saved. Steps in if none has made progress since the last look.
     fn watch(&mut self, last: Option<Look>) -> Result<Phase, Error> {
         self.upkeep.resign();
@@ -158,10 +195,14 @@ impl SegmentWriter {
         }
         let place = self.find_place(last.as_ref())?;
         let has_unsaved = self.recorder.buffer.has_unsaved();
-        if last.is_some_and(|last| (last.place.next(), last.has_unsaved) == (place.next(), has_unsaved)) {
+        let same =
+            last.filter(|last| (last.place.progress(), last.has_unsaved) == (place.progress(), has_unsaved));
+        let stalls = same.map_or(0, |last| last.stalls + 1);
+        let patience = if self.lineage.is_copy && place.ancestor().is_some() { STALLS_FOR_COPY } else { 1 };
+        if stalls >= patience {
             return self.take_over(place);
         }
-        Ok(Phase::Watching(Some(Look { at, place, has_unsaved })))
+        Ok(Phase::Watching(Some(Look { at, place, has_unsaved, stalls })))
     }
 
     fn take_over(&mut self, place: Continuation) -> Result<Phase, Error> {
@@ -196,7 +237,7 @@ impl SegmentWriter {
 
     fn save_rest(&mut self, phase: Phase) -> Result<Phase, Error> {
         let place = match phase {
-            Phase::Untested => return Ok(self.archive.check_exclusive().map(|()| Phase::Watching(None))?),
+            Phase::Untested => return self.test_target(),
             Phase::Watching(look) => self.find_place(look.as_ref())?,
             Phase::Writing { head, .. } => Continuation::Unbroken(head),
         };
@@ -222,11 +263,14 @@ impl SegmentWriter {
     }
 
     fn find_place(&mut self, last: Option<&Look>) -> Result<Continuation, Error> {
+        self.check_mounted()?;
         let check = KinshipCheck {
             archive: &self.archive,
             recorder: &self.recorder,
             cluster: &self.cluster,
             reader: &self.reader,
+            lineage: &self.lineage,
+            noted: self.note.as_ref().map(|note| note.timeline),
         };
         let place = check.find(last.and_then(|look| look.place.head()))?;
         if let Some(head) = place.head() {
@@ -236,11 +280,7 @@ impl SegmentWriter {
             self.learn_of(previous);
         }
         self.upkeep.forget();
-        // The target may be empty, or a member of an earlier release may have written without encryption.
-        match self.note.as_ref().and_then(|note| note.key.clone()) {
-            Some(key) if self.archive.key_id().is_none() => Err(Error::MissingKey(key)),
-            _ => Ok(place),
-        }
+        self.check_key().map(|()| place)
     }
 
     /// Notes the newest segment of this cluster.
@@ -250,11 +290,12 @@ impl SegmentWriter {
         }
         let key = segment.key.clone().or_else(|| self.note.as_ref()?.key.clone());
         let note = BackupNote { timeline: segment.timeline, key };
-        if self.note.as_ref() != Some(&note) {
+        self.lineage = MemberLineage { founders: self.lineage.founders, ..MemberLineage::default() };
+        if !self.is_noted || self.note.as_ref() != Some(&note) {
             if let Err(error) = self.recorder.host.write_note(&note) {
                 self.monitor.failed("cannot note the backup in the data directory", &error);
             }
-            self.note = Some(note);
+            (self.note, self.is_noted) = (Some(note), true);
         }
     }
 
@@ -269,13 +310,13 @@ impl SegmentWriter {
             let (previous, (timeline, number)) = (place.previous(), place.next());
             // The target may have been emptied, or this member may have slept until its place was pruned.
             if previous.is_some() && !self.archive.has_segment(timeline, number - 1)? {
-                return Err(Error::Lost(timeline));
+                return self.check_mounted().and(Err(Error::Lost(timeline)));
             }
             let (began, held) = (self.uptime(), self.recorder.buffer.held());
             let run = place.head().filter(|head| head.header.end.index == held.start.index);
             let run = run.map_or(number, |head| head.header.run);
             let entries = held.first(self.segment_bytes, goal.moment);
-            let header = self.header(previous, run, &entries, goal)?;
+            let header = self.header(&place, run, &entries, goal)?;
             let appended = self.archive.append((timeline, number), header, entries.pieces);
             if let Some(previous) = previous
                 && matches!(appended, Err(backup::Error::Io { .. } | backup::Error::S3(_)))
@@ -297,11 +338,12 @@ impl SegmentWriter {
 
     fn header(
         &self,
-        previous: Option<&Segment>,
+        place: &Continuation,
         run: u64,
         entries: &SegmentEntries,
         goal: Goal,
     ) -> Result<SegmentHeader, Error> {
+        let previous = place.previous();
         let bytes: usize = entries.pieces.iter().map(|piece| piece.len()).sum();
         let entries_in = previous.map(|segment| segment.header.entries_in.unwrap_or(segment.number));
         Ok(SegmentHeader {
@@ -313,8 +355,22 @@ impl SegmentWriter {
             author: self.recorder.host.author(),
             entries_in: entries_in.filter(|_| bytes == 0),
             times: self.times(previous, entries, goal)?,
-            origin: previous.and_then(|segment| segment.header.origin.clone()),
+            origin: previous
+                .map_or_else(|| Some(self.origin(place.ancestor())), |it| it.header.origin.clone()),
         })
+    }
+
+    fn origin(&self, ancestor: Option<&Segment>) -> TimelineOrigin {
+        let mut replaces = self.lineage.replaces.clone();
+        if let Some(head) = ancestor {
+            replaces.extend(head.header.origin.iter().flat_map(|origin| &origin.replaces));
+            replaces.push(TimelineEnd {
+                timeline: head.timeline,
+                cluster: head.cluster(),
+                segment: head.number,
+            });
+        }
+        TimelineOrigin { founders: self.lineage.founders, replaces, is_of_copy: self.lineage.is_copy }
     }
 
     fn times(

@@ -7,7 +7,7 @@ use super::ApplyStage;
 use crate::backup::Archive;
 use crate::base::memory;
 use crate::cluster::backup_writer::{
-    BackupNoteFile, BackupWriter, BackupWriterParts, RecorderStart, ServerHost,
+    BackupNoteFile, BackupWriter, BackupWriterParts, RecorderStart, ServerHost, UnsavedFile,
 };
 use crate::config::{BackupConfig, BackupLocation, Config};
 use crate::server::Error;
@@ -20,6 +20,9 @@ const MAX_MEMORY_BYTES: usize = 256 << 20;
 pub struct CheckedBackup {
     archive: Archive,
     config: BackupConfig,
+    /// See `TimelineOrigin::founders`.
+    founders: u64,
+    peer_urls: String,
 }
 
 impl CheckedBackup {
@@ -38,7 +41,15 @@ impl CheckedBackup {
         let opened = Archive::open(&config.location, config.key_file.as_deref(), &config.variables);
         let archive =
             opened.map_err(|error| Error::Stage { stage: "the backup", reason: error.to_string() })?;
-        Ok(Some(Self { archive, config: config.clone() }))
+        let mut urls: Vec<String> =
+            server.member.advertise_peer_urls.iter().map(ToString::to_string).collect();
+        urls.sort_unstable();
+        Ok(Some(Self {
+            archive,
+            config: config.clone(),
+            founders: server.member.cluster_id.0,
+            peer_urls: urls.join(","),
+        }))
     }
 }
 
@@ -48,7 +59,12 @@ impl ApplyStage {
     /// # Errors
     /// `Thread`.
     pub fn with_backup(mut self, backup: Option<CheckedBackup>, data_dir: &DataDir) -> Result<Self, Error> {
-        let Some(CheckedBackup { archive, config }) = backup else { return Ok(self) };
+        let home = Places::of(data_dir.root(), None).home;
+        let unsaved = UnsavedFile::new(&home, data_dir.incarnation().0);
+        let Some(CheckedBackup { archive, config, founders, peer_urls }) = backup else {
+            unsaved.remove();
+            return Ok(self);
+        };
         let key = archive.key_id().unwrap_or("none");
         tracing::info!(to = %config.location, keep = ?config.keep, key, "starting the continuous backup");
         let host = ServerHost {
@@ -56,20 +72,22 @@ impl ApplyStage {
             member: data_dir.member(),
             incarnation: data_dir.incarnation(),
             known: data_dir.known().clone(),
-            note: BackupNoteFile::new(&Places::of(data_dir.root(), None).home, &config.location.to_string()),
+            note: BackupNoteFile::new(&home, &config.location.to_string(), &peer_urls),
         };
         let (position, revision) = (self.applier.position(), self.applier.revision());
         self.applier.keep_effects();
-        self.observer.backup = Some(BackupWriter::start(BackupWriterParts {
+        let parts = BackupWriterParts {
             archive,
             keep: config.keep,
             cluster: data_dir.cluster(),
+            lineage: host.note.lineage(founders),
             host: Arc::new(host),
             reader: self.applier.reader(),
             metrics: self.metrics.clone(),
             start: RecorderStart { position, revision, replayed_through: self.replayed_through },
             memory: memory::part(32, MAX_MEMORY_BYTES),
-        })?);
+        };
+        self.observer.backup = Some(BackupWriter::start(parts, unsaved)?);
         Ok(self)
     }
 }

@@ -1,4 +1,4 @@
-//! `decklog backup changes`: when keys were written or deleted. Values are not shown, because they may be secret.
+//! `decklog backup changes`: when keys, users and roles changed. Values are not shown, because they may be secret.
 
 use std::ffi::OsString;
 
@@ -8,13 +8,14 @@ use prost::Message;
 
 use super::{Error, OpenBackup, has_prefix, no_faults, print, shown, times};
 use crate::backup::records::{self, Effect};
-use crate::backup::{Archive, Moment, Segment, Timeline};
+use crate::backup::{Moment, RestorePoint, Segment, Timeline};
+use crate::storage::{Table, TableWrite};
 use crate::tools::terminal;
 use crate::wire::KeyValue;
 
 #[derive(Args)]
 pub(super) struct ChangeFilter {
-    /// Show only keys that begin with this. May be repeated.
+    /// Show only keys that begin with this, and no users or roles. May be repeated.
     #[arg(long, default_value = "")]
     prefix: Vec<OsString>,
     /// Show only changes from this time on, such as "2h ago".
@@ -28,14 +29,16 @@ pub(super) fn run(backup: &OpenBackup, filter: &ChangeFilter) -> Result<(), Erro
         if backup.chosen().count() > 1 {
             print(&format!("timeline {}\n", timeline.number))?;
         }
-        faults += filter.show(&backup.archive, timeline)?;
+        faults += filter.show(backup, timeline)?;
     }
     no_faults(faults)
 }
 
 impl ChangeFilter {
     /// Returns the number of faults.
-    fn show(&self, archive: &Archive, timeline: &Timeline) -> Result<usize, Error> {
+    fn show(&self, backup: &OpenBackup, timeline: &Timeline) -> Result<usize, Error> {
+        let (archive, summary) = (&backup.archive, &backup.summary);
+        let point = |moment: Moment| summary.point(timeline.number, &moment).bumped(summary.blind_bump());
         let mut bases = timeline.spans.iter().flat_map(|span| &span.bases);
         let earlier = bases.rfind(|base| self.since.is_some_and(|since| base.header.end.time < since));
         let numbers = archive.segments_from(timeline.number, earlier.map_or(0, |base| base.number + 1))?;
@@ -57,18 +60,30 @@ impl ChangeFilter {
             {
                 print("GAP: changes may be missing here\n")?;
             }
-            let lines = entries.into_iter().map(|(after, effects)| self.lines(&segment, &after, effects));
+            let lines = entries.iter().map(|entry| self.lines(&segment, entry, &point));
             let lines = lines.collect::<Result<String, _>>();
             print(&lines.map_err(|what| crate::backup::Error::damaged(&segment.name(), what))?)?;
         }
         Ok(faults)
     }
 
-    fn lines(&self, segment: &Segment, after: &Moment, mut effects: Bytes) -> Result<String, &'static str> {
+    fn lines(
+        &self,
+        segment: &Segment,
+        entry: &(Moment, Bytes),
+        point: &dyn Fn(Moment) -> RestorePoint,
+    ) -> Result<String, &'static str> {
+        let ((after, mut effects), mut users) = (entry.clone(), Vec::new());
         let doubt = if segment.header.times.is_sure(after.index) { "" } else { " (unsure)" };
         let mut lines = String::new();
         while !effects.is_empty() && self.since.is_none_or(|since| since <= after.time) {
-            let Effect::Change(change) = records::take_effect(&mut effects)? else { continue };
+            let change = match records::take_effect(&mut effects)? {
+                Effect::Change(change) => change,
+                Effect::Row(row) => {
+                    users.extend((row.table == Table::Auth && has_prefix(&self.prefix, b"")).then_some(row));
+                    continue;
+                }
+            };
             let pair = KeyValue::decode(change.pair).or(Err("a pair is invalid"))?;
             if has_prefix(&self.prefix, &pair.key) {
                 let kind = match pair.version {
@@ -80,6 +95,24 @@ impl ChangeFilter {
                 lines += &format!("{time}{doubt}  revision {revision}  {kind}  {}\n", shown(&pair.key));
             }
         }
+        for what in user_changes(&users) {
+            let (time, before) = (times::shown(after.time), point(records::moment_before(entry)));
+            lines += &format!("{time}{doubt}  after --point {before}  {what}\n");
+        }
         Ok(lines)
     }
+}
+
+/// Each command ends with the row of the switch. If it has no other row, it has turned that switch.
+fn user_changes(rows: &[TableWrite]) -> impl Iterator<Item = String> {
+    rows.iter().enumerate().filter_map(|(place, row)| {
+        let kind = if row.value.is_some() { "written" } else { "deleted" };
+        match row.key.split_first()? {
+            (b'u', name) => Some(format!("user {kind}  {}", shown(name))),
+            (b'r', name) => Some(format!("role {kind}  {}", shown(name))),
+            _ if rows[..place].last().is_some_and(|previous| previous.key != row.key) => None,
+            _ if row.value.as_ref()?.starts_with(&[1]) => Some("auth enabled".to_owned()),
+            _ => Some("auth disabled".to_owned()),
+        }
+    })
 }

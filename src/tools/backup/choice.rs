@@ -3,7 +3,7 @@
 use super::OpenBackup;
 use super::times::{self, described};
 use crate::backup::{
-    self, Archive, Bounds, CLOCK_TOLERANCE, Moment, REVISION_STEP, Replay, RestorePoint, Setback, Span,
+    self, Bounds, CLOCK_TOLERANCE, Moment, REVISION_STEP, Replay, RestoreChoice, RestorePoint, Setback,
     Timeline,
 };
 use crate::tools::terminal;
@@ -34,10 +34,10 @@ pub(super) enum Error {
     TooEarly(Moment),
     #[error("the backup ends with {}", described(.0))]
     TooLate(Moment),
-    #[error("the backup has a gap there; {}", last_point(Some(.0)))]
-    Gap(Moment),
-    #[error("{flaw}; {}", last_point(last.as_ref()))]
-    Broken { flaw: String, last: Option<Moment> },
+    #[error("the backup has a gap there; {0}")]
+    Gap(String),
+    #[error("{flaw}; {advice}")]
+    Broken { flaw: String, advice: String },
     #[error(
         "that time is in the future; a time without a date means today, and \"yesterday 23:50\" the day before"
     )]
@@ -108,7 +108,7 @@ impl WantedMoment {
             return Err(Error::Future);
         }
         let timeline = self.timeline(backup)?;
-        let mut replay = self.replay(&backup.archive, timeline);
+        let mut replay = self.replay(backup, timeline);
         if let Self::Time(time) = self {
             replay = check_time(time, replay, &setbacks(backup, timeline)?);
         }
@@ -125,7 +125,7 @@ impl WantedMoment {
             Self::Newest => Bounds::NONE,
             Self::Revision(revision) => Bounds { revision, ..Bounds::NONE },
             Self::Time(time) => Bounds { time, ..Bounds::NONE },
-            Self::Point(RestorePoint { index, revision, .. }) => Bounds { index, revision, ..Bounds::NONE },
+            Self::Point(point) => point.bounds(),
         }
     }
 
@@ -141,13 +141,13 @@ impl WantedMoment {
     }
 
     /// A timeline that is quiet, stalled or pruned stays a candidate. Otherwise another cluster would answer for it.
-    fn timeline(self, backup: &OpenBackup) -> Result<&Timeline, Error> {
+    pub fn timeline(self, backup: &OpenBackup) -> Result<&Timeline, Error> {
         let (chosen, mut candidates): (Vec<&Timeline>, _) = (backup.chosen().collect(), Vec::new());
         for timeline in &chosen {
             let is_candidate = match self {
                 Self::Point(point) => timeline.number == point.timeline,
                 _ if chosen.len() == 1 => true,
-                Self::Newest => true,
+                Self::Newest => return newest_timeline(backup),
                 Self::Revision(revision) => may_have_revision(timeline, revision),
                 Self::Time(time) => !began_after(timeline, time) || !setbacks(backup, timeline)?.is_empty(),
             };
@@ -159,29 +159,41 @@ impl WantedMoment {
         only_one(candidates)
     }
 
-    fn replay(self, archive: &Archive, timeline: &Timeline) -> Result<Replay, Error> {
-        let Some(place) = timeline.spans.iter().rposition(|span| self.bounds().include(&span.start())) else {
-            return Err(match (timeline.spans.first(), timeline.flaws.first()) {
-                (_, Some(flaw)) => Error::Broken { flaw: flaw.to_string(), last: None },
+    fn replay(self, backup: &OpenBackup, timeline: &Timeline) -> Result<Replay, Error> {
+        let bounds = self.bounds();
+        let broken = |flaw: &backup::Error, last| Error::Broken {
+            flaw: flaw.to_string(),
+            advice: advice(backup, timeline, last),
+        };
+        let reach = timeline.reach(bounds, &|base, last| {
+            let bar =
+                terminal::progress(base.header.parts + last - base.number, "reading object {pos}/{len}");
+            backup.archive.replay(base, last, bounds, &|| bar.inc(1))
+        })?;
+        let Some((replay, span)) = reach.found else {
+            return Err(match (timeline.spans.first(), reach.skipped.first().or(timeline.flaws.first())) {
+                (_, Some(flaw)) => broken(flaw, None),
                 (Some(oldest), None) => Error::TooEarly(oldest.start()),
                 (None, None) => Error::NoBase(timeline.number),
             });
         };
-        let span = &timeline.spans[place];
-        let replay = match self.replay_span(archive, span) {
-            Err(flaw) if flaw.is_flaw() => {
-                let last = timeline.spans[..place].last().map(|earlier| earlier.end);
-                return Err(Error::Broken { flaw: flaw.to_string(), last });
-            }
-            replay => replay?,
-        };
+        // The same revision may have other users or leases after a gap. Only a point names one state.
+        let is_after_gap =
+            timeline.spans.iter().any(|later| later.last > span.last && bounds.include(&later.start()));
+        let is_exact = matches!(self, Self::Point(point) if point.is_at(&replay.moment));
+        if let Some(flaw) = reach.skipped.first().filter(|_| is_after_gap && !is_exact) {
+            return Err(broken(flaw, Some(replay.moment)));
+        }
+        for flaw in &reach.skipped {
+            terminal::print_error(&format!("Warning: {flaw}; using an earlier base"));
+        }
         let last = replay.moment;
         // A base that cannot be read may be the one that would end the gap.
         let bad_base = timeline.flaws.last().filter(|_| span.last < timeline.last);
         match replay.broken_by.as_ref().or(span.broken_by.as_ref()).or(bad_base) {
             _ if replay.has_reached_bound || self.is_end_of(&replay) => Ok(replay),
-            Some(flaw) => Err(Error::Broken { flaw: flaw.to_string(), last: Some(last) }),
-            None if span.last < timeline.last => Err(Error::Gap(last)),
+            Some(flaw) => Err(broken(flaw, Some(last))),
+            None if span.last < timeline.last => Err(Error::Gap(advice(backup, timeline, Some(last)))),
             None => match self {
                 Self::Newest => Ok(replay),
                 Self::Time(time) => {
@@ -196,23 +208,37 @@ impl WantedMoment {
             },
         }
     }
+}
 
-    /// Begins with the newest base that can be used.
-    fn replay_span(self, archive: &Archive, span: &Span) -> Result<Replay, backup::Error> {
-        let bounds = self.bounds();
-        let mut bases = span.bases.iter().rev().filter(|base| bounds.include(&base.header.end)).peekable();
-        loop {
-            let base = bases.next().expect("the first base of the span is early enough");
-            let bar =
-                terminal::progress(base.header.parts + span.last - base.number, "reading object {pos}/{len}");
-            match archive.replay(base, span.last, bounds, &|| bar.inc(1)) {
-                Err(flaw) if flaw.is_flaw() && bases.peek().is_some() => {
-                    terminal::print_error(&format!("Warning: {flaw}; trying an earlier base"));
-                }
-                replay => return replay,
-            }
+/// The timeline that founders would restore, too.
+fn newest_timeline(backup: &OpenBackup) -> Result<&Timeline, Error> {
+    let RestoreChoice::Doubt { reasons, .. } = backup.summary.choose(backup.founders, None) else {
+        return Ok(backup.timelines.last().expect("an open backup has a timeline"));
+    };
+    let (mut proven, mut text) = (backup.summary.clone(), String::new());
+    let spinner = terminal::spinner("checking the timelines".to_owned());
+    for (place, timeline) in backup.timelines.iter().enumerate() {
+        proven.timelines[place] = backup.archive.prove(timeline)?;
+        text += &summary(timeline);
+        if let Some(moment) = proven.timelines[place].restorable {
+            let point = proven.point(timeline.number, &moment).bumped(proven.blind_bump());
+            text += &format!(
+                "\n     --point {point} is {}, and loses {}",
+                described(&moment),
+                proven.losses(Some(point))
+            );
         }
     }
+    spinner.finish_and_clear();
+    Err(Error::Several(format!("{text}\nThe newest is in doubt: {}", reasons.join("; "))))
+}
+
+/// The ways forward from a fault. `last` has been read, so its point works.
+fn advice(backup: &OpenBackup, timeline: &Timeline, last: Option<Moment>) -> String {
+    let point =
+        last.map(|last| backup.summary.point(timeline.number, &last).bumped(backup.summary.blind_bump()));
+    let flag = point.map(|point| format!("; give --point {point} for it")).unwrap_or_default();
+    format!("{}{flag}; --rescue passes lost objects", last_point(last.as_ref()))
 }
 
 /// A replay has the state at a time only if the sure times on both sides of its end can be trusted, and no write is

@@ -10,8 +10,8 @@ use sha2::{Digest, Sha256};
 
 use super::choice::WantedMoment;
 use super::scratch::{self, RaisedState, Unfinished};
-use super::{Error, Reading, say, times, undo};
-use crate::backup::{MAX_BUMP, RestorePoint, Timeline};
+use super::{Error, OpenBackup, Reading, rescue, say, times, undo};
+use crate::backup::{BackupSummary, MAX_BUMP, Replay, RestorePoint, Timeline};
 use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
 use crate::server;
@@ -34,6 +34,7 @@ const UNDO_FLAGS: [&str; 4] = ["endpoints", "discovery_srv", "prefix", "overwrit
 #[derive(Parser)]
 #[command(name = "decklog restore", bin_name = "decklog restore")]
 #[command(group = ArgGroup::new("moment").args(["revision", "time", "point"]))]
+#[command(group = ArgGroup::new("no_member").args(["endpoints", "to_snapshot", "dry_run"]).multiple(true))]
 // clap waives `requires` if the required flag conflicts with a given one. So each flag for a running cluster must also
 // conflict with the other outputs itself.
 #[command(group = ArgGroup::new("undo").args(UNDO_FLAGS).multiple(true).conflicts_with("to_snapshot").conflicts_with_all(MEMBER_FLAGS))]
@@ -61,6 +62,9 @@ pub(super) struct RestoreCommand {
     #[arg(long, value_name = "NUMBER", default_value = "0", conflicts_with_all = ["point", "endpoints"])]
     #[arg(value_parser = clap::value_parser!(i64).range(0..=MAX_BUMP))]
     bump_revision: i64,
+    /// Pass lost objects and gaps, and name the missing revisions. Needs --into, --to-snapshot or --dry-run.
+    #[arg(long, requires = "no_member", conflicts_with_all = ["time", "point"], conflicts_with_all = MEMBER_FLAGS)]
+    rescue: bool,
     /// Read the backup and show the result, but write nothing.
     #[arg(long)]
     dry_run: bool,
@@ -88,12 +92,16 @@ impl RestoreCommand {
             None if !is_undo && !self.dry_run => drop(self.member.config()?),
             _ => {}
         }
+        let founders = self.member.planned_config()?.member.cluster_id.0;
         let wanted = (self.revision.map(WantedMoment::Revision))
             .or(self.time.map(WantedMoment::Time))
             .or(self.point.map(WantedMoment::Point));
         self.time.inspect(|time| say(&format!("Wanted: {}", times::shown(*time))));
-        let backup = self.reading.open(&self.from)?;
-        let (replay, point) = wanted.unwrap_or(WantedMoment::Newest).find(&backup)?;
+        let backup = OpenBackup { founders, ..self.reading.open(&self.from)? };
+        let (replay, point) = match self.rescue {
+            true => rescue::find(&backup, self.revision)?,
+            false => wanted.unwrap_or(WantedMoment::Newest).find(&backup)?,
+        };
         let end = if replay.has_reached_bound { "" } else { "; the backup has no later moment" };
         let (moment, timeline) = (times::described(&replay.moment), replay.base.timeline);
         say(&format!("Found:  {moment}, timeline {timeline}, keys: {}{end}", replay.keys()));
@@ -106,24 +114,54 @@ impl RestoreCommand {
             };
             return undo.run(&backup.archive, &replay, &self.connection);
         }
-        let point = self.choose_point(point, &backup.timelines)?;
-        say(&format!("Point:  {point}; every member of the new cluster needs the same --point"));
+        if let Some(timeline) = backup.summary.unknown_timeline()
+            && self.point.is_none()
+            && self.bump_revision == 0
+        {
+            return Err(Error::UnknownRevisions(timeline));
+        }
+        let point = point.bumped(self.bump_revision);
+        // No point names a rescued state.
+        if !self.rescue {
+            self.check_rivals(point, &backup.timelines)?;
+            self.show_point(point, &replay, &backup.summary);
+        }
         let state = (&backup.archive, &replay, point.raised);
         let made = match &self.to_snapshot {
             _ if self.dry_run => "Nothing was written. The new cluster would continue".to_owned(),
             Some(file) => {
                 format!("Wrote {}. It continues", write_snapshot(file, state).map(|()| file.display())?)
             }
-            None => format!("Restored {}. It continues", self.write_directory(point, state)?.display()),
+            None => format!(
+                "Restored {}. It continues",
+                self.write_directory(point, state, &backup.summary)?.display()
+            ),
         };
         say(&format!("{made} at revision {}.", point.raised));
         Ok(())
     }
 
+    fn show_point(&self, point: RestorePoint, replay: &Replay, summary: &BackupSummary) {
+        say(&format!("Point:  {point}; every member of the new cluster needs the same --point"));
+        let fresh = summary.point(point.timeline, &replay.moment);
+        if point.raised < fresh.raised {
+            say(&format!(
+                "Note:   a cluster may have used the revisions of this point; a new one needs --point {fresh}"
+            ));
+        }
+        if self.dry_run {
+            let it = summary.candidate(RestorePoint { raised: point.raised.max(fresh.raised), ..fresh });
+            let losses = summary.losses(Some(it.point));
+            say(&format!(
+                "Code:   --accept-restore={} lets founders with auto restore it, and loses {losses}",
+                it.code
+            ));
+        }
+    }
+
     /// Members are often restored one by one, while the first ones already write a timeline. A later member could then
     /// belong to their cluster, or begin another one from the same moment.
-    fn choose_point(&self, found: RestorePoint, timelines: &[Timeline]) -> Result<RestorePoint, Error> {
-        let point = found.bumped(self.bump_revision);
+    fn check_rivals(&self, point: RestorePoint, timelines: &[Timeline]) -> Result<(), Error> {
         let mut rivals = if self.point.is_some() { Vec::new() } else { point.rivals(timelines) };
         if !self.dry_run && self.to_snapshot.is_none() {
             // With the flags of the member, the id of the cluster tells whether that timeline began at this moment.
@@ -150,7 +188,7 @@ impl RestoreCommand {
             None if self.member.config()?.member.initial.len() > 1 => return Err(doubt),
             _ => {}
         }
-        Ok(point)
+        Ok(())
     }
 
     /// The point becomes a part of the cluster's id. So members with different data refuse each other.
@@ -160,9 +198,16 @@ impl RestoreCommand {
         Ok(member.config()?)
     }
 
-    fn write_directory(&self, point: RestorePoint, state: RaisedState<'_>) -> Result<PathBuf, Error> {
+    fn write_directory(
+        &self,
+        point: RestorePoint,
+        state: RaisedState<'_>,
+        summary: &BackupSummary,
+    ) -> Result<PathBuf, Error> {
         let config = self.member_at(point)?;
-        server::restore(&config, |store, position, members| scratch::fill(state, store, position, members))?;
+        server::restore_replacing(&config, &summary.ends(), |store, position, members| {
+            scratch::fill(state, store, position, members)
+        })?;
         Ok(config.data_dir)
     }
 }

@@ -112,6 +112,13 @@ impl<'a> TimelineCheck<'a> {
         let (last, name) =
             (next.map_or(span.last, |next| next.number), format!("the log after {}", base.name()));
         let replay = while_showing(&name, || archive.replay(base, last, Bounds::NONE, &|| ()))?;
+        for number in &replay.bridged {
+            if let Err(error) = archive.segment(base.timeline, *number)
+                && !archive.is_pruned(base)?
+            {
+                self.fault(&format!("{}; it had no entries, so no write is lost", error.into_flaw()?));
+            }
+        }
         let (_, replay) = self.newest.insert((archive.clone(), replay));
         replay.broken_by.take().map_or(Ok(()), Err)?;
         let (Some(next), moment) = (next, described(&replay.moment)) else { return Ok(()) };

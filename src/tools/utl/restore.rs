@@ -156,6 +156,12 @@ impl MemberArguments {
         config_of(self, &data_dir, wal_dir.as_deref())
     }
 
+    /// The same for a dry run, which may happen while a member still uses the directories.
+    pub(crate) fn planned_config(&self) -> Result<Config, Error> {
+        let (data_dir, wal_dir) = self.directories();
+        config_of(self, &data_dir, wal_dir.as_deref())
+    }
+
     /// The directories of the data and of the log. A server of the same name, with the same flags, finds them.
     fn directories(&self) -> (PathBuf, Option<PathBuf>) {
         let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());

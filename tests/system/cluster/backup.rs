@@ -2,12 +2,15 @@
 //! state. This file has the parts that the tests share. `DECKLOG_BACKUP_SEED` repeats the random ones.
 
 mod clocks;
+mod copies;
 mod damage;
 mod fixture;
+mod founders;
 mod keys;
 mod moments;
 mod outages;
 mod pruning;
+mod rescue;
 mod restoring;
 mod s3;
 mod undo;

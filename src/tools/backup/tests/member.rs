@@ -13,7 +13,7 @@ use super::world::{BOOT_TIME, KEEP};
 use crate::backup::{Archive, SegmentAuthor};
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, Term};
 use crate::cluster::backup_writer::{
-    BackupHost, BackupNote, BackupWriterParts, Error, RecorderStart, SegmentWriter,
+    BackupHost, BackupNote, BackupWriterParts, Error, MemberLineage, RecorderStart, SegmentWriter,
 };
 use crate::pipeline::apply::Applier;
 use crate::pipeline::consensus::ConsensusError;
@@ -91,7 +91,9 @@ impl SimMember {
         let archive =
             Archive::on(self.link.clone(), self.key_file.as_deref()).expect("the key file is valid");
         let (keep, metrics, memory) = (KEEP, METRICS.clone(), MEMORY_BYTES);
-        let parts = BackupWriterParts { archive, keep, cluster, host, reader, metrics, start, memory };
+        let lineage = MemberLineage::default();
+        let parts =
+            BackupWriterParts { archive, keep, cluster, lineage, host, reader, metrics, start, memory };
         self.writer = Some(SegmentWriter::new(parts));
         self.turn(&log[self.stored..self.logged]);
     }

@@ -31,6 +31,7 @@ fn open(world: &SimWorld, archive: Archive) -> OpenBackup {
         summary: archive.summary(&timelines).expect("the target works"),
         timelines,
         archive,
+        founders: 0,
         only: None,
         now: world.now(),
     }

@@ -140,6 +140,13 @@ impl ObjectTarget for SimLink {
         Box::new(names.map(|name| self.get(&name)))
     }
 
+    fn is_folder(&self) -> bool {
+        false
+    }
+
+    /// A job takes no simulated time.
+    fn pause(&self, _time: std::time::Duration) {}
+
     fn exists(&self, name: &str) -> Result<bool, Error> {
         self.request(|bucket| Ok(bucket.objects.contains_key(name)))
     }

@@ -79,3 +79,16 @@ async fn an_unusable_backup_never_leads_to_an_empty_cluster() {
     hosts.start_until_ready(&[0]).await;
     hosts.check(&[0], &["first"]).await;
 }
+
+#[tokio::test]
+async fn three_founders_begin_from_one_snapshot() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let file = folder.path().join("a.db").display().to_string();
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let endpoint = format!("--endpoints={}", hosts.launches[0].client_url());
+    assert_eq!(output(&["ctl", &endpoint, "snapshot", "save", &file]).0, Some(0));
+    hosts.lose_data(&[0, 1, 2]);
+    hosts.add_flag(&format!("--restore-from={file}"));
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}

@@ -14,7 +14,7 @@ use crate::support::until::until;
 const LAST_POINT: &str = "the last point that can be restored before it is revision ";
 const PART: &str = "timeline-1/base/0000000007/000000";
 
-fn segment(number: u64) -> String {
+pub(super) fn segment(number: u64) -> String {
     format!("timeline-1/log/0000000/{number:010}")
 }
 
@@ -45,11 +45,15 @@ fn forge(path: &Path, old: &str, new: &str) -> [String; 2] {
     rewrite(path, |object| replaced(object, old, new))
 }
 
-/// The three ways to spoil an object, each with the word that names it.
-fn spoil(backup: &Backup, name: &str, way: &str) {
+/// The ways to spoil an object, each with the word that names it.
+pub(super) fn spoil(backup: &Backup, name: &str, way: &str) {
     let path = backup.path(name);
     match way {
         "missing" => fs::remove_file(path).expect("the object exists"),
+        // Even root cannot read a folder as a file.
+        "unreadable" => {
+            fs::remove_file(&path).and_then(|()| fs::create_dir(&path)).expect("the object exists")
+        }
         "damaged" => flip_a_bit(&path),
         _ => drop(fs::copy(backup.path(&segment(1)), path).expect("the object exists")),
     }

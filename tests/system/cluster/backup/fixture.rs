@@ -15,6 +15,9 @@
 //!
 //! A second archive has `with-times`, whose segments have the optional fields `author` and `times`. It has `a=1`, `a=2`
 //! right before a crash, and `a=3` after the restart.
+//!
+//! A third one has two chains of a restore, each with `a=1` in timeline 1 and `a=2` in timeline 2. The segments of
+//! `chain-with-origins` have the optional field `origin`. `chain` is from the release before that field.
 
 use std::process::Command;
 
@@ -25,7 +28,11 @@ const BINARY: &str = r"bin\xff\n=\x00\x01";
 /// Unpacks one of the backups.
 pub(super) fn unpack(name: &str) -> Backup {
     let mut backup = Backup::in_folder();
-    let file = if name == "with-times" { "format-1-times" } else { "format-1" };
+    let file = match name {
+        "with-times" => "format-1-times",
+        "chain" | "chain-with-origins" => "format-1-chains",
+        _ => "format-1",
+    };
     let archive = format!("{}/tests/system/cluster/backup/{file}.tar.gz", env!("CARGO_MANIFEST_DIR"));
     let unpacked = Command::new("tar").args(["-xzf", &archive]).current_dir(backup.folder.path()).status();
     assert!(unpacked.expect("tar starts").success());
@@ -89,4 +96,11 @@ async fn changes_are_listed_with_their_times() {
     backup.restore(&["--dry-run", "--time", time]).await.says(&["Found:  revision 5 "]);
     let later = backup.run(&["backup", "changes", "URL", "--since", time]).await;
     assert!(later.says(&[]).text.starts_with(&format!("{time}  revision 5 ")), "{}", later.text);
+}
+
+#[tokio::test]
+async fn a_chain_of_restores_is_not_in_doubt() {
+    for backup in ["chain", "chain-with-origins"].map(unpack) {
+        assert_eq!(backup.restored_state(&[]).await.texts(), ["a=2"]);
+    }
 }

@@ -82,25 +82,59 @@ async fn a_full_target_does_not_stop_the_server() {
 }
 
 #[tokio::test]
-async fn an_emptied_target_gets_a_new_base() {
+async fn an_emptied_folder_gets_a_new_base_on_request() {
     let backup = Backup::in_folder();
-    let server = backup.serve(&[]).await;
+    let mut server = backup.serve(&[]).await;
     backup.wait_until_saved(1, put(&server, "first", "1").await).await;
     fs::remove_dir_all(&backup.url).expect("the backup exists");
-    backup.wait_until_saved(1, put(&server, "second", "1").await).await;
+    let second = put(&server, "second", "1").await;
+    assert!(server.wait_for_log("create an empty file named decklog-backup").await);
+    fs::create_dir(&backup.url).expect("the member has created nothing");
+    fs::write(backup.path("decklog-backup"), "").expect("the file can be written");
+    backup.wait_until_saved(1, second).await;
     assert_eq!(backup.restored_state(&[]).await.texts(), ["first=1", "second=1"]);
+    assert_eq!(server.metric(GAPS), 1.0);
 }
 
 /// The folder of a share that is not mounted is empty.
 #[tokio::test]
-async fn a_target_that_lost_the_backup_is_reported() {
+async fn a_member_waits_for_the_mount_of_its_backup() {
     let backup = Backup::in_folder();
-    let launch = backup.serve(&[]).await.stop().await;
-    fs::remove_dir_all(&backup.url).expect("the backup exists");
+    let (launch, away) = (backup.serve(&[]).await.stop().await, backup.folder.path().join("away"));
+    fs::rename(&backup.url, &away).and_then(|()| fs::create_dir(&backup.url)).expect("the backup exists");
     let mut server = Server::launch(launch).await;
-    assert!(server.wait_for_log("wrote a base of the backup").await);
-    assert!(server.launch.log().contains("check that the target is mounted"));
-    assert_eq!(server.metric(GAPS), 1.0);
+    let during = put(&server, "during", "1").await;
+    assert!(server.wait_for_log("check that the target is mounted").await);
+    fs::rename(away, &backup.url).expect("the mount point is still empty");
+    backup.wait_until_saved(1, during).await;
+    assert_eq!(server.metric(GAPS), 0.0);
+}
+
+/// New credentials need such a restart.
+#[tokio::test]
+async fn clean_restarts_during_an_outage_leave_no_gap() {
+    let backup = Backup::in_folder();
+    let mut server = backup.serve(&[]).await;
+    take_away(&backup);
+    for value in ["1", "2"] {
+        put(&server, "key", value).await;
+        let launch = server.stop().await;
+        assert!(launch.log().contains("keeps them for its next start"));
+        server = Server::launch(launch).await;
+    }
+    bring_back(&backup);
+    backup.wait_until_saved(1, put(&server, "key", "3").await).await;
+    assert!(!backup.verify().await.says(&["intact"]).text.contains("GAP"));
+    assert_eq!(backup.restored_state(&["--revision=2"]).await.texts(), ["key=1"]);
+}
+
+#[tokio::test]
+async fn an_early_stop_leaves_a_base_or_a_warning() {
+    let backup = Backup::in_folder();
+    let mut server = Server::launch(backup.launch(&[])).await;
+    assert!(server.wait_for_log("began a timeline").await);
+    let has_warned = server.stop().await.log().contains("stopping before the backup has a base");
+    assert_ne!(backup.restore(&["--dry-run"]).await.succeeded, has_warned);
 }
 
 /// With this limit, the buffer has 5 MiB. The deletion has 6 MB.

@@ -165,6 +165,7 @@ async fn etcd_starts_from_a_moment() {
 async fn a_dry_run_and_a_mistake_write_nothing() {
     let backup = fixture::unpack("plain");
     backup.restore(&["--dry-run"]).await.says(&["Found:  revision 10 ", "Nothing was written"]);
+    backup.restore(&["--dry-run", "--name=stranger"]).await.fails_with(&["stranger"]);
     backup.restore(&["--prefix=a"]).await.fails_with(&["--into"]);
     backup.restore(&["--into=127.0.0.1:1"]).await.fails_with(&["--prefix"]);
     backup.restore(&["--revision=2", "--time=1h ago"]).await.fails_with(&["cannot be used with"]);
@@ -213,4 +214,12 @@ async fn wrong_settings_stop_the_start() {
     backup.variables.push(("AWS_SESSION_TOKEN".into(), "two\nlines".into()));
     refused(&backup, &[], "AWS_SESSION_TOKEN has a line break").await;
     backup.run(&["--backup-keep=1d"]).await.fails_with(&["it needs --backup-to"]);
+}
+
+#[tokio::test]
+async fn a_fresh_volume_counts_as_empty() {
+    let (backup, launch) = (fixture::unpack("plain"), Launch::new(decklog_program(), &[]));
+    fs::create_dir_all(launch.data_dir().join("lost+found")).expect("the folder is created");
+    backup.restore_member(&launch, &["--revision=2"]).await.says(&["Restored "]);
+    assert_eq!(state_of(&Server::launch(launch).await).await.texts(), ["a=1"]);
 }

@@ -1,5 +1,6 @@
 //! S3 on a bad day. A proxy in front of SeaweedFS refuses or holds requests, as other stores do.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::super::{Backup, pruning, put};
 use super::{S3, backup_at};
 use crate::support::captured::CapturedProcess;
-use crate::support::server::{Server, decklog_program};
+use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
 /// Amazon's answer to a put without a checksum.
@@ -113,6 +114,56 @@ async fn members_adapt_to_the_store() {
 async fn commands_cope_with_outages_and_signals() {
     let Some(s3) = S3::start("commands_cope_with_outages_and_signals").await else { return };
     tokio::join!(check_outage(&s3), check_connections(&s3), check_signals(&s3));
+}
+
+#[tokio::test]
+async fn refused_objects_do_not_block_the_others() {
+    let Some(s3) = S3::start("refused_objects_do_not_block_the_others").await else { return };
+    tokio::join!(check_archived_timeline(&s3), check_refused_manifest(&s3));
+}
+
+async fn check_archived_timeline(s3: &S3) {
+    let (proxy, backup) = filled(s3).await;
+    let archive = |folder: &'static str| {
+        proxy.follow(move |request| {
+            let is_archived = request.method() == Method::GET && request.uri().path().contains(folder);
+            is_archived.then_some(Fault::Answer(403, "<Error><Code>InvalidObjectState</Code></Error>"))
+        })
+    };
+    let launch = backup.launch(&[]);
+    backup.restore_member(&launch, &[]).await.says(&["Restored "]);
+    archive("/timeline-1/");
+    assert!(Server::launch(launch.clone()).await.wait_for_log("wrote a base of the backup").await);
+    // A run without the backup leaves a gap.
+    let server = Server::launch(Launch { more_flags: Vec::new(), ..launch.clone() }).await;
+    put(&server, "key", "later").await;
+    server.stop().await;
+    assert!(Server::launch(launch).await.wait_for_log("wrote a base of the backup").await);
+    backup
+        .run(&["backup", "list", "URL"])
+        .await
+        .fails_with(&["InvalidObjectState", "to   revision 2000000001 "]);
+    assert_eq!(backup.restored_state(&["--timeline=2"]).await.texts(), ["key=later"]);
+    archive("/timeline-2/");
+    backup.restore(&["--timeline=1"]).await.fails_with(&["timeline 2 cannot be read", "--bump-revision"]);
+    assert_eq!(
+        backup.restored_state(&["--timeline=1", "--bump-revision=3000000000"]).await.texts(),
+        ["key=value"]
+    );
+}
+
+/// The refusals outlast the retries of the library.
+async fn check_refused_manifest(s3: &S3) {
+    let (proxy, backup) = Proxy::before(s3).await;
+    let (mut refusals, bases) = (0..6, Arc::new(Mutex::new(BTreeSet::new())));
+    let seen = bases.clone();
+    proxy.follow(move |request| {
+        let path = Some(request.uri().path()).filter(|_| request.method() == Method::PUT)?;
+        seen.lock().extend(path.ends_with("/manifest").then(|| path.to_owned()));
+        (path.ends_with("/manifest") && refusals.next().is_some()).then_some(Fault::Answer(503, ""))
+    });
+    backup.serve(&[]).await;
+    assert_eq!((proxy.faults.load(SeqCst), bases.lock().len()), (6, 1));
 }
 
 async fn check_object_lock(s3: &S3) {

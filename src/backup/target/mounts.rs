@@ -1,0 +1,47 @@
+//! Tells a folder that is not mounted from an empty one, as far as the machine's settings show it.
+
+use std::fs;
+use std::path::{Path, PathBuf, absolute};
+
+const FSTAB: &str = "/etc/fstab";
+const UNITS: &str = "/etc/systemd/system";
+const MOUNTED: &str = "/proc/self/mounts";
+
+/// The reason to believe that a folder lacks its file system, with the remedy. Unreadable settings give none.
+pub(super) fn missing_mount(folder: &Path) -> Option<String> {
+    let folder = absolute(folder).ok()?;
+    if let Some(link) = folder.ancestors().find(|path| path.is_symlink() && !path.exists()) {
+        return Some(format!("the target of the link {} is not mounted; mount or create it", link.display()));
+    }
+    let (folder, mounted) = (resolved(&folder), mount_points(&fs::read_to_string(MOUNTED).ok()?));
+    let listed = mount_points(&fs::read_to_string(FSTAB).unwrap_or_default());
+    let planned = listed.into_iter().map(|point| (point, PathBuf::from(FSTAB))).chain(mount_units());
+    // A table in a container or a chroot may name a root that is no mount there.
+    let mut planned = planned.filter(|(point, _)| point.is_absolute() && point.parent().is_some());
+    let (point, file) = planned.find(|(point, _)| {
+        let point = resolved(point);
+        folder.starts_with(&point) && !mounted.contains(&point)
+    })?;
+    Some(format!("{} is not mounted; mount it, or remove it from {}", point.display(), file.display()))
+}
+
+/// The second column of a table in the form of fstab.
+fn mount_points(table: &str) -> Vec<PathBuf> {
+    let rows = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    rows.filter_map(|row| Some(row.split_whitespace().nth(1)?.replace("\\040", " ").into())).collect()
+}
+
+/// The mount point of each mount unit of systemd, with its file.
+fn mount_units() -> impl Iterator<Item = (PathBuf, PathBuf)> {
+    let files = fs::read_dir(UNITS).into_iter().flatten().flatten().map(|entry| entry.path());
+    files.filter(|file| file.extension().is_some_and(|kind| kind == "mount")).filter_map(|file| {
+        let text = fs::read_to_string(&file).ok()?;
+        Some((text.lines().find_map(|line| line.trim().strip_prefix("Where="))?.trim().into(), file))
+    })
+}
+
+/// Follows the links in the part of a path that exists.
+fn resolved(path: &Path) -> PathBuf {
+    let real = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    path.ancestors().find_map(real).unwrap_or_else(|| path.to_owned())
+}

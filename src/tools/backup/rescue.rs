@@ -1,0 +1,50 @@
+//! `decklog restore --rescue`: takes what a damaged backup still has, and names what is missing.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+
+use super::choice::{self, WantedMoment};
+use super::{Error, OpenBackup, say};
+use crate::backup::{self, Archive, Replay, RestorePoint};
+use crate::base::ids::LeaseId;
+use crate::state::lease::{MAX_TTL, StoredLease};
+use crate::storage::Table;
+use crate::tools::terminal;
+use crate::wire::KeyValue;
+
+pub(super) fn find(backup: &OpenBackup, revision: Option<i64>) -> Result<(Replay, RestorePoint), Error> {
+    let timeline = revision.map_or(WantedMoment::Newest, WantedMoment::Revision).timeline(backup)?;
+    let spinner = terminal::spinner(format!("reading timeline {}", timeline.number));
+    let rescued = backup.archive.rescue(timeline, revision.unwrap_or(i64::MAX));
+    spinner.finish_and_clear();
+    let (mut replay, losses) = rescued?.ok_or(choice::Error::NoBase(timeline.number))?;
+    losses.iter().for_each(|loss| say(&format!("Missing: {loss}")));
+    for id in missing_leases(&backup.archive, &replay)? {
+        say(&format!("Missing: the lease {id:016x}; its keys stay until you revoke it"));
+        replay.add_row(StoredLease { id: LeaseId(id), ttl: MAX_TTL, remaining: 0 }.row());
+    }
+    if !losses.is_empty() {
+        say(
+            "Keys that changed only there are absent or outdated, and keys that were deleted there are back.",
+        );
+    }
+    let point = backup.summary.point(timeline.number, &replay.moment);
+    Ok((replay, point))
+}
+
+/// The leases that keys name, and whose grant was in a hole.
+fn missing_leases(archive: &Archive, replay: &Replay) -> Result<BTreeSet<i64>, backup::Error> {
+    let mut leases = BTreeSet::new();
+    archive.pairs(replay, &|_| true, &mut |change| {
+        let pair = KeyValue::decode(change.pair)
+            .map_err(|error| backup::Error::damaged(&replay.base.name(), error))?;
+        leases.extend(Some(pair.lease).filter(|id| *id != 0));
+        Ok(())
+    })?;
+    let rows = replay.rows().filter(|row| row.table == Table::Lease);
+    for lease in rows.filter_map(|row| StoredLease::of_row(&row.key, row.value.as_ref()?)) {
+        leases.remove(&lease.id.0);
+    }
+    Ok(leases)
+}
