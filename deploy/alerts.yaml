@@ -60,6 +60,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, and writes are refused."
+      - alert: DecklogMemberIsUnfitToLead
+        expr: decklog_unfit_to_lead == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of the {{ $labels.disk }} on {{ $labels.instance }} is {{ $labels.cause }}."
       - alert: DecklogBackupIsBehind
         # A member that cannot reach the target does not learn that another one has saved its writes.
         expr: >-

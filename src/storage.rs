@@ -11,6 +11,7 @@ pub mod datadir;
 pub mod disk;
 mod engine;
 mod etcd_versions;
+mod hang_detector;
 mod memory;
 mod row_batch;
 mod store;
@@ -26,6 +27,7 @@ pub use access::{LOST_AND_FOUND, check_writable};
 pub use blocks::fuzzing;
 pub use engine::panics_are_caught_here;
 pub(crate) use etcd_versions::EtcdVersions;
+pub(crate) use hang_detector::{HangDetector, WatchedThread};
 #[doc(hidden)]
 pub use memory::MemoryStore;
 pub(crate) use store::available_memory;

@@ -3,6 +3,7 @@
 //! `apply` interprets everything else.
 
 mod connections;
+mod disk_fault;
 mod entry_checksum;
 mod event_loop;
 mod handle;
@@ -26,6 +27,7 @@ use crate::state::members::Membership;
 use crate::state::snapshot::ReceivedSnapshot;
 
 pub use connections::{ConnectionGuard, Connections};
+pub(crate) use disk_fault::DiskFault;
 pub(crate) use event_loop::DirectApply;
 #[cfg(test)]
 pub(crate) use event_loop::tests::idle_loop;

@@ -324,6 +324,8 @@ impl Persist {
     /// # Errors
     /// I/O errors, except a full disk.
     pub fn run(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
+        self.progress.store_thread.register();
+        self.progress.store_thread.begin_piece();
         self.update_disk_full(0)?;
         // The time of the next eviction of unread data.
         let mut next_eviction = Instant::now() + EVICTION_INTERVAL;
@@ -344,9 +346,11 @@ impl Persist {
             // Each batch costs syncs, so fewer of them leave more time for a compaction.
             let batch_interval =
                 if self.is_removing() { options.small_batch_interval } else { options.batch_interval };
+            self.progress.store_thread.rest();
             let Some(work) = mailbox.take(&PersistOptions { batch_interval, ..*options }, timeout) else {
                 return Ok(());
             };
+            self.progress.store_thread.begin_piece();
             self.defragmenting.extend(work.defragment);
             if let Some(store_swap) = work.install
                 && !self.retry_until_space(mailbox, options, |this| this.install(&store_swap))?
@@ -405,6 +409,7 @@ impl Persist {
 
     /// Runs one slice of the work between batches.
     fn run_background_slice(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
+        self.progress.store_thread.begin_piece();
         self.slice_pause = Duration::ZERO;
         match self.step_compaction(options.compaction_batch) {
             Err(
@@ -455,6 +460,7 @@ impl Persist {
         mut write: impl FnMut(&mut Self) -> Result<(), storage::Error>,
     ) -> Result<bool, Error> {
         loop {
+            self.progress.store_thread.begin_piece();
             match write(self) {
                 Ok(()) => return Ok(true),
                 Err(storage::Error::Full { path }) => {

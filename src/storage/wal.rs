@@ -32,6 +32,7 @@ use record::{HEADER_BYTES, RecordPosition};
 
 pub(crate) use kept::{Retention, SegmentRead};
 pub use recovery::{InspectedRecord, inspect};
+pub(crate) use spares::Shortage;
 // The name of 0.1.0.
 #[doc(hidden)]
 pub use InspectedRecord as Inspected;
@@ -141,8 +142,8 @@ pub struct Wal {
     flushed: usize,
     /// Bytes that were reserved since the last `append`.
     reserved: usize,
-    /// Time of the last entry that was refused for lack of space.
-    refused: Option<Instant>,
+    /// When the log last got no space for an entry, and why.
+    refused: Option<(Instant, Shortage)>,
     /// The known part of the last page before `offset`. The next record writes it again.
     last_page: Vec<u8>,
     bytes_written: u64,
@@ -243,7 +244,7 @@ impl Wal {
 
     /// Whether the log refused an entry for lack of space during the last `FULL_TIME`.
     pub fn is_full(&self) -> bool {
-        self.refused.is_some_and(|refused| refused.elapsed() < FULL_TIME)
+        self.refused.is_some_and(|(at, why)| why == Shortage::Full && at.elapsed() < FULL_TIME)
     }
 
     /// Like `reserve`, but may use all spare segments. For entries that free space, and for entries that other
@@ -262,8 +263,8 @@ impl Wal {
         if matches!(reserved, Err(Error::Full { .. })) && self.give_way()? {
             reserved = self.try_reserve(bytes, kept);
         }
-        if let Err(Error::Full { .. }) = reserved {
-            self.refused = Some(Instant::now());
+        if let Err(fault) = &reserved {
+            self.note_shortage(fault);
         }
         reserved
     }

@@ -39,13 +39,14 @@ mod overload;
 mod peer_urls;
 mod recorder;
 mod recovery;
-mod releases;
+pub mod releases;
 mod resize;
 mod root_password;
 mod rpc_matrix;
 mod slow_leader;
 mod sockets;
 mod tls;
+mod unfit;
 mod users;
 
 use std::time::Duration;

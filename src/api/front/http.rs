@@ -191,8 +191,13 @@ impl HttpEndpoints {
 
     async fn checks(&self, kind: &str, checks: &[Check], query: &Query<'_>) -> HttpResponse {
         let excluded: Vec<&str> = query.values("exclude").collect();
-        let mut lines = String::new();
-        let mut failed = false;
+        let has_disk = checks == READY_CHECKS && !excluded.contains(&"disk");
+        let (disk, mut failed) = has_disk.then(|| self.disk_check()).flatten().unwrap_or_default();
+        if failed {
+            // The other checks may wait for that disk.
+            return failed_checks(kind, &disk);
+        }
+        let mut lines = disk.clone();
         for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
             let name = check.name();
             let count = |passed| {
@@ -209,12 +214,20 @@ impl HttpEndpoints {
             }
         }
         if failed {
-            tracing::warn!(%kind, checks = %lines.trim_end(), "health check failed");
-            // etcd's answer has an empty line at its end.
-            return plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{lines}\n"));
+            return failed_checks(kind, &lines);
         }
-        let verbose = if query.has("verbose") { lines.as_str() } else { "" };
+        let verbose = if query.has("verbose") { lines } else { disk };
         plain(StatusCode::OK, &format!("{verbose}ok\n"))
+    }
+
+    /// The line for a fault of a disk, which etcd does not have, and whether the member is unready. An unfit member that
+    /// still leads has found no better one. It stays ready, so that clients can still read and delete.
+    fn disk_check(&self) -> Option<(String, bool)> {
+        let fault = self.consensus.progress().disk_fault()?;
+        Some(match fault.stops_writes() && !self.consensus.status().is_leader {
+            true => (format!("[-]disk failed: {fault}\n"), true),
+            false => (format!("[!]disk warning: {fault}\n"), false),
+        })
     }
 
     async fn run(&self, check: Check) -> Result<(), String> {
@@ -240,6 +253,12 @@ impl HttpEndpoints {
         let request = RangeRequest { key: bytes::Bytes::from_static(b"a"), limit: 1, ..Default::default() };
         self.reader.snapshot().range(&request).map(drop).map_err(|error| error.to_string())
     }
+}
+
+fn failed_checks(kind: &str, lines: &str) -> HttpResponse {
+    tracing::warn!(%kind, checks = %lines.trim_end(), "health check failed");
+    // etcd's answer has an empty line at its end.
+    plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{lines}\n"))
 }
 
 /// Runs a check, and counts whether it passed. If the probe gives up, the check has failed.

@@ -15,13 +15,18 @@ const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Returns when `target` leads. As in etcd, the wait has no timeout of its own.
 ///
 /// # Errors
-/// When this member is not the leader, or `target` is not a voter.
+/// When this member is not the leader, or `target` is not a voter that is fit to lead.
 pub async fn move_leader(consensus: &Handle, members: &Members, target: MemberId) -> Result<(), Status> {
     if !consensus.status().is_leader {
         return Err(ClientError::NotLeader.into());
     }
     if members.get(target).is_none_or(|member| member.is_learner) {
         return Err(ClientError::BadLeaderTransferee.into());
+    }
+    if consensus.progress().is_unfit(target) {
+        return Err(Status::failed_precondition(
+            "decklog: a fault of its disk makes that member unfit to lead; its /readyz names the fault",
+        ));
     }
     consensus.transfer_leadership(Some(target));
     while consensus.status().leader != target {

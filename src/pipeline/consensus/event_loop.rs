@@ -4,6 +4,7 @@
 //!
 //! The loop is a task. Other tasks of its thread read the messages of other members, which need wake no other thread.
 
+mod fitness;
 mod handover;
 mod intake;
 mod kept_log;
@@ -31,6 +32,7 @@ use crate::base::inbox::{Receiver, Sender, WaitResult, bounded};
 use crate::base::reply_queue::Outbox;
 use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
+use fitness::{OwnFitness, ReportingNetwork};
 use intake::Intake;
 use slow_disk::FlushComparison;
 
@@ -141,6 +143,7 @@ pub struct Loop {
     /// The length of the last iteration, if it was a stall.
     stalled: Option<Duration>,
     flushes: FlushComparison,
+    fitness: OwnFitness,
 }
 
 /// Stops the loop, after the proposals that are already queued.
@@ -204,6 +207,7 @@ impl Loop {
             members_changed_at: LogIndex(0),
             stalled: None,
             flushes: FlushComparison::default(),
+            fitness: OwnFitness::default(),
         };
         this.members_changed();
         // The status is valid before the first event.
@@ -301,20 +305,6 @@ impl Loop {
         }
     }
 
-    /// Transfers the leadership after an iteration longer than the election timeout, because the next flush may stall,
-    /// too. The messages of other members are handled first: they may have elected another leader.
-    fn transfer_after_stall(&mut self) {
-        let Some(took) = self.stalled.take() else { return };
-        let milliseconds = took.as_millis();
-        if !self.node.is_leader() {
-            tracing::warn!(milliseconds, "consensus stalled longer than an election timeout: slow disk?");
-        } else if let Some(to) = self.node.best_successor() {
-            let to_id = format!("{:x}", to.0);
-            tracing::warn!(milliseconds, to = to_id, "leader stalled, slow disk? Transferring leadership");
-            self.node.transfer_leadership(to);
-        }
-    }
-
     /// Publishes the membership, at the start and after each change.
     fn members_changed(&mut self) {
         self.transport.set_members(self.node.members());
@@ -331,7 +321,11 @@ impl Loop {
         self.finish_log_read();
         self.start_queued();
         while self.node.has_ready() {
-            let step = self.node.step(&mut self.flushes.reporting(&mut *self.transport))?;
+            let step = self.node.step(&mut ReportingNetwork {
+                transport: &mut *self.transport,
+                fitness: &self.fitness,
+                flush_micros: self.flushes.micros,
+            })?;
             self.publish_status(step.committed.last().map(|entry| entry.position));
             if step.members_changed {
                 self.members_changed();
@@ -421,7 +415,7 @@ impl Loop {
                 LoopEvent::Stop => keeps_running = false,
             }
         }
-        if self.progress.disk_full() {
+        if self.lacks_space() {
             let refused = proposals.extract_if(.., |proposal| !proposal.allowed_when_full);
             refused.for_each(|proposal| proposal.fail(&ConsensusError::NoSpace));
         }

@@ -16,7 +16,7 @@ use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::base::memory;
 use crate::state::members::Membership;
 use crate::storage::Error;
-use crate::storage::wal::{self, Retention, Wal, WalContent, WalEntry};
+use crate::storage::wal::{self, Retention, Shortage, Wal, WalContent, WalEntry};
 use fit::base_of;
 use on_disk::EntriesOnDisk;
 
@@ -322,6 +322,11 @@ impl RaftLog {
     /// Whether the log has recently refused an entry for lack of space.
     pub fn is_full(&self) -> bool {
         self.wal.is_full()
+    }
+
+    /// See `Wal::shortage`.
+    pub(super) fn shortage(&mut self) -> Option<Shortage> {
+        self.wal.shortage()
     }
 
     /// The index of the last entry.

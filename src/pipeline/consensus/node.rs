@@ -11,8 +11,10 @@ mod lagging;
 mod log_space;
 mod mixed;
 mod read_index;
+mod refusals;
 mod responses;
 mod steps;
+mod successors;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,6 +26,8 @@ use changes::CatchUp;
 use disputes::Dispute;
 use lagging::KeptLog;
 pub use lagging::KeptLogLimit;
+use refusals::ProposalOrigin;
+pub(super) use successors::Fitness;
 
 use super::log::RaftLog;
 use super::pending::PendingProposals;
@@ -130,8 +134,8 @@ pub struct Node {
     reads: ReadRounds,
     /// Readers whose round is complete.
     granted: Vec<GrantedReads>,
-    /// Responses to the ReadIndex requests of other members.
-    read_responses: Vec<Message>,
+    /// Responses to the ReadIndex requests of other members, and refusals of their proposals.
+    responses: Vec<Message>,
     /// The other voters, ordered by their last message. The most recent is last.
     recent_voters: Vec<u64>,
     /// Proposals that wait for a leader.
@@ -159,6 +163,8 @@ pub struct Node {
     /// A complete snapshot that raft has not accepted yet.
     received: Option<LeaderSnapshot>,
     dispute: Option<Dispute>,
+    /// The last report of each follower, with its tick.
+    fitness: BTreeMap<MemberId, (Fitness, u64)>,
 }
 
 impl Node {
@@ -194,7 +200,7 @@ impl Node {
             pending: PendingProposals::new(options.id, first_sequence),
             reads: ReadRounds::new(options.id, options.seed),
             granted: Vec::new(),
-            read_responses: Vec::new(),
+            responses: Vec::new(),
             recent_voters: Vec::new(),
             queued: VecDeque::new(),
             changes: VecDeque::new(),
@@ -208,6 +214,7 @@ impl Node {
             campaign_at: None,
             received: None,
             dispute: None,
+            fitness: BTreeMap::new(),
         };
         node.after_raft_call();
         Ok(node)
@@ -259,6 +266,7 @@ impl Node {
         self.ticks += 1;
         self.raw.tick();
         self.repeat_transfer();
+        self.forget_old_fitness();
         self.pending.forget_closed();
         self.reads.forget_closed();
         self.queued.retain(|proposal| !proposal.reply.is_closed());
@@ -291,6 +299,7 @@ impl Node {
         }
         if let Err(fault) = self.reserve_for(&message) {
             tracing::debug!(%fault, from = message.from, "the log cannot take entries of another member");
+            self.refuse_for_space(&message);
             return Ok(());
         }
         let (from, term, kind, commit) = (message.from, message.term, message.get_msg_type(), message.commit);
@@ -298,12 +307,26 @@ impl Node {
             self.receive_read_request(&message);
             return Ok(());
         }
+        if kind == MessageType::MsgHeartbeatResponse {
+            if message.reject {
+                self.receive_refusal(&message);
+                return Ok(());
+            }
+            self.note_fitness(&message);
+        }
         if self.receive_change(&message) {
             return Ok(());
         }
         let (brings_only_commit, index) = (self.brings_only_commit(&message), message.index);
+        let proposer = ProposalOrigin::of(&message);
+        // Raft would pass it on, but no member accepts a message in the name of a third.
+        if proposer.is_some() && !self.is_leader() && !self.is_mixed() {
+            self.ask_to_try_again(proposer);
+            return Ok(());
+        }
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft refused a message");
+            self.ask_to_try_again(proposer);
         }
         if kind == MessageType::MsgAppend {
             self.drop_repeated_response(brings_only_commit);

@@ -80,6 +80,13 @@ impl PendingProposals {
         found.unwrap_or_default()
     }
 
+    /// The leader did not take a forwarded entry.
+    pub fn refused(&mut self, sequence: u64, error: &ConsensusError) {
+        if let Some(forwarded) = self.forwarded.remove(&sequence) {
+            forwarded.replies.fail(error);
+        }
+    }
+
     pub fn fail_all(&mut self, error: &ConsensusError) {
         for (_, appended) in std::mem::take(&mut self.appended) {
             appended.replies.fail(error);
@@ -97,7 +104,7 @@ impl PendingProposals {
 
 /// The sequence number that `member` gave to an entry. `None` for an entry of another proposer. An encoded batch begins
 /// with the proposer and the number. An entry of etcd has only the number.
-fn sequence_of(member: MemberId, data: &Bytes) -> Option<u64> {
+pub(super) fn sequence_of(member: MemberId, data: &Bytes) -> Option<u64> {
     if let Some(id) = etcd::request_id(data) {
         return Some(id);
     }

@@ -9,11 +9,13 @@ use parking_lot::Mutex;
 
 use super::Status;
 use super::connections::Connections;
+use super::disk_fault::{DiskFault, MIN_HANG_TIME};
 use super::read_index::GrantedReads;
 use super::stall_detector::StallDetector;
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::base::reply_queue::Outbox;
 use crate::state::members::Members;
+use crate::storage::WatchedThread;
 
 /// Numbers that the loop, apply and the store publish for each other and for the status. Each has one writer, except
 /// for the counters of callers.
@@ -52,6 +54,12 @@ pub struct Progress {
     pub(super) queued_messages: QueuedBytes,
     pub connections: Connections,
     pub stall_detector: StallDetector,
+    pub(crate) store_thread: WatchedThread,
+    pub(crate) apply_thread: WatchedThread,
+    /// The fault at the last tick. Behind a lock, which is taken once per tick and once per probe.
+    pub(super) disk_fault: Mutex<Option<DiskFault>>,
+    /// The members that were unfit to lead at the last tick. Behind a lock, like `lags`.
+    pub(super) unfit_members: Mutex<Vec<MemberId>>,
     /// When this member learned of the present leader.
     leader_since: Mutex<Option<Instant>>,
     /// Readers that wait for an entry to be applied. Behind a lock, because consensus adds them and apply takes them.
@@ -220,6 +228,18 @@ impl Progress {
     /// Whether this member refuses writes because the disk of the store or of the log is full.
     pub fn is_out_of_space(&self) -> bool {
         self.disk_full() || self.log_full.load(Ordering::Acquire)
+    }
+
+    /// Why this member is unfit to lead.
+    pub(crate) fn disk_fault(&self) -> Option<DiskFault> {
+        // The loop cannot report that it hangs itself.
+        let hangs = self.stall_detector.stalled_for().is_some_and(|time| time >= MIN_HANG_TIME);
+        if hangs { Some(DiskFault::LogHangs) } else { *self.disk_fault.lock() }
+    }
+
+    /// Whether another member would hand the leadership back at once. Only a leader knows that.
+    pub(crate) fn is_unfit(&self, member: MemberId) -> bool {
+        self.unfit_members.lock().contains(&member)
     }
 
     pub(super) fn set_reads_need_no_round(&self, none: bool) {

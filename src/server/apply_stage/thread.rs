@@ -52,6 +52,7 @@ impl ApplyThread {
     pub fn run(&mut self) -> Result<(), Error> {
         let (mut batches, mut shared) = (VecDeque::new(), self.shared.lock());
         shared.stage.observer.start();
+        shared.stage.progress.apply_thread.register();
         loop {
             let until = shared.stage.applier.is_pruning().then(|| Instant::now() + PRUNE_PAUSE);
             shared.is_idle = until.is_none();

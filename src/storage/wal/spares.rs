@@ -1,11 +1,40 @@
 //! Spare segments: files of zeros or of old records that become the next segments of the log.
 
-use super::{Error, Spare, Wal};
+use std::time::Instant;
+
+use super::{Error, FULL_TIME, Spare, Wal};
 
 /// Segments that are kept for reuse. One of them is the reserve for a full disk.
 pub(super) const MAX_SPARES: usize = 3;
 
+/// Why the log gets no further segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shortage {
+    Full,
+    /// Any other error, for example that of a directory without the right to write.
+    Failing,
+}
+
 impl Wal {
+    /// Why the log has refused entries. The cause counts until there are a next segment and a reserve, which is tried
+    /// once in `FULL_TIME`. Time alone proves nothing, because a follower continues in its reserve.
+    pub(crate) fn shortage(&mut self) -> Option<Shortage> {
+        if self.refused.is_some_and(|(at, _)| at.elapsed() >= FULL_TIME) {
+            match (self.spares.len()..2).try_for_each(|_| self.create_reserve()) {
+                Ok(()) => self.refused = None,
+                Err(fault) => self.note_shortage(&fault),
+            }
+        }
+        self.refused.map(|(_, why)| why)
+    }
+
+    pub(super) fn note_shortage(&mut self, fault: &Error) {
+        let why = if matches!(fault, Error::Full { .. }) { Shortage::Full } else { Shortage::Failing };
+        if self.refused.replace((Instant::now(), why)).is_none() && why == Shortage::Failing {
+            tracing::error!(%fault, "cannot create a segment of the log");
+        }
+    }
+
     /// Turns a segment that is no longer needed into a spare, or removes it.
     pub(super) fn discard(&mut self, name: &str, bytes: usize) -> Result<(), Error> {
         let spares = self.spares.len() + usize::from(self.preparing.is_some());

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use super::Metrics;
 use crate::base::ids::MemberId;
 use crate::base::version::{CLUSTER_VERSION, DECKLOG_VERSION, ETCD_VERSION};
-use crate::pipeline::consensus::Handle;
+use crate::pipeline::consensus::{DiskFault, Handle};
 use crate::pipeline::watch::HubHandle;
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
@@ -85,6 +85,11 @@ impl GaugeSources {
         metrics.log_write_bytes.set(signed(progress.log_bytes()));
         metrics.disk_full.set(i64::from(progress.is_out_of_space()));
         metrics.internal().log_kept_bytes.set(signed(progress.kept_log_bytes()));
+        let present = progress.disk_fault();
+        for fault in DiskFault::ALL {
+            let gauge = metrics.internal().unfit_to_lead.with_label_values(&fault.labels());
+            gauge.set(i64::from(present == Some(fault)));
+        }
         let peer_lag = &metrics.internal().peer_lag;
         peer_lag.reset();
         for (peer, entries) in progress.lags() {

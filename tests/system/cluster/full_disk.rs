@@ -94,7 +94,7 @@ async fn a_member_recovers_from_a_full_disk() {
     }
     assert!(can_read(&cluster, FULL_MEMBER).await, "a member on a full disk answers no reads");
     make_room(&cluster).await;
-    // The member with the full disk leads. It refuses writes until another member leads.
+    // The member with the full disk leads. It hands over, and refuses the writes of its own clients.
     cluster.transfer_leadership_to(FULL_MEMBER).await;
     fill(&cluster, FULL_MEMBER).await;
     let refused = refused_write(&cluster, FULL_MEMBER).await;

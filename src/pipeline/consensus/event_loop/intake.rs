@@ -14,7 +14,7 @@ use crate::state::command;
 const MAX_BYTES_WHEN_FULL: usize = 64 << 20;
 /// With more bytes of committed entries that are not applied, `apply` is behind.
 const MAX_UNAPPLIED_BYTES: usize = 64 << 20;
-/// The most bytes of other members' proposals that wait for `apply`. Further ones are lost, and time out.
+/// The most bytes of other members' proposals that wait for `apply`. Further ones are refused.
 const MAX_DEFERRED_BYTES: usize = 256 << 20;
 
 /// The entries that wait for `apply`, and the proposals that wait because of them.
@@ -43,17 +43,16 @@ impl Intake {
         self.is_behind() || !self.deferred.is_empty()
     }
 
-    fn defer(&mut self, proposal: Message) {
-        if self.deferred_bytes < memory::part(16, MAX_DEFERRED_BYTES) {
-            self.deferred_bytes += bytes_of(&proposal);
-            self.deferred.push(proposal);
-        }
+    /// `applied`, if later entries wait for `apply`.
+    pub fn awaited_after(&self, applied: LogIndex) -> Option<LogIndex> {
+        self.unapplied.back().filter(|(last, _)| *last > applied).map(|_| applied)
     }
 }
 
 impl Loop {
     /// Publishes whether `apply` is behind. When it has caught up, the deferred proposals continue.
     pub(super) fn check_apply(&mut self) -> Result<(), Error> {
+        let may_defer = self.may_defer();
         let (intake, applied) = (&mut self.intake, self.progress.applied().index);
         while let Some(&(index, bytes)) = intake.unapplied.front()
             && index <= applied
@@ -65,7 +64,7 @@ impl Loop {
         if self.progress.apply_is_behind.load(Ordering::Relaxed) != is_behind {
             self.progress.apply_is_behind.store(is_behind, Ordering::Relaxed);
         }
-        if is_behind || intake.deferred.is_empty() {
+        if is_behind && may_defer || intake.deferred.is_empty() {
             return Ok(());
         }
         let mut bytes = 0;
@@ -83,14 +82,10 @@ impl Loop {
 
     pub(super) fn take_messages(&mut self, messages: Vec<Message>) -> Result<(), Error> {
         for message in messages {
-            if self.progress.disk_full() && !self.is_taken_when_full(&message) {
-                tracing::debug!(from = message.from, "the disk is full: dropped entries of a member");
-                continue;
-            }
             match message.get_msg_type() {
-                MessageType::MsgPropose if self.intake.is_behind() => self.intake.defer(message),
+                MessageType::MsgPropose => self.take_proposal(message)?,
                 // The leader sends them again.
-                MessageType::MsgAppend if self.intake.is_behind() && !message.entries.is_empty() => {}
+                MessageType::MsgAppend if !message.entries.is_empty() && !self.takes_entries() => {}
                 MessageType::MsgHeartbeatResponse => {
                     self.flushes.note(&message);
                     self.node.receive(message)?;
@@ -101,18 +96,36 @@ impl Loop {
         Ok(())
     }
 
-    /// Whether a message is accepted while the disk is full. Proposals of other members must free space, as those of
-    /// local clients. A follower accepts a leader's entries as long as they fit into memory.
-    fn is_taken_when_full(&self, message: &Message) -> bool {
-        match message.get_msg_type() {
-            MessageType::MsgPropose => {
-                message.entries.iter().all(|entry| command::batch_allowed_when_full(&entry.data))
-            }
-            MessageType::MsgAppend => {
-                message.entries.is_empty() || self.node.log().bytes() < memory::part(8, MAX_BYTES_WHEN_FULL)
-            }
-            _ => true,
+    /// Whether only commands that free space are accepted, from local clients and from other members.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.progress.disk_full() || self.node.needs_full_follower()
+    }
+
+    fn take_proposal(&mut self, proposal: Message) -> Result<(), Error> {
+        let frees_space =
+            || proposal.entries.iter().all(|entry| command::batch_allowed_when_full(&entry.data));
+        if self.lacks_space() && !frees_space() {
+            self.node.refuse_for_space(&proposal);
+        } else if !self.intake.is_behind() {
+            self.node.receive(proposal)?;
+        } else if self.may_defer() && self.intake.deferred_bytes < memory::part(16, MAX_DEFERRED_BYTES) {
+            self.intake.deferred_bytes += bytes_of(&proposal);
+            self.intake.deferred.push(proposal);
+        } else {
+            self.node.refuse_for_now(&proposal);
         }
+        Ok(())
+    }
+
+    /// Proposals wait only at a member that is likely to take them.
+    fn may_defer(&self) -> bool {
+        self.node.is_leader() && !self.fitness.is_unfit()
+    }
+
+    /// With a full disk, a follower accepts a leader's entries as long as they fit into memory.
+    fn takes_entries(&self) -> bool {
+        let fits = || self.node.log().bytes() < memory::part(8, MAX_BYTES_WHEN_FULL);
+        !self.intake.is_behind() && (!self.progress.disk_full() || fits())
     }
 }
 

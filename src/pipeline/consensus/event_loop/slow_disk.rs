@@ -7,12 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::Message;
 
-use super::super::node::Network;
-use super::{Loop, Transport};
+use super::super::node::Fitness;
+use super::Loop;
 use crate::base::ids::MemberId;
-use crate::state::members::size::is_wanted;
 
 /// The leader's flushes must take this many times as long as the follower's, and `MIN_DIFFERENCE` more.
 const FACTOR: u32 = 4;
@@ -24,20 +23,20 @@ const SLOW_PERIODS: u32 = 10;
 const PAUSE_PERIODS: u32 = 600;
 /// The same after a transfer that has failed. Writes wait during each attempt.
 const RETRY_PERIODS: u32 = 30;
-/// A successor lacks at most this many committed entries.
-const MAX_LAG: u64 = 100;
 
 /// See the module.
 #[derive(Default)]
 pub(super) struct FlushComparison {
     /// When the period began, with the number of flushes and their seconds until then.
     period: Option<(Instant, u64, f64)>,
-    /// The microseconds that this member reports. 0 while they are unknown, or it is unfit to lead.
-    report: u64,
+    /// The microseconds that this member reports. 0 while they are unknown.
+    pub micros: u64,
     /// The mean of the last period with a flush.
     own: Duration,
     /// The reports of this period.
     followers: BTreeMap<MemberId, Duration>,
+    /// The time of the follower to which this member has handed over.
+    successor: Option<Duration>,
     patience: Patience,
 }
 
@@ -49,28 +48,10 @@ struct Patience {
     has_tried: bool,
 }
 
-/// Adds this member's flush time to its responses.
-pub(super) struct ReportingNetwork<'a> {
-    transport: &'a mut dyn Transport,
-    report: u64,
-}
-
-impl Network for ReportingNetwork<'_> {
-    fn send(&mut self, mut message: Message) {
-        if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
-            message.reject_hint = self.report;
-        }
-        self.transport.send(message);
-    }
-
-    fn send_buffered(&mut self) {
-        self.transport.send_buffered();
-    }
-}
-
 impl FlushComparison {
-    pub(super) fn reporting<'a>(&self, transport: &'a mut dyn Transport) -> ReportingNetwork<'a> {
-        ReportingNetwork { transport, report: self.report }
+    /// Whether this member has handed over because of its flushes, and they are still as slow.
+    pub(super) fn is_slow(&self) -> bool {
+        self.patience.paused_periods > 0 && self.successor.is_some()
     }
 
     /// Takes the report from a response to a heartbeat.
@@ -92,7 +73,7 @@ impl Patience {
         self.paused_periods = self.paused_periods.saturating_sub(1);
         self.has_tried &= self.paused_periods > 0;
         let Some((own, fastest)) = times else { return false };
-        let is_slow = own / FACTOR >= fastest && own.saturating_sub(fastest) >= MIN_DIFFERENCE;
+        let is_slow = is_much_slower(own, fastest);
         self.slow_periods = if is_slow { self.slow_periods.saturating_add(1) } else { 0 };
         if self.slow_periods < SLOW_PERIODS || self.paused_periods > 0 {
             return false;
@@ -115,9 +96,8 @@ impl Loop {
         let mean =
             Duration::try_from_secs_f64((seconds - seconds_before) / (count - count_before) as f64).ok();
         self.flushes.own = mean.unwrap_or(self.flushes.own);
-        let is_fit = !self.progress.is_out_of_space() && !self.intake.is_behind();
-        let micros = u64::try_from(self.flushes.own.as_nanos().div_ceil(1000)).unwrap_or(0);
-        self.flushes.report = if is_fit { micros } else { 0 };
+        self.flushes.micros = u64::try_from(self.flushes.own.as_nanos().div_ceil(1000)).unwrap_or(0);
+        self.flushes.successor.take_if(|time| !is_much_slower(self.flushes.own, *time));
         let fastest = self.fastest_follower();
         self.flushes.followers.clear();
         if !self.node.is_leader() {
@@ -132,19 +112,20 @@ impl Loop {
                 to = format!("{:x}", to.0),
                 "this leader's disk is much slower than a follower's: transferring leadership"
             );
+            self.flushes.successor = Some(time);
             self.node.transfer_leadership(to);
         }
     }
 
     /// The voter with the shortest flushes, among those that could lead.
     fn fastest_follower(&self) -> Option<(Duration, MemberId)> {
-        let members = self.node.members();
-        let may_lead = |id| {
-            members.get(id).is_some_and(|one| !one.is_learner && is_wanted(&one.name, members.wanted_size()))
-        };
-        let in_sync = self.node.lags().into_iter().filter(|(id, lag)| *lag <= MAX_LAG && may_lead(*id));
-        in_sync.filter_map(|(id, _)| Some((*self.flushes.followers.get(&id)?, id))).min()
+        let fit = self.node.ready_successors(Fitness::Fit).into_iter();
+        fit.filter_map(|id| Some((*self.flushes.followers.get(&id)?, id))).min()
     }
+}
+
+fn is_much_slower(own: Duration, other: Duration) -> bool {
+    own / FACTOR >= other && own.saturating_sub(other) >= MIN_DIFFERENCE
 }
 
 #[cfg(test)]

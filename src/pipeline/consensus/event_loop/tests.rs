@@ -1,5 +1,7 @@
 //! The limits of the loop's queues, which hold for local clients and for other members, and its decisions over time.
 
+mod fitness;
+
 use prost::Message as _;
 use raft::Storage as _;
 use raft::eraftpb::Entry;
@@ -45,20 +47,30 @@ pub(crate) fn idle_loop(
     members: &Membership,
     metrics: &Metrics,
 ) -> (Loop, LoopParts) {
-    let owner = Owner { member: MemberId(1), cluster: ClusterId(2) };
+    loop_with_id(MemberId(1), disk, options, members, metrics)
+}
+
+fn loop_with_id(
+    id: MemberId,
+    disk: Arc<MemoryDisk>,
+    options: WalOptions,
+    members: &Membership,
+    metrics: &Metrics,
+) -> (Loop, LoopParts) {
+    let owner = Owner { member: id, cluster: ClusterId(2) };
     let (mut wal, _) = Wal::open(disk.clone(), owner, options).expect("opened");
     RaftLog::bootstrap(&mut wal).expect("begun");
     drop(wal);
     let (wal, content) = Wal::open(disk, owner, options).expect("opened");
     let log = RaftLog::new(wal, content, BEGINNING, members, metrics.log_timers()).expect("valid log");
     let options = NodeOptions {
-        id: MemberId(1),
+        id,
         election_ticks: 10,
         heartbeat_ticks: 1,
         pre_vote: true,
         applied: BEGINNING.index,
         members: members.clone(),
-        seed: 1,
+        seed: id.0,
     };
     let node = Node::new(log, &options).expect("valid options");
     let options = LoopOptions {

@@ -58,11 +58,11 @@ impl Loop {
         self.tick(now)
     }
 
-    fn tick(&mut self, now: Instant) -> Result<(), Error> {
+    pub(super) fn tick(&mut self, now: Instant) -> Result<(), Error> {
         self.node.tick();
         self.compare_flushes(now);
         *self.progress.lags.lock() = self.node.lags();
-        self.progress.set_log_full(self.node.log().is_full());
+        self.check_fitness(now);
         self.cut_log()
     }
 }

@@ -77,13 +77,4 @@ impl Node {
             raft.send_timeout_now(to);
         }
     }
-
-    /// The best voter for a transfer of leadership: of those heard recently, the one with the most log entries.
-    pub fn best_successor(&self) -> Option<MemberId> {
-        let progress = self.raw.raft.prs();
-        let voters = progress.conf().voters().ids();
-        let others = progress.iter().filter(|(id, _)| **id != self.id.0 && voters.contains(**id));
-        let heard = others.filter(|(_, progress)| progress.recent_active);
-        heard.map(|(id, progress)| (progress.matched, *id)).max().map(|(_, id)| MemberId(id))
-    }
 }

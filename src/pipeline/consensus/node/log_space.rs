@@ -8,11 +8,17 @@ use super::super::proposal::ProposalBatch;
 use super::Node;
 use crate::state::command;
 use crate::storage;
+use crate::storage::wal::Shortage;
 
 /// The most bytes that the log needs for an entry in addition to its data.
 const ENTRY_OVERHEAD: usize = 64;
 
 impl Node {
+    /// See `Wal::shortage`.
+    pub(crate) fn log_shortage(&mut self) -> Option<Shortage> {
+        self.raw.mut_store().shortage()
+    }
+
     /// Reserves space for the entries of a message. On an error the caller drops the message, and a leader sends its
     /// entries again.
     pub(super) fn reserve_for(&mut self, message: &Message) -> Result<(), storage::Error> {

@@ -37,7 +37,7 @@ impl Node {
         let request = ReadRequest { member: MemberId(message.from), context };
         if self.is_quorum_with_sender(message) {
             let answer = self.read_response_to(request, self.raw.raft.raft_log.committed);
-            self.read_responses.push(answer);
+            self.responses.push(answer);
         } else if self.reads.len() < MAX_QUEUED {
             self.reads.add_request(request);
         }
@@ -138,7 +138,7 @@ impl Node {
             self.granted.push(granted);
             for request in members {
                 let answer = self.read_response_to(request, state.index);
-                self.read_responses.push(answer);
+                self.responses.push(answer);
             }
         }
     }

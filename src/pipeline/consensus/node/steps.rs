@@ -11,7 +11,7 @@ impl Node {
     /// Whether `step` has something to do.
     pub fn has_ready(&self) -> bool {
         self.raw.has_ready()
-            || !self.read_responses.is_empty()
+            || !self.responses.is_empty()
             || self.withheld.front().is_some_and(|entry| self.may_hand_out(entry))
     }
 
@@ -31,7 +31,7 @@ impl Node {
         let changes_members = self.raw.store().commits_change(commit, ready.entries());
         let has_new_term_or_vote = ready.hs().is_some_and(|new| self.raw.store().has_new_term_or_vote(new));
         let mut messages = self.with_additions(join_appends(ready.take_messages()));
-        messages.append(&mut self.read_responses);
+        messages.append(&mut self.responses);
         if !changes_members && !has_new_term_or_vote {
             messages.drain(..).for_each(|message| network.send(message));
             network.send_buffered();

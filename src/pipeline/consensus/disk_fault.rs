@@ -1,0 +1,46 @@
+//! The faults of a disk that make a member unfit to lead, with their names for the log, `/readyz` and the metrics.
+//! A failed write or sync is not among them, because it ends the process.
+
+use std::time::Duration;
+
+/// A disk hangs if it holds up one piece of work for at least this time.
+pub(super) const MIN_HANG_TIME: Duration = Duration::from_secs(5);
+
+/// See the module.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum DiskFault {
+    #[error("the disk of the store has no space")]
+    StoreFull,
+    #[error("the disk of the store hangs")]
+    StoreHangs,
+    #[error("the disk of the log has no space")]
+    LogFull,
+    #[error("the disk of the log refuses new files")]
+    LogFails,
+    #[error("the disk of the log hangs")]
+    LogHangs,
+    #[error("the disk of the log is much slower than another member's")]
+    LogSlow,
+}
+
+impl DiskFault {
+    pub const ALL: [Self; 6] =
+        [Self::StoreFull, Self::StoreHangs, Self::LogFull, Self::LogFails, Self::LogHangs, Self::LogSlow];
+
+    /// The disk and the cause.
+    pub fn labels(self) -> [&'static str; 2] {
+        match self {
+            Self::StoreFull => ["store", "full"],
+            Self::StoreHangs => ["store", "hanging"],
+            Self::LogFull => ["log", "full"],
+            Self::LogFails => ["log", "failing"],
+            Self::LogHangs => ["log", "hanging"],
+            Self::LogSlow => ["log", "slow"],
+        }
+    }
+
+    /// Whether a leader with this fault would stop the writes of its cluster.
+    pub fn stops_writes(self) -> bool {
+        self != Self::LogSlow
+    }
+}

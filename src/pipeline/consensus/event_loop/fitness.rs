@@ -1,0 +1,159 @@
+//! Decides whether this member is fit to lead, and acts on that. An unfit leader hands over, and an unfit follower lets
+//! the others campaign first. Leadership goes only to a member that reports a better state, so it does not circle when
+//! all disks have a fault. The constants count election timeouts.
+
+use std::time::{Duration, Instant};
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::super::disk_fault::{DiskFault, MIN_HANG_TIME};
+use super::super::node::{Fitness, Network};
+use super::{Loop, Transport};
+use crate::base::ids::MemberId;
+use crate::storage::HangDetector;
+use crate::storage::wal::Shortage;
+
+/// The store hangs if it holds up one piece of work this long, and for `MIN_HANG_TIME`.
+const HANG_TIMEOUTS: u32 = 5;
+/// A member is strained this long after a fault, which may return. An unfit leader waits as long for a better successor.
+const RECOVERY_TIMEOUTS: u32 = 10;
+/// The time between two attempts to hand over. Deletions, too, wait during each attempt.
+const RETRY_TIMEOUTS: u32 = 2;
+/// An unfit member campaigns after this time without a leader. It may be the only one that has all entries.
+const RESTRAINT_TIMEOUTS: u32 = 2;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct OwnFitness {
+    level: Fitness,
+    store: HangDetector,
+    apply: HangDetector,
+    strained_until: Option<Instant>,
+    leads_unfit_since: Option<Instant>,
+    next_attempt: Option<Instant>,
+    leaderless_since: Option<Instant>,
+    lets_others_campaign: bool,
+}
+
+/// Adds this member's fitness and flush time to its responses, and holds back the campaign of an unfit member.
+pub(super) struct ReportingNetwork<'a> {
+    pub transport: &'a mut dyn Transport,
+    pub fitness: &'a OwnFitness,
+    pub flush_micros: u64,
+}
+
+impl Network for ReportingNetwork<'_> {
+    fn send(&mut self, mut message: Message) {
+        match message.get_msg_type() {
+            MessageType::MsgHeartbeatResponse => {
+                self.fitness.level.add_to(&mut message);
+                // For an earlier release, a time means that this member is fit.
+                message.reject_hint = if self.fitness.level == Fitness::Fit { self.flush_micros } else { 0 };
+            }
+            // Raft still gives up its leader, so that it votes for the others at once.
+            MessageType::MsgRequestPreVote if self.fitness.lets_others_campaign => return,
+            _ => {}
+        }
+        self.transport.send(message);
+    }
+
+    fn send_buffered(&mut self) {
+        self.transport.send_buffered();
+    }
+}
+
+impl OwnFitness {
+    pub fn is_unfit(&self) -> bool {
+        self.level >= Fitness::Unfit
+    }
+}
+
+impl Loop {
+    /// Called at each tick.
+    pub(super) fn check_fitness(&mut self, now: Instant) {
+        let (timeout, held_up) = (self.options.election_timeout, self.time_held_up_by_store());
+        let fault = self.find_fault(held_up);
+        self.publish_fault(fault);
+        let own = &mut self.fitness;
+        if fault.is_some() {
+            own.strained_until = Some(now + RECOVERY_TIMEOUTS * timeout);
+        }
+        // If a shared disk hangs, the followers are strained before the leader is unfit.
+        let is_strained = held_up >= timeout || self.intake.is_behind() || own.strained_until > Some(now);
+        own.level = match fault {
+            Some(DiskFault::StoreFull) => Fitness::Full,
+            Some(fault) if fault.stops_writes() => Fitness::Unfit,
+            _ if is_strained => Fitness::Strained,
+            _ => Fitness::Fit,
+        };
+        let (is_unfit, is_leaderless) = (own.is_unfit(), self.node.leader() == MemberId(0));
+        let leaderless = lasted(&mut own.leaderless_since, is_leaderless, now).unwrap_or_default();
+        own.lets_others_campaign = is_unfit && leaderless < RESTRAINT_TIMEOUTS * timeout;
+        if let Some(time) = lasted(&mut own.leads_unfit_since, is_unfit && self.node.is_leader(), now) {
+            let worst = if time < RECOVERY_TIMEOUTS * timeout { Fitness::Unknown } else { Fitness::Strained };
+            self.transfer_while_unfit(worst, now);
+        }
+    }
+
+    /// Transfers the leadership after an iteration longer than the election timeout, because the next flush may stall,
+    /// too. The messages of other members are handled first: they may have elected another leader.
+    pub(super) fn transfer_after_stall(&mut self) {
+        let Some(took) = self.stalled.take() else { return };
+        let (milliseconds, unfit) = (took.as_millis(), self.node.unfit_members());
+        if !self.node.is_leader() {
+            tracing::warn!(milliseconds, "consensus stalled longer than an election timeout: slow disk?");
+        } else if let Some(to) = self.node.best_successor().filter(|to| !unfit.contains(to)) {
+            let to_id = format!("{:x}", to.0);
+            tracing::warn!(milliseconds, to = to_id, "leader stalled, slow disk? Transferring leadership");
+            self.node.transfer_leadership(to);
+        }
+    }
+
+    fn transfer_while_unfit(&mut self, worst: Fitness, now: Instant) {
+        if self.fitness.next_attempt <= Some(now)
+            && let Some(&to) = self.node.ready_successors(worst).first()
+        {
+            tracing::warn!(to = format!("{:x}", to.0), "this leader is unfit: transferring leadership");
+            self.fitness.next_attempt = Some(now + RETRY_TIMEOUTS * self.options.election_timeout);
+            self.node.transfer_leadership(to);
+        }
+    }
+
+    /// The store's thread waits for writes, and `apply` for reads.
+    fn time_held_up_by_store(&mut self) -> Duration {
+        let progress = &self.progress;
+        let applying = self.intake.awaited_after(progress.applied().index).map(|index| index.0);
+        let store = self.fitness.store.tick(&progress.store_thread, progress.store_thread.piece());
+        let apply = self.fitness.apply.tick(&progress.apply_thread, applying);
+        self.options.tick.saturating_mul(store.max(apply))
+    }
+
+    fn find_fault(&mut self, held_up: Duration) -> Option<DiskFault> {
+        let shortage = self.node.log_shortage();
+        self.progress.set_log_full(shortage == Some(Shortage::Full));
+        let hang_time = MIN_HANG_TIME.max(HANG_TIMEOUTS * self.options.election_timeout);
+        match shortage {
+            _ if self.progress.disk_full() => Some(DiskFault::StoreFull),
+            Some(Shortage::Full) => Some(DiskFault::LogFull),
+            Some(Shortage::Failing) => Some(DiskFault::LogFails),
+            None if held_up >= hang_time => Some(DiskFault::StoreHangs),
+            None => self.flushes.is_slow().then_some(DiskFault::LogSlow),
+        }
+    }
+
+    fn publish_fault(&self, fault: Option<DiskFault>) {
+        *self.progress.unfit_members.lock() = self.node.unfit_members();
+        let before = std::mem::replace(&mut *self.progress.disk_fault.lock(), fault);
+        match fault {
+            _ if fault == before => {}
+            Some(cause) => tracing::warn!(%cause, "this member is unfit to lead"),
+            None => tracing::info!("this member is fit to lead again"),
+        }
+    }
+}
+
+/// How long a condition has held without a break.
+fn lasted(since: &mut Option<Instant>, holds: bool, now: Instant) -> Option<Duration> {
+    *since = holds.then(|| since.unwrap_or(now));
+    since.map(|since| now - since)
+}

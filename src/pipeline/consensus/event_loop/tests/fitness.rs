@@ -1,0 +1,133 @@
+//! Three loops whose clock is turned by hand, some of them with a full disk.
+
+use parking_lot::Mutex;
+
+use super::*;
+use crate::pipeline::consensus::{from_wire, to_wire};
+use crate::state::command::Outcome;
+
+#[derive(Clone, Default)]
+struct Wire(Arc<Mutex<Vec<Message>>>);
+
+impl Network for Wire {
+    fn send(&mut self, message: Message) {
+        self.0.lock().push(from_wire(to_wire(message)).expect("a peer accepts it"));
+    }
+}
+
+impl Transport for Wire {
+    fn set_members(&mut self, _members: &Membership) {}
+
+    fn stopped_leading(&mut self) {}
+}
+
+struct Three {
+    loops: Vec<(Loop, LoopParts)>,
+    wire: Wire,
+    now: Instant,
+    /// The id of a member whose messages are lost.
+    cut_off: u64,
+}
+
+impl Three {
+    /// Member 1 leads.
+    fn new() -> Self {
+        let members = Membership::new((1..=3).map(|id| pb::Member { id, ..pb::Member::default() }).collect());
+        let (wire, options) = (Wire::default(), WalOptions { segment_bytes: 4096 });
+        let open = |id| loop_with_id(MemberId(id), Arc::default(), options, &members, &Metrics::new(false));
+        let mut loops: Vec<_> = (1..=3).map(open).collect();
+        loops.iter_mut().for_each(|(one, _)| one.transport = Box::new(wire.clone()));
+        let mut three = Self { loops, wire, now: Instant::now(), cut_off: 0 };
+        three.member(1).node.reachable(MemberId(2));
+        assert_eq!(three.leaders_during(5), [1]);
+        three
+    }
+
+    fn member(&mut self, id: u64) -> &mut Loop {
+        &mut self.loops[id as usize - 1].0
+    }
+
+    fn deliver(&mut self) {
+        loop {
+            self.loops.iter_mut().for_each(|(one, _)| apply_all(one));
+            let mut messages = std::mem::take(&mut *self.wire.0.lock());
+            messages.retain(|message| ![message.from, message.to].contains(&self.cut_off));
+            if messages.is_empty() {
+                return;
+            }
+            for message in messages {
+                self.member(message.to).take_messages(vec![message]).expect("handled");
+            }
+        }
+    }
+
+    /// The leaders that member 2 knows during these ticks.
+    fn leaders_during(&mut self, ticks: usize) -> Vec<u64> {
+        let mut leaders = Vec::new();
+        for _ in 0..ticks {
+            self.now += Duration::from_millis(100);
+            self.loops.iter_mut().for_each(|(one, _)| one.tick(self.now).expect("the disk works"));
+            self.deliver();
+            leaders.extend(Some(self.member(2).node.leader().0).filter(|leader| *leader != 0));
+        }
+        leaders.dedup();
+        leaders
+    }
+
+    fn fill(&mut self, ids: &[u64]) {
+        ids.iter().for_each(|id| self.member(*id).progress.set_disk_full(true));
+    }
+
+    /// Proposes through member 2. Returns the error, if there is one at once.
+    fn propose(&mut self) -> Option<ConsensusError> {
+        let (reply, mut answer) = oneshot::channel::<Result<Outcome, _>>();
+        let command = Command::from(Kind::Put(pb::PutRequest::default())).encode_to_vec().into();
+        let proposal =
+            Proposal { command, allowed_when_full: false, reply, reply_queue: ReplyQueue::current() };
+        self.member(2).node.propose([proposal]);
+        self.deliver();
+        answer.try_recv().ok()?.err()
+    }
+}
+
+#[test]
+fn a_full_leader_hands_over_at_its_next_tick() {
+    let mut three = Three::new();
+    three.fill(&[1]);
+    assert_eq!(three.propose(), Some(ConsensusError::TooManyRequests), "the caller tries again");
+    assert_eq!(three.leaders_during(300), [2]);
+    assert_eq!(three.propose(), None);
+}
+
+#[test]
+fn leadership_does_not_circle_among_full_members() {
+    let mut three = Three::new();
+    three.fill(&[2, 3]);
+    assert_eq!(three.leaders_during(1), [1]);
+    assert_eq!(three.propose(), Some(ConsensusError::NoSpace));
+    three.fill(&[1]);
+    assert_eq!(three.leaders_during(1000), [1]);
+    assert_eq!(three.propose(), Some(ConsensusError::NoSpace));
+    three.member(3).progress.set_disk_full(false);
+    assert_eq!(three.leaders_during(1000), [1, 3]);
+}
+
+#[test]
+fn an_unfit_member_is_elected_last() {
+    for (full, elected) in [(&[2][..], &[3][..]), (&[3], &[2]), (&[2, 3], &[2, 3])] {
+        let mut three = Three::new();
+        three.fill(full);
+        three.cut_off = 1;
+        three.member(full[0]).node.unreachable(MemberId(1));
+        let leaders = three.leaders_during(300);
+        assert!(matches!(leaders[..], [1, next] if elected.contains(&next)), "{full:?}: {leaders:?}");
+    }
+}
+
+#[test]
+fn a_proposal_during_a_transfer_is_refused() {
+    let mut three = Three::new();
+    three.cut_off = 3;
+    three.member(1).node.transfer_leadership(MemberId(3));
+    assert_eq!(three.propose(), Some(ConsensusError::TooManyRequests));
+}

@@ -1,0 +1,107 @@
+//! The fitness of the other members as a leader knows it, and the choice of its successor.
+//!
+//! Followers report their fitness in responses to heartbeats, in the field `commit_term`, which raft does not use
+//! there. etcd and earlier releases ignore that field, and send 0.
+
+use std::cmp::Reverse;
+
+use raft::eraftpb::Message;
+
+use super::Node;
+use crate::base::ids::MemberId;
+use crate::state::members::size::is_wanted;
+
+/// A member that is ready to take over lacks at most this many committed entries.
+const MAX_LAG: u64 = 100;
+
+/// How well a member could lead. The best comes first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fitness {
+    #[default]
+    Fit,
+    /// The member runs etcd or an earlier release.
+    Unknown,
+    /// It can lead, but it is slow or behind, or was unfit a moment ago.
+    Strained,
+    Unfit,
+    /// It is unfit, and further entries use up the reserve of its store.
+    Full,
+}
+
+impl Fitness {
+    pub fn add_to(self, response: &mut Message) {
+        response.commit_term = match self {
+            Self::Unknown => 0,
+            Self::Fit => 1,
+            Self::Strained => 2,
+            Self::Unfit => 3,
+            Self::Full => 4,
+        };
+    }
+
+    fn of(response: &Message) -> Self {
+        match response.commit_term {
+            0 if response.reject_hint == 0 => Self::Unknown,
+            // An earlier release reports the time of its flushes only while it has space.
+            0 | 1 => Self::Fit,
+            2 => Self::Strained,
+            4 => Self::Full,
+            _ => Self::Unfit,
+        }
+    }
+}
+
+impl Node {
+    /// The best voter for a transfer of leadership. Of those heard recently, it is the one with the most log entries.
+    /// An unfit one is the last choice.
+    pub fn best_successor(&self) -> Option<MemberId> {
+        let progress = self.raw.raft.prs();
+        let voters = progress.conf().voters().ids();
+        let others = progress.iter().filter(|(id, _)| **id != self.id.0 && voters.contains(**id));
+        let heard = others.filter(|(_, progress)| progress.recent_active);
+        let unfit = self.unfit_members();
+        let ranks = heard.map(|(id, progress)| (!unfit.contains(&MemberId(*id)), progress.matched, *id));
+        ranks.max().map(|(.., id)| MemberId(id))
+    }
+
+    /// The voters that could take over now, and whose fitness is `worst` or better. The best comes first.
+    pub(crate) fn ready_successors(&self, worst: Fitness) -> Vec<MemberId> {
+        let rank = |(id, lag)| {
+            let (member, (fitness, heard)) = (self.members.get(id)?, *self.fitness.get(&id)?);
+            let may_lead = !member.is_learner && is_wanted(&member.name, self.members.wanted_size());
+            (may_lead && lag <= MAX_LAG && fitness <= worst).then_some((fitness, Reverse(heard), lag, id))
+        };
+        let mut ranks: Vec<_> = self.lags().into_iter().filter_map(rank).collect();
+        ranks.sort_unstable();
+        ranks.into_iter().map(|(.., id)| id).collect()
+    }
+
+    pub(crate) fn unfit_members(&self) -> Vec<MemberId> {
+        let unfit = self.fitness.iter().filter(|(_, (fitness, _))| *fitness >= Fitness::Unfit);
+        unfit.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether each majority includes a follower with a full store. Further writes would use up its reserve, and then
+    /// not even a deletion could be committed.
+    pub(crate) fn needs_full_follower(&self) -> bool {
+        if self.fitness.values().all(|(fitness, _)| *fitness != Fitness::Full) {
+            return false;
+        }
+        let has_space = |id: &&u64| !matches!(self.fitness.get(&MemberId(**id)), Some((Fitness::Full, _)));
+        let voters = self.members.voters();
+        voters.iter().filter(has_space).count() <= voters.len() / 2
+    }
+
+    /// Takes the report from a response to a heartbeat.
+    pub(super) fn note_fitness(&mut self, response: &Message) {
+        if self.is_leader() {
+            self.fitness.insert(MemberId(response.from), (Fitness::of(response), self.ticks));
+        }
+    }
+
+    /// A report counts for one election timeout.
+    pub(super) fn forget_old_fitness(&mut self) {
+        let (is_leader, oldest) = (self.is_leader(), self.ticks.saturating_sub(self.election_ticks as u64));
+        self.fitness.retain(|_, (_, heard)| is_leader && *heard >= oldest);
+    }
+}

@@ -1,0 +1,102 @@
+//! Tells a thread that hangs from one that is busy, or that waits for a processor. Consensus looks at the thread once
+//! per tick. A tick counts only if the thread sleeps within the same piece of work. So neither a busy host nor a paused
+//! process looks like a fault of the disk.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// A thread that uses the store's disk.
+#[derive(Debug, Default)]
+pub(crate) struct WatchedThread {
+    /// The file in which the system reports the thread's state.
+    stat: OnceLock<PathBuf>,
+    pieces: AtomicU64,
+    has_work: AtomicBool,
+}
+
+impl WatchedThread {
+    /// Called once, on the thread itself.
+    pub fn register(&self) {
+        match fs::canonicalize("/proc/thread-self/stat") {
+            Ok(path) => drop(self.stat.set(path)),
+            Err(error) => tracing::debug!(%error, "cannot tell a busy thread from one that hangs"),
+        }
+    }
+
+    /// The thread begins its next piece of work.
+    pub fn begin_piece(&self) {
+        self.pieces.fetch_add(1, Ordering::Relaxed);
+        self.has_work.store(true, Ordering::Relaxed);
+    }
+
+    /// The thread waits for work.
+    pub fn rest(&self) {
+        self.has_work.store(false, Ordering::Relaxed);
+    }
+
+    /// The number of the present piece of work.
+    pub fn piece(&self) -> Option<u64> {
+        self.has_work.load(Ordering::Relaxed).then(|| self.pieces.load(Ordering::Relaxed))
+    }
+
+    /// Whether the thread runs, or waits only for a processor.
+    fn is_runnable(&self) -> bool {
+        let stat = self.stat.get().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+        stat.rsplit_once(") ").is_some_and(|(_name, state)| state.starts_with('R'))
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct HangDetector {
+    piece: Option<u64>,
+    ticks: u32,
+}
+
+impl HangDetector {
+    /// Returns the ticks that the thread has slept within this piece of work.
+    pub fn tick(&mut self, thread: &WatchedThread, piece: Option<u64>) -> u32 {
+        if piece != self.piece {
+            *self = Self { piece, ticks: 0 };
+        } else if piece.is_some() && !thread.is_runnable() {
+            self.ticks = self.ticks.saturating_add(1);
+        }
+        self.ticks
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn a_busy_thread_does_not_hang() {
+        let (thread, mut detector) = (WatchedThread::default(), HangDetector::default());
+        thread.register();
+        assert!((0..100).all(|_| detector.tick(&thread, Some(1)) == 0));
+    }
+
+    #[test]
+    fn only_sleep_within_one_piece_of_work_counts() {
+        let (thread, mut detector) = (WatchedThread::default(), HangDetector::default());
+        let end = Barrier::new(2);
+        let counts = std::thread::scope(|threads| {
+            threads.spawn(|| {
+                thread.register();
+                thread.begin_piece();
+                end.wait();
+            });
+            while detector.tick(&thread, thread.piece()) < 3 {
+                std::thread::yield_now();
+            }
+            let counts = [Some(2), None, None].map(|piece| detector.tick(&thread, piece));
+            end.wait();
+            counts
+        });
+        assert_eq!(counts, [0; 3]);
+    }
+}

@@ -1,0 +1,182 @@
+//! A member whose disk is full or hangs does not lead while another one can.
+
+use std::fs;
+
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::wire::etcdserverpb::{DeleteRangeRequest, MoveLeaderRequest, PutRequest};
+use tempfile::TempDir;
+use tonic::{Code, Status};
+
+use crate::cluster::members::{Acknowledged, Cluster, Options, channel, retry_until_answered};
+use crate::cluster::releases::released_program;
+use crate::support::http_client::{self, Answer};
+use crate::support::libraries::library_or_skip;
+use crate::support::scrape::Scrape;
+use crate::support::small_disk::SmallDisk;
+use crate::support::until::until;
+
+const STORE_FULL: &str = "the disk of the store has no space";
+const LOG_FULL: &str = "the disk of the log has no space";
+
+/// A cluster whose first members have small disks. The fields are dropped in this order.
+struct TightCluster {
+    cluster: Cluster,
+    disks: Vec<SmallDisk>,
+    folder: TempDir,
+}
+
+impl TightCluster {
+    /// `flag` names the directory that is on the small disk.
+    async fn start(flag: &str, count: usize) -> Option<Self> {
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        let mount =
+            |member: usize| SmallDisk::mount("unfit members", &folder.path().join(member.to_string()), 200);
+        let disks: Vec<_> = (0..count).map(mount).collect::<Option<_>>()?;
+        let cluster = Cluster::start_customized(3, Options::default(), |member, launch| {
+            launch
+                .more_flags
+                .extend(disks.get(member).map(|disk| format!("{flag}={}/files", disk.path.display())));
+        });
+        Some(Self { cluster: cluster.await, disks, folder })
+    }
+
+    /// Fills the disks while member 0 leads, and writes through member 2 until they are found full.
+    async fn fill(&self, cause: &str) -> Acknowledged {
+        self.cluster.transfer_leadership_to(0).await;
+        self.disks.iter().for_each(SmallDisk::fill);
+        let mut acknowledged = Acknowledged::new();
+        until("the disks are found full", async || {
+            let key = format!("key {}", acknowledged.len());
+            acknowledged.extend(put(&self.cluster, 2, &key, 1 << 20).await.map(|revision| (key, revision)));
+            let has_noticed = |member| self.cluster.log(member).contains(cause);
+            if !has_noticed(0) {
+                // A busy machine may have elected another member, and only a leader finds its log full.
+                drop(move_leader(&self.cluster, 0).await);
+            }
+            (0..self.disks.len()).all(has_noticed)
+        })
+        .await;
+        acknowledged
+    }
+}
+
+pub fn get(cluster: &Cluster, member: usize, path: &str) -> Answer {
+    let port = cluster.urls()[member].rsplit(':').next().and_then(|port| port.parse().ok());
+    http_client::get(port.expect("the URL has a port"), path)
+}
+
+async fn put(cluster: &Cluster, member: usize, key: &str, bytes: usize) -> Result<i64, Status> {
+    let request =
+        PutRequest { key: key.to_owned().into(), value: vec![7; bytes].into(), ..PutRequest::default() };
+    let answer = KvClient::new(channel(&cluster.urls()[member])).put(request).await?;
+    Ok(answer.into_inner().header.expect("the response has a header").revision)
+}
+
+async fn move_leader(cluster: &Cluster, to: usize) -> Result<(), Status> {
+    let mut request = tonic::Request::new(MoveLeaderRequest { target_id: cluster.id(to) });
+    request.set_timeout(std::time::Duration::from_secs(2));
+    let leader = &cluster.urls()[cluster.leader().await];
+    MaintenanceClient::new(channel(leader)).move_leader(request).await.map(drop)
+}
+
+/// Member 0 names its fault everywhere, and the others accept writes.
+async fn assert_replaced(cluster: &Cluster, cause: &str, labels: [&str; 2]) {
+    cluster.wait_for_log(0, cause).await;
+    until("another member leads", async || cluster.leader().await != 0).await;
+    let ready = get(cluster, 0, "/readyz");
+    assert_eq!((ready.status, ready.body), (503, format!("[-]disk failed: {cause}\n\n")));
+    let metrics = Scrape::parse(&get(cluster, 0, "/metrics").body);
+    assert_eq!(metrics.value("decklog_unfit_to_lead", &[("disk", labels[0]), ("cause", labels[1])]), 1.0);
+    for member in [1, 2] {
+        cluster.put_at(member, "after", "value").await;
+    }
+}
+
+#[tokio::test]
+async fn a_leader_with_a_full_store_hands_over() {
+    let Some(tight) = TightCluster::start("--data-dir", 1).await else { return };
+    let (cluster, acknowledged) = (&tight.cluster, tight.fill(STORE_FULL).await);
+    assert_replaced(cluster, STORE_FULL, ["store", "full"]).await;
+    let is_refused = |status: Status| status.message().contains("unfit to lead");
+    until("the full member may not lead", async || move_leader(cluster, 0).await.is_err_and(is_refused))
+        .await;
+    tight.disks[0].make_room();
+    cluster.wait_for_log(0, "fit to lead again").await;
+    cluster.transfer_leadership_to(0).await;
+    cluster.check(&acknowledged).await;
+}
+
+#[tokio::test]
+async fn a_leader_with_a_full_log_hands_over() {
+    let Some(tight) = TightCluster::start("--wal-dir", 1).await else { return };
+    let acknowledged = tight.fill(LOG_FULL).await;
+    assert_replaced(&tight.cluster, LOG_FULL, ["log", "full"]).await;
+    tight.disks[0].make_room();
+    tight.cluster.check(&acknowledged).await;
+}
+
+#[tokio::test]
+async fn a_full_leader_hands_over_to_an_earlier_release() {
+    let Some(mut tight) = TightCluster::start("--data-dir", 1).await else { return };
+    let Some(released) = released_program("db0c534", tight.folder.path()) else { return };
+    for member in [1, 2] {
+        tight.cluster.replace_program(member, &released).await;
+    }
+    let acknowledged = tight.fill(STORE_FULL).await;
+    assert_replaced(&tight.cluster, STORE_FULL, ["store", "full"]).await;
+    tight.cluster.check_members(&[1, 2], &acknowledged).await;
+}
+
+#[tokio::test]
+async fn a_full_majority_refuses_writes_but_not_deletions() {
+    for full in [2, 3] {
+        let Some(tight) = TightCluster::start("--data-dir", full).await else { return };
+        let cluster = &tight.cluster;
+        tight.fill(STORE_FULL).await;
+        for member in 0..3 {
+            let lacks_space = |status: Status| status.code() == Code::ResourceExhausted;
+            until("writes are refused", async || {
+                put(cluster, member, "key", 1).await.is_err_and(lacks_space)
+            })
+            .await;
+            let mut kv = KvClient::new(channel(&cluster.urls()[member]));
+            let request = DeleteRangeRequest { key: "key 0".into(), ..DeleteRangeRequest::default() };
+            retry_until_answered(async || kv.delete_range(request.clone()).await).await;
+        }
+        // The members' links run on this thread, so the probe must not wait for them.
+        let is_ready = |member| get(cluster, member, "/readyz?exclude=linearizable_read").status == 200;
+        until("the leader stays ready", async || is_ready(cluster.leader().await)).await;
+        tight.disks.iter().for_each(SmallDisk::make_room);
+        until("writes resume", async || put(cluster, 2, "key", 1).await.is_ok()).await;
+        cluster.wait_until_equal().await;
+    }
+}
+
+#[tokio::test]
+async fn a_leader_whose_store_hangs_hands_over() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let test = "a_leader_whose_store_hangs_hands_over";
+    let Some(library) = library_or_skip(test, "faults", folder.path()) else { return };
+    let options = Options::with_flags(&["--memory-limit=256MiB"]);
+    let cluster = Cluster::start_customized(3, options, |_, launch| {
+        launch.variables = vec![
+            ("LD_PRELOAD".into(), library.clone().into()),
+            ("DECKLOG_STALL_FLAG".into(), launch.folder.path().join("stall").into()),
+            ("DECKLOG_FAULT_IN".into(), launch.data_dir().join("member/store").into()),
+        ];
+    })
+    .await;
+    cluster.transfer_leadership_to(0).await;
+    let stall = cluster.folder(0).join("stall");
+    fs::write(&stall, "").expect("the file is written");
+    let mut acknowledged = Acknowledged::new();
+    // This is more than the leader's queues hold.
+    for key in (0..24).map(|number| format!("key {number}")) {
+        acknowledged.insert(key.clone(), cluster.put_at(2, key, vec![7; 1 << 20]).await);
+    }
+    assert_replaced(&cluster, "the disk of the store hangs", ["store", "hanging"]).await;
+    fs::remove_file(stall).expect("the file exists");
+    cluster.wait_for_log(0, "fit to lead again").await;
+    cluster.check(&acknowledged).await;
+}
