@@ -3,6 +3,7 @@
 //! files. Recovery never depends on them: after any doubt they are removed, and the member gets a snapshot.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -226,7 +227,11 @@ impl Wal {
             && !retention.is_some_and(|retention| self.keeps_oldest(retention))
         {
             self.kept.pop_front();
-            self.discard(&oldest.name(), oldest.bytes)?;
+            match self.discard(&oldest.name(), oldest.bytes) {
+                // An operator may delete kept segments at any time.
+                Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
+                discarded => discarded?,
+            }
             removed += 1;
         }
         // A spare segment must not get its old name back.

@@ -1,9 +1,11 @@
 //! A member that was away gets its entries from the logs on the others' disks, when these have left their memory.
 
 use std::fs;
+use std::path::PathBuf;
 
 use crate::cluster::members::{Acknowledged, Cluster, Options};
 use crate::cluster::releases::released_program;
+use crate::cluster::unfit::get;
 use crate::support::until::until;
 
 /// With this limit, 8 MiB of entries stay in memory.
@@ -11,8 +13,12 @@ const LITTLE_MEMORY: &str = "--memory-limit=256MiB";
 const SNAPSHOT: &str = "receiving a snapshot";
 
 fn has_kept_segments(cluster: &Cluster, member: usize) -> bool {
+    !kept_segments(cluster, member).is_empty()
+}
+
+fn kept_segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
     let files = fs::read_dir(cluster.data_dir(member).join("member/wal")).expect("the log exists");
-    files.flatten().any(|file| file.file_name().to_string_lossy().ends_with(".kept"))
+    files.flatten().map(|file| file.path()).filter(|path| path.extension() == Some("kept".as_ref())).collect()
 }
 
 /// Stops member 2, and writes until the logs of `keeping` have segments that only it needs.
@@ -45,6 +51,20 @@ async fn a_restarted_follower_serves_an_absent_member() {
     cluster.wait_until_equal().await;
     until("members in sync keep nothing", async || (0..3).all(|member| !has_kept_segments(&cluster, member)))
         .await;
+}
+
+#[tokio::test]
+async fn kept_segments_may_be_deleted() {
+    let mut cluster = Cluster::start_with(3, Options::with_flags(&[LITTLE_MEMORY])).await;
+    let acknowledged = write_without_member_2(&mut cluster, &[0, 1]).await;
+    for path in (0..2).flat_map(|member| kept_segments(&cluster, member)) {
+        fs::remove_file(path).expect("the segment is kept");
+    }
+    cluster.launch(2).await;
+    let keeps_nothing =
+        |member| get(&cluster, member, "/metrics").body.contains("decklog_log_kept_bytes 0\n");
+    until("the deleted segments are forgotten", async || (0..2).all(keeps_nothing)).await;
+    cluster.check(&acknowledged).await;
 }
 
 #[tokio::test]
