@@ -1,6 +1,6 @@
 //! The database of rows, based on sled. Rows are written in batches. This module owns the live or staged database, its
 //! defragmentation, its recovery after a failed write, and disk space. If sled panics on damaged files, the caller gets
-//! an error. It knows no contents but the row of the applied entry. Only this module uses sled.
+//! an error. It knows no contents but the applied entry and the sum of the rows. Only this module uses sled.
 
 mod applied;
 mod database;
@@ -9,6 +9,7 @@ mod disk_space;
 mod manifest;
 mod panics;
 mod retired;
+mod row_sum;
 mod staging;
 #[cfg(test)]
 pub(super) mod tests;
@@ -26,13 +27,14 @@ use super::disk::{io_error, make_directory};
 use super::row_batch::RowBatch;
 use super::{Error, VisitRow, locate_damage};
 pub use applied::AppliedRow;
-use database::{Database, LiveDatabase, SEGMENT_BYTES, make_durable, of_sled, open_existing};
+use database::{Database, LiveDatabase, SEGMENT_BYTES, check_present, make_durable, of_sled, open_existing};
 use defragmentation::Defragmentation;
 pub use disk_space::BallastShare;
 use disk_space::{Ballast, OPENING_BYTES, with_ballast};
 use manifest::{CURRENT, database, read_manifest, refuse_foreign, remove_others, write_manifest};
 pub use panics::are_caught_here as panics_are_caught_here;
 use retired::RetiredDatabase;
+use row_sum::RowSum;
 
 /// Bytes of rows in a typical store batch. The rest goes to block files.
 const ROUND_ROW_BYTES: u64 = 256 << 10;
@@ -60,6 +62,9 @@ struct Writing {
     retired: Option<RetiredDatabase>,
     /// A batch was written since the last flush.
     is_unflushed: bool,
+    sum: RowSum,
+    /// The number of the database whose sum this process has made binding.
+    marked: Option<u64>,
 }
 
 impl Engine {
@@ -70,18 +75,20 @@ impl Engine {
     pub fn open(directory: &Path, cache_bytes: u64) -> Result<Self, Error> {
         make_directory(directory).map_err(|source| io_error(directory, source))?;
         let ballast = Ballast::of(directory);
-        let live = match read_manifest(directory)? {
+        let (live, sum) = match read_manifest(directory)? {
             Some(number) => {
+                let path = database(directory, number);
+                // If `CURRENT` is outdated, another database is the only one.
+                check_present(&path)?;
                 // Unfinished databases are removed first, because the live one may need their disk space.
                 remove_others(directory, number)?;
-                let path = database(directory, number);
-                let database =
+                let (database, sum) =
                     with_ballast(&ballast, BallastShare::Opening, || open_existing(&path, cache_bytes))?;
-                LiveDatabase::new(database, number)
+                (LiveDatabase::new(database, number), sum)
             }
             None => create(directory, cache_bytes)?,
         };
-        let engine = Self::from_parts(directory, live, cache_bytes);
+        let engine = Self::from_parts(directory, live, sum, cache_bytes);
         engine.is_staged.store(false, Ordering::Release);
         if engine.get(AppliedRow::KEY)?.is_none() {
             let place = database(directory, engine.live.load().number).display().to_string();
@@ -97,12 +104,12 @@ impl Engine {
     }
 
     /// An engine for a staged database. It becomes the live one with `mark_live`.
-    fn from_parts(directory: &Path, live: LiveDatabase, cache_bytes: u64) -> Self {
+    fn from_parts(directory: &Path, live: LiveDatabase, sum: RowSum, cache_bytes: u64) -> Self {
         Self {
             directory: directory.to_owned(),
             cache_bytes,
             live: ArcSwap::from_pointee(live),
-            writing: Mutex::default(),
+            writing: Mutex::new(Writing { sum, ..Writing::default() }),
             ballast: Ballast::of(directory),
             is_staged: AtomicBool::new(true),
             allocated: AtomicU64::new(0),
@@ -186,9 +193,12 @@ impl Engine {
         }
         self.allocate(live.number, disk_space::needed(rows.put_bytes, rows.removed_bytes), share)?;
         writing.is_unflushed = true;
-        live.write(&self.directory, |db| db.apply_batch(batch(rows, |_| true)))?;
+        writing.sum = live.write(&self.directory, |db| {
+            let sum = writing.sum.after(db, rows)?;
+            db.apply_batch(batch(rows, sum, |_| true)).map(|()| sum)
+        })?;
         if let Some(copying) = &writing.copying {
-            let copied = batch(rows, |key| key < copying.next.as_slice());
+            let copied = batch(rows, writing.sum, |key| key < copying.next.as_slice());
             if let Err(error) = copying.db.write(|db| db.apply_batch(copied)) {
                 tracing::warn!(%error, "cannot write to the copy for a defragmentation, which starts again");
                 writing.copying = None;
@@ -205,7 +215,19 @@ impl Engine {
             make_durable(&database(&self.directory, live.number))?;
         }
         writing.is_unflushed = false;
+        self.mark_sum(&mut writing);
         Ok(())
+    }
+
+    /// Makes the sum binding, if the database has the right one. All batches must be durable.
+    fn mark_sum(&self, writing: &mut Writing) {
+        let number = self.live.load().number;
+        if writing.marked != Some(number)
+            && matches!(self.get(row_sum::KEY), Ok(Some(stored)) if stored == writing.sum.encode())
+            && row_sum::mark(&database(&self.directory, number))
+        {
+            writing.marked = Some(number);
+        }
     }
 
     /// Whether a write has failed. Nothing can be written then before `reopen_if_failed`.
@@ -233,7 +255,12 @@ impl Engine {
             disk_space::probe(&self.directory, OPENING_BYTES)
         })?;
         let outcome = with_ballast(&self.ballast, BallastShare::Opening, || {
-            live.reopen(|| open_existing(&path, self.cache_bytes), &on_open)
+            let open = || {
+                let (database, sum) = open_existing(&path, self.cache_bytes)?;
+                writing.sum = sum;
+                Ok(database)
+            };
+            live.reopen(open, &on_open)
         })?;
         writing.is_unflushed = false;
         self.allocated.store(0, Ordering::Relaxed);
@@ -332,9 +359,10 @@ impl Engine {
     }
 }
 
-/// A batch for sled, with the rows whose key satisfies `holds`.
-fn batch(rows: &RowBatch, holds: impl Fn(&[u8]) -> bool) -> sled::Batch {
+/// A batch for sled, with the sum and the rows whose key satisfies `holds`.
+fn batch(rows: &RowBatch, sum: RowSum, holds: impl Fn(&[u8]) -> bool) -> sled::Batch {
     let mut batch = sled::Batch::default();
+    batch.insert(row_sum::KEY, sum.encode());
     for (key, value) in rows.rows.iter().filter(|(key, _)| holds(key)) {
         match value {
             Some(value) => batch.insert(key.as_slice(), value.as_slice()),
@@ -346,17 +374,17 @@ fn batch(rows: &RowBatch, holds: impl Fn(&[u8]) -> bool) -> sled::Batch {
 
 /// Creates the first database of a directory. `CURRENT` names it only when it is complete. If a named database is
 /// missing, it was therefore removed.
-fn create(directory: &Path, cache_bytes: u64) -> Result<LiveDatabase, Error> {
+fn create(directory: &Path, cache_bytes: u64) -> Result<(LiveDatabase, RowSum), Error> {
     const FIRST: u64 = 1;
     refuse_foreign(directory)?;
-    let live = create_database(directory, FIRST, cache_bytes)?;
+    let created = create_database(directory, FIRST, cache_bytes)?;
     make_durable(&database(directory, FIRST))?;
     write_manifest(directory, FIRST)?;
-    Ok(live)
+    Ok(created)
 }
 
 /// Creates an empty database. It is not durable yet, and `CURRENT` does not name it.
-fn create_database(directory: &Path, number: u64, cache_bytes: u64) -> Result<LiveDatabase, Error> {
+fn create_database(directory: &Path, number: u64, cache_bytes: u64) -> Result<(LiveDatabase, RowSum), Error> {
     let path = database(directory, number);
     if path.exists() {
         fs::remove_dir_all(&path).map_err(|source| io_error(&path, source))?;
@@ -366,5 +394,6 @@ fn create_database(directory: &Path, number: u64, cache_bytes: u64) -> Result<Li
         db.insert(AppliedRow::KEY, AppliedRow::default().encode())?;
         db.flush()
     })?;
-    Ok(LiveDatabase::new(db, number))
+    let sum = db.verified_sum()?;
+    Ok((LiveDatabase::new(db, number), sum))
 }

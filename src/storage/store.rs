@@ -21,6 +21,7 @@
 //! | block in a file | the same | 0 u32, its extent, and that of its outline if it has one |
 //! | table | `t`, table u8, key | as in `store/tables.rs` |
 //! | applied entry | `a` | index, term, bytes in use: u64, big endian |
+//! | sum of the other rows | `as` | u64, big endian, as in `engine/row_sum.rs` |
 //!
 //! An extent is file, start and length, each u32 and little endian.
 
@@ -130,7 +131,7 @@ impl Store for DiskStore {
 
     fn flush(&self) -> Result<LogPosition, Error> {
         let mut writer = self.writer.lock();
-        self.reopen_if_failed(&mut writer)?;
+        self.prepare_to_write(&mut writer)?;
         self.flush_batch(&mut writer)?;
         self.update_size();
         Ok(writer.state.applied.position)
@@ -215,7 +216,7 @@ impl Store for DiskStore {
 
     fn check_space(&self, bytes: u64) -> Result<(), Error> {
         // After a failed write, the database accepts nothing until it is reopened, however much space there is.
-        self.reopen_if_failed(&mut self.writer.lock())?;
+        self.prepare_to_write(&mut self.writer.lock())?;
         self.engine.check_space(bytes)
     }
 
@@ -233,7 +234,7 @@ impl Store for DiskStore {
 
     fn defragment(&self, bytes: u64) -> Result<bool, Error> {
         let mut writer = self.writer.lock();
-        self.reopen_if_failed(&mut writer)?;
+        self.prepare_to_write(&mut writer)?;
         let more = self.engine.defragment(bytes)?;
         if !more {
             self.update_size();

@@ -18,6 +18,7 @@ mod killed_defragmentation;
 mod leases;
 mod live_copies;
 mod log_files;
+mod lost_rows;
 mod maintainer;
 mod missing_files;
 mod power_cuts;

@@ -6,21 +6,22 @@
 //! A full block never changes, so it needs a location and no tree. As a database row, it would share a page with up to
 //! 16 others. Each access would then read or write the whole page.
 
+mod usage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 use rustix::buffer::spare_capacity;
-use rustix::fs::{Advice, FallocateFlags};
 
 use super::super::Error;
 use super::super::disk::{allocate, io_error, make_directory, private_file, sync_names};
 use crate::base::ids::FullRevision;
+use usage::{FileUsage, free_pages};
 
 /// When a file has reached this size, another one is created. All files stay open, so there should be few.
 const FILE_BYTES: u64 = 256 << 20;
@@ -86,27 +87,14 @@ struct Ledger {
     files: BTreeMap<u32, FileUsage>,
     /// Block files that were written since the last sync.
     unsynced: Vec<u32>,
+    /// Between `keep` and `free_leftovers`: the files that are wholly unused.
+    leftovers: Option<BTreeSet<u32>>,
 }
 
 impl Ledger {
     fn last(&self, numbers: Numbers) -> Option<(u32, &FileUsage)> {
         self.files.range(numbers).next_back().map(|(number, usage)| (*number, usage))
     }
-}
-
-#[derive(Default)]
-struct FileUsage {
-    /// Length of the written data.
-    end: u64,
-    /// Offset up to which the system was told to write the data to the device.
-    writeback_end: u64,
-    /// Unused ranges: their ends by their starts. Adjacent ranges are merged.
-    unused_ranges: BTreeMap<u64, u64>,
-    unused_bytes: u64,
-    /// Bytes on the disk.
-    on_disk: u64,
-    /// The revisions of the large pairs that were written to the file, in order. Some may be removed by now.
-    pairs: Vec<FullRevision>,
 }
 
 impl BlockFiles {
@@ -120,17 +108,19 @@ impl BlockFiles {
             let opened = OpenOptions::new().read(true).write(true).open(&path);
             let file = opened.map_err(|source| io_error(&path, source))?;
             let end = file.metadata().map_err(|source| io_error(&path, source))?.len();
-            ledger.files.insert(number, FileUsage { end, writeback_end: end, ..FileUsage::default() });
+            let mut usage = FileUsage { end, writeback_end: end, ..FileUsage::default() };
+            usage.update_on_disk(&file);
+            ledger.files.insert(number, usage);
             open.insert(number, Arc::new(file));
         }
         let (open, ledger) = (RwLock::new(open), Mutex::new(ledger));
         Ok(Self { directory, file_bytes: FILE_BYTES, open, ledger })
     }
 
-    /// Keeps only these extents, and frees the space of all other data.
+    /// Notes that only these extents are in use. The files stay as they are until `free_leftovers`.
     ///
     /// # Errors
-    /// `Damaged` if one of them is missing or overlaps another. I/O errors.
+    /// `Damaged` if one of them is missing or overlaps another.
     pub fn keep(&self, mut blocks: Vec<Extent>) -> Result<(), Error> {
         blocks.sort_unstable();
         let mut ledger = self.ledger.lock();
@@ -154,12 +144,22 @@ impl BlockFiles {
             usage.mark_unused(next, usage.end);
             unused.remove(&number);
         }
+        ledger.leftovers = Some(unused);
+        Ok(())
+    }
+
+    /// Frees the space of all data that `keep` did not name. Must be called between `keep` and the first write.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn free_leftovers(&self) -> Result<(), Error> {
+        let mut ledger = self.ledger.lock();
+        let Some(unused) = ledger.leftovers.take() else { return Ok(()) };
         for number in unused {
             self.remove(&mut ledger, number)?;
         }
         for (number, usage) in &mut ledger.files {
             let file = self.file(*number).expect("every file of the ledger is open");
-            usage.update_on_disk(&file);
             if usage.on_disk > usage.end - usage.unused_bytes + SLACK_BYTES {
                 usage.unused_ranges.iter().for_each(|(start, end)| free_pages(&file, *start, *end));
                 usage.update_on_disk(&file);
@@ -387,43 +387,6 @@ impl BlockFiles {
     }
 }
 
-impl FileUsage {
-    /// Marks a range as unused. Returns it together with adjacent unused ranges.
-    fn mark_unused(&mut self, mut start: u64, mut end: u64) -> (u64, u64) {
-        if start == end {
-            return (start, end);
-        }
-        self.unused_bytes += end - start;
-        if let Some((before, its_end)) = self.unused_ranges.range(..start).next_back()
-            && *its_end == start
-        {
-            start = *before;
-        }
-        if let Some(behind) = self.unused_ranges.remove(&end) {
-            end = behind;
-        }
-        self.unused_ranges.insert(start, end);
-        (start, end)
-    }
-
-    /// Tells the system to write new data to the device, without waiting.
-    fn start_writeback(&mut self, file: &File) {
-        // A length of 0 would mean the rest of the file.
-        let Some(bytes) = std::num::NonZeroU64::new(self.end - self.writeback_end) else {
-            return;
-        };
-        // This advice starts the writing. It drops only data that is already on the device.
-        if let Err(error) = rustix::fs::fadvise(file, self.writeback_end, Some(bytes), Advice::DontNeed) {
-            tracing::debug!(%error, "cannot start to write a block file to the device");
-        }
-        self.writeback_end = self.end;
-    }
-
-    fn update_on_disk(&mut self, file: &File) {
-        self.on_disk = file.metadata().map_or(0, |found| found.blocks() * 512);
-    }
-}
-
 /// Writes adjacent blocks, many with each system call.
 fn write_all(file: &File, mut offset: u64, blocks: &[&[u8]]) -> io::Result<()> {
     let mut slices: Vec<_> = blocks.iter().map(|block| IoSlice::new(block)).collect();
@@ -440,20 +403,6 @@ fn write_all(file: &File, mut offset: u64, blocks: &[&[u8]]) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Frees the whole pages of a range. If the file system cannot do that, the space is freed with the file.
-/// With the mount option `discard`, this blocks the disk: 0.3 MiB for 0.5 ms, 64 MiB for 30 ms. A
-/// compaction therefore frees little at a time.
-fn free_pages(file: &File, start: u64, end: u64) {
-    let (start, end) = (start.next_multiple_of(PAGE_BYTES), end / PAGE_BYTES * PAGE_BYTES);
-    if start >= end {
-        return;
-    }
-    let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    if let Err(error) = rustix::fs::fallocate(file, mode, start, end - start) {
-        tracing::debug!(%error, "cannot free space inside a block file");
-    }
 }
 
 /// The number of a file with this name.

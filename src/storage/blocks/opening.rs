@@ -63,6 +63,14 @@ impl Blocks {
         Ok((index.into_iter().collect(), last_outlined))
     }
 
+    /// Frees the data that no row named at the start. Must be called before the first write.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn free_leftovers(&self) -> Result<(), Error> {
+        self.files.free_leftovers()
+    }
+
     /// Reads the outline of a block, if it is intact. A power cut may have left anything in its place.
     fn read_outline(&self, first: FullRevision, block: Extent, outline: Extent) -> Option<Block> {
         let read = self.files.read(outline).and_then(|bytes| outline::decode(first, block, bytes));

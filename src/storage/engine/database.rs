@@ -14,6 +14,7 @@ use rustix::fs::IFlags;
 use super::super::Error;
 use super::super::disk::{io_error, make_directory, make_private, sync_names};
 use super::panics::{guarded, guarded_open};
+use super::row_sum::{MARK, RowSum};
 
 /// Size of a segment of sled's file. A page above a quarter of this would go to a separate file, which sled never
 /// syncs. No page is that large: it has up to 17 rows of less than 50 KiB.
@@ -130,6 +131,11 @@ impl Database {
         }
     }
 
+    /// See `RowSum::verified`. When sled reads a page, it may also write it.
+    pub fn verified_sum(&self) -> Result<RowSum, Error> {
+        self.write(|db| Ok(RowSum::verified(db, &self.path)))?
+    }
+
     fn db(&self) -> &sled::Db {
         self.db.as_ref().expect("the database is open until it is dropped")
     }
@@ -148,19 +154,28 @@ impl Drop for Database {
     }
 }
 
-/// Opens an existing database.
-pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<Database, Error> {
+/// # Errors
+/// `Damaged` unless there is a database in `path`.
+pub(super) fn check_present(path: &Path) -> Result<(), Error> {
     let is_there = fs::metadata(path.join("db")).is_ok_and(|found| found.len() > 0);
     if !is_there {
         let place = path.display().to_string();
         let detail = "it is missing: the store was removed or is incomplete".to_owned();
         return Err(Error::Damaged { place, detail });
     }
+    Ok(())
+}
+
+/// Opens an existing database, and verifies its rows.
+pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<(Database, RowSum), Error> {
+    check_present(path)?;
     remove_unfinished(path).map_err(|source| io_error(path, source))?;
     // Recovery frees the space of replaced pages. The pages that replace them may be written, but not yet durable.
     let file = path.join("db");
     fs::File::open(&file).and_then(|file| file.sync_all()).map_err(|source| io_error(&file, source))?;
-    Database::open(path, cache_bytes)
+    let database = Database::open(path, cache_bytes)?;
+    let sum = database.verified_sum()?;
+    Ok((database, sum))
 }
 
 /// Removes unfinished snapshots of sled's page table. At the next start, sled would take one for complete and then
@@ -168,7 +183,7 @@ pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<Database, E
 fn remove_unfinished(database: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(database)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "generating") {
+        if path.extension().is_some_and(|extension| extension == "generating") && !path.ends_with(MARK) {
             fs::remove_file(path)?;
         }
     }
@@ -274,7 +289,7 @@ impl LiveDatabase {
     /// The errors of `open`. Readers then wait for the next attempt.
     pub fn reopen<T>(
         &self,
-        open: impl Fn() -> Result<Database, Error>,
+        mut open: impl FnMut() -> Result<Database, Error>,
         on_open: impl Fn() -> T,
     ) -> Result<T, Error> {
         let mut slot = self.lock_slot();

@@ -54,6 +54,7 @@ impl Engine {
                 self.live.store(Arc::new(LiveDatabase::new(copy.db, copy.number)));
                 self.allocated.store(0, Ordering::Relaxed);
                 writing.is_unflushed = false;
+                self.mark_sum(&mut writing);
                 let path = database(&self.directory, live.number);
                 tracing::debug!("a defragmentation replaced the database with its copy");
                 writing.retired = Some(RetiredDatabase::of(live, &path));

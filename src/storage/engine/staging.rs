@@ -28,8 +28,8 @@ impl Engine {
         else {
             return Err(damaged(directory, "there is no unused number for a database".to_owned()));
         };
-        let live = create_database(directory, number, cache_bytes)?;
-        Ok(Self::from_parts(directory, live, cache_bytes))
+        let (live, sum) = create_database(directory, number, cache_bytes)?;
+        Ok(Self::from_parts(directory, live, sum, cache_bytes))
     }
 
     /// Opens the staged database, if there is one.
@@ -38,8 +38,8 @@ impl Engine {
         let Some(number) = staged_numbers(directory, current)?.pop() else {
             return Ok(None);
         };
-        let database = open_existing(&database(directory, number), cache_bytes)?;
-        Ok(Some(Self::from_parts(directory, LiveDatabase::new(database, number), cache_bytes)))
+        let (database, sum) = open_existing(&database(directory, number), cache_bytes)?;
+        Ok(Some(Self::from_parts(directory, LiveDatabase::new(database, number), sum, cache_bytes)))
     }
 
     /// Removes the staged database of a directory, if there is one.

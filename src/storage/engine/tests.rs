@@ -73,3 +73,49 @@ fn a_replaced_database_is_not_closed_by_a_reader() {
     while engine.defragment(1 << 20).expect("defragmented") {}
     assert_eq!(old.strong_count(), 0);
 }
+
+fn reopen(directory: &Path) -> Result<Engine, Error> {
+    loop {
+        match Engine::open(directory, 1 << 20) {
+            Err(Error::Locked { .. }) => std::thread::yield_now(),
+            opened => return opened,
+        }
+    }
+}
+
+fn write_rows(engine: &Engine) {
+    let mut rows = RowBatch::default();
+    for (key, value) in [(b"t1", b"old"), (b"t1", b"one"), (b"t2", b"two"), (b"t3", b"old")] {
+        rows.put(key.to_vec(), checksum::seal(value));
+    }
+    rows.remove(b"t3".to_vec(), 0);
+    engine.apply(&rows, BallastShare::StoreBatch).and_then(|()| engine.flush()).expect("written");
+}
+
+/// Stores on disk have this form.
+#[test]
+fn the_sum_of_rows_never_changes() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let engine = reopen(directory.path()).expect("opened");
+    write_rows(&engine);
+    assert_eq!(
+        engine.get(b"as").expect("read").expect("the row exists")[..],
+        [215, 190, 130, 49, 221, 217, 234, 88, 48, 51, 17, 48]
+    );
+}
+
+#[test]
+fn an_outdated_missing_or_revived_row_is_damage() {
+    for (key, value) in [(b"t1", Some(b"old")), (b"t2", None), (b"t3", Some(b"old")), (b"as", None)] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let engine = reopen(directory.path()).expect("opened");
+        write_rows(&engine);
+        while engine.defragment(1 << 20).expect("defragmented") {}
+        let change = |db: &sled::Db| db.update_and_fetch(key, |_| value.map(|value| checksum::seal(value)));
+        engine.live.load().write(directory.path(), change).expect("changed");
+        drop(engine);
+        for _ in 0..2 {
+            assert!(matches!(reopen(directory.path()), Err(Error::Damaged { .. })), "{key:?}");
+        }
+    }
+}

@@ -44,7 +44,7 @@ impl DiskStore {
     /// # Errors
     /// `Full`: the previous batch may have been rolled back. I/O errors.
     pub(super) fn begin_batch(&self, writer: &mut StoreWriter) -> Result<(), Error> {
-        self.reopen_if_failed(writer)?;
+        self.prepare_to_write(writer)?;
         if writer.unflushed.is_some() { self.flush_batch(writer) } else { Ok(()) }
     }
 
@@ -124,7 +124,17 @@ impl DiskStore {
         Ok(())
     }
 
-    /// Must be called before anything is written. It reopens the database if a write has failed on a full disk.
+    /// Must be called before anything is written. Only now is the store known to fit the log. After damage, sled may
+    /// open an older state, and the data that this state does not name may be the last copy of newer values.
+    ///
+    /// # Errors
+    /// See `reopen_if_failed`.
+    pub(super) fn prepare_to_write(&self, writer: &mut StoreWriter) -> Result<(), Error> {
+        self.blocks.free_leftovers()?;
+        self.reopen_if_failed(writer)
+    }
+
+    /// Reopens the database if a write has failed on a full disk.
     ///
     /// # Errors
     /// `Full` if there is too little space to reopen it. I/O errors.

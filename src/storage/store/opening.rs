@@ -50,8 +50,9 @@ impl DiskStore {
         let live = Engine::open(directory, options.engine_cache_bytes)?;
         let live_applied = live.applied()?.unwrap_or_default().position;
         let Some(begin) = begins_after.filter(|begin| live_applied.index < begin.index) else {
+            let store = Self::from_engine(directory, live, options, visit)?;
             Engine::remove_staged(directory)?;
-            return Self::from_engine(directory, live, options, visit);
+            return Ok(store);
         };
         let missing = |found: &str| {
             let (begin, live_applied) = (begin.index, live_applied.index);

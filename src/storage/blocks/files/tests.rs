@@ -46,6 +46,7 @@ fn a_start_keeps_only_extents_in_use() {
     let files = open(folder.path());
     let [_, [kept, _], _] = written.each_ref().map(|blocks| [blocks[0], blocks[1]]);
     files.keep(vec![kept]).expect("the extent exists");
+    files.free_leftovers().expect("freed");
     assert_eq!(files.size_on_disk(), 3 << 20);
     assert_eq!(files.read(kept).expect("read"), vec![1; 3 << 20]);
     // Unused space is never overwritten.
@@ -59,6 +60,7 @@ fn a_start_keeps_only_extents_in_use() {
     assert!(matches!(files.keep(vec![kept, within]), Err(Error::Damaged { .. })));
     let files = open(folder.path());
     files.keep(Vec::new()).expect("nothing is missing");
+    files.free_leftovers().expect("freed");
     assert_eq!(fs::read_dir(folder.path().join("blocks")).expect("listed").count(), 0);
 }
 

@@ -1,0 +1,115 @@
+//! Stores whose database has lost writes. A start notices that, and leaves the values where they are.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use decklog::wire::etcdserverpb::{DefragmentRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest};
+use futures_util::future::join_all;
+
+use crate::cluster::releases::released_program;
+use crate::support::folders::copy_tree;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::until;
+
+/// A lease whose row is easy to find in a file.
+const TTL: i64 = 0x7a5c_3e1f;
+
+async fn start() -> Server {
+    Server::start(decklog_program(), &["--backend-batch-interval=1ms"]).await
+}
+
+async fn grant(server: &Server, id: i64, ttl: i64) {
+    let mut leases = LeaseClient::new(server.channel.clone());
+    leases.lease_grant(LeaseGrantRequest { id, ttl }).await.expect("granted");
+}
+
+async fn count_leases(server: &Server) -> usize {
+    let listed = LeaseClient::new(server.channel.clone()).lease_leases(LeaseLeasesRequest {}).await;
+    listed.expect("listed").into_inner().leases.len()
+}
+
+async fn put(server: &Server, bytes: usize) {
+    let request = PutRequest { key: "key".into(), value: vec![7; bytes].into(), ..PutRequest::default() };
+    KvClient::new(server.channel.clone()).put(request).await.expect("written");
+}
+
+async fn assert_refused(launch: &Launch, cause: &str) {
+    let mut server = Server::begin(launch.clone());
+    assert!(!server.wait_for_log("ready to serve").await, "it serves {} leases", count_leases(&server).await);
+    let (status, launch) = server.ended().await;
+    assert!(status.code() == Some(1) && launch.log().contains(cause), "{status}: {}", launch.log());
+}
+
+fn files_in(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(folder).expect("the folder exists").flatten().map(|file| file.path());
+    paths.filter(|path| path.is_file()).map(|path| (path.clone(), fs::read(path).expect("read"))).collect()
+}
+
+/// After a damaged record, sled skips the rest of its segment, and continues with the later ones.
+#[tokio::test]
+async fn a_flipped_bit_does_not_undo_a_lease() {
+    let server = start().await;
+    join_all((1..=100).map(|id| grant(&server, 2 * id, 3600))).await;
+    put(&server, 12_000).await;
+    let server = Server::launch(server.stop().await).await;
+    grant(&server, 101, TTL).await;
+    let database = server.launch.data_dir().join("member/store/db-1/db");
+    let length = || fs::metadata(&database).expect("the file exists").len();
+    let later_segments = length() + (8 << 20);
+    // Each batch writes the open block again. Larger values would add pages, whose loss sled notices by itself.
+    while length() < later_segments {
+        put(&server, 1).await;
+    }
+    let launch = server.stop().await;
+    let mut bytes = fs::read(&database).expect("read");
+    let row = TTL.to_be_bytes();
+    let places: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&row)).collect();
+    places.into_iter().for_each(|place| bytes[place] ^= 1);
+    fs::write(&database, bytes).expect("written");
+    assert_refused(&launch, "db-1 is damaged").await;
+}
+
+#[tokio::test]
+async fn writes_of_an_earlier_release_are_no_damage() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let Some(released) = released_program("f7bf632", folder.path()) else { return };
+    let mut launch = Launch::new(&released, &[]);
+    for (count, is_earlier) in [true, false, true, false, false].into_iter().enumerate() {
+        launch.program = if is_earlier { released.clone() } else { decklog_program().to_owned() };
+        let server = Server::launch(launch).await;
+        assert_eq!(count_leases(&server).await, count);
+        grant(&server, 0, 3600).await;
+        put(&server, 20_000).await;
+        launch = server.stop().await;
+        let is_checked = launch.data_dir().join("member/store/db-1/rows-are-summed.generating").exists();
+        assert_eq!(is_checked, !is_earlier);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_start_keeps_the_values() {
+    let launch = start().await.stop().await;
+    let (store, older) = (launch.data_dir().join("member/store"), launch.folder.path().join("older"));
+    copy_tree(&store, &older);
+    let first_segment = launch.data_dir().join(format!("member/wal/{:016x}.wal", 1));
+    let server = Server::launch(launch).await;
+    for _ in 0..18 {
+        put(&server, 1 << 20).await;
+    }
+    until("the log is cut", async || !first_segment.exists()).await;
+    MaintenanceClient::new(server.channel.clone()).defragment(DefragmentRequest {}).await.expect("done");
+    let launch = server.stop().await;
+    let [values, rows] = ["blocks-0", "db-2"].map(|name| files_in(&store.join(name)));
+
+    fs::copy(older.join("CURRENT"), store.join("CURRENT")).expect("copied");
+    assert_refused(&launch, "db-1 is damaged").await;
+    assert!(files_in(&store.join("db-2")) == rows, "the only database has changed");
+
+    copy_tree(&older.join("db-1"), &store.join("db-1"));
+    assert_refused(&launch, "the entries between are missing").await;
+    assert!(files_in(&store.join("blocks-0")) == values, "the values have changed");
+}
