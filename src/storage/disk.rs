@@ -6,7 +6,7 @@ mod memory;
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -54,6 +54,11 @@ pub trait Disk: Send + Sync + 'static {
     fn remove(&self, name: &str) -> Result<(), Error>;
 
     fn sync_directory(&self) -> Result<(), Error>;
+
+    /// Allocates the holes that a copy may have left in a file. Its contents stay the same.
+    fn allocate_holes(&self, _name: &str) -> Result<(), Error> {
+        Ok(())
+    }
 
     /// The free space of the file system, if it is known.
     fn free_bytes(&self) -> Option<u64> {
@@ -202,6 +207,15 @@ impl Disk for RealDisk {
 
     fn sync_directory(&self) -> Result<(), Error> {
         sync_names(&self.directory).map_err(|source| io_error(&self.directory, source))
+    }
+
+    fn allocate_holes(&self, name: &str) -> Result<(), Error> {
+        let path = self.path(name);
+        let found = fs::metadata(&path).map_err(|source| io_error(&path, source))?;
+        if found.blocks() * 512 >= found.len() {
+            return Ok(());
+        }
+        allocate(&*self.file(name)?, 0, found.len()).map_err(|source| io_error(&path, source))
     }
 
     fn free_bytes(&self) -> Option<u64> {

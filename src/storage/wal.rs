@@ -223,6 +223,7 @@ impl Wal {
         if wal.segments.is_empty() {
             wal.begin_segment(1, 0)?;
         }
+        wal.allocate_holes();
         if wal.spares.is_empty()
             && let Err(error) = wal.create_reserve()
         {

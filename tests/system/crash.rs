@@ -11,6 +11,7 @@ mod conversion;
 mod damaged_files;
 mod disk_model;
 mod failing_syncs;
+mod file_systems;
 mod full_disk;
 mod history;
 mod journal;

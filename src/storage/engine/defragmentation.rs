@@ -36,6 +36,8 @@ impl Engine {
             let has_more = retired.free_piece();
             if !has_more {
                 writing.retired = None;
+                // Some file systems have kept the folder for the open file.
+                self.remove_copies(self.live.load().number)?;
             }
             return Ok(has_more);
         }

@@ -3,8 +3,12 @@
 
 use std::fs::{self, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 
 use super::super::Error;
 use super::super::disk::{allocate, check_free, io_error, private_file};
@@ -54,11 +58,13 @@ impl BallastShare {
 /// The file that reserves disk space.
 pub(super) struct Ballast {
     path: PathBuf,
+    /// Whether the file is known to have the space that its length promises. A copy of it may be one large hole.
+    is_solid: AtomicBool,
 }
 
 impl Ballast {
     pub fn of(directory: &Path) -> Self {
-        Self { path: directory.join("ballast") }
+        Self { path: directory.join("ballast"), is_solid: AtomicBool::new(false) }
     }
 
     /// Size in bytes.
@@ -72,6 +78,11 @@ impl Ballast {
     /// `Full` if the ballast was below `LOW_BYTES` and cannot grow. I/O errors.
     pub fn refill(&self) -> Result<(), Error> {
         let size = self.size();
+        if size > 0 && !self.is_solid.load(Ordering::Relaxed) {
+            let filled = private_file().open(&self.path).and_then(|file| occupy(&file, 0, size));
+            filled.map_err(|source| io_error(&self.path, source))?;
+        }
+        self.is_solid.store(true, Ordering::Relaxed);
         match self.resize(size, BALLAST_BYTES) {
             Err(Error::Full { .. }) if size >= LOW_BYTES => Ok(()),
             resized => resized,
@@ -110,13 +121,32 @@ impl Ballast {
             let file = private_file().open(&self.path)?;
             // The space is allocated before the length is set. If the process ends in between, the file still has all
             // the space that its length promises.
-            let allocated = if bytes > size { allocate(&file, size, bytes - size) } else { Ok(()) };
+            let allocated = if bytes > size { occupy(&file, size, bytes) } else { Ok(()) };
             // After a failure, this frees the part that could be allocated.
             file.set_len(if allocated.is_ok() { bytes } else { size })?;
             allocated
         };
         resize().map_err(|source| io_error(&self.path, source))
     }
+}
+
+/// Makes a file take disk space through `end`. It has that space before `from`. Where space cannot be allocated, it is
+/// filled with random bytes, which no file system can compress.
+fn occupy(file: &fs::File, from: u64, end: u64) -> io::Result<()> {
+    const PIECE_BYTES: usize = 1 << 20;
+    let has_space = || file.metadata().map(|found| found.blocks() * 512 >= end);
+    if !has_space()? {
+        allocate(file, from, end - from)?;
+    }
+    if has_space()? {
+        return Ok(());
+    }
+    for offset in (from..end).step_by(PIECE_BYTES) {
+        let mut piece = vec![0_u8; usize::try_from(end - offset).unwrap_or(PIECE_BYTES).min(PIECE_BYTES)];
+        SmallRng::seed_from_u64(rand::random()).fill_bytes(&mut piece);
+        file.write_all_at(&piece, offset)?;
+    }
+    file.sync_data()
 }
 
 /// Runs `attempt`. While the disk is too full for it, some ballast is released and `attempt` runs again.

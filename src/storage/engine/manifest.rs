@@ -1,6 +1,7 @@
 //! The file `CURRENT`, which names the live database of a store. Also owns the names of the directories in a store.
 
 use std::fs;
+use std::io::ErrorKind::{DirectoryNotEmpty, ResourceBusy};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -109,7 +110,16 @@ pub(super) fn remove_others(directory: &Path, number: u64) -> Result<(), Error> 
         let is_later = number_of(&path).is_some_and(|other| generation(other) > generation(number));
         let has_old_files = generation_of_files(&path).is_some_and(|files| files < generation(number));
         if has_old_files || (is_database && !is_later && path != database(directory, number)) {
-            fs::remove_dir_all(&path).map_err(|source| io_error(&path, source))?;
+            let is_replaced = has_old_files || number_of(&path).is_some_and(|other| other < number);
+            match fs::remove_dir_all(&path) {
+                // FUSE and NFS keep a removed file under a hidden name while it is open.
+                Err(error)
+                    if error.kind() == DirectoryNotEmpty || is_replaced && error.kind() == ResourceBusy =>
+                {
+                    tracing::debug!(%error, path = %path.display(), "a folder with open files is removed later");
+                }
+                removed => removed.map_err(|source| io_error(&path, source))?,
+            }
         }
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{Error, FULL_TIME, Spare, Wal};
+use super::{Error, FULL_TIME, Spare, Wal, segment_name};
 
 /// Segments that are kept for reuse. One of them is the reserve for a full disk.
 pub(super) const MAX_SPARES: usize = 3;
@@ -79,6 +79,15 @@ impl Wal {
         let (whole, unfinished): (Vec<_>, Vec<_>) = self.spares.drain(..).partition(is_whole);
         self.spares = whole;
         unfinished.iter().try_for_each(|spare| self.disk.remove(&spare.name))
+    }
+
+    /// The log relies on the space of the files that it will write. A copy may have turned their zeros into holes.
+    pub(super) fn allocate_holes(&self) {
+        let current = segment_name(self.current().id);
+        let mut names = std::iter::once(&current).chain(self.spares.iter().map(|spare| &spare.name));
+        if let Err(error) = names.try_for_each(|name| self.disk.allocate_holes(name)) {
+            tracing::warn!(%error, "the log has no reserve for a full disk");
+        }
     }
 
     fn make_spare(&mut self, needed: usize) -> Result<(), Error> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Once;
 
 use rustix::fs::{Advice, FallocateFlags};
 
@@ -71,6 +72,9 @@ pub(super) fn free_pages(file: &File, start: u64, end: u64) {
     }
     let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     if let Err(error) = rustix::fs::fallocate(file, mode, start, end - start) {
-        tracing::debug!(%error, "cannot free space inside a block file");
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| {
+            tracing::warn!(%error, "this file system frees no space inside a file, so the store may take four times its size");
+        });
     }
 }
