@@ -228,6 +228,14 @@ pub trait Store: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Like `verify`, but for about `bytes` of all changes, and as the device has them. For the writing thread.
+    ///
+    /// # Errors
+    /// `Damaged`; I/O errors.
+    fn scrub(&self, _from: FullRevision, _bytes: u64) -> Result<Option<FullRevision>, Error> {
+        Ok(None)
+    }
+
     /// Evicts a part of the cached data that no read used since the previous sweep. `true` means that more is left,
     /// so the next call should come soon. `false` ends the sweep, and the next call begins a new one.
     fn evict_unread(&self) -> bool {

@@ -14,6 +14,7 @@ mod opening;
 mod outline;
 mod read_ahead;
 mod rows;
+mod scrub;
 #[cfg(test)]
 pub(super) mod tests;
 

@@ -206,6 +206,10 @@ impl Store for DiskStore {
         self.blocks.verify(from)
     }
 
+    fn scrub(&self, from: FullRevision, bytes: u64) -> Result<Option<FullRevision>, Error> {
+        self.blocks.scrub(from, bytes)
+    }
+
     fn evict_unread(&self) -> bool {
         self.blocks.evict_unread()
     }

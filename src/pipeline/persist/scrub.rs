@@ -1,10 +1,9 @@
-//! Reads the whole store about once a day, in small steps. Clients and compactions read only parts of it, so damage
+//! Reads all values from the device daily, in small steps. Clients and compactions read only parts of it, so damage
 //! elsewhere would stay hidden until the day when this member has the last copy.
 
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use crate::base::ids::{FullRevision, Revision};
+use crate::base::ids::FullRevision;
 use crate::storage::{Error, Store};
 
 const ROUND: Duration = Duration::from_secs(24 * 60 * 60);
@@ -28,15 +27,7 @@ impl Scrub {
     /// # Errors
     /// `Damaged`; I/O errors.
     pub fn step(&mut self, store: &dyn Store) -> Result<(), Error> {
-        let (from, mut bytes) = (std::mem::take(&mut self.next), 0);
-        store.scan(from, FullRevision::start_of(Revision(i64::MAX)), &mut |change| {
-            bytes += change.pair.len() as u64;
-            if bytes < STEP_BYTES {
-                return ControlFlow::Continue(());
-            }
-            self.next = change.at.successor();
-            ControlFlow::Break(())
-        })?;
+        self.next = store.scrub(self.next, STEP_BYTES)?.unwrap_or_default();
         let steps = u32::try_from(store.sizes().in_use / STEP_BYTES).unwrap_or(u32::MAX);
         self.due = Instant::now() + MAX_PAUSE.min(ROUND / steps.max(1));
         Ok(())

@@ -6,6 +6,7 @@
 //! A full block never changes, so it needs a location and no tree. As a database row, it would share a page with up to
 //! 16 others. Each access would then read or write the whole page.
 
+mod device;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 use rustix::buffer::spare_capacity;
+use rustix::io::Errno;
 
 use super::super::Error;
 use super::super::disk::{allocate, io_error, make_directory, private_file, sync_names};
@@ -31,6 +33,8 @@ const SPARSE: u64 = 4;
 const PAGE_BYTES: u64 = 4 << 10;
 /// Bytes to read at once. They limit the memory that a damaged length can allocate.
 const READ_BYTES: usize = 4 << 20;
+/// Data counts as damaged when this many reads of it have failed.
+const MAX_FAILED_READS: u32 = 3;
 /// Outlines are passed to the device in portions of this size. Otherwise the system would collect tens of MiB and write
 /// them at once. Every sync of the log would then wait.
 const OUTLINE_WRITEBACK_BYTES: u64 = 256 << 10;
@@ -254,25 +258,38 @@ impl BlockFiles {
     /// Reads a block, an outline or a large pair. Extents that were freed may contain anything.
     ///
     /// # Errors
-    /// `Damaged` if the file is missing or too short. I/O errors.
+    /// `Damaged` if the file is missing, too short or unreadable. Other I/O errors.
     pub fn read(&self, block: Extent) -> Result<Vec<u8>, Error> {
         let Some(file) = self.file(block.file) else {
             return Err(self.damaged(block, "its file is missing"));
         };
         let length = block.length as usize;
-        let mut bytes = Vec::new();
+        let (mut bytes, mut failures) = (Vec::new(), 0);
         while bytes.len() < length {
             bytes.reserve_exact((length - bytes.len()).min(READ_BYTES));
             let offset = u64::from(block.start) + bytes.len() as u64;
             match rustix::io::pread(&file, spare_capacity(&mut bytes), offset) {
                 Ok(0) => return Err(self.damaged(block, "its file is too short")),
-                Ok(_) | Err(rustix::io::Errno::INTR) => {}
-                Err(source) => return Err(io_error(&self.path(block.file), source.into())),
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(source) => self.count_failed_read(block, source, &mut failures)?,
             }
         }
         // A vector may have more capacity than requested.
         bytes.truncate(length);
         Ok(bytes)
+    }
+
+    /// Bad sectors, and file systems with checksums, report damage as an error that repeats.
+    fn count_failed_read(&self, block: Extent, source: Errno, failures: &mut u32) -> Result<(), Error> {
+        *failures += 1;
+        if ![Errno::IO, Errno::BADMSG, Errno::UCLEAN].contains(&source) {
+            return Err(io_error(&self.path(block.file), source.into()));
+        }
+        if *failures < MAX_FAILED_READS {
+            Ok(())
+        } else {
+            Err(self.damaged(block, &format!("it cannot be read: {source}")))
+        }
     }
 
     /// Frees the space of extents to which nothing on the disk refers.
@@ -398,7 +415,7 @@ fn write_all(file: &File, mut offset: u64, blocks: &[&[u8]]) -> io::Result<()> {
                 offset += written as u64;
                 IoSlice::advance_slices(&mut rest, written);
             }
-            Err(rustix::io::Errno::INTR) => {}
+            Err(Errno::INTR) => {}
             Err(fault) => return Err(fault.into()),
         }
     }

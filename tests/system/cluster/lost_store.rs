@@ -1,7 +1,7 @@
 //! Members that lost all or part of their store, and restore it from the others.
 
 use std::fs::{self, OpenOptions};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::cluster::members::{Acknowledged, Cluster, Options};
 use crate::cluster::number_from_env;
+use crate::support::libraries::library_or_skip;
 use crate::support::until::LIMIT;
 
 const VALUE_BYTES: usize = 1 << 20;
@@ -214,5 +215,22 @@ async fn an_interrupted_restore_starts_again() {
     cluster.kill(2);
     put_several(&cluster, 1, "after", &mut acknowledged).await;
     cluster.launch(2).await;
+    cluster.check(&acknowledged).await;
+}
+
+#[tokio::test]
+async fn an_unreadable_store_is_replaced() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let Some(library) = library_or_skip("an unreadable store", "faults", folder.path()) else { return };
+    let (mut cluster, mut acknowledged) = (Cluster::start(3).await, Acknowledged::new());
+    put(&cluster, 2, "large".to_owned(), vec![VALUE_BYTE; VALUE_BYTES], &mut acknowledged).await;
+    cluster.stop(2).await;
+    for file in block_files(&cluster.data_dir(2).join("member/store")) {
+        fs::set_permissions(file, fs::Permissions::from_mode(0o1600)).expect("the file is marked");
+    }
+    cluster.launch_of_stopped(2).variables =
+        vec![("LD_PRELOAD".into(), library.into()), ("DECKLOG_FAULT_KIND".into(), "unreadable".into())];
+    cluster.launch(2).await;
+    cluster.wait_for_log(2, "it cannot be read").await;
     cluster.check(&acknowledged).await;
 }

@@ -9,6 +9,8 @@
  * DECKLOG_FAULT_KIND=full: instead of syncs, writes fail with ENOSPC, after half of their data.
  * DECKLOG_FAULT_KIND=outgrown: the same, but only for files that were opened before the flag existed. They seem to have
  * outgrown their allocated space, while the disk still has some.
+ * DECKLOG_FAULT_KIND=unreadable: reads of files with the sticky bit fail with EIO.
+ * DECKLOG_FAULT_KIND=slow-reads: each read takes 10 ms longer.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -19,11 +21,12 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
 static const char *flag, *stall_flag, *slow_flag, *fault_in, *fault_name;
-static int full, outgrown;
+static int full, outgrown, unreadable, slow_reads;
 /* For each open file: whether the flag existed when it was opened. */
 static unsigned char opened_after_flag[65536];
 
@@ -34,6 +37,8 @@ __attribute__((constructor)) static void initialize(void) {
     fault_in = getenv("DECKLOG_FAULT_IN");
     fault_name = getenv("DECKLOG_FAULT_NAME");
     const char *kind = getenv("DECKLOG_FAULT_KIND");
+    unreadable = kind && strcmp(kind, "unreadable") == 0;
+    slow_reads = kind && strcmp(kind, "slow-reads") == 0;
     outgrown = kind && strcmp(kind, "outgrown") == 0;
     full = outgrown || (kind && strcmp(kind, "full") == 0);
 }
@@ -102,6 +107,17 @@ ssize_t pwrite64(int fd, const void *data, size_t length, off64_t offset) {
 /* Writes only the first part. Callers repeat the call for the rest. */
 ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t offset) {
     return count > 0 ? faulty_write(fd, parts[0].iov_base, parts[0].iov_len, offset) : 0;
+}
+
+ssize_t pread64(int fd, void *data, size_t length, off64_t offset) {
+    struct stat found;
+    if (unreadable && fstat(fd, &found) == 0 && found.st_mode & S_ISVTX) {
+        errno = EIO;
+        return -1;
+    }
+    if (slow_reads && fault_in && is_in(fd, fault_in)) usleep(10000);
+    ssize_t (*real)(int, void *, size_t, off64_t) = dlsym(RTLD_NEXT, "pread64");
+    return real(fd, data, length, offset);
 }
 
 static int remember_flag(int fd) {

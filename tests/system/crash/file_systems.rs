@@ -1,12 +1,15 @@
 //! Data on file systems that behave in unusual ways, and in copies with holes.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
+use decklog::ids::FullRevision;
+use decklog::storage::{DiskStore, DiskStoreOptions, Error, Store};
 use decklog::wire::etcdserverpb::{DefragmentRequest, PutRequest};
 
+use crate::crash::damaged_files::assert_refused_start;
 use crate::crash::process::Member;
 use crate::support::peers::skip_on_this_machine;
 use crate::support::small_disk::SmallDisk;
@@ -55,4 +58,34 @@ async fn a_sparse_copy_gets_its_reserve_back() {
     assert_eq!(reserve.len(), 3, "a segment, its spare and the ballast: {reserve:?}");
     let _process = member.in_directory(&copy).start().await;
     assert_eq!(reserve.iter().find(|path| has_holes(path)), None);
+}
+
+/// A server begins its daily verification after minutes, so the test runs that step itself.
+#[tokio::test]
+async fn damage_beneath_the_cache_is_found() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let (image, path) = (folder.path().join("image"), folder.path().join("mounted"));
+    fs::create_dir(&path).expect("the folder is created");
+    if !succeeds(Command::new("mkfs.ext4").arg("-b4096").arg(&image).arg("160M"))
+        || !succeeds(Command::new("mount").arg("-oloop").args([&image, &path]))
+    {
+        return skip_on_this_machine("damage beneath the cache", "it needs root and a loop device");
+    }
+    let mounted = SmallDisk { path };
+    let member = Member::new(&mounted.path.join("data"));
+    let mut process = member.start().await;
+    let request = PutRequest { key: "key".into(), value: vec![7; 30_000].into(), ..PutRequest::default() };
+    process.kv().put(request).await.expect("written");
+    process.stop().await;
+    let store =
+        DiskStore::open(&member.data.join("member/store"), &DiskStoreOptions::default()).expect("opened");
+    assert_eq!(store.scrub(FullRevision::default(), u64::MAX).expect("nothing is damaged"), None);
+
+    let cached = fs::read(member.data.join("member/store/blocks-0/1")).expect("the value is in a file");
+    let page = fs::read(&image).expect("read").chunks(4096).position(|page| cached.starts_with(page));
+    let device = fs::File::options().write(true).open(&image).expect("opened");
+    device.write_all_at(&[6], page.expect("the device has the block") as u64 * 4096 + 2000).expect("damaged");
+    assert!(matches!(store.scrub(FullRevision::default(), u64::MAX), Err(Error::Damaged { .. })));
+    drop(store);
+    assert_refused_start(&member.try_start().await.err().expect("the start finds the damage"), "is damaged");
 }

@@ -1,0 +1,51 @@
+//! Verifies blocks and large pairs as the device has them. Only the writing thread may do that, because no block must
+//! move meanwhile. Owns nothing.
+
+use super::super::{Error, checksum, locate_damage};
+use super::Blocks;
+use super::block::Block;
+use super::files::Extent;
+use super::rows::BlockLocation;
+use crate::base::ids::{FullRevision, Revision};
+
+impl Blocks {
+    /// See `Store::scrub`.
+    pub fn scrub(&self, from: FullRevision, max_bytes: u64) -> Result<Option<FullRevision>, Error> {
+        let mut bytes = 0;
+        for (first, place) in self.blocks_between(from, FullRevision::start_of(Revision(i64::MAX))) {
+            let block = match place {
+                BlockLocation::File(extent, _) => {
+                    Some(self.check_on_device(extent, |read| Block::decode_owned(first, read))?)
+                }
+                BlockLocation::Row => self.load((first, place), |_| true)?,
+            };
+            let Some(block) = block else { continue };
+            for entry in block.entries().filter(|entry| entry.at >= from) {
+                if let Some(extent) = entry.extent() {
+                    let name = || format!("the pair of revision {}.{}", entry.at.main, entry.at.sub);
+                    self.check_on_device(extent, |read| checksum::check_owned(read.into(), name))?;
+                }
+                bytes += entry.extent().map_or(entry.fill() as u64, |extent| extent.length.into());
+                if bytes >= max_bytes {
+                    return Ok(Some(entry.at.successor()));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn check_on_device<T>(
+        &self,
+        extent: Extent,
+        check: impl FnOnce(Vec<u8>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let read = self.files.read_from_device(extent);
+        let checked = read.and_then(|read| locate_damage(&self.directory, check(read)));
+        if matches!(checked, Err(Error::Damaged { .. })) {
+            // The process ends. The next start must find the damage, so that it replaces the store.
+            self.files.drop_cache(extent.file);
+            self.files.cut_outlines();
+        }
+        checked
+    }
+}
