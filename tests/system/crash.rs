@@ -27,6 +27,7 @@ mod process;
 mod received_snapshot;
 mod recording;
 mod recovery_check;
+mod slow_reads;
 mod trace;
 mod workload;
 mod writer;

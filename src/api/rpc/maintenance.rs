@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
@@ -64,7 +64,10 @@ impl MaintenanceService {
     /// Runs on a blocking thread, because hashing reads the whole key space.
     async fn hash_at(&self, revision: i64) -> Result<HashKv, Status> {
         let reader = self.reader.clone();
-        long_work::hash(move || reader.hash_kv(revision)).await?.map_err(read_error_status)
+        // The receiver is dropped with this future, when the caller leaves.
+        let (caller, _waiting) = oneshot::channel::<()>();
+        let hashed = long_work::hash(move || reader.hash_kv_while(revision, &|| !caller.is_closed())).await?;
+        Ok(hashed.map_err(read_error_status)?.expect("the caller still waits"))
     }
 }
 

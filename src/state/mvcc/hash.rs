@@ -3,6 +3,7 @@
 //! `compaction_hashes`.
 
 use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
 
 use super::history::History;
 use super::read::{Reader, Snapshot};
@@ -12,6 +13,8 @@ use crate::storage::StoredChange;
 
 /// The name of etcd's bucket of revisions. Every hash begins with it.
 const BUCKET: &[u8] = b"key";
+/// A hash delays the removal of compacted changes for at most this time.
+const PIN_TIME: Duration = Duration::from_secs(60 * 60);
 
 /// The result of `Maintenance.HashKV`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,17 +33,26 @@ impl Reader {
     /// # Errors
     /// `Compacted`, `FutureRevision`, a storage error.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+        Ok(self.hash_kv_while(revision, &|| true)?.expect("the hash is always wanted"))
+    }
+
+    /// The same, but `None` as soon as the hash is no longer wanted.
+    pub(crate) fn hash_kv_while(
+        &self,
+        revision: i64,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Option<HashKv>, Error> {
         loop {
             // The snapshot is taken first. The hashes of its compactions were added before it was published.
             let snapshot = self.snapshot();
             if let Some(kept) = self.shared.hashes.at(Revision(revision))? {
-                return Ok(kept);
+                return Ok(Some(kept));
             }
-            let hashed = snapshot.hash_kv(revision);
-            // A newer compaction may have removed changes in the meantime. Then they are missing from the hash.
-            if self.compacted() == snapshot.compacted() {
-                return hashed;
-            }
+            // This fails only if a compaction was published a moment ago.
+            let Ok(pin) = snapshot.pin(Instant::now() + PIN_TIME) else { continue };
+            let hashed = snapshot.hash_changes(revision, is_wanted)?;
+            let is_whole = pin.holds(Instant::now()) || snapshot.has_newest_compaction();
+            return if is_whole { Ok(hashed) } else { Err(Error::Compacted) };
         }
     }
 
@@ -57,18 +69,32 @@ impl Snapshot {
     /// `Compacted`, also when a newer compaction was published in the meantime; `FutureRevision`; a storage
     /// error.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+        let hashed = self.hash_changes(revision, &|| true)?.expect("the hash is always wanted");
+        if revision < 0 || self.has_newest_compaction() { Ok(hashed) } else { Err(Error::Compacted) }
+    }
+
+    /// A newer compaction may have removed changes. Without a pin, the hash would depend on its progress.
+    fn has_newest_compaction(&self) -> bool {
+        self.shared.view.load().compacted == self.view.compacted
+    }
+
+    fn hash_changes(&self, revision: i64, is_wanted: &dyn Fn() -> bool) -> Result<Option<HashKv>, Error> {
         let compacted = self.view.compacted;
         if revision < 0 {
-            return Ok(HashKv { hash: begin(), compacted, revision: Revision(revision) });
+            return Ok(Some(HashKv { hash: begin(), compacted, revision: Revision(revision) }));
         }
         let at = self.source().resolve(revision)?;
         let rule = Rule { at, compacted, any_live: self.any_live(at) };
         let mut hash = begin();
-        let mut failed = None;
+        let mut ended = None;
         let end = FullRevision::start_of(Revision(at.0 + 1));
         self.view.pairs.changes(FullRevision::default(), end, &mut |stored| match self
             .is_hashed(stored, &rule)
         {
+            Ok(_) if !is_wanted() => {
+                ended = Some(Ok(None));
+                ControlFlow::Break(())
+            }
             Ok(hashed) => {
                 if hashed {
                     hash = append(hash, stored);
@@ -76,16 +102,11 @@ impl Snapshot {
                 ControlFlow::Continue(())
             }
             Err(error) => {
-                failed = Some(error);
+                ended = Some(Err(error));
                 ControlFlow::Break(())
             }
         })?;
-        match failed {
-            Some(error) => Err(error),
-            // A newer compaction removed changes in the meantime. The hash would depend on its progress.
-            None if self.shared.view.load().compacted != compacted => Err(Error::Compacted),
-            None => Ok(HashKv { hash, compacted, revision: at }),
-        }
+        ended.unwrap_or(Ok(Some(HashKv { hash, compacted, revision: at })))
     }
 
     /// Whether any key exists. Without one, the hash follows another rule.
