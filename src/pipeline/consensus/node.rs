@@ -318,7 +318,7 @@ impl Node {
             return Ok(());
         }
         let (brings_only_commit, index) = (self.brings_only_commit(&message), message.index);
-        let proposer = ProposalOrigin::of(&message);
+        let (proposer, given_up) = (ProposalOrigin::of(&message), message.commit_term);
         // Raft would pass it on, but no member accepts a message in the name of a third.
         if proposer.is_some() && !self.is_leader() && !self.is_mixed() {
             self.ask_to_try_again(proposer);
@@ -334,7 +334,7 @@ impl Node {
         let is_leaders = matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat);
         if is_leaders && (term, from) == (self.raw.raft.term, self.raw.raft.leader_id) {
             self.leader_commit = self.leader_commit.max(commit);
-            self.learn_needed(kind, index);
+            self.learn_needed(kind, index, given_up);
         }
         self.after_raft_call();
         Ok(())

@@ -3,7 +3,8 @@
 //!
 //! Any member may lead next, so followers keep these entries, too. Only the leader knows who lags. Its heartbeats name
 //! the oldest entry that is needed, in the field `index`, which raft does not use there. So a cluster whose members are
-//! in sync keeps nothing. etcd and earlier releases ignore that field, and send 0.
+//! in sync keeps nothing. etcd and earlier releases ignore that field, and send 0. Likewise, `commit_term`
+//! has a bit for each member that needs a snapshot anyway, in the order of their ids.
 
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
@@ -47,6 +48,8 @@ pub(super) struct KeptLog {
     /// The oldest entry that a member needs, by this member's last count as the leader, or by the last heartbeat. It is
     /// 0 after a start, which keeps everything until a leader knows better.
     needed: LogIndex,
+    /// The members that need a snapshot anyway, from the same source.
+    given_up: Vec<MemberId>,
     is_reading: bool,
 }
 
@@ -115,7 +118,8 @@ impl Node {
         let available = self.log().oldest_available();
         self.forget_caught_up(through, available);
         if self.is_leader() {
-            self.kept.needed = self.oldest_needed(limit, available);
+            self.kept.given_up = self.given_up(available);
+            self.kept.needed = self.oldest_needed(limit);
         }
         let factor = if self.catching_up.is_empty() { 1 } else { SNAPSHOT_FACTOR };
         let retention =
@@ -131,14 +135,29 @@ impl Node {
         Ok(())
     }
 
-    /// Members that lack entries before `available` need a snapshot anyway, and do not count.
-    fn oldest_needed(&self, limit: KeptLogLimit, available: LogIndex) -> LogIndex {
+    /// The members that lack entries before `available`. Of one that has not answered, the previous leader knew that.
+    fn given_up(&self, available: LogIndex) -> Vec<MemberId> {
+        let given_up = self.others().filter(|(id, progress)| match progress.matched {
+            0 => self.kept.given_up.contains(id),
+            matched => matched < available.0,
+        });
+        given_up.map(|(id, _)| id).collect()
+    }
+
+    /// The members with their bits in a heartbeat. A wrong bit during a change of the membership costs at most a snapshot.
+    fn member_bits(&self) -> impl Iterator<Item = (MemberId, u64)> + use<> {
+        let mut ids: Vec<_> = self.raw.raft.prs().iter().map(|(id, _)| MemberId(*id)).collect();
+        ids.sort_unstable();
+        ids.into_iter().zip((0..63).map(|place| 1 << place))
+    }
+
+    fn oldest_needed(&self, limit: KeptLogLimit) -> LogIndex {
         let needs = self.others().filter_map(|(id, progress)| match self.catching_up.get(&id) {
             Some(catching_up) => Some(catching_up.through),
-            None if !limit.serves_absent_members => None,
+            None if !limit.serves_absent_members || self.kept.given_up.contains(&id) => None,
             // The member has not answered this leader. It has at least what the previous leader knew of.
             None if progress.matched == 0 => Some(self.kept.needed.min(self.log().base())),
-            None => Some(LogIndex(progress.matched)).filter(|matched| *matched >= available),
+            None => Some(LogIndex(progress.matched)),
         });
         needs.min().unwrap_or(NOTHING)
     }
@@ -168,12 +187,20 @@ impl Node {
         if self.kept.limit.is_some() && self.kept.needed != NOTHING {
             heartbeat.index = self.kept.needed.0.max(1);
         }
+        if !self.kept.given_up.is_empty() {
+            let given_up = self.member_bits().filter(|(id, _)| self.kept.given_up.contains(id));
+            heartbeat.commit_term = given_up.map(|(_, bit)| bit).sum();
+        }
     }
 
     /// Called for each message of the present leader.
-    pub(super) fn learn_needed(&mut self, kind: MessageType, index: u64) {
+    pub(super) fn learn_needed(&mut self, kind: MessageType, index: u64, given_up: u64) {
         if kind == MessageType::MsgHeartbeat {
             self.kept.needed = if index == 0 { NOTHING } else { LogIndex(index) };
+            self.kept.given_up = match given_up {
+                0 => Vec::new(),
+                bits => self.member_bits().filter(|(_, bit)| bits & bit != 0).map(|(id, _)| id).collect(),
+            };
         }
     }
 }

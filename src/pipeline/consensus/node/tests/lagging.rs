@@ -99,3 +99,26 @@ fn followers_keep_the_entries_that_the_leader_names() {
         assert_eq!(follower.log().first_index().expect("known"), first_kept);
     }
 }
+
+#[test]
+fn a_new_leader_knows_who_was_given_up() {
+    for (max_bytes, keeps) in [(4096, false), (u64::MAX, true)] {
+        let mut leader =
+            leader_with_an_absent_member(&MemoryDisk::default(), KeptLogLimit::for_all(max_bytes));
+        leader.tick();
+        let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeat;
+        let mut heartbeat = run(&mut leader).into_iter().find(is_heartbeat).expect("a tick sends heartbeats");
+        (heartbeat.from, heartbeat.to, heartbeat.term, heartbeat.commit) = (2, 1, 1, 1);
+
+        let options = WalOptions { segment_bytes: 4096 };
+        let mut next = node_of(&MemoryDisk::default(), Membership::new(voters(3)), options);
+        next.keep_log(KeptLogLimit::for_all(u64::MAX));
+        next.receive(heartbeat).expect("accepted");
+        lead(&mut next);
+        for last in 3..=LAST {
+            commit_another(&mut next, last);
+            next.cut_log(LogIndex(last), LogIndex(last), 0).expect("cut");
+        }
+        assert_eq!(next.log().kept_bytes() > 0, keeps);
+    }
+}
