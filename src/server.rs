@@ -2,7 +2,6 @@
 //! the threads. The rules are in the other modules.
 
 mod apply_stage;
-mod auto;
 mod bootstrap;
 mod certificates;
 mod configure;
@@ -19,6 +18,7 @@ mod restore;
 mod run;
 mod save_members;
 mod stages;
+mod startup;
 mod stop;
 mod thread_runtime;
 mod tuning;
@@ -28,7 +28,6 @@ use std::io;
 use std::sync::Arc;
 
 use crate::api::front::connection_limits::ConnectionLimits;
-use crate::api::front::startup_probes::StartupProbes;
 use crate::base::ids::LogIndex;
 use crate::cluster::discovery;
 use crate::config::{BindAddress, Config, TokenConfig, UrlError};
@@ -40,9 +39,6 @@ use crate::storage::{self, datadir};
 use crate::telemetry::metrics::Metrics;
 
 use apply_stage::CheckedBackup;
-use auto::AutoStart;
-#[doc(hidden)]
-pub use auto::note_removal;
 pub use configure::configure;
 use open::ServerTls;
 pub use open::bootstrap;
@@ -50,6 +46,9 @@ pub use restore::restore;
 pub(crate) use restore::{fill_from_backup, restore_replacing};
 #[doc(hidden)]
 pub use run::run;
+#[doc(hidden)]
+pub use startup::note_removal;
+use startup::{EarlyAnswers, Startup};
 pub use stop::{RunningServer, StopResult};
 pub use tuning::persist_metrics;
 // The names of 0.1.0.
@@ -162,30 +161,19 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
     let observers = observers::open(&config)?;
     let listeners = open::listeners(&config.listen, &server_tls)?;
     let metrics = Metrics::new(config.extensive_metrics);
-    let (auto, early) = match config.member.auto {
-        Some(_) => AutoStart::begin(&listeners, &metrics).map(|(auto, early)| (Some(auto), early))?,
-        None => (None, StartupProbes::begin(&listeners, &metrics)?),
-    };
-    convert::take_over(&config)
-        .map_err(|error| Error::Stage { stage: "the take-over", reason: error.to_string() })?;
+    let mut startup = Startup::new(&config, &server_tls.peers);
+    let early = EarlyAnswers::begin(&listeners, &metrics, &startup.status)?;
     if let Some(discovery) = &config.discovery {
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;
     }
-    let first = match &auto {
-        Some(auto) => auto.new_identity(&config, &server_tls, &metrics).await?,
-        None => bootstrap::new_identity(&config, &server_tls.peers).await?,
-    };
-    let founder = first.clone().filter(|first| !first.joins);
-    let opened = open::open(&config, first, metrics, &server_tls.peers).await?;
-    if let Some(founder) = founder {
-        new_cluster::announce(&config, founder).await;
-    }
+    let opened = startup.open(&config, &server_tls, metrics).await?;
     // After the first start, the flags do not say whether there are other members. So this is checked again here.
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;
     }
-    let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers, auto)?;
-    drop(early);
-    stages.serve(&config, listeners, ConnectionLimits::within(max_open_files, memory_limit)).await
+    let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers, &startup)?;
+    drop(early.for_others);
+    let limits = ConnectionLimits::within(max_open_files, memory_limit);
+    stages.serve(&config, listeners, limits, (startup, early.for_clients)).await
 }

@@ -7,6 +7,7 @@
 
 mod ask;
 mod batch;
+mod callers;
 mod etcd;
 mod foreign;
 mod frames;
@@ -103,6 +104,8 @@ struct Shared {
     removed: watch::Sender<bool>,
     /// The members that refuse this one as removed.
     removal_reports: Mutex<BTreeMap<MemberId, removal::RemovalReport>>,
+    /// `None` without `auto`.
+    callers: Mutex<Option<callers::JudgedCallers>>,
     /// Members that the log had removed when this member started, even if its store still lists them. They get no
     /// messages, and theirs are refused.
     removed_in_log: BTreeSet<MemberId>,
@@ -142,6 +145,7 @@ impl Peers {
             streams: AtomicU64::new(0),
             removed: watch::channel(false).0,
             removal_reports: Mutex::default(),
+            callers: Mutex::default(),
             removed_in_log,
             own_urls: Mutex::default(),
             incarnation: data_dir.incarnation(),
@@ -177,7 +181,7 @@ impl Peers {
     /// Evaluates the refusal of a call. A member can report that this one was removed or has lost its data, which
     /// may end this process. Unknown peers are not believed.
     fn handle_refusal(&self, from: MemberId, said: &Status, connections: &Connections) {
-        if self.0.links.lock().get(&from).is_none_or(Link::is_unknown) {
+        if self.leaves_refusals_to_decision() || self.0.links.lock().get(&from).is_none_or(Link::is_unknown) {
             return;
         }
         if says_removed(said) && self.believes_removal(from, connections) {

@@ -40,10 +40,10 @@ pub use node::{CommittedEntry, Error, KeptLogLimit, Network, Node, NodeOptions, 
 pub use progress::Progress;
 pub use proposal::{Proposal, Replies};
 pub use read_index::{GrantedReads, ReadReply};
-pub(crate) use recovery::continue_alone;
 pub use recovery::{
     NeededSnapshot, changes_after, force_new_cluster, needed_snapshot, removed_after, restart_after,
 };
+pub(crate) use recovery::{begin_after, continue_alone, last_client_write, logged_members};
 
 /// Entries that may be committed but not yet applied. Above this number, proposals are refused, as in etcd.
 pub const MAX_APPLY_BACKLOG: u64 = 5000;

@@ -1,4 +1,4 @@
-//! Determines the identity of a member whose data directory is new. It comes from the configuration, or from the
+//! The first start without `auto`, as in etcd. The identity of the member comes from the configuration, or from the
 //! members of the cluster that this one joins. Only `--rejoin` changes anything: it has the other members replace this
 //! one in the cluster.
 
@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use super::Error;
 use crate::base::ids::MemberId;
 use crate::cluster::peers::{self, KnownCluster};
+use crate::cluster::start::FirstStart;
 use crate::config::{self, Config, InitialMember, MemberConfig, Url};
 use crate::net::Tls;
 use crate::state::command::MemberChange;
@@ -20,36 +21,30 @@ use crate::wire::log::member_change::Kind as Change;
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const REJOIN_PAUSE: Duration = Duration::from_millis(250);
 
-/// Returns `None` when the data directory already holds the identity.
-///
 /// # Errors
 /// `FirstStart` when the cluster does not know this member, or knows that it had data before. `Removed`.
-pub async fn new_identity(config: &Config, tls: &Tls) -> Result<Option<MemberIdentity>, Error> {
-    if datadir::is_initialised(&config.data_dir) {
-        return Ok(None);
-    }
-    let MemberConfig { id, cluster_id, initial, joins, rejoins, .. } = &config.member;
+pub async fn new_identity(config: &Config, first: FirstStart, tls: &Tls) -> Result<MemberIdentity, Error> {
+    let MemberConfig { id, cluster_id, initial, .. } = &config.member;
     let others = initial.iter().filter(|member| member.id != *id).flat_map(|member| &member.peer_urls);
     let others: Vec<_> = others.map(ToString::to_string).collect();
-    if *rejoins {
-        return rejoin(config, &others, tls).await.map(Some);
-    }
-    if *joins {
-        return join(config, &ask(&others, tls).await?).map(Some);
+    match first {
+        FirstStart::Rejoin => return rejoin(config, &others, tls).await,
+        FirstStart::Existing => return join(config, &ask(&others, tls).await?),
+        FirstStart::New => {}
     }
     // Without an answer, the others have most likely not started yet. A member that has met this one before refuses it
     // later.
     if let Ok(known) = peers::ask_members(&others, tls).await {
         check_new(config, &known)?;
     }
-    Ok(Some(MemberIdentity {
+    Ok(MemberIdentity {
         member: *id,
         cluster: *cluster_id,
         members: initial.clone(),
         joins: false,
         has_log: false,
         incarnation: new_incarnation(),
-    }))
+    })
 }
 
 async fn ask(others: &[String], tls: &Tls) -> Result<KnownCluster, Error> {

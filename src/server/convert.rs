@@ -91,22 +91,11 @@ pub(crate) enum Converted {
     Possible,
 }
 
-/// Imports the data of etcd at a start, if the flag allows that or no election followed a restore. Also
-/// finishes an interrupted import. Other data of etcd is left for the start to refuse.
+/// Imports the data of etcd at a start, or finishes an interrupted import.
 ///
 /// # Errors
 /// See `Error`.
 pub(super) fn take_over(config: &Config) -> Result<(), Error> {
-    let root = &config.data_dir;
-    let is_wanted = match Program::of(root) {
-        Ok(Some(Program::Etcd)) => config.take_over || is_fresh_from_restore(config),
-        Ok(Some(Program::Decklog)) => Exchange::import_has_begun(root),
-        // The start reports the error, with more details.
-        Ok(None) | Err(_) => false,
-    };
-    if !is_wanted {
-        return Ok(());
-    }
     let report = |step: &str| tracing::info!(step, "taking over the data of etcd");
     if let Converted::Done(kept) = import(&Conversion { config, is_dry_run: false, report: &report }, None)?
         && !kept.is_empty()
@@ -119,7 +108,7 @@ pub(super) fn take_over(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-fn is_fresh_from_restore(config: &Config) -> bool {
+pub(super) fn is_fresh_from_restore(config: &Config) -> bool {
     let folder = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member/wal"));
     EtcdLog::read(&folder).is_ok_and(|log| log.is_fresh_from_restore())
 }

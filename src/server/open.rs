@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Error;
-use super::auto::continues_alone;
 use super::bootstrap::to_initial_member;
 use super::repair_store::repair_store;
 use crate::api::front::dispatch::{HttpScope, ListenerServices};
@@ -183,6 +182,20 @@ impl OpenedLog {
         Ok(OpenedStore { store, state, compaction_is_open })
     }
 
+    /// Like `open_store`, and retries while it is locked. The storage engine releases a closed database in the
+    /// background.
+    pub async fn open_store_when_unlocked(&mut self) -> Result<OpenedStore, Error> {
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        loop {
+            match self.open_store() {
+                Err(Error::Store(storage::Error::Locked { .. })) if Instant::now() < deadline => {
+                    tokio::time::sleep(RELEASE_CHECK_INTERVAL).await;
+                }
+                opened => return opened,
+            }
+        }
+    }
+
     /// The other members, as far as the directory and the log know them.
     ///
     /// # Errors
@@ -221,50 +234,28 @@ impl OpenedLog {
     }
 }
 
-/// Opens the log and the store. With `--force-new-cluster`, the other members are dropped. A lost store is restored
-/// from another member, if there is one.
+/// Opens the log and the store. A lost store is restored from another member, if there is one.
 ///
 /// # Errors
 /// See `Error`.
 pub async fn open(
     config: &Config,
     first: Option<MemberIdentity>,
-    metrics: Metrics,
     tls: &Tls,
-) -> Result<OpenedDataDir, Error> {
-    let is_first = first.is_some();
+) -> Result<(OpenedLog, OpenedStore), Error> {
     let mut log = OpenedLog::open(config, first)?;
-    let opened = match open_store_when_unlocked(&mut log).await {
+    let opened = match log.open_store_when_unlocked().await {
         Err(lost) if lost.is_lost_store() => {
-            // With `--force-new-cluster`, no other member can provide a snapshot, because their data may differ.
-            let others = if config.member.force_new_cluster { Vec::new() } else { log.others()? };
+            let others = log.others()?;
             if others.is_empty() {
                 return Err(Error::LostAlone(Box::new(lost)));
             }
             repair_store(&mut log, &others, tls, &lost).await?;
-            open_store_when_unlocked(&mut log).await?
+            log.open_store_when_unlocked().await?
         }
         opened => opened?,
     };
-    if config.member.force_new_cluster && !is_first {
-        log.force_new_cluster(&opened)?;
-    } else if continues_alone(config, &log, &opened, tls).await? {
-        log.continue_alone(&opened)?;
-    }
-    log.begin(config, opened, metrics)
-}
-
-/// Opens the store, and retries while it is locked. The storage engine releases a closed database in the background.
-async fn open_store_when_unlocked(log: &mut OpenedLog) -> Result<OpenedStore, Error> {
-    let deadline = Instant::now() + RELEASE_TIMEOUT;
-    loop {
-        match log.open_store() {
-            Err(Error::Store(storage::Error::Locked { .. })) if Instant::now() < deadline => {
-                tokio::time::sleep(RELEASE_CHECK_INTERVAL).await;
-            }
-            opened => return opened,
-        }
-    }
+    Ok((log, opened))
 }
 
 /// Receives snapshots from other members into a second store, next to the live one. Creates the live store if there is

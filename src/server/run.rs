@@ -61,7 +61,10 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
                 false
             }
             () = removed => {
-                tracing::error!("this member has been removed from the cluster; stopping");
+                match config.member.auto {
+ None => tracing::error!("this member has been removed from the cluster; stopping"),
+ Some(_) => tracing::error!("this member has been removed from the cluster, or another history has its place; stopping"),
+}
                 true
             }
             failed = running.failed() => return Err(failed.into()),
@@ -80,7 +83,7 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
 
 /// With `--initial-cluster-state=auto`, a removed member does not exit.
 fn wait_for_a_cluster() -> Result<(), Box<dyn std::error::Error>> {
-    tracing::info!("this member was removed; starting again, to wait until a cluster wants it");
+    tracing::info!("this member must not serve; starting again, to wait until a cluster wants it");
     logging::finish();
     Err(format!("cannot start again: {}", process::start_again()).into())
 }

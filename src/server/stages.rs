@@ -16,13 +16,13 @@ use tokio::task::JoinSet;
 
 use super::Error;
 use super::apply_stage::{AlarmLog, ApplyStage, ApplyThread, CheckedBackup, StageObserver};
-use super::auto::AutoStart;
 use super::certificates;
 use super::consensus_thread::ConsensusThread;
 use super::front_threads;
 use super::open::{OpenedDataDir, ServerTls, membership_of};
 use super::peer_thread::{PeerServing, PeerThread};
 use super::save_members;
+use super::startup::Startup;
 use super::stop::{FrontEnd, RunningServer, StageEnd};
 use super::tuning::{
     budget, connection_options, hub_options, loop_options, persist_metrics, persist_options,
@@ -31,6 +31,7 @@ use crate::api::front::connection_limits::ConnectionLimits;
 use crate::api::front::dispatch::Observers;
 use crate::api::front::in_flight::InFlight;
 use crate::api::front::listener::{self, ServiceListener, Workers};
+use crate::api::front::startup_probes::StartupProbes;
 use crate::api::rpc;
 use crate::base::budget::Budget;
 use crate::base::ids::{LogIndex, MemberId, Revision};
@@ -38,6 +39,7 @@ use crate::base::reply_queue::Outbox;
 use crate::cluster::background;
 use crate::cluster::background::quota::QuotaMonitor;
 use crate::cluster::peers::Peers;
+use crate::cluster::start::StartStatus;
 use crate::config::Config;
 use crate::net::Tls;
 use crate::pipeline::apply::Applier;
@@ -79,7 +81,7 @@ pub struct Stages {
     budget: Arc<Budget>,
     metrics: Metrics,
     observers: Observers,
-    auto: Option<AutoStart>,
+    status: StartStatus,
     threads: Vec<JoinHandle<()>>,
     ended: mpsc::Receiver<StageEnd>,
 }
@@ -107,7 +109,7 @@ pub(super) fn start(
     opened: OpenedDataDir,
     (server_tls, tokens, backup): (ServerTls, Tokens, Option<CheckedBackup>),
     observers: Observers,
-    auto: Option<AutoStart>,
+    startup: &Startup,
 ) -> Result<Stages, Error> {
     let OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed } =
         opened;
@@ -115,7 +117,7 @@ pub(super) fn start(
     let tables = state.tables.clone();
     let replayed_through = LogIndex(raft::Storage::last_index(node.log()).expect("the log is in memory"));
     let (peer_thread, peers, raft_thread, parts) =
-        consensus(config, node, (&data_dir, removed, &tables), (&metrics, &server_tls.peers))?;
+        consensus(config, node, (&data_dir, removed, &tables), (&metrics, &server_tls.peers), startup)?;
     let LoopParts { handle: consensus, stopper, committed } = parts;
     let (consensus_runtime, progress) = (raft_thread.handle(), consensus.progress().clone());
     progress.set_applied(applied);
@@ -170,7 +172,7 @@ pub(super) fn start(
         budget: budget(&metrics),
         metrics,
         observers,
-        auto,
+        status: startup.status.clone(),
         threads,
         ended,
     })
@@ -197,10 +199,12 @@ fn consensus(
     node: Node,
     (data_dir, removed, tables): (&DataDir, BTreeSet<MemberId>, &Tables),
     (metrics, tls): (&Metrics, &Tls),
+    startup: &Startup,
 ) -> Result<(PeerThread, Peers, ConsensusThread, LoopParts), Error> {
     let peer_thread = PeerThread::new()?;
     let (runtime, tables) = (peer_thread.handle(), tables.clone());
     let peers = Peers::new(data_dir, removed, runtime, tables, (metrics.clone(), tls.clone()));
+    startup.take_charge_of(&peers);
     if config.member.mixes_with_untested_etcd {
         peers.allow_untested_etcd();
     }
@@ -238,11 +242,12 @@ impl Stages {
     ///
     /// # Errors
     /// See `become_ready`; `Thread`, `Listen`.
-    pub async fn serve(
+    pub(super) async fn serve(
         mut self,
         config: &Config,
         listeners: Vec<ServiceListener>,
         connection_limits: ConnectionLimits,
+        (startup, client_probes): (Startup, Option<StartupProbes>),
     ) -> Result<RunningServer, Error> {
         let (stop, stopping) = watch::channel(false);
         let (tell_leaderless, leaderless) = watch::channel(false);
@@ -286,10 +291,11 @@ impl Stages {
         };
         // As in etcd, probes and scrapers are served while the member waits for the others. Clients are not.
         accept(for_probes, probe_workers);
-        let mut jobs = self.begin_early_jobs(config);
+        let mut jobs = self.begin_early_jobs(config, startup);
         self.become_ready(config).await?;
         let differs = self.begin_corruption_checks(config, &mut jobs).await?;
-        self.auto.iter_mut().for_each(AutoStart::begin_to_serve);
+        drop(client_probes);
+        self.status.begin_to_serve();
         accept(for_clients, client_workers);
         self.begin_jobs(&mut jobs, config, tell_leaderless);
         let front = FrontEnd { stop, in_flight, threads, addresses, jobs };
@@ -314,13 +320,11 @@ impl Stages {
     }
 
     /// The jobs that also run while this member waits for the others.
-    fn begin_early_jobs(&self, config: &Config) -> JoinSet<()> {
+    fn begin_early_jobs(&self, config: &Config, startup: Startup) -> JoinSet<()> {
         let mut jobs = JoinSet::new();
         jobs.spawn(MissingMembers::of(self).run());
         jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
-        jobs.spawn(
-            self.reporter(config, &self.consensus).watch(self.peers.clone(), self.server_tls.peers.clone()),
-        );
+        jobs.spawn(startup.watch(self.reporter(config, &self.consensus), self.peers.clone()));
         jobs
     }
 

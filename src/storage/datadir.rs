@@ -33,7 +33,9 @@ pub(crate) use location::{PathUse, default_directory, former_working_directory, 
 pub(crate) use nearby::find_nearby;
 pub(crate) use ownership::ServiceUser;
 pub(crate) use restoring::RestoreMark;
-pub(crate) use vacancy::{VacantDirectory, lacks_log, read_notes, write_notes};
+pub(crate) use vacancy::{
+    VacantDirectory, aside_folders, lacks_log, read_notes, room_for_member, write_notes,
+};
 
 /// The format of a new directory. Data that needs release N (`src/base/version.rs`) raises it by N.
 const FORMAT: u32 = 5;
@@ -237,6 +239,10 @@ impl DataDir {
 
     fn write_identity(&self) -> Result<(), Error> {
         self.format.write(&self.first)
+    }
+
+    pub(crate) fn identity(&self) -> &MemberIdentity {
+        &self.first
     }
 
     pub fn member(&self) -> MemberId {

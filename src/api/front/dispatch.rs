@@ -34,8 +34,8 @@ use crate::api::rpc::Caller;
 use crate::api::ui;
 use crate::api::v2::{V2Api, V2Body};
 use crate::base::budget::{Account, Budget};
-use crate::cluster::auto::{REPORT_PATH, Reporter};
 use crate::cluster::peers::{PeerService, STATUS_PATH, is_etcd_route};
+use crate::cluster::start::{REPORT_PATH, Reporter};
 use crate::pipeline::consensus::Handle;
 use crate::telemetry::audit::CallEnding;
 use crate::telemetry::metrics::Metrics;
@@ -211,7 +211,7 @@ impl Dispatcher {
         }
         let is_get = request.method() == Method::GET;
         if serves.peer && is_get && request.uri().path() == REPORT_PATH {
-            return ResponseBody::of_http(report_answer(&self.reporter.report().await));
+            return ResponseBody::of_http(report_answer(&self.reporter.report(request.uri().query()).await));
         }
         if serves.http != HttpScope::None
             && is_get

@@ -22,7 +22,7 @@ use super::dispatch::ListenerServices;
 use super::http::{HttpResponse, metrics_answer, path, plain, text};
 use super::listener::{Security, ServiceListener};
 use super::protocol_detection::{self, DetectedProtocol};
-use crate::cluster::auto::{AutoStatus, MemberReport, REPORT_PATH};
+use crate::cluster::start::{MemberReport, REPORT_PATH, StartStatus};
 use crate::net::{Acceptor, Socket, Stream};
 use crate::telemetry::metrics::Metrics;
 use crate::wire::peer::Hello;
@@ -47,7 +47,7 @@ pub struct StartupProbes {
 struct Responder {
     serves: ListenerServices,
     metrics: Metrics,
-    auto: Option<AutoStatus>,
+    auto: Option<StartStatus>,
 }
 
 impl StartupProbes {
@@ -63,7 +63,7 @@ impl StartupProbes {
     pub(crate) fn begin_on<'a>(
         listeners: impl Iterator<Item = &'a ServiceListener>,
         metrics: &Metrics,
-        auto: Option<AutoStatus>,
+        auto: Option<StartStatus>,
     ) -> io::Result<Self> {
         let (until, over) = watch::channel(());
         let listeners = listeners.map(|ServiceListener { socket, serves, security }| {
@@ -91,7 +91,7 @@ pub(super) fn report_answer(report: &MemberReport) -> HttpResponse {
 async fn serve(
     listeners: Vec<ServiceListener>,
     metrics: Metrics,
-    auto: Option<AutoStatus>,
+    auto: Option<StartStatus>,
     over: watch::Receiver<()>,
 ) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS as usize));
@@ -178,10 +178,11 @@ fn answer(request: &Request<Incoming>, Responder { serves, metrics, auto }: &Res
         Ok(path) => path,
         Err(answer) => return *answer,
     };
-    let reason = auto.as_ref().and_then(AutoStatus::reason).unwrap_or_else(|| REASON.to_owned());
+    let reason = auto.as_ref().and_then(StartStatus::reason).unwrap_or_else(|| REASON.to_owned());
     let unavailable = || plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{reason}\n"));
     if serves.peer {
-        let report = auto.as_ref().and_then(AutoStatus::report).filter(|_| path == REPORT_PATH);
+        let report =
+            auto.as_ref().filter(|_| path == REPORT_PATH).map(|auto| auto.report(request.uri().query()));
         return report.as_ref().map_or_else(unavailable, report_answer);
     }
     match path.as_str() {

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::MAX_MESSAGE_BYTES;
 use super::frames::{FrameReader, put_frame, write};
-use super::service::{PeerIdentity, PeerService};
+use super::service::{NOT_A_MEMBER, PeerIdentity, PeerService};
 use crate::base::ticks;
 use crate::base::version::RELEASE;
 use crate::net::SharedStream;
@@ -40,8 +40,12 @@ impl PeerService {
         let hello = timeout(HELLO_TIMEOUT, frames.next::<pb::Hello>(&stream)).await??;
         let Some(hello) = hello else { return Ok(()) };
         let caller = match self.identify(&hello).await {
-            Ok(caller) => caller,
-            Err(refused) => return refuse(&stream, refused).await,
+            Ok(caller) if !self.peers.distrusts(caller.id) => caller,
+            refused => {
+                self.peers.note_refused_caller(hello.urls);
+                return refuse(&stream, refused.err().unwrap_or_else(|| Status::unavailable(NOT_A_MEMBER)))
+                    .await;
+            }
         };
         self.peers.reconnect_now(caller.id);
         let is_known = self.members.now().contains(caller.id);

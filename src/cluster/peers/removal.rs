@@ -1,4 +1,4 @@
-//! Decides whether to believe a member that refuses this one as removed. A member that was started with
+//! Without `auto`: whether to believe a member that refuses this one as removed. A member that was started with
 //! `--force-new-cluster` by mistake says that to all others. It must not end a healthy majority.
 
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl Peers {
         false
     }
 
-    /// Stops this member, because a majority has confirmed its removal in another way than by refusing its links.
+    /// Stops this member, because the decision of the start has found that it must not serve.
     pub(crate) fn note_removal(&self) {
         self.0.removed.send_replace(true);
     }

@@ -33,7 +33,7 @@ use crate::wire::peer::peer_server::{Peer, PeerServer};
 
 /// How long this member waits to learn the latest membership before it answers. Shorter than the asking member waits.
 const CATCH_UP: Duration = Duration::from_secs(1);
-const NOT_A_MEMBER: &str = "the caller is not a known member";
+pub(super) const NOT_A_MEMBER: &str = "the caller is not a known member";
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
 const OTHER_MEMBER: &str = "member ID mismatch";
 

@@ -17,7 +17,7 @@ use crate::base::memory;
 use crate::state::members::Membership;
 use crate::storage::Error;
 use crate::storage::wal::{self, Retention, Shortage, Wal, WalContent, WalEntry};
-use fit::base_of;
+pub(super) use fit::base_of;
 use on_disk::EntriesOnDisk;
 
 pub(crate) use fit::check_fit;

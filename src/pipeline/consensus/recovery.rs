@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::log::{BEGINNING, check_fit};
+use super::log::{BEGINNING, base_of, check_fit};
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
-use crate::state::command::{self, Batch, Kind, MemberChange};
+use crate::state::command::{self, Batch, Command, Kind, MemberChange};
 use crate::state::members::Membership;
 use crate::storage::Error;
 use crate::storage::wal::{HardState, Wal, WalContent, WalEntry};
+use crate::wire::log::auth_change;
 use crate::wire::log::member_change::Kind as Change;
 
 /// The kind of an entry that changes members.
@@ -65,11 +66,20 @@ pub fn restart_after(
         );
         return Err(Error::Damaged { place: "the raft log".to_owned(), detail });
     }
+    decide();
+    begin_after(wal, content, position)
+}
+
+/// Drops all entries, because the store has the state after `position`. That is durable when the function returns.
+pub(crate) fn begin_after(
+    wal: &mut Wal,
+    content: &mut WalContent,
+    position: LogPosition,
+) -> Result<(), Error> {
     let HardState { term, vote, .. } = content.hard_state;
     // This member has not voted in a term that is new to it.
     let vote = if position.term.0 > term { 0 } else { vote };
     let hard_state = HardState { term: term.max(position.term.0), vote, commit: position.index.0 };
-    decide();
     wal.begin_after(hard_state, position)?;
     wal.flush()?;
     content.hard_state = hard_state;
@@ -135,7 +145,7 @@ fn append_removals(
     wal: &mut Wal,
     content: &mut WalContent,
     applied: LogPosition,
-    mut members: Membership,
+    members: Membership,
     own: MemberId,
     tail: Vec<WalEntry>,
 ) -> Result<(), super::Error> {
@@ -143,12 +153,7 @@ fn append_removals(
     for entry in tail.iter().filter(|entry| entry.kind == CHANGE) {
         logged.push(change_of(entry)?);
     }
-    for change in logged {
-        // As in consensus and apply, a refused change has no effect.
-        if let Err(rejection) = members.apply(&change) {
-            tracing::debug!(%rejection, "refused a membership change in the log");
-        }
-    }
+    let members = changed(members, logged);
     let Some(member) = members.get(own) else {
         return Err(super::Error::NotAMember(own));
     };
@@ -189,13 +194,46 @@ pub fn removed_after(
     applied: LogIndex,
     members: &Membership,
 ) -> Result<BTreeSet<MemberId>, Error> {
-    let mut after = members.clone();
-    for change in changes_between(content, applied, LogIndex(content.hard_state.commit))? {
-        if let Err(rejection) = after.apply(&change) {
+    let after =
+        changed(members.clone(), changes_between(content, applied, LogIndex(content.hard_state.commit))?);
+    Ok(after.removed().filter(|id| !members.is_removed(*id)).collect())
+}
+
+/// The members after the committed entries, and after all. `members` is the membership at `applied`.
+pub(crate) fn logged_members(
+    content: &WalContent,
+    applied: LogIndex,
+    members: Membership,
+) -> Result<[Membership; 2], Error> {
+    let committed = changes_between(content, applied, LogIndex(content.hard_state.commit))?;
+    Ok([changed(members.clone(), committed), changed(members, changes_after(content, applied)?)])
+}
+
+/// As in consensus and apply, a refused change has no effect.
+fn changed(mut members: Membership, changes: Vec<MemberChange>) -> Membership {
+    for change in changes {
+        if let Err(rejection) = members.apply(&change) {
             tracing::debug!(%rejection, "refused a membership change in the log");
         }
     }
-    Ok(after.removed().filter(|id| !members.is_removed(*id)).collect())
+    members
+}
+
+/// The last entry that may have a client's change of keys, leases or users. A cluster writes other entries by itself.
+pub(crate) fn last_client_write(content: &WalContent, applied: LogPosition) -> LogPosition {
+    let is_of_client = |command: &Command| match &command.kind {
+        Some(Kind::Put(_) | Kind::DeleteRange(_) | Kind::Txn(_) | Kind::LeaseGrant(_)) | None => true,
+        Some(Kind::LeaseRevoke(_)) => command.only_in_term == 0,
+        Some(Kind::Auth(change)) => !matches!(change.kind, Some(auth_change::Kind::Login(_))),
+        Some(_) => false,
+    };
+    let has_write = |entry: &&WalEntry| {
+        !entry.data.is_empty()
+            && command::decode(entry.index, &entry.data)
+                .map_or(true, |it| it.commands.iter().any(is_of_client))
+    };
+    let position = |entry: &WalEntry| LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
+    content.entries.iter().rfind(has_write).map_or_else(|| base_of(content, applied), position)
 }
 
 fn batch_of(proposer: MemberId, change: MemberChange) -> Bytes {

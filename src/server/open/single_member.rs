@@ -1,15 +1,21 @@
-//! `--force-new-cluster`: turns this member into a cluster of one that keeps its data. Without a log, the data is what
-//! the store holds.
+//! Turns this member into a cluster of one that keeps its data. Without a log, the data is what the store holds.
 
 use super::{OpenedLog, OpenedStore};
-use crate::base::ids::{LogIndex, LogPosition, MemberId};
+use crate::base::ids::{FullRevision, LogIndex, LogPosition, MemberId, Revision, Term};
+use crate::config::Config;
+use crate::pipeline::apply::{Applier, Unobserved};
 use crate::pipeline::consensus;
 use crate::server::Error;
-use crate::server::bootstrap::new_incarnation;
+use crate::server::bootstrap::{new_incarnation, to_initial_member};
+use crate::server::convert::etcd_settings;
+use crate::state::command::MemberChange;
 use crate::state::members::Membership;
+use crate::state::mvcc::{bump_mark, meta_rows};
 use crate::storage::datadir::{self, DataDir};
 use crate::storage::wal::HardState;
-use crate::storage::{DiskStore, DiskStoreOptions, Store};
+use crate::storage::{DiskStore, DiskStoreOptions, Store, StoreBatch};
+use crate::wire::etcdserverpb::Member;
+use crate::wire::log::member_change::Kind as Change;
 
 /// Checks that the store holds data before a new log replaces a lost one. Otherwise the result would be an empty
 /// cluster.
@@ -29,7 +35,7 @@ impl OpenedLog {
     ///
     /// # Errors
     /// `DataDir`, `Log`, `Consensus`.
-    pub(super) fn force_new_cluster(&mut self, opened: &OpenedStore) -> Result<(), Error> {
+    pub fn force_new_cluster(&mut self, opened: &OpenedStore) -> Result<(), Error> {
         tracing::warn!(
             "removing all other members, because --force-new-cluster is set; remove the flag before the next start"
         );
@@ -37,11 +43,45 @@ impl OpenedLog {
         Ok(consensus::force_new_cluster(&mut self.wal, &mut self.content, applied, members, own)?)
     }
 
-    /// The same for `--continue-alone`.
-    pub(super) fn continue_alone(&mut self, opened: &OpenedStore) -> Result<(), Error> {
-        tracing::warn!("removing all other members, because --continue-alone has the code of this member");
-        let (own, applied, members) = self.prepare_to_be_alone(opened)?;
-        Ok(consensus::continue_alone(&mut self.wal, &mut self.content, applied, members, own)?)
+    /// The same with `auto`, where the member also gets these peer URLs, and continues at this revision. All earlier ones
+    /// count as compacted, so clients must list again. That is written into the store, and the log begins after it. So
+    /// other members get it by a snapshot, which every release reads. It may be repeated after a crash.
+    pub fn continue_alone(
+        &mut self,
+        config: &Config,
+        opened: OpenedStore,
+        (raised, urls): (Revision, Vec<String>),
+    ) -> Result<(), Error> {
+        tracing::warn!(revision = raised.0, "removing all other members, and raising the revision");
+        let (own, applied, members) = self.prepare_to_be_alone(&opened)?;
+        consensus::continue_alone(&mut self.wal, &mut self.content, applied, members, own)?;
+        let failed = |reason| Error::Stage { stage: "continuing alone", reason };
+        let (store, members) = (opened.store, opened.state.tables.members.clone());
+        let mut applier =
+            Applier::new(opened.state, applied).with_etcd(etcd_settings(config, &self.data_dir.store()));
+        for entry in &self.content.entries {
+            let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
+            let outcome = applier.apply_without_caller(position, &entry.data, &mut Unobserved);
+            outcome.map_err(|error| failed(error.to_string()))?;
+        }
+        self.data_dir.format().raise_for(applier.needed_release())?;
+        store.write(&applier.publish().store_batch)?;
+
+        let mut members = Membership::clone(&members.now());
+        let kind = Some(Change::Update(Member { id: own.0, peer_ur_ls: urls, ..Member::default() }));
+        members.apply(&MemberChange { kind, max_learners: None }).map_err(|why| failed(why.to_string()))?;
+        let applied = applier.position();
+        if applier.revision() < raised {
+            let tables = [meta_rows(raised, Some(raised), None), members.rows()].concat();
+            store.write(&StoreBatch {
+                applied,
+                changes: vec![bump_mark(FullRevision::start_of(raised))],
+                tables,
+            })?;
+        }
+        store.flush()?;
+        consensus::begin_after(&mut self.wal, &mut self.content, applied).map_err(Error::of_log)?;
+        Ok(self.data_dir.known().set_members(members.list().iter().map(to_initial_member).collect())?)
     }
 
     fn prepare_to_be_alone(

@@ -10,12 +10,11 @@ use crate::api::front::handlers::Services;
 use crate::api::front::http::{HttpAccess, HttpEndpoints};
 use crate::api::front::peer_http::PeerEndpoints;
 use crate::api::rpc;
-use crate::cluster::auto::{ListedMember, Reporter};
 use crate::cluster::leader::Leader;
 use crate::cluster::peers::PeerService;
-use crate::config::{Config, InitialMember};
+use crate::cluster::start::Reporter;
+use crate::config::Config;
 use crate::pipeline::consensus::Handle;
-use crate::server::auto::founding_plan;
 use crate::telemetry::metrics::{GaugeSources, Metrics};
 
 const MEBIBYTE: usize = 1 << 20;
@@ -73,24 +72,14 @@ impl Stages {
     }
 
     pub(super) fn reporter(&self, config: &Config, consensus: &Handle) -> Reporter {
-        let listed = |InitialMember { id, name, peer_urls }| ListedMember {
-            id: id.0,
-            name,
-            urls: peer_urls,
-            is_learner: false,
-        };
         Reporter {
-            name: config.name.clone(),
-            service: config.member.auto.as_ref().and_then(|auto| auto.service.clone()),
-            cluster: self.data_dir.cluster(),
-            own: self.data_dir.member(),
+            identity: self.data_dir.identity().clone(),
+            known: self.data_dir.known().clone(),
             consensus: consensus.clone(),
             members: self.tables.members.clone(),
-            known: self.data_dir.known().clone(),
-            remembered: self.data_dir.remembered().into_iter().map(listed).collect(),
+            reader: self.reader.clone(),
             max_learners: config.member.max_learners,
-            founded: founding_plan(config, self.data_dir.cluster()),
-            status: self.auto.as_ref().map(|auto| auto.status.clone()),
+            status: self.status.clone(),
         }
     }
 

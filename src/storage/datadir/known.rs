@@ -19,11 +19,6 @@ use crate::storage::checksum;
 pub(super) const FILE: &str = "members.json";
 const FILE_NEW: &str = "members.json.new";
 
-/// Whether this module writes the file of this name in the data directory.
-pub(super) fn is_file(name: &str) -> bool {
-    [FILE, FILE_NEW].contains(&name)
-}
-
 /// See the module.
 #[derive(Debug)]
 pub struct KnownMembers {
@@ -75,6 +70,11 @@ impl KnownMembers {
     /// The members with a known incarnation. Each of them has started.
     pub fn begun(&self) -> Vec<MemberId> {
         self.remembered.load().births.keys().copied().collect()
+    }
+
+    /// The id and the incarnation of each of them.
+    pub(crate) fn incarnations(&self) -> Vec<(u64, u64)> {
+        self.remembered.load().births.iter().map(|(id, incarnation)| (id.0, incarnation.0)).collect()
     }
 
     /// Whether a member has the incarnation of its first contact. `None` without an earlier contact.

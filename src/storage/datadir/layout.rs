@@ -6,12 +6,18 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use super::{Error, IDENTITY, IDENTITY_NEW, LOCK, LOG, STORE, io_error, known, replace_file};
+use super::{Error, IDENTITY, LOCK, LOG, STORE, io_error, known, replace_file};
 use crate::storage::check_writable;
 use crate::storage::disk::{make_directory, make_private};
 
 pub(super) const MEMBER: &str = "member";
+/// The notes of the start. Always in `member/`, so that they are deleted with the data.
+pub(super) const NOTES: &str = "auto.json";
+/// All that a member keeps next to its log. A file has the ending `.new` while it is written.
+const FILES_OF_MEMBER: [&str; 8] =
+    [IDENTITY, LOCK, STORE, known::FILE, NOTES, "backup.json", "backup.unsaved", "etcd-versions"];
 /// The folder of etcd's database below `member/`, and the name of that file.
 pub(super) const ETCD_FOLDER: &str = "snap";
 pub(super) const ETCD_DATABASE: &str = "db";
@@ -145,13 +151,20 @@ impl Places {
         Ok(())
     }
 
+    /// When a segment of the log was last changed.
+    pub fn log_written_at(&self) -> Option<SystemTime> {
+        let entries = self.log.read_dir().ok()?.flatten();
+        let segments = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(".wal"));
+        segments.filter_map(|segment| segment.metadata().ok()?.modified().ok()).max()
+    }
+
     pub(super) fn has_segments(&self) -> bool {
         holds(&self.log, |name| name.ends_with(".wal"))
     }
 }
 
 pub(super) fn is_of_member(name: &str) -> bool {
-    [IDENTITY, LOCK, IDENTITY_NEW, STORE].contains(&name) || known::is_file(name)
+    FILES_OF_MEMBER.contains(&name.strip_suffix(".new").unwrap_or(name))
 }
 
 pub(super) fn is_of_log(name: &str) -> bool {

@@ -2,16 +2,20 @@
 //! parts that the tests share.
 
 mod founding;
+mod histories;
 mod joining;
 mod majority;
 mod restoring;
+mod strangers;
 
 use std::fs;
 use std::net::TcpStream;
+use std::path::{Path, PathBuf};
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use crate::cluster::members::{channel, retry_until_answered};
 use crate::support::http_client::{self, Answer};
@@ -82,6 +86,33 @@ impl Hosts {
         });
     }
 
+    /// Moves the data directory away, and returns its new path.
+    fn unmount(&mut self, host: usize) -> PathBuf {
+        self.kill(&[host]);
+        let away = self.launches[host].folder.path().join("away");
+        fs::rename(self.launches[host].data_dir(), &away).expect("it has a directory");
+        away
+    }
+
+    /// Replaces the data directory in one step, also under a process that waits.
+    fn mount(&self, host: usize, volume: &Path) {
+        let directory = self.launches[host].data_dir();
+        fs::create_dir_all(&directory).expect("the mount point exists");
+        renameat_with(CWD, volume, CWD, &directory, RenameFlags::EXCHANGE)
+            .expect("the folders are exchanged");
+        fs::remove_dir_all(volume).expect("the covered files are removed");
+    }
+
+    fn signal(&self, hosts: &[usize], signal: &str) {
+        hosts.iter().for_each(|host| self.processes[*host].as_ref().expect("it runs").signal(signal));
+    }
+
+    /// The flag in the advice of a member that waits for this reason.
+    async fn code(&mut self, host: usize, reason: &str) -> String {
+        self.until_waiting(host, reason).await;
+        majority::flag_in(&self.until_waiting(host, "--continue-alone=").await)
+    }
+
     fn has_member(&self, host: usize) -> bool {
         self.launches[host].data_dir().join("member/decklog.json").exists()
     }
@@ -141,10 +172,12 @@ impl Hosts {
             .collect()
     }
 
-    async fn put(&self, host: usize, key: &'static str) {
+    /// Returns the revision.
+    async fn put(&self, host: usize, key: &'static str) -> i64 {
         let request = pb::PutRequest { key: key.into(), ..pb::PutRequest::default() };
         let mut client = KvClient::new(channel(&self.launches[host].client_url()));
-        retry_until_answered(async || client.put(request.clone()).await).await;
+        let answer = retry_until_answered(async || client.put(request.clone()).await).await;
+        answer.into_inner().header.expect("a header").revision
     }
 
     /// The id of the cluster, and the members by name.

@@ -42,7 +42,7 @@ pub(crate) fn check_fit(content: &WalContent, applied: LogPosition) -> Result<()
 
 /// The entry before the first one in memory. Lagging members can use entries before `applied`, so these are loaded,
 /// too. The term of the result must be known.
-pub(super) fn base_of(content: &WalContent, applied: LogPosition) -> LogPosition {
+pub(crate) fn base_of(content: &WalContent, applied: LogPosition) -> LogPosition {
     let Some(first) = content.entries.first().filter(|first| first.index <= applied.index.0) else {
         return applied;
     };

@@ -11,6 +11,7 @@ use crate::cluster::members::channel;
 use crate::cluster::releases::released_program;
 use crate::support::captured::CapturedProcess;
 use crate::support::server::{Server, decklog_program};
+use crate::support::small_disk::SmallDisk;
 use crate::support::until::{LIMIT, until};
 
 impl Hosts {
@@ -130,6 +131,29 @@ async fn only_two_sets_of_old_data_are_kept() {
         hosts.until_ready(&[2]).await;
         assert_eq!(hosts.set_aside(2, "data/member"), removals.min(2));
     }
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn old_data_makes_room_unless_it_has_lost_writes() {
+    let mut hosts = Hosts::new(3, 3, &[FAST]);
+    let Some(_disk) = SmallDisk::mount("room for a member", &hosts.launches[1].data_dir(), 256) else {
+        return;
+    };
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.put(0, "first").await;
+    hosts.resize("1");
+    hosts.until_waiting(1, "the cluster has the size 1").await;
+    // Such a folder of an earlier release may have any write.
+    let unknown = hosts.launches[1].data_dir().join("member/removed-0000000000000007");
+    fs::create_dir(&unknown).expect("the folder is created");
+    fs::write(unknown.join("data"), vec![1; 162 << 20]).expect("the file fits");
+    hosts.resize("3 --wait=removals");
+    hosts.until_waiting(1, "move removed-0000000000000007 away").await;
+    hosts.until_ready(&[2]).await;
+    assert_eq!(hosts.set_aside(1, "data/member"), 1);
+    fs::remove_dir_all(unknown).expect("it was kept");
+    hosts.until_ready(&[1]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
 }
 

@@ -3,7 +3,7 @@
 use super::{FAST, Hosts};
 
 /// The flag in the advice of a member.
-fn flag_in(advice: &str) -> String {
+pub(super) fn flag_in(advice: &str) -> String {
     let (_, rest) = advice.split_once("with --continue-alone=").expect("the advice has the flag");
     format!("--continue-alone={}", rest.split(';').next().expect("the code"))
 }

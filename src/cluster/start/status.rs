@@ -1,13 +1,15 @@
-//! The state of a member with `auto`, as probes and other members may see it before the server runs.
+//! The last result of the decision, as probes and other members see it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use super::applicant::MAX_CALLERS;
+use super::decision::MAX_CALLERS;
+use super::inputs::StartFlags;
 use super::report::MemberReport;
+use super::survey::caller_in;
 
 const STARTING: &str = "this member is opening its data, or waits for a leader and its data";
 /// An unchanged reason is logged again after this time.
@@ -15,11 +17,12 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// See the module. Cheap to clone. A lock, because the threads that answer differ from the one that decides.
 #[derive(Clone)]
-pub(crate) struct AutoStatus(Arc<Mutex<Shared>>);
+pub(crate) struct StartStatus(Arc<Mutex<Shared>>);
 
 #[derive(Default)]
 struct Shared {
-    report: Option<MemberReport>,
+    is_auto: bool,
+    report: MemberReport,
     reason: Option<String>,
     serves_clients: bool,
     callers: BTreeSet<String>,
@@ -33,18 +36,26 @@ pub(crate) struct WaitLog {
     times: Option<(Instant, Instant)>,
 }
 
-impl AutoStatus {
-    pub fn new() -> Self {
-        Self(Arc::default())
+impl StartStatus {
+    /// Until the directory has been read, the member counts as one that opens its data.
+    pub fn new(flags: &StartFlags) -> Self {
+        let StartFlags { name, urls, service, fixed, .. } = flags.clone();
+        let report = MemberReport { name, urls, service, ..MemberReport::default() };
+        Self(Arc::new(Mutex::new(Shared { is_auto: fixed.is_none(), report, ..Shared::default() })))
     }
 
-    /// `None` until the data directory has been examined.
-    pub fn report(&self) -> Option<MemberReport> {
-        self.0.lock().report.clone()
+    pub fn is_auto(&self) -> bool {
+        self.0.lock().is_auto
+    }
+
+    /// Answers a request with this query.
+    pub fn report(&self, query: Option<&str>) -> MemberReport {
+        self.note_caller(query.and_then(caller_in).into_iter().collect());
+        MemberReport { clock: unix_millis(), ..self.0.lock().report.clone() }
     }
 
     pub fn publish(&self, report: MemberReport) {
-        self.0.lock().report = Some(report);
+        self.0.lock().report = report;
     }
 
     /// Why the member is not ready, as far as the start and the other members tell.
@@ -91,4 +102,11 @@ impl WaitLog {
         (self.reason, self.times) = (reason.to_owned(), Some((since, now)));
         now - since
     }
+}
+
+/// The clock of this host, in milliseconds since 1970.
+pub(crate) fn unix_millis() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |time| time.as_millis().try_into().unwrap_or(u64::MAX))
 }

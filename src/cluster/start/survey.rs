@@ -9,7 +9,9 @@ use http::StatusCode;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::decision::{JoinRequest, Patience, Questions};
 use super::report::{ClusterView, Holding, Leadership, ListedMember, MemberReport, PeerAnswer};
+use super::status::unix_millis;
 use crate::base::ids::{ClusterId, MemberId};
 use crate::cluster::peers::{self, AskError, KnownCluster};
 use crate::config::Url;
@@ -22,6 +24,12 @@ use crate::wire::log::member_change::Kind as Change;
 pub(crate) const REPORT_PATH: &str = "/decklog/report";
 /// Long enough for a resolver that has to ask its second name server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+/// Silent members delay a restart by this time.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
+const SERVING_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time of a restart for hosts that are no members. The running member asks them again.
+const OTHERS_GRACE: Duration = Duration::from_millis(100);
+const CALLER: &str = "caller";
 /// The time for the other answers, once one has a confirmed leader.
 const GRACE: Duration = Duration::from_millis(500);
 const MAX_REPORT_BYTES: usize = 4 << 20;
@@ -29,17 +37,8 @@ const MAX_ADDRESSES: usize = 256;
 const TOO_SLOW: &str = "timed out";
 
 /// Returns an answer for each URL, and for each address of the service. A service without addresses has one, too.
-pub(crate) async fn survey(urls: &BTreeSet<String>, service: Option<&Url>, tls: &Tls) -> Vec<PeerAnswer> {
-    survey_within(ANSWER_TIMEOUT, urls, service, tls).await
-}
-
-/// Like `survey`, with another time for the answers.
-pub(crate) async fn survey_within(
-    time: Duration,
-    urls: &BTreeSet<String>,
-    service: Option<&Url>,
-    tls: &Tls,
-) -> Vec<PeerAnswer> {
+pub(crate) async fn survey(questions: &Questions, service: Option<&Url>, tls: &Tls) -> Vec<PeerAnswer> {
+    let Questions { urls, asks_service, patience, caller } = questions;
     let silent = |place: String, is_of_service, why: &str| PeerAnswer {
         place,
         is_of_service,
@@ -47,7 +46,7 @@ pub(crate) async fn survey_within(
     };
     let mut answers: Vec<_> = urls.iter().map(|url| silent(url.clone(), false, TOO_SLOW)).collect();
     let mut targets: Vec<_> = urls.iter().map(|url| Target::of(url)).collect();
-    if let Some(service) = service {
+    if let Some(service) = service.filter(|_| *asks_service) {
         match addresses(service).await {
             Ok(addresses) => addresses.into_iter().for_each(|url| {
                 // Certificates have the name of the service, because addresses change.
@@ -59,18 +58,38 @@ pub(crate) async fn survey_within(
             Err(why) => answers.push(silent(format!("the name {}", service.host()), true, &why)),
         }
     }
+    let query =
+        |url: &String| form_urlencoded::Serializer::new(String::new()).append_pair(CALLER, url).finish();
+    let path = &caller.as_ref().map_or(REPORT_PATH.to_owned(), |url| format!("{REPORT_PATH}?{}", query(url)));
     let questions = targets.into_iter().zip(answers.clone()).enumerate();
     let mut open: FuturesUnordered<_> = questions
-        .map(|(number, (target, asked))| async move { (number, ask(target, &asked, tls).await) })
+        .map(|(number, (target, asked))| async move { (number, ask(target, path, &asked, tls).await) })
         .collect();
+    let (time, mut awaited) = match patience {
+        Patience::Restart(members) => (RESTART_TIMEOUT, Some(members & urls)),
+        Patience::Serving => (SERVING_TIMEOUT, None),
+        Patience::Full => (ANSWER_TIMEOUT, None),
+    };
     let mut deadline = Instant::now() + time;
-    while let Ok(Some((number, report))) = timeout_at(deadline, open.next()).await {
-        answers[number].report = report;
-        if answers[number].view().is_some_and(ClusterView::is_confirmed) {
+    loop {
+        if awaited.take_if(|members| members.is_empty()).is_some() {
+            deadline = deadline.min(Instant::now() + OTHERS_GRACE);
+        }
+        let Ok(Some((number, report))) = timeout_at(deadline, open.next()).await else { return answers };
+        let answer = &mut answers[number];
+        answer.report = report.map(|report| report.received_at(unix_millis()));
+        if let Some(members) = &mut awaited {
+            members.remove(&answer.place);
+        }
+        if *patience != Patience::Serving && answer.view().is_some_and(ClusterView::is_confirmed) {
             deadline = deadline.min(Instant::now() + GRACE);
         }
     }
-    answers
+}
+
+/// The URL by which a question asks for a question in return.
+pub(super) fn caller_in(query: &str) -> Option<String> {
+    form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == CALLER).map(|(_, url)| url.into_owned())
 }
 
 /// Asks the leader of a view, or each member in turn if the leader is unknown. `own` are the URLs of this process.
@@ -80,7 +99,7 @@ pub(crate) async fn survey_within(
 pub(crate) async fn request_change(
     view: &ClusterView,
     own: &[String],
-    change: Change,
+    request: JoinRequest,
     tls: &Tls,
 ) -> Result<(), AskError> {
     let may_lead =
@@ -89,6 +108,12 @@ pub(crate) async fn request_change(
         |voter: &ListedMember| Member { id: voter.id, peer_ur_ls: voter.urls.clone(), ..Member::default() };
     let members = view.voters().filter(may_lead).map(member).collect();
     let known = KnownCluster { id: ClusterId(view.cluster), members, removed: Vec::new(), begun: Vec::new() };
+    let change = match request {
+        JoinRequest::Add(id) => {
+            Change::Add(Member { id, peer_ur_ls: own.to_vec(), is_learner: true, ..Member::default() })
+        }
+        JoinRequest::Remove(id) => Change::Remove(id),
+    };
     let change = MemberChange { kind: Some(change), ..MemberChange::default() };
     peers::request_change((&known, &own.iter().map(String::as_str).collect()), &change, tls).await
 }
@@ -104,9 +129,14 @@ async fn addresses(service: &Url) -> Result<BTreeSet<String>, String> {
     }
 }
 
-async fn ask(target: Option<Target>, asked: &PeerAnswer, tls: &Tls) -> Result<MemberReport, String> {
+async fn ask(
+    target: Option<Target>,
+    path: &str,
+    asked: &PeerAnswer,
+    tls: &Tls,
+) -> Result<MemberReport, String> {
     let target = target.ok_or("invalid URL")?;
-    let call = async { HttpConnection::open(&target, tls).await?.get(REPORT_PATH, MAX_REPORT_BYTES).await };
+    let call = async { HttpConnection::open(&target, tls).await?.get(path, MAX_REPORT_BYTES).await };
     let answer = call.await.map_err(|error| error.to_string())?;
     match answer.status() {
         StatusCode::OK => serde_json::from_slice(answer.body())
@@ -131,14 +161,11 @@ fn of_earlier_release(url: &str, known: KnownCluster) -> MemberReport {
         removed: ids(known.removed),
         begun: ids(known.begun),
         leader: Leadership::Unknown,
-        size: None,
-        last_entry: (0, 0),
-        founded: None,
+        ..ClusterView::default()
     };
     MemberReport {
-        name: String::new(),
         urls: vec![url.to_owned()],
-        service: None,
-        holds: Holding::Member(view),
+        holds: Holding::Member(Box::new(view)),
+        ..MemberReport::default()
     }
 }

@@ -12,7 +12,7 @@ use crate::backup::{
     described, distance, records, shown_time,
 };
 use crate::base::hex::hex;
-use crate::cluster::auto::BackupContent;
+use crate::cluster::start::BackupContent;
 use crate::config::{BackupLocation, Config, RestoreSource};
 use crate::server;
 use crate::state::etcd_files::{self, Restore};

@@ -1,0 +1,146 @@
+//! Everything that the decision of a start depends on, as plain data.
+
+use std::time::Duration;
+
+use super::notes::StartNotes;
+use super::report::{ClusterView, ListedMember, PeerAnswer};
+
+/// The flags that the decision depends on.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StartFlags {
+    pub name: String,
+    pub urls: Vec<String>,
+    /// The names and URLs of `--initial-cluster`, ordered by name.
+    pub founders: Vec<ListedMember>,
+    pub token: String,
+    pub service: Option<String>,
+    /// `None` with `--initial-cluster-state=auto`.
+    pub fixed: Option<FirstStart>,
+    pub takes_over: bool,
+    /// `--force-new-cluster`.
+    pub forces: bool,
+    /// `--continue-alone`.
+    pub code: Option<String>,
+    /// Set if `--initial-cluster` has other URLs for this member than it advertises.
+    pub contradiction: Option<String>,
+    /// No peer listener takes plain text.
+    pub needs_tls: bool,
+    /// How long a silent learner may keep this member from joining.
+    pub patience: Duration,
+}
+
+/// The meaning of an empty directory without `auto`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FirstStart {
+    New,
+    Existing,
+    Rejoin,
+}
+
+/// The content of the data directory.
+#[derive(Clone, Debug)]
+pub(crate) enum Directory {
+    Empty,
+    /// A restore into it has not finished.
+    Restoring,
+    /// `is_fresh`: no election has followed its restore.
+    Etcd {
+        is_fresh: bool,
+    },
+    /// A take-over has not finished.
+    Importing,
+    /// Opening it fails, and names the cause.
+    Unreadable,
+    Member(Box<OwnMember>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct OwnMember {
+    pub view: ClusterView,
+    pub state: DataState,
+}
+
+/// The source of a member's view of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DataState {
+    /// Only the small files were read. They have the ids, and a list of members that may be a second old.
+    Closed,
+    /// The same, and the raft log is missing.
+    WithoutLog,
+    /// The log and the store were read, as far as they can be.
+    Examined,
+    Running,
+}
+
+/// The space on the volume of the data directory.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DiskRoom {
+    /// The free bytes, and those of the present store. `None` if the file system does not tell.
+    pub bytes: Option<u64>,
+    /// From the oldest.
+    pub aside: Vec<AsideFolder>,
+}
+
+/// A folder with the data of an earlier member.
+#[derive(Clone, Debug)]
+pub(crate) struct AsideFolder {
+    pub member: u64,
+    /// The history that is known to have all its writes.
+    pub covered_by: Option<u64>,
+}
+
+/// The content of `--backup-to`.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum BackupContent {
+    /// There is no such flag, or the backup has no timeline.
+    Nothing,
+    /// The point that the founders restore.
+    Point(String),
+    /// It has data or may have some, and the text says why that is not restored.
+    Obstacle(String),
+}
+
+/// The input of one decision. The directory and its notes are read after the answers have arrived.
+pub(crate) struct StartRound<'a> {
+    pub directory: &'a Directory,
+    pub notes: Option<&'a StartNotes>,
+    pub room: &'a DiskRoom,
+    /// Only after the step `Ask`.
+    pub answers: Option<&'a [PeerAnswer]>,
+    /// `None` if it has not been read lately.
+    pub backup: Option<&'a BackupContent>,
+    /// The last revision of this cluster in the backup, or 0. `None` if it has not been read lately.
+    pub backup_end: Option<i64>,
+    /// The time since the start of this process.
+    pub uptime: Duration,
+    /// Milliseconds since 1970.
+    pub clock: u64,
+    /// A random number other than 0, in case a new id is needed.
+    pub random: u64,
+}
+
+impl StartFlags {
+    /// This member's name and URLs, without an id.
+    pub fn own(&self) -> ListedMember {
+        ListedMember { name: self.name.clone(), urls: self.urls.clone(), ..ListedMember::default() }
+    }
+
+    /// Whether a member has the name and a URL of this one.
+    pub fn names(&self, member: &ListedMember) -> bool {
+        member.name == self.name && member.has_any(&self.urls)
+    }
+
+    pub fn is_founder(&self) -> bool {
+        self.founders.iter().any(|founder| founder.name == self.name)
+    }
+
+    pub fn founder_urls(&self) -> impl Iterator<Item = &String> {
+        self.founders.iter().flat_map(|founder| &founder.urls)
+    }
+}
+
+impl StartRound<'_> {
+    pub fn answers(&self) -> &[PeerAnswer] {
+        self.answers.unwrap_or_default()
+    }
+}

@@ -1,0 +1,139 @@
+//! The facts of the decision that must survive a restart: the file `member/auto.json`. They are lost together with the
+//! data directory. Earlier releases ignore the fields that they do not know. Times are milliseconds since 1970.
+
+use serde::{Deserialize, Serialize};
+
+use super::history::{Force, Lineage, raised_above};
+use super::report::{ClusterView, FoundingPlan, ListedMember};
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StartNotes {
+    /// The id that this member will have. A cluster that lists it has been founded or joined with this directory.
+    pub id: u64,
+    /// The peer URLs that the id was drawn for. A copy of the directory on another host draws its own.
+    #[serde(default)]
+    pub urls: Vec<String>,
+    /// The member of this directory that was removed, until the next one has joined.
+    pub removed: Option<u64>,
+    /// The cluster that was last seen.
+    pub cluster: Option<u64>,
+    /// The peer URLs of its members. Their silence forbids a founding, even if no flag names them.
+    pub seen: Vec<String>,
+    pub founded: Option<FoundingPlan>,
+    #[serde(default)]
+    pub own: MemberRecord,
+}
+
+/// The notes about one member. They count only while the directory holds it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct MemberRecord {
+    pub member: u64,
+    pub lineage: Option<Lineage>,
+    pub last_write: Option<LastWrite>,
+    /// This member serves no client while it is set.
+    pub yielded_to: Option<Rival>,
+    /// Members of other histories that were running while this one had a leader: the history's tag, and the id.
+    pub overruled: Vec<(u64, u64)>,
+    pub offer: Offer,
+    /// A value of `--continue-alone` that will never be valid again.
+    pub spent_code: Option<String>,
+    /// `--force-new-cluster` was refused, so it must not act at a later start that meets only silence.
+    pub was_refused: bool,
+    pub unfinished: Option<Unfinished>,
+}
+
+/// Upper bounds for the last write of a client in the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct LastWrite {
+    /// Term and index.
+    pub entry: (u64, u64),
+    pub time: u64,
+}
+
+/// Another history that has taken the place of this member's.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Rival {
+    pub tag: u64,
+    pub members: Vec<ListedMember>,
+    pub revision: i64,
+    /// It shares no entry with this member's history.
+    pub is_foreign: bool,
+    /// An operator has chosen it. Its clients have seen higher revisions, so its loss does not end the wait.
+    pub is_chosen: bool,
+}
+
+/// The state of this member's code for `--continue-alone`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    /// The end of the log that the other fields are about.
+    pub entry: (u64, u64),
+    /// When the code was first shown.
+    pub since: Option<u64>,
+    /// How often newer data has withdrawn the code. The code depends on this number.
+    pub withdrawals: u64,
+}
+
+/// A step that the next start repeats.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Unfinished {
+    Force,
+    SetAside { covered_by: Option<u64> },
+}
+
+impl StartNotes {
+    /// Whether storing these notes would add anything. An empty record does not.
+    pub fn differs_from(&self, stored: Option<&Self>) -> bool {
+        let mut stored = stored.cloned().unwrap_or_default();
+        if stored.own.member != self.own.member {
+            stored.own = MemberRecord::new(self.own.member, None);
+        }
+        *self != stored
+    }
+}
+
+impl MemberRecord {
+    pub fn new(member: u64, lineage: Option<Lineage>) -> Self {
+        Self { member, lineage, ..Self::default() }
+    }
+
+    /// Keeps the earliest time that is known for an entry, because elections and restarts also touch the log.
+    pub fn note_last_write(&mut self, write: LastWrite) {
+        if self.last_write.is_none_or(|known| known.entry != write.entry) {
+            self.last_write = Some(write);
+        }
+    }
+
+    /// Begins a generation with the data of this view, unless it has begun. Returns its first revision.
+    pub fn begin_force(&mut self, force: Force, own: &ClusterView, clock: u64) -> i64 {
+        let forces = &mut self.lineage.get_or_insert_default().forces;
+        if forces.last().is_some_and(|last| last.id == force.id) {
+            return force.revision;
+        }
+        // The decision does not know the revision of a member without a log.
+        let revision =
+            if force.revision == 0 { 0 } else { force.revision.max(raised_above(own.revision, clock)) };
+        let dropped = own.members.iter().map(|member| member.id).filter(|id| *id != own.own).collect();
+        forces.push(Force { kept: own.last_entry, dropped, revision, ..force });
+        if let Some(rival) = self.yielded_to.take() {
+            self.overrule(rival.tag, &rival.members);
+        }
+        (self.unfinished, self.was_refused) = (Some(Unfinished::Force), false);
+        revision
+    }
+
+    pub fn overrule(&mut self, tag: u64, members: &[ListedMember]) {
+        const MAX_OVERRULED: usize = 64;
+        for entry in members.iter().map(|member| (tag, member.id)) {
+            if !self.overruled.contains(&entry) {
+                self.overruled.push(entry);
+            }
+        }
+        self.overruled.drain(..self.overruled.len().saturating_sub(MAX_OVERRULED));
+    }
+
+    /// The offer for this end of the log.
+    pub fn offer_at(&self, entry: (u64, u64)) -> Offer {
+        if self.offer.entry == entry { self.offer } else { Offer { entry, ..Offer::default() } }
+    }
+}

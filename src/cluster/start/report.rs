@@ -1,0 +1,315 @@
+//! The answer of a member to the question what it holds. It travels as JSON. Later releases may add optional fields.
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::history::{Force, Lineage};
+use super::notes::Rival;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct MemberReport {
+    pub name: String,
+    /// Its peer URLs. A name may resolve to the address of another member, so the asked URL proves nothing.
+    pub urls: Vec<String>,
+    /// Its `--initial-cluster-service`.
+    pub service: Option<String>,
+    pub holds: Holding,
+    /// Random for each start, so that a member recognises its own answer. Earlier releases send no field from here on.
+    #[serde(default)]
+    pub process: u64,
+    /// Milliseconds since 1970, when it answered.
+    #[serde(default)]
+    pub clock: u64,
+    /// Its `--initial-cluster-token`, which may have changed since the founding.
+    pub token: Option<String>,
+    /// The member in its directory, while `holds` is `Unopened`.
+    pub stored: Option<ClusterView>,
+    #[serde(default)]
+    pub standing: Standing,
+    /// Its founders, if its data lacks most of them. It then expects to be in their cluster.
+    #[serde(default)]
+    pub expects: Vec<ListedMember>,
+    /// The URLs in its flags, if it runs and its cluster lists it under others.
+    pub moved_to: Option<Vec<String>>,
+    /// It has a flag that lets it continue alone, and has not decided yet.
+    #[serde(default)]
+    pub may_force: bool,
+}
+
+/// Why a member that is `Unopened` takes no part in elections.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Standing {
+    /// It will, in a moment.
+    #[default]
+    Starting,
+    /// It has yet to receive a snapshot, or cannot read its data.
+    WithoutData,
+    /// Its directory is that of a member with other URLs.
+    Misplaced,
+    Yielded(Rival),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Holding {
+    Nothing {
+        /// A random number, stored before it is told. It becomes the id of the member.
+        id: u64,
+        /// The peer URLs in its `--initial-cluster`, if it is a founder itself.
+        founders: Vec<String>,
+        /// The only cluster that it may found next.
+        plan: Option<FoundingPlan>,
+    },
+    /// It is a member, but has not opened or received its data yet.
+    #[default]
+    Unopened,
+    /// The data of a member that was removed.
+    Removed,
+    Member(Box<ClusterView>),
+}
+
+/// A cluster as one member knows it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ClusterView {
+    pub cluster: u64,
+    /// The id of the member that answers. 0 for etcd and for earlier releases.
+    pub own: u64,
+    pub members: Vec<ListedMember>,
+    pub removed: Vec<u64>,
+    /// The members that it has met. No message of another member has ever counted here.
+    pub begun: Vec<u64>,
+    pub leader: Leadership,
+    pub size: Option<u32>,
+    pub takes_learner: bool,
+    /// The term and the index of the last entry in its log. Zeros until it has read its data.
+    pub last_entry: (u64, u64),
+    /// Set if this member has founded the cluster with `auto`.
+    pub founded: Option<FoundingPlan>,
+    pub lineage: Option<Lineage>,
+    /// 0 if it is unknown, and in a mixed cluster, where it may change.
+    pub incarnation: u64,
+    /// The ids in `begun`, each with its incarnation.
+    pub met: Vec<(u64, u64)>,
+    /// Its whole log was read, and has no other voter. So the view is current without a leader.
+    pub is_alone: bool,
+    pub revision: i64,
+    /// The size of its data.
+    pub bytes: u64,
+    /// Changes its code for `--continue-alone`, unless it is 0.
+    pub code_salt: u64,
+}
+
+/// Ordered by how far a view can be trusted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Leadership {
+    #[default]
+    Absent,
+    /// etcd and earlier releases do not tell.
+    Unknown,
+    /// A majority has confirmed this leader since the question, so the view is current.
+    Confirmed(u64),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListedMember {
+    pub id: u64,
+    /// In a view, it is empty until the member has started.
+    pub name: String,
+    pub urls: Vec<String>,
+    pub is_learner: bool,
+}
+
+/// Everything that decides the first state of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FoundingPlan {
+    /// Ordered by name.
+    pub founders: Vec<ListedMember>,
+    pub token: String,
+    /// The point in the backup that the cluster is restored from.
+    pub point: Option<String>,
+}
+
+/// The result of one question.
+#[derive(Clone, Debug)]
+pub(crate) struct PeerAnswer {
+    /// The peer URL that was asked, or an address of the service.
+    pub place: String,
+    pub is_of_service: bool,
+    pub report: Result<MemberReport, String>,
+}
+
+impl MemberReport {
+    /// The report of a running member with this view. `self` is the last one of the decision, which has its notes.
+    pub fn running(mut self, mut view: ClusterView) -> Self {
+        let stored = self.stored.take().unwrap_or_default();
+        if let Some(own) = view.member(view.own).filter(|_| view.has_data()) {
+            self.moved_to =
+                Some(std::mem::replace(&mut self.urls, own.urls.clone())).filter(|it| !own.has_any(it));
+            let unnamed = view.members.iter_mut().filter(|it| it.id == view.own && it.name.is_empty());
+            unnamed.for_each(|own| own.name.clone_from(&self.name));
+            view.code_salt = if view.last_entry == stored.last_entry { stored.code_salt } else { 0 };
+            (view.lineage, view.founded) = (stored.lineage, stored.founded);
+            match self.standing {
+                Standing::Yielded(_) => self.stored = Some(view),
+                _ => (self.holds, self.standing) = (Holding::Member(Box::new(view)), Standing::default()),
+            }
+        } else if view.removed.contains(&view.own) {
+            self.holds = Holding::Removed;
+        } else {
+            (self.stored, self.standing) = (Some(stored), Standing::WithoutData);
+        }
+        self
+    }
+
+    /// Converts the times of its forces to the clock of the host that receives it, because hosts may disagree.
+    pub fn received_at(mut self, clock: u64) -> Self {
+        let view = match &mut self.holds {
+            Holding::Member(view) => Some(&mut **view),
+            _ => self.stored.as_mut(),
+        };
+        let forces = view.and_then(|view| view.lineage.as_mut()).into_iter().flat_map(|it| &mut it.forces);
+        for time in forces.filter_map(|force| force.shown_at.as_mut()) {
+            *time = time.saturating_add(clock).saturating_sub(self.clock);
+        }
+        self
+    }
+
+    /// The view of a member that runs.
+    pub fn view(&self) -> Option<&ClusterView> {
+        match &self.holds {
+            Holding::Member(view) => Some(view),
+            _ => None,
+        }
+    }
+
+    /// The view of the member in its directory, whether that runs or not.
+    pub fn data(&self) -> Option<&ClusterView> {
+        self.view().or(self.stored.as_ref())
+    }
+
+    /// Whether it serves its data, or is about to.
+    pub fn is_active(&self) -> bool {
+        self.standing == Standing::Starting && self.data().is_some()
+    }
+
+    /// Whether it has data, and cannot tell yet how new that is.
+    pub fn is_opening(&self) -> bool {
+        self.holds == Holding::Unopened
+            && self.standing != Standing::WithoutData
+            && self.stored.as_ref().is_none_or(|view| view.last_entry == (0, 0))
+    }
+}
+
+impl FoundingPlan {
+    /// Covers the random ids of all founders, so two clusters never have one id.
+    pub fn cluster(&self) -> u64 {
+        let ids: Vec<String> = self.founders.iter().map(|founder| format!("{:x}", founder.id)).collect();
+        digest(&format!("{}/{}/{}", ids.join(","), self.point.as_deref().unwrap_or_default(), self.token))
+    }
+}
+
+impl ClusterView {
+    pub fn member(&self, id: u64) -> Option<&ListedMember> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = &ListedMember> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+
+    /// Whether a member has this name and one of these URLs. One that has not started yet fits any name.
+    pub fn lists(&self, wanted: &ListedMember) -> bool {
+        let has_name = |member: &ListedMember| {
+            member.name == wanted.name || member.name.is_empty() || wanted.name.is_empty()
+        };
+        self.members.iter().any(|member| has_name(member) && member.has_any(&wanted.urls))
+    }
+
+    pub fn has_data(&self) -> bool {
+        self.last_entry != (0, 0) && self.member(self.own).is_some()
+    }
+
+    pub fn forces(&self) -> &[Force] {
+        self.lineage.as_ref().map_or(&[], |lineage| &lineage.forces)
+    }
+
+    /// One number for the cluster and its generation.
+    pub fn tag(&self) -> u64 {
+        self.cluster ^ self.forces().last().map_or(0, |force| force.id)
+    }
+
+    /// The token of the founders, if this member knows it.
+    pub fn token(&self) -> Option<&String> {
+        let of_lineage = self.lineage.as_ref().and_then(|lineage| lineage.token.as_ref());
+        of_lineage.or(self.founded.as_ref().map(|plan| &plan.token))
+    }
+
+    /// Whether this member knows the id of the other one with another data directory.
+    pub fn has_met_another(&self, other: &Self) -> bool {
+        let mut known = self.met.iter().copied().chain([(self.own, self.incarnation)]);
+        self.incarnation != 0
+            && other.incarnation != 0
+            && known.any(|(id, incarnation)| id == other.own && incarnation != other.incarnation)
+    }
+
+    pub fn is_confirmed(&self) -> bool {
+        matches!(self.leader, Leadership::Confirmed(_))
+    }
+
+    /// Whether this view has no trace of a member that was added before the question. A current view of the same
+    /// history would list it, or have removed it.
+    pub fn has_forgotten(&self, id: u64) -> bool {
+        (self.is_confirmed() || self.is_alone) && self.member(id).is_none() && !self.removed.contains(&id)
+    }
+
+    /// Whether the cluster has continued without this member.
+    pub fn has_dropped(&self, id: u64) -> bool {
+        self.removed.contains(&id) || self.has_forgotten(id)
+    }
+}
+
+impl ListedMember {
+    /// The scheme does not count, because it differs while a cluster turns TLS on.
+    pub fn has_any(&self, urls: &[String]) -> bool {
+        fn address(url: &str) -> &str {
+            url.strip_prefix("http://").or(url.strip_prefix("https://")).unwrap_or(url)
+        }
+        self.urls.iter().any(|own| urls.iter().any(|url| address(url) == address(own)))
+    }
+
+    /// The name, or else the URLs.
+    pub fn label(&self) -> String {
+        if self.name.is_empty() { self.urls.join(" ") } else { self.name.clone() }
+    }
+}
+
+impl PeerAnswer {
+    pub fn holds(&self) -> Option<&Holding> {
+        self.report.as_ref().ok().map(|report| &report.holds)
+    }
+
+    pub fn view(&self) -> Option<&ClusterView> {
+        self.report.as_ref().ok()?.view()
+    }
+
+    /// See `MemberReport::data`.
+    pub fn data(&self) -> Option<(&MemberReport, &ClusterView)> {
+        let report = self.report.as_ref().ok()?;
+        Some((report, report.data()?))
+    }
+
+    /// Whether the process that has answered advertises a URL of this member.
+    pub fn is_at(&self, member: &ListedMember) -> bool {
+        self.report.as_ref().is_ok_and(|report| member.has_any(&report.urls))
+    }
+
+    /// Whether this member of the cluster has answered, and runs.
+    pub fn is_from(&self, cluster: u64, member: &ListedMember) -> bool {
+        let is_own = |view: &ClusterView| view.own == member.id || (view.own == 0 && self.is_at(member));
+        self.view().is_some_and(|view| view.cluster == cluster && is_own(view))
+    }
+}
+
+pub(super) fn digest(text: &str) -> u64 {
+    u64::from_be_bytes(Sha256::digest(text)[..8].try_into().expect("a digest has 32 bytes"))
+}

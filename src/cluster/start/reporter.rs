@@ -1,0 +1,125 @@
+//! A member's view of its cluster, from its files or from the running stages. Every running member reports, also without
+//! `auto`, so that a cluster can change to it member by member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::report::{ClusterView, Leadership, ListedMember, MemberReport};
+use super::status::StartStatus;
+use crate::base::ids::MemberId;
+use crate::config::InitialMember;
+use crate::pipeline::consensus::Handle;
+use crate::state::members::{Members, Membership};
+use crate::state::mvcc::Reader;
+use crate::storage::datadir::{KnownMembers, MemberIdentity};
+use crate::wire::etcdserverpb::Member;
+
+/// How long a report waits for the confirmation of the leader.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// See the module.
+pub(crate) struct Reporter {
+    pub identity: MemberIdentity,
+    pub known: Arc<KnownMembers>,
+    pub consensus: Handle,
+    pub members: Members,
+    pub reader: Reader,
+    pub max_learners: usize,
+    pub status: StartStatus,
+}
+
+impl Reporter {
+    /// Answers a request with this query.
+    pub async fn report(&self, query: Option<&str>) -> MemberReport {
+        let view = self.own_view().await;
+        self.status.report(query).running(view)
+    }
+
+    pub async fn own_view(&self) -> ClusterView {
+        let (leader, own) = (self.consensus.status().leader, self.identity.member);
+        let is_confirmed = leader != MemberId(0)
+            && self.members.get(own).is_some()
+            && matches!(
+                tokio::time::timeout(CONFIRM_TIMEOUT, self.consensus.read_barrier()).await,
+                Ok(Ok(_))
+            );
+        let (members, stored) = (self.members.now(), stored_view(&self.identity, &self.known));
+        if !members.contains(own) && !members.is_removed(own) {
+            return stored;
+        }
+        ClusterView {
+            leader: if is_confirmed { Leadership::Confirmed(leader.0) } else { Leadership::Absent },
+            takes_learner: members.learners().len() < self.max_learners,
+            last_entry: self.consensus.progress().last_entry(),
+            revision: self.reader.revision().0,
+            bytes: self.reader.sizes().in_use,
+            ..stored.with_members(&members)
+        }
+    }
+
+    /// With `auto`: why this member is not a voter that serves clients.
+    pub fn why_not_ready(&self) -> Option<String> {
+        let reason = self.status.is_auto().then(|| self.status.reason())?;
+        reason.or_else(|| match self.members.get(self.identity.member) {
+            Some(own) if own.is_learner => {
+                Some("this member is a learner, and will vote when it is in sync".to_owned())
+            }
+            Some(_) => None,
+            None => Some("this member was removed".to_owned()),
+        })
+    }
+
+    pub fn has_leader(&self) -> bool {
+        self.consensus.status().leader != MemberId(0)
+    }
+
+    /// Whether this member has its data, a leader, and a link to every other member.
+    pub fn is_settled(&self) -> bool {
+        let (members, own) = (self.members.now(), self.identity.member);
+        let is_linked =
+            |id| MemberId(id) == own || self.consensus.progress().connections.since(MemberId(id)).is_some();
+        self.has_leader()
+            && members.contains(own)
+            && members.voters().into_iter().chain(members.learners()).all(is_linked)
+    }
+}
+
+/// The view in the small files of a data directory.
+pub(crate) fn stored_view(identity: &MemberIdentity, known: &KnownMembers) -> ClusterView {
+    let members = known.members().unwrap_or_else(|| identity.members.clone());
+    let met = known.incarnations();
+    ClusterView {
+        cluster: identity.cluster.0,
+        own: identity.member.0,
+        members: members.into_iter().map(ListedMember::from).collect(),
+        incarnation: identity.incarnation.0,
+        begun: met.iter().map(|(id, _)| *id).collect(),
+        met,
+        ..ClusterView::default()
+    }
+}
+
+impl ClusterView {
+    pub fn with_members(self, members: &Membership) -> Self {
+        Self {
+            members: members.list().into_iter().map(ListedMember::from).collect(),
+            removed: members.removed().map(|id| id.0).collect(),
+            size: members.wanted_size(),
+            incarnation: if members.mixed().is_some() { 0 } else { self.incarnation },
+            ..self
+        }
+    }
+}
+
+impl From<Member> for ListedMember {
+    fn from(Member { id, name, peer_ur_ls: mut urls, is_learner, .. }: Member) -> Self {
+        urls.sort_unstable();
+        Self { id, name, urls, is_learner }
+    }
+}
+
+impl From<InitialMember> for ListedMember {
+    fn from(InitialMember { id, name, peer_urls }: InitialMember) -> Self {
+        Self { id: id.0, name, urls: peer_urls, is_learner: false }
+    }
+}

@@ -1,0 +1,240 @@
+//! A seeded simulation of the real decision, and of the real choice in a backup. Each question, decision and step of a
+//! process is an event of its own, and opening data takes seconds. `faults` has the failures and the mistakes that come
+//! between them, `promises` the checks, and `operator` ends each wait by the words of its message.
+//!
+//! `DECKLOG_AUTO_RUNS` and `DECKLOG_AUTO_SEED` set the number of runs and the first seed. A single run prints its events.
+
+mod backup;
+mod faults;
+mod operator;
+mod process;
+mod promises;
+mod raft;
+mod replica;
+mod rules;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::inputs::AsideFolder;
+use super::notes::StartNotes;
+use process::SimulatedProcess;
+use replica::Replica;
+
+/// Production has up to five hosts. The last one is for a second cluster.
+const HOSTS: usize = 6;
+const SPARE: usize = HOSTS - 1;
+const DEFAULT_RUNS: u64 = 100;
+/// With this many runs, each kind of event must have happened.
+const RUNS_FOR_COVERAGE: u64 = 2000;
+const KINDS_OF_EVENTS: usize = 27;
+/// All times are milliseconds. An election timeout is a second.
+const TICK: u64 = 100;
+const SECOND: u64 = 1000;
+const TIME_WITH_FAULTS: u64 = 60 * SECOND;
+
+/// The faults of a run.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Day {
+    /// Restarts, cuts, a lost minority, and changes of the size.
+    Ordinary,
+    /// Mistakes on one host of a healthy cluster.
+    Strangers,
+    /// All of these on all hosts, lost majorities, forces and restores.
+    Disasters,
+}
+
+#[derive(Clone, Default)]
+struct Volume {
+    notes: Option<StartNotes>,
+    data: Option<Replica>,
+    aside: Vec<(AsideFolder, Replica)>,
+}
+
+/// A second cluster, which has taken the address of a host.
+#[derive(Clone, Copy)]
+struct Guest {
+    has_same_name: bool,
+    has_same_token: bool,
+    uses_backup: bool,
+}
+
+#[derive(Default)]
+struct SimulatedHost {
+    process: Option<Box<SimulatedProcess>>,
+    volume: Volume,
+    mounted_at: u64,
+    /// Its own volume, while it has another one.
+    shelved: Option<Volume>,
+    /// When the shelved volume is mounted under the waiting process.
+    late_until: Option<u64>,
+    down_until: u64,
+    address: usize,
+    clock_offset: u64,
+    guest: Option<Guest>,
+}
+
+struct World {
+    random: SmallRng,
+    day: Day,
+    now: u64,
+    hosts: [SimulatedHost; HOSTS],
+    /// The hosts of production that exist. The others keep their volumes.
+    replicas: usize,
+    /// The size that the operator is changing to.
+    target: usize,
+    has_service: bool,
+    /// `--initial-cluster` always names only the first host.
+    has_lone_founder: bool,
+    has_faults: bool,
+    cuts: BTreeSet<(usize, usize)>,
+    /// `--continue-alone` of all hosts.
+    code: Option<String>,
+    /// A host, and an earlier copy of its volume.
+    old_copy: Option<(usize, Volume)>,
+    backup: Option<backup::SimulatedBackup>,
+    facts: promises::Facts,
+    coverage: BTreeMap<&'static str, u64>,
+    prints: bool,
+}
+
+fn url(address: usize) -> String {
+    format!("http://h{address}:1")
+}
+
+#[test]
+fn one_cluster_keeps_its_promises() {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let first = number("DECKLOG_AUTO_SEED").unwrap_or_else(rand::random);
+    let runs = number("DECKLOG_AUTO_RUNS").unwrap_or(DEFAULT_RUNS);
+    let mut coverage = BTreeMap::new();
+    for seed in (0..runs).map(|run| first.wrapping_add(run)) {
+        let run = std::panic::catch_unwind(|| World { prints: runs == 1, ..World::new(seed) }.run());
+        let counts = run.unwrap_or_else(|_printed| panic!("DECKLOG_AUTO_RUNS=1 DECKLOG_AUTO_SEED={seed}"));
+        counts.into_iter().for_each(|(event, count)| *coverage.entry(event).or_insert(0) += count);
+    }
+    let summary = format!("DECKLOG_AUTO_RUNS={runs} DECKLOG_AUTO_SEED={first}: {coverage:?}\n");
+    std::io::stderr().write_all(summary.as_bytes()).expect("stderr is open");
+    assert!(runs < RUNS_FOR_COVERAGE || coverage.len() >= KINDS_OF_EVENTS, "some events never happened");
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let day = *[Day::Ordinary, Day::Strangers].get(random.random_range(0..6)).unwrap_or(&Day::Disasters);
+        let replicas = [1, 3, 3, 3, 5][random.random_range(usize::from(day == Day::Strangers)..5)];
+        let has_lone_founder = random.random_ratio(1, 4);
+        // The clocks are up to a day apart.
+        let host = |address| {
+            let clock_offset = 1_800_000_000_000 + random.random_range(0..86_400_000);
+            SimulatedHost { address, clock_offset, ..SimulatedHost::default() }
+        };
+        Self {
+            hosts: std::array::from_fn(host),
+            has_service: (has_lone_founder && day != Day::Disasters) || random.random(),
+            backup: (day == Day::Disasters && random.random()).then(Default::default),
+            random,
+            day,
+            now: 0,
+            replicas,
+            target: replicas,
+            has_lone_founder,
+            has_faults: true,
+            cuts: BTreeSet::new(),
+            code: None,
+            old_copy: None,
+            facts: promises::Facts::default(),
+            coverage: BTreeMap::new(),
+            prints: false,
+        }
+    }
+
+    fn run(mut self) -> BTreeMap<&'static str, u64> {
+        if self.day == Day::Strangers || self.random.random_ratio(3, 4) {
+            assert!(self.becomes_complete(120 * SECOND), "promise 7: no founding: {}", self.describe());
+        }
+        let (ticks_per_fault, end) = (self.random.random_range(10..90), self.now + TIME_WITH_FAULTS);
+        while self.now < end {
+            if self.random.random_ratio(1, ticks_per_fault) {
+                self.inject_fault();
+            }
+            self.tick();
+        }
+        self.end_faults();
+        if self.day == Day::Ordinary && self.majority_survives(None) {
+            assert!(
+                self.becomes_complete(180 * SECOND),
+                "promise 7: an operator is needed: {}",
+                self.describe()
+            );
+        } else {
+            self.follow_advice();
+        }
+        self.coverage
+    }
+
+    fn tick(&mut self) {
+        self.now += TICK;
+        let first = self.random.random_range(0..HOSTS);
+        for host in (first..HOSTS).chain(0..first) {
+            self.mount_if_due(host);
+            self.step_process(host);
+            self.step_raft(host);
+        }
+        if self.now.is_multiple_of(SECOND / 2) {
+            self.check_one_history();
+        }
+    }
+
+    fn becomes_complete(&mut self, time: u64) -> bool {
+        (0..time / TICK).any(|_| {
+            self.tick();
+            self.is_complete()
+        })
+    }
+
+    /// Whether all hosts of production vote in one cluster, and are in sync.
+    fn is_complete(&self) -> bool {
+        let is_complete = |host| {
+            self.running(host).is_some_and(|own| own.is_voter() && own.voters().count() >= self.target)
+                && self.confirmed_leader(host).is_some_and(|leader| self.leader_of(0) == Some(leader))
+        };
+        self.replicas == self.target && (0..self.target).all(is_complete)
+    }
+
+    fn count(&mut self, event: &'static str, host: usize) {
+        *self.coverage.entry(event).or_default() += 1;
+        self.print(host, format_args!("{event}"));
+    }
+
+    fn print(&self, host: usize, event: std::fmt::Arguments<'_>) {
+        if self.prints {
+            println!("{} {host}: {event}", self.now);
+        }
+    }
+
+    fn new_id(&mut self) -> u64 {
+        self.random.random_range(1..=u64::MAX)
+    }
+
+    fn clock(&self, host: usize) -> u64 {
+        self.now + self.hosts[host].clock_offset
+    }
+
+    fn reaches(&self, one: usize, other: usize) -> bool {
+        one == other || !self.cuts.contains(&(one.min(other), one.max(other)))
+    }
+
+    fn describe(&self) -> String {
+        let line = |(number, host): (usize, &SimulatedHost)| {
+            let state = host.process.as_ref().map(|it| (it.is_running, self.leader_of(number), &it.reason));
+            format!("\n{number}: {:?} {state:?}", host.volume.data.as_ref().map(Replica::describe))
+        };
+        let hosts: String = self.hosts.iter().enumerate().map(line).collect();
+        let flags = (self.day, self.has_lone_founder, self.has_service);
+        format!("at {}, {flags:?}, {} of {} hosts exist:{hosts}", self.now, self.replicas, self.target)
+    }
+}

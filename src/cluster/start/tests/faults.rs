@@ -1,0 +1,239 @@
+//! The failures of the simulation, and the mistakes of its operator.
+
+use rand::Rng;
+
+use super::replica::{Entry, Replica, Seat, Truth};
+use super::{Day, Guest, HOSTS, SECOND, SPARE, Volume, World};
+use crate::cluster::start::decision::NextStep;
+
+/// The only host with mistakes on a day of strangers.
+pub(super) const VICTIM: usize = 2;
+
+impl World {
+    pub fn inject_fault(&mut self) {
+        let [host, other] = [(); 2].map(|()| self.random.random_range(0..self.replicas));
+        match (self.day, self.random.random_range(0..10)) {
+            (Day::Strangers, 0..=2) => self.cut_or_heal(VICTIM, VICTIM),
+            (Day::Strangers, _) => self.mistake(VICTIM, other),
+            (Day::Ordinary, _) | (Day::Disasters, 0..=2) => self.failure(host, other),
+            (Day::Disasters, 3) => self.mistake(host, other),
+            (Day::Disasters, 4..=6) if self.use_a_code() => {}
+            (Day::Disasters, _) => self.disaster(host, other),
+        }
+    }
+
+    pub fn end_faults(&mut self) {
+        (self.has_faults, self.facts.disturbed_at) = (false, self.now);
+        self.cuts.clear();
+        for host in 0..HOSTS {
+            self.hosts[host].down_until = 0;
+            if self.hosts[host].guest.is_some() || self.hosts[host].late_until.is_some() {
+                self.return_volume(host);
+            }
+        }
+    }
+
+    fn failure(&mut self, host: usize, other: usize) {
+        match self.random.random_range(0..9) {
+            0 | 1 if self.day != Day::Ordinary || self.majority_survives(Some(host)) => {
+                self.count("lost volumes", host);
+                self.mount(host, Volume::default());
+            }
+            2 | 3 => self.take_down(host, 5),
+            4 => (0..HOSTS).for_each(|host| self.stop(host)),
+            5..=7 => self.cut_or_heal(host, other),
+            8 if self.leader_of(host).is_some() => self.target = [1, 3, 5][self.random.random_range(0..3)],
+            _ => {}
+        }
+    }
+
+    fn cut_or_heal(&mut self, host: usize, other: usize) {
+        self.facts.disturbed_at = self.now;
+        if self.cuts.is_empty() || self.random.random_ratio(1, 4) {
+            let others = (0..HOSTS).filter(|it| *it == other || host == other);
+            self.cuts.extend(others.map(|other| (host.min(other), host.max(other))));
+        } else {
+            self.cuts.clear();
+        }
+        self.print(host, format_args!("cuts {:?}", self.cuts));
+    }
+
+    fn take_down(&mut self, host: usize, max_seconds: u64) {
+        self.stop(host);
+        self.hosts[host].down_until = self.now + self.random.random_range(0..max_seconds * SECOND);
+        self.print(host, format_args!("is down"));
+    }
+
+    fn mistake(&mut self, host: usize, other: usize) {
+        if self.hosts[host].shelved.is_some() {
+            return self.return_volume(host);
+        }
+        match self.random.random_range(0..5) {
+            0 if host != other => {
+                self.count("clones", host);
+                let clone = self.copy_of(other);
+                self.mount_instead(host, clone);
+            }
+            1 => {
+                self.count("volumes of another cluster", host);
+                let (address, name) =
+                    if self.random.random() { (self.hosts[host].address, host) } else { (SPARE, SPARE) };
+                let volume = self.single_member(address, name, &[]);
+                self.mount_instead(host, volume);
+            }
+            2 => {
+                self.count("reused addresses", host);
+                self.mount_instead(host, Volume::default());
+                let (has_same_name, has_same_token) =
+                    [(true, false), (false, true), (false, false)][other % 3];
+                self.hosts[host].guest = Some(Guest { has_same_name, has_same_token, uses_backup: false });
+            }
+            3 => self.mount_late(host),
+            _ => self.roll_back(host),
+        }
+    }
+
+    fn disaster(&mut self, host: usize, other: usize) {
+        let others: Vec<_> = (0..self.replicas).filter(|it| *it != host).collect();
+        match self.random.random_range(0..14) {
+            0..=4 => {
+                self.count("lost majorities", host);
+                for other in others {
+                    self.take_down(other, 40);
+                    if self.random.random_ratio(1, 5) {
+                        self.mount(other, Volume::default());
+                    }
+                }
+            }
+            5 | 6 => self.cut_or_heal(host, host),
+            7 | 8 => {
+                self.count("losses of all other volumes", host);
+                others.into_iter().for_each(|other| drop(self.mount(other, Volume::default())));
+                (0..self.replicas).for_each(|other| self.take_down(other, 10));
+                if self.random.random() {
+                    self.mount_late(host)
+                } else {
+                    drop(self.mount(host, Volume::default()))
+                }
+            }
+            9 if self.hosts[host].guest.is_none() => {
+                self.count("snapshots restored on one host", host);
+                let writes: Vec<_> =
+                    self.hosts[host].volume.data.iter().flat_map(Replica::writes).map(Entry::Write).collect();
+                let volume = self.single_member(self.hosts[host].address, host, &writes);
+                self.mount(host, volume);
+                others.into_iter().for_each(|other| self.take_down(other, 10));
+            }
+            10 if host != other && [host, other].iter().all(|it| self.hosts[*it].shelved.is_none()) => {
+                self.count("swapped volumes", host);
+                let [one, two] = [host, other].map(|it| self.hosts[it].volume.clone());
+                self.mount(host, two);
+                self.mount(other, one);
+            }
+            11 if self.is_complete() && self.replicas > 1 => {
+                self.count("changed addresses", host);
+                (0..self.replicas)
+                    .filter(|it| *it == host || host == other)
+                    .for_each(|it| self.hosts[it].address += HOSTS);
+                (0..HOSTS).for_each(|host| self.stop(host));
+            }
+            _ if self.backup.is_some() => {
+                self.count("drills", SPARE);
+                self.mount(SPARE, Volume::default());
+                self.hosts[SPARE].guest =
+                    Some(Guest { has_same_name: false, has_same_token: true, uses_backup: true });
+            }
+            _ => self.roll_back(host),
+        }
+    }
+
+    /// Copies a volume, or puts the copy back. Raft survives that only while all others have the whole log.
+    fn roll_back(&mut self, host: usize) {
+        match self.old_copy.take() {
+            None => self.old_copy = Some((host, self.copy_of(host))).filter(|it| it.1.data.is_some()),
+            Some((host, copy)) if self.is_complete() && self.replicas > 1 => {
+                self.count("volumes rolled back", host);
+                self.mount(host, copy);
+            }
+            copy => self.old_copy = copy,
+        }
+    }
+
+    /// The copy of a lone voter cannot know that it repeats revisions, until it meets the original.
+    fn copy_of(&mut self, host: usize) -> Volume {
+        let mut copy = self.hosts[host].volume.clone();
+        if let Some(data) = copy.data.as_mut().filter(|data| data.voters().eq([data.id])) {
+            (data.truth.era, data.truth.line) = (self.new_id(), self.new_id());
+        }
+        copy
+    }
+
+    /// A directory from `snapshot restore`, which has no notes.
+    fn single_member(&mut self, address: usize, name: usize, writes: &[Entry]) -> Volume {
+        let [cluster, id, incarnation] = [(); 3].map(|()| self.new_id());
+        let remembered = vec![Seat { id, address, name: Some(name), is_learner: false }];
+        let truth = Truth { era: cluster, line: cluster, ..Truth::default() };
+        let mut data = Replica {
+            cluster,
+            id,
+            incarnation,
+            remembered,
+            truth,
+            written_at: self.now,
+            ..Replica::default()
+        };
+        data.found(writes);
+        Volume { data: Some(data), ..Volume::default() }
+    }
+
+    pub fn mount(&mut self, host: usize, volume: Volume) -> Volume {
+        self.stop(host);
+        self.hosts[host].mounted_at = self.now;
+        std::mem::replace(&mut self.hosts[host].volume, volume)
+    }
+
+    fn mount_instead(&mut self, host: usize, volume: Volume) {
+        let own = self.mount(host, volume);
+        self.hosts[host].shelved.get_or_insert(own);
+    }
+
+    pub fn return_volume(&mut self, host: usize) {
+        self.print(host, format_args!("gets its own volume"));
+        let own = self.hosts[host].shelved.take().unwrap_or_default();
+        self.mount(host, own);
+        (self.hosts[host].guest, self.hosts[host].late_until) = (None, None);
+    }
+
+    fn mount_late(&mut self, host: usize) {
+        if self.hosts[host].shelved.is_none() {
+            self.count("late volumes", host);
+            self.mount_instead(host, Volume::default());
+            self.hosts[host].late_until = Some(self.now + self.random.random_range(0..10 * SECOND));
+        }
+    }
+
+    /// A process that has become a member meanwhile is restarted.
+    pub fn mount_if_due(&mut self, host: usize) {
+        if self.hosts[host].late_until.is_some_and(|time| time <= self.now) {
+            let is_empty = self.hosts[host].volume.data.is_none();
+            let waiting = self.hosts[host]
+                .process
+                .take()
+                .filter(|it| matches!(it.step, NextStep::Wait(_) | NextStep::Ask(_)));
+            self.return_volume(host);
+            self.hosts[host].process = waiting.filter(|_| is_empty);
+        }
+    }
+
+    /// Whether a majority has its directory without this host. A member that has not applied the last change still
+    /// needs a majority of the voters before it, and a removed one may have stopped.
+    pub fn majority_survives(&self, without: Option<usize>) -> bool {
+        let all =
+            || self.hosts.iter().enumerate().filter_map(|(host, it)| Some((host, it.volume.data.as_ref()?)));
+        let Some((_, last)) = all().max_by_key(|(_, data)| data.commit) else { return without.is_none() };
+        let left =
+            || all().filter(|(host, data)| Some(*host) != without && last.voters().any(|id| id == data.id));
+        let is_left = |id| left().any(|(_, data)| data.id == id);
+        last.is_majority(is_left) && left().all(|(_, data)| data.is_majority(is_left))
+    }
+}

@@ -1,0 +1,157 @@
+//! The operator of the simulation. He knows only the messages, and does what they say.
+
+use rand::Rng;
+use rand::seq::{IndexedRandom, SliceRandom};
+
+use super::replica::{Entry, number_in};
+use super::{HOSTS, SECOND, Volume, World};
+
+/// The operator waits this long after each step, and gives up after this many.
+const PAUSE: u64 = 12 * SECOND;
+const MAX_STEPS: usize = 30;
+
+/// The text after each such prefix, up to the end of the word.
+fn words_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
+    text.split(prefix).skip(1).filter_map(|rest| rest.split([';', ' ']).next()).collect()
+}
+
+impl World {
+    pub fn follow_advice(&mut self) {
+        for _ in 0..MAX_STEPS {
+            if self.becomes_complete(PAUSE) {
+                return;
+            }
+            let mut reasons = self.reasons();
+            reasons.shuffle(&mut self.random);
+            let remedies = [Self::repair, Self::accept_loss, Self::give_up_data];
+            let has_acted =
+                remedies.iter().any(|remedy| reasons.iter().any(|(host, text)| remedy(self, *host, text)));
+            if !has_acted {
+                self.print(0, format_args!("no message has a remedy"));
+            }
+        }
+        panic!("promise 6: the advice does not help {}", self.describe());
+    }
+
+    /// Sets any code on all hosts, without a look at the missing members. It may be long outdated when it is used.
+    pub fn use_a_code(&mut self) -> bool {
+        let reasons = self.reasons();
+        let codes: Vec<_> =
+            reasons.iter().flat_map(|(_, text)| words_after(text, "--continue-alone=")).collect();
+        let Some(code) = codes.choose(&mut self.random) else { return false };
+        let survivor = self.set_code(code);
+        match self.random.random_range(0..4) {
+            0 => self.count("codes left for later", survivor),
+            1 => {
+                self.count("joint starts with a code", survivor);
+                self.hosts.iter_mut().for_each(|host| (host.process, host.down_until) = (None, 0));
+            }
+            _ => self.stop(survivor),
+        }
+        true
+    }
+
+    fn reasons(&self) -> Vec<(usize, String)> {
+        let reason = |host: usize| self.hosts[host].process.as_ref()?.reason.clone().map(|text| (host, text));
+        (0..self.replicas).filter(|host| self.hosts[*host].guest.is_none()).filter_map(reason).collect()
+    }
+
+    fn set_code(&mut self, code: &str) -> usize {
+        self.print(0, format_args!("the code is {code}"));
+        self.code = Some(code.to_owned());
+        self.facts.codes.insert(code.to_owned(), self.now);
+        number_in(code).expect("a code has a name") % 100
+    }
+
+    /// The remedies that lose nothing.
+    fn repair(&mut self, host: usize, text: &str) -> bool {
+        let leader = (0..HOSTS).find_map(|it| self.leader_of(it));
+        let id = |command| words_after(text, command).first().and_then(|id| u64::from_str_radix(id, 16).ok());
+        let is_listed = |id: &u64| leader.and_then(|it| self.running(it)?.seat(*id)).is_some();
+        let holder = self.hosts[host]
+            .volume
+            .data
+            .as_ref()
+            .and_then(|own| own.remembered.iter().find(|it| it.id == own.id));
+        let home = holder.map(|seat| seat.address % HOSTS).filter(|home| *home != host);
+        if home.is_some() && text.contains("volume") && self.hosts[host].shelved.is_some() {
+            self.count("volumes returned", host);
+            self.return_volume(host);
+        } else if let Some(home) = home.filter(|it| *it < self.replicas && text.contains("its own volume"))
+            && self.reasons().iter().any(|(at, text)| *at == home && text.contains("its own volume"))
+        {
+            let own = self.mount(host, Volume::default());
+            let other = self.mount(home, own);
+            self.mount(host, other);
+        } else if let Some((id, leader)) =
+            id("member update ").filter(is_listed).filter(|_| home.is_none() && holder.is_some()).zip(leader)
+            && self.data(leader).seats.clone().iter().all(|seat| seat.address != self.hosts[host].address)
+        {
+            self.count("addresses updated", host);
+            self.propose(leader, Entry::Move(id, self.hosts[host].address));
+        } else if let Some((id, leader)) = id("member remove ").zip(leader) {
+            self.propose(leader, Entry::Remove(id));
+        } else if let Some(own) =
+            self.running(0).filter(|it| it.seats.len() == 1 && it.seats[0].address != self.hosts[0].address)
+            && text.contains("that member's URL with etcdctl member update")
+        {
+            self.propose(0, Entry::Move(own.id, self.hosts[0].address));
+        } else if text.contains("has another --initial-cluster;") {
+            (0..HOSTS).for_each(|host| self.stop(host));
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn accept_loss(&mut self, host: usize, text: &str) -> bool {
+        if let Some(code) = words_after(text, "--continue-alone=").first() {
+            let survivor = self.set_code(code);
+            self.stop(survivor);
+        } else if let Some(code) = words_after(text, "--accept-restore=").choose(&mut self.random) {
+            self.count("points accepted", host);
+            self.backup.as_mut().expect("a point is in a backup").code = Some((*code).to_owned());
+        } else if text.contains("To keep this side") && self.random.random() {
+            self.count("waiting sides kept", host);
+            let line = |host: usize| self.hosts[host].volume.data.as_ref().map(|it| it.truth.line);
+            let names = text.split("(of ").nth(1).and_then(|rest| rest.split(')').next()).unwrap_or_default();
+            let others = names
+                .split(", ")
+                .filter_map(number_in)
+                .map(|it| it % 100 % HOSTS)
+                .filter(|it| line(*it) != line(host));
+            for other in others.collect::<Vec<_>>() {
+                self.mount(other, Volume::default());
+            }
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn empty_one_cluster(&mut self, text: &str) -> bool {
+        let Some(names) = text.split("and one with ").nth(1).and_then(|rest| rest.split('.').next()) else {
+            return false;
+        };
+        for host in names.split(", ").filter_map(number_in) {
+            self.mount(host % 100 % HOSTS, Volume::default());
+        }
+        true
+    }
+
+    fn give_up_data(&mut self, host: usize, text: &str) -> bool {
+        let says_so = ["move its data away", "empty this member's data", "this member with an empty data"];
+        let emptied = match words_after(text, " at http://").choose(&mut self.random) {
+            _ if says_so.iter().any(|words| text.contains(words)) => host,
+            Some(url) if text.contains("To give one up with its data") => {
+                number_in(url).expect("a number") % HOSTS
+            }
+            _ => return self.empty_one_cluster(text),
+        };
+        self.count("directories emptied", emptied);
+        self.mount(emptied, Volume::default());
+        // The list of a waiting founder may name a host that a resize has dropped.
+        self.stop(host);
+        true
+    }
+}

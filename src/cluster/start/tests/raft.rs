@@ -1,0 +1,248 @@
+//! The running members of the simulation: links, elections, replication, and the changes of members.
+
+use rand::Rng;
+
+use super::replica::{Entry, Replica, Seat};
+use super::{Day, HOSTS, SECOND, SPARE, World, url};
+use crate::cluster::start::decision::JoinRequest;
+use crate::cluster::start::report::{ClusterView, Leadership};
+
+impl World {
+    pub fn running(&self, host: usize) -> Option<&Replica> {
+        self.hosts[host]
+            .process
+            .as_ref()
+            .filter(|it| it.is_running)
+            .and(self.hosts[host].volume.data.as_ref())
+    }
+
+    pub fn data(&mut self, host: usize) -> &mut Replica {
+        self.hosts[host].volume.data.as_mut().expect("the host has data")
+    }
+
+    pub fn host_at(&self, address: usize) -> Option<usize> {
+        Some(address % HOSTS).filter(|host| self.hosts[*host].address == address)
+    }
+
+    /// The host of the member in a seat, if it accepts this one.
+    pub fn link(&self, host: usize, seat: &Seat) -> Option<usize> {
+        let own = self.running(host)?;
+        if seat.id == own.id {
+            return Some(host);
+        }
+        let to = self.host_at(seat.address).filter(|to| self.reaches(host, *to))?;
+        let (other, process) = (self.running(to)?, self.hosts[to].process.as_ref()?);
+        let can_answer = match other.seat(own.id) {
+            Some(known) => known.address == self.hosts[host].address,
+            None => other.commit == 0 || process.decider.trusted().contains(&own.id),
+        };
+        let knows_another =
+            |one: &Replica, two: &Replica| one.met.iter().any(|it| it.0 == two.id && it.1 != two.incarnation);
+        if knows_another(own, other) || knows_another(other, own) {
+            assert_ne!(self.day, Day::Ordinary, "an id that may have voted is used again");
+            return None;
+        }
+        (other.cluster == own.cluster
+            && other.id == seat.id
+            && can_answer
+            && !other.removed.contains(&own.id))
+        .then_some(to)
+    }
+
+    fn linked(&self, host: usize) -> impl Iterator<Item = (usize, &Replica)> {
+        let seats = self.running(host).into_iter().flat_map(|own| &own.seats);
+        seats.filter_map(move |seat| self.link(host, seat)).filter_map(|to| Some((to, self.running(to)?)))
+    }
+
+    /// The leader that this member follows, if a majority confirms it.
+    pub fn leader_of(&self, host: usize) -> Option<usize> {
+        let follows = |host: usize| self.hosts[host].process.as_ref()?.leader;
+        let leader = follows(host).filter(|leader| follows(*leader) == Some(*leader))?;
+        let own = self.running(leader)?;
+        let is_follower = |id| {
+            let to = own.seat(id).and_then(|seat| self.link(leader, seat));
+            to.is_some_and(|to| follows(to) == Some(leader))
+        };
+        (own.log[own.commit - 1].0 == own.term
+            && is_follower(self.running(host)?.id)
+            && own.is_majority(is_follower))
+        .then_some(leader)
+    }
+
+    /// The same, if this member has applied all that the leader has.
+    pub fn confirmed_leader(&self, host: usize) -> Option<usize> {
+        let commit = |host| self.running(host).map(|own| own.commit);
+        self.leader_of(host).filter(|leader| commit(*leader) == commit(host))
+    }
+
+    pub fn running_view(&self, host: usize) -> Option<ClusterView> {
+        let leader = self.confirmed_leader(host).and_then(|leader| self.running(leader));
+        let leader = leader.map_or(Leadership::Absent, |leader| Leadership::Confirmed(leader.id));
+        Some(ClusterView { leader, ..self.running(host)?.open_view() })
+    }
+
+    pub fn step_raft(&mut self, host: usize) {
+        let Some(own) = self.running(host) else { return };
+        let (id, seat) = (own.id, own.seat(own.id).copied());
+        if own.removed.contains(&id) {
+            let (view, id) = (own.closed_view(), self.new_id());
+            self.hosts[host].volume.notes.get_or_insert_default().note_removal(&view, id);
+            return self.stop(host);
+        }
+        if self.now.is_multiple_of(SECOND) {
+            self.call_missing_members(host);
+        }
+        if self.process(host).leader == Some(host) {
+            self.lead(host);
+        }
+        let Some(seat) = seat.filter(|_| self.random.random_ratio(1, 5)) else { return };
+        let Some(leader) = self.leader_of(host) else { return self.campaign(host) };
+        self.data(host).remembered = self.data(host).seats.clone();
+        let name = self.name_of(host);
+        if seat.name != Some(name) {
+            self.propose(leader, Entry::Announce(id, name));
+        } else if seat.is_learner && self.data(leader).size.is_none_or(|size| name < size) {
+            self.propose(leader, Entry::Promote(id));
+        } else if leader == host && self.hosts[host].guest.is_none() {
+            self.resize(host);
+        }
+    }
+
+    fn call_missing_members(&mut self, host: usize) {
+        let own = self.running(host).expect("the member runs");
+        let missing = own.seats.iter().filter(|seat| self.link(host, seat).is_none());
+        let called =
+            missing.filter_map(|seat| self.host_at(seat.address)).filter(|to| self.reaches(host, *to));
+        let address = own.seat(own.id).map(|seat| seat.address);
+        for to in called.collect::<Vec<_>>() {
+            self.hosts[to].process.iter_mut().for_each(|process| process.callers.extend(address.map(url)));
+        }
+    }
+
+    fn campaign(&mut self, host: usize) {
+        let own = self.running(host).expect("the member runs");
+        let voters: Vec<_> =
+            self.linked(host).filter(|(_, other)| other.last_entry() <= own.last_entry()).collect();
+        let has_leader = |voter| self.leader_of(voter).is_some() && self.leader_of(host).is_none();
+        if !own.is_voter()
+            || !own.is_majority(|id| voters.iter().any(|(at, it)| it.id == id && !has_leader(*at)))
+        {
+            return;
+        }
+        let term = 1 + voters.iter().map(|(_, voter)| voter.term).max().unwrap_or_default();
+        for voter in voters.into_iter().map(|(voter, _)| voter).collect::<Vec<_>>() {
+            self.meet(host, voter);
+            (self.data(voter).term, self.process(voter).leader) = (term, None);
+        }
+        self.process(host).leader = Some(host);
+        let mark = self.new_id();
+        self.append(host, Entry::Mark(mark));
+        self.lead(host);
+    }
+
+    fn meet(&mut self, one: usize, other: usize) {
+        for (host, met) in [(one, other), (other, one)] {
+            let met = (self.data(met).id, self.data(met).incarnation);
+            if !self.data(host).met.contains(&met) {
+                self.data(host).met.push(met);
+            }
+        }
+    }
+
+    fn append(&mut self, host: usize, entry: Entry) {
+        let (now, own) = (self.now, self.data(host));
+        own.log.push((own.term, entry));
+        own.written_at = now;
+    }
+
+    fn lead(&mut self, host: usize) {
+        let (term, linked) = (self.data(host).term, self.linked(host).map(|(at, it)| (at, it.id, it.term)));
+        let linked: Vec<_> = linked.collect();
+        let has_quorum = self.data(host).is_majority(|id| linked.iter().any(|it| it.1 == id));
+        if linked.iter().any(|it| it.2 > term) || (!has_quorum && self.random.random_ratio(1, 8)) {
+            self.process(host).leader = None;
+            return;
+        }
+        if self.random.random_ratio(1, 15) {
+            let write = self.facts.new_write(self.now);
+            self.append(host, Entry::Write(write));
+        }
+        let reached: Vec<_> =
+            linked.into_iter().filter(|it| it.0 == host || self.random.random_ratio(4, 5)).collect();
+        if self.data(host).is_majority(|id| reached.iter().any(|it| it.1 == id)) {
+            self.acknowledge(host);
+        }
+        for (other, ..) in reached.into_iter().filter(|it| it.0 != host) {
+            self.follow(other, host);
+        }
+    }
+
+    fn follow(&mut self, host: usize, leader: usize) {
+        self.meet(host, leader);
+        self.process(host).leader = Some(leader);
+        let [own, source] = [host, leader].map(|host| self.running(host).expect("both run"));
+        if (own.term, own.last_entry(), own.commit) == (source.term, source.last_entry(), source.commit) {
+            return;
+        }
+        let fits = source.log.starts_with(&own.log[..own.commit]);
+        assert!(fits, "promise 2: {leader} overwrites the history of {host} {}", self.describe());
+        // A follower learns of a commit after the entry.
+        let commit = if own.commit == 0 { source.commit } else { source.commit.min(own.log.len()) };
+        let (term, log, truth, now) = (source.term, source.log.clone(), source.truth.clone(), self.now);
+        let own = self.data(host);
+        (own.term, own.log, own.truth, own.written_at) = (term, log, truth, now);
+        own.commit_through(commit);
+    }
+
+    /// Like the chart: hosts are added after the size is stored, and dropped after their members are removed.
+    fn resize(&mut self, host: usize) {
+        let (own, target) = (self.running(host).expect("the leader runs"), self.target);
+        let unwanted = own.seats.iter().filter(|seat| seat.name.is_some_and(|name| name >= target));
+        let unwanted =
+            unwanted.max_by_key(|seat| (seat.is_learner, seat.id != own.id, self.link(host, seat).is_none()));
+        let is_sound =
+            |seat: &&Seat| self.link(host, seat).is_some_and(|at| self.confirmed_leader(at).is_some());
+        if own.size.unwrap_or(self.replicas) != target || (own.size.is_none() && unwanted.is_some()) {
+            self.propose(host, Entry::Resize(target));
+        } else if let Some(unwanted) = unwanted {
+            let rest = || own.seats.iter().filter(|seat| !seat.is_learner && seat.id != unwanted.id);
+            match rest().find(is_sound).and_then(|seat| self.link(host, seat)) {
+                _ if rest().filter(is_sound).count() <= rest().count() / 2 => {}
+                Some(successor) if unwanted.id == own.id => self.campaign(successor),
+                _ => self.propose(host, Entry::Remove(unwanted.id)),
+            }
+        } else if self.replicas != target
+            && own.seats.iter().all(|it| it.is_learner || it.name.unwrap_or(it.address % HOSTS) < target)
+        {
+            self.count("resizes", host);
+            self.replicas = target;
+            (target..SPARE).for_each(|host| self.stop(host));
+        }
+    }
+
+    /// The leader's answer to a process without an id.
+    pub fn request(&mut self, from: usize, view: &ClusterView, request: JoinRequest) {
+        let is_asked = |host: &usize| {
+            self.running(*host).is_some_and(|it| view.leader == Leadership::Confirmed(it.id))
+                && self.leader_of(*host) == Some(*host)
+                && self.reaches(from, *host)
+        };
+        let Some(leader) = (0..HOSTS).find(is_asked) else { return };
+        self.check_same_owner(from, leader);
+        let address = self.hosts[from].address;
+        match request {
+            JoinRequest::Remove(id) if self.linked(leader).any(|(_, other)| other.id == id) => {}
+            JoinRequest::Remove(id) => self.propose(leader, Entry::Remove(id)),
+            JoinRequest::Add(id) => {
+                self.propose(leader, Entry::Add(Seat { id, address, name: None, is_learner: true }))
+            }
+        }
+    }
+
+    pub fn propose(&mut self, leader: usize, change: Entry) {
+        if self.data(leader).may_change() {
+            self.print(leader, format_args!("proposes {change:?}"));
+            self.append(leader, change);
+        }
+    }
+}

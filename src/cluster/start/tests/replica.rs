@@ -1,0 +1,225 @@
+//! The data of a simulated member: a raft log, and the state after its committed entries.
+
+use super::url;
+use crate::backup::TimelineEnd;
+use crate::cluster::start::notes::LastWrite;
+use crate::cluster::start::report::{ClusterView, ListedMember};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Entry {
+    /// The first entry of a cluster or of a leader, with a random number.
+    Mark(u64),
+    /// An index into `Facts::writes`.
+    Write(usize),
+    Raise(i64),
+    Announce(u64, usize),
+    Add(Seat),
+    Promote(u64),
+    Remove(u64),
+    Move(u64, usize),
+    Resize(usize),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Seat {
+    pub id: u64,
+    pub address: usize,
+    /// The number in its name, once it has started.
+    pub name: Option<usize>,
+    pub is_learner: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Replica {
+    pub cluster: u64,
+    pub id: u64,
+    pub incarnation: u64,
+    pub met: Vec<(u64, u64)>,
+    /// The list in the small files, which follows the members with a delay.
+    pub remembered: Vec<Seat>,
+    pub term: u64,
+    pub log: Vec<(u64, Entry)>,
+    pub commit: usize,
+    /// When the log was last touched, by the clock of the world.
+    pub written_at: u64,
+    pub seats: Vec<Seat>,
+    pub removed: Vec<u64>,
+    pub size: Option<usize>,
+    pub revision: i64,
+    pub truth: Truth,
+}
+
+/// Facts about a history that only the checks know.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Truth {
+    pub is_of_guest: bool,
+    /// No revision may repeat within an era. A force and a restore from the backup stay in theirs.
+    pub era: u64,
+    /// Changes wherever a timeline of the backup begins.
+    pub line: u64,
+    pub replaces: Vec<TimelineEnd>,
+}
+
+pub(super) fn name(number: usize) -> String {
+    format!("m-{number}")
+}
+
+/// The number in a name or a URL.
+pub(super) fn number_in(text: &str) -> Option<usize> {
+    text.split(|letter: char| !letter.is_ascii_digit()).find_map(|digits| digits.parse().ok())
+}
+
+impl Seat {
+    pub fn of(member: &ListedMember) -> Self {
+        let address = number_in(&member.urls[0]).expect("a URL has a number");
+        Self { id: member.id, address, name: number_in(&member.name), is_learner: member.is_learner }
+    }
+
+    pub fn listed(&self) -> ListedMember {
+        let name = self.name.map(name).unwrap_or_default();
+        ListedMember { id: self.id, name, urls: vec![url(self.address)], is_learner: self.is_learner }
+    }
+}
+
+impl Replica {
+    /// Writes the first state, which is the same on all founders.
+    pub fn found(&mut self, data: &[Entry]) {
+        let seats = self.remembered.iter().map(|seat| Entry::Add(Seat { name: None, ..*seat }));
+        let entries = [Entry::Mark(self.cluster)].into_iter().chain(data.iter().copied()).chain(seats);
+        (self.log, self.term) = (entries.map(|entry| (1, entry)).collect(), 1);
+        self.commit_through(self.log.len());
+    }
+
+    pub fn seat(&self, id: u64) -> Option<&Seat> {
+        self.seats.iter().find(|seat| seat.id == id)
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = u64> {
+        self.seats.iter().filter(|seat| !seat.is_learner).map(|seat| seat.id)
+    }
+
+    pub fn is_voter(&self) -> bool {
+        self.voters().any(|id| id == self.id)
+    }
+
+    pub fn is_majority(&self, has: impl Fn(u64) -> bool) -> bool {
+        self.voters().filter(|id| has(*id)).count() > self.voters().count() / 2
+    }
+
+    pub fn last_entry(&self) -> (u64, u64) {
+        (self.log.last().map_or(0, |(term, _)| *term), self.log.len() as u64)
+    }
+
+    pub fn last_write(&self, clock_offset: u64) -> LastWrite {
+        let place = self.log.iter().rposition(|(_, entry)| matches!(entry, Entry::Write(_)));
+        let place = place.or((!self.log.is_empty()).then_some(0));
+        let entry = place.map_or((0, 0), |place| (self.log[place].0, place as u64 + 1));
+        LastWrite { entry, time: self.written_at + clock_offset }
+    }
+
+    pub fn writes(&self) -> impl Iterator<Item = usize> {
+        self.log
+            .iter()
+            .filter_map(|(_, entry)| if let Entry::Write(write) = entry { Some(*write) } else { None })
+    }
+
+    pub fn has_same_history(&self, other: &Self) -> bool {
+        let common = self.commit.min(other.commit);
+        self.log[..common] == other.log[..common]
+    }
+
+    /// A leader has one change under way at most, and none before an entry of its term is committed.
+    pub fn may_change(&self) -> bool {
+        self.log[self.commit - 1].0 == self.term
+            && self.log[self.commit..].iter().all(|(_, entry)| matches!(entry, Entry::Write(_)))
+    }
+
+    pub fn commit_through(&mut self, commit: usize) {
+        while self.commit < commit {
+            self.apply(self.log[self.commit].1);
+            self.commit += 1;
+        }
+    }
+
+    fn apply(&mut self, entry: Entry) {
+        let is_free = |address| self.seats.iter().all(|seat| seat.address != address);
+        let is_refused = match entry {
+            Entry::Add(seat) => {
+                let is_used = self.seat(seat.id).is_some() || self.removed.contains(&seat.id);
+                is_used || !is_free(seat.address) || self.seats.iter().any(|seat| seat.is_learner)
+            }
+            Entry::Move(_, address) => !is_free(address),
+            Entry::Remove(id) => self.seat(id).is_none() || self.voters().eq([id]),
+            _ => false,
+        };
+        let mut change =
+            |id, change: &dyn Fn(&mut Seat)| self.seats.iter_mut().filter(|it| it.id == id).for_each(change);
+        match entry {
+            _ if is_refused => {}
+            Entry::Mark(_) => {}
+            Entry::Write(_) => self.revision += 1,
+            Entry::Raise(revision) => self.revision = self.revision.max(revision),
+            Entry::Announce(id, name) => change(id, &|seat| seat.name = Some(name)),
+            Entry::Promote(id) => change(id, &|seat| seat.is_learner = false),
+            Entry::Move(id, address) => change(id, &|seat| seat.address = address),
+            Entry::Add(seat) => self.seats.push(seat),
+            Entry::Remove(id) => {
+                self.seats.retain(|seat| seat.id != id);
+                self.removed.push(id);
+            }
+            Entry::Resize(size) => self.size = Some(size),
+        }
+    }
+
+    pub fn force(&mut self, mark: u64, address: usize, revision: i64) {
+        let own = self.id;
+        let removals = self.log[self.commit..].iter_mut().filter(|(_, entry)| *entry == Entry::Remove(own));
+        removals.for_each(|(_, entry)| *entry = Entry::Mark(mark));
+        self.commit_through(self.log.len());
+        self.term += 1;
+        let others = self.seats.iter().filter(|seat| seat.id != own).map(|seat| Entry::Remove(seat.id));
+        let entries = [Entry::Mark(mark), Entry::Promote(own)].into_iter().chain(others);
+        let entries = entries.chain([Entry::Move(own, address), Entry::Raise(revision)]);
+        self.log.extend(entries.map(|entry| (self.term, entry)));
+        self.commit_through(self.log.len());
+        self.remembered.clone_from(&self.seats);
+    }
+
+    /// The view in the small files, which do not tell learners from voters.
+    pub fn closed_view(&self) -> ClusterView {
+        self.view_of(self.remembered.iter().map(|seat| Seat { is_learner: false, ..*seat }))
+    }
+
+    pub fn open_view(&self) -> ClusterView {
+        if self.commit == 0 {
+            return self.closed_view();
+        }
+        ClusterView {
+            removed: self.removed.clone(),
+            size: self.size.and_then(|size| size.try_into().ok()),
+            takes_learner: self.seats.iter().all(|seat| !seat.is_learner),
+            last_entry: self.last_entry(),
+            revision: self.revision,
+            ..self.view_of(self.seats.iter().copied())
+        }
+    }
+
+    fn view_of(&self, seats: impl Iterator<Item = Seat>) -> ClusterView {
+        ClusterView {
+            cluster: self.cluster,
+            own: self.id,
+            members: seats.map(|seat| seat.listed()).collect(),
+            begun: self.met.iter().map(|(id, _)| *id).collect(),
+            incarnation: self.incarnation,
+            met: self.met.clone(),
+            ..ClusterView::default()
+        }
+    }
+
+    pub fn describe(&self) -> String {
+        let seats: Vec<_> =
+            self.seats.iter().map(|it| (it.id % 1000, it.address, u8::from(it.is_learner))).collect();
+        let (id, cluster, line) = (self.id % 1000, self.cluster % 1000, self.truth.line % 1000);
+        format!("{id} of {cluster}/{line}, log {:?} {}, {seats:?}", self.last_entry(), self.commit)
+    }
+}

@@ -1,0 +1,111 @@
+//! The steps that make this process a member of a cluster: it founds one, joins one, or continues alone.
+
+use super::directory::examined_view;
+use super::{MIN_PAUSE, Opening, Startup};
+use crate::base::ids::{ClusterId, MemberId, Revision};
+use crate::cluster::start::{
+    self, ClusterView, Force, FoundingPlan, JoinRequest, ListedMember, MemberReport, unix_millis,
+};
+use crate::config::InitialMember;
+use crate::server::Error;
+use crate::server::bootstrap::new_incarnation;
+use crate::server::open::{OpenedLog, OpenedStore};
+use crate::storage::datadir::{MemberIdentity, VacantDirectory};
+
+impl Startup {
+    /// `None` if the backup could not be restored this time. The report stays as it is until the data is open, because
+    /// the other founders need to see the plan.
+    pub(super) async fn found(&mut self, plan: &FoundingPlan) -> Result<Option<Opening>, Error> {
+        let identity = self.identity(plan.cluster(), &plan.founders);
+        let Some(point) = plan.point.clone() else { return Ok(Some(Opening::New(identity))) };
+        self.status.wait_because(&format!("this member is restoring the point {point} of the backup"));
+        if let Err(error) = self.backup.restore(&self.config, identity, point).await {
+            VacantDirectory::discard_restore(&self.config)?;
+            self.wait(&format!("the restore has failed, and will be repeated: {error}")).await;
+            return Ok(None);
+        }
+        tracing::info!("restored the backup");
+        Ok(Some(Opening::AsItIs))
+    }
+
+    pub(super) async fn request(&mut self, view: &ClusterView, request: JoinRequest) {
+        let urls = self.decider.report().urls;
+        let what = match request {
+            JoinRequest::Remove(id) if view.member(id).is_some_and(|it| it.has_any(&urls)) => {
+                format!("remove the old id {id:x} of this member")
+            }
+            JoinRequest::Remove(id) => format!("remove the silent learner {id:x}"),
+            JoinRequest::Add(_) => "add this member as a learner".to_owned(),
+        };
+        match start::request_change(view, &urls, request, &self.tls).await {
+            Ok(()) => {
+                tracing::info!(change = what, "the cluster has accepted a membership change");
+                tokio::time::sleep(MIN_PAUSE).await;
+            }
+            Err(error) => {
+                let remedy = match view.own {
+                    0 => "If the leader runs etcd, use etcdctl member remove, and member add --learner",
+                    _ => "If that lasts, start the voters that are down",
+                };
+                self.wait(&format!("the cluster has yet to {what}: {error}. {remedy}")).await;
+            }
+        }
+    }
+
+    pub(super) fn enter(&self, view: &ClusterView) -> MemberIdentity {
+        self.status.publish(MemberReport { holds: Default::default(), ..self.decider.report() });
+        let identity = MemberIdentity { joins: true, ..self.identity(view.cluster, &view.members) };
+        tracing::info!(member = %format!("{:x}", identity.member.0), "joining the cluster");
+        identity
+    }
+
+    /// The notes get the new generation first, so a start after a crash finishes the work.
+    pub(super) async fn force(&mut self, force: Force) -> Result<(OpenedLog, OpenedStore), Error> {
+        let mut log = OpenedLog::open(&self.config, None)?;
+        // No other member can provide a lost store, because their data may differ.
+        let store = match log.open_store_when_unlocked().await {
+            Err(lost) if lost.is_lost_store() => return Err(Error::LostAlone(Box::new(lost))),
+            opened => opened?,
+        };
+        let view = examined_view(&log, &store)?;
+        if force.revision == 0 {
+            log.force_new_cluster(&store)?;
+            if view.members.len() > 1 {
+                self.decider.notes.own.begin_force(force, &view, unix_millis());
+                self.finish_force().await?;
+            }
+            return Ok((log, store));
+        }
+        let revision = self.decider.notes.own.begin_force(force, &view, unix_millis());
+        self.store_notes().await?;
+        let report = self.decider.report();
+        self.status.publish(report.clone());
+        log.continue_alone(&self.config, store, (Revision(revision), report.urls))?;
+        self.decider.notes.own.spent_code =
+            self.config.member.auto.as_ref().and_then(|it| it.recovery_code.clone());
+        self.finish_force().await?;
+        let store = log.open_store_when_unlocked().await?;
+        Ok((log, store))
+    }
+
+    async fn finish_force(&mut self) -> Result<(), Error> {
+        self.decider.notes.own.unfinished = None;
+        self.store_notes().await
+    }
+
+    fn identity(&self, cluster: u64, members: &[ListedMember]) -> MemberIdentity {
+        let initial = |member: &ListedMember| InitialMember {
+            id: MemberId(member.id),
+            name: member.name.clone(),
+            peer_urls: member.urls.clone(),
+        };
+        MemberIdentity {
+            member: MemberId(self.decider.notes.id),
+            cluster: ClusterId(cluster),
+            members: members.iter().map(initial).collect(),
+            joins: false,
+            has_log: false,
+            incarnation: new_incarnation(),
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Forced and restored members meet the data that they have left behind. One side serves, and no write vanishes unasked.
+
+use std::fs;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+
+use super::{FAST, Hosts};
+use crate::cluster::members::channel;
+use crate::cluster::releases::released_program;
+use crate::support::until::until;
+
+impl Hosts {
+    /// The first member has continued alone with the key `second`, and is stopped. All have its code.
+    async fn forced() -> (Self, i64) {
+        let mut hosts = Self::founded(3, &[FAST]).await;
+        hosts.kill(&[1, 2]);
+        let code = hosts.code(0, "m-2 does not answer").await;
+        hosts.add_flag(&code);
+        hosts.start_until_ready(&[0]).await;
+        let revision = hosts.put(0, "second").await;
+        hosts.kill(&[0]);
+        (hosts, revision)
+    }
+
+    /// An old member is ready until it meets the other side, so only the survivor's list shows its return.
+    async fn until_joined(&mut self, survivor: usize) {
+        self.until_ready(&[survivor]).await;
+        until("all members vote", async || {
+            self.members(survivor).await.1.iter().filter(|member| !member.is_learner).count() == 3
+        })
+        .await;
+        self.until_ready(&[0, 1, 2]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_joint_start_with_a_code_keeps_one_cluster() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.kill(&[1, 2]);
+    let code = hosts.code(0, "m-2 does not answer").await;
+    hosts.add_flag(&code);
+    hosts.start(&[0, 1, 2]);
+    hosts.until_joined(0).await;
+    hosts.put(1, "second").await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn an_old_majority_without_new_writes_joins() {
+    let (mut hosts, _) = Hosts::forced().await;
+    hosts.start_until_ready(&[1, 2]).await;
+    hosts.start(&[0]);
+    hosts.until_joined(0).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn an_old_majority_with_new_writes_needs_an_operator() {
+    let (mut hosts, forced_revision) = Hosts::forced().await;
+    hosts.start_until_ready(&[1, 2]).await;
+    hosts.put(1, "later").await;
+    hosts.start_until_ready(&[0]).await;
+    for host in [1, 2] {
+        hosts.until_waiting(host, "there are two histories").await;
+    }
+    hosts.check(&[0], &["first", "second"]).await;
+
+    hosts.kill(&[0]);
+    hosts.start(&[1, 2]);
+    hosts.until_waiting(2, "has given way to the cluster of m-0").await;
+    hosts.lose_data(&[0]);
+    hosts.start(&[0]);
+    let code = hosts.code(1, "m-0 has lost its data").await;
+    let survivor = if code.contains("=m-1:") { 1 } else { 2 };
+    hosts.add_flag(&code);
+    hosts.start(&[survivor]);
+    hosts.until_joined(survivor).await;
+    assert!(hosts.put(0, "third").await > forced_revision);
+    hosts.check(&[0, 1, 2], &["first", "later", "third"]).await;
+}
+
+#[tokio::test]
+async fn a_survivor_raises_its_revision_above_the_backup() {
+    let backup = tempfile::tempdir().expect("a temporary folder");
+    let target = format!("--backup-to={}", backup.path().display());
+    let mut hosts = Hosts::founded(3, &[FAST, &target, "--restore-from-backup"]).await;
+    hosts.kill(&[0]);
+    let lost = hosts.put(1, "lost").await;
+    let has_saved = |revision: i64| {
+        let mut list = std::process::Command::new(crate::support::server::decklog_program());
+        list.args(["restore", "--dry-run", "--revision", &revision.to_string(), "--from"]).arg(backup.path());
+        list.output().expect("it runs").status.success()
+    };
+    until("the write is saved", async || has_saved(lost)).await;
+    hosts.lose_data(&[1, 2]);
+    hosts.start(&[0, 1, 2]);
+    let code = hosts.code(0, "The backup is newer than m-0").await;
+    hosts.add_flag(&code);
+    hosts.start(&[0]);
+    hosts.until_joined(0).await;
+    let raised = hosts.put(1, "second").await;
+    assert!(raised > lost + 1_000_000_000);
+    for launch in &hosts.launches {
+        let old = pb::RangeRequest { key: "first".into(), revision: lost, ..Default::default() };
+        let refusal =
+            KvClient::new(channel(&launch.client_url())).range(old).await.expect_err("it is compacted");
+        assert_eq!(refusal.message(), "etcdserver: mvcc: required revision has been compacted");
+    }
+
+    until("the new generation is saved", async || has_saved(raised)).await;
+    hosts.lose_data(&[0, 1, 2]);
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    assert!(hosts.put(0, "third").await > raised);
+    hosts.check(&[0, 1, 2], &["first", "second", "third"]).await;
+}
+
+#[tokio::test]
+async fn newer_data_withdraws_a_code_for_good() {
+    let mut hosts = Hosts::new(5, 5, &[FAST]);
+    hosts.start_until_ready(&[0, 1, 2, 3, 4]).await;
+    hosts.kill(&[0]);
+    hosts.put(1, "newer").await;
+    hosts.kill(&[1, 2, 3, 4]);
+    hosts.start(&[0]);
+    let outdated = hosts.code(0, "m-4 does not answer").await;
+    hosts.add_flag(&outdated);
+    hosts.kill(&[0]);
+    hosts.start(&[1]);
+    hosts.until_waiting(1, "--continue-alone=m-1:").await;
+    hosts.start(&[0]);
+    hosts.until_logged(0, "has no effect: m-1 has newer data").await;
+    hosts.until_waiting(0, "--continue-alone=m-1:").await;
+    hosts.kill(&[1]);
+    hosts.start(&[0]);
+    assert_ne!(hosts.code(0, "m-1 does not answer").await, outdated);
+    hosts.start(&[1, 2, 3, 4]);
+    hosts.until_ready(&[0, 1, 2, 3, 4]).await;
+    hosts.check(&[0, 1, 2, 3, 4], &["newer"]).await;
+}
+
+#[tokio::test]
+async fn old_members_stay_out_while_their_rival_restarts() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.kill(&[1, 2]);
+    hosts.lose_data(&[0]);
+    let only_founder = format!("--initial-cluster=m-0={}", hosts.launches[0].peer_url());
+    hosts.launches[0].more_flags.push(only_founder);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "new").await;
+    for host in [1, 2] {
+        hosts.start(&[host]);
+        hosts.until_waiting(host, "there are two histories").await;
+    }
+    hosts.kill(&[0]);
+    hosts.start(&[1]);
+    for host in [1, 2] {
+        hosts.until_waiting(host, "has given way to the cluster of m-0").await;
+    }
+    hosts.start_until_ready(&[0]).await;
+    hosts.lose_data(&[1, 2]);
+    hosts.start_until_ready(&[1, 2]).await;
+    hosts.check(&[0, 1, 2], &["new"]).await;
+}
+
+#[tokio::test]
+async fn a_lost_log_is_not_forced_past_the_others() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.kill(&[2]);
+    fs::remove_dir_all(hosts.launches[2].data_dir().join("member/wal")).expect("it has a log");
+    for refusals in 1..=2 {
+        let log = hosts.refusal(2, &["--force-new-cluster"]).await;
+        assert_eq!(log.matches("--force-new-cluster is refused").count(), refusals, "{log}");
+        hosts.kill(&[0, 1]);
+    }
+    hosts.lose_data(&[2]);
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn a_majority_overrules_a_forced_member_across_restarts() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let with_auto = hosts.launches[2].clone();
+    hosts.launches[2]
+        .more_flags
+        .extend(["--initial-cluster-state=new", "--force-new-cluster"].map(String::from));
+    hosts.start_until_ready(&[2]).await;
+    for host in [0, 1] {
+        let notes = hosts.launches[host].data_dir().join("member/auto.json");
+        let has_noted = || fs::read_to_string(&notes).expect("it has notes").contains(r#""overruled":[["#);
+        until("the forced member is overruled", async || has_noted()).await;
+    }
+    hosts.kill(&[0, 1]);
+    hosts.start_until_ready(&[0, 1]).await;
+    hosts.put(0, "second").await;
+    hosts.launches[2] = with_auto;
+    hosts.start(&[2]);
+    hosts.until_waiting(2, "there are two histories").await;
+    hosts.lose_data(&[2]);
+    hosts.start_until_ready(&[2]).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn codes_and_members_of_an_earlier_release_work() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(old) = released_program("f7bf632", folder.path()) else { return };
+    let mut hosts = Hosts::new(3, 3, &[FAST]);
+    let new = hosts.launches[0].program.clone();
+    hosts.launches.iter_mut().for_each(|launch| launch.program.clone_from(&old));
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.put(0, "first").await;
+    hosts.kill(&[1, 2]);
+    let code = hosts.code(0, "m-2 does not answer").await;
+    hosts.add_flag(&code);
+    hosts.launches[..2].iter_mut().for_each(|launch| launch.program.clone_from(&new));
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "second").await;
+    hosts.start(&[1, 2]);
+    hosts.until_joined(0).await;
+    let before = hosts.members(0).await;
+    hosts.launches[2].program = new;
+    hosts.start_until_ready(&[2]).await;
+    assert_eq!(hosts.members(2).await, before);
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}

@@ -1,0 +1,179 @@
+//! Reused addresses, and volumes that are cloned, swapped, late or old. None changes a cluster, and each wait has a
+//! remedy that works.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+
+use super::{FAST, Hosts};
+use crate::cluster::members::{channel, retry_until_answered};
+use crate::support::ports::free_port;
+
+impl Hosts {
+    /// Gives all members a list with the present URLs of the first `founders`.
+    fn list_founders(&mut self, founders: usize) {
+        let list: Vec<_> =
+            (0..founders).map(|host| format!("m-{host}={}", self.launches[host].peer_url())).collect();
+        self.add_flag(&format!("--initial-cluster={}", list.join(",")));
+    }
+
+    /// The first of three hosts has founded a cluster alone, and is stopped. Returns a copy of its directory.
+    async fn single() -> (Self, PathBuf) {
+        let mut hosts = Self::new(3, 1, &[FAST]);
+        hosts.start_until_ready(&[0]).await;
+        hosts.put(0, "first").await;
+        hosts.kill(&[0]);
+        let clone = hosts.launches[0].folder.path().join("clone");
+        copy(&hosts.launches[0].data_dir(), &clone);
+        (hosts, clone)
+    }
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs").success());
+}
+
+#[tokio::test]
+async fn a_reused_address_merges_no_clusters() {
+    let mut production = Hosts::founded(3, &[FAST, "--initial-cluster-token=production"]).await;
+    let before = production.members(0).await;
+    production.kill(&[2]);
+    // Another token under the same name, and another name with the same token.
+    for (host, token) in [(2, "test"), (0, "production")] {
+        let mut test = Hosts::new(3, 3, &[FAST, &format!("--initial-cluster-token={token}")]);
+        test.launches[host].peer_port = production.launches[2].peer_port;
+        test.list_founders(3);
+        test.start(&[host]);
+        test.until_waiting(host, "no cluster answers").await;
+        production.put(0, "first").await;
+        test.start(&[1, 2 - host]);
+        test.until_ready(&[0, 1, 2]).await;
+        test.until_logged(host, "cluster ID mismatch").await;
+        test.put(0, "test").await;
+        test.check(&[0, 1, 2], &["test"]).await;
+    }
+    let mut joiner = production.launches[2].clone();
+    joiner.more_flags.extend(["--initial-cluster-token=test", "--data-dir=empty"].map(String::from));
+    production.processes[2] = Some(joiner.spawn());
+    production.until_waiting(2, "with another token").await;
+    production.start_until_ready(&[2]).await;
+    assert_eq!(production.members(0).await, before);
+    production.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn clones_and_old_copies_do_not_serve() {
+    let (mut hosts, clone) = Hosts::single().await;
+    hosts.list_founders(3);
+    for host in [1, 2] {
+        copy(&clone, &hosts.launches[host].data_dir());
+        hosts.start(&[host]);
+        let reason = hosts.until_waiting(host, "the data directory holds the member").await;
+        assert!([0, host].iter().all(|it| reason.contains(&hosts.launches[*it].peer_url())), "{reason}");
+    }
+    hosts.start_until_ready(&[0]).await;
+    hosts.until_waiting(1, "That member runs, so this is a copy").await;
+    hosts.lose_data(&[1, 2]);
+    hosts.start_until_ready(&[1, 2]).await;
+    hosts.put(1, "second").await;
+
+    // In this copy, the member is still the only voter.
+    let own = hosts.unmount(0);
+    hosts.mount(0, &clone);
+    hosts.start(&[0]);
+    hosts.until_waiting(0, "there are two histories").await;
+    hosts.put(1, "third").await;
+    hosts.mount(0, &own);
+    hosts.until_ready(&[0]).await;
+    hosts.check(&[0, 1, 2], &["first", "second", "third"]).await;
+}
+
+#[tokio::test]
+async fn swapped_and_late_volumes_are_noticed() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let swap = |hosts: &mut Hosts| {
+        let [one, other] = [1, 2].map(|host| hosts.unmount(host));
+        hosts.mount(1, &other);
+        hosts.mount(2, &one);
+        hosts.start(&[1, 2]);
+    };
+    swap(&mut hosts);
+    hosts.until_waiting(1, "the data directory holds the member").await;
+    hosts.until_waiting(0, "m-2 has its data at").await;
+    swap(&mut hosts);
+    hosts.until_ready(&[0, 1, 2]).await;
+
+    let volumes = [0, 1, 2].map(|host| hosts.unmount(host));
+    hosts.start(&[0]);
+    hosts.until_waiting(0, "no cluster answers").await;
+    hosts.mount(0, &volumes[0]);
+    hosts.start(&[1, 2]);
+    for host in [1, 2] {
+        hosts.until_waiting(host, "has lost its data").await;
+    }
+    hosts.signal(&[0], "STOP");
+    hosts.mount(1, &volumes[1]);
+    hosts.mount(2, &volumes[2]);
+    hosts.signal(&[0], "CONT");
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn changed_addresses_have_a_remedy() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let id = hosts.members(0).await.1[2].id;
+    hosts.launches[2].peer_port = free_port();
+    hosts.list_founders(3);
+    hosts.start(&[2]);
+    let url = hosts.launches[2].peer_url();
+    hosts.until_waiting(2, &format!("etcdctl member update {id:x} --peer-urls={url}")).await;
+    let mut client = ClusterClient::new(channel(&hosts.launches[0].client_url()));
+    let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![url] };
+    retry_until_answered(async || client.member_update(request.clone()).await).await;
+    hosts.until_ready(&[2]).await;
+
+    hosts.kill(&[0, 1, 2]);
+    hosts.launches.iter_mut().for_each(|launch| launch.peer_port = free_port());
+    hosts.list_founders(3);
+    hosts.start(&[0, 1, 2]);
+    hosts.until_waiting(0, "m-1 has its data at").await;
+    let code = hosts.code(0, "m-2 has its data at").await;
+    hosts.until_waiting(2, &code).await;
+    hosts.add_flag(&code);
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn a_founder_that_missed_its_cluster_yields() {
+    let (mut hosts, _) = Hosts::single().await;
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.put(1, "second").await;
+    hosts.signal(&[1, 2], "STOP");
+    hosts.lose_data(&[0]);
+    hosts.start_until_ready(&[0]).await;
+    hosts.signal(&[1, 2], "CONT");
+    hosts.until_waiting(0, "there are two histories").await;
+    hosts.lose_data(&[0]);
+    hosts.start_until_ready(&[0]).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn a_vanished_host_can_be_forgotten() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.lose_data(&[1, 2]);
+    hosts.start(&[1]);
+    hosts.until_waiting(1, "the cluster has no majority").await;
+    hosts.lose_data(&[0]);
+    hosts.launches[2].peer_port = free_port();
+    hosts.list_founders(3);
+    hosts.start(&[1, 0, 2]);
+    hosts.until_waiting(1, "to forget it, restart this member with an empty data directory").await;
+    hosts.lose_data(&[1]);
+    hosts.start(&[1]);
+    hosts.until_ready(&[0, 1, 2]).await;
+}
