@@ -208,7 +208,11 @@ impl Decider {
             stored: self.member().map(|own| self.with_notes(own.view.clone())),
             standing,
             moved_to: None,
-            expects: self.member().map(|own| self.expected(&own.view).to_vec()).unwrap_or_default(),
+            founders: if self.member().is_some() && self.flags.fixed.is_none() {
+                self.flags.founders.clone()
+            } else {
+                Vec::new()
+            },
             may_force: self.member().is_some() && (self.flags.forces || self.fresh_code().is_some()),
         }
     }

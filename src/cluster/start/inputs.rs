@@ -125,11 +125,6 @@ impl StartFlags {
         ListedMember { name: self.name.clone(), urls: self.urls.clone(), ..ListedMember::default() }
     }
 
-    /// Whether a member has the name and a URL of this one.
-    pub fn names(&self, member: &ListedMember) -> bool {
-        member.name == self.name && member.has_any(&self.urls)
-    }
-
     pub fn is_founder(&self) -> bool {
         self.founders.iter().any(|founder| founder.name == self.name)
     }

@@ -26,9 +26,9 @@ pub(crate) struct MemberReport {
     pub stored: Option<ClusterView>,
     #[serde(default)]
     pub standing: Standing,
-    /// Its founders, if its data lacks most of them. It then expects to be in their cluster.
+    /// Its `--initial-cluster`, if it holds a member and has `auto`.
     #[serde(default)]
-    pub expects: Vec<ListedMember>,
+    pub founders: Vec<ListedMember>,
     /// The URLs in its flags, if it runs and its cluster lists it under others.
     pub moved_to: Option<Vec<String>>,
     /// It has a flag that lets it continue alone, and has not decided yet.
@@ -217,12 +217,15 @@ impl ClusterView {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
-    /// Whether a member has this name and one of these URLs. One that has not started yet fits any name.
     pub fn lists(&self, wanted: &ListedMember) -> bool {
-        let has_name = |member: &ListedMember| {
-            member.name == wanted.name || member.name.is_empty() || wanted.name.is_empty()
-        };
-        self.members.iter().any(|member| has_name(member) && member.has_any(&wanted.urls))
+        self.members.iter().any(|member| member.is_like(wanted))
+    }
+
+    /// The founders in the flags of the member with this name, unless most are members anyway. It expects to be in their
+    /// cluster. A few that are left in a list may be hosts that another cluster has by now.
+    pub fn expected<'a>(&self, name: &str, founders: &'a [ListedMember]) -> &'a [ListedMember] {
+        let known = founders.iter().filter(|founder| self.lists(founder) || founder.name == name);
+        if known.count() > founders.len() / 2 { &[] } else { founders }
     }
 
     pub fn has_data(&self) -> bool {
@@ -275,6 +278,12 @@ impl ListedMember {
             url.strip_prefix("http://").or(url.strip_prefix("https://")).unwrap_or(url)
         }
         self.urls.iter().any(|own| urls.iter().any(|url| address(url) == address(own)))
+    }
+
+    /// Whether both have one name and a common URL. A member that has not started yet fits any name.
+    pub fn is_like(&self, other: &Self) -> bool {
+        (self.name == other.name || self.name.is_empty() || other.name.is_empty())
+            && self.has_any(&other.urls)
     }
 
     /// The name, or else the URLs.

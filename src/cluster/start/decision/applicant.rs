@@ -77,7 +77,7 @@ impl Decider {
         // callers out.
         let token = view.token().or(report.token.as_ref().filter(|_| !is_named));
         let has_all = flags.founders.iter().all(|founder| {
-            let mut known = view.members.iter().chain(&report.expects);
+            let mut known = view.members.iter().chain(view.expected(&report.name, &report.founders));
             known.any(|member| member.name == founder.name && member.has_any(&founder.urls))
         });
         match token {

@@ -36,7 +36,8 @@ impl Decider {
             DataState::Running if own.view.is_confirmed() => Patience::Serving,
             _ => Patience::Full,
         };
-        let expects_founders = own.state == DataState::Running && !self.expected(&own.view).is_empty();
+        let expects_founders = own.state == DataState::Running
+            && !own.view.expected(&self.flags.name, &self.flags.founders).is_empty();
         let caller = self.flags.urls.first().filter(|_| self.memory.has_rival || expects_founders).cloned();
         Questions { urls, asks_service: patience == Patience::Full, patience, caller }
     }

@@ -162,7 +162,7 @@ impl Decider {
         let is_near = || {
             report.urls.contains(&answer.place)
                 || answer.is_of_service
-                || self.is_in_our_place(&own.view, (&answer.place, report), view)
+                || self.is_in_our_place(&own.view, report, view)
         };
         Some(match kinship {
             // The others have a leader after this member has removed them. So it was forced without a record.
@@ -174,7 +174,7 @@ impl Decider {
                 Claim::Certain
             }
             Kinship::Same => return None,
-            Kinship::Foreign if !self.is_in_our_place(&own.view, (&answer.place, report), view) => {
+            Kinship::Foreign if !self.is_in_our_place(&own.view, report, view) => {
                 return None;
             }
             Kinship::Foreign if rank(view) > rank(&own.view) => Claim::Stronger,
@@ -193,12 +193,8 @@ impl Decider {
     }
 
     /// Whether another cluster is where the flags expect this one. Otherwise it is a stranger at a reused address.
-    fn is_in_our_place(
-        &self,
-        own: &ClusterView,
-        (place, report): (&str, &MemberReport),
-        other: &ClusterView,
-    ) -> bool {
+    /// One common member proves nothing, because a host may have moved from one cluster to the other.
+    fn is_in_our_place(&self, own: &ClusterView, report: &MemberReport, other: &ClusterView) -> bool {
         let flags = &self.flags;
         // A token's flag may have changed since the founding, on either side.
         let is_own_token = |token: &String| *token == flags.token || own.token() == Some(token);
@@ -211,24 +207,21 @@ impl Decider {
         if has_other_token || own.members.iter().any(is_elsewhere) {
             return false;
         }
-        own.members.iter().chain(self.expected(own)).chain([&flags.own()]).any(|member| other.lists(member))
-            || report.expects.iter().any(|founder| own.lists(founder) || flags.names(founder))
-            || self
-                .expected(own)
-                .iter()
-                .any(|it| it.name == report.name && it.urls.iter().any(|url| url == place))
+        let urls = report.moved_to.as_ref().unwrap_or(&report.urls).clone();
+        let answering = ListedMember { name: report.name.clone(), urls, ..ListedMember::default() };
+        let common = flags.founders.iter().filter(|own| report.founders.iter().any(|it| it.is_like(own)));
+        covers([&own.members, own.expected(&flags.name, &flags.founders)], other, &answering)
+            || covers([&other.members, other.expected(&report.name, &report.founders)], own, &flags.own())
+            || common.count() > flags.founders.len().max(report.founders.len()) / 2
             || (report.service.is_some() && report.service == flags.service)
     }
+}
 
-    /// The founders, unless most are members anyway. The others may then be hosts that another cluster has by now.
-    pub(super) fn expected(&self, own: &ClusterView) -> &[ListedMember] {
-        let founders = &self.flags.founders;
-        if founders.iter().filter(|it| own.lists(it) || self.flags.names(it)).count() > founders.len() / 2 {
-            &[]
-        } else {
-            founders
-        }
-    }
+/// Whether the lists have at least half of the voters of a view. Its own member counts as the `process` that holds it.
+fn covers(lists: [&[ListedMember]; 2], view: &ClusterView, process: &ListedMember) -> bool {
+    let voters = view.voters().map(|voter| if voter.id == view.own { process } else { voter });
+    let listed = voters.filter(|voter| lists.into_iter().flatten().any(|member| member.is_like(voter)));
+    2 * listed.count() >= view.voters().count().max(1)
 }
 
 /// The advice for a member whose data differs from that of a rival.

@@ -64,6 +64,23 @@ async fn a_reused_address_merges_no_clusters() {
 }
 
 #[tokio::test]
+async fn a_host_may_move_to_another_cluster() {
+    let mut old = Hosts::founded(3, &[FAST]).await;
+    old.lose_data(&[2]);
+    let mut new = Hosts::new(4, 3, &[FAST]);
+    let list: Vec<_> = (0..3).map(|host| format!("n-{host}={}", new.launches[host].peer_url())).collect();
+    new.add_flag(&format!("--initial-cluster={}", list.join(",")));
+    for (launch, name) in new.launches.iter_mut().zip(["n-0", "n-1", "n-2", "m-2"]) {
+        launch.more_flags.push(format!("--name={name}"));
+    }
+    new.launches[3].peer_port = old.launches[2].peer_port;
+    new.start_until_ready(&[0, 1, 2, 3]).await;
+    old.kill(&[0, 1]);
+    old.start_until_ready(&[0, 1]).await;
+    assert!(old.put(0, "second").await > new.put(3, "other").await);
+}
+
+#[tokio::test]
 async fn clones_and_old_copies_do_not_serve() {
     let (mut hosts, clone) = Hosts::single().await;
     hosts.list_founders(3);
