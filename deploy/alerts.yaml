@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: name this file in `rule_files`. docs/troubleshooting.md has causes and remedies.
+# Alert rules for Prometheus: name this file in `rule_files`. docs/troubleshooting.md and disasters.md have remedies.
 # Each cluster needs its own `job`. The rules with etcd's metrics also cover members that still run etcd.
 groups:
   - name: decklog

@@ -10,7 +10,7 @@
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 # Each example has fresh hosts. Its first page finds a new cluster, and each later one what the pages before it have left.
-examples=(cluster self-managing tls+users backup+lost-quorum audit+maintenance migrating)
+examples=(cluster tls+users backup+disasters audit+maintenance migrating)
 limit=60
 die() { echo "recipes: $*" >&2; exit 1; }
 
