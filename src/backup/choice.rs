@@ -80,8 +80,9 @@ impl BackupSummary {
             return RestoreChoice::Point(point);
         }
         let (mut reasons, mut candidates) = (self.doubts(founders), self.candidates());
-        // A code that was never used still says that the operator does not want the newest point.
-        if let Some(wanted) = code.and_then(point_in).filter(|point| point.raised > self.highest_revision()) {
+        // Until a timeline has come of it, a code still says that the operator does not want the newest point.
+        let saved = self.timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).max().unwrap_or(0);
+        if let Some(wanted) = code.and_then(point_in).filter(|point| point.raised > saved) {
             reasons.push("the code in --accept-restore is of another state of the backup".to_owned());
             let is_earlier = |it: &RestoreCandidate| {
                 it.point.timeline == wanted.timeline

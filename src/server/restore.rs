@@ -134,6 +134,7 @@ fn make<E: From<Error>>(
         has_log: true,
         incarnation: new_incarnation(),
     };
+    super::startup::note_restore(config)?;
     datadir::complete_for(&places.home, &first, release).map_err(Error::DataDir)?;
     Ok(())
 }

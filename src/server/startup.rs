@@ -25,6 +25,7 @@ use crate::storage::datadir::{MemberIdentity, VacantDirectory};
 use crate::telemetry::metrics::Metrics;
 use backup::BackupReader;
 pub use directory::note_removal;
+pub(super) use directory::note_restore;
 pub(super) use probes::EarlyAnswers;
 
 /// The pause between two rounds grows while nothing changes.

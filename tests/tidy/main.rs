@@ -132,7 +132,7 @@ fn sources_contain_no_banned_words() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// The sources contain each log line and error that docs/troubleshooting.md quotes. `...`, ID, X and Y are placeholders.
+/// The sources contain each log line and error that the pages for trouble quote. `...`, ID, X and Y are placeholders.
 #[test]
 fn documented_log_lines_exist_in_sources() {
     let mut sources = String::new();
@@ -141,8 +141,9 @@ fn documented_log_lines_exist_in_sources() {
         let lines = file.text.lines().map(|line| line.trim_start());
         sources.extend(lines.map(|line| line.strip_suffix('\\').map_or(format!("{line}\n"), str::to_owned)));
     }
-    let document = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/troubleshooting.md"));
-    let document = document.expect("docs/troubleshooting.md is readable");
+    let read =
+        |page| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).expect("it is readable");
+    let document = ["docs/troubleshooting.md", "docs/disasters.md"].map(read).join("\n## ");
     let messages = document.split("\n## ").flat_map(|section| column(section, "it says", 0));
     let cells = column(&document, "fault", 1).chain(messages);
     let quoted: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
@@ -156,7 +157,7 @@ fn documented_log_lines_exist_in_sources() {
         let parts = parts.flat_map(|part| part.split(": ").map(str::to_owned).collect::<Vec<_>>());
         wrong.extend(parts.filter(|part| !sources.contains(part)));
     }
-    assert!(wrong.is_empty(), "docs/troubleshooting.md quotes lines that are not in the sources: {wrong:#?}");
+    assert!(wrong.is_empty(), "the manual quotes lines that are not in the sources: {wrong:#?}");
 }
 
 /// Shorter deadlines would fail on a busy machine.

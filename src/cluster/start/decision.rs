@@ -4,9 +4,10 @@
 //! | the directory holds | the rules |
 //! | --- | --- |
 //! | no member, or a removed one | `applicant` chooses the cluster, and then `founding` or `joining` applies |
-//! | a member | `member` has their order: `rivals`, `placement`, `survivor`. `majority` explains a missing leader |
+//! | a member | `member` has their order: `rivals` with their `claims`, `placement`, `survivor`. `majority` explains a missing leader |
 
 mod applicant;
+mod claims;
 mod founding;
 mod joining;
 mod majority;
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 use super::history::Force;
 use super::inputs::{DataState, Directory, FirstStart, OwnMember, StartFlags, StartRound};
-use super::notes::{MemberRecord, StartNotes, Unfinished};
+use super::notes::{MemberRecord, StartNotes, UnfinishedStep};
 use super::report::{ClusterView, FoundingPlan, Holding, MemberReport, Standing};
 
 /// The most URLs of callers that are kept.
@@ -270,12 +271,15 @@ impl Decider {
         if let Some(own) = own.as_ref().filter(|own| own.view.own != self.notes.own.member) {
             self.notes.own = MemberRecord::new(own.view.own, None);
         }
+        if own.as_ref().is_some_and(|own| self.flags.fixed.is_none() && self.is_of_other_host(&own.view)) {
+            self.notes.own.distrust_times();
+        }
         self.own = own.map(|own| OwnMember { view: self.with_notes(own.view), ..own });
     }
 
     fn with_notes(&self, view: ClusterView) -> ClusterView {
         let record = &self.notes.own;
-        let is_of_member = |plan: &&FoundingPlan| plan.founders.iter().any(|founder| founder.id == view.own);
+        let is_of_member = |plan: &&FoundingPlan| plan.cluster() == view.cluster;
         ClusterView {
             lineage: record.lineage.clone(),
             founded: self.notes.founded.as_ref().filter(is_of_member).cloned(),
@@ -288,8 +292,8 @@ impl Decider {
     fn unfinished_step(&self) -> Option<NextStep> {
         let own = self.own.as_ref()?;
         match self.notes.own.unfinished? {
-            Unfinished::Force => own.view.forces().last().cloned().map(NextStep::Force),
-            Unfinished::SetAside { covered_by } => Some(NextStep::SetAside { covered_by }),
+            UnfinishedStep::Force => own.view.forces().last().cloned().map(NextStep::Force),
+            UnfinishedStep::SetAside { covered_by } => Some(NextStep::SetAside { covered_by }),
         }
     }
 

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::report::ClusterView;
+use super::report::{ClusterView, ListedMember};
 use crate::backup::{MAX_BUMP, REVISION_STEP};
 
 /// 2026-01-01, in milliseconds since 1970.
@@ -12,13 +12,17 @@ const REVISIONS_PER_MILLISECOND: u64 = 10;
 /// Clients in Lua print only 14 digits of a revision, so a wrong clock must not add more.
 const MAX_CLOCK_REVISIONS: u64 = 10_000_000_000_000;
 
-/// The origin of a member's data. Directories of earlier releases, and those of `snapshot restore`, have none.
+/// The origin of a member's data. Directories of earlier releases have none, and neither has a cluster founded without `auto`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Lineage {
     /// The `--initial-cluster-token` of the founders.
     pub token: Option<String>,
     /// When the cluster was founded, or 0.
     pub began: u64,
+    pub founders: Vec<ListedMember>,
+    /// It began from a backup or a snapshot, and not empty.
+    pub is_restored: bool,
     pub forces: Vec<Force>,
 }
 
@@ -36,6 +40,8 @@ pub(crate) struct Force {
     /// When the operator was shown the loss, by the clock of the host that has this value. He has accepted no later
     /// write as lost. `None` for `--force-new-cluster`, which shows nothing.
     pub shown_at: Option<u64>,
+    /// The survivor was not at its stored URLs, so it may be a copy, as in a drill.
+    pub has_moved: bool,
 }
 
 /// The history of another member, as seen from one's own.

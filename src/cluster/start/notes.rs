@@ -40,7 +40,7 @@ pub(crate) struct MemberRecord {
     pub spent_code: Option<String>,
     /// `--force-new-cluster` was refused, so it must not act at a later start that meets only silence.
     pub was_refused: bool,
-    pub unfinished: Option<Unfinished>,
+    pub unfinished: Option<UnfinishedStep>,
 }
 
 /// Upper bounds for the last write of a client in the log.
@@ -76,12 +76,20 @@ pub(crate) struct Offer {
 
 /// A step that the next start repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Unfinished {
+pub(crate) enum UnfinishedStep {
     Force,
     SetAside { covered_by: Option<u64> },
 }
 
 impl StartNotes {
+    /// Notes that this founder has been restored, unless the decision has noted more. `id` is random.
+    pub fn note_restore(&mut self, member: u64, founders: Vec<ListedMember>, clock: u64, id: u64) {
+        if self.id != member {
+            let lineage = Lineage { began: clock, founders, is_restored: true, ..Lineage::default() };
+            *self = Self { id, own: MemberRecord::new(member, Some(lineage)), ..Self::default() };
+        }
+    }
+
     /// Whether storing these notes would add anything. An empty record does not.
     pub fn differs_from(&self, stored: Option<&Self>) -> bool {
         let mut stored = stored.cloned().unwrap_or_default();
@@ -118,8 +126,15 @@ impl MemberRecord {
         if let Some(rival) = self.yielded_to.take() {
             self.overrule(rival.tag, &rival.members);
         }
-        (self.unfinished, self.was_refused) = (Some(Unfinished::Force), false);
+        (self.unfinished, self.was_refused) = (Some(UnfinishedStep::Force), false);
         revision
+    }
+
+    /// The times are from the clock of another host. From now on, they show no write to be given up.
+    pub fn distrust_times(&mut self) {
+        self.last_write.iter_mut().for_each(|write| write.time = u64::MAX);
+        let forces = self.lineage.iter_mut().flat_map(|lineage| &mut lineage.forces);
+        forces.filter_map(|force| force.shown_at.as_mut()).for_each(|time| *time = 0);
     }
 
     pub fn overrule(&mut self, tag: u64, members: &[ListedMember]) {

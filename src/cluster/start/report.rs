@@ -174,6 +174,12 @@ impl MemberReport {
         self
     }
 
+    /// The name and the URLs in its flags.
+    pub fn as_member(&self, id: u64) -> ListedMember {
+        let urls = self.moved_to.as_ref().unwrap_or(&self.urls).clone();
+        ListedMember { id, name: self.name.clone(), urls, is_learner: false }
+    }
+
     /// The view of a member that runs.
     pub fn view(&self) -> Option<&ClusterView> {
         match &self.holds {

@@ -212,7 +212,7 @@ impl World {
 
     fn print(&self, host: usize, event: std::fmt::Arguments<'_>) {
         if self.prints {
-            println!("{} {host}: {event}", self.now);
+            writeln!(std::io::stderr(), "{} {host}: {event}", self.now).expect("stderr is open");
         }
     }
 

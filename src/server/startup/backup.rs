@@ -312,7 +312,7 @@ impl Listing {
     fn offer(&self, candidates: &[RestoreCandidate], flag: fn(&RestoreCandidate) -> String) -> String {
         if candidates.is_empty() {
             return "No point can be restored. Correct that, or save the rest with decklog restore --rescue \
-                    --to-snapshot FILE, and start all founders with --restore-from=FILE"
+                    --from TARGET --timeline N --to-snapshot FILE, and start all founders with --restore-from=FILE"
                 .to_owned();
         }
         let offers = candidates.iter().map(|it| match self.describe(it.point) {

@@ -7,7 +7,7 @@ use tokio::task::spawn_blocking;
 use super::{Startup, new_id};
 use crate::cluster::start::{
     AsideFolder, ClusterView, DataState, Directory, DiskRoom, LastWrite, NextStep, OwnMember, StartNotes,
-    stored_view,
+    stored_view, unix_millis,
 };
 use crate::config::Config;
 use crate::pipeline::consensus;
@@ -117,6 +117,14 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
         write_notes(config, &notes)?;
     }
     Ok(true)
+}
+
+/// Records the origin of a restored member, so that it can tell the cluster that it replaces from a stranger.
+pub(in crate::server) fn note_restore(config: &Config) -> Result<(), Error> {
+    let mut notes = read_notes(config)?.unwrap_or_default();
+    let founders = config.member.initial.iter().cloned().map(Into::into).collect();
+    notes.note_restore(config.member.id.0, founders, unix_millis(), new_id());
+    write_notes(config, &notes)
 }
 
 /// Reads only small files, and changes nothing.

@@ -27,7 +27,8 @@ pub(super) fn of(config: &Config) -> StartFlags {
     };
     let Some(auto) = member.auto.clone() else { return fixed };
     StartFlags {
-        urls: auto.urls,
+        // The list may still have the old address of a member that has moved.
+        urls: if auto.contradiction.is_some() { fixed.urls.clone() } else { auto.urls },
         token: auto.token,
         service: auto.service.as_ref().map(Url::to_string),
         fixed: None,

@@ -76,11 +76,12 @@ impl Startup {
             }
             return Ok((log, store));
         }
+        let stored_urls = view.member(view.own).filter(|_| !force.has_moved).map(|own| own.urls.clone());
         let revision = self.decider.notes.own.begin_force(force, &view, unix_millis());
         self.store_notes().await?;
         let report = self.decider.report();
         self.status.publish(report.clone());
-        log.continue_alone(&self.config, store, (Revision(revision), report.urls))?;
+        log.continue_alone(&self.config, store, (Revision(revision), stored_urls.unwrap_or(report.urls)))?;
         self.decider.notes.own.spent_code =
             self.config.member.auto.as_ref().and_then(|it| it.recovery_code.clone());
         self.finish_force().await?;

@@ -151,7 +151,7 @@ fn help_of_each_tool_describes_it() {
         ("bench", "Drives a server and reports throughput, latencies, errors and the server's CPU time"),
         (
             "health",
-            "Checks the health of a server. Prints one line, and exits with 0 if it is healthy, else with 1",
+            "Checks the health of servers. Prints one line for each, and exits with 0 if all are healthy, else with 1",
         ),
         (
             "inspect",

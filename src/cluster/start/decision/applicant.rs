@@ -77,7 +77,12 @@ impl Decider {
         // callers out.
         let token = view.token().or(report.token.as_ref().filter(|_| !is_named));
         let has_all = flags.founders.iter().all(|founder| {
-            let mut known = view.members.iter().chain(view.expected(&report.name, &report.founders));
+            let of_flags = if view.lists(founder) {
+                &report.founders
+            } else {
+                view.expected(&report.name, &report.founders)
+            };
+            let mut known = view.members.iter().chain(of_flags);
             known.any(|member| member.name == founder.name && member.has_any(&founder.urls))
         });
         match token {

@@ -114,7 +114,13 @@ impl Decider {
             return NextStep::Repeat;
         }
         let Some((name, other)) = plans.into_iter().find(|(_, other)| other.as_ref() != Some(&plan)) else {
-            let lineage = Lineage { token: Some(plan.token.clone()), began: round.clock, forces: Vec::new() };
+            let lineage = Lineage {
+                token: Some(plan.token.clone()),
+                began: round.clock,
+                founders: plan.founders.clone(),
+                is_restored: plan.point.is_some(),
+                forces: Vec::new(),
+            };
             self.notes.own = MemberRecord::new(self.notes.id, Some(lineage));
             self.notes.founded = Some(plan.clone());
             return NextStep::Found(plan);

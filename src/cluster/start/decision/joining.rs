@@ -6,7 +6,7 @@ use super::rivals::{EMPTY_IT, labels};
 use super::{Decider, JoinRequest, NextStep};
 use crate::cluster::start::history::{Kinship, kinship};
 use crate::cluster::start::inputs::{DataState, DiskRoom, OwnMember, StartRound};
-use crate::cluster::start::notes::{MemberRecord, Unfinished};
+use crate::cluster::start::notes::{MemberRecord, UnfinishedStep};
 use crate::cluster::start::report::{
     ClusterView, FoundingPlan, Holding, Leadership, ListedMember, MemberReport, PeerAnswer, Standing,
 };
@@ -123,7 +123,7 @@ impl Decider {
             _ => is_regular || last_write.is_some_and(|write| write.entry == (0, 0)),
         };
         let covered_by = is_covered.then(|| view.tag());
-        self.notes.own.unfinished = Some(Unfinished::SetAside { covered_by });
+        self.notes.own.unfinished = Some(UnfinishedStep::SetAside { covered_by });
         NextStep::SetAside { covered_by }
     }
 

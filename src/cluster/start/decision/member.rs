@@ -47,11 +47,6 @@ impl Decider {
         self.learn_from(&side, own, round.answers());
         let misplacement = self.misplacement(own, &side, round.answers());
         self.memory.is_misplaced = misplacement.is_some();
-        let is_of_other_host = self.is_of_other_host(&own.view);
-        if let Some(write) = self.notes.own.last_write.as_mut().filter(|_| is_of_other_host) {
-            // The time is from another clock.
-            write.time = u64::MAX;
-        }
         if own.state == DataState::WithoutLog {
             return self.without_log(own, &side, round);
         }
@@ -140,6 +135,9 @@ impl Decider {
                 || self.flags.urls.contains(url)
                 || (self.flags.needs_tls && url.starts_with("http://")))
         });
+        // Members that have joined while this one was away have newer data.
+        let unknown = accepting().flat_map(|(_, view)| &view.members).filter(|it| !own.view.lists(it));
+        self.add_callers(unknown.filter(|_| side.led.is_none()).flat_map(|member| member.urls.clone()));
         for (report, _) in &side.mates {
             if let Standing::Yielded(rival) = &report.standing {
                 self.add_callers(rival.members.iter().flat_map(|member| member.urls.clone()));

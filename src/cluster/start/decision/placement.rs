@@ -28,7 +28,8 @@ impl Decider {
     }
 
     pub(super) fn is_of_other_host(&self, own: &ClusterView) -> bool {
-        self.stored_elsewhere(own).is_some_and(|stored| stored.name != self.flags.name)
+        self.stored_elsewhere(own)
+            .is_some_and(|stored| stored.name != self.flags.name && !stored.name.is_empty())
     }
 
     /// Why the member in the directory must not start here, with the remedies.

@@ -1,11 +1,7 @@
 //! Two histories in the place of one cluster: which side yields, and what ends its wait. A member writes down that it
 //! has yielded before anything else, and silence never undoes that.
-//!
-//! A generation that an operator has chosen with `--continue-alone` ends the earlier ones. Between any other two sides,
-//! one that serves keeps its place. If both serve, both compute the same order.
 
-use std::cmp::Reverse;
-
+use super::claims::{Claim, is_chosen};
 use super::member::OwnSide;
 use super::{Decider, NextStep};
 use crate::cluster::start::history::{Force, Kinship, kinship};
@@ -17,19 +13,6 @@ pub(super) const EMPTY_IT: &str =
     "stop this member, move its data away, and start it with an empty data directory";
 /// A running side may miss its leader and some answers for this many rounds, and still be healthy.
 const ELECTION_ROUNDS: u64 = 3;
-
-/// The right of another history to the place of this member's.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Claim {
-    /// It wins, also before it has a leader.
-    Certain,
-    /// It wins if both sides serve.
-    Stronger,
-    /// It wins only if it serves, and this side does not.
-    Weaker,
-    /// Its members yield.
-    Obsolete,
-}
 
 impl Decider {
     /// Yields to a rival, or ends an earlier yield. `None` if the other rules decide.
@@ -54,16 +37,21 @@ impl Decider {
             let wins = match claim {
                 Claim::Certain => true,
                 // The record would follow the directory back to its own host.
-                _ if self.memory.is_misplaced => false,
+                _ if self.memory.is_misplaced && view.cluster != own.view.cluster => false,
                 Claim::Stronger => view.is_confirmed() || (is_open && is_assembling(view, answers)),
                 Claim::Weaker => view.is_confirmed() && is_open,
-                Claim::Obsolete => false,
+                Claim::Void => false,
             };
-            if wins { winners.push((claim == Claim::Certain, view)) } else { self.overrule(own, view) }
+            if wins {
+                winners.push((claim == Claim::Certain, report, view))
+            } else {
+                self.overrule(own, view)
+            }
         }
-        let winner =
-            winners.into_iter().max_by_key(|(is_certain, view)| (*is_certain, view.leader, view.last_entry));
-        let Some((_, view)) = winner else {
+        let winner = winners
+            .into_iter()
+            .max_by_key(|(is_certain, _, view)| (*is_certain, view.leader, view.last_entry));
+        let Some((_, report, view)) = winner else {
             let ended = self
                 .notes
                 .own
@@ -72,7 +60,7 @@ impl Decider {
             return ended.map(|_| NextStep::Repeat);
         };
         let kinship = kinship(&own.view, view);
-        self.yield_to(view, kinship);
+        self.yield_to(report, view, kinship);
         match (own.state, kinship) {
             (DataState::Running, _) => Some(NextStep::Stop),
             (DataState::Closed, _) => Some(NextStep::Examine),
@@ -137,7 +125,7 @@ impl Decider {
         self.notes.own.overruled.contains(&(other.tag(), other.own))
     }
 
-    fn yield_to(&mut self, view: &ClusterView, kinship: Kinship<'_>) {
+    fn yield_to(&mut self, report: &MemberReport, view: &ClusterView, kinship: Kinship<'_>) {
         let earlier = self.notes.own.yielded_to.take();
         // Later revisions of the same rival are not noted, because the notes would change in every round.
         let revision = match &earlier {
@@ -147,81 +135,16 @@ impl Decider {
         let is_forced = matches!(kinship, Kinship::Successor(_) | Kinship::Sibling { .. }) && is_chosen(view);
         self.notes.own.yielded_to = Some(Rival {
             tag: view.tag(),
-            members: view.members.clone(),
+            members: view
+                .members
+                .iter()
+                .map(|it| if it.id == view.own { report.as_member(it.id) } else { it.clone() })
+                .collect(),
             revision,
             is_foreign: kinship == Kinship::Foreign,
             is_chosen: is_forced || earlier.is_some_and(|earlier| earlier.is_chosen),
         });
     }
-
-    /// `None` for the same history, for a stranger, and for a member that will not serve.
-    fn claim(&self, own: &OwnMember, answer: &PeerAnswer) -> Option<Claim> {
-        let (report, view) = answer.data().filter(|(it, _)| it.is_active() && it.process != self.process)?;
-        let kinship = kinship(&own.view, view);
-        // A name may still resolve to an address that a copy of this cluster has now.
-        let is_near = || {
-            report.urls.contains(&answer.place)
-                || answer.is_of_service
-                || self.is_in_our_place(&own.view, report, view)
-        };
-        Some(match kinship {
-            // The others have a leader after this member has removed them. So it was forced without a record.
-            Kinship::Same if view.is_confirmed() && self.memory.removed.contains(&view.own) => {
-                Claim::Stronger
-            }
-            // This is a clone of a single member, and the original has come to know of it.
-            Kinship::Same if view.own == own.view.own && self.is_clone_of(&own.view, report) => {
-                Claim::Certain
-            }
-            Kinship::Same => return None,
-            Kinship::Foreign if !self.is_in_our_place(&own.view, report, view) => {
-                return None;
-            }
-            Kinship::Foreign if rank(view) > rank(&own.view) => Claim::Stronger,
-            Kinship::Foreign => Claim::Weaker,
-            _ if !is_near() => return None,
-            Kinship::Successor(_) | Kinship::Sibling { is_later: true } if is_chosen(view) => Claim::Certain,
-            Kinship::Predecessor | Kinship::Sibling { is_later: false } if is_chosen(&own.view) => {
-                Claim::Obsolete
-            }
-            Kinship::Successor(_) | Kinship::Sibling { is_later: true } => Claim::Weaker,
-            Kinship::Predecessor | Kinship::Sibling { is_later: false } => Claim::Stronger,
-            Kinship::Original if own.view.is_confirmed() => Claim::Stronger,
-            Kinship::Original => Claim::Certain,
-            Kinship::OldCopy => Claim::Obsolete,
-        })
-    }
-
-    /// Whether another cluster is where the flags expect this one. Otherwise it is a stranger at a reused address.
-    /// One common member proves nothing, because a host may have moved from one cluster to the other.
-    fn is_in_our_place(&self, own: &ClusterView, report: &MemberReport, other: &ClusterView) -> bool {
-        let flags = &self.flags;
-        // A token's flag may have changed since the founding, on either side.
-        let is_own_token = |token: &String| *token == flags.token || own.token() == Some(token);
-        let has_other_token =
-            other.token().is_some() && !other.token().into_iter().chain(&report.token).any(is_own_token);
-        let is_elsewhere = |member: &ListedMember| {
-            let namesake = other.members.iter().find(|it| it.name == member.name && !it.name.is_empty());
-            member.id != own.own && namesake.is_some_and(|namesake| !namesake.has_any(&member.urls))
-        };
-        if has_other_token || own.members.iter().any(is_elsewhere) {
-            return false;
-        }
-        let urls = report.moved_to.as_ref().unwrap_or(&report.urls).clone();
-        let answering = ListedMember { name: report.name.clone(), urls, ..ListedMember::default() };
-        let common = flags.founders.iter().filter(|own| report.founders.iter().any(|it| it.is_like(own)));
-        covers([&own.members, own.expected(&flags.name, &flags.founders)], other, &answering)
-            || covers([&other.members, other.expected(&report.name, &report.founders)], own, &flags.own())
-            || common.count() > flags.founders.len().max(report.founders.len()) / 2
-            || (report.service.is_some() && report.service == flags.service)
-    }
-}
-
-/// Whether the lists have at least half of the voters of a view. Its own member counts as the `process` that holds it.
-fn covers(lists: [&[ListedMember]; 2], view: &ClusterView, process: &ListedMember) -> bool {
-    let voters = view.voters().map(|voter| if voter.id == view.own { process } else { voter });
-    let listed = voters.filter(|voter| lists.into_iter().flatten().any(|member| member.is_like(voter)));
-    2 * listed.count() >= view.voters().count().max(1)
 }
 
 /// The advice for a member whose data differs from that of a rival.
@@ -244,16 +167,6 @@ pub(super) fn labels(members: &[ListedMember]) -> String {
 /// A view from the small files has no revision, but that of its generation.
 pub(super) fn highest_revision(view: &ClusterView) -> i64 {
     view.forces().iter().map(|force| force.revision).fold(view.revision, i64::max)
-}
-
-fn is_chosen(view: &ClusterView) -> bool {
-    view.forces().last().is_some_and(|force| force.shown_at.is_some())
-}
-
-/// A wrong volume, or a founder that has missed its cluster, is alone or is the younger one.
-fn rank(view: &ClusterView) -> impl Ord {
-    let began = view.lineage.as_ref().map_or(0, |lineage| lineage.began);
-    (view.voters().count(), Reverse(began), view.cluster, view.incarnation)
 }
 
 /// Whether a majority of a side runs or starts.

@@ -107,7 +107,7 @@ impl Decider {
         match round.backup_end {
             _ if own.view.members.len() > 1 && round.uptime < LISTENING_TIME => NextStep::Repeat,
             None => NextStep::ReadBackupEnd(own.view.cluster),
-            Some(_) => NextStep::Force(new_force(&own.view, &reports, round)),
+            Some(_) => NextStep::Force(new_force(&own.view, &reports, round, self.memory.is_misplaced)),
         }
     }
 
@@ -121,7 +121,8 @@ impl Decider {
         let shown_at = self.notes.own.offer_at(own.view.last_entry).since.unwrap_or(written_at);
         // A time from another clock accepts no loss.
         let shown_at = if shown_at > round.clock || written_at == u64::MAX { 0 } else { shown_at };
-        NextStep::Force(Force { shown_at: Some(shown_at), ..new_force(&own.view, reports, round) })
+        let has_moved = self.memory.is_misplaced;
+        NextStep::Force(Force { shown_at: Some(shown_at), ..new_force(&own.view, reports, round, has_moved) })
     }
 
     fn withdraw_offer(&mut self, own: &OwnMember, why: &str) {
@@ -164,12 +165,12 @@ impl Decider {
 }
 
 /// `begin_force` adds the rest, when the data is open.
-fn new_force(own: &ClusterView, reports: &[MemberReport], round: &StartRound<'_>) -> Force {
+fn new_force(own: &ClusterView, reports: &[MemberReport], round: &StartRound<'_>, has_moved: bool) -> Force {
     let of_report = |report: &MemberReport| match (&report.standing, report.data()) {
         (Standing::Yielded(rival), Some(view)) => rival.revision.max(highest_revision(view)),
         (_, Some(view)) if view.cluster == own.cluster => highest_revision(view),
         _ => 0,
     };
     let known = reports.iter().map(of_report).fold(round.backup_end.unwrap_or(0), i64::max);
-    Force { id: round.random, revision: raised_above(known, round.clock), ..Force::default() }
+    Force { id: round.random, revision: raised_above(known, round.clock), has_moved, ..Force::default() }
 }

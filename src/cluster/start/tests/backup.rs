@@ -3,7 +3,7 @@
 use rand::Rng;
 
 use super::World;
-use super::replica::{Entry, Truth};
+use super::replica::{LoggedCommand, Truth};
 use crate::backup::{
     BackupSummary, Moment, RestoreChoice, RestorePoint, TimelineEnd, TimelineOrigin, TimelineSummary,
 };
@@ -92,7 +92,7 @@ impl World {
     }
 
     /// The first entries of a founder.
-    pub fn restore(&mut self, host: usize, point: Option<&str>) -> Vec<Entry> {
+    pub fn restore(&mut self, host: usize, point: Option<&str>) -> Vec<LoggedCommand> {
         let Some(point) = point.map(|text| text.parse::<RestorePoint>().expect("a point")) else {
             return Vec::new();
         };
@@ -109,8 +109,8 @@ impl World {
         writes
             .into_iter()
             .take(point.index as usize)
-            .map(Entry::Write)
-            .chain([Entry::Raise(point.raised)])
+            .map(LoggedCommand::Write)
+            .chain([LoggedCommand::Raise(point.raised)])
             .collect()
     }
 }

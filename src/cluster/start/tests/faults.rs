@@ -2,9 +2,10 @@
 
 use rand::Rng;
 
-use super::replica::{Entry, Replica, Seat, Truth};
+use super::replica::{LoggedCommand, Replica, Seat, Truth};
 use super::{Day, Guest, HOSTS, SECOND, SPARE, Volume, World};
 use crate::cluster::start::decision::NextStep;
+use crate::cluster::start::notes::StartNotes;
 
 /// The only host with mistakes on a day of strangers.
 pub(super) const VICTIM: usize = 2;
@@ -118,8 +119,13 @@ impl World {
             }
             9 if self.hosts[host].guest.is_none() => {
                 self.count("snapshots restored on one host", host);
-                let writes: Vec<_> =
-                    self.hosts[host].volume.data.iter().flat_map(Replica::writes).map(Entry::Write).collect();
+                let writes: Vec<_> = self.hosts[host]
+                    .volume
+                    .data
+                    .iter()
+                    .flat_map(Replica::writes)
+                    .map(LoggedCommand::Write)
+                    .collect();
                 let volume = self.single_member(self.hosts[host].address, host, &writes);
                 self.mount(host, volume);
                 others.into_iter().for_each(|other| self.take_down(other, 10));
@@ -168,8 +174,8 @@ impl World {
         copy
     }
 
-    /// A directory from `snapshot restore`, which has no notes.
-    fn single_member(&mut self, address: usize, name: usize, writes: &[Entry]) -> Volume {
+    /// A directory from `snapshot restore`. That of an earlier release has no notes.
+    fn single_member(&mut self, address: usize, name: usize, writes: &[LoggedCommand]) -> Volume {
         let [cluster, id, incarnation] = [(); 3].map(|()| self.new_id());
         let remembered = vec![Seat { id, address, name: Some(name), is_learner: false }];
         let truth = Truth { era: cluster, line: cluster, ..Truth::default() };
@@ -183,7 +189,9 @@ impl World {
             ..Replica::default()
         };
         data.found(writes);
-        Volume { data: Some(data), ..Volume::default() }
+        let mut notes = StartNotes::default();
+        notes.note_restore(id, data.closed_view().members, self.clock(name), self.new_id());
+        Volume { data: Some(data), notes: self.random.random::<bool>().then_some(notes), aside: Vec::new() }
     }
 
     pub fn mount(&mut self, host: usize, volume: Volume) -> Volume {

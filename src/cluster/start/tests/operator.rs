@@ -3,7 +3,7 @@
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
-use super::replica::{Entry, number_in};
+use super::replica::{LoggedCommand, number_in};
 use super::{HOSTS, SECOND, Volume, World};
 
 /// The operator waits this long after each step, and gives up after this many.
@@ -88,14 +88,14 @@ impl World {
             && self.data(leader).seats.clone().iter().all(|seat| seat.address != self.hosts[host].address)
         {
             self.count("addresses updated", host);
-            self.propose(leader, Entry::Move(id, self.hosts[host].address));
+            self.propose(leader, LoggedCommand::Move(id, self.hosts[host].address));
         } else if let Some((id, leader)) = id("member remove ").zip(leader) {
-            self.propose(leader, Entry::Remove(id));
+            self.propose(leader, LoggedCommand::Remove(id));
         } else if let Some(own) =
             self.running(0).filter(|it| it.seats.len() == 1 && it.seats[0].address != self.hosts[0].address)
             && text.contains("that member's URL with etcdctl member update")
         {
-            self.propose(0, Entry::Move(own.id, self.hosts[0].address));
+            self.propose(0, LoggedCommand::Move(own.id, self.hosts[0].address));
         } else if text.contains("has another --initial-cluster;") {
             (0..HOSTS).for_each(|host| self.stop(host));
         } else {

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use super::faults::VICTIM;
-use super::replica::{Entry, Replica};
+use super::replica::{LoggedCommand, Replica};
 use super::{Day, HOSTS, SECOND, SimulatedHost, World, url};
 use crate::cluster::start::decision::NextStep;
 use crate::cluster::start::report::FoundingPlan;
@@ -48,7 +48,7 @@ impl World {
         for place in open.clone() {
             let own = self.data(host);
             own.commit_through(place + 1);
-            if let (Entry::Write(write), key) = (own.log[place].1, (own.truth.era, own.revision)) {
+            if let (LoggedCommand::Write(write), key) = (own.log[place].1, (own.truth.era, own.revision)) {
                 self.facts.writes[write].1 = true;
                 let earlier = self.facts.revisions.insert(key, write).unwrap_or(write);
                 assert_eq!(

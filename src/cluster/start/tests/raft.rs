@@ -2,7 +2,7 @@
 
 use rand::Rng;
 
-use super::replica::{Entry, Replica, Seat};
+use super::replica::{LoggedCommand, Replica, Seat};
 use super::{Day, HOSTS, SECOND, SPARE, World, url};
 use crate::cluster::start::decision::JoinRequest;
 use crate::cluster::start::report::{ClusterView, Leadership};
@@ -100,9 +100,9 @@ impl World {
         self.data(host).remembered = self.data(host).seats.clone();
         let name = self.name_of(host);
         if seat.name != Some(name) {
-            self.propose(leader, Entry::Announce(id, name));
+            self.propose(leader, LoggedCommand::Announce(id, name));
         } else if seat.is_learner && self.data(leader).size.is_none_or(|size| name < size) {
-            self.propose(leader, Entry::Promote(id));
+            self.propose(leader, LoggedCommand::Promote(id));
         } else if leader == host && self.hosts[host].guest.is_none() {
             self.resize(host);
         }
@@ -136,7 +136,7 @@ impl World {
         }
         self.process(host).leader = Some(host);
         let mark = self.new_id();
-        self.append(host, Entry::Mark(mark));
+        self.append(host, LoggedCommand::Mark(mark));
         self.lead(host);
     }
 
@@ -149,7 +149,7 @@ impl World {
         }
     }
 
-    fn append(&mut self, host: usize, entry: Entry) {
+    fn append(&mut self, host: usize, entry: LoggedCommand) {
         let (now, own) = (self.now, self.data(host));
         own.log.push((own.term, entry));
         own.written_at = now;
@@ -165,7 +165,7 @@ impl World {
         }
         if self.random.random_ratio(1, 15) {
             let write = self.facts.new_write(self.now);
-            self.append(host, Entry::Write(write));
+            self.append(host, LoggedCommand::Write(write));
         }
         let reached: Vec<_> =
             linked.into_iter().filter(|it| it.0 == host || self.random.random_ratio(4, 5)).collect();
@@ -203,13 +203,13 @@ impl World {
         let is_sound =
             |seat: &&Seat| self.link(host, seat).is_some_and(|at| self.confirmed_leader(at).is_some());
         if own.size.unwrap_or(self.replicas) != target || (own.size.is_none() && unwanted.is_some()) {
-            self.propose(host, Entry::Resize(target));
+            self.propose(host, LoggedCommand::Resize(target));
         } else if let Some(unwanted) = unwanted {
             let rest = || own.seats.iter().filter(|seat| !seat.is_learner && seat.id != unwanted.id);
             match rest().find(is_sound).and_then(|seat| self.link(host, seat)) {
                 _ if rest().filter(is_sound).count() <= rest().count() / 2 => {}
                 Some(successor) if unwanted.id == own.id => self.campaign(successor),
-                _ => self.propose(host, Entry::Remove(unwanted.id)),
+                _ => self.propose(host, LoggedCommand::Remove(unwanted.id)),
             }
         } else if self.replicas != target
             && own.seats.iter().all(|it| it.is_learner || it.name.unwrap_or(it.address % HOSTS) < target)
@@ -232,14 +232,14 @@ impl World {
         let address = self.hosts[from].address;
         match request {
             JoinRequest::Remove(id) if self.linked(leader).any(|(_, other)| other.id == id) => {}
-            JoinRequest::Remove(id) => self.propose(leader, Entry::Remove(id)),
+            JoinRequest::Remove(id) => self.propose(leader, LoggedCommand::Remove(id)),
             JoinRequest::Add(id) => {
-                self.propose(leader, Entry::Add(Seat { id, address, name: None, is_learner: true }))
+                self.propose(leader, LoggedCommand::Add(Seat { id, address, name: None, is_learner: true }))
             }
         }
     }
 
-    pub fn propose(&mut self, leader: usize, change: Entry) {
+    pub fn propose(&mut self, leader: usize, change: LoggedCommand) {
         if self.data(leader).may_change() {
             self.print(leader, format_args!("proposes {change:?}"));
             self.append(leader, change);

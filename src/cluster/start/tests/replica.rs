@@ -6,7 +6,7 @@ use crate::cluster::start::notes::LastWrite;
 use crate::cluster::start::report::{ClusterView, ListedMember};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Entry {
+pub(super) enum LoggedCommand {
     /// The first entry of a cluster or of a leader, with a random number.
     Mark(u64),
     /// An index into `Facts::writes`.
@@ -38,7 +38,7 @@ pub(super) struct Replica {
     /// The list in the small files, which follows the members with a delay.
     pub remembered: Vec<Seat>,
     pub term: u64,
-    pub log: Vec<(u64, Entry)>,
+    pub log: Vec<(u64, LoggedCommand)>,
     pub commit: usize,
     /// When the log was last touched, by the clock of the world.
     pub written_at: u64,
@@ -83,9 +83,10 @@ impl Seat {
 
 impl Replica {
     /// Writes the first state, which is the same on all founders.
-    pub fn found(&mut self, data: &[Entry]) {
-        let seats = self.remembered.iter().map(|seat| Entry::Add(Seat { name: None, ..*seat }));
-        let entries = [Entry::Mark(self.cluster)].into_iter().chain(data.iter().copied()).chain(seats);
+    pub fn found(&mut self, data: &[LoggedCommand]) {
+        let seats = self.remembered.iter().map(|seat| LoggedCommand::Add(Seat { name: None, ..*seat }));
+        let entries =
+            [LoggedCommand::Mark(self.cluster)].into_iter().chain(data.iter().copied()).chain(seats);
         (self.log, self.term) = (entries.map(|entry| (1, entry)).collect(), 1);
         self.commit_through(self.log.len());
     }
@@ -111,16 +112,16 @@ impl Replica {
     }
 
     pub fn last_write(&self, clock_offset: u64) -> LastWrite {
-        let place = self.log.iter().rposition(|(_, entry)| matches!(entry, Entry::Write(_)));
+        let place = self.log.iter().rposition(|(_, entry)| matches!(entry, LoggedCommand::Write(_)));
         let place = place.or((!self.log.is_empty()).then_some(0));
         let entry = place.map_or((0, 0), |place| (self.log[place].0, place as u64 + 1));
         LastWrite { entry, time: self.written_at + clock_offset }
     }
 
     pub fn writes(&self) -> impl Iterator<Item = usize> {
-        self.log
-            .iter()
-            .filter_map(|(_, entry)| if let Entry::Write(write) = entry { Some(*write) } else { None })
+        self.log.iter().filter_map(
+            |(_, entry)| if let LoggedCommand::Write(write) = entry { Some(*write) } else { None },
+        )
     }
 
     pub fn has_same_history(&self, other: &Self) -> bool {
@@ -131,7 +132,7 @@ impl Replica {
     /// A leader has one change under way at most, and none before an entry of its term is committed.
     pub fn may_change(&self) -> bool {
         self.log[self.commit - 1].0 == self.term
-            && self.log[self.commit..].iter().all(|(_, entry)| matches!(entry, Entry::Write(_)))
+            && self.log[self.commit..].iter().all(|(_, entry)| matches!(entry, LoggedCommand::Write(_)))
     }
 
     pub fn commit_through(&mut self, commit: usize) {
@@ -141,45 +142,47 @@ impl Replica {
         }
     }
 
-    fn apply(&mut self, entry: Entry) {
+    fn apply(&mut self, entry: LoggedCommand) {
         let is_free = |address| self.seats.iter().all(|seat| seat.address != address);
         let is_refused = match entry {
-            Entry::Add(seat) => {
+            LoggedCommand::Add(seat) => {
                 let is_used = self.seat(seat.id).is_some() || self.removed.contains(&seat.id);
                 is_used || !is_free(seat.address) || self.seats.iter().any(|seat| seat.is_learner)
             }
-            Entry::Move(_, address) => !is_free(address),
-            Entry::Remove(id) => self.seat(id).is_none() || self.voters().eq([id]),
+            LoggedCommand::Move(_, address) => !is_free(address),
+            LoggedCommand::Remove(id) => self.seat(id).is_none() || self.voters().eq([id]),
             _ => false,
         };
         let mut change =
             |id, change: &dyn Fn(&mut Seat)| self.seats.iter_mut().filter(|it| it.id == id).for_each(change);
         match entry {
             _ if is_refused => {}
-            Entry::Mark(_) => {}
-            Entry::Write(_) => self.revision += 1,
-            Entry::Raise(revision) => self.revision = self.revision.max(revision),
-            Entry::Announce(id, name) => change(id, &|seat| seat.name = Some(name)),
-            Entry::Promote(id) => change(id, &|seat| seat.is_learner = false),
-            Entry::Move(id, address) => change(id, &|seat| seat.address = address),
-            Entry::Add(seat) => self.seats.push(seat),
-            Entry::Remove(id) => {
+            LoggedCommand::Mark(_) => {}
+            LoggedCommand::Write(_) => self.revision += 1,
+            LoggedCommand::Raise(revision) => self.revision = self.revision.max(revision),
+            LoggedCommand::Announce(id, name) => change(id, &|seat| seat.name = Some(name)),
+            LoggedCommand::Promote(id) => change(id, &|seat| seat.is_learner = false),
+            LoggedCommand::Move(id, address) => change(id, &|seat| seat.address = address),
+            LoggedCommand::Add(seat) => self.seats.push(seat),
+            LoggedCommand::Remove(id) => {
                 self.seats.retain(|seat| seat.id != id);
                 self.removed.push(id);
             }
-            Entry::Resize(size) => self.size = Some(size),
+            LoggedCommand::Resize(size) => self.size = Some(size),
         }
     }
 
     pub fn force(&mut self, mark: u64, address: usize, revision: i64) {
         let own = self.id;
-        let removals = self.log[self.commit..].iter_mut().filter(|(_, entry)| *entry == Entry::Remove(own));
-        removals.for_each(|(_, entry)| *entry = Entry::Mark(mark));
+        let removals =
+            self.log[self.commit..].iter_mut().filter(|(_, entry)| *entry == LoggedCommand::Remove(own));
+        removals.for_each(|(_, entry)| *entry = LoggedCommand::Mark(mark));
         self.commit_through(self.log.len());
         self.term += 1;
-        let others = self.seats.iter().filter(|seat| seat.id != own).map(|seat| Entry::Remove(seat.id));
-        let entries = [Entry::Mark(mark), Entry::Promote(own)].into_iter().chain(others);
-        let entries = entries.chain([Entry::Move(own, address), Entry::Raise(revision)]);
+        let others =
+            self.seats.iter().filter(|seat| seat.id != own).map(|seat| LoggedCommand::Remove(seat.id));
+        let entries = [LoggedCommand::Mark(mark), LoggedCommand::Promote(own)].into_iter().chain(others);
+        let entries = entries.chain([LoggedCommand::Move(own, address), LoggedCommand::Raise(revision)]);
         self.log.extend(entries.map(|entry| (self.term, entry)));
         self.commit_through(self.log.len());
         self.remembered.clone_from(&self.seats);

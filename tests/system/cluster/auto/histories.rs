@@ -1,6 +1,7 @@
 //! Forced and restored members meet the data that they have left behind. One side serves, and no write vanishes unasked.
 
 use std::fs;
+use std::process::Command;
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
@@ -8,6 +9,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use super::{FAST, Hosts};
 use crate::cluster::members::channel;
 use crate::cluster::releases::released_program;
+use crate::support::server::decklog_program;
 use crate::support::until::until;
 
 impl Hosts {
@@ -88,7 +90,7 @@ async fn a_survivor_raises_its_revision_above_the_backup() {
     hosts.kill(&[0]);
     let lost = hosts.put(1, "lost").await;
     let has_saved = |revision: i64| {
-        let mut list = std::process::Command::new(crate::support::server::decklog_program());
+        let mut list = Command::new(decklog_program());
         list.args(["restore", "--dry-run", "--revision", &revision.to_string(), "--from"]).arg(backup.path());
         list.output().expect("it runs").status.success()
     };
@@ -119,6 +121,7 @@ async fn a_survivor_raises_its_revision_above_the_backup() {
 async fn newer_data_withdraws_a_code_for_good() {
     let mut hosts = Hosts::new(5, 5, &[FAST]);
     hosts.start_until_ready(&[0, 1, 2, 3, 4]).await;
+    hosts.put(0, "first").await;
     hosts.kill(&[0]);
     hosts.put(1, "newer").await;
     hosts.kill(&[1, 2, 3, 4]);
@@ -136,7 +139,7 @@ async fn newer_data_withdraws_a_code_for_good() {
     assert_ne!(hosts.code(0, "m-1 does not answer").await, outdated);
     hosts.start(&[1, 2, 3, 4]);
     hosts.until_ready(&[0, 1, 2, 3, 4]).await;
-    hosts.check(&[0, 1, 2, 3, 4], &["newer"]).await;
+    hosts.check(&[0, 1, 2, 3, 4], &["first", "newer"]).await;
 }
 
 #[tokio::test]
@@ -164,13 +167,36 @@ async fn old_members_stay_out_while_their_rival_restarts() {
 }
 
 #[tokio::test]
+async fn a_restored_cluster_ends_the_one_it_replaces() {
+    let mut old = Hosts::founded(3, &[FAST]).await;
+    let file = old.launches[0].folder.path().join("snapshot.db");
+    let mut save = Command::new(decklog_program());
+    save.args(["snapshot", "save", "--endpoints", &old.launches[0].client_url()]).arg(&file);
+    assert!(save.output().expect("it runs").status.success());
+    old.kill(&[0, 1, 2]);
+    // Two hosts are new, and have the names of the lost ones.
+    let mut new = Hosts::new(3, 3, &[FAST, &format!("--restore-from={}", file.display())]);
+    new.launches[0].peer_port = old.launches[0].peer_port;
+    new.list_founders(3);
+    new.start_until_ready(&[0, 1, 2]).await;
+    new.kill(&[0]);
+    old.start_until_ready(&[1, 2]).await;
+    new.start_until_ready(&[0]).await;
+    for host in [1, 2] {
+        old.until_waiting(host, "there are two histories").await;
+    }
+    new.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
 async fn a_lost_log_is_not_forced_past_the_others() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     hosts.kill(&[2]);
     fs::remove_dir_all(hosts.launches[2].data_dir().join("member/wal")).expect("it has a log");
-    for refusals in 1..=2 {
+    // The second start meets only silence.
+    for _ in 0..2 {
         let log = hosts.refusal(2, &["--force-new-cluster"]).await;
-        assert_eq!(log.matches("--force-new-cluster is refused").count(), refusals, "{log}");
+        assert!(log.contains("--force-new-cluster is refused"), "{log}");
         hosts.kill(&[0, 1]);
     }
     hosts.lose_data(&[2]);

@@ -116,11 +116,14 @@ async fn a_running_member_learns_that_it_was_forgotten() {
     hosts.kill(&[0]);
     hosts.start_until_ready(&[3]).await;
     hosts.kill(&[1, 2]);
+    // Otherwise it would call, and be the survivor with the newest data.
+    hosts.signal(&[3], "STOP");
     hosts.start(&[0]);
     let flag = flag_in(&hosts.until_waiting(0, "m-2 does not answer").await);
     hosts.add_flag(&flag);
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;
+    hosts.signal(&[3], "CONT");
     hosts.until_logged(3, "set the data of the removed member aside").await;
     hosts.until_ready(&[3]).await;
     hosts.check(&[0, 3], &["first", "second"]).await;

@@ -13,7 +13,7 @@ use crate::support::ports::free_port;
 
 impl Hosts {
     /// Gives all members a list with the present URLs of the first `founders`.
-    fn list_founders(&mut self, founders: usize) {
+    pub(super) fn list_founders(&mut self, founders: usize) {
         let list: Vec<_> =
             (0..founders).map(|host| format!("m-{host}={}", self.launches[host].peer_url())).collect();
         self.add_flag(&format!("--initial-cluster={}", list.join(",")));
@@ -108,6 +108,23 @@ async fn clones_and_old_copies_do_not_serve() {
 }
 
 #[tokio::test]
+async fn a_forced_copy_does_not_take_over() {
+    let mut hosts = Hosts::founded(4, &[FAST]).await;
+    let before = hosts.members(0).await;
+    hosts.kill(&[0, 1, 2]);
+    copy(&hosts.launches[0].data_dir(), &hosts.launches[3].data_dir());
+    hosts.start(&[3]);
+    let code = hosts.code(3, "the data directory holds the member").await;
+    hosts.add_flag(&code);
+    hosts.start_until_ready(&[3]).await;
+    hosts.put(3, "drill").await;
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.until_waiting(3, "there are two histories").await;
+    assert_eq!(hosts.members(0).await, before);
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
 async fn swapped_and_late_volumes_are_noticed() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     let swap = |hosts: &mut Hosts| {
@@ -169,10 +186,10 @@ async fn a_founder_that_missed_its_cluster_yields() {
     let (mut hosts, _) = Hosts::single().await;
     hosts.start_until_ready(&[0, 1, 2]).await;
     hosts.put(1, "second").await;
-    hosts.signal(&[1, 2], "STOP");
+    hosts.kill(&[1, 2]);
     hosts.lose_data(&[0]);
     hosts.start_until_ready(&[0]).await;
-    hosts.signal(&[1, 2], "CONT");
+    hosts.start_until_ready(&[1, 2]).await;
     hosts.until_waiting(0, "there are two histories").await;
     hosts.lose_data(&[0]);
     hosts.start_until_ready(&[0]).await;
