@@ -229,8 +229,10 @@ impl Decider {
         &self.memory.trusted
     }
 
-    /// Whether a running member decides again in this second. It is settled if it has a leader and all its links.
-    pub fn is_due(&self, second: u64, is_settled: bool) -> bool {
+    /// Whether a running member decides again in this second. `settled` is the number of members, if it has a leader
+    /// and all its links.
+    pub fn is_due(&self, second: u64, settled: Option<usize>) -> bool {
+        let is_settled = settled == self.own.as_ref().map(|own| own.view.members.len());
         // A founder that is no member does not call, and could begin another cluster unnoticed.
         let mut others = self.flags.founders.iter().filter(|founder| founder.name != self.flags.name);
         let misses_founder = self.own.as_ref().is_some_and(|own| others.any(|it| !own.view.lists(it)));

@@ -73,14 +73,14 @@ impl Reporter {
         self.consensus.status().leader != MemberId(0)
     }
 
-    /// Whether this member has its data, a leader, and a link to every other member.
-    pub fn is_settled(&self) -> bool {
+    /// The number of members, if this one has its data, a leader, and a link to every other one.
+    pub fn settled(&self) -> Option<usize> {
         let (members, own) = (self.members.now(), self.identity.member);
         let is_linked =
             |id| MemberId(id) == own || self.consensus.progress().connections.since(MemberId(id)).is_some();
-        self.has_leader()
-            && members.contains(own)
-            && members.voters().into_iter().chain(members.learners()).all(is_linked)
+        let ids = [members.voters(), members.learners()].concat();
+        (self.has_leader() && members.contains(own) && ids.iter().copied().all(is_linked))
+            .then_some(ids.len())
     }
 }
 

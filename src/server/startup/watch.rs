@@ -34,7 +34,7 @@ impl Startup {
             let had_leader = reporter.has_leader();
             without_leader = if had_leader { 0 } else { without_leader + 1 };
             self.decider.add_callers(peers.take_callers().into_iter().chain(self.status.take_callers()));
-            if self.decider.is_due(check, reporter.is_settled()) {
+            if self.decider.is_due(check, reporter.settled()) {
                 let step = tokio::select! {
                     step = self.round(&reporter) => step,
                     // Silent members must not keep this one from being ready.

@@ -107,7 +107,8 @@ fn unreachable_voter(view: &ClusterView, answers: &[PeerAnswer]) -> Option<Strin
     (view.voters().count() == 1 && !answers.iter().any(is_reached)).then(|| {
         format!(
             "{} has the data of a member at {}, but does not answer there. If that is the right volume, correct that \
-             member's URL with etcdctl member update {:x} --peer-urls={}",
+             member's URL with etcdctl member update {:x} --peer-urls={}. Otherwise give it its own volume, or an \
+             empty one",
             moved.name,
             moved.urls.join(","),
             view.own,

@@ -111,14 +111,18 @@ impl Decider {
             return NextStep::Examine;
         }
         let last_write = self.notes.own.last_write.filter(|_| own.state == DataState::Examined);
+        let may_leave = match kinship {
+            Kinship::Successor(force) => self.is_given_up(force),
+            other => matches!(other, Kinship::Same | Kinship::Foreign),
+        };
+        if !may_leave {
+            return NextStep::Wait(format!(
+                "this member was removed, and has writes that the cluster of {} has lost since. To give them up, \
+                 {EMPTY_IT}",
+                labels(&view.members)
+            ));
+        }
         let is_covered = match kinship {
-            Kinship::Successor(force) if !self.is_given_up(force) => {
-                return NextStep::Wait(format!(
-                    "this member was removed, and has writes that the cluster of {} has lost since. To give them up, \
-                     {EMPTY_IT}",
-                    labels(&view.members)
-                ));
-            }
             Kinship::Successor(force) => last_write.is_some_and(|write| write.entry <= force.kept),
             _ => is_regular || last_write.is_some_and(|write| write.entry == (0, 0)),
         };

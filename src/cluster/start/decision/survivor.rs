@@ -35,6 +35,17 @@ impl Decider {
         if self.fresh_code().is_none_or(|code| *code != recovery_code(&self.flags.name, &view)) {
             self.drop_code(own, "its code is for another member, or for an earlier state");
         }
+        // The log of an old copy has grown to a state whose code was tried too early.
+        if self
+            .notes
+            .own
+            .spent_code
+            .as_ref()
+            .is_some_and(|spent| *spent == recovery_code(&self.flags.name, &view))
+        {
+            self.notes.own.offer = self.notes.own.offer_at(view.last_entry);
+            self.notes.own.offer.withdrawals += 1;
+        }
         let is_running = own.state == DataState::Running;
         if view.is_confirmed() || !(is_running || obstacle.is_some() || self.fresh_code().is_some()) {
             return None;
@@ -147,7 +158,7 @@ impl Decider {
     fn no_leader(&self, own: &OwnMember, majority: &Majority<'_>) -> String {
         let Majority::Led(led) = majority else {
             return "enough members answer, but this one has no leader yet. If that lasts, check that all members \
-                    reach each other's peer URLs"
+                    reach each other's peer URLs, and restart this member if its address has changed"
                 .to_owned();
         };
         match led.member(own.view.own) {

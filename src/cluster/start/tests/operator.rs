@@ -4,7 +4,7 @@ use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::replica::{LoggedCommand, number_in};
-use super::{HOSTS, SECOND, Volume, World};
+use super::{Day, HOSTS, SECOND, Volume, World};
 
 /// The operator waits this long after each step, and gives up after this many.
 const PAUSE: u64 = 12 * SECOND;
@@ -17,6 +17,9 @@ fn words_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
 
 impl World {
     pub fn follow_advice(&mut self) {
+        if self.day == Day::Ordinary {
+            self.day = Day::Disasters;
+        }
         for _ in 0..MAX_STEPS {
             if self.becomes_complete(PAUSE) {
                 return;
@@ -96,6 +99,10 @@ impl World {
             && text.contains("that member's URL with etcdctl member update")
         {
             self.propose(0, LoggedCommand::Move(own.id, self.hosts[0].address));
+        } else if text.contains("restart this member if its address")
+            && holder.is_some_and(|it| it.address != self.hosts[host].address)
+        {
+            self.stop(host);
         } else if text.contains("has another --initial-cluster;") {
             (0..HOSTS).for_each(|host| self.stop(host));
         } else {
@@ -143,6 +150,7 @@ impl World {
         let says_so = ["move its data away", "empty this member's data", "this member with an empty data"];
         let emptied = match words_after(text, " at http://").choose(&mut self.random) {
             _ if says_so.iter().any(|words| text.contains(words)) => host,
+            _ if text.contains("its own volume, or an empty one") => number_in(text).expect("a name"),
             Some(url) if text.contains("To give one up with its data") => {
                 number_in(url).expect("a number") % HOSTS
             }

@@ -131,11 +131,12 @@ impl World {
         };
         let is_settled =
             self.leader_of(host).is_some() && own.seats.iter().all(|it| self.link(host, it).is_some());
+        let settled = is_settled.then_some(own.seats.len());
         let (now, process) = (self.now, self.process(host));
         (process.seconds, process.busy_until) = (process.seconds + 1, now + SECOND);
         process.reason.take_if(|_| is_settled);
         process.decider.add_callers(std::mem::take(&mut process.callers));
-        process.seconds > 1 && process.decider.is_due(process.seconds - 1, is_settled)
+        process.seconds > 1 && process.decider.is_due(process.seconds - 1, settled)
     }
 
     fn directory(&self, host: usize) -> Directory {

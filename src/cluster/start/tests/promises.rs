@@ -30,7 +30,7 @@ pub(super) struct Facts {
     forks: BTreeMap<(usize, usize), u64>,
     /// When the network last lost or misled a question.
     pub disturbed_at: u64,
-    /// For each host: the id of its member, the hosts and ids that it has given way to, and when.
+    /// For each host: the id of its member, the ids that it has given way to, and when.
     gave_way: [Option<(u64, Vec<u64>, u64)>; HOSTS],
 }
 
@@ -76,11 +76,7 @@ impl World {
             if own.truth.line == other.truth.line || own.has_same_history(other) || !self.reaches(host, at) {
                 continue;
             }
-            let (address, process) =
-                (self.hosts[at].address, self.hosts[host].process.as_ref().expect("it runs"));
-            if own.seats.iter().any(|it| it.address == address)
-                || process.flags.founder_urls().any(|it| *it == url(address))
-            {
+            if self.expects(host, at) {
                 let since = self.facts.forks.get(&(host, at)).copied().unwrap_or(self.now);
                 let is_recent = self.now - since.max(self.facts.disturbed_at) <= 10 * SECOND;
                 assert!(is_recent, "promise 1: {host} and {at} serve two histories {}", self.describe());
@@ -91,6 +87,18 @@ impl World {
             self.count("meetings of two histories", 0);
         }
         self.facts.forks = forks;
+    }
+
+    /// Whether a running member must take another host for a part of its cluster. A list of founders may be outdated, so
+    /// it does not bind another cluster that has a list of its own.
+    fn expects(&self, host: usize, at: usize) -> bool {
+        let [own, other] = [host, at].map(|it| self.running(it).expect("both run"));
+        let flags = |host: usize| &self.hosts[host].process.as_ref().expect("it runs").flags;
+        let names =
+            |host, named: usize| flags(host).founder_urls().any(|it| *it == url(self.hosts[named].address));
+        let is_bound =
+            own.cluster == other.cluster || names(at, host) || flags(host).founders == flags(at).founders;
+        own.seats.iter().any(|seat| seat.address == self.hosts[at].address) || (names(host, at) && is_bound)
     }
 
     pub fn check_same_owner(&self, host: usize, leader: usize) {
@@ -167,19 +175,17 @@ impl World {
             (Some((earlier, rivals, since)), None) if earlier == member && !is_forced => {
                 let (is_removed, asked_at) =
                     (self.process(host).decider.notes.removed.is_some(), self.process(host).asked_at);
+                let line = self.hosts[host].volume.data.as_ref().map(|own| own.truth.line);
                 let is_silent_rival = |other: &SimulatedHost| {
                     let is_at_home =
                         |it: &Replica| it.seat(it.id).is_some_and(|seat| seat.address == other.address);
-                    other
+                    other.volume.data.as_ref().is_some_and(|it| {
+                        Some(it.truth.line) != line && rivals.contains(&it.id) && is_at_home(it)
+                    }) && other
                         .volume
-                        .data
+                        .notes
                         .as_ref()
-                        .is_some_and(|it| it.id != member && rivals.contains(&it.id) && is_at_home(it))
-                        && other
-                            .volume
-                            .notes
-                            .as_ref()
-                            .is_none_or(|it| it.own.yielded_to.is_none() && it.removed.is_none())
+                        .is_none_or(|it| it.own.yielded_to.is_none() && it.removed.is_none())
                         && other.mounted_at < asked_at
                         && other.process.is_none()
                 };
