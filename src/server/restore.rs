@@ -46,7 +46,7 @@ pub(crate) fn restore_replacing<E: From<Error>>(
     let user = ServiceUser::of(&places.root);
     let new_folders = [&places.log, &places.home].map(|folder| missing_above(folder)).concat();
     let mark = RestoreMark::set(&places).map_err(Error::DataDir)?;
-    if let Err(error) = make(config, &places, fill) {
+    if let Err(error) = make(config, &places, replaces, fill) {
         discard(&places, &mark, &new_folders);
         return Err(error);
     }
@@ -110,6 +110,7 @@ fn discard(places: &Places, mark: &RestoreMark, new_folders: &[&Path]) {
 fn make<E: From<Error>>(
     config: &Config,
     places: &Places,
+    replaces: &[TimelineEnd],
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
 ) -> Result<(), E> {
     let (member, cluster) = (config.member.id, config.member.cluster_id);
@@ -134,7 +135,7 @@ fn make<E: From<Error>>(
         has_log: true,
         incarnation: new_incarnation(),
     };
-    super::startup::note_restore(config)?;
+    super::startup::note_restore(config, replaces)?;
     datadir::complete_for(&places.home, &first, release).map_err(Error::DataDir)?;
     Ok(())
 }

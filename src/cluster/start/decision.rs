@@ -127,6 +127,8 @@ struct Memory {
     silent_since: BTreeMap<u64, Duration>,
     is_misplaced: bool,
     has_rival: bool,
+    /// The forces that were made on a copy, because their survivor also runs without them.
+    forced_copies: Vec<u64>,
     /// For how many rounds in a row its side has not served.
     rounds_down: u64,
     /// The members that this one had removed before it asked.

@@ -16,13 +16,15 @@ const MAX_CLOCK_REVISIONS: u64 = 10_000_000_000_000;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Lineage {
-    /// The `--initial-cluster-token` of the founders.
+    /// The `--initial-cluster-token` of the founders. `None` if a command has made their directories.
     pub token: Option<String>,
     /// When the cluster was founded, or 0.
     pub began: u64,
     pub founders: Vec<ListedMember>,
     /// It began from a backup or a snapshot, and not empty.
     pub is_restored: bool,
+    /// The clusters that had written the backup that it continues.
+    pub replaces: Vec<u64>,
     pub forces: Vec<Force>,
 }
 
@@ -31,6 +33,7 @@ pub(crate) struct Lineage {
 pub(crate) struct Force {
     /// Random.
     pub id: u64,
+    pub survivor: u64,
     /// The term and the index of the last entry that it had.
     pub kept: (u64, u64),
     /// The other members that it knew.

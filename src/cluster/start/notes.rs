@@ -31,6 +31,8 @@ pub(crate) struct MemberRecord {
     pub member: u64,
     pub lineage: Option<Lineage>,
     pub last_write: Option<LastWrite>,
+    /// The end of the log when this member last ran without a leader. A stop touches the log later than that.
+    pub idle_end: Option<LastWrite>,
     /// This member serves no client while it is set.
     pub yielded_to: Option<Rival>,
     /// Members of other histories that were running while this one had a leader: the history's tag, and the id.
@@ -108,8 +110,13 @@ impl MemberRecord {
     /// Keeps the earliest time that is known for an entry, because elections and restarts also touch the log.
     pub fn note_last_write(&mut self, write: LastWrite) {
         if self.last_write.is_none_or(|known| known.entry != write.entry) {
-            self.last_write = Some(write);
+            let idle_end = self.idle_end.filter(|end| write.entry <= end.entry);
+            self.last_write = Some(LastWrite { time: idle_end.map_or(write.time, |end| end.time), ..write });
         }
+    }
+
+    pub fn note_idle_end(&mut self, end: LastWrite) {
+        self.idle_end = self.idle_end.filter(|known| known.entry == end.entry).or(Some(end));
     }
 
     /// Begins a generation with the data of this view, unless it has begun. Returns its first revision.
@@ -122,7 +129,7 @@ impl MemberRecord {
         let revision =
             if force.revision == 0 { 0 } else { force.revision.max(raised_above(own.revision, clock)) };
         let dropped = own.members.iter().map(|member| member.id).filter(|id| *id != own.own).collect();
-        forces.push(Force { kept: own.last_entry, dropped, revision, ..force });
+        forces.push(Force { survivor: own.own, kept: own.last_entry, dropped, revision, ..force });
         if let Some(rival) = self.yielded_to.take() {
             self.overrule(rival.tag, &rival.members);
         }
@@ -132,7 +139,7 @@ impl MemberRecord {
 
     /// The times are from the clock of another host. From now on, they show no write to be given up.
     pub fn distrust_times(&mut self) {
-        self.last_write.iter_mut().for_each(|write| write.time = u64::MAX);
+        self.last_write.iter_mut().chain(&mut self.idle_end).for_each(|write| write.time = u64::MAX);
         let forces = self.lineage.iter_mut().flat_map(|lineage| &mut lineage.forces);
         forces.filter_map(|force| force.shown_at.as_mut()).for_each(|time| *time = 0);
     }

@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 use tokio::task::spawn_blocking;
 
 use super::{Startup, new_id};
+use crate::backup::TimelineEnd;
 use crate::cluster::start::{
     AsideFolder, ClusterView, DataState, Directory, DiskRoom, LastWrite, NextStep, OwnMember, StartNotes,
     stored_view, unix_millis,
@@ -120,10 +121,12 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
 }
 
 /// Records the origin of a restored member, so that it can tell the cluster that it replaces from a stranger.
-pub(in crate::server) fn note_restore(config: &Config) -> Result<(), Error> {
+pub(in crate::server) fn note_restore(config: &Config, replaces: &[TimelineEnd]) -> Result<(), Error> {
     let mut notes = read_notes(config)?.unwrap_or_default();
     let founders = config.member.initial.iter().cloned().map(Into::into).collect();
     notes.note_restore(config.member.id.0, founders, unix_millis(), new_id());
+    notes.own.lineage.get_or_insert_default().replaces =
+        replaces.iter().filter_map(|end| end.cluster).collect();
     write_notes(config, &notes)
 }
 

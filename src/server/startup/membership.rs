@@ -25,6 +25,9 @@ impl Startup {
             return Ok(None);
         }
         tracing::info!("restored the backup");
+        // The restore has added to the notes.
+        self.read_directory()?;
+        self.decider.notes = self.stored.clone().unwrap_or_default();
         Ok(Some(Opening::AsItIs))
     }
 

@@ -3,10 +3,14 @@
 
 use std::time::Duration;
 
+use tokio::task::spawn_blocking;
+
 use super::{Startup, directory};
 use crate::base::ticks;
 use crate::cluster::peers::Peers;
-use crate::cluster::start::{DataState, Directory, DiskRoom, NextStep, OwnMember, Reporter, WaitLog};
+use crate::cluster::start::{
+    DataState, Directory, DiskRoom, LastWrite, NextStep, OwnMember, Reporter, WaitLog,
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An election takes less than this many checks.
@@ -64,6 +68,12 @@ impl Startup {
         let mut answers = None;
         loop {
             let view = reporter.own_view().await;
+            if !view.is_confirmed() && answers.is_some() {
+                let (entry, config) = (view.last_entry, self.config.clone());
+                let time =
+                    spawn_blocking(move || directory::log_written_at(&config)).await.unwrap_or(u64::MAX);
+                self.decider.notes.own.note_idle_end(LastWrite { entry, time });
+            }
             let room = if view.has_data() { DiskRoom::default() } else { directory::room(&self.config) };
             let directory = Directory::Member(Box::new(OwnMember { view, state: DataState::Running }));
             match self.decide(&directory, Some(self.decider.notes.clone()), &room, answers.take()) {

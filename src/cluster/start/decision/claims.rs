@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 
 use super::Decider;
-use crate::cluster::start::history::{Kinship, kinship};
+use crate::cluster::start::history::{Force, Kinship, Lineage, kinship};
 use crate::cluster::start::inputs::OwnMember;
 use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerAnswer};
 
@@ -29,13 +29,17 @@ impl Decider {
     pub(super) fn claim(&self, own: &OwnMember, answer: &PeerAnswer) -> Option<Claim> {
         let (report, view) = answer.data().filter(|(it, _)| it.is_active() && it.process != self.process)?;
         let own = &own.view;
-        // A copy of this cluster may run elsewhere, and may call here.
+        // A name may still resolve to an address that a copy of this cluster has now.
         let is_near = || {
-            let has_moved = |view: &ClusterView| view.forces().iter().any(|force| force.has_moved);
-            (report.urls.contains(&answer.place) && !has_moved(view))
+            report.urls.contains(&answer.place)
                 || answer.is_of_service
-                || (has_moved(own) && are_alike(&self.flags.founders, &report.founders))
                 || own.members.iter().chain(&self.flags.founders).any(|member| view.lists(member))
+        };
+        let is_drill = |forced: &ClusterView| {
+            forced.forces().last().filter(|force| force.has_moved).is_some_and(|force| {
+                self.memory.forced_copies.contains(&force.id)
+                    || report.token.as_ref().is_some_and(|token| *token != self.flags.token)
+            })
         };
         Some(match kinship(own, view) {
             // The others have a leader after this member has removed them. So it was forced without a record.
@@ -47,6 +51,8 @@ impl Decider {
             Kinship::Same => return None,
             Kinship::Foreign => return self.claim_of_other_cluster(own, report, view),
             _ if !is_near() => return None,
+            Kinship::Successor(_) if is_drill(view) => Claim::Void,
+            Kinship::Predecessor if is_drill(own) => Claim::Stronger,
             Kinship::Successor(_) | Kinship::Sibling { is_later: true } if is_chosen(view) => Claim::Certain,
             Kinship::Predecessor | Kinship::Sibling { is_later: false } if is_chosen(own) => Claim::Void,
             Kinship::Successor(_) | Kinship::Sibling { is_later: true } => Claim::Weaker,
@@ -55,6 +61,26 @@ impl Decider {
             Kinship::Original => Claim::Certain,
             Kinship::OldCopy => Claim::Void,
         })
+    }
+
+    /// A survivor at another URL has either moved or been copied. Only its original tells these apart.
+    pub(super) fn find_forced_copies(&mut self, own: &ClusterView, answers: &[PeerAnswer]) {
+        let others = answers
+            .iter()
+            .filter_map(PeerAnswer::data)
+            .filter(|(it, _)| it.is_active() && it.process != self.process);
+        let in_place =
+            others.filter(|(it, view)| view.member(view.own).is_some_and(|own| own.has_any(&it.urls)));
+        let views: Vec<_> =
+            in_place.map(|(_, view)| view).chain(Some(own).filter(|_| !self.memory.is_misplaced)).collect();
+        let has_original = |force: &&Force| {
+            self.memory.forced_copies.contains(&force.id)
+                || views
+                    .iter()
+                    .any(|it| it.own == force.survivor && it.forces().iter().all(|it| it.id != force.id))
+        };
+        let forces = views.iter().filter_map(|view| view.forces().last());
+        self.memory.forced_copies = forces.filter(has_original).map(|force| force.id).collect();
     }
 
     fn claim_of_other_cluster(
@@ -68,10 +94,16 @@ impl Decider {
         let has_same_token = other.token().into_iter().chain(&report.token).any(is_own_token);
         let is_in_our_place =
             (has_same_token || other.token().is_none()) && self.is_in_our_place(own, report, other);
-        // A restore in the place of a member counts if it still has that place.
-        let holds_seat = || has_same_token && restored_seats(other, own).any(|seat| seat.id == other.own);
-        if has_replaced(other, own) && (is_in_our_place || holds_seat()) {
-            return Some(Claim::Stronger);
+        // One member's host may have been reused. Only the backup proves that the restore was of this cluster.
+        let is_proven = other.lineage.as_ref().is_some_and(|lineage| lineage.replaces.contains(&own.cluster));
+        let holds_seat =
+            (has_same_token || is_proven) && restored_seats(other, own).any(|seat| seat.id == other.own);
+        if has_replaced(other, own) && (is_in_our_place || holds_seat) {
+            return Some(if is_in_our_place || (is_proven && has_same_token) {
+                Claim::Stronger
+            } else {
+                Claim::Weaker
+            });
         }
         is_in_our_place.then(|| match (has_replaced(own, other), rank(other) > rank(own)) {
             (true, _) => Claim::Void,
@@ -81,11 +113,16 @@ impl Decider {
         })
     }
 
-    /// Whether the founders of this cluster have begun again empty, because its later members were silent.
+    /// Whether the founders of this cluster have begun again by themselves, because its later members were silent.
     fn has_missed_us(&self, own: &ClusterView, other: &ClusterView) -> bool {
-        let lists = own.lineage.iter().map(|lineage| &lineage.founders).chain([&self.flags.founders]);
-        let mut empty = other.lineage.iter().filter(|lineage| !lineage.is_restored);
-        empty.any(|lineage| lists.clone().any(|founders| are_alike(founders, &lineage.founders)))
+        let known = own.lineage.as_ref().map(|lineage| &lineage.founders).filter(|it| !it.is_empty());
+        other.lineage.iter().filter(|lineage| lineage.token.is_some()).any(|Lineage { founders, .. }| {
+            are_alike(founders, &self.flags.founders)
+                || known.map_or_else(
+                    || founders.iter().all(|it| own.lists(it)),
+                    |known| are_alike(founders, known),
+                )
+        })
     }
 
     /// Whether another cluster is where this one is, or where its flags expect it. One common member proves nothing,
@@ -105,7 +142,7 @@ impl Decider {
 
 /// Whether an operator has chosen this generation, knowing what it loses.
 pub(super) fn is_chosen(view: &ClusterView) -> bool {
-    view.forces().last().is_some_and(|force| force.shown_at.is_some() && !force.has_moved)
+    view.forces().last().is_some_and(|force| force.shown_at.is_some())
 }
 
 /// Whether one side lists at least half of the other's voters. Each is a view, and the process that holds it. A member

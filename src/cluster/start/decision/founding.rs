@@ -119,7 +119,7 @@ impl Decider {
                 began: round.clock,
                 founders: plan.founders.clone(),
                 is_restored: plan.point.is_some(),
-                forces: Vec::new(),
+                ..Lineage::default()
             };
             self.notes.own = MemberRecord::new(self.notes.id, Some(lineage));
             self.notes.founded = Some(plan.clone());

@@ -75,7 +75,7 @@ impl World {
             .volume
             .data
             .as_ref()
-            .and_then(|own| own.remembered.iter().find(|it| it.id == own.id));
+            .and_then(|own| own.remembered.iter().find(|it| it.id == own.id).copied());
         let home = holder.map(|seat| seat.address % HOSTS).filter(|home| *home != host);
         if home.is_some() && text.contains("volume") && self.hosts[host].shelved.is_some() {
             self.count("volumes returned", host);

@@ -12,6 +12,7 @@ use crate::cluster::start::history::Force;
 use crate::cluster::start::inputs::{
     AsideFolder, BackupContent, DataState, Directory, DiskRoom, OwnMember, StartFlags, StartRound,
 };
+use crate::cluster::start::notes::LastWrite;
 use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerAnswer};
 
 pub(super) const SERVICE: &str = "http://service:1";
@@ -154,6 +155,13 @@ impl World {
 
     fn decide(&mut self, host: usize, answers: Option<&[PeerAnswer]>) {
         let (directory, random, clock) = (self.directory(host), self.new_id(), self.clock(host));
+        if let Some(own) =
+            self.running(host).filter(|_| answers.is_some() && self.confirmed_leader(host).is_none())
+        {
+            let end =
+                LastWrite { entry: own.last_entry(), time: own.written_at + self.hosts[host].clock_offset };
+            self.hosts[host].volume.notes.iter_mut().for_each(|notes| notes.own.note_idle_end(end));
+        }
         let (backup_end, now, is_full) =
             (Some(self.backup_end(host)), self.now, self.random.random_ratio(1, 6));
         let SimulatedHost { process: Some(process), volume, .. } = &mut self.hosts[host] else { return };

@@ -1,6 +1,7 @@
 //! Forced and restored members meet the data that they have left behind. One side serves, and no write vanishes unasked.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use decklog::wire::etcdserverpb as pb;
@@ -26,7 +27,7 @@ impl Hosts {
     }
 
     /// An old member is ready until it meets the other side, so only the survivor's list shows its return.
-    async fn until_joined(&mut self, survivor: usize) {
+    pub(super) async fn until_joined(&mut self, survivor: usize) {
         self.until_ready(&[survivor]).await;
         until("all members vote", async || {
             self.members(survivor).await.1.iter().filter(|member| !member.is_learner).count() == 3
@@ -34,6 +35,12 @@ impl Hosts {
         .await;
         self.until_ready(&[0, 1, 2]).await;
     }
+}
+
+fn has_saved(backup: &Path, revision: i64) -> bool {
+    let mut restore = Command::new(decklog_program());
+    restore.args(["restore", "--dry-run", "--revision", &revision.to_string(), "--from"]).arg(backup);
+    restore.output().expect("it runs").status.success()
 }
 
 #[tokio::test]
@@ -89,12 +96,7 @@ async fn a_survivor_raises_its_revision_above_the_backup() {
     let mut hosts = Hosts::founded(3, &[FAST, &target, "--restore-from-backup"]).await;
     hosts.kill(&[0]);
     let lost = hosts.put(1, "lost").await;
-    let has_saved = |revision: i64| {
-        let mut list = Command::new(decklog_program());
-        list.args(["restore", "--dry-run", "--revision", &revision.to_string(), "--from"]).arg(backup.path());
-        list.output().expect("it runs").status.success()
-    };
-    until("the write is saved", async || has_saved(lost)).await;
+    until("the write is saved", async || has_saved(backup.path(), lost)).await;
     hosts.lose_data(&[1, 2]);
     hosts.start(&[0, 1, 2]);
     let code = hosts.code(0, "The backup is newer than m-0").await;
@@ -110,7 +112,7 @@ async fn a_survivor_raises_its_revision_above_the_backup() {
         assert_eq!(refusal.message(), "etcdserver: mvcc: required revision has been compacted");
     }
 
-    until("the new generation is saved", async || has_saved(raised)).await;
+    until("the new generation is saved", async || has_saved(backup.path(), raised)).await;
     hosts.lose_data(&[0, 1, 2]);
     hosts.start_until_ready(&[0, 1, 2]).await;
     assert!(hosts.put(0, "third").await > raised);
@@ -168,14 +170,14 @@ async fn old_members_stay_out_while_their_rival_restarts() {
 
 #[tokio::test]
 async fn a_restored_cluster_ends_the_one_it_replaces() {
-    let mut old = Hosts::founded(3, &[FAST]).await;
-    let file = old.launches[0].folder.path().join("snapshot.db");
-    let mut save = Command::new(decklog_program());
-    save.args(["snapshot", "save", "--endpoints", &old.launches[0].client_url()]).arg(&file);
-    assert!(save.output().expect("it runs").status.success());
+    let backup = tempfile::tempdir().expect("a temporary folder");
+    let target = format!("--backup-to={}", backup.path().display());
+    let mut old = Hosts::founded(3, &[FAST, &target]).await;
+    let revision = old.put(0, "first").await;
+    until("the write is saved", async || has_saved(backup.path(), revision)).await;
     old.kill(&[0, 1, 2]);
     // Two hosts are new, and have the names of the lost ones.
-    let mut new = Hosts::new(3, 3, &[FAST, &format!("--restore-from={}", file.display())]);
+    let mut new = Hosts::new(3, 3, &[FAST, &target, "--restore-from-backup"]);
     new.launches[0].peer_port = old.launches[0].peer_port;
     new.list_founders(3);
     new.start_until_ready(&[0, 1, 2]).await;

@@ -118,10 +118,30 @@ async fn a_forced_copy_does_not_take_over() {
     hosts.add_flag(&code);
     hosts.start_until_ready(&[3]).await;
     hosts.put(3, "drill").await;
-    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.start(&[0]);
+    hosts.until_logged(0, "opened the raft log").await;
+    hosts.start(&[1, 2]);
     hosts.until_waiting(3, "there are two histories").await;
     assert_eq!(hosts.members(0).await, before);
     hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn a_moved_survivor_keeps_its_place() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.kill(&[0, 1, 2]);
+    let unchanged = hosts.launches[1..].to_vec();
+    hosts.launches[0].peer_port = free_port();
+    hosts.list_founders(3);
+    hosts.launches[1..].clone_from_slice(&unchanged);
+    hosts.start(&[0]);
+    let code = hosts.code(0, "the data directory holds the member").await;
+    hosts.add_flag(&code);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "second").await;
+    hosts.start(&[1, 2]);
+    hosts.until_joined(0).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
 }
 
 #[tokio::test]
