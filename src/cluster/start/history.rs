@@ -107,8 +107,8 @@ fn missed_force<'a>(view: &ClusterView, forced: &'a ClusterView) -> Option<&'a F
         return forces.find(|force| view.forces().iter().all(|known| known.id != force.id));
     }
     // Unknown is not different. But no member of a generation lists one that its survivor has dropped.
-    let was_forgotten = view.own != 0 && forced.has_forgotten(view.own);
+    let was_left = view.own == forced.own || (view.own != 0 && forced.has_forgotten(view.own));
     forces
         .find(|force| force.dropped.iter().any(|id| view.member(*id).is_some()))
-        .or(forced.forces().first().filter(|_| was_forgotten))
+        .or(forced.forces().first().filter(|_| was_left))
 }

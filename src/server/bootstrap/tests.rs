@@ -156,7 +156,7 @@ async fn a_member_rejoins_despite_lost_responses() {
     cluster.lock().members = members;
     let folder = tempfile::tempdir().expect("a folder");
     let config = config(&folder.path().join("data"), &format!("own={OWN_URL},other={follower}"));
-    let first = new_identity(&config, &no_tls()).await.expect("it rejoins").expect("its directory is empty");
+    let first = new_identity(&config, FirstStart::Rejoin, &no_tls()).await.expect("it rejoins");
     assert!(first.joins && first.member != MemberId(OWN_ID));
     let ids: Vec<_> = first.members.iter().map(|member| member.id.0).collect();
     assert_eq!(ids, [FOLLOWER, LEADER, first.member.0]);

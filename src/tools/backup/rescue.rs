@@ -26,7 +26,8 @@ pub(super) fn find(backup: &OpenBackup, revision: Option<i64>) -> Result<(Replay
     }
     if !losses.is_empty() {
         say(
-            "Keys that changed only there are absent or outdated, and keys that were deleted there are back.",
+            "Keys that changed only there are absent or outdated, and keys that were deleted there are back. \
+             So are old users, passwords and rights, and authentication may be off: check them before clients connect.",
         );
     }
     let point = backup.summary.point(timeline.number, &replay.moment);

@@ -20,13 +20,15 @@ impl World {
         if self.day == Day::Ordinary {
             self.day = Day::Disasters;
         }
-        for _ in 0..MAX_STEPS {
+        for step in 0..MAX_STEPS {
             if self.becomes_complete(PAUSE) {
                 return;
             }
             let mut reasons = self.reasons();
             reasons.shuffle(&mut self.random);
-            let remedies = [Self::repair, Self::accept_loss, Self::give_up_data];
+            let mut remedies = [Self::repair, Self::accept_loss, Self::give_up_data];
+            // A survivor may know more than the member that names it, and refuse its code.
+            remedies.rotate_left(if step > MAX_STEPS / 2 { step % 3 } else { 0 });
             let has_acted =
                 remedies.iter().any(|remedy| reasons.iter().any(|(host, text)| remedy(self, *host, text)));
             if !has_acted {
