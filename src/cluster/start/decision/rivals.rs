@@ -33,7 +33,9 @@ impl Decider {
         let mut winners = Vec::new();
         for (answer, claim) in claims {
             let (report, view) = answer.data()?;
-            self.add_callers(report.urls.first().cloned());
+            self.add_callers(
+                view.members.iter().flat_map(|member| &member.urls).chain(&report.urls).cloned(),
+            );
             let is_open = is_down && !self.has_overruled(view);
             let wins = match claim {
                 Claim::Certain => true,
@@ -89,7 +91,7 @@ impl Decider {
             ));
         };
         Some(match kinship(&own.view, view) {
-            Kinship::Successor(force) if self.is_given_up(force) => format!(
+            Kinship::Successor(force) if !view.is_confirmed() && self.is_given_up(force) => format!(
                 "the cluster has continued with {}, and this member joins when it has a leader. If that lasts, their \
                  logs say why",
                 labels(&view.members)
