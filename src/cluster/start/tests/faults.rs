@@ -70,7 +70,8 @@ impl World {
             return self.return_volume(host);
         }
         match self.random.random_range(0..5) {
-            0 if host != other => {
+            // The clone of a clone could be an old copy of the own directory: see `roll_back`.
+            0 if host != other && self.hosts[other].shelved.is_none() => {
                 self.count("clones", host);
                 let clone = self.copy_of(other);
                 self.mount_instead(host, clone);
