@@ -29,6 +29,8 @@ pub(crate) struct MemberLineage {
     pub replaces: Vec<TimelineEnd>,
     /// The note was written in another directory, or under other peer URLs. A move looks the same.
     pub is_copy: bool,
+    /// No other member could continue the timeline of a copy.
+    pub is_alone: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -66,9 +68,14 @@ impl BackupNoteFile {
     }
 
     /// The target does not count here, because a copy may reach the same one by another path.
-    pub fn lineage(&self, founders: u64) -> MemberLineage {
+    pub fn lineage(&self, founders: u64, members: usize) -> MemberLineage {
         let (replaces, place) = self.load().map(|stored| (stored.replaces, stored.place)).unwrap_or_default();
-        MemberLineage { founders, replaces, is_copy: place.is_some() && place != self.place }
+        MemberLineage {
+            founders,
+            replaces,
+            is_copy: place.is_some() && place != self.place,
+            is_alone: members == 1,
+        }
     }
 
     pub fn write(&self, note: &BackupNote) -> io::Result<()> {

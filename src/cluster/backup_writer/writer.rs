@@ -198,7 +198,8 @@ impl SegmentWriter {
         let same =
             last.filter(|last| (last.place.progress(), last.has_unsaved) == (place.progress(), has_unsaved));
         let stalls = same.map_or(0, |last| last.stalls + 1);
-        let patience = if self.lineage.is_copy && place.ancestor().is_some() { STALLS_FOR_COPY } else { 1 };
+        let waits_for_others = self.lineage.is_copy && !self.lineage.is_alone && place.ancestor().is_some();
+        let patience = if waits_for_others { STALLS_FOR_COPY } else { 1 };
         if stalls >= patience {
             return self.take_over(place);
         }

@@ -41,8 +41,13 @@ impl CheckedBackup {
         let opened = Archive::open(&config.location, config.key_file.as_deref(), &config.variables);
         let archive =
             opened.map_err(|error| Error::Stage { stage: "the backup", reason: error.to_string() })?;
-        let mut urls: Vec<String> =
-            server.member.advertise_peer_urls.iter().map(ToString::to_string).collect();
+        // Turning peer TLS on makes no copy.
+        let mut urls: Vec<String> = server
+            .member
+            .advertise_peer_urls
+            .iter()
+            .map(|url| url.to_string().replacen("https:", "http:", 1))
+            .collect();
         urls.sort_unstable();
         Ok(Some(Self {
             archive,
@@ -80,7 +85,7 @@ impl ApplyStage {
             archive,
             keep: config.keep,
             cluster: data_dir.cluster(),
-            lineage: host.note.lineage(founders),
+            lineage: host.note.lineage(founders, data_dir.remembered().len()),
             host: Arc::new(host),
             reader: self.applier.reader(),
             metrics: self.metrics.clone(),

@@ -99,11 +99,7 @@ impl Decider {
         let holds_seat =
             (has_same_token || is_proven) && restored_seats(other, own).any(|seat| seat.id == other.own);
         if has_replaced(other, own) && (is_in_our_place || holds_seat) {
-            return Some(if is_in_our_place || (is_proven && has_same_token) {
-                Claim::Stronger
-            } else {
-                Claim::Weaker
-            });
+            return Some(if is_in_our_place || is_proven { Claim::Stronger } else { Claim::Weaker });
         }
         is_in_our_place.then(|| match (has_replaced(own, other), rank(other) > rank(own)) {
             (true, _) => Claim::Void,

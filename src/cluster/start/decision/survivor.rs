@@ -82,6 +82,10 @@ impl Decider {
             _ => {}
         }
         match obstacle {
+            Some(obstacle) if self.memory.is_misplaced => Some(NextStep::Wait(format!(
+                "{obstacle}. As for the data here, {advice}. With their --initial-cluster-token, it then replaces \
+                 the old members. With another token it is a drill, which yields to them"
+            ))),
             Some(obstacle) => Some(NextStep::Wait(format!("{obstacle}. As for the data here, {advice}"))),
             None => (is_running || self.fresh_code().is_some()).then_some(NextStep::Wait(advice)),
         }
@@ -130,9 +134,9 @@ impl Decider {
         // An earlier release has not noted when it showed the code. That was after the last write, at any rate.
         let written_at = self.notes.own.last_write.map_or(0, |write| write.time);
         let shown_at = self.notes.own.offer_at(own.view.last_entry).since.unwrap_or(written_at);
-        // A time from another clock accepts no loss.
-        let shown_at = if shown_at > round.clock || written_at == u64::MAX { 0 } else { shown_at };
         let has_moved = self.memory.is_misplaced;
+        // A directory that may be a copy accepts no loss for the others, and neither does a time from another clock.
+        let shown_at = if has_moved || shown_at > round.clock { 0 } else { shown_at };
         NextStep::Force(Force { shown_at: Some(shown_at), ..new_force(&own.view, reports, round, has_moved) })
     }
 

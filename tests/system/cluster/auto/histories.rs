@@ -179,6 +179,7 @@ async fn a_restored_cluster_ends_the_one_it_replaces() {
     // Two hosts are new, and have the names of the lost ones.
     let mut new = Hosts::new(3, 3, &[FAST, &target, "--restore-from-backup"]);
     new.launches[0].peer_port = old.launches[0].peer_port;
+    new.add_flag("--initial-cluster-token=second");
     new.list_founders(3);
     new.start_until_ready(&[0, 1, 2]).await;
     new.kill(&[0]);
