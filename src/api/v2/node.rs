@@ -5,9 +5,8 @@
 use std::fmt;
 
 use bytes::Bytes;
+use chrono::{DateTime, Datelike};
 use serde::{Deserialize, Serialize};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::error::{V2Error, V2Fault};
 use crate::wire::KeyValue;
@@ -157,15 +156,22 @@ pub(super) struct TreeNode {
     pub created_index: i64,
 }
 
+/// As in Go, a fraction has no trailing zeros. The format has four digits for the year.
+fn rfc_3339(unix_millis: i64) -> Option<String> {
+    let date =
+        DateTime::from_timestamp_millis(unix_millis).filter(|date| (0..=9999).contains(&date.year()))?;
+    let text = date.format("%Y-%m-%dT%H:%M:%S%.3f").to_string();
+    Some(format!("{}Z", text.trim_end_matches('0').trim_end_matches('.')))
+}
+
 impl TreeNode {
     pub fn new(key: NodePath, dir: bool, stored: StoredNode, index: i64) -> Self {
-        let date = |millis| OffsetDateTime::from_unix_timestamp_nanos(i128::from(millis) * 1_000_000).ok();
         let millis_left = stored.expires_millis.map_or(0, |at| at.saturating_sub(now_millis()).max(0));
         Self {
             key,
             value: (!dir).then_some(stored.value),
             dir,
-            expiration: stored.expires_millis.and_then(date).and_then(|at| at.format(&Rfc3339).ok()),
+            expiration: stored.expires_millis.and_then(rfc_3339),
             ttl: millis_left.saturating_add(999) / 1000,
             nodes: Vec::new(),
             modified_index: index,
