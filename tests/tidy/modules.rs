@@ -1,10 +1,10 @@
-//! The sources follow the table of modules in docs/architecture.md.
+//! The sources follow the table of modules in `module_uses.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{column, rust_files, word};
 
-const DOCUMENT: &str = include_str!("../../docs/architecture.md");
+const DOCUMENT: &str = include_str!("module_uses.md");
 
 /// Layers that all modules may use.
 const COMMON: [&str; 2] = ["wire", "base"];
@@ -75,7 +75,7 @@ fn modules_use_only_allowed_modules() {
         wrong.extend(uses.difference(may_use).map(|name| format!("{path} uses {name}")));
         wrong.extend(may_use.difference(&uses).map(|name| format!("{path} no longer uses {name}")));
     }
-    assert!(wrong.is_empty(), "module uses differ from docs/architecture.md: {wrong:#?}");
+    assert!(wrong.is_empty(), "module uses differ from tests/tidy/module_uses.md: {wrong:#?}");
 }
 
 #[test]
