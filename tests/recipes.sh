@@ -55,6 +55,8 @@ fi
 work=$2 example=$3 hosts_folder=$2/$3
 # shellcheck source=tests/recipes/hosts.sh
 . "$root/tests/recipes/hosts.sh"
+# shellcheck source=tests/recipes/output.sh
+. "$root/tests/recipes/output.sh"
 
 # The `ini` block of cluster.md has the settings of host a. The other hosts have their own name and address.
 write_settings() { # write_settings FILE
@@ -66,13 +68,6 @@ write_settings() { # write_settings FILE
       install -D -m 0644 /dev/stdin "$file"
     [[ -s $file ]] || die "cluster.md has no ini block"
   done
-}
-
-fits() { # fits EXPECTED ACTUAL: `...` matches any text, also several lines
-  local pattern
-  pattern=$(sed 's/[][\\*?]/\\&/g; s/\.\.\./*/g' <<<"$1")
-  # shellcheck disable=SC2053
-  [[ $2 == $pattern ]]
 }
 
 show_members() {
