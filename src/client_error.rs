@@ -1,4 +1,15 @@
 //! The table of errors that clients get, with etcd's gRPC codes and texts. etcd's clients compare the texts exactly.
+//!
+//! # Add an error
+//!
+//! 1. `src/client_error.rs`: name, code and text, letter by letter as in etcd's table,
+//!    `tests/system/contract/tables/errors.json`.
+//! 2. `src/state/command.rs`: a `Rejection`, if `apply` refuses the command. `client_error.rs` maps it.
+//! 3. `tests/system/compat/bad_requests`: a request that causes it, for both servers.
+//!
+//! An error that etcd does not have is a `Status` whose text begins with `decklog: `.
+//!
+//! Check: `cargo test --test system contract::errors`.
 
 use tonic::{Code, Status};
 

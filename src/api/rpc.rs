@@ -1,5 +1,20 @@
 //! The gRPC services. A service validates the request, proposes a command or reads, and replies.
 //! The services own no state. `client_error` has etcd's error texts.
+//!
+//! # Add an RPC
+//!
+//! All RPCs of etcd 3.7 exist. Any other RPC needs a service in its own package, like `proto/move.proto`.
+//!
+//! 1. `proto/NAME.proto`: the service and its messages. Add the file to `PROTO_FILES` in `build.rs`, and its package to
+//!    `src/wire.rs`.
+//! 2. `src/api/rpc/SERVICE.rs`: the method of tonic's trait. `barrier` comes before a linearizable read; `propose`
+//!    writes. Headers come from `self.headers`, errors from `ClientError`.
+//! 3. `src/api/front/handlers.rs`: the service in `Services`, and a row in `UNARY` with its access rule. `contract::rpcs`
+//!    finds a call without a row.
+//! 4. `tests/system/contract/wire.rs`: the package in `OTHER_PACKAGES`. `tests/system/cluster/users/calls.rs`: the call,
+//!    for each kind of user.
+//!
+//! Check: `cargo test --test system -- contract::wire contract::rpcs cluster::users`.
 
 mod auth;
 mod cluster;

@@ -1,5 +1,7 @@
 //! The web console at `/ui`. Its files are part of the program, and hold no data. The page calls the JSON gateway with
 //! the rights of its user. `decklog ui` serves the same files.
+//!
+//! Markup in keys and values stays text. There are no cookies, so a page of another site cannot use a login.
 
 pub(crate) mod search;
 

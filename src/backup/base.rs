@@ -1,5 +1,13 @@
 //! A base: the leases, users and existing keys at the end of one segment. It is written in small parts while writes
 //! continue. Its manifest comes last, so a base without one does not count.
+//!
+//! The content of the parts is a series of effects: the rows by table and key, then the put of each key by revision. The
+//! content of the manifest is JSON: `parts` lists the digests of the parts, and `state` is the SHA-256 of their whole
+//! content.
+//!
+//! In the manifest's `about`, `parts` and `bytes` are the number of parts and the size of their content. `segment` is the
+//! digest of the segment at whose end the base was taken. `run`, `end`, `log_bytes`, `is_end_unsure` and `running_time`
+//! are those of that segment. Objects of 0.2.0 lack the last two.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};

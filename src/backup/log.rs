@@ -1,5 +1,9 @@
 //! The log of a timeline: numbered segments, each with the digest of the one before it. A run is a series of segments
 //! that lack no entry between them. Between two runs is a gap.
+//!
+//! `SegmentHeader` is the `about` in the head of a segment, as JSON with the names of its fields. Objects of 0.2.0 lack
+//! `author`, `entries_in` and `times`, and `origin` is optional. The content is a series of entries, as in `records`. A
+//! segment without entries says that the cluster still had the state of `end` at its `time`.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

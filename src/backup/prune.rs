@@ -1,4 +1,11 @@
 //! The upkeep of a timeline: finds the base that protects the present, and removes what no wanted moment needs.
+//!
+//! A cluster finds its newest base whose `running_time` is older than `--backup-keep`, and keeps everything from that
+//! base's segment on. It first reads that base, to be sure that it is intact. Then it removes the older bases, from the
+//! oldest, each beginning with its manifest, and finally their segments.
+//!
+//! `running_time` begins at the time of day, and advances only by the uptime of the writers. Where it is missing, the
+//! time of `end` counts.
 
 use bytes::Bytes;
 

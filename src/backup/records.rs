@@ -7,6 +7,18 @@
 //! 1 put, 2 deletion              revision i64 | place in it u32 | mvccpb.KeyValue
 //! 3 row, 4 removal of a row      table u8 | length of the key u32 | key | value
 //! ```
+//!
+//! An entry has the effects of one entry of the raft log, in their order, and the revision after them. Its time is in
+//! microseconds since 1970: the writer took it after the commit, and before it applied the entry. Each length counts the
+//! bytes of the next field. The pair of a deletion has only its key, and the removal of a row has no value.
+//!
+//! Rows are those of the store, where numbers have 8 bytes and are big endian:
+//!
+//! | table | key | value |
+//! | --- | --- | --- |
+//! | 0 | the id of a lease | its TTL, and the seconds that were left at its last checkpoint or 0 |
+//! | 1 | `s` | one byte that is 1 if authentication is on, and the revision of the users |
+//! | 1 | `u` and a name, `r` and a name | etcd's `authpb.User`, or `authpb.Role` |
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

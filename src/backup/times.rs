@@ -3,6 +3,10 @@
 //!
 //! Each segment lists the setbacks so far, so a restore learns of them without reading the whole log. Only segments of
 //! a release that wrote no such list must be read.
+//!
+//! A restore to a time takes all entries before the first sure time that is later. It refuses if an unsure entry with
+//! effects lies between that sure time and the previous one, or if that interval overlaps a setback. A step back within
+//! `CLOCK_TOLERANCE` is no setback.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,16 @@
 //! Metrics under etcd's names, for its dashboards and alerts. Counters are updated where things happen. Gauges are set
 //! from the state of the stages when the metrics are read.
+//!
+//! # Add a metric
+//!
+//! 1. `src/telemetry/metrics/table.rs`: a row of `InternalMetrics`. New names begin with `decklog_`; etcd's are in
+//!    `tests/system/contract/tables/metrics.json`.
+//! 2. Count events where they happen: `metrics.internal().NAME.inc()`. `src/telemetry/metrics/sample.rs` reads numbers
+//!    that other modules keep.
+//! 3. `tests/system/contract/metrics/values.rs`: the expected value.
+//! 4. `DECKLOG_WRITE_DOCS=1 cargo test --lib metrics_document` writes docs/metrics.md.
+//!
+//! Check: `cargo test --test system contract::metrics`.
 
 mod rpc;
 mod sample;

@@ -1,6 +1,10 @@
 //! Tests of the real binary on free loopback ports, with etcdctl and raw sockets as clients. Real etcd gets the same
 //! requests where that is possible. `cluster`, `compat`, `contract` and `crash` are larger suites, described at their
 //! top. `checker` judges the histories that clusters leave.
+//!
+//! The tests run concurrently in one process. So they take free ports from `support`, and change no environment
+//! variables. A test that fails when delayed begins with `turns::quiet().await`. One that keeps the processors busy for
+//! seconds begins with `turns::busy().await`.
 
 mod support;
 
