@@ -44,6 +44,15 @@ may_repeat() { # may_repeat COMMAND STATUS
   [[ $1 == 'cat events' ]] || [[ $2 != 0 && ($1 == *'endpoint health' || -v ETCDCTL_ENDPOINTS) ]]
 }
 
+# A killed server keeps its ports and its lock until its last flush has ended.
+kill() { # kill [-SIGNAL] PID...
+  local id
+  builtin kill "$@" || return
+  for id; do
+    while [[ -e /proc/$id ]]; do sleep 0.05; done
+  done
+}
+
 count=0
 carry_out() { # carry_out COMMAND EXPECTED
   local status deadline=$((SECONDS + retry_seconds))
