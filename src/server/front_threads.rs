@@ -2,6 +2,8 @@
 
 use std::thread::{Builder, JoinHandle, available_parallelism};
 
+use tokio::sync::watch;
+
 use super::thread_runtime::ThreadRuntime;
 use crate::base::budget::Account;
 
@@ -15,20 +17,30 @@ pub fn count() -> usize {
     available_parallelism().map_or(1, usize::from).div_ceil(2).min(MAX_THREADS)
 }
 
-/// Starts one thread for each queue of connections.
-pub fn begin<Q, F>(queues: Vec<Q>, mut serve: impl FnMut(Q) -> F) -> std::io::Result<Vec<JoinHandle<()>>>
+/// Starts one thread for each queue of connections. A thread cuts its last connections when the sender of `stopping`
+/// is dropped. They would keep the store open in a process that outlives the server.
+pub fn begin<Q, F>(
+    queues: Vec<Q>,
+    stopping: &watch::Receiver<bool>,
+    mut serve: impl FnMut(Q) -> F,
+) -> std::io::Result<Vec<JoinHandle<()>>>
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let begin = |(number, queue)| {
-        let serve = serve(queue);
+        let (serve, mut stopping) = (serve(queue), stopping.clone());
         // Tasks that other threads woke run first, so all replies of a batch are ready before a connection writes them.
         let runtime =
             tokio::runtime::Builder::new_current_thread().global_queue_interval(1).enable_all().build()?;
         let runtime = ThreadRuntime::from(runtime);
         Builder::new().name(format!("front-{number}")).spawn(move || {
             Account::require_on_this_thread();
-            runtime.block_on(serve)
+            runtime.block_on(async {
+                tokio::select! {
+                    () = serve => {}
+                    _sender_is_gone = stopping.wait_for(|_| false) => {}
+                }
+            });
         })
     };
     queues.into_iter().enumerate().map(begin).collect()

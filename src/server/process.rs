@@ -44,6 +44,11 @@ pub fn use_all_files() -> std::io::Result<usize> {
     {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
+    max_open_files()
+}
+
+/// The present limit of open files. Fails if it is too low for a start.
+pub(crate) fn max_open_files() -> std::io::Result<usize> {
     let limit = getrlimit(Resource::Nofile).current;
     let limit = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     if limit < MIN_OPEN_FILES { Err(rustix::io::Errno::MFILE.into()) } else { Ok(limit) }

@@ -8,6 +8,7 @@ mod services;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
@@ -230,7 +231,9 @@ fn stage<S: Send + 'static>(
 ) -> Result<JoinHandle<()>, Error> {
     let ends = ends.clone();
     let body = move || {
-        let result = run(&mut stage);
+        // The program ends at a panic, but the host of an embedded member continues.
+        let result = catch_unwind(AssertUnwindSafe(|| run(&mut stage)));
+        let result = result.unwrap_or_else(|_printed| Err("it panicked".to_owned()));
         // The receiver is gone when the process ends.
         drop(ends.try_send(StageEnd { stage: name, result }));
     };
@@ -277,7 +280,7 @@ impl Stages {
         // Probes have a thread of their own, so that no load from clients delays them.
         let (probe_workers, probe_queues) = Workers::new(usize::from(!for_probes.is_empty()));
         queues.extend(probe_queues);
-        let threads = front_threads::begin(queues, |queue| {
+        let threads = front_threads::begin(queues, &stopping, |queue| {
             let own = self.for_one_thread();
             in_flight.push(own.in_flight.clone());
             let dispatcher = Arc::new(self.dispatcher(config, own, ends.clone()));

@@ -130,6 +130,15 @@ impl RunningServer {
         wait(HAND_OVER_TIMEOUT, has_successor).await;
     }
 
+    /// Ends the remaining stages after `failed`, in a process that continues.
+    pub(crate) async fn stop_after_failure(self) {
+        // `apply` may wait for a store that has ended. The log has all that the store then misses.
+        self.mailbox.close();
+        if let Err(error) = self.stop().await {
+            tracing::debug!(%error, "another stage has failed after the first one");
+        }
+    }
+
     /// Stops in order. Afterwards the store holds everything that was acknowledged.
     ///
     /// # Errors
@@ -151,7 +160,11 @@ impl RunningServer {
         self.stop_peers.send_replace(true);
         let mut fronts = self.front.threads;
         fronts.push(self.peer_thread);
-        wait(CONNECTION_GRACE, || fronts.iter().all(JoinHandle::is_finished)).await;
+        let have_ended = || fronts.iter().all(JoinHandle::is_finished);
+        wait(CONNECTION_GRACE, have_ended).await;
+        // This cuts the remaining connections.
+        drop(self.front.stop);
+        wait(CONNECTION_GRACE, have_ended).await;
         observers::finish(self.observers, self.reader.revision()).await;
         while let Ok(end) = self.ended.try_recv() {
             if end.result.is_err() {
