@@ -116,6 +116,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// A start that is refused. The variants of this type are released, so it cannot have one of its own.
+    fn of_start(reason: String) -> Self {
+        Self::Stage { stage: "the start", reason }
+    }
+
     fn of_log(fault: storage::Error) -> Self {
         if matches!(fault, storage::Error::Damaged { .. }) {
             Self::DamagedLog(fault)
@@ -172,6 +177,7 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;
     }
+    observers::log_start(&config);
     let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers, &startup)?;
     drop(early.for_others);
     let limits = ConnectionLimits::within(max_open_files, memory_limit);

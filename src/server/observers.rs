@@ -1,9 +1,10 @@
-//! Starts and ends the audit log, the traces and the log of slow calls.
+//! Starts and ends the audit log, the traces and the log of slow calls, and logs which member starts.
 
 use super::Error;
 use crate::api::front::dispatch::Observers;
 use crate::base::ids::Revision;
-use crate::config::Config;
+use crate::base::version::DECKLOG_VERSION;
+use crate::config::{Config, Url};
 use crate::storage::datadir;
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::slow_calls::SlowCalls;
@@ -16,14 +17,19 @@ pub(super) fn open(server: &Config) -> Result<Observers, Error> {
     let audit = config.audit.as_ref().map(|audit| {
         AuditLog::open(audit, config.rotation, datadir::is_initialised(&server.data_dir)).map_err(|error| {
             let reason = format!("cannot open the file {} of --audit-log: {error}", audit.output);
-            Error::Stage { stage: "the start", reason }
+            Error::of_start(reason)
         })
     });
-    let traces = config.tracing.as_ref().map(Traces::start).transpose().map_err(|error| Error::Stage {
-        stage: "the start",
-        reason: format!("cannot send traces: {error}; check the OTEL_ variables"),
+    let traces = config.tracing.as_ref().map(Traces::start).transpose().map_err(|error| {
+        Error::of_start(format!("cannot send traces: {error}; check the OTEL_ variables"))
     })?;
     Ok(Observers { slow_calls: SlowCalls::new(config.slow_request), audit: audit.transpose()?, traces })
+}
+
+pub(super) fn log_start(Config { name, member, .. }: &Config) {
+    let list = |urls: &[Url]| urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
+    let (peer_urls, client_urls) = (list(&member.advertise_peer_urls), list(&member.advertise_client_urls));
+    tracing::info!(version = DECKLOG_VERSION, name, peer_urls, client_urls, "starting Decklog");
 }
 
 /// Writes the last audit lines and sends the last spans. `revision` is that of the stopped server.

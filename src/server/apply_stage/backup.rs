@@ -39,8 +39,7 @@ impl CheckedBackup {
             tracing::warn!("the backup is within the data directory, and will be lost with it");
         }
         let opened = Archive::open(&config.location, config.key_file.as_deref(), &config.variables);
-        let archive =
-            opened.map_err(|error| Error::Stage { stage: "the backup", reason: error.to_string() })?;
+        let archive = opened.map_err(|error| Error::of_start(format!("cannot use the backup: {error}")))?;
         // Turning peer TLS on makes no copy.
         let mut urls: Vec<String> = server
             .member

@@ -148,5 +148,5 @@ fn read(file: &NamedFile) -> Result<String, Error> {
 
 fn refusal(file: &NamedFile, why: impl std::fmt::Display) -> Error {
     let reason = format!("cannot use {} {}: {why}", file.setting, file.path.display());
-    Error::Stage { stage: "the start", reason }
+    Error::of_start(reason)
 }
