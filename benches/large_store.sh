@@ -55,7 +55,7 @@ stop() { # stop MEMBER [SIGNAL]
 }
 
 kube() { # kube PROFILE RESULT FLAGS...: later flags replace earlier ones
-  "$decklog" bench kube --json --profile "${PROFILE:-$1}" "${@:3}" "${kube_flags[@]}" >"$2"
+  "$decklog" bench kube --allow-foreign-keys --json --profile "${PROFILE:-$1}" "${@:3}" "${kube_flags[@]}" >"$2"
 }
 describe() { # describe RESULT
   jq --raw-output '

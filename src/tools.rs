@@ -7,8 +7,10 @@ mod ctl;
 mod ctl_v2;
 mod go;
 pub mod health;
+mod help;
 pub mod inspect;
 mod moving;
+mod output;
 mod pflag;
 mod resize;
 pub(crate) mod snapshot;
@@ -22,28 +24,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::Parser;
-
-/// Each tool parses its own arguments.
-#[derive(Parser)]
-#[command(no_binary_name = true)]
-enum Tool {
-    Backup,
-    Bench,
-    Du,
-    Export,
-    Ctl,
-    Health,
-    Import,
-    Inspect,
-    Move,
-    Resize,
-    Restore,
-    Snapshot,
-    Top,
-    Ui,
-    Utl,
-}
+use crate::config::Tool;
 
 /// Runs the tool that the name of the program or its first argument chooses. Returns `None` for the server.
 pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
@@ -54,8 +35,16 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Some(b"etcdutl") => ("utl".as_ref(), args),
         _ => args.split_first().map(|(first, rest)| (first.as_os_str(), rest))?,
     };
-    let args = args.to_vec();
-    Some(match Tool::try_parse_from([word]).ok()? {
+    let word = word.to_str()?;
+    match Tool::named(word) {
+        Some(tool) => Some(run(tool, args.to_vec())),
+        None => help::correct(word),
+    }
+}
+
+/// Each tool parses its own arguments.
+fn run(tool: Tool, args: Vec<OsString>) -> ExitCode {
+    match tool {
         Tool::Backup => backup::run(args),
         Tool::Bench => bench::run(args),
         Tool::Du => usage::du(args),
@@ -63,6 +52,7 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Ctl if std::env::var_os("ETCDCTL_API").is_some_and(|api| api == "2") => ctl_v2::run(args),
         Tool::Ctl => ctl::run(args),
         Tool::Health => health::run(args),
+        Tool::Help => help::run(&args, run),
         Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),
         Tool::Move => moving::run(args),
@@ -72,5 +62,6 @@ pub fn run_tool(program: &Path, args: &[OsString]) -> Option<ExitCode> {
         Tool::Top => usage::top(args),
         Tool::Ui => ui_server::run(args),
         Tool::Utl => utl::run(args),
-    })
+        Tool::Version => help::version(args),
+    }
 }

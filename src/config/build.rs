@@ -235,8 +235,10 @@ fn auto_compaction(values: &Values) -> Result<Option<AutoCompaction>, Error> {
     }
     let period = match number {
         Ok(hours) => Duration::from_secs(u64::try_from(hours).unwrap_or(0).saturating_mul(3600)),
-        Err(_) => duration::parse(text)
-            .ok_or_else(|| values.wrong(flag, "it must be a number of hours, or a time such as 10h"))?,
+        Err(_) => duration::parse(text).ok_or_else(|| {
+            let hint = duration::suggestion(text);
+            values.wrong(flag, format!("it must be a number of hours, or a time such as 10h{hint}"))
+        })?,
     };
     Ok((!period.is_zero()).then_some(AutoCompaction::Periodic(period)))
 }

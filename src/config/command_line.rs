@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use super::flags::{self, Kind};
 use super::setting::Setting;
 use super::values::Values;
-use super::{Error, hint};
+use super::{Error, Tool, hint};
 
 /// `ETCD_` variables that are not flags.
 const NOT_FLAGS: [&str; 3] = ["ETCD_VERSION", "ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH"];
@@ -91,7 +91,10 @@ fn not_a_flag(word: String, switch: Option<Setting>) -> Error {
     let hint = match (word.as_str(), switch) {
         ("gateway" | "grpc-proxy", _) => "; Decklog does not include this tool".to_owned(),
         ("true" | "false", Some(switch)) => format!("; write {switch}={word}"),
-        _ => String::new(),
+        (word, _) if Tool::named(word).is_some() => {
+            format!("; write the command first: decklog {word} FLAGS")
+        }
+        _ => ", and decklog help lists the commands".to_owned(),
     };
     Error::NotAFlag { word, hint }
 }

@@ -35,6 +35,30 @@ pub fn parse(text: &str) -> Option<Duration> {
     u64::try_from(total).ok().map(Duration::from_nanos).filter(|time| *time <= LONGEST)
 }
 
+/// A time for Decklog's own commands: as Go writes it, in days or weeks, or as a number of seconds.
+pub(crate) fn parse_command_time(text: &str) -> Result<Duration, &'static str> {
+    let time = match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_has_unit) => parse(text).or_else(|| with_other_units(text)),
+    };
+    time.filter(|time| *time <= LONGEST)
+        .ok_or("write a number of seconds, or a time such as 500ms, 90s or 10m")
+}
+
+/// The end of an error about a time such as `7d`. etcd's flags take only Go's units, so that etcd can read them, too.
+pub(super) fn suggestion(text: &str) -> String {
+    match with_other_units(text).filter(|time| time.subsec_nanos() == 0).map(|time| time.as_secs()) {
+        Some(seconds) if seconds.is_multiple_of(3600) => format!("; {text} is {}h", seconds / 3600),
+        Some(seconds) => format!("; {text} is {seconds}s"),
+        None => String::new(),
+    }
+}
+
+fn with_other_units(text: &str) -> Option<Duration> {
+    // The library reads M as a month, and people mean a minute.
+    humantime::parse_duration(text).ok().filter(|time| *time <= LONGEST && !text.contains('M'))
+}
+
 /// A decimal number of a unit, rounded down to nanoseconds.
 fn nanoseconds(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));

@@ -31,7 +31,9 @@ pub fn check(flag: &Flag, value: &str) -> Result<(), String> {
         },
         Kind::Duration if duration::parse(value).is_some() => return Ok(()),
         Kind::Duration if value.starts_with('-') => "it must not be negative".to_owned(),
-        Kind::Duration => "it must be a time with its unit, such as 10s or 1h30m".to_owned(),
+        Kind::Duration => {
+            format!("it must be a time with its unit, such as 10s or 1h30m{}", duration::suggestion(value))
+        }
         Kind::Urls => match urls(value) {
             Ok(_) => return Ok(()),
             Err(error) => error.to_string(),

@@ -1,5 +1,6 @@
 //! The texts of `--help` and `--version`. The help and docs/flags.md are generated from the table of flags.
 
+use super::Tool;
 use super::flags::{FlagEffect, GROUPS};
 use crate::base::version::{DECKLOG_VERSION, ETCD_VERSION};
 
@@ -18,9 +19,10 @@ pub fn version() -> String {
 
 /// Every flag that does something, by group.
 pub fn text() -> String {
-    let mut text = String::from(
-        "Decklog: a key-value server with the etcd v3 API.\n\n  decklog [flags]         start a server\n  decklog ctl             etcdctl: keys, leases, members and users of a server\n  decklog utl             etcdutl: snapshots and data directories\n  decklog backup          list and verify a continuous backup, and show its changes\n  decklog bench           measure the performance of a server\n  decklog du [PREFIX]     show which prefixes fill the store\n  decklog export DIR      convert the data directory of a stopped member for etcd\n  decklog import DIR      convert the data directory of a stopped member of etcd\n  decklog health          check the health of a server\n  decklog inspect DIR     print the contents of a data directory\n  decklog move            move a running cluster from etcd, or back\n  decklog resize N        grow or shrink a cluster to N members\n  decklog restore         restore any moment from a continuous backup\n  decklog snapshot        save, check and restore snapshots in etcd's file format\n  decklog top [PREFIX]    show the busiest prefixes and clients\n  decklog ui              serve the web console for a cluster\n\nEach flag can be set by an environment variable: --data-dir by ETCD_DATA_DIR.\nWith --config-file FILE, all flags come from a YAML or JSON file.\ndocs/flags.md also lists the flags of etcd that have no effect in Decklog.\n",
-    );
+    let mut text = Tool::overview();
+    text += "\nEach flag can be set by an environment variable: --data-dir by ETCD_DATA_DIR.\n\
+             With --config-file FILE, all flags come from a YAML or JSON file.\n\
+             docs/flags.md also lists the flags of etcd that have no effect in Decklog.\n";
     for group in GROUPS {
         let honoured = group.flags.iter().filter_map(|flag| match flag.action {
             FlagEffect::Honoured(help) => Some((flag, help)),

@@ -1,12 +1,13 @@
 //! The client of the command-line tools, for any server with the etcd v3 API. It finds an endpoint that answers and
 //! has a leader, logs in, and renews its token. It repeats a read at the next endpoint. It repeats a write only if that had no effect.
 
+mod access;
 mod arguments;
 mod calls;
 mod channel;
-mod endpoints;
 mod error;
 mod leader;
+mod typed_flags;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -29,10 +30,10 @@ use crate::net::login::{self, Token, with_token};
 use crate::net::{HttpConnection, Target};
 use crate::wire::RawCodec;
 use crate::wire::etcdserverpb::AuthenticateRequest;
+pub(crate) use access::AccessArguments;
 pub(crate) use arguments::ConnectionArguments;
 pub(crate) use calls::{NamedMessage, StreamedCall, UnaryCall};
 pub(crate) use channel::ChannelOptions;
-pub(crate) use endpoints::EndpointOrigin;
 pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_old_token};
 use error::{Fate, cause};
 

@@ -2,6 +2,7 @@
 
 mod changes;
 mod choice;
+mod findings;
 mod list;
 mod rescue;
 mod restore;
@@ -25,6 +26,7 @@ use crate::net::client;
 use crate::net::tls::TlsArguments;
 use crate::server;
 use crate::state::{etcd_files, snapshot};
+use crate::tools::output::OutputArguments;
 use crate::tools::{terminal, utl};
 
 /// Look into a continuous backup. S3 is reached by the AWS_* variables.
@@ -32,9 +34,9 @@ use crate::tools::{terminal, utl};
 #[command(name = "decklog backup", bin_name = "decklog backup")]
 enum Command {
     /// Show which moments can be restored, and the gaps between them.
-    List(Source),
+    List(Query),
     /// Read all that restores need, compare hashes, and restore the newest moment into a temporary directory.
-    Verify(Source),
+    Verify(Query),
     /// Show when keys, users and roles were written or deleted.
     Changes {
         #[command(flatten)]
@@ -44,6 +46,14 @@ enum Command {
     },
     /// Ask the running cluster for a new base, after which its writes need no earlier object.
     RequestBase(Source),
+}
+
+#[derive(Args)]
+struct Query {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    output: OutputArguments,
 }
 
 #[derive(Args)]
@@ -81,6 +91,10 @@ enum Error {
     EtcdFile(#[from] etcd_files::Error),
     #[error(transparent)]
     Client(#[from] client::Error),
+    #[error(
+        "{0} is a file, but a backup is a directory; for a snapshot, use decklog snapshot restore or status"
+    )]
+    NoDirectory(PathBuf),
     #[error("there is no backup in {0}")]
     Empty(BackupLocation),
     #[error("the backup has no timeline {0}; decklog backup list shows its timelines")]
@@ -135,8 +149,12 @@ struct OpenBackup {
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let open = |source: &Source| source.reading.open(&source.location);
     let done = match Command::parse_from(std::iter::once("decklog backup".into()).chain(args)) {
-        Command::List(source) => open(&source).and_then(|backup| list::run(&backup)),
-        Command::Verify(source) => open(&source).and_then(|backup| verify::run(&backup)),
+        Command::List(Query { source, output }) => {
+            open(&source).and_then(|backup| list::run(&backup, output))
+        }
+        Command::Verify(Query { source, output }) => {
+            open(&source).and_then(|backup| verify::run(&backup, output))
+        }
         Command::Changes { source, filter } => {
             open(&source).and_then(|backup| changes::run(&backup, &filter))
         }
@@ -170,6 +188,11 @@ fn request_base(backup: &OpenBackup) -> Result<(), Error> {
 
 impl Reading {
     fn open(&self, location: &BackupLocation) -> Result<OpenBackup, Error> {
+        if let BackupLocation::Folder(path) = location
+            && path.is_file()
+        {
+            return Err(Error::NoDirectory(path.clone()));
+        }
         let variables = AwsVariables::of(&std::env::vars_os().collect::<Vec<_>>());
         let warn = |cause: &str| {
             terminal::print_error(&format!("Warning: {cause}"));

@@ -18,12 +18,15 @@ use std::error::Error;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{Parser, ValueEnum};
+use clap::{Args, Command, FromArgMatches, Parser, ValueEnum};
 
-use crate::net::client::EndpointOrigin;
+use crate::config::parse_command_time;
+use crate::net::client::{AccessArguments, ClientIdentity};
 use crate::net::login::UserArguments;
 use crate::net::tls::TlsArguments;
+use crate::tools::output::OutputArguments;
 use crate::tools::terminal;
+use connections::LoadedServers;
 
 const KUBE_HELP: &str = "\
 `decklog bench kube` drives a server like the control plane of a Kubernetes cluster.
@@ -91,10 +94,10 @@ pub struct BenchOptions {
     #[arg(long)]
     pub total: Option<u64>,
     /// Stop after measuring for this number of seconds.
-    #[arg(long, default_value_t = 10.0)]
+    #[arg(long, value_parser = seconds, default_value_t = 10.0)]
     pub seconds: f64,
     /// Seconds before measuring begins.
-    #[arg(long, default_value_t = 1.0)]
+    #[arg(long, value_parser = seconds, default_value_t = 1.0)]
     pub warm_up: f64,
     /// Measure from the first line on standard input until the input ends, instead of by time.
     #[arg(long)]
@@ -124,7 +127,7 @@ pub struct BenchOptions {
     /// Process id of a server. Its CPU time, context switches and memory are reported, or the sums for several.
     #[arg(long = "pid")]
     pub pids: Vec<u32>,
-    /// Print one JSON object.
+    /// The same as -w json.
     #[arg(long)]
     pub json: bool,
     /// Seed of the random numbers.
@@ -141,7 +144,7 @@ pub struct BenchOptions {
 #[command(name = "decklog bench", after_help = KUBE_HELP)]
 struct Arguments {
     #[command(flatten)]
-    origin: EndpointOrigin,
+    output: OutputArguments,
     #[command(flatten)]
     options: BenchOptions,
     #[command(flatten)]
@@ -158,28 +161,74 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     driven.unwrap_or_else(|code| code)
 }
 
-fn run_case(Arguments { origin, mut options, lag }: Arguments) -> Result<ExitCode, ExitCode> {
-    options.endpoints =
-        origin.without_discovery(&options.endpoints).map_err(|error| fail(&error.to_string()))?;
-    let result = block_on(drive::drive(&options, lag))?;
-    let text = if options.json { result.json().to_string() } else { result.text() };
+fn run_case(
+    (Arguments { output, mut options, lag }, access): (Arguments, AccessArguments),
+) -> Result<ExitCode, ExitCode> {
+    let result = block_on(async {
+        let servers = LoadedServers::of(&access).await?;
+        // The case `login` repeats this login, wherever its password came from.
+        if let ClientIdentity::User { name, password } = servers.identity() {
+            options.user = UserArguments { user: Some(name.clone()), password: Some(password.clone()) };
+        }
+        drive::drive(&options, &servers, lag).await
+    })?;
+    let text = if options.json || output.is_json() { result.json().to_string() } else { result.text() };
     Ok(print(&text, result.operations()))
 }
 
-fn run_kube(mut options: kube::KubeOptions) -> Result<ExitCode, ExitCode> {
-    options.endpoints =
-        options.origin.without_discovery(&options.endpoints).map_err(|error| fail(&error.to_string()))?;
-    terminal::print_error(&format!("decklog bench: the target is {}", options.endpoints.join(",")));
-    let result = block_on(kube::drive(&options))?;
-    let text = if options.json { result.json().to_string() } else { result.text() };
+fn run_kube((options, access): (kube::KubeOptions, AccessArguments)) -> Result<ExitCode, ExitCode> {
+    let result = block_on(async {
+        let servers = LoadedServers::of(&access).await?;
+        terminal::print_error(&format!("decklog bench: the target is {}", servers.endpoints.join(",")));
+        kube::drive(&options, &servers).await
+    })?;
+    let text =
+        if options.json || options.output.is_json() { result.json().to_string() } else { result.text() };
     Ok(print(&text, result.operations()))
 }
 
 /// Help goes to standard output and is not a failure.
-fn parse<T: Parser>(name: &str, args: &[OsString]) -> Result<T, ExitCode> {
-    T::try_parse_from(std::iter::once(OsString::from(name)).chain(args.iter().cloned())).map_err(|error| {
+fn parse<T: Parser>(name: &str, args: &[OsString]) -> Result<(T, AccessArguments), ExitCode> {
+    let words = std::iter::once(OsString::from(name)).chain(args.iter().cloned());
+    let matches = with_access(T::command()).try_get_matches_from(words);
+    let parsed = matches.and_then(|matches| {
+        Ok((T::from_arg_matches(&matches)?, AccessArguments::from_arg_matches(&matches)?))
+    });
+    parsed.map_err(|error| {
         if error.print().is_ok() && !error.use_stderr() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     })
+}
+
+/// Adds the flags of `AccessArguments` that a command lacks. The public `BenchOptions` has some of them itself.
+fn with_access(command: Command) -> Command {
+    let access = AccessArguments::augment_args(Command::new("access").next_help_heading("Connection"))
+        .mut_arg("endpoints", |flag| {
+            flag.visible_alias("endpoint").help("Servers, separated by commas. They are used in turn")
+        })
+        .mut_arg("dial_timeout", |flag| flag.default_value("10s"))
+        .mut_arg("command_timeout", |flag| flag.help("Time after which a request counts as failed"));
+    let missing = access
+        .get_arguments()
+        .filter(|flag| command.get_arguments().all(|own| own.get_id() != flag.get_id()));
+    let missing: Vec<_> = missing.cloned().collect();
+    command.args(missing)
+}
+
+fn seconds(text: &str) -> Result<f64, &'static str> {
+    // `inf` and huge numbers mean a run without a time limit.
+    const LONGEST: f64 = 1e9;
+    match text.parse() {
+        Ok(LONGEST..) => Ok(LONGEST),
+        _ => parse_command_time(text).map(|time| time.as_secs_f64()),
+    }
+}
+
+fn whole_seconds(text: &str) -> Result<u32, &'static str> {
+    let time = parse_command_time(text)?;
+    u32::try_from(time.as_secs())
+        .ok()
+        .filter(|_| time.subsec_nanos() == 0)
+        .ok_or("write whole seconds, such as 90 or 5m")
 }
 
 fn block_on<T>(driving: impl Future<Output = Result<T, Box<dyn Error>>>) -> Result<T, ExitCode> {

@@ -61,6 +61,8 @@ enum Error {
          '#{0}'"
     )]
     OtherOwner(u32),
+    #[error("{0} is a file, not a data directory; for a snapshot, use decklog snapshot restore")]
+    NoDirectory(PathBuf),
 }
 
 /// Runs `decklog import` with the arguments after its name.
@@ -115,6 +117,9 @@ impl Directory {
 
     /// The default configuration of a server, with these directories.
     fn config(&self) -> Result<Config, Error> {
+        if self.data_dir.is_file() {
+            return Err(Error::NoDirectory(self.data_dir.clone()));
+        }
         let Invocation::Serve(config) = config::load(Vec::new(), &[], &|_| false)? else {
             unreachable!("only flags ask for a text");
         };

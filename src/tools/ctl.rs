@@ -54,7 +54,7 @@ const V2_COMMANDS: [(&str, &str); 11] = [
 
 /// A client for Decklog and etcd.
 #[derive(Parser)]
-#[command(name = "etcdctl")]
+#[command(name = "etcdctl", mut_args = ConnectionArguments::with_go_time)]
 struct Line {
     #[command(subcommand)]
     command: Command,
@@ -197,6 +197,10 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     }
 }
 
+pub(super) fn command_names() -> Vec<String> {
+    Line::command().get_subcommands().map(|command| command.get_name().to_owned()).collect()
+}
+
 fn run_with_server(command: Command, globals: Globals) -> CtlResult {
     let level = if globals.debug { Level::DEBUG } else { Level::WARN };
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).log_internal_errors(false);
@@ -247,7 +251,7 @@ impl Command {
 impl Context {
     /// A client that has not connected yet.
     async fn idle_client(&self) -> CtlResult<EtcdClient> {
-        let flags = &self.connection.tls;
+        let flags = &self.connection.access.tls;
         for (name, file) in [("cert", &flags.cert), ("key", &flags.key), ("cacert", &flags.cacert)] {
             if file.as_ref().is_some_and(|file| file.as_os_str().is_empty()) {
                 return Err(Exit::usage(format!("empty string is passed to --{name} option")));
@@ -263,7 +267,7 @@ impl Context {
 
     /// A client for the requests that have no time limit in etcdctl, unless the user has set one.
     async fn patient_client(&self) -> CtlResult<EtcdClient> {
-        Ok(self.client().await?.with_limit(self.connection.command_timeout))
+        Ok(self.client().await?.with_limit(self.connection.access.command_timeout))
     }
 }
 

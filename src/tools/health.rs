@@ -9,34 +9,39 @@ use bytes::Bytes;
 use clap::Parser;
 use http::{Response, StatusCode};
 use serde::Deserialize;
+use serde_json::json;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
-use crate::config::{Url, UrlError};
-use crate::net::client::EndpointOrigin;
+use crate::config::{Url, UrlError, parse_command_time};
+use crate::net::client::{self, AccessArguments};
 use crate::net::tls::{self, TlsArguments};
 use crate::net::{HttpConnection, Target, Tls};
+use crate::tools::output::OutputArguments;
 use crate::tools::terminal;
 
 /// More than any server answers at /health.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks the health of servers. Prints one line for each, and exits with 0 if all are healthy, else with 1.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(name = "decklog health")]
+#[command(after_help = "Servers answer this without a login, so no password or token is sent.")]
+#[command(mut_arg("endpoints", |flag| {
+    flag.visible_alias("endpoint").default_value("http://127.0.0.1:2379")
+        .help("Servers, separated by commas. Without a scheme, any TLS flag turns TLS on")
+}))]
+#[command(mut_arg("dial_timeout", |flag| flag.default_value("0").help("Time limit to connect; 0 leaves it to --timeout")))]
+#[command(mut_arg("command_timeout", |flag| flag.help("The default of --timeout")))]
 struct Options {
+    /// Time limit for each server, including the time to connect. By default 10s.
+    #[arg(long, value_name = "TIME")]
+    timeout: Option<String>,
     #[command(flatten)]
-    origin: EndpointOrigin,
-    /// Servers, separated by commas: http://host:port, https://host:port, unix:///path, or host:port, which uses TLS if
-    /// a flag of TLS is set.
-    #[arg(long, visible_alias = "endpoint", env = TlsArguments::variable("ETCDCTL_ENDPOINTS"))]
-    #[arg(value_name = "URLS", value_delimiter = ',', default_value = "http://127.0.0.1:2379")]
-    endpoints: Vec<String>,
-    /// Time limit for each server in seconds, including the time to connect.
-    #[arg(long, default_value_t = 10.0)]
-    timeout: f64,
+    output: OutputArguments,
     #[command(flatten)]
-    tls: TlsArguments,
+    access: AccessArguments,
 }
 
 /// Why a server does not count as healthy.
@@ -46,8 +51,10 @@ enum Error {
     Url(#[from] UrlError),
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    #[error("--timeout {0} is not valid: it must be above 0, in seconds")]
-    Timeout(f64),
+    #[error("--timeout {0} is not valid: write a time above 0, such as 5 or 500ms")]
+    Timeout(String),
+    #[error(transparent)]
+    Client(#[from] client::Error),
     #[error("{0} did not answer in time")]
     TooLate(String),
     #[error("{url} cannot be reached: {source}")]
@@ -76,33 +83,57 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
             return if printed && !error.use_stderr() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
         }
     };
-    let endpoints = match options.origin.without_discovery(&options.endpoints) {
-        Ok(endpoints) => endpoints,
-        Err(error) => return terminal::print_error(&format!("decklog health: {error}")),
+    let runtime = match Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return fail(&error),
     };
-    let codes = endpoints.iter().map(|endpoint| match check(endpoint, &options) {
-        Ok(url) => terminal::print(&format!("{url} is healthy\n")),
-        Err(error) => terminal::print_error(&format!("decklog health: {error}")),
-    });
-    let failures = codes.filter(|code| *code != ExitCode::SUCCESS).count();
-    if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-fn check(endpoint: &str, options: &Options) -> Result<Url, Error> {
-    let url = endpoint_url(endpoint, options.tls.asks_for_tls())?;
-    let target = Target::of(url.as_str()).ok_or_else(|| UrlError::Scheme(endpoint.to_owned()))?;
-    let time = Duration::try_from_secs_f64(options.timeout).ok().filter(|time| !time.is_zero());
-    let time = time.ok_or(Error::Timeout(options.timeout))?;
-    // A container may have etcdctl's variables for another port, with files that this user cannot read.
-    let tls = if url.is_secure() { options.tls.load() } else { TlsArguments::default().load() }?;
-    let failed = |source| Error::Io { url: url.to_string(), source };
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
-    let asked = runtime.block_on(async { timeout(time, ask(&target, &tls)).await });
+    let checked = runtime.block_on(check_all(&options));
     // Does not wait for a name that is still being resolved.
     runtime.shutdown_background();
-    let Ok(answer) = asked else { return Err(Error::TooLate(url.to_string())) };
-    let answer = answer.map_err(failed)?;
-    check_answer(&url, &answer)?;
+    checked.unwrap_or_else(|error| fail(&error))
+}
+
+fn fail(error: &dyn std::error::Error) -> ExitCode {
+    terminal::print_error(&format!("decklog health: {error}"))
+}
+
+async fn check_all(Options { timeout, output, access }: &Options) -> Result<ExitCode, Error> {
+    let limit = match timeout {
+        Some(text) => parse_command_time(text)
+            .ok()
+            .filter(|time| !time.is_zero())
+            .ok_or_else(|| Error::Timeout(text.clone()))?,
+        None => access.command_timeout.unwrap_or(TIMEOUT),
+    };
+    let mut code = ExitCode::SUCCESS;
+    for endpoint in access.servers().await? {
+        let checked = check(&endpoint, access, limit).await;
+        let printed = match &checked {
+            _ if output.is_json() => {
+                let error = checked.as_ref().err().map(ToString::to_string);
+                let line = json!({ "endpoint": endpoint, "health": checked.is_ok(), "error": error });
+                terminal::print(&format!("{line}\n"))
+            }
+            Ok(url) => terminal::print(&format!("{url} is healthy\n")),
+            Err(error) => fail(error),
+        };
+        if checked.is_err() || printed != ExitCode::SUCCESS {
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
+}
+
+async fn check(endpoint: &str, access: &AccessArguments, limit: Duration) -> Result<Url, Error> {
+    let url = endpoint_url(endpoint, access.asks_for_tls())?;
+    let target = Target::of(url.as_str()).ok_or_else(|| UrlError::Scheme(endpoint.to_owned()))?;
+    let target = target.with_server_name(access.server_name());
+    // A container may have etcdctl's variables for another port, with files that this user cannot read.
+    let tls = if url.is_secure() { access.tls.load() } else { TlsArguments::default().load() }?;
+    let Ok(answer) = timeout(limit, ask(&target, &tls, access.dial_limit())).await else {
+        return Err(Error::TooLate(url.to_string()));
+    };
+    check_answer(&url, &answer.map_err(|source| Error::Io { url: url.to_string(), source })?)?;
     Ok(url)
 }
 
@@ -118,8 +149,8 @@ fn endpoint_url(endpoint: &str, asks_for_tls: bool) -> Result<Url, UrlError> {
     }
 }
 
-async fn ask(target: &Target, tls: &Tls) -> std::io::Result<Response<Bytes>> {
-    HttpConnection::open(target, tls).await?.get("/health", MAX_ANSWER_BYTES).await
+async fn ask(target: &Target, tls: &Tls, dial_limit: Duration) -> std::io::Result<Response<Bytes>> {
+    timeout(dial_limit, HttpConnection::open(target, tls)).await??.get("/health", MAX_ANSWER_BYTES).await
 }
 
 fn check_answer(url: &Url, answer: &Response<Bytes>) -> Result<(), Error> {

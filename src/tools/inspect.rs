@@ -14,6 +14,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Parser;
+use serde_json::{Value, json};
 
 use crate::base::hex::hex;
 use crate::base::ids::FullRevision;
@@ -24,6 +25,7 @@ use crate::storage::datadir::{self, MemberIdentity, Places};
 use crate::storage::disk::{Disk, RealDisk, private_file};
 use crate::storage::wal::{self, InspectedRecord, Owner, WalEntry};
 use crate::storage::{DiskStore, DiskStoreOptions, Store, Table};
+use crate::tools::output::OutputArguments;
 use crate::tools::terminal;
 use crate::wire::etcdserverpb::Member;
 use summary::{OmittedRecords, Summary};
@@ -46,6 +48,8 @@ struct Options {
     /// Also print the commands of every log entry.
     #[arg(long)]
     entries: bool,
+    #[command(flatten)]
+    output: OutputArguments,
 }
 
 /// Why a directory cannot be inspected.
@@ -76,7 +80,8 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     let (entries, records) = (options.entries, options.records || options.entries);
     let mut report = Report { entries, records, ..Report::default() };
     let result = report.directory(&options);
-    let printed = terminal::print(&format!("{}{}", report.head, report.text));
+    let text = || format!("{}{}", report.head, report.text);
+    let printed = terminal::print(&options.output.render(text, || report.json(result.as_ref().err())));
     match result {
         Ok(()) if !report.damaged => printed,
         Ok(()) => ExitCode::FAILURE,
@@ -89,6 +94,8 @@ struct Report {
     /// The first lines of the output.
     head: String,
     text: String,
+    /// The members of the JSON object, as far as they are known.
+    facts: Value,
     /// Whether to print every record of the log, and the commands of its entries.
     records: bool,
     entries: bool,
@@ -99,6 +106,14 @@ struct Report {
 }
 
 impl Report {
+    fn json(&self, error: Option<&Error>) -> Value {
+        let mut json = self.facts.clone();
+        json["ok"] = json!(!self.damaged && error.is_none());
+        json["error"] = json!(error.map(ToString::to_string));
+        json["details"] = self.text.lines().map(str::trim_start).collect();
+        json
+    }
+
     fn directory(&mut self, options: &Options) -> Result<(), Error> {
         let MemberIdentity { member, cluster, members, joins, .. } = datadir::identity(&options.directory)?;
         let how = if joins { "joined" } else { "began with" };
@@ -113,6 +128,9 @@ impl Report {
         let log = self.log(&places.log, &mut summary);
         let store = self.store(&places.store(), &mut summary);
         write!(self.head, "member {:016x}, cluster {:016x}\n{summary}", member.0, cluster.0)?;
+        self.facts["member"] = json!(format!("{:x}", member.0));
+        self.facts["cluster"] = json!(format!("{:x}", cluster.0));
+        self.facts["log"] = summary.json();
         log.and(store)
     }
 
@@ -223,6 +241,14 @@ impl Report {
         let reader = Keyspace::recover(store)?.keyspace.reader();
         summary.add_store(applied, reader.revision());
         let hash = reader.hash_kv(0)?;
+        self.facts["store"] = json!({
+            "revision": hash.revision.0,
+            "compacted": hash.compacted.0,
+            "keys": reader.live_keys(),
+            "hash": hash.hash,
+            "bytes_on_disk": sizes.on_disk,
+            "bytes_in_use": sizes.in_use,
+        });
         writeln!(
             self.text,
             "  revision {}, compacted at {}, {} keys, HashKV {}",

@@ -9,11 +9,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser};
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::base::version::oldest_mixing_etcd;
 use crate::client_error::ClientError;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
+use crate::tools::output::OutputArguments;
 use crate::tools::{table, terminal};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::{MoveStatusRequest, SetMixedRequest};
@@ -40,6 +42,9 @@ enum Step {
         /// Compare the data also if that pauses the writes of etcd.
         #[arg(long)]
         hash: bool,
+        /// Accept any version of etcd, because the members of Decklog run with this flag.
+        #[arg(long)]
+        mix_with_untested_etcd: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -58,6 +63,8 @@ enum Step {
 #[derive(Args)]
 struct Cluster {
     #[command(flatten)]
+    output: OutputArguments,
+    #[command(flatten)]
     connection: ConnectionArguments,
 }
 
@@ -75,24 +82,23 @@ enum Error {
     NotApplied(String),
 }
 
-/// A text for the operator, and whether the answer is yes.
-struct Verdict(String, bool);
+/// The result of a step. Its answer is yes if there is no obstacle.
+struct Verdict {
+    /// For the operator. It includes the obstacles.
+    text: String,
+    obstacles: Vec<String>,
+}
 
 /// Runs `decklog move` with the arguments after its name.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let step = Step::parse_from(std::iter::once("decklog move".into()).chain(args));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(step.run())) {
-        Ok(Verdict(text, is_yes)) => {
-            let printed = terminal::print(&text);
-            if is_yes { printed } else { ExitCode::FAILURE }
-        }
-        Err(error) => terminal::print_error(&format!("decklog move: {error}")),
-    }
+    let done = runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(step.run()));
+    done.unwrap_or_else(|error| terminal::print_error(&format!("decklog move: {error}")))
 }
 
 impl Step {
-    async fn run(&self) -> Result<Verdict, Error> {
+    async fn run(&self) -> Result<ExitCode, Error> {
         let (Self::Check(cluster)
         | Self::Status { cluster, .. }
         | Self::Finish(cluster)
@@ -104,23 +110,42 @@ impl Step {
             }
             _ => Error::Client(error),
         })?;
+        let Verdict { text, obstacles } = self.take(&client, &mut survey).await?;
+        let json = || {
+            json!({
+                "ok": obstacles.is_empty(),
+                "obstacles": obstacles,
+                "finished": match self {
+                    Self::Finish(_) => true,
+                    Self::Back { .. } => false,
+                    Self::Check(_) | Self::Status { .. } => survey.is_finished(),
+                },
+                "members": members_json(&survey),
+            })
+        };
+        let printed = terminal::print(&cluster.output.render(|| text, json));
+        Ok(if obstacles.is_empty() { printed } else { ExitCode::FAILURE })
+    }
+
+    async fn take(&self, client: &EtcdClient, survey: &mut Survey) -> Result<Verdict, Error> {
         let text = match self {
-            Self::Check(_) => return check(&mut survey).await,
-            Self::Status { hash, .. } => {
+            Self::Check(_) => return check(survey).await,
+            Self::Status { hash, mix_with_untested_etcd, .. } => {
                 let compares_data = *hash || !survey.hashing_pauses_writes();
-                return status(&mut survey, compares_data).await;
+                let refusals = if *mix_with_untested_etcd { Vec::new() } else { survey.refused_versions() };
+                return status(survey, refusals, compares_data).await;
             }
             Self::Finish(_) => {
-                set_mixed(&client, &mut survey, "").await?;
+                set_mixed(client, survey, "").await?;
                 "The move is finished. To return to etcd, begin with decklog move back --to VERSION.\n"
                     .to_owned()
             }
             Self::Back { to, .. } => {
-                set_mixed(&client, &mut survey, &format!("{to}.0")).await?;
-                format!("Members can return to etcd {to}. {}", way_back(&survey, to))
+                set_mixed(client, survey, &format!("{to}.0")).await?;
+                format!("Members can return to etcd {to}. {}", way_back(survey, to))
             }
         };
-        Ok(Verdict(text, true))
+        Ok(Verdict { text, obstacles: Vec::new() })
     }
 }
 
@@ -141,20 +166,22 @@ async fn check(survey: &mut Survey) -> Result<Verdict, Error> {
         }
         false => "The cluster cannot mix:\n",
     };
-    for (reasons, remedy) in [(faults, "Mend this first.\n"), (limits, SHORT_STOP)] {
+    for (reasons, remedy) in [(&faults, "Mend this first.\n"), (&limits, SHORT_STOP)] {
         if !reasons.is_empty() {
-            text += &(list(&reasons) + remedy);
+            text += &(list(reasons) + remedy);
         }
     }
-    Ok(Verdict(text, can_mix))
+    Ok(Verdict { text, obstacles: [faults, limits].concat() })
 }
 
 /// Operators repeat this until it succeeds. So the checks that read all data run only when all others have passed.
-async fn status(survey: &mut Survey, compares_data: bool) -> Result<Verdict, Error> {
-    let modes: Vec<_> =
-        survey.states().filter_map(|state| Some(state.decklog.as_ref()?.mixed.clone())).collect();
-    let (is_finished, has_etcd) = (modes.iter().any(String::is_empty), modes.len() < survey.states().count());
-    let mut faults = survey.faults();
+async fn status(survey: &mut Survey, refusals: Vec<String>, compares_data: bool) -> Result<Verdict, Error> {
+    let modes: Vec<_> = survey.modes().map(str::to_owned).collect();
+    let (is_finished, has_etcd) = (survey.is_finished(), modes.len() < survey.states().count());
+    let mut faults = [survey.faults(), refusals].concat();
+    if has_etcd {
+        faults.extend(survey.downgrade().await);
+    }
     if survey.has_authentication && has_etcd && !modes.is_empty() {
         faults.push("authentication is on, so only one of the programs serves: disable it".to_owned());
     }
@@ -180,7 +207,7 @@ async fn status(survey: &mut Survey, compares_data: bool) -> Result<Verdict, Err
         (true, false) => format!("{NOT_COMPARED}The next member may stop.\n"),
         (false, _) => format!("Stop no member now:\n{}", list(&faults)),
     };
-    Ok(Verdict(members_table(survey) + &stage + &next, faults.is_empty()))
+    Ok(Verdict { text: members_table(survey) + &stage + &next, obstacles: faults })
 }
 
 /// The steps by which members return to etcd with this cluster version.
@@ -242,22 +269,28 @@ async fn set_mixed(client: &EtcdClient, survey: &mut Survey, mixed: &str) -> Res
 fn members_table(survey: &Survey) -> String {
     let rows = survey.members.iter().map(|member| {
         let state = member.state.as_ref().ok();
-        let program = state.map_or("no answer".to_owned(), |state| match &state.decklog {
-            Some(decklog) => format!("Decklog {}", decklog.decklog_version),
-            None => format!("etcd {}", state.status.version),
-        });
-        let leads = state.is_some_and(|state| state.status.leader == member.id);
-        let role = if member.is_learner {
-            "learner"
-        } else if leads {
-            "leader"
-        } else {
-            "follower"
-        };
+        let program = state.map(MemberState::program);
+        let program = program.map_or("no answer".to_owned(), |(name, version)| format!("{name} {version}"));
         let hash = state.and_then(|state| state.hash).map_or(String::new(), |hash| hash.to_string());
-        vec![member.name.clone(), format!("{:x}", member.id), program, role.to_owned(), hash]
+        vec![member.name.clone(), format!("{:x}", member.id), program, member.role().to_owned(), hash]
     });
     table::render(&["NAME", "ID", "PROGRAM", "ROLE", "HASH"], &rows.collect::<Vec<_>>())
+}
+
+fn members_json(survey: &Survey) -> Value {
+    let members = survey.members.iter().map(|member| {
+        let state = member.state.as_ref().ok();
+        let (program, version) = state.map(MemberState::program).unzip();
+        json!({
+            "name": member.name,
+            "id": format!("{:x}", member.id),
+            "program": program,
+            "version": version,
+            "role": member.role(),
+            "hash": state.and_then(|state| state.hash),
+        })
+    });
+    members.collect()
 }
 
 fn list(lines: &[String]) -> String {

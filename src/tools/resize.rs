@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use clap::{Parser, ValueEnum};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
-use crate::config::{parse_duration, read_password_file};
+use crate::config::parse_command_time;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
 use crate::state::members::size::{is_wanted, number_of};
 use crate::tools::terminal;
@@ -41,9 +40,6 @@ struct Resize {
     /// Time limit for everything, also for a cluster that is still starting.
     #[arg(long, value_name = "TIME", value_parser = time_limit, default_value = "5m")]
     timeout: Duration,
-    /// File with the password of --user, or of root.
-    #[arg(long, value_name = "PATH")]
-    password_file: Option<PathBuf>,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -64,10 +60,6 @@ enum Error {
     Client(#[from] client::Error),
     #[error(transparent)]
     Runtime(#[from] std::io::Error),
-    #[error("cannot use --password-file {}: {source}", path.display())]
-    PasswordFile { path: PathBuf, source: std::io::Error },
-    #[error("--password-file and another password or token are both given: remove one of them")]
-    TwoPasswords,
     #[error(
         "the server is etcd or an earlier release of Decklog, which cannot store a size: upgrade all members"
     )]
@@ -106,7 +98,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
-        let client = self.connection()?.client(terminal::ask_password).await?;
+        let client = self.connection.client(terminal::ask_password).await?;
         let mut progress = ResizeProgress::default();
         let members = match timeout(self.timeout, self.reach_size(&client, &mut progress)).await {
             Ok(members) => members?,
@@ -118,23 +110,6 @@ impl Resize {
             Some(size) => format!("The wanted size is {size}. Voters: {voters}.\n"),
             None => format!("The cluster has no wanted size. Voters: {voters}.\n"),
         })
-    }
-
-    fn connection(&self) -> Result<ConnectionArguments, Error> {
-        let mut connection = self.connection.clone();
-        let Some(path) = &self.password_file else { return Ok(connection) };
-        let user = connection.user.user.take().filter(|user| !user.is_empty());
-        let others = [&connection.user.password, &connection.auth_jwt_token];
-        if others.into_iter().flatten().any(|text| !text.is_empty())
-            || user.iter().any(|user| user.contains(':'))
-        {
-            return Err(Error::TwoPasswords);
-        }
-        let password = read_password_file(path);
-        connection.user.password =
-            Some(password.map_err(|source| Error::PasswordFile { path: path.clone(), source })?);
-        connection.user.user = Some(user.unwrap_or_else(|| "root".to_owned()));
-        Ok(connection)
     }
 
     /// Returns the members at the end. The size is set again before that. This request passes the leader's queue behind
@@ -251,5 +226,8 @@ fn names<'a>(members: impl Iterator<Item = &'a Member>) -> String {
 }
 
 fn time_limit(text: &str) -> Result<Duration, &'static str> {
-    parse_duration(text).filter(|time| !time.is_zero()).ok_or("write a time above 0, such as 90s or 10m")
+    parse_command_time(text)
+        .ok()
+        .filter(|time| !time.is_zero())
+        .ok_or("write a time above 0, such as 90s or 10m")
 }

@@ -9,14 +9,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
-use clap::{ArgAction, Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 use tokio::runtime::Builder;
 
-use crate::net::client::{self, ChannelOptions, ClientIdentity, ClientSettings, EndpointOrigin, EtcdClient};
-use crate::net::login::UserArguments;
-use crate::net::tls::TlsArguments;
+use crate::net::client::{self, AccessArguments, ClientSettings, EtcdClient};
 use crate::tools::{terminal, utl};
 pub(super) use save::{SaveError, save_to};
 
@@ -27,17 +24,17 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const BAD_ARGUMENTS: u8 = 128;
 
 /// Save, check and restore snapshots in etcd's file format.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(name = "decklog snapshot")]
 struct Options {
     #[command(subcommand)]
     command: Command,
 }
 
-#[derive(Debug, Subcommand)]
+#[derive(Subcommand)]
 enum Command {
     /// Save the state of a server to a file.
-    Save(SaveOptions),
+    Save(Box<SaveOptions>),
     /// Check a snapshot file and show its summary.
     Status {
         #[command(flatten)]
@@ -50,24 +47,16 @@ enum Command {
     Restore(Box<utl::RestoreOptions>),
 }
 
-#[derive(Args, Debug)]
+#[derive(Args)]
+#[command(mut_arg("endpoints", |flag| flag.help("URL of one server. Without a scheme, any TLS flag turns TLS on")))]
+#[command(mut_arg("dial_timeout", |flag| flag.default_value("10s")))]
+// The variable is meant for short requests, and must not end a transfer.
+#[command(mut_arg("command_timeout", |flag| flag.env(None).help("Time limit for the transfer")))]
 struct SaveOptions {
-    #[command(flatten)]
-    origin: EndpointOrigin,
     /// File to write.
     file: PathBuf,
-    /// URL of the server. Without a scheme, any TLS flag turns TLS on.
-    #[arg(long, env = "ETCDCTL_ENDPOINTS", default_value = "127.0.0.1:2379")]
-    endpoints: String,
-    /// Set this to false to use TLS without another TLS flag.
-    #[arg(long, env = TlsArguments::variable("ETCDCTL_INSECURE_TRANSPORT"), value_parser = BoolishValueParser::new())]
-    #[arg(action = ArgAction::Set, default_value = "true")]
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    insecure_transport: bool,
     #[command(flatten)]
-    tls: TlsArguments,
-    #[command(flatten)]
-    user: UserArguments,
+    access: AccessArguments,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -127,21 +116,18 @@ fn warn(text: &str) {
 }
 
 fn save(options: &SaveOptions) -> Result<String, Error> {
-    if options.endpoints.contains(',') {
-        return Err(Error::Endpoints(options.endpoints.clone()));
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
+    let endpoints = runtime.block_on(options.access.servers())?;
+    if endpoints.len() > 1 {
+        return Err(Error::Endpoints(endpoints.join(",")));
     }
-    let endpoints = options.origin.without_discovery(std::slice::from_ref(&options.endpoints))?;
-    let mut channel = ChannelOptions::of_flags(&options.tls)?;
-    channel.asks_for_tls |= !options.insecure_transport;
+    let mut channel = options.access.channel()?;
     channel.keepalive = Some((PING_INTERVAL, PING_INTERVAL));
     if channel.asks_for_tls && endpoints[0].to_ascii_lowercase().starts_with("http://") {
         warn("the TLS flags have no effect, because the endpoint begins with http://");
     }
-    let identity = options.user.split().map_or(ClientIdentity::Anonymous, |(name, password)| {
-        ClientIdentity::User { name: name.to_owned(), password: password.to_owned() }
-    });
-    let client = EtcdClient::new(ClientSettings::new(channel, identity), &endpoints)?;
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
+    let settings = ClientSettings::new(channel, options.access.identity(terminal::ask_password)?);
+    let client = EtcdClient::new(settings, &endpoints)?.with_limit(options.access.command_timeout);
     runtime.block_on(async {
         client.connect().await?;
         Ok(save_to(&client, &options.file).await?)

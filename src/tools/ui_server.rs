@@ -103,7 +103,7 @@ async fn serve(Arguments { port, cluster, read_only, connection }: Arguments) ->
     {
         return Ok(ExitCode::FAILURE);
     }
-    let trusted = match (cluster, connection.tls.insecure_skip_tls_verify) {
+    let trusted = match (cluster, connection.access.tls.insecure_skip_tls_verify) {
         (true, _) => Trusted::AllMembers,
         (false, false) => Trusted::VerifiedServers,
         (false, true) => Trusted::Endpoints,

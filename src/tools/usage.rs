@@ -4,16 +4,19 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::process::ExitCode;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::{Args, Parser};
 use futures_util::future::join_all;
+use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::base::prefix;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
+use crate::tools::output::OutputArguments;
 use crate::tools::table::size;
 use crate::tools::terminal;
-use crate::wire::usage::{LoadRequest, LoadResponse, Share, SpaceRequest, Traffic};
+use crate::wire::usage::{LoadRequest, LoadResponse, Share, SpaceRequest, SpaceResponse, Traffic};
 
 /// Show keys, live bytes and history for the children of a prefix, the largest first.
 #[derive(Parser)]
@@ -42,6 +45,8 @@ struct Query {
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(i64).range(1..=1000))]
     limit: i64,
     #[command(flatten)]
+    output: OutputArguments,
+    #[command(flatten)]
     connection: ConnectionArguments,
 }
 
@@ -60,7 +65,9 @@ pub(crate) fn top(args: Vec<OsString>) -> ExitCode {
         let mut code = ExitCode::SUCCESS;
         for (load, endpoint) in join_all(client.endpoints().into_iter().map(ask)).await {
             let shown = match load {
-                Ok(load) => terminal::print(&describe_load(&endpoint, &load)),
+                Ok(load) => terminal::print(
+                    &query.output.render(|| describe_load(&endpoint, &load), || load_json(&endpoint, &load)),
+                ),
                 Err(error) => terminal::print_error(&format!("decklog top: {endpoint}: {}", explain(&error))),
             };
             code = if shown == ExitCode::SUCCESS { code } else { shown };
@@ -107,6 +114,10 @@ impl Du {
         {
             space = client.call(SpaceRequest { prefix: only.prefix.clone(), limit, overview: false }).await?;
         }
+        Ok(terminal::print(&self.query.output.render(|| self.describe(&space), || space_json(&space))))
+    }
+
+    fn describe(&self, space: &SpaceResponse) -> String {
         let amount = |bytes: i64| if self.bytes { bytes.to_string() } else { size(bytes.unsigned_abs()) };
         let row = |share: &Share, name: &str| {
             format!(
@@ -119,9 +130,10 @@ impl Du {
         let mut text = format!("{:>10} {:>11} {:>11}  PREFIX\n", "KEYS", "LIVE", "HISTORY");
         text.extend(space.children.iter().map(|share| row(share, &prefix::text(&share.prefix))));
         if space.other_children > 0 {
-            text += &row(&space.others.unwrap_or_default(), &format!("({} more)", space.other_children));
+            text +=
+                &row(&space.others.clone().unwrap_or_default(), &format!("({} more)", space.other_children));
         }
-        Ok(terminal::print(&(text + &row(&space.total.unwrap_or_default(), "(total)"))))
+        text + &row(&space.total.clone().unwrap_or_default(), "(total)")
     }
 }
 
@@ -148,4 +160,41 @@ fn describe_load(endpoint: &str, load: &LoadResponse) -> String {
         );
     }
     text + "\n"
+}
+
+fn space_json(space: &SpaceResponse) -> Value {
+    let numbers = |share: &Share| json!({ "keys": share.keys, "live_bytes": share.live_bytes, "history_bytes": share.history_bytes });
+    let children = space.children.iter().map(|share| with_prefix(numbers(share), &share.prefix));
+    json!({
+        "children": children.collect::<Value>(),
+        "other_children": space.other_children,
+        "others": numbers(&space.others.clone().unwrap_or_default()),
+        "total": numbers(&space.total.clone().unwrap_or_default()),
+    })
+}
+
+fn load_json(endpoint: &str, load: &LoadResponse) -> Value {
+    let numbers = |traffic: Option<Traffic>| {
+        let Traffic { reads, writes, read_bytes, written_bytes } = traffic.unwrap_or_default();
+        json!({ "reads": reads, "writes": writes, "read_bytes": read_bytes, "written_bytes": written_bytes })
+    };
+    let prefixes = load.prefixes.iter().map(|load| with_prefix(numbers(load.traffic), &load.prefix));
+    let clients = load.clients.iter().map(|client| {
+        let mut row = numbers(client.traffic);
+        row["address"] = json!(client.address);
+        row["user"] = json!(client.user);
+        row
+    });
+    json!({
+        "endpoint": endpoint,
+        "seconds": load.seconds,
+        "prefixes": prefixes.collect::<Value>(),
+        "clients": clients.collect::<Value>(),
+    })
+}
+
+fn with_prefix(mut row: Value, prefix: &[u8]) -> Value {
+    row["prefix"] = json!(String::from_utf8_lossy(prefix));
+    row["prefix_base64"] = json!(BASE64_STANDARD.encode(prefix));
+    row
 }

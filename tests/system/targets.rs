@@ -10,8 +10,8 @@ const KUBE: &str = "bench kube --nodes=3 --objects=20 --warm-up=0 --seconds=1";
 const PUTS: &str = "etcd_mvcc_put_total";
 
 /// Runs the program in the server's folder, with `ETCDCTL_ENDPOINTS` naming the server. Variables may precede the words,
-/// as in a shell. Checks the exit code and a part of the output.
-fn expect(server: &Server, words: &str, code: i32, part: &str) {
+/// as in a shell. Checks the exit code and a part of the output, and returns the standard output.
+pub fn expect(server: &Server, words: &str, code: i32, part: &str) -> String {
     let (variables, args): (Vec<_>, Vec<_>) = words.split(' ').partition(|word| word.starts_with("ETCDCTL_"));
     let mut command = Command::new(decklog_program());
     command.current_dir(server.launch.folder.path()).env("ETCDCTL_ENDPOINTS", server.launch.client_url());
@@ -19,6 +19,7 @@ fn expect(server: &Server, words: &str, code: i32, part: &str) {
     let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the command ends");
     let text = output.stdout_text() + &output.stderr_text();
     assert!(output.code == Some(code) && text.contains(part), "{words}: {:?}: {text}", output.code);
+    output.stdout_text()
 }
 
 #[tokio::test]
@@ -45,13 +46,13 @@ async fn only_the_flag_overrides_a_domain() {
     // The empty label keeps any lookup from leaving this machine.
     const DOMAIN: &str = "ETCDCTL_DISCOVERY_SRV=other..invalid";
     let server = Server::start(decklog_program(), &[]).await;
-    let without_lookup = ["health", "bench fill --keys=1", KUBE, "snapshot save file"];
-    for words in without_lookup {
-        expect(&server, &format!("{DOMAIN} {words}"), 1, "name the server with --endpoints");
+    let commands = ["health", "bench fill --keys=1", KUBE, "snapshot save file", "resize --clear", "du"];
+    for words in commands {
+        expect(&server, &format!("{DOMAIN} {words}"), 1, "dns lookup errors");
     }
     assert_eq!(server.metric(PUTS), 0.0);
     let flag = format!("--endpoints={}", server.launch.client_url());
-    for words in without_lookup.into_iter().chain(["resize --clear", "du"]) {
+    for words in commands {
         expect(&server, &format!("{DOMAIN} {words} {flag}"), 0, "");
     }
 }
@@ -65,8 +66,15 @@ async fn the_kubernetes_load_spares_foreign_keys() {
     expect(&server, &compacting, 1, "such as service/leader, and this run would");
     assert_eq!(server.metric(PUTS), 4.0);
     expect(&server, KUBE, 0, &format!("the target is {}", server.launch.client_url()));
-    // These are between the keys of that run.
-    for key in ["/registry/pods/namespace-01/web", "/registry/pods/default/web", "/registry/minions/node-1"] {
+    expect(&server, KUBE, 0, "steady");
+    // These are between the keys of those runs, or replace one.
+    for key in [
+        "/registry/pods/namespace-01/web",
+        "/registry/pods/namespace-01/pod-00000001-web",
+        "/registry/pods/default/web",
+        "/registry/minions/node-1",
+        "/registry/minions/node-000001",
+    ] {
         expect(&server, &format!("ctl put {key} 10.20.30.40"), 0, "OK");
         expect(&server, KUBE, 1, &format!("such as {key},"));
     }

@@ -12,7 +12,7 @@ const INDEX: &str = "docs/README.md";
 const MAX_WORDS_OF_README: usize = 700;
 const MAX_WORDS_OF_PAGE: usize = 2_000;
 const MAX_WORDS_OF_ALL: usize = 25_000;
-const GENERATED: [&str; 2] = ["docs/flags.md", "docs/metrics.md"];
+const GENERATED: [&str; 3] = ["docs/commands.md", "docs/flags.md", "docs/metrics.md"];
 
 #[test]
 fn written_pages_keep_their_word_limits() {

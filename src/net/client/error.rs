@@ -2,6 +2,7 @@
 
 use std::error::Error as _;
 use std::io;
+use std::path::PathBuf;
 
 use tonic::{Code, ConnectError, Status};
 
@@ -21,10 +22,10 @@ pub(crate) enum Error {
     Tls(#[from] tls::Error),
     #[error("dns lookup errors: {0}")]
     Dns(String),
-    #[error(
-        "ETCDCTL_DISCOVERY_SRV is set, but this command reads no SRV records: name the server with --endpoints"
-    )]
-    NoDiscovery,
+    #[error("cannot use --password-file {}: {source}", path.display())]
+    PasswordFile { path: PathBuf, source: std::io::Error },
+    #[error("--password-file and another password or token are both given: remove one of them")]
+    TwoPasswords,
     #[error("cannot read the password: {0}")]
     Password(io::Error),
     #[error("--auth-jwt-token has characters that no token has")]

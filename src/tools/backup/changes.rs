@@ -2,14 +2,17 @@
 
 use std::ffi::OsString;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::Args;
 use prost::Message;
+use serde_json::{Value, json};
 
 use super::{Error, OpenBackup, has_prefix, no_faults, print, shown, times};
 use crate::backup::records::{self, Effect};
 use crate::backup::{Moment, RestorePoint, Segment, Timeline};
 use crate::storage::{Table, TableWrite};
+use crate::tools::output::OutputArguments;
 use crate::tools::terminal;
 use crate::wire::KeyValue;
 
@@ -21,12 +24,14 @@ pub(super) struct ChangeFilter {
     /// Show only changes from this time on, such as "2h ago".
     #[arg(long, value_name = "TIME", value_parser = times::parse)]
     since: Option<i64>,
+    #[command(flatten)]
+    output: OutputArguments,
 }
 
 pub(super) fn run(backup: &OpenBackup, filter: &ChangeFilter) -> Result<(), Error> {
     let mut faults = 0;
     for timeline in backup.chosen() {
-        if backup.chosen().count() > 1 {
+        if backup.chosen().count() > 1 && !filter.output.is_json() {
             print(&format!("timeline {}\n", timeline.number))?;
         }
         faults += filter.show(backup, timeline)?;
@@ -58,9 +63,10 @@ impl ChangeFilter {
                 .replace(*number)
                 .is_some_and(|previous| segment.begins_run() || previous + 1 < *number)
             {
-                print("GAP: changes may be missing here\n")?;
+                let gap = || json!({ "timeline": timeline.number, "kind": "gap" });
+                print(&self.output.render(|| "GAP: changes may be missing here\n".to_owned(), gap))?;
             }
-            let lines = entries.iter().map(|entry| self.lines(&segment, entry, &point));
+            let lines = entries.iter().map(|entry| self.lines(timeline.number, &segment, entry, &point));
             let lines = lines.collect::<Result<String, _>>();
             print(&lines.map_err(|what| crate::backup::Error::damaged(&segment.name(), what))?)?;
         }
@@ -69,12 +75,23 @@ impl ChangeFilter {
 
     fn lines(
         &self,
+        timeline: u64,
         segment: &Segment,
         entry: &(Moment, Bytes),
         point: &dyn Fn(Moment) -> RestorePoint,
     ) -> Result<String, &'static str> {
         let ((after, mut effects), mut users) = (entry.clone(), Vec::new());
-        let doubt = if segment.header.times.is_sure(after.index) { "" } else { " (unsure)" };
+        let is_sure = segment.header.times.is_sure(after.index);
+        let line = |text: String, mut json: Value| {
+            let doubt = if is_sure { "" } else { " (unsure)" };
+            let json = || {
+                json["timeline"] = json!(timeline);
+                json["time"] = json!(times::in_utc(after.time));
+                json["time_is_sure"] = json!(is_sure);
+                json
+            };
+            self.output.render(|| format!("{}{doubt}  {text}\n", times::shown(after.time)), json)
+        };
         let mut lines = String::new();
         while !effects.is_empty() && self.since.is_none_or(|since| since <= after.time) {
             let change = match records::take_effect(&mut effects)? {
@@ -91,28 +108,39 @@ impl ChangeFilter {
                     1 => "created",
                     _ => "changed",
                 };
-                let (time, revision) = (times::shown(after.time), change.at.main);
-                lines += &format!("{time}{doubt}  revision {revision}  {kind}  {}\n", shown(&pair.key));
+                let revision = change.at.main.0;
+                let json = json!({
+                    "kind": kind,
+                    "revision": revision,
+                    "key": String::from_utf8_lossy(&pair.key),
+                    "key_base64": BASE64_STANDARD.encode(&pair.key),
+                });
+                lines += &line(format!("revision {revision}  {kind}  {}", shown(&pair.key)), json);
             }
         }
-        for what in user_changes(&users) {
-            let (time, before) = (times::shown(after.time), point(records::moment_before(entry)));
-            lines += &format!("{time}{doubt}  after --point {before}  {what}\n");
+        for (kind, name) in user_changes(&users) {
+            let before = point(records::moment_before(entry)).to_string();
+            let json =
+                json!({ "kind": kind, "name": name.map(String::from_utf8_lossy), "point_before": before });
+            let name = name.map(|name| format!("  {}", shown(name))).unwrap_or_default();
+            lines += &line(format!("after --point {before}  {kind}{name}"), json);
         }
         Ok(lines)
     }
 }
 
+/// The kind of each change, and the name of its user or role.
+///
 /// Each command ends with the row of the switch. If it has no other row, it has turned that switch.
-fn user_changes(rows: &[TableWrite]) -> impl Iterator<Item = String> {
+fn user_changes(rows: &[TableWrite]) -> impl Iterator<Item = (String, Option<&[u8]>)> {
     rows.iter().enumerate().filter_map(|(place, row)| {
         let kind = if row.value.is_some() { "written" } else { "deleted" };
         match row.key.split_first()? {
-            (b'u', name) => Some(format!("user {kind}  {}", shown(name))),
-            (b'r', name) => Some(format!("role {kind}  {}", shown(name))),
+            (b'u', name) => Some((format!("user {kind}"), Some(name))),
+            (b'r', name) => Some((format!("role {kind}"), Some(name))),
             _ if rows[..place].last().is_some_and(|previous| previous.key != row.key) => None,
-            _ if row.value.as_ref()?.starts_with(&[1]) => Some("auth enabled".to_owned()),
-            _ => Some("auth disabled".to_owned()),
+            _ if row.value.as_ref()?.starts_with(&[1]) => Some(("auth enabled".to_owned(), None)),
+            _ => Some(("auth disabled".to_owned(), None)),
         }
     })
 }

@@ -1,53 +1,49 @@
 //! `decklog backup list`: the moments that can be restored, as far as names and heads show it.
 
 use super::choice::last_point;
-use super::times::described;
-use super::{Error, OpenBackup, no_faults, say};
+use super::findings::RemarkKind::{Fault, Gap, Note};
+use super::findings::{BackupFinding, FindingPrinter};
+use super::{Error, OpenBackup};
 use crate::backup::{Archive, Span, Timeline};
-use crate::tools::table;
+use crate::tools::output::OutputArguments;
 
 /// Follows a fault that makes the newest writes useless.
 pub(super) const REMEDY: &str = "to protect the running cluster again, run decklog backup request-base";
 
-pub(super) fn run(backup: &OpenBackup) -> Result<(), Error> {
+pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Error> {
+    let printer = FindingPrinter::new(output);
     let mut faults = 0;
     for timeline in backup.chosen() {
-        faults += show(timeline, &say) + check_keys(backup, timeline)?;
+        faults += show(timeline, &|finding| printer.add(finding)) + check_keys(backup, timeline, &printer)?;
     }
-    no_faults(faults)
+    printer.finish(faults)
 }
 
 /// Returns the number of faults.
-pub(super) fn show(timeline: &Timeline, say: &dyn Fn(&str)) -> usize {
-    let cluster = timeline.head.as_ref().map_or("unknown", |head| &head.header.cluster);
-    say(&format!("timeline {}, cluster {cluster}", timeline.number));
+pub(super) fn show(timeline: &Timeline, say: &dyn Fn(BackupFinding<'_>)) -> usize {
+    say(BackupFinding::Timeline(timeline));
     let mut faults = timeline.flaws.len();
     for (place, span) in timeline.spans.iter().enumerate() {
-        say(&format!(
-            "  from {}\n  to   {}\n       {}",
-            described(&span.start()),
-            described(&span.end),
-            bases(span)
-        ));
+        say(BackupFinding::Span(span));
         if let Some(flaw) = &span.broken_by {
             let remedy =
                 if place + 1 == timeline.spans.len() { format!("; {REMEDY}") } else { String::new() };
-            say(&format!("  FAULT: {flaw}; {}{remedy}", last_point(Some(&span.end))));
+            say(Fault.with(&format!("{flaw}; {}{remedy}", last_point(Some(&span.end)))));
             faults += 1;
         } else if span.last < timeline.last {
-            say("  GAP: the moments from here to the next base cannot be restored");
+            say(Gap.with("the moments from here to the next base cannot be restored"));
         }
     }
-    timeline.flaws.iter().for_each(|flaw| say(&format!("  FAULT: {flaw}")));
+    timeline.flaws.iter().for_each(|flaw| say(Fault.with(&flaw.to_string())));
     for manifest in &timeline.unfinished {
-        say(&format!("  note: {manifest} is missing; that base is being written, or was interrupted"));
+        say(Note.with(&format!("{manifest} is missing; that base is being written, or was interrupted")));
     }
     if timeline.lacks_base() {
         let loss = match timeline.spans.is_empty() {
             true => "it has no complete base, so nothing can be restored",
             false => "no base follows the gap, so the newest writes cannot be restored",
         };
-        say(&format!("  FAULT: {loss}; unless a base is being written, the log of the members tells why"));
+        say(Fault.with(&format!("{loss}; unless a base is being written, the log of the members tells why")));
         faults += 1;
     }
     faults
@@ -67,23 +63,13 @@ pub(super) fn reader_of(backup: &OpenBackup, timeline: &Timeline, span: &Span) -
     if is_before_key { backup.archive.without_keys() } else { backup.archive.clone() }
 }
 
-fn bases(span: &Span) -> String {
-    let newest = &span.bases[span.bases.len() - 1];
-    let key = newest.key.as_ref().map_or("not encrypted".to_owned(), |id| format!("key {id}"));
-    let (count, segments) = (span.bases.len(), span.last - span.bases[0].number);
-    format!(
-        "bases: {count}, segments: {segments}, size of the data: {}, {key}",
-        table::size(newest.header.bytes)
-    )
-}
-
 /// With a key file, tries it on the newest base of each span. Returns the number of faults.
-fn check_keys(backup: &OpenBackup, timeline: &Timeline) -> Result<usize, Error> {
+fn check_keys(backup: &OpenBackup, timeline: &Timeline, printer: &FindingPrinter) -> Result<usize, Error> {
     let mut faults = 0;
     for span in timeline.spans.iter().filter(|_| backup.archive.key_id().is_some()) {
         if let Err(error) = reader_of(backup, timeline, span).recorded_hash(&span.bases[span.bases.len() - 1])
         {
-            say(&format!("  FAULT: {}", error.into_flaw()?));
+            printer.add(Fault.with(&error.into_flaw()?.to_string()));
             faults += 1;
         }
     }

@@ -85,7 +85,7 @@ pub(super) struct RestoreCommand {
 
 impl RestoreCommand {
     pub fn run(&self) -> Result<(), Error> {
-        let is_undo = !self.connection.endpoints.is_empty();
+        let is_undo = !self.connection.access.endpoints.is_empty();
         // Mistakes are found before the long work.
         match &self.to_snapshot {
             Some(file) if file.symlink_metadata().is_ok() => return Err(Error::FileExists(file.clone())),

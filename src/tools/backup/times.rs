@@ -1,8 +1,8 @@
 //! Times as people type and read them. Within the program, a time is a number of microseconds since 1970.
 
 use chrono::{
-    DateTime, Days, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta,
-    TimeZone,
+    DateTime, Days, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat,
+    TimeDelta, TimeZone,
 };
 
 pub(super) use crate::backup::{described, distance, shown_time as shown};
@@ -39,6 +39,11 @@ pub(super) fn parse(text: &str) -> Result<i64, String> {
         }
     };
     time.ok_or_else(|| FORMS.to_owned())
+}
+
+/// A time for programs, by RFC 3339. `None` for one that no calendar has.
+pub(super) fn in_utc(time: i64) -> Option<String> {
+    DateTime::from_timestamp_micros(time).map(|time| time.to_rfc3339_opts(SecondsFormat::Micros, true))
 }
 
 fn duration(text: &str) -> Result<TimeDelta, &'static str> {

@@ -5,9 +5,12 @@ use std::thread;
 use std::time::Duration;
 
 use super::choice::{self, last_point};
+use super::findings::RemarkKind::{Clock, Fault, Note, Passed};
+use super::findings::{BackupFinding, FindingPrinter};
 use super::times::described;
-use super::{Error, OpenBackup, list, no_faults, say, scratch};
+use super::{Error, OpenBackup, list, say, scratch};
 use crate::backup::{self, Archive, Base, Bounds, Replay, Span, Timeline, state_hash};
+use crate::tools::output::OutputArguments;
 use crate::tools::terminal;
 
 /// A server begins a base within a second after a gap. `verify` waits this many seconds for it.
@@ -19,25 +22,29 @@ const ATTEMPTS: usize = 4;
 pub(super) struct TimelineCheck<'a> {
     backup: &'a OpenBackup,
     timeline: &'a Timeline,
-    say: &'a dyn Fn(&str),
+    say: &'a dyn Fn(BackupFinding<'_>),
     pub faults: usize,
     /// The newest state so far, and the way to read it.
     newest: Option<(Archive, Replay)>,
 }
 
-pub(super) fn run(backup: &OpenBackup) -> Result<(), Error> {
+pub(super) fn run(backup: &OpenBackup, output: OutputArguments) -> Result<(), Error> {
+    let printer = FindingPrinter::new(output);
     let mut faults = 0;
     for timeline in backup.chosen() {
-        faults += verify(backup, timeline)?;
+        faults += verify(backup, timeline, &|finding| printer.add(finding))?;
     }
-    no_faults(faults).inspect(|()| say("The backup is intact."))
+    if faults == 0 && !output.is_json() {
+        say("The backup is intact.");
+    }
+    printer.finish(faults)
 }
 
 /// Returns the number of faults.
-fn verify(backup: &OpenBackup, listed: &Timeline) -> Result<usize, Error> {
+fn verify(backup: &OpenBackup, listed: &Timeline, say: &dyn Fn(BackupFinding<'_>)) -> Result<usize, Error> {
     let mut relisted = wait_for_base(backup, listed)?;
     for _ in 0..ATTEMPTS {
-        let mut check = TimelineCheck::run(backup, relisted.as_ref().unwrap_or(listed), &say)?;
+        let mut check = TimelineCheck::run(backup, relisted.as_ref().unwrap_or(listed), say)?;
         if check.restore_newest()? || check.faults > 0 {
             return Ok(check.faults);
         }
@@ -61,13 +68,18 @@ fn wait_for_base(backup: &OpenBackup, listed: &Timeline) -> Result<Option<Timeli
 
 impl<'a> TimelineCheck<'a> {
     /// Reads all objects that a restore could need.
-    pub fn run(backup: &'a OpenBackup, timeline: &'a Timeline, say: &'a dyn Fn(&str)) -> Result<Self, Error> {
+    pub fn run(
+        backup: &'a OpenBackup,
+        timeline: &'a Timeline,
+        say: &'a dyn Fn(BackupFinding<'_>),
+    ) -> Result<Self, Error> {
         let mut check = Self { backup, timeline, say, faults: list::show(timeline, say), newest: None };
         for span in &timeline.spans {
             check.span(span)?;
         }
         for (_, flaw) in choice::setbacks(backup, timeline)? {
-            say(&format!("  CLOCK: {flaw}; these moments can be restored by --revision, but not by --time"));
+            say(Clock
+                .with(&format!("{flaw}; these moments can be restored by --revision, but not by --time")));
         }
         Ok(check)
     }
@@ -76,9 +88,9 @@ impl<'a> TimelineCheck<'a> {
         let (archive, mut bases) = (list::reader_of(self.backup, self.timeline, span), Vec::new());
         if archive.key_id() != self.backup.archive.key_id() {
             let end = described(&span.end);
-            (self.say)(&format!(
-                "  note: the moments up to {end} are not encrypted; restore them without the key file"
-            ));
+            (self.say)(Note.with(&format!(
+                "the moments up to {end} are not encrypted; restore them without the key file"
+            )));
         }
         for base in &span.bases {
             let Err(error) = while_showing(&base.name(), || archive.check_base(base)) else {
@@ -123,7 +135,7 @@ impl<'a> TimelineCheck<'a> {
         replay.broken_by.take().map_or(Ok(()), Err)?;
         let (Some(next), moment) = (next, described(&replay.moment)) else { return Ok(()) };
         if while_showing(&moment, || archive.hash_of(replay))? == archive.recorded_hash(next)? {
-            (self.say)(&format!("  ok: the log gives the hash of the server for {moment}"));
+            (self.say)(Passed.with(&format!("the log gives the hash of the server for {moment}")));
         } else {
             self.fault(&format!("{} and its segments do not give the hash of {}", base.name(), next.name()));
         }
@@ -146,7 +158,11 @@ impl<'a> TimelineCheck<'a> {
             hashes => hashes?,
         };
         if hash == expected {
-            (self.say)(&format!("  ok: restored {moment}; keys: {}, hash {}", replay.keys(), &hash[..16]));
+            (self.say)(Passed.with(&format!(
+                "restored {moment}; keys: {}, hash {}",
+                replay.keys(),
+                &hash[..16]
+            )));
         } else {
             self.fault(&format!("the restored store of {moment} has another hash than the backup"));
         }
@@ -159,7 +175,7 @@ impl<'a> TimelineCheck<'a> {
         if !self.backup.archive.is_pruned(base)? {
             return Ok(Some(flaw));
         }
-        (self.say)(&format!("  note: {} was pruned meanwhile", base.name()));
+        (self.say)(Note.with(&format!("{} was pruned meanwhile", base.name())));
         self.newest = None;
         Ok(None)
     }
@@ -176,7 +192,7 @@ impl<'a> TimelineCheck<'a> {
     }
 
     fn fault(&mut self, text: &str) {
-        (self.say)(&format!("  FAULT: {text}"));
+        (self.say)(Fault.with(text));
         self.faults += 1;
     }
 }

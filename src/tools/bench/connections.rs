@@ -1,6 +1,8 @@
 //! Connections to the servers under load.
 
 use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HeaderValue, TE};
@@ -12,11 +14,10 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tower_service::Service;
 
-use super::BenchOptions;
 use super::codec::RawCodec;
-use crate::net::client::{self, ChannelOptions};
-use crate::net::login::{Token, with_token};
-use crate::net::tls::TlsArguments;
+use crate::net::client::{self, AccessArguments, ChannelOptions, ClientIdentity};
+use crate::net::login::{Token, log_in, with_token};
+use crate::tools::terminal;
 use crate::wire::{PREFIX_BYTES, put_prefix};
 
 /// Why no connection could be made.
@@ -30,12 +31,22 @@ pub enum Error {
     LogIn(#[from] Status),
 }
 
+/// The servers under load, and the way to reach them.
+#[derive(Clone)]
+pub struct LoadedServers {
+    pub endpoints: Vec<String>,
+    pub(super) channel: ChannelOptions,
+    identity: Arc<ClientIdentity>,
+    call_limit: Option<Duration>,
+}
+
 /// A client on one of the connections.
 #[derive(Clone)]
 pub struct Client {
     channel: Channel,
     /// Only after a login.
     token: Option<Token>,
+    call_limit: Option<Duration>,
 }
 
 impl Client {
@@ -48,8 +59,19 @@ impl Client {
         self.call(path, message, &mut |_| {}).await
     }
 
-    /// Passes each part of the answer to `take`, from its prefix on. That costs much less than tonic's client.
     async fn call(
+        &mut self,
+        path: &'static str,
+        message: &[u8],
+        take: &mut (dyn FnMut(&Bytes) + Send),
+    ) -> Result<(), Status> {
+        let Some(limit) = self.call_limit else { return self.exchange(path, message, take).await };
+        let answered = tokio::time::timeout(limit, self.exchange(path, message, take)).await;
+        answered.unwrap_or_else(|_elapsed| Err(Status::deadline_exceeded(client::DEADLINE_EXCEEDED)))
+    }
+
+    /// Passes each part of the answer to `take`, from its prefix on. That costs much less than tonic's client.
+    async fn exchange(
         &mut self,
         path: &'static str,
         message: &[u8],
@@ -136,47 +158,45 @@ fn unavailable(error: tonic::transport::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// Opens the connections and shares them among `count` clients.
-///
-/// # Errors
-/// When a server cannot be reached.
-pub async fn clients(options: &BenchOptions, count: usize) -> Result<Vec<Client>, Error> {
-    clients_with(ChannelOptions::of_flags(&options.tls)?, options, count).await
-}
-
-/// Like `clients`, with other options for the connections.
-pub(super) async fn clients_with(
-    channel: ChannelOptions,
-    options: &BenchOptions,
-    count: usize,
-) -> Result<Vec<Client>, Error> {
-    let mut connected = connect_with(channel, &options.endpoints, options.connections.max(1)).await?;
-    if let Some(first) = connected.first()
-        && let Some(token) = options.user.log_in(&first.channel).await?
-    {
-        connected.iter_mut().for_each(|client| client.token = Some(token.clone()));
+impl LoadedServers {
+    pub(super) async fn of(access: &AccessArguments) -> Result<Self, Error> {
+        Ok(Self {
+            endpoints: access.servers().await?,
+            channel: access.channel()?,
+            identity: access.identity(terminal::ask_password)?.into(),
+            call_limit: access.command_timeout,
+        })
     }
-    Ok(connected.into_iter().cycle().take(count).collect())
-}
 
-/// Opens a connection for each of `count` clients. The servers are used in turn.
-///
-/// # Errors
-/// When a server cannot be reached.
-pub async fn connect(endpoints: &[String], tls: &TlsArguments, count: usize) -> Result<Vec<Client>, Error> {
-    connect_with(ChannelOptions::of_flags(tls)?, endpoints, count).await
-}
-
-async fn connect_with(
-    options: ChannelOptions,
-    endpoints: &[String],
-    count: usize,
-) -> Result<Vec<Client>, Error> {
-    let mut clients = Vec::new();
-    for endpoint in endpoints.iter().cycle().take(count) {
-        clients.push(Client { channel: options.connect(&options.target(endpoint)?).await?, token: None });
+    pub(super) fn identity(&self) -> &ClientIdentity {
+        &self.identity
     }
-    Ok(clients)
+
+    /// Opens some connections, and shares them among `count` clients.
+    ///
+    /// # Errors
+    /// When a server cannot be reached, or refuses the login.
+    pub async fn share(&self, connections: usize, count: usize) -> Result<Vec<Client>, Error> {
+        Ok(self.connect(connections.max(1)).await?.into_iter().cycle().take(count).collect())
+    }
+
+    /// Opens a connection for each of `count` clients. The servers are used in turn, with one login.
+    ///
+    /// # Errors
+    /// When a server cannot be reached, or refuses the login.
+    pub async fn connect(&self, count: usize) -> Result<Vec<Client>, Error> {
+        let mut channels = Vec::new();
+        for endpoint in self.endpoints.iter().cycle().take(count) {
+            channels.push(self.channel.connect(&self.channel.target(endpoint)?).await?);
+        }
+        let token = match (self.identity(), channels.first()) {
+            (ClientIdentity::User { name, password }, Some(first)) => log_in(first, name, password).await?,
+            (ClientIdentity::Token(token), _) => Some(token.clone()),
+            _ => None,
+        };
+        let client = |channel| Client { channel, token: token.clone(), call_limit: self.call_limit };
+        Ok(channels.into_iter().map(client).collect())
+    }
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::cases::{self, RequestGenerator};
-use super::connections::{self, Client};
+use super::connections::{Client, LoadedServers};
 use super::cpu::{self, UsageCounters};
 use super::report::{LoadReport, Tally};
 use super::steering::Steering;
@@ -111,6 +111,7 @@ impl LoadRun {
 /// When the server cannot be reached, a key cannot be filled, or a watch cannot be created.
 pub(super) async fn drive(
     options: &BenchOptions,
+    servers: &LoadedServers,
     lag: WatcherLag,
 ) -> Result<LoadReport, Box<dyn std::error::Error>> {
     let fill_options = |options: BenchOptions| BenchOptions {
@@ -122,28 +123,35 @@ pub(super) async fn drive(
         ..options
     };
     if options.case == Case::Fill {
-        return run(fill_options(options.clone()), lag).await;
+        return run(fill_options(options.clone()), servers, lag).await;
     }
     if options.fill {
-        let filled =
-            run(fill_options(BenchOptions { clients: FILL_CLIENTS, rate: None, ..options.clone() }), lag)
-                .await?;
+        let filled = run(
+            fill_options(BenchOptions { clients: FILL_CLIENTS, rate: None, ..options.clone() }),
+            servers,
+            lag,
+        )
+        .await?;
         if let Some(error) = filled.tally.errors.into_keys().next() {
             return Err(format!("cannot fill the store: {error}").into());
         }
     }
-    run(options.clone(), lag).await
+    run(options.clone(), servers, lag).await
 }
 
-async fn run(options: BenchOptions, lag: WatcherLag) -> Result<LoadReport, Box<dyn std::error::Error>> {
+async fn run(
+    options: BenchOptions,
+    servers: &LoadedServers,
+    lag: WatcherLag,
+) -> Result<LoadReport, Box<dyn std::error::Error>> {
     let shared = Arc::new(LoadRun::new(options));
     let options = &shared.options;
     let mut tasks = JoinSet::new();
     if matches!(options.case, Case::WatchFanout | Case::WatchKeys) {
-        watching::spawn(&shared, lag, &mut tasks).await?;
+        watching::spawn(&shared, servers.clone(), lag, &mut tasks).await?;
         return measure(&shared, tasks).await;
     }
-    for (number, client) in (0..).zip(connections::clients(options, options.clients.max(1)).await?) {
+    for (number, client) in (0..).zip(servers.share(options.connections, options.clients.max(1)).await?) {
         let (shared, requests) = (shared.clone(), RequestGenerator::new(options, number));
         match options.case {
             Case::Fill => tasks.spawn(fill(shared, client, requests)),

@@ -23,9 +23,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::cases::RANGE;
-use super::connections::{self, Client};
-use crate::net::client::EndpointOrigin;
-use crate::net::tls::TlsArguments;
+use super::connections::LoadedServers;
+use super::{seconds, whole_seconds};
+use crate::tools::output::OutputArguments;
 use crate::wire::etcdserverpb as pb;
 use caller::KubeCaller;
 use compactor::CompactionLog;
@@ -69,13 +69,8 @@ fn by_profile([small, medium, large]: [&'static str; 3]) -> [(&'static str, &'st
 #[derive(Clone, Debug, Parser)]
 #[command(name = "decklog bench kube", args_override_self = true)]
 pub struct KubeOptions {
-    #[command(flatten)]
-    pub(super) origin: EndpointOrigin,
-    /// Servers, separated by commas. They are used in turn.
-    #[arg(long, visible_alias = "endpoint", env = TlsArguments::variable("ETCDCTL_ENDPOINTS"))]
-    #[arg(value_name = "URLS", value_delimiter = ',', default_value = "127.0.0.1:2379")]
-    pub endpoints: Vec<String>,
     /// Run although the store has keys of other programs. They may be overwritten or deleted, and lose their history.
+    /// This also saves the time to read all keys first.
     #[arg(long)]
     pub allow_foreign_keys: bool,
     /// Nodes of a large cluster. Sets the defaults of the other options. The server's quota must fit the store.
@@ -94,10 +89,10 @@ pub struct KubeOptions {
     #[arg(long, default_value_t = 5.0, default_value_ifs = by_profile(["50", "250", "500"]))]
     pub churn: f64,
     /// Seconds until an event expires.
-    #[arg(long, default_value_t = 3600)]
+    #[arg(long, value_parser = whole_seconds, default_value_t = 3600)]
     pub event_ttl: u32,
     /// Seconds between two compactions, and the history that they keep. 0 for no compactions.
-    #[arg(long, default_value_t = 0, default_value_ifs = by_profile(["300"; 3]))]
+    #[arg(long, value_parser = whole_seconds, default_value_t = 0, default_value_ifs = by_profile(["300"; 3]))]
     pub compaction_interval: u32,
     /// Watch without listing the objects first.
     #[arg(long)]
@@ -109,26 +104,22 @@ pub struct KubeOptions {
     #[arg(long, default_value_t = 10_000)]
     pub page: i64,
     /// Seconds of the steady phase.
-    #[arg(long, default_value_t = 30.0, default_value_ifs = by_profile(["1320"; 3]))]
+    #[arg(long, value_parser = seconds, default_value_t = 30.0, default_value_ifs = by_profile(["1320"; 3]))]
     pub seconds: f64,
     /// Seconds before the steady phase. The nodes register in this time.
-    #[arg(long, default_value_t = 5.0, default_value_ifs = by_profile(["15"; 3]))]
+    #[arg(long, value_parser = seconds, default_value_t = 5.0, default_value_ifs = by_profile(["15"; 3]))]
     pub warm_up: f64,
     /// Process id of a server. The CPU time, context switches, memory and written bytes of all servers are reported.
     #[arg(long = "pid")]
     pub pids: Vec<u32>,
-    /// Print one JSON object.
+    /// The same as -w json.
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub tls: TlsArguments,
+    pub(super) output: OutputArguments,
 }
 
 impl KubeOptions {
-    async fn connect(&self, count: usize) -> Result<Vec<Client>, connections::Error> {
-        connections::connect(&self.endpoints, &self.tls, count).await
-    }
-
     fn lists(&self) -> ListOptions {
         ListOptions { streams: self.profile.is_some(), page: self.page, keys_only: false }
     }
@@ -166,26 +157,33 @@ impl KubeReport {
 
 /// # Errors
 /// When the server cannot be reached, has foreign keys, or a list or a watch fails.
-pub async fn drive(options: &KubeOptions) -> Result<KubeReport, Box<dyn std::error::Error>> {
+pub async fn drive(
+    options: &KubeOptions,
+    servers: &LoadedServers,
+) -> Result<KubeReport, Box<dyn std::error::Error>> {
     if !options.allow_foreign_keys {
-        foreign_keys::refuse(options).await?;
+        foreign_keys::refuse(options, servers).await?;
     }
     let clock = Instant::now();
-    let filled = fill(options, clock).await?;
-    let (started, informers) = start("start", options, clock).await?;
-    let mut phases = vec![filled, started, steady(options, clock, informers).await?];
+    let filled = fill(options, servers, clock).await?;
+    let (started, informers) = start("start", options, servers, clock).await?;
+    let mut phases = vec![filled, started, steady(options, servers, clock, informers).await?];
     if options.profile.is_none() {
         // The steady phase has ended its watches, and with them their connections.
-        phases.push(start("restart", options, clock).await?.0);
+        phases.push(start("restart", options, servers, clock).await?.0);
     }
     Ok(KubeReport { options: options.clone(), phases })
 }
 
 /// Creates the objects that exist before the steady phase.
-async fn fill(options: &KubeOptions, clock: Instant) -> Result<Phase, Box<dyn std::error::Error>> {
+async fn fill(
+    options: &KubeOptions,
+    servers: &LoadedServers,
+    clock: Instant,
+) -> Result<Phase, Box<dyn std::error::Error>> {
     let (samples, received) = mpsc::channel(SAMPLES);
     let mut tasks = JoinSet::new();
-    let mut clients = options.connect(FILL_CLIENTS as usize).await?;
+    let mut clients = servers.connect(FILL_CLIENTS as usize).await?;
     if options.profile.is_some() {
         let counted = clients[0].unary(RANGE, requests::count("pods")).await?;
         if pb::RangeResponse::decode(counted)?.count.cast_unsigned() >= options.objects.max(1) {
@@ -215,12 +213,13 @@ async fn fill(options: &KubeOptions, clock: Instant) -> Result<Phase, Box<dyn st
 async fn start(
     name: &'static str,
     options: &KubeOptions,
+    servers: &LoadedServers,
     clock: Instant,
 ) -> Result<(Phase, Vec<api_server::Informer>), Box<dyn std::error::Error>> {
     let (samples, received) = mpsc::channel(SAMPLES);
     let resources = api_server::watched(options.informers);
     let mut tasks = JoinSet::new();
-    for (resource, client) in resources.iter().zip(options.connect(resources.len()).await?) {
+    for (resource, client) in resources.iter().zip(servers.connect(resources.len()).await?) {
         let caller = KubeCaller::new(client, samples.clone(), clock);
         let is_listed = !options.no_lists && (options.profile.is_none() || *resource != "events");
         tasks.spawn(api_server::list_and_watch(caller, resource, is_listed.then(|| options.lists())));
@@ -234,6 +233,7 @@ async fn start(
 /// Runs the cluster. All its tasks end when this returns.
 async fn steady(
     options: &KubeOptions,
+    servers: &LoadedServers,
     clock: Instant,
     informers: Vec<api_server::Informer>,
 ) -> Result<Phase, Box<dyn std::error::Error>> {
@@ -242,7 +242,7 @@ async fn steady(
     for informer in informers {
         tasks.spawn(informer.run(samples.clone(), clock));
     }
-    let callers = options.connect(cluster::CONNECTIONS).await?.into_iter();
+    let callers = servers.connect(cluster::CONNECTIONS).await?.into_iter();
     let mut callers: Vec<_> = callers.map(|client| KubeCaller::new(client, samples.clone(), clock)).collect();
     let running = match options.profile {
         // A list in pages would fill the queue of samples, which has no other reader yet.

@@ -11,10 +11,9 @@ use tonic::Status;
 
 use super::Case;
 use super::cases::{self, RequestGenerator};
-use super::connections::{self, Client};
+use super::connections::{Client, LoadedServers};
 use super::drive::LoadRun;
 use super::report::Tally;
-use crate::net::client::ChannelOptions;
 
 /// Responses that a stream with `--read-rate` reads between two pauses.
 const RESPONSES_PER_PAUSE: u32 = 50;
@@ -41,6 +40,7 @@ pub(super) struct WatcherLag {
 /// When the server cannot be reached, or a watch cannot be created.
 pub(super) async fn spawn(
     shared: &Arc<LoadRun>,
+    servers: LoadedServers,
     WatcherLag { ahead, read_rate }: WatcherLag,
     tasks: &mut JoinSet<Tally>,
 ) -> Result<(), Box<dyn std::error::Error>> {
@@ -53,13 +53,11 @@ pub(super) async fn spawn(
         writers.max(ahead as usize).saturating_mul(events_per_put as usize).min(Semaphore::MAX_PERMITS),
     ));
     let streams = options.streams.unwrap_or(watchers).clamp(1, watchers);
-    let mut channel = ChannelOptions::of_flags(&options.tls)?;
+    let mut watched = servers.clone();
     if read_rate.is_some() {
-        channel.stream_window_bytes = SLOW_WINDOW_BYTES;
+        watched.channel.stream_window_bytes = SLOW_WINDOW_BYTES;
     }
-    for (number, client) in
-        connections::clients_with(channel, options, streams).await?.into_iter().enumerate()
-    {
+    for (number, client) in watched.share(options.connections, streams).await?.into_iter().enumerate() {
         let requests = RequestGenerator::new(options, 0);
         let keys = (number..watchers).step_by(streams).map(|key| if is_fan_out { 0 } else { key as u64 });
         let events = watch(client, keys.map(|key| requests.watch(key)).collect()).await?;
@@ -68,7 +66,7 @@ pub(super) async fn spawn(
     let shared = shared.clone();
     let write = async move {
         let (options, mut tally) = (&shared.options, Tally::default());
-        let clients = connections::clients(options, writers).await;
+        let clients = servers.share(options.connections, writers).await;
         let clients = clients.inspect_err(|error| tally.failed(&Status::unavailable(error.to_string())));
         let puts = (1..).zip(clients.unwrap_or_default()).map(|(number, client)| {
             let requests = RequestGenerator::new(options, number);

@@ -53,7 +53,9 @@ impl Exit {
     /// For flags from which no client can be made.
     pub(super) fn of_settings(error: Error) -> Self {
         match error {
-            Error::Tls(_) | Error::Token => Self::usage(error),
+            Error::Tls(_) | Error::Token | Error::TwoPasswords | Error::PasswordFile { .. } => {
+                Self::usage(error)
+            }
             Error::NoEndpoints | Error::Limits { .. } => Self::new(BAD_CONNECTION, error),
             error => error.into(),
         }

@@ -283,7 +283,7 @@ fn status_fields(out: &mut FieldLines, (endpoint, status): &(String, StatusRespo
     out.plain("DBSize", status.db_size).plain("DBSizeInUse", status.db_size_in_use);
     out.plain("DBSizeQuota", status.db_size_quota).plain("Leader", status.leader);
     out.plain("IsLearner", status.is_learner).plain("RaftIndex", status.raft_index);
-    out.plain("RaftTerm", status.raft_term).plain("RaftAppliedIndex", status.raft_applied_index);
+    out.plain("RaftAppliedIndex", status.raft_applied_index);
     out.plain("Errors", format!("[{}]", status.errors.join(" "))).quoted("Endpoint", endpoint);
     out.quoted("DowngradeTargetVersion", downgrade.target_version);
     out.plain("DowngradeEnabled", downgrade.enabled).raw("");
@@ -350,7 +350,7 @@ impl SnapshotVerb {
     pub(super) async fn run(self, context: &Context) -> CtlResult {
         let Self::Save { words } = self else { unreachable!("etcdutl has the other commands") };
         let [file] = exactly(words, "snapshot save expects one argument <filename>")?;
-        let client = context.idle_client().await?.with_limit(context.connection.command_timeout);
+        let client = context.idle_client().await?.with_limit(context.connection.access.command_timeout);
         if let endpoints @ [_, _, ..] = &client.endpoints()[..] {
             let text = "snapshot must be requested to one selected node, not multiple";
             return Err(Exit::new(INTERRUPTED, format!("{text} [{}]", endpoints.join(" "))));

@@ -105,14 +105,16 @@ impl MirrorFlags {
 
     /// It has the time limits of the source, and none of its credentials.
     async fn destination(&self, endpoint: String, context: &Context) -> CtlResult<EtcdClient> {
-        let mut flags = context.connection.clone();
+        let mut connection = context.connection.clone();
+        let flags = &mut connection.access;
         let file = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
         let (cacert, cert, key) = (file(&self.dest_cacert), file(&self.dest_cert), file(&self.dest_key));
         flags.tls = TlsArguments { cacert, cert, key, insecure_skip_tls_verify: false };
         flags.user = UserArguments { user: self.dest_user.clone(), password: self.dest_password.clone() };
         (flags.endpoints, flags.insecure_transport) = (vec![endpoint], self.dest_insecure_transport);
-        (flags.discovery_srv, flags.auth_jwt_token) = (None, None);
-        let client = flags.client(|prompt| terminal::ask_password(&format!("Destination {prompt}"))).await;
+        (flags.discovery_srv, flags.auth_jwt_token, flags.password_file) = (None, None, None);
+        let client =
+            connection.client(|prompt| terminal::ask_password(&format!("Destination {prompt}"))).await;
         logged_in(client.map_err(Exit::of_settings)?).await
     }
 }

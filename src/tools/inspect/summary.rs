@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+use serde_json::{Value, json};
+
 use crate::base::ids::{LogIndex, LogPosition, Revision, Term};
 use crate::storage::wal::{InspectedRecord, WalEntry};
 
@@ -39,13 +41,33 @@ impl Summary {
     pub fn add_store(&mut self, applied: LogPosition, revision: Revision) {
         self.store = Some((applied, revision));
     }
+
+    pub fn json(&self) -> Value {
+        let position = |at: LogPosition| json!({ "term": at.term.0, "index": at.index.0 });
+        json!({
+            "last_entry": self.last_entry().map(position),
+            "committed": self.committed(),
+            "applied": self.applied().map(position),
+        })
+    }
+
+    /// The log may be lost, or have no entries left. The store then still has their effects.
+    fn last_entry(&self) -> Option<LogPosition> {
+        self.last.or(self.applied())
+    }
+
+    fn committed(&self) -> u64 {
+        self.commit.max(self.applied().map_or(0, |at| at.index.0))
+    }
+
+    fn applied(&self) -> Option<LogPosition> {
+        self.store.map(|(applied, _)| applied)
+    }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The log may be lost, or have no entries left. The store then still has their effects.
-        let applied = self.store.map(|(applied, _)| applied);
-        match self.last.or(applied) {
+        match self.last_entry() {
             Some(LogPosition { index, term }) => {
                 writeln!(
                     f,
@@ -54,11 +76,7 @@ impl fmt::Display for Summary {
             }
             None => writeln!(f, "last entry: none")?,
         }
-        writeln!(
-            f,
-            "committed: at least through index {}",
-            self.commit.max(applied.map_or(0, |at| at.index.0))
-        )?;
+        writeln!(f, "committed: at least through index {}", self.committed())?;
         match self.store {
             Some((LogPosition { index, term }, revision)) => {
                 writeln!(f, "applied: term {term}, index {index}, revision {revision}")

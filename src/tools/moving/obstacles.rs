@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::survey::{MemberState, READ_ALL_LIMIT, Survey};
 use crate::base::etcd_url::etcd_can_parse;
+use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
 use crate::client_error::ClientError;
 use crate::net::client::Error;
 use crate::wire::etcdserverpb as pb;
@@ -46,7 +47,25 @@ impl Survey {
         Ok(faults)
     }
 
-    async fn downgrade(&self) -> Option<String> {
+    /// The members of etcd to which Decklog would open no new link. Links that exist hide this until the next stop.
+    pub fn refused_versions(&self) -> Vec<String> {
+        // Without a downgrade, a cluster of etcd has the version of its oldest member.
+        let oldest = || self.states().filter_map(|state| etcd_cluster_version(&state.status.version)).min();
+        let cluster = self.modes().filter_map(etcd_cluster_version).max().or_else(oldest);
+        let etcd = self.answered().filter(|(_, state)| state.decklog.is_none());
+        let refusals = etcd.filter_map(|(member, state)| {
+            let (name, version) = (&member.name, &state.status.version);
+            let why = etcd_cannot_mix(version, cluster.as_deref())?;
+            Some(format!(
+                "Decklog would refuse member {name}, which runs etcd {version}, because {why}: accept a pause, and \
+                 take over all members of etcd at once"
+            ))
+        });
+        refusals.collect()
+    }
+
+    /// The fault, if a downgrade is or may be enabled.
+    pub async fn downgrade(&self) -> Option<String> {
         let enabled = || "a downgrade is enabled: finish or cancel it".to_owned();
         if self.states().any(|state| state.status.downgrade_info.as_ref().is_some_and(|info| info.enabled)) {
             return Some(enabled());

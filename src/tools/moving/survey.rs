@@ -84,6 +84,15 @@ impl Survey {
         self.members.iter().filter(|member| !member.is_learner).count()
     }
 
+    /// For each member of Decklog, etcd's cluster version. It is empty if the move is finished.
+    pub fn modes(&self) -> impl Iterator<Item = &str> {
+        self.states().filter_map(|state| Some(state.decklog.as_ref()?.mixed.as_str()))
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.modes().any(str::is_empty)
+    }
+
     /// Waits for members that lag, and compares their lists of members.
     async fn compare_with(&mut self, listed: &[pb::Member]) -> Result<(), Error> {
         let last = self.states().map(|state| state.status.raft_applied_index).max().unwrap_or(0);
@@ -138,7 +147,25 @@ impl Survey {
     }
 }
 
+impl SurveyedMember {
+    pub fn role(&self) -> &'static str {
+        match &self.state {
+            _ if self.is_learner => "learner",
+            Ok(state) if state.status.leader == self.id => "leader",
+            _ => "follower",
+        }
+    }
+}
+
 impl MemberState {
+    /// Its name and its version.
+    pub fn program(&self) -> (&'static str, &str) {
+        match &self.decklog {
+            Some(decklog) => ("Decklog", &decklog.decklog_version),
+            None => ("etcd", &self.status.version),
+        }
+    }
+
     /// Members may advertise `localhost`, or one URL for all. Then only the given endpoints lead to them.
     async fn find(cluster: &EtcdClient, cluster_id: u64, member: &pb::Member) -> Result<Self, String> {
         let ask = async |url: &str| {

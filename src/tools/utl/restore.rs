@@ -79,6 +79,8 @@ pub(super) struct UnusedConnectionFlags {
     #[arg(long, hide = true)]
     password: Option<String>,
     #[arg(long, hide = true)]
+    password_file: Option<String>,
+    #[arg(long, hide = true)]
     dial_timeout: Option<String>,
     #[arg(long, hide = true)]
     command_timeout: Option<String>,

@@ -75,6 +75,7 @@ impl Normalizer {
         let text = text.split("\ngoroutine ").next().unwrap_or_default().to_owned();
         let text = self.replacements.iter().fold(text, |text, (from, to)| text.replace(from, to));
         let text: String = runs(&text).map(|run| if is_id(run) { "<id>" } else { run }).collect();
+        let text = without_second_term(&text);
         let is_table = args.iter().any(|arg| arg.contains("table"));
         let lines = text.split_inclusive('\n').map(|line| {
             without_varying_values(&if is_table { without_padding(line) } else { line.to_owned() })
@@ -85,6 +86,13 @@ impl Normalizer {
             lines.collect()
         }
     }
+}
+
+/// etcdctl 3.7.1 repeats the term in the fields of a status. Its next release has mended that.
+fn without_second_term(text: &str) -> String {
+    let mut lines: Vec<_> = text.split_inclusive('\n').collect();
+    lines.dedup_by(|line, before| line.starts_with("\"RaftTerm\"") && before.starts_with("\"RaftIndex\""));
+    lines.concat()
 }
 
 /// Sorts members by their other fields. etcdctl sorts them by id, which differs between the servers.

@@ -11,6 +11,7 @@ use super::world::{BOOT_TIME, Day, KEEP, SECOND, SimWorld};
 use crate::backup::{Archive, Replay};
 use crate::tools::backup::OpenBackup;
 use crate::tools::backup::choice::{self, WantedMoment};
+use crate::tools::backup::findings::BackupFinding;
 use crate::tools::backup::verify::TimelineCheck;
 use crate::wire::KeyValue;
 
@@ -141,7 +142,7 @@ fn assert_same(backup: &OpenBackup, replay: &Replay, expected: &ModelState) {
 /// `verify` succeeds only if a restore does, and always on good days.
 fn check_verify(world: &SimWorld, backup: &OpenBackup, place: usize) {
     let lines = parking_lot::Mutex::new(Vec::new());
-    let say = |line: &str| lines.lock().push(line.to_owned());
+    let say = |finding: BackupFinding<'_>| lines.lock().push(finding.to_string());
     let faults = TimelineCheck::run(backup, &backup.timelines[place], &say).expect("the target works").faults;
     assert!(faults == 0 || world.day == Day::Bad, "{lines:#?}");
     assert!(!lines.lock().iter().any(|line| line.contains("do not give the hash")), "{lines:#?}");

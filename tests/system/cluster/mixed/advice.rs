@@ -52,6 +52,35 @@ async fn the_check_finds_v2_data_and_downgrades() {
     expect(&urls, "move check", false, "member m2 has data of the v2 API, such as \"/old\"").await;
 }
 
+/// The cluster keeps the lower version, because Decklog reports that as its own.
+#[tokio::test]
+async fn the_status_fails_during_and_after_a_downgrade() {
+    let Some(mut mixed) = Mixed::start("a downgrade in a mixed cluster", &[]).await else { return };
+    mixed.cluster.stop(0).await;
+    mixed.take_over(0).await;
+    mixed.cluster.transfer_leadership_to(1).await;
+    let etcd = &mixed.cluster.urls()[1..2];
+    expect(etcd, "move status", true, "The next member may stop").await;
+    let mut client = MaintenanceClient::new(channel(&etcd[0]));
+    let version = client.status(pb::StatusRequest {}).await.expect("etcd answers").into_inner().version;
+    let lower = if version.starts_with("3.7") { "3.6" } else { "3.5" };
+    let refusal = format!("because the cluster has version {lower}.0");
+    expect(etcd, &format!("ctl downgrade enable {lower}"), true, "").await;
+    expect(etcd, "move status", false, "a downgrade is enabled").await;
+    expect(etcd, "move status", false, &refusal).await;
+    expect(etcd, "ctl downgrade cancel", true, "").await;
+    expect(etcd, "move status", false, &refusal).await;
+
+    for member in [1, 2] {
+        mixed.cluster.stop(member).await;
+        mixed.use_decklog(member);
+    }
+    for member in [1, 2] {
+        mixed.cluster.launch(member).await;
+    }
+    mixed.insist("finish").await;
+}
+
 /// The update of a learner makes it a voter in the list of this etcd, although its raft still counts a learner.
 #[tokio::test]
 async fn the_status_compares_the_member_lists() {

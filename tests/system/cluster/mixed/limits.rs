@@ -31,6 +31,8 @@ async fn an_untested_etcd_needs_the_flag() {
     mixed.cluster.launch(0).await;
     mixed.cluster.transfer_leadership_to(0).await;
     put_several(&mixed.cluster, 1, "with the flag", &mut acknowledged).await;
+    mixed.wait_for_refusal("status", &["which runs etcd 3.5.15, because only"]).await;
+    mixed.insist("status --mix-with-untested-etcd").await;
     mixed.cluster.check(&acknowledged).await;
 }
 

@@ -64,11 +64,17 @@ pub const MALFORMED_FLAGS: &[Mistake] = &[
     ),
     args(
         &["word"],
-        Extended("'word' is not a valid flag", "'word' is not a valid flag; flags begin with --"),
+        Extended(
+            "'word' is not a valid flag",
+            "'word' is not a valid flag; flags begin with --, and decklog help lists the commands",
+        ),
     ),
     args(
         &["--name=one", "word"],
-        Extended("'word' is not a valid flag", "'word' is not a valid flag; flags begin with --"),
+        Extended(
+            "'word' is not a valid flag",
+            "'word' is not a valid flag; flags begin with --, and decklog help lists the commands",
+        ),
     ),
     args(&["--name"], Extended("flag needs an argument: -name", "flag needs an argument: --name")),
     args(

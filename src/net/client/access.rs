@@ -1,0 +1,190 @@
+//! The flags and variables that say where the servers are, and who the client is. Every command that connects has them.
+//!
+//! Flags come before variables, and SRV records before endpoints. The default endpoint counts only if nothing names
+//! another server.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Args};
+
+use super::typed_flags::TypedFlags;
+use super::{ChannelOptions, ClientIdentity, Error};
+use crate::config::{parse_command_time, read_password_file};
+use crate::net::login::UserArguments;
+use crate::net::srv;
+use crate::net::tls::TlsArguments;
+
+/// Replaces a time limit of 0.
+const FOREVER: Duration = Duration::from_secs(1 << 30);
+
+#[derive(Args, Clone)]
+pub(crate) struct AccessArguments {
+    #[command(flatten)]
+    typed: TypedFlags,
+    /// Servers, separated by commas. The first one that answers and has a leader is used.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_ENDPOINTS"), value_name = "URLS")]
+    #[arg(value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    pub(crate) endpoints: Vec<String>,
+    /// Domain whose SRV records name the servers.
+    #[arg(short, long, env = TlsArguments::variable("ETCDCTL_DISCOVERY_SRV"), value_name = "DOMAIN")]
+    pub(crate) discovery_srv: Option<String>,
+    /// Suffix of the service in these records.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_DISCOVERY_SRV_NAME"), value_name = "NAME")]
+    discovery_srv_name: Option<String>,
+    /// Set this to false to use only records for TLS, and only certificates for the domain.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_INSECURE_DISCOVERY"), value_parser = BoolishValueParser::new())]
+    #[arg(action = ArgAction::Set, default_value = "true")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    insecure_discovery: bool,
+    /// Set this to false to use TLS without another TLS flag.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_INSECURE_TRANSPORT"), value_parser = BoolishValueParser::new())]
+    #[arg(action = ArgAction::Set, default_value = "true")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) insecure_transport: bool,
+    #[command(flatten)]
+    pub(crate) tls: TlsArguments,
+    #[command(flatten)]
+    pub(crate) user: UserArguments,
+    /// File with the password of --user, or of root.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_PASSWORD_FILE"), value_name = "FILE")]
+    pub(crate) password_file: Option<PathBuf>,
+    /// JSON Web Token to send instead of logging in.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_AUTH_JWT_TOKEN"), hide_env_values = true, value_name = "TOKEN")]
+    pub(crate) auth_jwt_token: Option<String>,
+    /// Time limit for one attempt to connect, and for the first login.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_DIAL_TIMEOUT"), value_name = "TIME")]
+    #[arg(value_parser = parse_command_time, default_value = "2s")]
+    dial_timeout: Duration,
+    /// Time limit for a request. By default, short requests have 5s, and the others have none.
+    #[arg(long, env = TlsArguments::variable("ETCDCTL_COMMAND_TIMEOUT"), value_name = "TIME", value_parser = parse_command_time)]
+    pub(crate) command_timeout: Option<Duration>,
+}
+
+impl AccessArguments {
+    /// The servers that the command means. There is at least one.
+    pub(crate) async fn servers(&self) -> Result<Vec<String>, Error> {
+        match self.domain() {
+            Some(domain) => self.discover(domain).await,
+            None => {
+                Some(trimmed(&self.endpoints)).filter(|given| !given.is_empty()).ok_or(Error::NoEndpoints)
+            }
+        }
+    }
+
+    /// Options for connections without a proxy and without pings.
+    pub(crate) fn channel(&self) -> Result<ChannelOptions, Error> {
+        let mut channel = ChannelOptions::of_flags(&self.tls)?;
+        channel.server_name = self.server_name();
+        channel.asks_for_tls = self.asks_for_tls();
+        channel.dial_timeout = self.dial_limit();
+        Ok(channel)
+    }
+
+    /// Whether an endpoint without a scheme uses TLS.
+    pub(crate) fn asks_for_tls(&self) -> bool {
+        self.tls.asks_for_tls() || !self.insecure_transport || self.server_name().is_some()
+    }
+
+    /// The name that certificates must have instead of the endpoint's host.
+    pub(crate) fn server_name(&self) -> Option<String> {
+        self.domain().filter(|_| !self.insecure_discovery).map(str::to_owned)
+    }
+
+    pub(crate) fn dial_limit(&self) -> Duration {
+        or_forever(self.dial_timeout)
+    }
+
+    /// `ask` gets a prompt, if the user has no password.
+    pub(crate) fn identity(
+        &self,
+        ask: impl FnOnce(&str) -> io::Result<String>,
+    ) -> Result<ClientIdentity, Error> {
+        if let Some(identity) = self.identity_by_file()? {
+            return Ok(identity);
+        }
+        if let Some(token) = self.auth_jwt_token.as_ref().filter(|token| !token.is_empty()) {
+            return token.parse().map(ClientIdentity::Token).map_err(|_no_header| Error::Token);
+        }
+        let user = self.user_and_password();
+        let Some((name, password)) = user.split() else { return Ok(ClientIdentity::Anonymous) };
+        let is_missing = password.is_empty() && self.user.user.as_deref() == Some(name);
+        let password =
+            if is_missing { ask("Password: ").map_err(Error::Password)? } else { password.to_owned() };
+        if name.is_empty() || password.is_empty() {
+            return Ok(ClientIdentity::Anonymous);
+        }
+        Ok(ClientIdentity::User { name: name.to_owned(), password })
+    }
+
+    /// `None` without a password file, and if a flag overrides its variable.
+    fn identity_by_file(&self) -> Result<Option<ClientIdentity>, Error> {
+        let Some(path) = &self.password_file else { return Ok(None) };
+        let user = self.user.user.as_deref().filter(|user| !user.is_empty()).unwrap_or("root");
+        let (name, appended) = user.split_once(':').unwrap_or((user, ""));
+        let others = [
+            ("user", Some(appended)),
+            ("password", self.user.password.as_deref()),
+            ("auth_jwt_token", self.auth_jwt_token.as_deref()),
+        ];
+        let others = others.into_iter().filter(|(_, secret)| secret.is_some_and(|secret| !secret.is_empty()));
+        let other_is_typed = others.map(|(field, _)| self.typed.has(field)).max();
+        match (self.typed.has("password_file"), other_is_typed) {
+            (true, Some(true)) | (false, Some(false)) => Err(Error::TwoPasswords),
+            (false, Some(true)) => Ok(None),
+            (true, Some(false)) | (_, None) => match read_password_file(path) {
+                Ok(password) => Ok(Some(ClientIdentity::User { name: name.to_owned(), password })),
+                Err(source) => Err(Error::PasswordFile { path: path.clone(), source }),
+            },
+        }
+    }
+
+    /// `--user NAME:PASSWORD` replaces a pair of variables. With only the password's variable, the colon belongs to the
+    /// name, as in etcdctl.
+    fn user_and_password(&self) -> UserArguments {
+        let replaces_variables = self.typed.has("user")
+            && !self.typed.has("password")
+            && self.user.user.as_ref().is_some_and(|user| user.contains(':'))
+            && std::env::var_os("ETCDCTL_USER").is_some_and(|user| !user.is_empty());
+        UserArguments {
+            user: self.user.user.clone(),
+            password: self.user.password.clone().filter(|_| !replaces_variables),
+        }
+    }
+
+    fn domain(&self) -> Option<&str> {
+        let is_overridden = self.typed.has("endpoints") && !self.typed.has("discovery_srv");
+        self.discovery_srv.as_deref().filter(|domain| !domain.is_empty() && !is_overridden)
+    }
+
+    async fn discover(&self, domain: &str) -> Result<Vec<String>, Error> {
+        let suffix = self.discovery_srv_name.as_ref().filter(|name| !name.is_empty());
+        let suffix = suffix.map(|name| format!("-{name}")).unwrap_or_default();
+        let services = [("etcd-client-ssl", "https"), ("etcd-client", "http")];
+        let (mut endpoints, mut failed) = (Vec::new(), Vec::new());
+        for (service, scheme) in
+            services.iter().filter(|(_, scheme)| self.insecure_discovery || *scheme == "https")
+        {
+            let name = format!("_{service}{suffix}._tcp.{domain}");
+            match srv::search(&name).await {
+                Ok(records) => {
+                    endpoints.extend(records.iter().map(|(host, port)| format!("{scheme}://{host}:{port}")));
+                }
+                Err(why) => failed.push(format!("{name}: {why}")),
+            }
+        }
+        if endpoints.is_empty() { Err(Error::Dns(failed.join(" and "))) } else { Ok(endpoints) }
+    }
+}
+
+pub(super) fn or_forever(limit: Duration) -> Duration {
+    if limit.is_zero() { FOREVER } else { limit }
+}
+
+/// Docker's env files keep the quotes around a value.
+fn trimmed(given: &[String]) -> Vec<String> {
+    let endpoints = given.iter().map(|text| text.trim().trim_matches(['"', '\'']));
+    endpoints.filter(|endpoint| !endpoint.is_empty()).map(str::to_owned).collect()
+}

@@ -1,0 +1,133 @@
+//! The findings of `backup list` and `backup verify`, as lines or as JSON.
+
+use std::cell::RefCell;
+use std::fmt;
+
+use serde_json::{Value, json};
+
+use super::times::{described, in_utc};
+use super::{Error, no_faults, say};
+use crate::backup::{Base, Moment, Span, Timeline};
+use crate::tools::output::OutputArguments;
+use crate::tools::table;
+
+pub(super) enum BackupFinding<'a> {
+    /// The following findings are about this timeline.
+    Timeline(&'a Timeline),
+    /// Moments that can be restored.
+    Span(&'a Span),
+    Remark(RemarkKind, &'a str),
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum RemarkKind {
+    Fault,
+    Gap,
+    Clock,
+    Note,
+    Passed,
+}
+
+/// Prints lines at once, because a check may take long. JSON is printed at the end.
+pub(super) struct FindingPrinter {
+    output: OutputArguments,
+    timelines: RefCell<Vec<Value>>,
+}
+
+impl FindingPrinter {
+    pub fn new(output: OutputArguments) -> Self {
+        Self { output, timelines: RefCell::default() }
+    }
+
+    pub fn add(&self, finding: BackupFinding<'_>) {
+        if !self.output.is_json() {
+            return say(&finding.to_string());
+        }
+        let mut timelines = self.timelines.borrow_mut();
+        let (list, item) = match finding {
+            BackupFinding::Timeline(timeline) => {
+                // A check begins again if the server has pruned the timeline meanwhile.
+                timelines.pop_if(|last| last["timeline"] == timeline.number);
+                let (number, cluster) = (timeline.number, cluster_of(timeline));
+                return timelines
+                    .push(json!({ "timeline": number, "cluster": cluster, "spans": [], "remarks": [] }));
+            }
+            BackupFinding::Span(span) => ("spans", span_json(span)),
+            BackupFinding::Remark(kind, text) => {
+                ("remarks", json!({ "kind": kind.label().to_lowercase(), "text": text }))
+            }
+        };
+        let items = timelines.last_mut().and_then(|timeline| timeline[list].as_array_mut());
+        items.expect("a timeline comes before its findings").push(item);
+    }
+
+    /// Fails if there are faults.
+    pub fn finish(self, faults: usize) -> Result<(), Error> {
+        let report = json!({ "ok": faults == 0, "timelines": self.timelines.into_inner() });
+        let printed = super::print(&self.output.render(String::new, || report));
+        no_faults(faults).and(printed)
+    }
+}
+
+impl RemarkKind {
+    pub fn with(self, text: &str) -> BackupFinding<'_> {
+        BackupFinding::Remark(self, text)
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Fault => "FAULT",
+            Self::Gap => "GAP",
+            Self::Clock => "CLOCK",
+            Self::Note => "note",
+            Self::Passed => "ok",
+        }
+    }
+}
+
+impl fmt::Display for BackupFinding<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Timeline(timeline) => {
+                write!(
+                    f,
+                    "timeline {}, cluster {}",
+                    timeline.number,
+                    cluster_of(timeline).unwrap_or("unknown")
+                )
+            }
+            Self::Span(span) => {
+                let (newest, bases, segments) = (newest_base(span), span.bases.len(), segments(span));
+                let key = newest.key.as_ref().map_or("not encrypted".to_owned(), |id| format!("key {id}"));
+                let size = table::size(newest.header.bytes);
+                writeln!(f, "  from {}\n  to   {}", described(&span.start()), described(&span.end))?;
+                write!(f, "       bases: {bases}, segments: {segments}, size of the data: {size}, {key}")
+            }
+            Self::Remark(kind, text) => write!(f, "  {}: {text}", kind.label()),
+        }
+    }
+}
+
+fn span_json(span: &Span) -> Value {
+    let moment = |moment: &Moment| json!({ "revision": moment.revision, "time": in_utc(moment.time) });
+    json!({
+        "from": moment(&span.start()),
+        "to": moment(&span.end),
+        "bases": span.bases.len(),
+        "segments": segments(span),
+        "data_bytes": newest_base(span).header.bytes,
+        "key_id": newest_base(span).key,
+    })
+}
+
+fn cluster_of(timeline: &Timeline) -> Option<&str> {
+    timeline.head.as_ref().map(|head| head.header.cluster.as_str())
+}
+
+fn newest_base(span: &Span) -> &Base {
+    &span.bases[span.bases.len() - 1]
+}
+
+fn segments(span: &Span) -> u64 {
+    span.last - span.bases[0].number
+}

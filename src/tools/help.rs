@@ -1,0 +1,73 @@
+//! `decklog help`, `decklog version`, and the answer to a misspelt command.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::Parser;
+use serde_json::json;
+
+use crate::base::version::{DECKLOG_VERSION, ETCD_VERSION};
+use crate::config::Tool;
+use crate::tools::output::OutputArguments;
+use crate::tools::{ctl, terminal};
+
+const MORE: &str =
+    "decklog help COMMAND describes a command, and decklog --help lists the flags of the server.";
+/// Words that other programs have taught, each with the words that follow `decklog` instead.
+const HABITS: [(&str, &str); 7] = [
+    ("etcdctl", "ctl"),
+    ("etcdutl", "utl"),
+    ("status", "ctl endpoint status"),
+    ("run", "[flags]"),
+    ("serve", "[flags]"),
+    ("server", "[flags]"),
+    ("start", "[flags]"),
+];
+
+/// Print the version of Decklog, and that of etcd whose behaviour it has.
+#[derive(Parser)]
+#[command(name = "decklog version", bin_name = "decklog version")]
+struct Version {
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+/// Runs `decklog help` with the arguments after its name. `run_tool` runs the command that they name.
+pub(super) fn run(args: &[OsString], run_tool: fn(Tool, Vec<OsString>) -> ExitCode) -> ExitCode {
+    // After a flag or `--`, a command could take `--help` for a value, and do its work.
+    let mut words = args.iter().take_while(|word| !word.as_encoded_bytes().starts_with(b"-"));
+    let word = words.next().map_or("help".into(), |word| word.to_string_lossy());
+    match Tool::named(&word) {
+        Some(Tool::Help) => terminal::print(&format!("{}\n{MORE}\n", Tool::overview())),
+        Some(tool) => run_tool(tool, words.cloned().chain(["--help".into()]).collect()),
+        None => correct(&word).unwrap_or_else(|| refuse(&word, "decklog help lists them")),
+    }
+}
+
+/// Runs `decklog version` with the arguments after its name.
+pub(super) fn version(args: Vec<OsString>) -> ExitCode {
+    let Version { output } = Version::parse_from(std::iter::once("decklog version".into()).chain(args));
+    terminal::print(&output.render(
+        || format!("decklog {DECKLOG_VERSION}, with the API of etcd {ETCD_VERSION}\n"),
+        || json!({ "decklog": DECKLOG_VERSION, "etcd": ETCD_VERSION }),
+    ))
+}
+
+/// Fails with the command that a word probably means. `None` for a flag, and for a word that resembles no command.
+pub(super) fn correct(word: &str) -> Option<ExitCode> {
+    if word.starts_with('-') {
+        return None;
+    }
+    let own = Tool::all().map(|(name, _)| (name.clone(), name));
+    let of_ctl = ctl::command_names().into_iter().map(|name| (name.clone(), format!("ctl {name}")));
+    let habits = HABITS.map(|(habit, meant)| (habit.to_owned(), meant.to_owned()));
+    let typed = word.to_lowercase();
+    let known =
+        own.chain(of_ctl).chain(habits).map(|(name, meant)| (strsim::osa_distance(&typed, &name), meant));
+    let (mistakes, meant) = known.min_by_key(|(mistakes, _)| *mistakes)?;
+    (mistakes <= typed.len() / 3).then(|| refuse(word, &format!("did you mean decklog {meant}?")))
+}
+
+fn refuse(word: &str, hint: &str) -> ExitCode {
+    terminal::print_error(&format!("decklog: {word:?} is not a command; {hint}"))
+}

@@ -1,0 +1,139 @@
+//! Decklog's own commands are one family: they share their flags, times and JSON, and they answer mistakes.
+
+mod page;
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::until;
+use crate::targets::expect;
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Each line of the standard output must be JSON.
+fn reports(server: &Server, words: &str, code: i32) -> Vec<Value> {
+    let text = expect(server, &format!("{words} -w json"), code, "");
+    text.lines()
+        .map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{words}: {text}")))
+        .collect()
+}
+
+fn report(server: &Server, words: &str, code: i32) -> Value {
+    let [only] = <[Value; 1]>::try_from(reports(server, words, code)).expect("one object");
+    only
+}
+
+#[tokio::test]
+async fn mistakes_get_a_useful_answer() {
+    let server = Server::start(decklog_program(), &[]).await;
+    for (words, code, answer) in [
+        ("help", 0, "decklog backup "),
+        ("help backup list", 0, "Usage: decklog backup list"),
+        ("help ctl put -- a", 0, "Write a key"),
+        ("help nothing", 1, "decklog help lists them"),
+        ("version", 0, VERSION),
+        ("bakup list", 1, "did you mean decklog backup?"),
+        ("put a b", 1, "did you mean decklog ctl put?"),
+        ("--name=a du", 1, "write the command first"),
+        ("--auto-compaction-retention 7d", 1, "7d is 168h"),
+        ("du --command-timeout 5x", 2, "write a number of seconds, or a time"),
+        ("ctl get a --command-timeout 5", 1, "missing unit"),
+        ("snapshot save file", 0, "saved"),
+        ("restore --from file", 1, "decklog snapshot restore"),
+        ("import file", 1, "decklog snapshot restore"),
+        ("--name=a --backup-to=b --backup-key-file=none", 1, "the start stopped: cannot use the backup"),
+    ] {
+        expect(&server, words, code, answer);
+    }
+    assert_eq!(server.metric("etcd_mvcc_put_total"), 0.0);
+    assert_eq!(expect(&server, "ctl endpoint status -w fields", 0, "").matches("RaftTerm").count(), 1);
+    let launch = server.stop().await;
+    let names_both = |line: &str| line.contains(VERSION) && line.contains(&launch.peer_url());
+    assert!(launch.log().lines().any(names_both), "{}", launch.log());
+}
+
+#[test]
+fn a_file_without_settings_gets_a_warning() {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    for (text, warns) in [("", true), ("# name: a\n", true), ("name:\n", true), ("name: a\n", false)] {
+        fs::write(&file, text).expect("written");
+        let loaded = decklog::config::load(vec!["--config-file".into(), file.path().into()], &[], &|_| false);
+        let Ok(decklog::config::Invocation::Serve(config)) = loaded else { panic!("{text:?} is refused") };
+        assert_eq!(config.warnings.concat().contains("has no settings"), warns, "{text:?}");
+    }
+}
+
+#[tokio::test]
+async fn one_set_of_flags_serves_all_commands() {
+    let launch = Launch::new(decklog_program(), &["--initial-root-password-file=right", "--bcrypt-cost=4"]);
+    for name in ["right", "wrong"] {
+        fs::write(launch.folder.path().join(name), name).expect("written");
+    }
+    let server = Server::launch(launch).await;
+    let flags = "--password-file=right --dial-timeout=60 --command-timeout=1d --insecure-transport";
+    for words in [
+        "du",
+        "top",
+        "move finish",
+        "resize --clear --timeout=60",
+        "snapshot save file",
+        "bench login --clients=1 --total=1 --warm-up=0s --seconds=1m",
+        "bench kube --nodes=3 --objects=3 --warm-up=0s --seconds=2s --event-ttl=1h",
+    ] {
+        expect(&server, &format!("{words} {flags}"), 0, "");
+        expect(&server, &format!("ETCDCTL_PASSWORD_FILE=wrong {words}"), 1, "authentication failed");
+    }
+    expect(&server, &format!("health --timeout=1m {flags}"), 0, "is healthy");
+    for flag_overrides_variable in [
+        "ETCDCTL_PASSWORD=wrong ctl get a --password-file=right",
+        "ETCDCTL_PASSWORD_FILE=wrong du --user=root:right",
+        "ETCDCTL_USER=ann ETCDCTL_PASSWORD=wrong du --user=root:right",
+    ] {
+        expect(&server, flag_overrides_variable, 0, "");
+    }
+    expect(&server, "ETCDCTL_PASSWORD=wrong ETCDCTL_PASSWORD_FILE=right du", 1, "remove one of them");
+}
+
+#[tokio::test]
+async fn reports_about_a_server_have_json() {
+    let server = Server::start(decklog_program(), &[]).await;
+    expect(&server, "ctl put /a/\"ü\"/b c", 0, "OK");
+    let space = report(&server, "du /a/", 0);
+    assert_eq!([&space["children"][0]["prefix"], &space["total"]["keys"]], [&json!("/a/\"ü\"/"), &json!(1)]);
+    assert_eq!(report(&server, "top", 0)["endpoint"], server.launch.client_url());
+    let both = format!("health --endpoints=unix:///none,{}", server.launch.client_url());
+    let health: Vec<_> = reports(&server, &both, 1).iter().map(|line| line["health"].clone()).collect();
+    assert_eq!(health, [false, true]);
+    let status = report(&server, "move status", 1);
+    assert_eq!([&status["ok"], &status["members"][0]["role"]], [&json!(false), &json!("leader")]);
+    assert!(status["obstacles"][0].to_string().contains("fewer than three voters"), "{status}");
+    assert_eq!(report(&server, "bench fill --keys=3", 0)["case"], "fill");
+    assert_eq!(report(&server, "version", 0)["decklog"], VERSION);
+
+    let (stopped, other) = (server.stop().await, Server::start(decklog_program(), &[]).await);
+    let found = report(&other, &format!("inspect {}", stopped.data_dir().display()), 0);
+    assert_eq!([&found["store"]["keys"], &found["member"]], [&json!(4), &status["members"][0]["id"]]);
+    assert_eq!(report(&other, "inspect none", 1)["ok"], false);
+}
+
+#[tokio::test]
+async fn reports_about_a_backup_have_json() {
+    let server = Server::start(decklog_program(), &["--backup-to=backup"]).await;
+    let folder = server.launch.folder.path().join("backup");
+    until("the backup has a base", async || page::run(&format!("backup list {}", folder.display())).0 == 0)
+        .await;
+    expect(&server, "ctl put a b", 0, "OK");
+    expect(&server, "ctl role add ann", 0, "created");
+    until("the backup has both changes", async || reports(&server, "backup changes backup", 0).len() == 2)
+        .await;
+    let changes = reports(&server, "backup changes backup", 0);
+    assert_eq!(
+        [&changes[0]["key_base64"], &changes[1]["kind"], &changes[1]["name"]],
+        ["YQ==", "role written", "ann"]
+    );
+    let list = report(&server, "backup list backup", 0);
+    assert_eq!(list["timelines"][0]["spans"][0]["to"]["revision"], changes[0]["revision"]);
+    assert_eq!(report(&server, "backup verify backup", 0)["timelines"][0]["remarks"][0]["kind"], "ok");
+}

@@ -1,0 +1,79 @@
+//! docs/commands.md is made from `page.md`, and from the help and the exit codes of the real program.
+
+use std::fs;
+use std::process::Command;
+
+use crate::support::captured::CapturedProcess;
+use crate::support::server::decklog_program;
+use crate::support::until::LIMIT;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+#[test]
+fn the_page_is_up_to_date() {
+    let overview = run("help").1;
+    let listed = overview.lines().filter_map(|line| line.strip_prefix("  decklog ")?.split_once(' '));
+    let own = listed.filter(|(name, _)| !["[flags]", "ctl", "utl", "help"].contains(name));
+    let mut commands: Vec<_> = own.flat_map(|(name, purpose)| with_verbs(name, purpose.trim())).collect();
+    // It has a parser of its own, so the help of `bench` lists it as no verb.
+    commands.push(("bench kube".to_owned(), "load a server like a Kubernetes cluster".to_owned()));
+    commands.sort();
+    let flags = connection_flags();
+    let rows: String = commands.iter().map(|(name, purpose)| row(name, purpose, &flags)).collect();
+    let flags: String =
+        flags.iter().map(|(flag, variable)| format!("| `{flag}` | `{variable}` |\n")).collect();
+    let frame =
+        fs::read_to_string(format!("{ROOT}/tests/system/commands/page.md")).expect("the frame exists");
+    let (page, path) = (
+        frame.replace("{commands}\n", &rows).replace("{flags}\n", &flags),
+        format!("{ROOT}/docs/commands.md"),
+    );
+    if std::env::var_os("DECKLOG_WRITE_DOCS").is_some() {
+        fs::write(&path, &page).expect("written");
+    }
+    let is_current = fs::read_to_string(&path).is_ok_and(|written| written == page);
+    assert!(is_current, "write it again: DECKLOG_WRITE_DOCS=1 cargo test --test system commands::page");
+}
+
+/// The exit code and the standard output.
+pub(super) fn run(words: &str) -> (i32, String) {
+    let mut command = Command::new(decklog_program());
+    let output = CapturedProcess::run(command.env_clear().args(words.split(' ')), "", LIMIT)
+        .expect("the command ends");
+    (output.code.expect("no signal"), output.stdout_text())
+}
+
+/// A command with its purpose, or its verbs with theirs.
+fn with_verbs(name: &str, purpose: &str) -> Vec<(String, String)> {
+    let help = run(&format!("{name} -h")).1;
+    let Some((_, verbs)) = help.split_once("\nCommands:\n") else {
+        return vec![(name.to_owned(), purpose.to_owned())];
+    };
+    let verbs =
+        verbs.lines().map_while(|line| line.trim().split_once(' ')).filter(|(verb, _)| *verb != "help");
+    verbs.map(|(verb, purpose)| (format!("{name} {verb}"), purpose.trim().to_owned())).collect()
+}
+
+/// The flags of `health` that have a variable, each with that variable.
+fn connection_flags() -> Vec<(String, String)> {
+    let help = run("health -h").1;
+    let names = help.split("[env: ETCDCTL_").skip(1).filter_map(|rest| rest.split(['=', ']']).next());
+    let mut flags: Vec<_> = names
+        .map(|name| (format!("--{}", name.to_lowercase().replace('_', "-")), format!("ETCDCTL_{name}")))
+        .collect();
+    flags.sort();
+    flags
+}
+
+/// Also checks that a command with endpoints has all flags for a connection.
+fn row(name: &str, purpose: &str, flags: &[(String, String)]) -> String {
+    let (code, help) = run(&format!("help {name}"));
+    assert_eq!(code, 0, "{name} has no help");
+    for (flag, _) in flags.iter().filter(|_| help.contains("--endpoints <")) {
+        assert!(help.contains(flag), "{name} lacks {flag}");
+    }
+    let [connects, has_json] =
+        ["--cacert", "--write-out"].map(|flag| if help.contains(flag) { "yes" } else { "" });
+    let (refusal, (first, rest)) = (run(&format!("{name} --no-such-flag")).0, purpose.split_at(1));
+    format!("| `{name}` | {}{rest} | {connects} | {has_json} | {refusal} |\n", first.to_uppercase())
+}
