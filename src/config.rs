@@ -16,6 +16,7 @@ mod diagnosis;
 mod discovery;
 mod document;
 mod duration;
+mod features;
 mod file;
 pub mod flags;
 mod form;
@@ -43,6 +44,7 @@ pub(crate) use commands::Tool;
 pub use corruption::CorruptionConfig;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
 pub(crate) use duration::{parse as parse_duration, parse_command_time};
+pub(crate) use features::FeatureConfig;
 pub use ids::new_member as new_member_id;
 pub(crate) use password_file::read as read_password_file;
 pub(crate) use restore::{RestoreConfig, RestoreSource};
@@ -101,16 +103,7 @@ pub struct MemberConfig {
     /// Set with `--initial-cluster-state=auto`. Then `initial` need not have this member, and both ids are not used.
     pub(crate) auto: Option<AutoConfig>,
     pub(crate) mixes_with_untested_etcd: bool,
-    pub(crate) backup: Option<BackupConfig>,
-    pub(crate) restore: RestoreConfig,
-    pub(crate) telemetry: TelemetryConfig,
-    /// In bytes. `None` for the limit of the container or the machine.
-    pub(crate) memory_limit: Option<u64>,
-    pub(crate) serves_ui: bool,
-    /// The key prefix whose children appear in the metrics.
-    pub(crate) metrics_prefix: Option<String>,
-    pub(crate) clears_nospace_alarm: bool,
-    pub(crate) root_password_file: Option<NamedFile>,
+    pub(crate) features: FeatureConfig,
     /// Drop all other members from the cluster. Only for a data directory that already holds a member.
     pub force_new_cluster: bool,
     pub max_learners: usize,
@@ -373,10 +366,10 @@ pub(crate) fn load_with(
             config.map_err(|error| error.in_file(&path))?
         }
     };
-    if let Some(source) = &mut config.member.restore.source {
+    if let Some(source) = &mut config.member.features.restore.source {
         source.variables = AwsVariables::of(env);
     }
-    if let Some(backup) = &mut config.member.backup {
+    if let Some(backup) = &mut config.member.features.backup {
         backup.variables = AwsVariables::of(env);
     }
     Ok(Invocation::Serve(Box::new(config)))

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::build::choice;
 use super::values::Values;
-use super::{Error, InitialMember, MemberConfig, Url, auto, ids};
+use super::{Error, InitialMember, MemberConfig, Url, auto, features, ids};
 
 const STATES: &[&str] = &["new", "existing", "auto"];
 
@@ -45,14 +45,7 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         joins: choice(values, "initial-cluster-state", STATES)? == "existing",
         rejoins: values.bool("rejoin"),
         mixes_with_untested_etcd: values.bool("mix-with-untested-etcd"),
-        backup: super::backup::build(values)?,
-        restore: super::restore::build(values)?,
-        telemetry: super::telemetry::build(values)?,
-        memory_limit: memory_limit(values)?,
-        serves_ui: serves_ui(values)?,
-        metrics_prefix: Some(values.text("metrics-prefix").to_owned()).filter(|prefix| !prefix.is_empty()),
-        clears_nospace_alarm: values.bool("clear-nospace-alarm"),
-        root_password_file: super::auth::root_password_file(values),
+        features: features::build(values)?,
         promote_when_ready: values.bool("promote-when-ready") || auto.is_some(),
         auto,
         force_new_cluster: values.bool("force-new-cluster"),
@@ -89,26 +82,6 @@ fn own_urls<'a>(
     };
     check_duplicates(initial_cluster)?;
     Ok((own, contradiction))
-}
-
-fn serves_ui(values: &Values) -> Result<bool, Error> {
-    const FLAG: &str = "enable-grpc-gateway";
-    if values.bool("enable-ui") && !values.bool(FLAG) {
-        return Err(values.wrong(FLAG, "the console needs the JSON gateway; turn it on, or use decklog ui"));
-    }
-    Ok(values.bool("enable-ui"))
-}
-
-fn memory_limit(values: &Values) -> Result<Option<u64>, Error> {
-    const FLAG: &str = "memory-limit";
-    const MIN_BYTES: u64 = 64 << 20;
-    match super::size::parse(values.text(FLAG)) {
-        Some(0) => Ok(None),
-        Some(bytes @ MIN_BYTES..) => Ok(Some(bytes)),
-        Some(_) => Err(values.wrong(FLAG, "it must be at least 64MiB; a number without a unit means bytes")),
-        None if values.text(FLAG).trim().is_empty() => Ok(None),
-        None => Err(values.wrong(FLAG, "it must be an amount of memory, such as 512MiB or 2GB")),
-    }
 }
 
 /// Checks that `--initial-cluster` has the URLs that this member advertises, or others with the same addresses.

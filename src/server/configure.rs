@@ -58,8 +58,8 @@ fn evidence(loaded: &Result<Invocation, config::Error>) -> Option<(PathUse, usiz
 fn other_paths(config: &Config) -> Vec<&Path> {
     let mut paths: Vec<&Path> = config.log.outputs.iter().map(Path::new).collect();
     paths.extend(config.wal_dir.as_deref());
-    paths.extend(config.member.telemetry.audit.iter().map(|audit| Path::new(&audit.output)));
-    if let Some(backup) = &config.member.backup {
+    paths.extend(config.member.features.telemetry.audit.iter().map(|audit| Path::new(&audit.output)));
+    if let Some(backup) = &config.member.features.backup {
         paths.extend(backup.key_file.as_deref());
         if let BackupLocation::Folder(folder) = &backup.location {
             paths.push(folder);

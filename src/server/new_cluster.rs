@@ -18,7 +18,7 @@ pub(super) async fn announce(config: &Config, own: MemberIdentity) {
     let data_dir = absolute(&config.data_dir).unwrap_or_else(|_no_working_directory| config.data_dir.clone());
     tracing::info!(data_dir = %data_dir.display(), "beginning a new, empty cluster");
     let places = Places::of(&data_dir, config.wal_dir.as_deref());
-    let backup = config.member.backup.clone();
+    let backup = config.member.features.backup.clone();
     let backup_folder = backup.as_ref().and_then(|backup| match &backup.location {
         BackupLocation::Folder(folder) => Some(folder.clone()),
         BackupLocation::S3 { .. } => None,

@@ -13,7 +13,7 @@ use crate::telemetry::traces::Traces;
 /// # Errors
 /// The audit log cannot be opened, or an `OTEL_` variable is invalid. A collector that is down is no error.
 pub(super) fn open(server: &Config) -> Result<Observers, Error> {
-    let config = &server.member.telemetry;
+    let config = &server.member.features.telemetry;
     let audit = config.audit.as_ref().map(|audit| {
         AuditLog::open(audit, config.rotation, datadir::is_initialised(&server.data_dir)).map_err(|error| {
             let reason = format!("cannot open the file {} of --audit-log: {error}", audit.output);

@@ -345,7 +345,7 @@ impl Stages {
         jobs.spawn(self.budget.clone().watch_shortages());
         jobs.spawn(background::tokens::run(self.tables.auth.sessions().clone(), self.tokens.clone()));
         jobs.spawn(save_members::run(self.tables.members.clone(), self.data_dir.known().clone()));
-        let prefix = config.member.metrics_prefix.clone();
+        let prefix = config.member.features.metrics_prefix.clone();
         jobs.spawn(background::usage::run(self.reader.clone(), self.metrics.clone(), prefix));
         if let Some(quota_bytes) = config.limits.quota_bytes {
             let monitor = QuotaMonitor {
@@ -355,7 +355,7 @@ impl Stages {
                 members: self.tables.members.clone(),
                 member: self.data_dir.member(),
                 quota_bytes,
-                disarms: config.member.clears_nospace_alarm,
+                disarms: config.member.features.clears_nospace_alarm,
             };
             jobs.spawn(monitor.run());
         }

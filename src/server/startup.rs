@@ -173,7 +173,7 @@ impl Startup {
         self.decider.add_callers(self.status.take_callers());
         // Only a round with answers uses the backup, and a reading stays until one has.
         let backup = answers.as_ref().and_then(|_| self.backup.content());
-        let backup_end = match self.config.member.backup {
+        let backup_end = match self.config.member.features.backup {
             Some(_) => self.backup_end.map(|(revision, _)| revision),
             None => Some(0),
         };

@@ -15,7 +15,7 @@ use crate::telemetry::metrics::Metrics;
 /// Fixes the memory limit of this process, and returns it. Queues and caches that are created later follow it.
 pub fn set_memory_limit(config: &Config) -> usize {
     let available = storage::available_memory();
-    let bytes = config.member.memory_limit.unwrap_or(available);
+    let bytes = config.member.features.memory_limit.unwrap_or(available);
     if bytes > available {
         tracing::warn!(
             bytes,

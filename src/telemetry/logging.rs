@@ -60,7 +60,7 @@ pub fn begin(config: &LogConfig) -> Result<(), Error> {
 /// # Errors
 /// When an output cannot be opened.
 pub fn begin_for(server: &Config) -> Result<(), Error> {
-    start(&server.log, server.member.telemetry.rotation)
+    start(&server.log, server.member.features.telemetry.rotation)
 }
 
 fn start(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Error> {

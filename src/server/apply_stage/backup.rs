@@ -31,7 +31,7 @@ impl CheckedBackup {
     /// # Errors
     /// The key file or the settings of S3 are wrong.
     pub fn of(server: &Config) -> Result<Option<Self>, Error> {
-        let Some(config) = &server.member.backup else { return Ok(None) };
+        let Some(config) = &server.member.features.backup else { return Ok(None) };
         if let BackupLocation::Folder(folder) = &config.location
             && let (Ok(folder), Ok(data_dir)) = (absolute(folder), absolute(&server.data_dir))
             && folder.starts_with(data_dir)

@@ -39,7 +39,7 @@ pub(super) struct RootSetup {
 /// deleted after its use.
 pub(in crate::server) fn check_root_password_file(config: &Config) -> Result<(), Error> {
     let is_first_start = || !Places::of(&config.data_dir, config.wal_dir.as_deref()).identity().exists();
-    match &config.member.root_password_file {
+    match &config.member.features.root_password_file {
         Some(file) if is_first_start() => read(file).map(drop),
         _ => Ok(()),
     }
@@ -49,7 +49,7 @@ impl RootSetup {
     /// `None` without the flag.
     pub(super) fn of(stages: &Stages, config: &Config) -> Option<Self> {
         Some(Self {
-            file: config.member.root_password_file.clone()?,
+            file: config.member.features.root_password_file.clone()?,
             consensus: stages.consensus.clone(),
             tables: stages.tables.clone(),
             peers: stages.peers.clone(),

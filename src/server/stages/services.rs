@@ -55,7 +55,7 @@ impl Stages {
             services,
             http,
             reporter: self.reporter(config, &own.consensus),
-            serves_ui: config.member.serves_ui,
+            serves_ui: config.member.features.serves_ui,
             takes_json: config.listen.json,
             peer_http: PeerEndpoints {
                 cluster: self.data_dir.cluster(),

@@ -75,7 +75,9 @@ impl BackupReader {
     pub fn content(&mut self) -> Option<BackupContent> {
         let member = &self.config.member;
         match &self.last {
-            _ if member.backup.is_none() && member.restore.source.is_none() => Some(BackupContent::Nothing),
+            _ if member.features.backup.is_none() && member.features.restore.source.is_none() => {
+                Some(BackupContent::Nothing)
+            }
             Some((_, until)) if Instant::now() > *until => self.last.take().map(|(content, _)| content),
             last => last.as_ref().map(|(content, _)| content.clone()),
         }
@@ -126,8 +128,9 @@ pub(in crate::server) fn newest_revision(config: &Config, cluster: u64) -> Resul
 
 /// `None` if the founders begin empty. The error is the reason to wait, with its remedy.
 fn examine(config: &Config) -> Result<Option<Beginning>, String> {
-    let (flags, founders) = (&config.member.restore, config.member.cluster_id.0);
-    let place = config.member.backup.as_ref().map(|backup| backup.location.to_string()).unwrap_or_default();
+    let (flags, founders) = (&config.member.features.restore, config.member.cluster_id.0);
+    let place =
+        config.member.features.backup.as_ref().map(|backup| backup.location.to_string()).unwrap_or_default();
     let unusable = |error: Error| format!("the backup in {place} cannot be used: {error}. Correct that");
     let (own, code) = (Listing::own(config).map_err(unusable)?, flags.code.as_deref());
     let summary = own.as_ref().map(|own| own.summary.clone()).unwrap_or_default();
@@ -213,7 +216,7 @@ fn examine_source(
 }
 
 fn restore(config: &Config, text: &str) -> Result<(), Error> {
-    let (own, source) = (Listing::own(config)?, config.member.restore.source.as_ref());
+    let (own, source) = (Listing::own(config)?, config.member.features.restore.source.as_ref());
     let replaces = own.as_ref().map(|own| own.summary.ends()).unwrap_or_default();
     let other = || Error::OtherSource(text.to_owned());
     let raised = match Beginning::parse(text).ok_or_else(other)? {
@@ -280,7 +283,7 @@ fn identify(file: &Path) -> Result<(String, i64), Error> {
 
 impl Listing {
     fn own(config: &Config) -> Result<Option<Self>, Error> {
-        let Some(own) = &config.member.backup else { return Ok(None) };
+        let Some(own) = &config.member.features.backup else { return Ok(None) };
         Self::of(Archive::open(&own.location, own.key_file.as_deref(), &own.variables)?).map(Some)
     }
 

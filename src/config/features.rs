@@ -1,0 +1,53 @@
+//! The settings of features that are not about the membership: backup, telemetry, console and limits.
+
+use super::values::Values;
+use super::{BackupConfig, Error, NamedFile, RestoreConfig, TelemetryConfig};
+
+/// New settings belong here. Other programs build `Config` field by field, so it cannot get another one. That is why
+/// `MemberConfig` holds this.
+#[derive(Clone, Debug)]
+pub(crate) struct FeatureConfig {
+    pub backup: Option<BackupConfig>,
+    pub restore: RestoreConfig,
+    pub telemetry: TelemetryConfig,
+    /// In bytes. `None` for the limit of the container or the machine.
+    pub memory_limit: Option<u64>,
+    pub serves_ui: bool,
+    /// The key prefix whose children appear in the metrics.
+    pub metrics_prefix: Option<String>,
+    pub clears_nospace_alarm: bool,
+    pub root_password_file: Option<NamedFile>,
+}
+
+pub(super) fn build(values: &Values) -> Result<FeatureConfig, Error> {
+    Ok(FeatureConfig {
+        backup: super::backup::build(values)?,
+        restore: super::restore::build(values)?,
+        telemetry: super::telemetry::build(values)?,
+        memory_limit: memory_limit(values)?,
+        serves_ui: serves_ui(values)?,
+        metrics_prefix: Some(values.text("metrics-prefix").to_owned()).filter(|prefix| !prefix.is_empty()),
+        clears_nospace_alarm: values.bool("clear-nospace-alarm"),
+        root_password_file: super::auth::root_password_file(values),
+    })
+}
+
+fn serves_ui(values: &Values) -> Result<bool, Error> {
+    const FLAG: &str = "enable-grpc-gateway";
+    if values.bool("enable-ui") && !values.bool(FLAG) {
+        return Err(values.wrong(FLAG, "the console needs the JSON gateway; turn it on, or use decklog ui"));
+    }
+    Ok(values.bool("enable-ui"))
+}
+
+fn memory_limit(values: &Values) -> Result<Option<u64>, Error> {
+    const FLAG: &str = "memory-limit";
+    const MIN_BYTES: u64 = 64 << 20;
+    match super::size::parse(values.text(FLAG)) {
+        Some(0) => Ok(None),
+        Some(bytes @ MIN_BYTES..) => Ok(Some(bytes)),
+        Some(_) => Err(values.wrong(FLAG, "it must be at least 64MiB; a number without a unit means bytes")),
+        None if values.text(FLAG).trim().is_empty() => Ok(None),
+        None => Err(values.wrong(FLAG, "it must be an amount of memory, such as 512MiB or 2GB")),
+    }
+}
