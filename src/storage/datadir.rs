@@ -1,6 +1,7 @@
 //! The data directory. Only its owner has access, and a lock keeps a second process out. This module owns the layout
 //! and the format number. `storage` owns the files of log and store.
 
+mod directory_lock;
 mod exchange;
 mod exported;
 mod known;
@@ -25,6 +26,7 @@ use crate::config::{Config, InitialMember};
 use crate::storage::checksum;
 use crate::storage::disk::{make_directory, name_closed_folder, private_file};
 
+use directory_lock::DirectoryLock;
 pub(crate) use exchange::{Exchange, Program};
 pub(crate) use exported::{keep_incarnation, kept_incarnation};
 pub use known::KnownMembers;
@@ -129,7 +131,7 @@ pub struct DataDir {
     known: Arc<KnownMembers>,
     format: Format,
     /// Holds the lock.
-    _lock: File,
+    _lock: DirectoryLock,
 }
 
 /// The format number of a directory. Clones are cheap and share the number.
@@ -360,12 +362,12 @@ fn io_error(path: &Path, source: io::Error) -> Error {
     Error::Io { path: path.display().to_string(), source: name_closed_folder(path, source) }
 }
 
-pub(crate) fn lock(Places { root, home, .. }: &Places) -> Result<File, Error> {
+pub(crate) fn lock(Places { root, home, .. }: &Places) -> Result<DirectoryLock, Error> {
     let path = home.join(LOCK);
     let fault = |source| Error::Io { path: path.display().to_string(), source };
     let file = private_file().open(&path).map_err(fault)?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
+        Ok(()) => Ok(DirectoryLock(file)),
         Err(fs::TryLockError::WouldBlock) => Err(Error::Locked { path: root.display().to_string() }),
         Err(fs::TryLockError::Error(source)) => Err(fault(source)),
     }

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::layout::{ETCD_FOLDER, MEMBER, NOTES, is_of_log, is_of_member};
-use super::{Error, IDENTITY, LOCK, LOG, Places, RestoreMark, io_error, lock, replace_file};
+use super::{DirectoryLock, Error, IDENTITY, LOCK, LOG, Places, RestoreMark, io_error, lock, replace_file};
 use crate::config::Config;
 use crate::storage::disk::{make_directory, sync_name};
 
@@ -20,7 +20,7 @@ const COVERED_BY: &str = "covered-by";
 /// See the module. The directory stays locked until this is dropped.
 pub(crate) struct VacantDirectory {
     places: Places,
-    lock: File,
+    lock: DirectoryLock,
 }
 
 impl VacantDirectory {
@@ -41,7 +41,8 @@ impl VacantDirectory {
     /// `false` when a volume was mounted over the directory, or its files were replaced.
     pub fn is_in_place(&self) -> bool {
         let file = |found: io::Result<fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
-        file(fs::metadata(Places::of(&self.places.root, None).home.join(LOCK))) == file(self.lock.metadata())
+        file(fs::metadata(Places::of(&self.places.root, None).home.join(LOCK)))
+            == file(self.lock.0.metadata())
     }
 
     /// Removes the data of a restore that has not finished.
