@@ -37,7 +37,7 @@ mod values;
 
 use crate::base::ids::{ClusterId, MemberId};
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
-pub(crate) use auto::AutoConfig;
+pub(crate) use auto::{AutoConfig, DRILL, MOVED};
 pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation};
 use command_line::ParsedCommandLine;
 pub(crate) use commands::Tool;

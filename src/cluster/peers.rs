@@ -50,6 +50,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::wire::peer as pb;
 
 pub use ask::{AskError, KnownCluster, ask_members, request_change};
+pub(crate) use callers::keep_callers;
 pub(crate) use etcd::{DECKLOG_HEADER, is_etcd_route};
 pub use frames::PREFACE;
 use link::Link;

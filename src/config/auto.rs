@@ -6,6 +6,9 @@ use super::{Error, ListenConfig, TlsConfig, Url};
 const STATE: &str = "initial-cluster-state";
 const SERVICE: &str = "initial-cluster-service";
 const ALONE: &str = "continue-alone";
+/// A survivor that is not at its stored URLs needs one of these after its code.
+pub(crate) const MOVED: &str = "-moved";
+pub(crate) const DRILL: &str = "-drill";
 
 #[derive(Clone, Debug)]
 pub(crate) struct AutoConfig {
@@ -79,12 +82,13 @@ fn service(values: &Values) -> Result<Option<Url>, Error> {
 
 fn recovery_code(values: &Values) -> Result<Option<String>, Error> {
     let text = values.text(ALONE).trim();
-    match text.rsplit_once(':') {
+    let ending = [MOVED, DRILL].into_iter().find(|ending| text.ends_with(*ending)).unwrap_or_default();
+    match text[..text.len() - ending.len()].rsplit_once(':') {
         _ if text.is_empty() => Ok(None),
         Some((name, digits))
             if digits.len() == 8 && digits.chars().all(|digit| digit.is_ascii_hexdigit()) =>
         {
-            Ok(Some(format!("{name}:{}", digits.to_ascii_lowercase())))
+            Ok(Some(format!("{name}:{}{ending}", digits.to_ascii_lowercase())))
         }
         _ => Err(values.wrong(ALONE, "copy it from the log or from /readyz; it looks like a:0123abcd")),
     }

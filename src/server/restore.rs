@@ -33,14 +33,17 @@ pub fn restore<E: From<Error>>(
     config: &Config,
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
 ) -> Result<(), E> {
-    restore_replacing(config, &[], fill)
+    restore_replacing(config, &[], |store, position, members| {
+        Ok((fill(store, position, members)?, Vec::new()))
+    })
 }
 
-/// The same for a cluster that takes the place of these timelines of a backup.
+/// The same for a cluster that takes the place of these timelines of a backup. `fill` also returns the ids for
+/// `Lineage::source`.
 pub(crate) fn restore_replacing<E: From<Error>>(
     config: &Config,
     replaces: &[TimelineEnd],
-    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
+    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<(ReceivedSnapshot, Vec<u64>), E>,
 ) -> Result<(), E> {
     let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
     let user = ServiceUser::of(&places.root);
@@ -111,7 +114,7 @@ fn make<E: From<Error>>(
     config: &Config,
     places: &Places,
     replaces: &[TimelineEnd],
-    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
+    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<(ReceivedSnapshot, Vec<u64>), E>,
 ) -> Result<(), E> {
     let (member, cluster) = (config.member.id, config.member.cluster_id);
     let members = config.member.initial.clone();
@@ -121,7 +124,7 @@ fn make<E: From<Error>>(
     let (mut wal, mut content) = opened.map_err(Error::Log)?;
     let importer = importer_at(&places.store())?;
     let incoming = importer.begin().map_err(|error| Error::Restore(error.to_string()))?;
-    let received = fill(incoming, RESTORED, &membership_of(&members))?;
+    let (received, source) = fill(incoming, RESTORED, &membership_of(&members))?;
     consensus::restart_after(&mut wal, &mut content, RESTORED, || received.keep_files())
         .map_err(Error::Log)?;
     wal.close().map_err(Error::Log)?;
@@ -135,7 +138,7 @@ fn make<E: From<Error>>(
         has_log: true,
         incarnation: new_incarnation(),
     };
-    super::startup::note_restore(config, replaces)?;
+    super::startup::note_restore(config, replaces, source)?;
     datadir::complete_for(&places.home, &first, release).map_err(Error::DataDir)?;
     Ok(())
 }

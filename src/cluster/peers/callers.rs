@@ -6,8 +6,6 @@ use std::collections::BTreeSet;
 use super::Peers;
 use crate::base::ids::MemberId;
 
-const MAX_URLS: usize = 16;
-
 /// See the module.
 #[derive(Default)]
 pub(super) struct JudgedCallers {
@@ -41,8 +39,14 @@ impl Peers {
 
     pub(super) fn note_refused_caller(&self, urls: Vec<String>) {
         if let Some(JudgedCallers { refused, .. }) = &mut *self.0.callers.lock() {
-            let room = MAX_URLS.saturating_sub(refused.len());
-            refused.extend(urls.into_iter().take(room));
+            keep_callers(refused, urls);
         }
     }
+}
+
+/// Adds the URLs of callers while there is room. Anyone may call, and one that is dropped calls again.
+pub(crate) fn keep_callers(kept: &mut BTreeSet<String>, urls: impl IntoIterator<Item = String>) {
+    const MAX_CALLERS: usize = 16;
+    let room = MAX_CALLERS.saturating_sub(kept.len());
+    kept.extend(urls.into_iter().take(room));
 }

@@ -23,9 +23,8 @@ use super::history::Force;
 use super::inputs::{DataState, Directory, FirstStart, OwnMember, StartFlags, StartRound};
 use super::notes::{MemberRecord, StartNotes, UnfinishedStep};
 use super::report::{ClusterView, FoundingPlan, Holding, MemberReport, Standing};
+use crate::cluster::peers::keep_callers;
 
-/// The most URLs of callers that are kept.
-pub(super) const MAX_CALLERS: usize = 16;
 /// A process that would act alone waits this long for others. Members that miss it call each second.
 const LISTENING_TIME: Duration = Duration::from_millis(2500);
 /// A settled member decides in this second after its start, and then with one of the two periods.
@@ -127,8 +126,6 @@ struct Memory {
     silent_since: BTreeMap<u64, Duration>,
     is_misplaced: bool,
     has_rival: bool,
-    /// The forces that were made on a copy, because their survivor also runs without them.
-    forced_copies: Vec<u64>,
     /// For how many rounds in a row its side has not served.
     rounds_down: u64,
     /// The members that this one had removed before it asked.
@@ -217,12 +214,12 @@ impl Decider {
                 Vec::new()
             },
             may_force: self.member().is_some() && (self.flags.forces || self.fresh_code().is_some()),
+            is_misplaced: self.memory.is_misplaced,
         }
     }
 
     pub fn add_callers(&mut self, urls: impl IntoIterator<Item = String>) {
-        let room = MAX_CALLERS.saturating_sub(self.memory.callers.len());
-        self.memory.callers.extend(urls.into_iter().take(room));
+        keep_callers(&mut self.memory.callers, urls);
     }
 
     /// The members of this history, as its other members have listed them. A caller that is neither among them nor in
@@ -293,10 +290,10 @@ impl Decider {
         }
     }
 
-    fn unfinished_step(&self) -> Option<NextStep> {
+    fn unfinished_step(&mut self) -> Option<NextStep> {
         let own = self.own.as_ref()?;
         match self.notes.own.unfinished? {
-            UnfinishedStep::Force => own.view.forces().last().cloned().map(NextStep::Force),
+            UnfinishedStep::Force => own.view.forces().last().cloned().map(|force| self.resume_force(force)),
             UnfinishedStep::SetAside { covered_by } => Some(NextStep::SetAside { covered_by }),
         }
     }

@@ -25,6 +25,8 @@ pub(crate) struct Lineage {
     pub is_restored: bool,
     /// The clusters that had written the backup that it continues.
     pub replaces: Vec<u64>,
+    /// Where its restored data is from: the id of the cluster in a backup, or those of the members in a snapshot.
+    pub source: Vec<u64>,
     pub forces: Vec<Force>,
 }
 
@@ -43,8 +45,12 @@ pub(crate) struct Force {
     /// When the operator was shown the loss, by the clock of the host that has this value. He has accepted no later
     /// write as lost. `None` for `--force-new-cluster`, which shows nothing.
     pub shown_at: Option<u64>,
-    /// The survivor was not at its stored URLs, so it may be a copy, as in a drill.
+    /// The survivor was not at its stored URLs.
     pub has_moved: bool,
+    /// The operator has said that the survivor is only a copy. No member can tell that from a move.
+    pub is_drill: bool,
+    /// The peer URLs in the survivor's flags.
+    pub urls: Vec<String>,
 }
 
 /// The history of another member, as seen from one's own.

@@ -122,12 +122,14 @@ impl MemberRecord {
     /// Begins a generation with the data of this view, unless it has begun. Returns its first revision.
     pub fn begin_force(&mut self, force: Force, own: &ClusterView, clock: u64) -> i64 {
         let forces = &mut self.lineage.get_or_insert_default().forces;
-        if forces.last().is_some_and(|last| last.id == force.id) {
-            return force.revision;
-        }
         // The decision does not know the revision of a member without a log.
         let revision =
             if force.revision == 0 { 0 } else { force.revision.max(raised_above(own.revision, clock)) };
+        // The directory may be an old copy, whose original has used the noted revision.
+        if let Some(begun) = forces.last_mut().filter(|last| last.id == force.id) {
+            begun.revision = revision;
+            return revision;
+        }
         let dropped = own.members.iter().map(|member| member.id).filter(|id| *id != own.own).collect();
         forces.push(Force { survivor: own.own, kept: own.last_entry, dropped, revision, ..force });
         if let Some(rival) = self.yielded_to.take() {

@@ -34,6 +34,9 @@ pub(crate) struct MemberReport {
     /// It has a flag that lets it continue alone, and has not decided yet.
     #[serde(default)]
     pub may_force: bool,
+    /// As `Standing::Misplaced`, but also while it has yielded.
+    #[serde(default)]
+    pub is_misplaced: bool,
 }
 
 /// Why a member that is `Unopened` takes no part in elections.
@@ -240,6 +243,11 @@ impl ClusterView {
 
     pub fn forces(&self) -> &[Force] {
         self.lineage.as_ref().map_or(&[], |lineage| &lineage.forces)
+    }
+
+    /// A drill has more than the cluster that it was copied from.
+    pub fn drills(&self) -> usize {
+        self.forces().iter().filter(|force| force.is_drill).count()
     }
 
     /// One number for the cluster and its generation.

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use super::decision::MAX_CALLERS;
 use super::inputs::StartFlags;
 use super::report::MemberReport;
 use super::survey::caller_in;
+use crate::cluster::peers::keep_callers;
 
 const STARTING: &str = "this member is opening its data, or waits for a leader and its data";
 /// An unchanged reason is logged again after this time.
@@ -79,9 +79,7 @@ impl StartStatus {
 
     /// Notes the peer URLs of a member that has tried to reach a member at this address.
     pub fn note_caller(&self, urls: Vec<String>) {
-        let callers = &mut self.0.lock().callers;
-        let room = MAX_CALLERS.saturating_sub(callers.len());
-        callers.extend(urls.into_iter().take(room));
+        keep_callers(&mut self.0.lock().callers, urls);
     }
 
     pub fn take_callers(&self) -> BTreeSet<String> {

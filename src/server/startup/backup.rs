@@ -220,11 +220,9 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
     let replaces = own.as_ref().map(|own| own.summary.ends()).unwrap_or_default();
     let other = || Error::OtherSource(text.to_owned());
     let raised = match Beginning::parse(text).ok_or_else(other)? {
-        Beginning::Own(point) => {
-            restore_point(config, &own.as_ref().ok_or_else(other)?.archive, point, &replaces)?
-        }
+        Beginning::Own(point) => restore_point(config, own.as_ref().ok_or_else(other)?, point, &replaces)?,
         Beginning::Source(point) => {
-            restore_point(config, &open_source(source.ok_or_else(other)?)?, point, &replaces)?
+            restore_point(config, &Listing::of(open_source(source.ok_or_else(other)?)?)?, point, &replaces)?
         }
         Beginning::Snapshot { digest, raised } => {
             let file = source.and_then(snapshot_file).ok_or_else(other)?;
@@ -236,7 +234,8 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
                 tracing::warn!("keys of the snapshot name missing leases, which get the longest TTL");
             }
             server::restore_replacing(config, &replaces, |store, position, members| {
-                Ok::<_, Error>(state.fill(store, position, members)?)
+                let source = state.member_ids();
+                Ok::<_, Error>((state.fill(store, position, members)?, source))
             })?;
             raised
         }
@@ -250,7 +249,7 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
 /// Returns the raised revision.
 fn restore_point(
     config: &Config,
-    archive: &Archive,
+    Listing { archive, summary, .. }: &Listing,
     point: RestorePoint,
     replaces: &[TimelineEnd],
 ) -> Result<i64, Error> {
@@ -259,7 +258,12 @@ fn restore_point(
     tracing::warn!(%point, date, age, keys = replay.keys(), "restoring a point of the backup");
     server::restore_replacing(config, replaces, |store, position, members| {
         let state = (archive, &replay, point.raised);
-        Ok::<_, Error>(server::fill_from_backup(state, store, position, members, &|_| {})?)
+        let source =
+            summary.timelines.iter().filter(|it| it.number == point.timeline).filter_map(|it| it.cluster);
+        Ok::<_, Error>((
+            server::fill_from_backup(state, store, position, members, &|_| {})?,
+            source.collect(),
+        ))
     })?;
     Ok(point.raised)
 }

@@ -121,12 +121,16 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
 }
 
 /// Records the origin of a restored member, so that it can tell the cluster that it replaces from a stranger.
-pub(in crate::server) fn note_restore(config: &Config, replaces: &[TimelineEnd]) -> Result<(), Error> {
+pub(in crate::server) fn note_restore(
+    config: &Config,
+    replaces: &[TimelineEnd],
+    source: Vec<u64>,
+) -> Result<(), Error> {
     let mut notes = read_notes(config)?.unwrap_or_default();
     let founders = config.member.initial.iter().cloned().map(Into::into).collect();
     notes.note_restore(config.member.id.0, founders, unix_millis(), new_id());
-    notes.own.lineage.get_or_insert_default().replaces =
-        replaces.iter().filter_map(|end| end.cluster).collect();
+    let lineage = notes.own.lineage.get_or_insert_default();
+    (lineage.replaces, lineage.source) = (replaces.iter().filter_map(|end| end.cluster).collect(), source);
     write_notes(config, &notes)
 }
 

@@ -16,6 +16,8 @@ pub(super) enum Meaning {
     Doubtful,
     OtherToken(String),
     OtherMembers,
+    /// A drill has the id of its original, and may have all its flags. So only the own flags can lead to it.
+    Drill,
 }
 
 impl Decider {
@@ -26,19 +28,20 @@ impl Decider {
 
     pub(super) fn as_applicant(&mut self, round: &StartRound<'_>) -> NextStep {
         for answer in round.answers() {
-            let meaning = answer.data().map(|(report, view)| self.meaning(report, view));
+            let meaning = answer.data().map(|data| self.meaning(answer, data));
             // Such a caller has used an old address of one of its own members.
-            if matches!(meaning, Some(Meaning::OtherToken(_) | Meaning::OtherMembers)) {
+            if matches!(meaning, Some(Meaning::OtherToken(_) | Meaning::OtherMembers | Meaning::Drill)) {
                 self.memory.callers.remove(&answer.place);
             }
         }
         let running =
-            round.answers().iter().filter_map(PeerAnswer::data).filter(|(it, _)| it.view().is_some());
-        let running: Vec<_> = running.map(|(report, view)| (view, self.meaning(report, view))).collect();
-        let is_meant =
-            |cluster| running.iter().any(|(it, meaning)| it.cluster == cluster && *meaning == Meaning::Meant);
-        let views: Vec<_> =
-            running.iter().map(|(view, _)| *view).filter(|view| is_meant(view.cluster)).collect();
+            round.answers().iter().filter_map(|it| Some((it.view()?, self.meaning(it, it.data()?))));
+        let running: Vec<_> = running.collect();
+        let meant = || running.iter().filter(|(_, meaning)| *meaning == Meaning::Meant);
+        let is_meant = |view: &ClusterView| {
+            meant().any(|(it, _)| (it.cluster, it.drills()) == (view.cluster, view.drills()))
+        };
+        let views: Vec<_> = running.iter().map(|(view, _)| *view).filter(|view| is_meant(view)).collect();
         let Some(view) = views.iter().copied().max_by_key(|view| (view.leader, view.last_entry)) else {
             return self.without_cluster(round);
         };
@@ -67,7 +70,11 @@ impl Decider {
         }
     }
 
-    pub(super) fn meaning(&self, report: &MemberReport, view: &ClusterView) -> Meaning {
+    pub(super) fn meaning(
+        &self,
+        answer: &PeerAnswer,
+        (report, view): (&MemberReport, &ClusterView),
+    ) -> Meaning {
         let flags = &self.flags;
         let listed = || flags.founders.iter().filter(|founder| view.lists(founder));
         let is_named = listed().any(|founder| founder.has_any(&report.urls))
@@ -85,10 +92,12 @@ impl Decider {
             let mut known = view.members.iter().chain(of_flags);
             known.any(|member| member.name == founder.name && member.has_any(&founder.urls))
         });
+        let is_unnamed_drill = view.drills() > 0 && listed().count() == 0 && !answer.is_of_service;
         match token {
             Some(token) if *token != flags.token && report.token.as_ref() != Some(&flags.token) => {
                 Meaning::OtherToken(token.clone())
             }
+            _ if (is_named || has_all) && is_unnamed_drill => Meaning::Drill,
             _ if is_named || has_all => Meaning::Meant,
             _ if listed().count() > 0 => Meaning::Doubtful,
             _ => Meaning::OtherMembers,

@@ -1,13 +1,14 @@
 //! Whether a member with another history is a rival or a stranger, and which side has the better right. Both sides
 //! compute the same order.
 //!
-//! An operator's choice ends what it has replaced: `--continue-alone`, or the restore of a whole cluster. Otherwise a
-//! side that serves keeps its place. If both serve, the larger one does, and then the older one.
+//! An operator's choice ends what it has replaced: `--continue-alone`, or the restore of a whole cluster. A drill
+//! replaces nothing. Otherwise a side that serves keeps its place. If both serve, the larger one does, and then the
+//! older one.
 
 use std::cmp::Reverse;
 
 use super::Decider;
-use crate::cluster::start::history::{Force, Kinship, Lineage, kinship};
+use crate::cluster::start::history::{Kinship, Lineage, kinship};
 use crate::cluster::start::inputs::OwnMember;
 use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerAnswer};
 
@@ -31,15 +32,9 @@ impl Decider {
         let own = &own.view;
         // A name may still resolve to an address that a copy of this cluster has now.
         let is_near = || {
-            report.urls.contains(&answer.place)
+            report.urls.iter().chain(report.moved_to.iter().flatten()).any(|url| *url == answer.place)
                 || answer.is_of_service
                 || own.members.iter().chain(&self.flags.founders).any(|member| view.lists(member))
-        };
-        let is_drill = |forced: &ClusterView| {
-            forced.forces().last().filter(|force| force.has_moved).is_some_and(|force| {
-                self.memory.forced_copies.contains(&force.id)
-                    || report.token.as_ref().is_some_and(|token| *token != self.flags.token)
-            })
         };
         Some(match kinship(own, view) {
             // The others have a leader after this member has removed them. So it was forced without a record.
@@ -49,10 +44,15 @@ impl Decider {
             // This is a clone of a single member, and the original has come to know of it.
             Kinship::Same if view.own == own.own && self.is_clone_of(own, report) => Claim::Certain,
             Kinship::Same => return None,
-            Kinship::Foreign => return self.claim_of_other_cluster(own, report, view),
+            _ if view.drills() > own.drills() => return None,
+            Kinship::Foreign => {
+                let claim = self.claim_of_other_cluster(own, report, view)?;
+                if view.drills() < own.drills() { Claim::Stronger } else { claim }
+            }
             _ if !is_near() => return None,
-            Kinship::Successor(_) if is_drill(view) => Claim::Void,
-            Kinship::Predecessor if is_drill(own) => Claim::Stronger,
+            _ if view.drills() < own.drills() => Claim::Stronger,
+            // `--force-new-cluster` has not asked whether this is a copy.
+            Kinship::Successor(force) if force.has_moved && !is_chosen(view) => Claim::Void,
             Kinship::Successor(_) | Kinship::Sibling { is_later: true } if is_chosen(view) => Claim::Certain,
             Kinship::Predecessor | Kinship::Sibling { is_later: false } if is_chosen(own) => Claim::Void,
             Kinship::Successor(_) | Kinship::Sibling { is_later: true } => Claim::Weaker,
@@ -61,26 +61,6 @@ impl Decider {
             Kinship::Original => Claim::Certain,
             Kinship::OldCopy => Claim::Void,
         })
-    }
-
-    /// A survivor at another URL has either moved or been copied. Only its original tells these apart.
-    pub(super) fn find_forced_copies(&mut self, own: &ClusterView, answers: &[PeerAnswer]) {
-        let others = answers
-            .iter()
-            .filter_map(PeerAnswer::data)
-            .filter(|(it, _)| it.is_active() && it.process != self.process);
-        let in_place =
-            others.filter(|(it, view)| view.member(view.own).is_some_and(|own| own.has_any(&it.urls)));
-        let views: Vec<_> =
-            in_place.map(|(_, view)| view).chain(Some(own).filter(|_| !self.memory.is_misplaced)).collect();
-        let has_original = |force: &&Force| {
-            self.memory.forced_copies.contains(&force.id)
-                || views
-                    .iter()
-                    .any(|it| it.own == force.survivor && it.forces().iter().all(|it| it.id != force.id))
-        };
-        let forces = views.iter().filter_map(|view| view.forces().last());
-        self.memory.forced_copies = forces.filter(has_original).map(|force| force.id).collect();
     }
 
     fn claim_of_other_cluster(
@@ -94,12 +74,15 @@ impl Decider {
         let has_same_token = other.token().into_iter().chain(&report.token).any(is_own_token);
         let is_in_our_place =
             (has_same_token || other.token().is_none()) && self.is_in_our_place(own, report, other);
-        // One member's host may have been reused. Only the backup proves that the restore was of this cluster.
-        let is_proven = other.lineage.as_ref().is_some_and(|lineage| lineage.replaces.contains(&own.cluster));
-        let holds_seat =
-            (has_same_token || is_proven) && restored_seats(other, own).any(|seat| seat.id == other.own);
+        // One member's host may have been reused, so a single seat counts only for a restore of this very cluster. A
+        // drill has the same source, but neither continues the backup nor has the token.
+        let is_our_heir = other.lineage.as_ref().is_some_and(|Lineage { replaces, source, .. }| {
+            let is_ours = |id: &u64| *id == own.cluster || own.member(*id).is_some();
+            replaces.contains(&own.cluster) || (has_same_token && source.iter().any(is_ours))
+        });
+        let holds_seat = is_our_heir && restored_seats(other, own).any(|seat| seat.id == other.own);
         if has_replaced(other, own) && (is_in_our_place || holds_seat) {
-            return Some(if is_in_our_place || is_proven { Claim::Stronger } else { Claim::Weaker });
+            return Some(Claim::Stronger);
         }
         is_in_our_place.then(|| match (has_replaced(own, other), rank(other) > rank(own)) {
             (true, _) => Claim::Void,
@@ -142,13 +125,17 @@ pub(super) fn is_chosen(view: &ClusterView) -> bool {
 }
 
 /// Whether one side lists at least half of the other's voters. Each is a view, and the process that holds it. A member
-/// that has never met another also counts its founders. For any other, these may be hosts that it has given up.
+/// that has never met or removed another also counts its founders. For any other, these may be hosts that it has given up.
 fn covers(
     (view, process): (&ClusterView, &ListedMember),
     founders: &[ListedMember],
     (other, holder): (&ClusterView, &ListedMember),
 ) -> bool {
-    let expected = if view.begun.is_empty() { view.expected(&process.name, founders) } else { &[] };
+    let expected = match (view.begun.is_empty(), view.has_data() && view.removed.is_empty()) {
+        (true, _) => view.expected(&process.name, founders),
+        (false, true) => founders,
+        (false, false) => &[],
+    };
     let voters = other.voters().map(|voter| if voter.id == other.own { holder } else { voter });
     let listed =
         voters.filter(|voter| view.members.iter().chain(expected).any(|member| member.is_like(voter)));

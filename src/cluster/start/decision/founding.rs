@@ -147,7 +147,7 @@ impl Decider {
             Err(why) => return format!("does not answer ({why})"),
         };
         let waits = matches!(report.standing, Standing::Misplaced | Standing::Yielded(_));
-        let meaning = report.data().map(|view| (view.cluster, self.meaning(report, view)));
+        let meaning = report.data().map(|view| (view.cluster, self.meaning(answer, (report, view))));
         match (&report.holds, meaning) {
             (Holding::Nothing { .. }, _) => {
                 format!("leads to {} with the URL {}", report.name, report.urls.join(","))
@@ -166,6 +166,10 @@ impl Decider {
             (_, Some((cluster, Meaning::Doubtful))) => format!(
                 "is {:?} of cluster {cluster:x}, which lists some of the founders (to join that cluster, add this URL \
                  to --initial-cluster; to begin another one, choose another --initial-cluster-token)",
+                report.name
+            ),
+            (_, Some((_, Meaning::Drill))) => format!(
+                "is {:?} of a drill (to join that drill, add this member and its URL to --initial-cluster)",
                 report.name
             ),
             _ => "is a member that has not opened or received its data yet".to_owned(),

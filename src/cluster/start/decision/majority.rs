@@ -7,6 +7,7 @@ use super::NextStep;
 use crate::cluster::start::history::{Kinship, kinship};
 use crate::cluster::start::inputs::StartRound;
 use crate::cluster::start::report::{ClusterView, Holding, ListedMember, MemberReport, Standing, digest};
+use crate::config::{DRILL, MOVED};
 
 pub(super) enum Majority<'a> {
     /// A majority has confirmed a leader to the member with this view.
@@ -64,7 +65,7 @@ impl Loss<'_> {
     /// The missing members and the remedy, or else the step that reads the backup for it.
     pub fn advice(&self, round: &StartRound<'_>) -> Result<String, NextStep> {
         let found = format!("the cluster has no majority: {}", self.missing.join(", "));
-        let (name, view) = match (self.opening, self.survivor) {
+        let (MemberReport { name, is_misplaced, .. }, view) = match (self.opening, self.survivor) {
             (Some(MemberReport { name, .. }), _) => {
                 return Ok(format!(
                     "{found}. Wait until {name} has opened its data. If it cannot, stop {name}"
@@ -76,7 +77,7 @@ impl Loss<'_> {
                      good, empty this member's data directory"
                 ));
             }
-            (None, Some((report, view))) => (&report.name, view),
+            (None, Some(survivor)) => survivor,
         };
         let backup = match round.backup_end.ok_or(NextStep::ReadBackupEnd(view.cluster))? {
             end if end > view.revision => format!(
@@ -86,11 +87,19 @@ impl Loss<'_> {
             ),
             _ => "If they are lost for good,".to_owned(),
         };
-        Ok(format!(
+        let (code, ending) = (recovery_code(name, view), if *is_misplaced { MOVED } else { "" });
+        let advice = format!(
             "{found}. Bring these members back with their data. {backup} make sure that they do not run, and start \
-             {name} with --continue-alone={}; writes that only they had are then lost",
-            recovery_code(name, view)
-        ))
+             {name} with --continue-alone={code}{ending}; writes that only they had are then lost"
+        );
+        Ok(if *is_misplaced {
+            format!(
+                "{advice}, and they stop serving when they meet {name}. If {name} has only a copy, for a drill, use \
+                 --continue-alone={code}{DRILL}; that never stops them"
+            )
+        } else {
+            advice
+        })
     }
 }
 

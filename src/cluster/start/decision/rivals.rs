@@ -23,7 +23,6 @@ impl Decider {
         round: &StartRound<'_>,
     ) -> Option<NextStep> {
         let answers = round.answers();
-        self.find_forced_copies(&own.view, answers);
         let claims = answers.iter().filter_map(|answer| Some((answer, self.claim(own, answer)?)));
         let claims: Vec<_> = claims.collect();
         self.memory.has_rival = !claims.is_empty();

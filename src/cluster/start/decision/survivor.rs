@@ -8,6 +8,7 @@ use super::{Decider, LISTENING_TIME, NextStep};
 use crate::cluster::start::history::{Force, raised_above};
 use crate::cluster::start::inputs::{DataState, OwnMember, StartRound};
 use crate::cluster::start::report::{ClusterView, MemberReport, Standing};
+use crate::config::{DRILL, MOVED};
 
 pub(super) const ONLY_FOR_LOST_LOG: &str = "with --initial-cluster-state=auto, --force-new-cluster is only for a lost \
      raft log: a flag that stays set would discard the other members at each start. Remove it. After the loss of a \
@@ -32,17 +33,14 @@ impl Decider {
         round: &StartRound<'_>,
     ) -> Option<NextStep> {
         let view = self.with_notes(own.view.clone());
-        if self.fresh_code().is_none_or(|code| *code != recovery_code(&self.flags.name, &view)) {
-            self.drop_code(own, "its code is for another member, or for an earlier state");
+        let endings: &[&str] = if self.memory.is_misplaced { &[MOVED, DRILL] } else { &[""] };
+        let code = recovery_code(&self.flags.name, &view);
+        let is_valid = |given: &String| given.strip_prefix(&code).is_some_and(|rest| endings.contains(&rest));
+        if !self.fresh_code().is_some_and(is_valid) {
+            self.drop_code(own, "its code is for another member, another address, or an earlier state");
         }
         // The log of an old copy has grown to a state whose code was tried too early.
-        if self
-            .notes
-            .own
-            .spent_code
-            .as_ref()
-            .is_some_and(|spent| *spent == recovery_code(&self.flags.name, &view))
-        {
+        if self.notes.own.spent_code.as_ref().is_some_and(is_valid) {
             self.notes.own.offer = self.notes.own.offer_at(view.last_entry);
             self.notes.own.offer.withdrawals += 1;
         }
@@ -82,10 +80,6 @@ impl Decider {
             _ => {}
         }
         match obstacle {
-            Some(obstacle) if self.memory.is_misplaced => Some(NextStep::Wait(format!(
-                "{obstacle}. As for the data here, {advice}. With their --initial-cluster-token, it then replaces \
-                 the old members. With another token it is a drill, which yields to them"
-            ))),
             Some(obstacle) => Some(NextStep::Wait(format!("{obstacle}. As for the data here, {advice}"))),
             None => (is_running || self.fresh_code().is_some()).then_some(NextStep::Wait(advice)),
         }
@@ -122,7 +116,7 @@ impl Decider {
         match round.backup_end {
             _ if own.view.members.len() > 1 && round.uptime < LISTENING_TIME => NextStep::Repeat,
             None => NextStep::ReadBackupEnd(own.view.cluster),
-            Some(_) => NextStep::Force(new_force(&own.view, &reports, round, self.memory.is_misplaced)),
+            Some(_) => NextStep::Force(self.new_force(&own.view, &reports, round)),
         }
     }
 
@@ -134,10 +128,40 @@ impl Decider {
         // An earlier release has not noted when it showed the code. That was after the last write, at any rate.
         let written_at = self.notes.own.last_write.map_or(0, |write| write.time);
         let shown_at = self.notes.own.offer_at(own.view.last_entry).since.unwrap_or(written_at);
-        let has_moved = self.memory.is_misplaced;
         // A directory that may be a copy accepts no loss for the others, and neither does a time from another clock.
-        let shown_at = if has_moved || shown_at > round.clock { 0 } else { shown_at };
-        NextStep::Force(Force { shown_at: Some(shown_at), ..new_force(&own.view, reports, round, has_moved) })
+        let shown_at = if self.memory.is_misplaced || shown_at > round.clock { 0 } else { shown_at };
+        NextStep::Force(Force { shown_at: Some(shown_at), ..self.new_force(&own.view, reports, round) })
+    }
+
+    /// Finishes a force that a crash has interrupted. A clone would begin the same generation a second time.
+    pub(super) fn resume_force(&mut self, force: Force) -> NextStep {
+        self.memory.is_misplaced = !self.flags.own().has_any(&force.urls);
+        if !self.memory.is_misplaced {
+            return NextStep::Force(force);
+        }
+        NextStep::Wait(format!(
+            "the data directory holds the member that has begun to continue alone at {}. Start it once with that \
+             value in --initial-advertise-peer-urls. If this is only a copy, {EMPTY_IT}",
+            force.urls.join(",")
+        ))
+    }
+
+    /// `begin_force` adds the rest, when the data is open.
+    fn new_force(&self, own: &ClusterView, reports: &[MemberReport], round: &StartRound<'_>) -> Force {
+        let of_report = |report: &MemberReport| match (&report.standing, report.data()) {
+            (Standing::Yielded(rival), Some(view)) => rival.revision.max(highest_revision(view)),
+            (_, Some(view)) if view.cluster == own.cluster => highest_revision(view),
+            _ => 0,
+        };
+        let known = reports.iter().map(of_report).fold(round.backup_end.unwrap_or(0), i64::max);
+        Force {
+            id: round.random,
+            revision: raised_above(known, round.clock),
+            has_moved: self.memory.is_misplaced,
+            is_drill: self.fresh_code().is_some_and(|code| code.ends_with(DRILL)),
+            urls: self.flags.urls.clone(),
+            ..Force::default()
+        }
     }
 
     fn withdraw_offer(&mut self, own: &OwnMember, why: &str) {
@@ -177,15 +201,4 @@ impl Decider {
             ),
         }
     }
-}
-
-/// `begin_force` adds the rest, when the data is open.
-fn new_force(own: &ClusterView, reports: &[MemberReport], round: &StartRound<'_>, has_moved: bool) -> Force {
-    let of_report = |report: &MemberReport| match (&report.standing, report.data()) {
-        (Standing::Yielded(rival), Some(view)) => rival.revision.max(highest_revision(view)),
-        (_, Some(view)) if view.cluster == own.cluster => highest_revision(view),
-        _ => 0,
-    };
-    let known = reports.iter().map(of_report).fold(round.backup_end.unwrap_or(0), i64::max);
-    Force { id: round.random, revision: raised_above(known, round.clock), has_moved, ..Force::default() }
 }

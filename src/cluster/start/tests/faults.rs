@@ -15,6 +15,7 @@ impl World {
         let [host, other] = [(); 2].map(|()| self.random.random_range(0..self.replicas));
         match (self.day, self.random.random_range(0..10)) {
             (Day::Strangers, 0..=2) => self.cut_or_heal(VICTIM, VICTIM),
+            (Day::Strangers, 3..=7) if self.run_a_drill(VICTIM) => {}
             (Day::Strangers, _) => self.mistake(VICTIM, other),
             (Day::Ordinary, _) | (Day::Disasters, 0..=2) => self.failure(host, other),
             (Day::Disasters, 3) => self.mistake(host, other),
@@ -235,7 +236,8 @@ impl World {
     }
 
     /// Whether a majority has its directory without this host. A member that has not applied the last change still
-    /// needs a majority of the voters before it, and a removed one may have stopped.
+    /// needs a majority of the voters before it, and a removed one may have stopped. A change that is under way cannot
+    /// be called back, so the voters after it need a majority, too.
     pub fn majority_survives(&self, without: Option<usize>) -> bool {
         let all =
             || self.hosts.iter().enumerate().filter_map(|(host, it)| Some((host, it.volume.data.as_ref()?)));
@@ -243,6 +245,11 @@ impl World {
         let left =
             || all().filter(|(host, data)| Some(*host) != without && last.voters().any(|id| id == data.id));
         let is_left = |id| left().any(|(_, data)| data.id == id);
-        last.is_majority(is_left) && left().all(|(_, data)| data.is_majority(is_left))
+        let survives = |data: &Replica| {
+            let mut later = data.clone();
+            later.commit_through(later.log.len());
+            data.is_majority(is_left) && later.is_majority(is_left)
+        };
+        last.is_majority(is_left) && left().all(|(_, data)| survives(data))
     }
 }

@@ -56,6 +56,18 @@ impl World {
         true
     }
 
+    /// Uses the code for a drill, if this host shows one.
+    pub fn run_a_drill(&mut self, host: usize) -> bool {
+        let reasons = self.reasons();
+        let own = reasons.iter().filter(|(at, _)| *at == host);
+        let mut codes = own.flat_map(|(_, text)| words_after(text, "for a drill, use --continue-alone="));
+        let Some(code) = codes.next() else { return false };
+        self.count("drills on a copy", host);
+        self.set_code(code);
+        self.stop(host);
+        true
+    }
+
     fn reasons(&self) -> Vec<(usize, String)> {
         let reason = |host: usize| self.hosts[host].process.as_ref()?.reason.clone().map(|text| (host, text));
         (0..self.replicas).filter(|host| self.hosts[*host].guest.is_none()).filter_map(reason).collect()

@@ -168,20 +168,27 @@ async fn old_members_stay_out_while_their_rival_restarts() {
     hosts.check(&[0, 1, 2], &["new"]).await;
 }
 
-#[tokio::test]
-async fn a_restored_cluster_ends_the_one_it_replaces() {
-    let backup = tempfile::tempdir().expect("a temporary folder");
-    let target = format!("--backup-to={}", backup.path().display());
-    let mut old = Hosts::founded(3, &[FAST, &target]).await;
-    let revision = old.put(0, "first").await;
-    until("the write is saved", async || has_saved(backup.path(), revision)).await;
-    old.kill(&[0, 1, 2]);
-    // Two hosts are new, and have the names of the lost ones.
-    let mut new = Hosts::new(3, 3, &[FAST, &target, "--restore-from-backup"]);
+/// Three stopped members, whose backup in this folder has the key `first`.
+async fn saved_in(backup: &Path) -> Hosts {
+    let mut hosts = Hosts::founded(3, &[FAST, &format!("--backup-to={}", backup.display())]).await;
+    let revision = hosts.put(0, "first").await;
+    until("the write is saved", async || has_saved(backup, revision)).await;
+    hosts.kill(&[0, 1, 2]);
+    hosts
+}
+
+/// A cluster with the names of the `old` one, on its first host and two new ones.
+async fn on_first_host_of(old: &Hosts, flags: &[&str]) -> Hosts {
+    let mut new = Hosts::new(3, 3, flags);
     new.launches[0].peer_port = old.launches[0].peer_port;
-    new.add_flag("--initial-cluster-token=second");
     new.list_founders(3);
     new.start_until_ready(&[0, 1, 2]).await;
+    new
+}
+
+/// The majority of the `old` cluster serves when it meets the one that these flags restore.
+async fn check_replacement(mut old: Hosts, flags: &[&str]) {
+    let mut new = on_first_host_of(&old, flags).await;
     new.kill(&[0]);
     old.start_until_ready(&[1, 2]).await;
     new.start_until_ready(&[0]).await;
@@ -189,6 +196,37 @@ async fn a_restored_cluster_ends_the_one_it_replaces() {
         old.until_waiting(host, "there are two histories").await;
     }
     new.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn a_restored_cluster_ends_the_one_it_replaces() {
+    let backup = tempfile::tempdir().expect("a temporary folder");
+    let target = format!("--backup-to={}", backup.path().display());
+    let flags = [&target, "--restore-from-backup", "--initial-cluster-token=second"];
+    check_replacement(saved_in(backup.path()).await, &flags).await;
+}
+
+#[tokio::test]
+async fn a_restored_source_ends_only_its_own_cluster() {
+    let backup = tempfile::tempdir().expect("a temporary folder");
+    let source = format!("--restore-from={}", backup.path().display());
+    let (old, mut unrelated) = (saved_in(backup.path()).await, Hosts::founded(3, &[FAST]).await);
+    unrelated.kill(&[0, 1, 2]);
+    let new = on_first_host_of(&unrelated, &[&source]).await;
+    unrelated.start_until_ready(&[1, 2]).await;
+    assert!(unrelated.put(1, "second").await < new.put(0, "other").await);
+    check_replacement(old, &[&source]).await;
+}
+
+#[tokio::test]
+async fn a_restored_snapshot_ends_its_cluster() {
+    let mut old = Hosts::founded(3, &[FAST]).await;
+    let file = old.launches[0].folder.path().join("saved.db");
+    let mut save = Command::new(decklog_program());
+    save.args(["ctl", "--endpoints", &old.launches[0].client_url(), "snapshot", "save"]).arg(&file);
+    assert!(save.output().expect("it runs").status.success());
+    old.kill(&[0, 1, 2]);
+    check_replacement(old, &[&format!("--restore-from={}", file.display())]).await;
 }
 
 #[tokio::test]

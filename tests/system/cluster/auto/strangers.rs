@@ -107,23 +107,41 @@ async fn clones_and_old_copies_do_not_serve() {
     hosts.check(&[0, 1, 2], &["first", "second", "third"]).await;
 }
 
-#[tokio::test]
-async fn a_forced_copy_does_not_take_over() {
+/// Three members are stopped. A fourth host has continued alone with a copy of the first, by the code with this ending.
+async fn forced_copy(ending: &str) -> Hosts {
     let mut hosts = Hosts::founded(4, &[FAST]).await;
-    let before = hosts.members(0).await;
     hosts.kill(&[0, 1, 2]);
     copy(&hosts.launches[0].data_dir(), &hosts.launches[3].data_dir());
     hosts.start(&[3]);
-    let code = hosts.code(3, "the data directory holds the member").await;
+    let code = hosts.code(3, "the data directory holds the member").await.replace("-moved", ending);
+    hosts.until_waiting(3, &code).await;
     hosts.add_flag(&code);
     hosts.start_until_ready(&[3]).await;
-    hosts.put(3, "drill").await;
+    hosts.put(3, "later").await;
+    hosts
+}
+
+#[tokio::test]
+async fn a_drill_on_a_copy_never_takes_over() {
+    let mut hosts = forced_copy("-drill").await;
+    hosts.lose_data(&[0]);
     hosts.start(&[0]);
-    hosts.until_logged(0, "opened the raft log").await;
-    hosts.start(&[1, 2]);
+    hosts.until_waiting(0, "no cluster answers").await;
+    hosts.start_until_ready(&[1, 2]).await;
     hosts.until_waiting(3, "there are two histories").await;
-    assert_eq!(hosts.members(0).await, before);
+    hosts.until_ready(&[0]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn a_survivor_on_a_copy_outlasts_its_original() {
+    let mut hosts = forced_copy("-moved").await;
+    hosts.start(&[0, 1, 2]);
+    for host in [0, 1, 2] {
+        hosts.until_logged(host, "set the data of the removed member aside").await;
+    }
+    hosts.until_ready(&[0, 1, 2, 3]).await;
+    hosts.check(&[0, 1, 2, 3], &["first", "later"]).await;
 }
 
 #[tokio::test]
