@@ -35,6 +35,11 @@ struct Options {
 enum Command {
     /// Save the state of a server to a file.
     Save(Box<SaveOptions>),
+    /// Check a snapshot from standard input, and save it. This brings one into a container without a shell.
+    Receive {
+        /// File to write.
+        file: PathBuf,
+    },
     /// Check a snapshot file and show its summary.
     Status {
         #[command(flatten)]
@@ -99,6 +104,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     };
     let done = match &options.command {
         Command::Save(options) => save(options),
+        Command::Receive { file } => save::receive(file).map_err(Error::from),
         Command::Status { options, write_out } => utl::status(options, write_out).map_err(Error::from),
         Command::Restore(options) => utl::restore(options).map_err(Error::from),
     };

@@ -2,6 +2,7 @@
 
 mod etcdutl;
 mod hosts;
+mod pipes;
 mod restoring;
 mod tls;
 

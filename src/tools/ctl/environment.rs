@@ -11,14 +11,20 @@ use crate::tools::terminal;
 const OTHERS: [(&str, &str); 3] =
     [("cluster", "endpoint"), ("watch_key", "watch"), ("watch_range_end", "watch")];
 
+/// Lets flags override their variables. The chart's pods set it, because they have no shell to unset one.
+const FLAGS_OVERRIDE: &str = "DECKLOG_FLAGS_OVERRIDE";
+
 pub(super) fn check(matches: &ArgMatches) -> CtlResult {
     let root = Line::command();
+    let flags_override = std::env::var_os(FLAGS_OVERRIDE).is_some_and(|value| value == "true");
     for (variable, _value) in std::env::vars_os() {
         let variable = variable.to_string_lossy();
         let Some(name) = variable.strip_prefix("ETCDCTL_") else { continue };
         let is_it = |id: &str| id.to_ascii_uppercase() == name;
         if let Some(flag) = root.get_arguments().find(|flag| is_it(flag.get_id().as_str())) {
-            if matches.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine) {
+            if !flags_override
+                && matches.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine)
+            {
                 let flag = flag.get_long().unwrap_or_default();
                 let text = "conflicting environment variable is shadowed by corresponding command-line flag";
                 return Err(Exit::new(FAILED, format!("{text}: unset {variable}, or leave out --{flag}")));

@@ -1,12 +1,13 @@
-//! Saves the snapshot of a server. The file gets its name only when it is complete, checked and synced.
+//! Saves a snapshot from a server or from standard input. A file gets its name only when it is complete, checked and synced.
 
 use std::convert::Infallible;
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::path::Path;
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
+use sha2::{Digest, Sha256};
 
 use crate::net::client::{self, EtcdClient};
 use crate::state::etcd_files;
@@ -18,6 +19,9 @@ use crate::wire::etcdserverpb::SnapshotRequest;
 /// Bytes between two syncs. One sync at the end would block a server on the same disk for too long.
 const SYNC_BYTES: usize = 8 << 20;
 const USUAL_SILENCE: Duration = Duration::from_secs(10);
+const STANDARD_OUTPUT: &str = "/dev/stdout";
+/// A snapshot ends with the SHA-256 of its data.
+const DIGEST_BYTES: usize = 32;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SaveError {
@@ -27,31 +31,97 @@ pub(crate) enum SaveError {
     File(#[from] etcd_files::Error),
     #[error("{path}: {source}")]
     Io { path: String, source: io::Error },
+    #[error("a terminal would damage the snapshot: redirect the output, and give kubectl or docker no --tty")]
+    Terminal,
+    #[error("the snapshot does not match its digest: discard the output, and try again")]
+    Damaged,
 }
 
 /// Returns the text to print. The client's time limit applies to the whole transfer.
 pub(crate) async fn save_to(client: &EtcdClient, path: &Path) -> Result<String, SaveError> {
+    if path == Path::new(STANDARD_OUTPUT) {
+        return client.within_limit(fetch_to_output(client)).await.map(|()| String::new());
+    }
+    let version = complete(path, client.within_limit(fetch_to_file(client, &part_of(path))).await)?;
+    let version = if version.is_empty() { version } else { format!("Server version {version}\n") };
+    Ok(format!("Snapshot saved at {}\n{version}", path.display()))
+}
+
+/// Saves the snapshot in standard input. Returns the text to print.
+pub(super) fn receive(path: &Path) -> Result<String, SaveError> {
+    let part = part_of(path);
+    let written = create_anew(&part).and_then(|mut file| {
+        io::copy(&mut io::stdin().lock(), &mut file)?;
+        file.sync_all()
+    });
+    complete(path, written.map_err(at(&part)))?;
+    Ok(format!("Snapshot saved at {}\n", path.display()))
+}
+
+fn part_of(path: &Path) -> PathBuf {
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
-    let part = Path::new(&part);
-    let saved = client.within_limit(fetch(client, part)).await.and_then(|version| {
-        check_file(part)?;
-        fs::rename(part, path).and_then(|()| sync_name(path)).map_err(at(path))?;
-        Ok(version)
+    part.into()
+}
+
+/// Gives the partial file its name if it is intact, and removes it otherwise.
+fn complete<T>(path: &Path, written: Result<T, SaveError>) -> Result<T, SaveError> {
+    let part = part_of(path);
+    let saved = written.and_then(|result| {
+        check_file(&part)?;
+        fs::rename(&part, path).and_then(|()| sync_name(path)).map_err(at(path))?;
+        Ok(result)
     });
     if saved.is_err()
         && let Err(error) = fs::remove_file(part)
     {
         tracing::debug!(%error, "cannot remove the partial file");
     }
-    let version = saved?;
-    let version = if version.is_empty() { version } else { format!("Server version {version}\n") };
-    Ok(format!("Snapshot saved at {}\n{version}", path.display()))
+    saved
+}
+
+async fn fetch_to_file(client: &EtcdClient, part: &Path) -> Result<String, SaveError> {
+    let (mut file, mut unsynced) = (create_anew(part).map_err(at(part))?, 0);
+    let write = |blob: &[u8]| {
+        file.write_all(blob).map_err(at(part))?;
+        unsynced += blob.len();
+        if unsynced >= SYNC_BYTES {
+            unsynced = 0;
+            file.sync_data().map_err(at(part))?;
+        }
+        Ok(())
+    };
+    let version = fetch(client, write).await?;
+    file.sync_all().map_err(at(part))?;
+    Ok(version)
+}
+
+/// Needs no space. The digest is held back until it is checked, so a failed transfer never looks complete.
+async fn fetch_to_output(client: &EtcdClient) -> Result<(), SaveError> {
+    let (mut output, failed) = (io::stdout(), at(Path::new(STANDARD_OUTPUT)));
+    if output.is_terminal() {
+        return Err(SaveError::Terminal);
+    }
+    let (mut digest, mut held) = (Sha256::new(), Vec::new());
+    let write = |blob: &[u8]| {
+        held.extend_from_slice(blob);
+        let data = held.drain(..held.len().saturating_sub(DIGEST_BYTES));
+        digest.update(data.as_slice());
+        output.write_all(data.as_slice()).map_err(&failed)
+    };
+    fetch(client, write).await?;
+    if digest.finalize()[..] != held[..] {
+        return Err(SaveError::Damaged);
+    }
+    output.write_all(&held).and_then(|()| output.flush()).map_err(failed)
 }
 
 /// Returns the version that the server sends.
-async fn fetch(client: &EtcdClient, part: &Path) -> Result<String, SaveError> {
-    let (mut file, mut unsynced, mut version) = (create_anew(part).map_err(at(part))?, 0, String::new());
+async fn fetch(
+    client: &EtcdClient,
+    mut write: impl FnMut(&[u8]) -> Result<(), SaveError>,
+) -> Result<String, SaveError> {
+    let mut version = String::new();
     let mut blobs = client.open(SnapshotRequest {}, || stream::empty().boxed()).await?;
     let (mut progress, mut received) = (ByteProgress::new("receiving the snapshot"), 0);
     let mut next = tokio::select! {
@@ -59,18 +129,12 @@ async fn fetch(client: &EtcdClient, part: &Path) -> Result<String, SaveError> {
         never = explain_silence() => match never {},
     };
     while let Some(answer) = next {
-        file.write_all(&answer.blob).map_err(at(part))?;
-        unsynced += answer.blob.len();
-        if unsynced >= SYNC_BYTES {
-            unsynced = 0;
-            file.sync_data().map_err(at(part))?;
-        }
+        write(&answer.blob)?;
         received += answer.blob.len() as u64;
         progress.set(received, received.saturating_add(answer.remaining_bytes));
         version = answer.version;
         next = blobs.next().await?;
     }
-    file.sync_all().map_err(at(part))?;
     Ok(version)
 }
 

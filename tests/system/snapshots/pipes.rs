@@ -1,0 +1,35 @@
+//! A snapshot leaves and enters a container without a shell, through standard output and standard input.
+
+use std::fs::{self, File};
+use std::process::Command;
+
+use crate::support::server::{Server, decklog_program};
+
+#[tokio::test]
+async fn a_snapshot_passes_through_pipes_only_whole() {
+    let server = Server::start(decklog_program(), &[]).await;
+    let save = || {
+        let mut command = Command::new(decklog_program());
+        // As in the pods of the chart.
+        command.env("DECKLOG_FLAGS_OVERRIDE", "true").env("ETCDCTL_ENDPOINTS", "unix://absent");
+        command.args(["ctl", "snapshot", "save", "/dev/stdout", "--endpoints", &server.launch.client_url()]);
+        command
+    };
+    let saved = save().output().expect("it runs");
+    assert!(saved.status.success(), "{}", String::from_utf8_lossy(&saved.stderr));
+    let full = File::options().write(true).open("/dev/full").expect("a full device");
+    assert_eq!(save().stdout(full).output().expect("it runs").status.code(), Some(5));
+
+    let folder = tempfile::tempdir().expect("a folder");
+    let (sent, received) = (folder.path().join("sent"), folder.path().join("received"));
+    let receives = |bytes: &[u8]| {
+        fs::write(&sent, bytes).expect("written");
+        let mut command = Command::new(decklog_program());
+        command.args(["snapshot", "receive"]).arg(&received).stdin(File::open(&sent).expect("it exists"));
+        command.output().expect("it runs").status.success()
+    };
+    assert!(!receives(&saved.stdout[..saved.stdout.len() - 32]) && !receives(b""));
+    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 1);
+    assert!(receives(&saved.stdout));
+    assert_eq!(fs::read(&received).expect("it exists"), saved.stdout);
+}
