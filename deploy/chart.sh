@@ -8,5 +8,6 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cp --recursive --dereference "$(dirname "$0")/chart" "$work"
+cp "$(dirname "$0")/../LICENSE" "$work/chart"
 sed -i "s|^  repository: .*|  repository: $1|" "$work/chart/values.yaml"
 helm package "$work/chart" --destination "$2"

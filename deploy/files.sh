@@ -4,7 +4,7 @@
 #   deploy/files.sh FOLDER BINARY [PROGRAM...]      writes FOLDER/root and FOLDER/data
 #
 # The image has the binary without debugging information, as `decklog`, `etcd`, `etcdctl` and `etcdutl`. It also has
-# the libraries that `ldd` lists. A further program replaces one of the same name.
+# the libraries that `ldd` lists, the public CAs, and the licence. A further program replaces one of the same name.
 set -euo pipefail
 folder=${1:?usage: deploy/files.sh FOLDER BINARY [PROGRAM...]} binary=${2:?the binary is missing}
 
@@ -22,6 +22,18 @@ chmod 0755 "$programs/decklog"
 # Installers take single programs out by `docker cp`, which gives a dead file for a symbolic link.
 for name in "$programs"/{etcd,etcdctl,etcdutl} "$folder/root/decklog"; do ln "$programs/decklog" "$name"; done
 [ $# -le 2 ] || install -m 0755 "${@:3}" "$programs"
+documents=$folder/root/usr/share/doc
+install -D -m 0644 "$(dirname "$0")/../LICENSE" "$documents/decklog/LICENSE"
+# Mozilla's list comes first, because the bundle of this machine may also have private CAs.
+roots=(/usr/share/ca-certificates/mozilla/*.crt)
+for bundle in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt /etc/ssl/ca-bundle.pem; do
+  [ -s "${roots[0]}" ] || roots=("$bundle")
+done
+[ -s "${roots[0]}" ] || { echo "files.sh: this machine has no public CAs: install the package ca-certificates" >&2; exit 1; }
+mkdir -p "$folder/root/etc/ssl/certs"
+awk 1 "${roots[@]}" >"$folder/root/etc/ssl/certs/ca-certificates.crt"
+notice=ca-certificates/copyright
+[ ! -f "/usr/share/doc/$notice" ] || install -D -m 0644 "/usr/share/doc/$notice" "$documents/$notice"
 # A static program has no libraries. The others keep their paths, because program and loader search there.
 for program in "${@:2}"; do
   libraries=$(ldd "$program" 2>/dev/null) || continue

@@ -31,10 +31,12 @@ fn each_program_of_the_archive_works_alone() {
 }
 
 #[test]
-fn images_have_tmp_and_no_linked_programs() {
+fn images_have_their_files_and_no_links() {
     run_with_program(
         r#""$deploy/files.sh" image ./small
         test "$(stat -c %a image/root/tmp)" = 1777
+        test "$(grep -c '^-----BEGIN CERTIFICATE' image/root/etc/ssl/certs/ca-certificates.crt)" -gt 50
+        cmp "$deploy/../LICENSE" image/root/usr/share/doc/decklog/LICENSE
         for path in decklog usr/local/bin/{etcd,etcdctl,etcdutl}; do
           cp --no-dereference "image/root/$path" taken
           ./taken
