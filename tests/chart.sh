@@ -18,7 +18,7 @@ fi
 gives() { # gives VALUES TEXT...: the chart passes the lints, and has each text; or lacks it, if it begins with !
   local said text
   said=$("$helm" lint --strict "$chart" --values - <<<"$1" 2>&1) || die "$1 fails the lints: $said"
-  said=$("$helm" template store "$chart" --namespace apps --values - <<<"$1" 2>&1) || die "$1 is refused: $said"
+  said=$("$helm" template store "$chart" --namespace apps --kube-version "${kubernetes:-1.34.0}" --values - <<<"$1" 2>&1) || die "$1 is refused: $said"
   for text in "${@:2}"; do
     if [[ $text == !* ]]; then [[ $said != *"${text#!}"* ]]; else [[ $said == *"$text"* ]]; fi || die "$1 does not give: $text"
   done
@@ -43,18 +43,52 @@ gives '{monitoring: {serviceMonitor: true, alerts: true, labels: {release: ours}
 # Helm reads numbers as floats, and would print this one with an exponent.
 gives '{compaction: {mode: revision, retention: 10000000}}' --auto-compaction-retention=10000000
 gives '{networkPolicy: {clientsFrom: [{podSelector: {matchLabels: {app: shop}}}]}}' 'app: shop' '{decklog/resize: "store"}'
-gives '{size: 7, clusterDomain: example, fullnameOverride: etcd}' 'etcd-6=https://etcd-6.etcd-headless.apps.svc.example:2380' '!store'
+gives '{size: 7, clusterDomain: example, fullnameOverride: etcd}' 'etcd-6=https://etcd-6.etcd-headless.apps.svc.example:2380' '!store-headless'
 gives '{nodeSelector: {disk: ssd}, podLabels: {team: a}, extraEnv: [{name: A, value: b}], volume: {storageClass: fast}}' \
-  '{"disk":"ssd"}' 'team: a' '{"name":"A","value":"b"}' 'storageClassName: fast'
+  '{"disk":"ssd"}' 'team: a' '{"name":"A","value":"b"}' 'storageClassName: "fast"'
+gives '{tls: {clientCertificates: true}}' '- --client-cert-auth' --trusted-ca-file
+gives '{tls: {issuerRef: {name: a}, extraNames: [db.example, "::1"]}}' '"db.example"]' '["127.0.0.1","::1"]' '"localhost"' \
+  '"store-6.store-headless"'
+gives '{restore: {from: "s3://a/b", point: 1-9-7-20}, backup: {keySecret: key}}' 'FROM: "s3://a/b"' 'POINT: "1-9-7-20"' '!--backup-to'
+gives '{restore: {from: /restore/a, existingClaim: b}, backup: {existingClaim: b}}' '{name: backup, mountPath: /restore, readOnly: true}'
+gives '{continueAlone: "store-1:0123abcd-moved", backup: {to: "s3://a/b", keep: 2weeks 1d}, compaction: {retention: 1.5h}}' 2weeks
+gives '{openShift: true, podDisruptionBudget: false}' runAsNonRoot '!65532' '!PodDisruptionBudget'
+gives '{global: {imageRegistry: mirror.example, imagePullSecrets: [pull]}, image: {repository: "hub.example:5000/a/b"}}' \
+  '"mirror.example/a/b:' '[{"name":"pull"}]'
+gives '{hook: {resources: {limits: {cpu: 7}}, podAnnotations: {mesh: "off"}}, service: {type: NodePort, annotations: {a: b}},
+  serviceAccount: {create: true}, sidecars: [{name: side}], initContainers: [{name: first}], livenessProbe: {periodSeconds: 77}}' \
+  '{"cpu":7}' '{"mesh":"off"}' '"NodePort"' '{"a":"b"}' 'serviceAccountName: "store"' '"side"' '"first"' '"periodSeconds":77'
+kubernetes=1.33.0 gives '{}' '"initialDelaySeconds":30'
+gives '{}' '!initialDelaySeconds' 'hook: pre-rollback,pre-upgrade'
+gives '{image: {tag: 0.3.0}}' '!pre-rollback,pre-upgrade'
+for example in "$chart"/examples/*.yaml; do gives "$(<"$example")" "$(basename "$example" .yaml)-etcd-headless"; done
+
+# Every object names its namespace, and text that YAML would take for something else stays text.
+all=$("$helm" template on "$chart" --namespace 100 --values - 2>/dev/null <<<'{volume: {storageClass: "100"}, image: {tag: "a\"b"},
+  monitoring: {serviceMonitor: true, alerts: true}, serviceAccount: {create: true}, commonLabels: {team: "on"}}')
+[[ $(grep -c '^kind: ' <<<"$all") == $(grep -c '^  namespace: "100"$' <<<"$all") ]] || die "an object lacks its namespace"
+[[ $(grep -c '^kind: ' <<<"$all") == $(grep -c '^    team: "on"$' <<<"$all") ]] || die "an object lacks the common labels"
+if grep -E ': (on|100)([,}]|$)' <<<"$all" | grep -v weight; then die "these values are no longer text"; fi
+
+own='tls: {existingSecret: a}, auth: {existingSecret: b}'
+gives "{deployedBy: kubectl, size: 1, pods: 3, $own}" 'replicas: 3' 'DECKLOG_SIZE: "1"' '!helm.sh/hook' '!kind: Secret'
+gives "{deployedBy: argocd, $own}" pre-upgrade '!kind: Secret'
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 PATH=$peers/bin:$PATH "$root/deploy/chart.sh" registry.example/decklog "$work" >/dev/null
 chart=$work/decklog-$version.tgz gives '{monitoring: {alerts: true}}' "registry.example/decklog:$version" DecklogHasNoLeader
 
+# `helm upgrade --reuse-values` renders with the defaults of the installed chart.
+cp --recursive --dereference "$chart" "$work/reused"
+cp "$root/tests/kubeadm/values-0.3.0.yaml" "$work/reused/values.yaml"
+render() { "$helm" template store "$1" --values - <<<"{$own}" 2>/dev/null; }
+diff <(render "$chart") <(render "$work/reused") || die "the values of 0.3.0 give other objects"
+
 for size in 0 2 4 -1 3.5 '"3"' null; do refuses "size: $size" size; done
 refuses 'replicaCount: 3' replicaCount
-for group in image volume resources tls auth backup compaction monitoring networkPolicy; do refuses "$group: {typo: 1}" typo; done
+for group in image volume resources tls auth backup compaction monitoring networkPolicy restore hook service serviceAccount \
+  confirm readinessProbe; do refuses "$group: {typo: 1}" typo; done
 refuses 'tls: {peers: "false"}' peers
 refuses 'auth: {enabled: null}' enabled
 refuses 'image: {tag: 1.10}' tag
@@ -70,4 +104,16 @@ refuses 'tls: {issuerRef: {kind: Issuer}}' name
 refuses 'extraArgs: ["--log-level debug"]' extraArgs
 refuses 'extraArgs: [--force-new-cluster]' 'the members decide'
 refuses 'fullnameOverride: my.store' 'cannot name'
+refuses 'compaction: {retention: 1d}' retention
+for keep in 0s week '"7"' '"7d\n- --flag"'; do refuses "backup: {keep: $keep}" keep; done
+refuses '{restore: {from: "s3://a/b/"}, backup: {to: "s3://a/b"}}' 'would write into'
+refuses '{restore: {from: /restore/store, existingClaim: a}, backup: {existingClaim: a}}' 'would write into'
+refuses 'restore: {point: 1-9-7-20}' 'no source'
+refuses 'restore: {code: "source:0123abcd"}' 'no target'
+refuses 'tls: {clients: false, clientCertificates: true}' 'needs TLS'
+refuses 'takeOver: true' tls.clientCertificates
+refuses '{takeOver: true, tls: {clients: false}}' 'no claim'
+refuses 'deployedBy: argocd' 'another password'
+refuses '{deployedBy: argocd, auth: {enabled: false}}' 'another CA'
+refuses "{deployedBy: kubectl, $own}" 'set pods to 3'
 echo "the chart passes its lints, and refuses wrong values"

@@ -1,6 +1,8 @@
 //! `decklog resize`: stores the wanted size of a cluster, and waits until the members fit it. The cluster does the work,
 //! so an interruption does no harm.
 
+mod hook;
+
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -16,6 +18,7 @@ use crate::state::members::size::{is_wanted, number_of};
 use crate::tools::terminal;
 use crate::wire::etcdserverpb::Member;
 use crate::wire::size::{GetSizeRequest, SetSizeRequest, SizeResponse};
+use hook::{ChartHook, HookArguments, HookRefusal};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Far above any useful size.
@@ -42,6 +45,8 @@ struct Resize {
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionArguments,
+    #[command(flatten)]
+    hook: HookArguments,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -70,6 +75,8 @@ enum Error {
     NotStored(String),
     #[error("the time is over: {0}. The size is stored, and the cluster continues by itself")]
     Unfinished(String),
+    #[error(transparent)]
+    Hook(#[from] HookRefusal),
 }
 
 /// How far the command has come.
@@ -98,9 +105,15 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
-        let client = self.connection.client(terminal::ask_password).await?;
+        match ChartHook::of(self) {
+            Some(hook) => hook.run().await,
+            None => self.resize(&self.connection.client(terminal::ask_password).await?, self.timeout).await,
+        }
+    }
+
+    async fn resize(&self, client: &EtcdClient, limit: Duration) -> Result<String, Error> {
         let mut progress = ResizeProgress::default();
-        let members = match timeout(self.timeout, self.reach_size(&client, &mut progress)).await {
+        let members = match timeout(limit, self.reach_size(client, &mut progress)).await {
             Ok(members) => members?,
             Err(_elapsed) if progress.is_stored => return Err(Error::Unfinished(progress.reason())),
             Err(_elapsed) => return Err(Error::NotStored(progress.reason())),

@@ -5,13 +5,7 @@ previous=v1.$(($(cut -d. -f2 <<<"$version") - 1)).0
 old_etcd=$("$kube/kubeadm" config images list --kubernetes-version "$previous" | grep /etcd:)
 "$root/deploy/image.sh" "$binary" "$name/etcd" >/dev/null
 tags+=("$name/etcd=$etcd" "$name/etcd=$old_etcd")
-stores=("$name/etcd")
-if [[ ${stories[*]} == *chart* ]]; then
-  "$root/deploy/image.sh" "$binary" "$name/decklog" >/dev/null
-  stores+=("$name/decklog")
-  tags+=("$name/decklog=docker.io/$name/decklog:$(sed -n 's/^appVersion: //p' "$root/deploy/chart/Chart.yaml")")
-fi
-prepare "${stores[@]}"
+prepare "$name/etcd"
 init "$etcd"
 
 # kubelet registers its static pods after kubeadm has ended. A registration without a store would hang, and delay the

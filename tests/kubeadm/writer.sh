@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A client on a node, which writes through a Service until it is killed. It keeps its password and its CA.
+# A client on a node, which writes through a Service until its folder is removed. It keeps its password and its CA.
 #
 #   writer.sh URL FOLDER      FOLDER has `password` and `ca.crt`; each line of `acknowledged` gets a number and its time
 cd "$2" || exit
@@ -7,6 +7,7 @@ exec 2>errors
 call() { curl --no-progress-meter --fail --connect-timeout 3 --max-time 20 --cacert ca.crt --header "Authorization: $token" "$1" --data "$2"; }
 token=
 for ((number = 1; ; number++)); do
+  [[ -e password ]] || exit
   [[ -n $token ]] ||
     token=$(call "$1/v3/auth/authenticate" "{\"name\": \"root\", \"password\": \"$(<password)\"}" | grep -oP '"token":"\K[^"]*')
   key=$(printf '/written/%d' "$number" | base64)
@@ -16,5 +17,5 @@ for ((number = 1; ; number++)); do
     echo "write $number has failed at $(date +%T)" >&2
     token=
   fi
-  sleep 0.2
+  sleep 1
 done

@@ -1,3 +1,7 @@
+{{- /*
+`helm upgrade --reuse-values` keeps the defaults of the installed chart. So each value that 0.3.0 lacks may be missing,
+and is read as `(.Values.group).name`, or with its default.
+*/}}
 {{- define "decklog.name" }}{{ .Values.fullnameOverride | default .Release.Name }}{{ end }}
 
 {{- /* The hosts of the two services. A member's host is its name, followed by the second one. */}}
@@ -9,10 +13,35 @@
 {{- define "decklog.tlsSecret" }}{{ .Values.tls.existingSecret | default (print (include "decklog.name" .) "-tls") }}{{ end }}
 {{- define "decklog.rootSecret" }}{{ .Values.auth.existingSecret | default (print (include "decklog.name" .) "-root") }}{{ end }}
 
+{{- define "decklog.serviceAccount" }}
+{{- if .Values.serviceAccountName }}{{ .Values.serviceAccountName }}
+{{- else if (.Values.serviceAccount).create }}{{ include "decklog.name" . }}
+{{- end }}
+{{- end }}
+
+{{- define "decklog.backupTarget" }}
+{{- if .Values.backup.to }}{{ .Values.backup.to }}
+{{- else if .Values.backup.existingClaim }}/backup/{{ include "decklog.name" . }}
+{{- end }}
+{{- end }}
+
+{{- define "decklog.deployedBy" }}{{ .Values.deployedBy | default "helm" }}{{ end }}
+
+{{- /* The program of 0.3.0 lacks the hook's checks, and its etcdctl reads no password file. */}}
+{{- define "decklog.hasOldImage" }}{{ regexFind "^v?0\\.3\\." (.Values.image.tag | default "") }}{{ end }}
+
+{{- /* Empty if the chart is only rendered, or its namespace does not exist yet. Every namespace has this ConfigMap. */}}
+{{- define "decklog.seesNamespace" }}{{ if lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt" }}true{{ end }}{{ end }}
+
 {{- /* The labels of all objects, and the selector of the members. They have no version, because a selector cannot change. */}}
 {{- define "decklog.labels" -}}
 app.kubernetes.io/name: decklog
 app.kubernetes.io/instance: {{ include "decklog.name" . | quote }}
+{{- end }}
+
+{{- define "decklog.metadata" -}}
+namespace: {{ quote .Release.Namespace }}
+labels: {{- merge (include "decklog.labels" . | fromYaml) (.Values.commonLabels | default dict) | toYaml | nindent 2 }}
 {{- end }}
 
 {{- /* The rest is common to the members and the hook. */}}
@@ -20,8 +49,19 @@ app.kubernetes.io/instance: {{ include "decklog.name" . | quote }}
 automountServiceAccountToken: false
 # A service named etcd would add variables that look like flags.
 enableServiceLinks: false
-securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
-{{- range $key, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" "serviceAccountName" "imagePullSecrets" }}
+{{- $context := .Values.podSecurityContext | default dict }}
+{{- if .Values.openShift }}
+{{- $context = omit $context "runAsUser" "runAsGroup" "fsGroup" }}
+{{- end }}
+securityContext: {{- toYaml $context | nindent 2 }}
+{{- $secrets := .Values.imagePullSecrets | default list }}
+{{- range (.Values.global).imagePullSecrets }}
+{{- $secrets = append $secrets (ternary (dict "name" .) . (kindIs "string" .)) }}
+{{- end }}
+{{- with $secrets }}
+imagePullSecrets: {{ uniq . | toJson }}
+{{- end }}
+{{- range $key, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" }}
 {{- if $value }}
 {{ $key }}: {{ toJson $value }}
 {{- end }}
@@ -29,7 +69,12 @@ securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
 {{- end }}
 
 {{- define "decklog.container" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+{{- $repository := .Values.image.repository }}
+{{- with (.Values.global).imageRegistry }}
+{{- $registry := print (trimSuffix "/" .) "/" }}
+{{- $repository = print $registry (regexReplaceAll "^([^/]*[.:][^/]*|localhost)/" (trimPrefix $registry $repository) "") }}
+{{- end -}}
+image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
@@ -38,34 +83,22 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{- /* All Secrets as files of one folder. The key of the CA is not among them. */}}
-{{- define "decklog.files" -}}
-name: files
-projected:
-  defaultMode: 0440
-  sources:
-    {{- if or .Values.tls.clients .Values.tls.peers }}
-    - secret:
-        name: {{ include "decklog.tlsSecret" . | quote }}
-        items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
-    {{- end }}
-    {{- if .Values.auth.enabled }}
-    - secret:
-        name: {{ include "decklog.rootSecret" . | quote }}
-        items: [{key: {{ quote .Values.auth.secretKey }}, path: root-password}]
-    {{- end }}
-    {{- with .Values.backup.keySecret }}
-    - secret: {name: {{ quote . }}, items: [{key: key, path: backup.key}]}
-    {{- end }}
-    {{- with .Values.backup.s3CaConfigMap }}
-    - configMap: {name: {{ quote . }}, items: [{key: ca.crt, path: s3-ca.crt}]}
-    {{- end }}
+{{- /* The Secrets that a client needs, as sources of a projected volume. The key of the CA is not among them. */}}
+{{- define "decklog.credentials" }}
+{{- if or .Values.tls.clients .Values.tls.peers }}
+- secret:
+    name: {{ include "decklog.tlsSecret" . | quote }}
+    items: [{key: ca.crt, path: ca.crt}, {key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
+{{- end }}
+{{- if .Values.auth.enabled }}
+- secret:
+    name: {{ include "decklog.rootSecret" . | quote }}
+    items: [{key: {{ quote .Values.auth.secretKey }}, path: root-password}]
+{{- end }}
 {{- end }}
 
 {{- define "decklog.clientTls" }}
-{{- if .Values.tls.clients }}
 - {name: ETCDCTL_CACERT, value: /etc/decklog/ca.crt}
 - {name: ETCDCTL_CERT, value: /etc/decklog/tls.crt}
 - {name: ETCDCTL_KEY, value: /etc/decklog/tls.key}
-{{- end }}
 {{- end }}

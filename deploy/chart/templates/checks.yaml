@@ -13,9 +13,41 @@
 {{- if and .to .existingClaim }}
 {{- fail "backup.to and backup.existingClaim both name a target: set only one" }}
 {{- end }}
-{{- if and (or .restore .keySecret .s3Secret .s3CaConfigMap) (not (or .to .existingClaim)) }}
-{{- fail "the backup has settings but no target: set backup.to or backup.existingClaim" }}
+{{- $restore := $.Values.restore | default dict }}
+{{- $target := include "decklog.backupTarget" $ }}
+{{- if and (not $target) (or .restore $restore.code (and (or .keySecret .s3Secret .s3CaConfigMap) (not $restore.from))) }}
+{{- fail "the backup has settings but no target: set backup.to or backup.existingClaim. A drill has restore.from, and neither backup.restore nor restore.code" }}
 {{- end }}
+{{- if and (or $restore.point $restore.existingClaim) (not $restore.from) }}
+{{- fail "the restore has no source, so the store would start empty: set restore.from" }}
+{{- end }}
+{{- if $restore.from }}
+{{- $source := $restore.from }}
+{{- if eq ($restore.existingClaim | default "") .existingClaim }}
+{{- $source = regexReplaceAll "^/restore/" $source "/backup/" }}
+{{- end }}
+{{- if hasPrefix (print (clean $source) "/") (print (clean $target) "/") }}
+{{- fail "this release would write into restore.from: give a drill another backup.to, or none. To restore the release's own backup, set backup.restore or restore.code instead" }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and .Values.tls.clientCertificates (not .Values.tls.clients) }}
+{{- fail "tls.clientCertificates needs TLS: set tls.clients=true" }}
+{{- end }}
+{{- if and .Values.tls.extraNames .Values.tls.existingSecret }}
+{{- fail "the chart cannot add tls.extraNames to tls.existingSecret: put the names into your certificate instead" }}
+{{- end }}
+{{- $tool := include "decklog.deployedBy" . }}
+{{- if ne $tool "helm" }}
+{{- if and .Values.auth.enabled (not .Values.auth.existingSecret) }}
+{{- fail "each render would generate another password: set auth.existingSecret" }}
+{{- end }}
+{{- if and (or .Values.tls.clients .Values.tls.peers) (not (or .Values.tls.existingSecret .Values.tls.issuerRef)) }}
+{{- fail "each render would generate another CA: set tls.existingSecret or tls.issuerRef" }}
+{{- end }}
+{{- end }}
+{{- if and (or .Values.pods (eq $tool "kubectl")) (lt (int .Values.pods) (int .Values.size)) }}
+{{- fail (printf "each member needs a pod: set pods to %d. When you shrink, lower pods only after the members have left" (int .Values.size)) }}
 {{- end }}
 {{- range .Values.extraArgs }}
 {{- if regexMatch "^--(name|data-dir|initial-cluster|initial-cluster-state|force-new-cluster|rejoin)(=|$)" . }}

@@ -8,12 +8,25 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ $name }}
-  labels: {{- include "decklog.labels" . | nindent 4 }}
+  name: {{ quote $name }}
+  {{- include "decklog.metadata" . | nindent 2 }}
   annotations: {decklog/size: {{ quote .Values.size }}}
 data:
-  ETCD_INITIAL_CLUSTER: {{ join "," $members }}
+  DECKLOG_SIZE: {{ quote .Values.size }}
+  ETCD_INITIAL_CLUSTER: {{ join "," $members | quote }}
+  {{- with .Values.clusterToken }}
+  ETCD_INITIAL_CLUSTER_TOKEN: {{ quote . }}
+  {{- end }}
   ETCD_RESTORE_FROM_BACKUP: {{ quote .Values.backup.restore }}
+  {{- with (.Values.restore).from }}
+  ETCD_RESTORE_FROM: {{ quote . }}
+  {{- end }}
+  {{- with (.Values.restore).point }}
+  ETCD_RESTORE_POINT: {{ quote . }}
+  {{- end }}
+  {{- with (.Values.restore).code }}
+  ETCD_ACCEPT_RESTORE: {{ quote . }}
+  {{- end }}
   {{- with .Values.continueAlone }}
   ETCD_CONTINUE_ALONE: {{ quote . }}
   {{- end }}

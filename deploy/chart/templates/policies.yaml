@@ -1,19 +1,22 @@
+{{- if ne (toJson .Values.podDisruptionBudget) "false" }}
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ include "decklog.name" . }}
-  labels: {{- include "decklog.labels" . | nindent 4 }}
+  name: {{ include "decklog.name" . | quote }}
+  {{- include "decklog.metadata" . | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "decklog.labels" . | nindent 6 }}
+{{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "decklog.name" . }}
-  labels: {{- include "decklog.labels" . | nindent 4 }}
+  name: {{ include "decklog.name" . | quote }}
+  {{- include "decklog.metadata" . | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{- include "decklog.labels" . | nindent 6 }}

@@ -2,22 +2,54 @@
 {{- $name := include "decklog.name" . }}
 {{- $headless := include "decklog.headless" . }}
 {{- $short := printf "%s.%s" $name .Release.Namespace }}
-{{- $hosts := list $headless (print "*." $headless) (include "decklog.service" .) (print $short ".svc") $short $name }}
+{{- $hosts := list $headless (print "*." $headless) (include "decklog.service" .) (print $short ".svc") $short $name "localhost" }}
+{{- range list (printf "%s-headless.%s" $name .Release.Namespace) (printf "%s-headless.%s.svc" $name .Release.Namespace) }}
+{{- $hosts = concat $hosts (list . (print "*." .)) }}
+{{- end }}
+{{- /* Many clients refuse a wildcard before a single label. */}}
+{{- $hosts = append $hosts (print $name "-headless") }}
+{{- range until 7 }}
+{{- $hosts = append $hosts (printf "%s-%d.%s-headless" $name . $name) }}
+{{- end }}
+{{- $addresses := list "127.0.0.1" }}
+{{- range .Values.tls.extraNames }}
+{{- if regexMatch "^[0-9.]+$|:" . }}{{ $addresses = append $addresses . }}{{ else }}{{ $hosts = append $hosts . }}{{ end }}
+{{- end }}
+
+{{- /* The type of a Secret cannot change. With a random one, Kubernetes keeps a second render from replacing the first. */}}
+{{- $type := "" }}
+{{- if not (include "decklog.seesNamespace" .) }}
+{{- $type = print "decklog/generated-once-" (randAlphaNum 8 | lower) }}
+{{- end }}
 
 {{- if and .Values.auth.enabled (not .Values.auth.existingSecret) }}
 {{- $old := lookup "v1" "Secret" .Release.Namespace (include "decklog.rootSecret" .) }}
 {{- if and $old (not (hasKey $old.data .Values.auth.secretKey)) }}
 {{- fail (printf "the Secret %s has no entry %q: correct auth.secretKey" $old.metadata.name .Values.auth.secretKey) }}
 {{- end }}
+{{- /*
+A hook creates this Secret, so it is in no revision, and no rollback brings back an old password.
+That of 0.3.0 stays in the release until the user replaces it, because Helm 3 could not roll back otherwise.
+*/}}
+{{- if or (not $old) (eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $old) .Release.Name) }}
 ---
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ include "decklog.rootSecret" . }}
-  labels: {{- include "decklog.labels" . | nindent 4 }}
-  annotations: {helm.sh/resource-policy: keep}
+  name: {{ include "decklog.rootSecret" . | quote }}
+  {{- include "decklog.metadata" . | nindent 2 }}
+  annotations:
+    helm.sh/resource-policy: keep
+    {{- if not $old }}
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    # Argo CD would replace a hook at each sync. There, the pods wait for auth.existingSecret instead.
+    argocd.argoproj.io/hook: Skip
+    {{- end }}
+type: {{ $old.type | default $type | default "Opaque" | quote }}
 data:
-  {{ quote .Values.auth.secretKey }}: {{ dig "data" .Values.auth.secretKey (randAlphaNum 32 | b64enc) $old }}
+  {{ quote .Values.auth.secretKey }}: {{ dig "data" .Values.auth.secretKey (randAlphaNum 32 | b64enc) $old | quote }}
+{{- end }}
 {{- end }}
 
 {{- if or .Values.tls.existingSecret (not (or .Values.tls.clients .Values.tls.peers)) }}
@@ -26,19 +58,20 @@ data:
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ $name }}
-  labels: {{- include "decklog.labels" . | nindent 4 }}
+  name: {{ quote $name }}
+  {{- include "decklog.metadata" . | nindent 2 }}
 spec:
-  secretName: {{ include "decklog.tlsSecret" . }}
+  secretName: {{ include "decklog.tlsSecret" . | quote }}
   issuerRef: {{ toJson .Values.tls.issuerRef }}
   commonName: {{ $name }}-member
   dnsNames: {{ toJson $hosts }}
+  ipAddresses: {{ toJson $addresses }}
   usages: [digital signature, key encipherment, server auth, client auth]
 {{- else }}
 {{- $old := lookup "v1" "Secret" .Release.Namespace (include "decklog.tlsSecret" .) }}
 {{- $data := $old.data }}
-{{- /* The certificate has the domain in its names. */}}
-{{- $serial := printf "%d/%s" (int .Values.tls.serial) .Values.clusterDomain }}
+{{- /* Other names renew the certificate, too. */}}
+{{- $serial := printf "%d/%s" (int .Values.tls.serial) (concat $hosts $addresses | toJson | sha256sum | trunc 8) }}
 {{- if ne $serial (dig "metadata" "annotations" "decklog/serial" "" $old) }}
 {{- $ca := "" }}
 {{- if not $old }}
@@ -48,16 +81,16 @@ spec:
 {{- else }}
 {{- fail (printf "the chart has not generated the Secret %s: name it in tls.existingSecret" $old.metadata.name) }}
 {{- end }}
-{{- $member := genSignedCert (print $name "-member") (list "127.0.0.1") (append $hosts "localhost") 3650 $ca }}
+{{- $member := genSignedCert (print $name "-member") $addresses $hosts 3650 $ca }}
 {{- $data = dict "ca.crt" (b64enc $ca.Cert) "ca.key" (b64enc $ca.Key) "tls.crt" (b64enc $member.Cert) "tls.key" (b64enc $member.Key) }}
 {{- end }}
 ---
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ include "decklog.tlsSecret" . }}
-  labels: {{- include "decklog.labels" . | nindent 4 }}
+  name: {{ include "decklog.tlsSecret" . | quote }}
+  {{- include "decklog.metadata" . | nindent 2 }}
   annotations: {helm.sh/resource-policy: keep, decklog/serial: {{ quote $serial }}}
-type: kubernetes.io/tls
+type: {{ $old.type | default $type | default "kubernetes.io/tls" | quote }}
 data: {{- toYaml $data | nindent 2 }}
 {{- end }}

@@ -2,9 +2,17 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "decklog.name" . }}
-  labels: {{- include "decklog.labels" . | nindent 4 }}
+  name: {{ include "decklog.name" . | quote }}
+  {{- include "decklog.metadata" . | nindent 2 }}
+  {{- with (.Values.service).annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
+  {{- range $key, $value := omit (.Values.service | default dict) "annotations" }}
+  {{- if $value }}
+  {{ $key }}: {{ toJson $value }}
+  {{- end }}
+  {{- end }}
   selector: {{- include "decklog.labels" . | nindent 4 }}
   ports:
     - {name: client, port: 2379, targetPort: client}
@@ -14,7 +22,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "decklog.name" . }}-headless
-  labels: {{- include "decklog.labels" . | nindent 4 }}
+  {{- include "decklog.metadata" . | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

@@ -1,5 +1,7 @@
 //! `decklog resize`: the cluster stores a size, and its leader removes the members above it.
 
+mod hook;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;

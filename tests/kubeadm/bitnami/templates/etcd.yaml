@@ -53,6 +53,12 @@ spec:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: PASSWORD, valueFrom: {secretKeyRef: {name: {{ $name }}, key: etcd-root-password}}}
             - {name: ETCDCTL_USER, value: "root:$(PASSWORD)"}
+            # A busy machine needs cheaper logins, and longer time limits.
+            - {name: ETCD_BCRYPT_COST, value: "4"}
+            - {name: ETCD_HEARTBEAT_INTERVAL, value: "500"}
+            - {name: ETCD_ELECTION_TIMEOUT, value: "3000"}
+            - {name: ETCDCTL_DIAL_TIMEOUT, value: 60s}
+            - {name: ETCDCTL_COMMAND_TIMEOUT, value: 60s}
             - {name: ETCD_NAME, value: $(POD)}
             - {name: ETCD_DATA_DIR, value: /bitnami/etcd/data}
             - {name: ETCD_LISTEN_CLIENT_URLS, value: "http://0.0.0.0:2379"}

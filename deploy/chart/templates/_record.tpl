@@ -1,0 +1,113 @@
+{{- /*
+The record describes an installed release, so that the next change can be compared with it.
+An upgrade does so in changes.yaml. A rollback renders nothing, and Argo CD looks nothing up, so the hook does it there.
+*/}}
+
+{{- /* The name does not depend on values. The path tells several subcharts of one release apart. */}}
+{{- define "decklog.recordName" }}{{ .Release.Name }}-decklog-{{ sha256sum .Template.BasePath | trunc 6 }}{{ end }}
+
+{{- define "decklog.record" }}
+{{- $pod := include "decklog.member" . | fromYaml }}
+{{- $settings := include "decklog.settingsOfPod" $pod | fromYaml }}
+{{- $_ := set $settings "name" (include "decklog.name" .) }}
+{{- $_ := set $settings "volumeSize" .Values.volume.size }}
+{{- $_ := set $settings "storageClass" (.Values.volume.storageClass | default "_default") }}
+{{- $_ := set $settings "issuer" (and .Values.tls.peers (.Values.tls.issuerRef).name | default "_none") }}
+{{- /* Without a digest, no pod restarts. */}}
+{{- $pods := ternary (toJson $pod | sha256sum) "" (not .Values.manualRestarts) }}
+{{- dict "settings" $settings "pods" $pods | toJson }}
+{{- end }}
+
+{{- /* Reads the pod instead of the values, because extraArgs and extraEnv count, and 0.3.0 has left no record. */}}
+{{- define "decklog.settingsOfPod" }}
+{{- $member := first .spec.containers }}
+{{- $flags := dict }}
+{{- range $member.env }}
+{{- $_ := set $flags (.name | replace "ETCD_" "--" | replace "_" "-" | lower) (.value | default .valueFrom) }}
+{{- end }}
+{{- range $member.args }}
+{{- $parts := splitn "=" 2 . }}
+{{- $_ := set $flags $parts._0 $parts._1 }}
+{{- end }}
+{{- $peers := get $flags "--listen-peer-urls" }}
+clusterDomain: {{ regexReplaceAll "^[^.]*\\.[^.]*\\.svc\\.(.*):2380$" (get $flags "--initial-cluster-service") "${1}" | quote }}
+peerScheme: {{ if not (contains "https:" $peers) }}http{{ else if contains "http:" $peers }}both{{ else }}https{{ end }}
+clientScheme: {{ ternary "https" "http" (contains "https:" (get $flags "--listen-client-urls")) }}
+{{- $isPlain := contains "http:" (get $flags "--listen-client-urls") }}
+clientCertificates: {{ if and (get $flags "--trusted-ca-file") (not $isPlain) }}required{{ else }}optional{{ end }}
+login: {{ ternary "required" "optional" (hasKey $flags "--initial-root-password-file") }}
+{{- range .spec.volumes }}
+{{- if and (eq .name "files") (eq (get $flags "--peer-cert-file" | toString) "/etc/decklog/tls.crt") .projected.sources }}
+tlsSecret: {{ (first .projected.sources).secret.name | quote }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* The installed record, or else what the StatefulSet tells. It is empty if the chart is only rendered. */}}
+{{- define "decklog.installed" }}
+{{- $record := lookup "v1" "ConfigMap" .Release.Namespace (include "decklog.recordName" .) }}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "decklog.name" .) }}
+{{- $settings := dict }}
+{{- if $record }}
+{{- $record.data.record }}
+{{- else }}
+{{- if eq (dig "metadata" "labels" "app.kubernetes.io/name" "" $set) "decklog" }}
+{{- $settings = include "decklog.settingsOfPod" $set.spec.template | fromYaml }}
+{{- if dig "data" "ca.key" "" (lookup "v1" "Secret" .Release.Namespace (include "decklog.tlsSecret" .)) }}
+{{- $_ := set $settings "issuer" "_none" }}
+{{- end }}
+{{- else if .Release.IsUpgrade }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- $notes := .metadata.annotations | default dict }}
+{{- $isDecklog := eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "decklog" }}
+{{- if and $isDecklog (eq (get $notes "meta.helm.sh/release-name") $.Release.Name) (not (hasKey $notes "decklog/record")) }}
+{{- $settings = dict "name" .metadata.name }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- dict "settings" $settings | toJson }}
+{{- end }}
+{{- end }}
+
+{{- /* The settings that must equal the installed ones, each with the text of its refusal. */}}
+{{- define "decklog.refusals" }}
+{{- $wanted := (include "decklog.record" . | fromJson).settings }}
+{{- $harmless := dict "clientCertificates" "required" "peerScheme" "both" }}
+{{- $refusals := dict }}
+{{- range $setting, $steps := include "decklog.steps" . | fromYaml }}
+{{- $value := get $wanted $setting }}
+{{- if not (has $value (list "" (get $harmless $setting) (get ($.Values.confirm | default dict) $setting))) }}
+{{- $_ := set $refusals $setting (printf "%s upgrade with --set-string confirm.%s=%s" $steps $setting $value) }}
+{{- end }}
+{{- end }}
+{{- toJson $refusals }}
+{{- end }}
+
+{{- define "decklog.steps" }}
+{{- $orphan := printf "run `kubectl --namespace %s delete statefulset %s --cascade=orphan`, which stops no pod, and" .Release.Namespace (include "decklog.name" .) }}
+name: >-
+  The volumes belong to the old name, so the store would start empty. Keep that name in fullnameOverride, or restore a
+  snapshot into a second release. To leave the data behind,
+clusterDomain: >-
+  The members know each other by the old names. Only if no pod has ever been ready, delete all pods after an
+volumeSize: >-
+  Kubernetes cannot change the volumes of a StatefulSet. Enlarge each claim, {{ $orphan }}
+storageClass: >-
+  Kubernetes cannot change the volumes of a StatefulSet. To give future claims that class, {{ $orphan }}
+peerScheme: >-
+  The members would not reach each other. Follow "Peer TLS" in docs/helm-move.md. When `etcdctl member list` shows
+  only peer URLs with the new scheme,
+tlsSecret: >-
+  A restarted member and the others may not trust each other. Put both CAs into ca.crt of both Secrets, wait until each
+  member logs "changed certificate files are in use", and
+issuer: >-
+  With another CA, members and clients refuse each other until all have it. If the CA stays, or you accept that outage,
+clientCertificates: >-
+  Clients without a certificate would be let in. Set tls.clientCertificates=true. To let them in,
+{{- end }}
+
+{{- /* Kubernetes rewrites quantities, such as 1.5Gi to 1536Mi. It rounds them, too. */}}
+{{- define "decklog.megabytes" }}
+{{- $units := dict "m" 1e-3 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 }}
+{{- mulf (regexFind "^[0-9.]+" .) (get $units (regexFind "[a-zA-Z]*$" .)) 1e-6 | int64 }}
+{{- end }}

@@ -1,0 +1,59 @@
+{{- /* Refuses what cannot work with the objects that are installed, before anything changes. */}}
+{{- $name := include "decklog.name" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $wanted := (include "decklog.record" . | fromJson).settings }}
+{{- $installed := (include "decklog.installed" . | fromJson).settings }}
+{{- range $setting, $refusal := include "decklog.refusals" . | fromJson }}
+{{- if and (hasKey $installed $setting) (ne (get $installed $setting) (get $wanted $setting)) }}
+{{- fail (printf "%s would change from %s to %s. %s" $setting (get $installed $setting) (get $wanted $setting) $refusal) }}
+{{- end }}
+{{- end }}
+
+{{- $set := lookup "apps/v1" "StatefulSet" $namespace $name }}
+{{- if $set }}
+{{- if ne (dig "metadata" "labels" "app.kubernetes.io/name" "" $set) "decklog" }}
+{{- fail (printf "the StatefulSet %s is of another chart: choose another fullnameOverride, or follow docs/helm-move.md" $name) }}
+{{- end }}
+{{- /* No confirmation helps while the StatefulSet exists. */}}
+{{- $claim := (first $set.spec.volumeClaimTemplates).spec }}
+{{- $steps := include "decklog.steps" . | fromYaml }}
+{{- if ne (include "decklog.megabytes" $claim.resources.requests.storage) (include "decklog.megabytes" $wanted.volumeSize) }}
+{{- fail (printf "the StatefulSet has volumes of %s. %s upgrade again" $claim.resources.requests.storage $steps.volumeSize) }}
+{{- end }}
+{{- if ne ($claim.storageClassName | default "_default") $wanted.storageClass }}
+{{- fail (printf "the StatefulSet has another storage class. %s upgrade again" $steps.storageClass) }}
+{{- end }}
+{{- end }}
+
+{{- /* A release may lack the right to see other namespaces. There, the members notice a second writer only at a restore. */}}
+{{- with .Values.backup.to }}
+{{- $writers := list }}
+{{- range $other := (lookup "apps/v1" "StatefulSet" $namespace "").items }}
+{{- range (first $other.spec.template.spec.containers).args }}
+{{- if eq (clean .) (clean (print "--backup-to=" $.Values.backup.to)) }}
+{{- $writers = append $writers $other.metadata.name }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and $writers (not (has $name $writers)) }}
+{{- fail (printf "%s already saves to %s: choose another backup.to, or none. A drill reads that backup with restore.from" (first $writers) .) }}
+{{- end }}
+{{- end }}
+
+{{- $movesByValue := and .Values.takeOver (eq (include "decklog.deployedBy" .) "helm") }}
+{{- $movesByFlag := and (has "--take-over" (.Values.extraArgs | default list)) (include "decklog.seesNamespace" .) }}
+{{- if and (not $installed) (or .Values.takeOver $movesByFlag) }}
+{{- if and .Values.tls.clients (eq $wanted.clientCertificates "optional") (not (hasKey .Values.tls "clientCertificates")) }}
+{{- fail "etcd's data does not tell whether clients needed a certificate: set tls.clientCertificates to true or false, like Bitnami's auth.client.enableAuthentication" }}
+{{- end }}
+{{- end }}
+{{- if and (not $installed) (or $movesByValue $movesByFlag) }}
+{{- range until (int .Values.size) }}
+{{- if not (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name .)) }}
+{{- fail (printf "there is no claim data-%s-%d in %s to take over: use the namespace, the name (fullnameOverride) and the size of etcd's StatefulSet. To start empty, do not take over" $name . $namespace) }}
+{{- end }}
+{{- end }}
+{{- with lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name (int .Values.size)) }}
+{{- fail (printf "the claim %s would be left out, which can cost the quorum: set size to the number of etcd's members. If its member was removed, delete the claim" .metadata.name) }}
+{{- end }}
+{{- end }}

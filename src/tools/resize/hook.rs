@@ -1,0 +1,226 @@
+//! `decklog resize` as the hook of the Helm chart, before an upgrade, a rollback or a sync of Argo CD.
+//!
+//! It refuses a harmful change, and needs a cluster only for a new size or a new login. It has no access to Kubernetes:
+//! variables describe the installed release and the wanted one. The chart's `_record.tpl` writes them, and decides which
+//! settings must stay.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::join_all;
+use serde::Deserialize;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{CHECK_INTERVAL, Error, Resize, passing_reason};
+use crate::config::{Url, UrlError};
+use crate::net::client::EtcdClient;
+use crate::net::tls::{self, TlsArguments};
+use crate::net::{HttpConnection, Target, Tls};
+use crate::state::auth::UserDirectory;
+use crate::tools::terminal;
+use crate::wire::etcdserverpb::AuthStatusRequest;
+
+/// Each check waits for one of this many parts of `--timeout`. In the chart, that outlasts an old address in DNS.
+const PATIENCE_SHARE: u32 = 6;
+/// As for the pod's own probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_PROBE_BYTES: usize = 64 << 10;
+
+#[derive(Args)]
+pub(super) struct HookArguments {
+    #[arg(long, hide = true, env = "DECKLOG_CHART_WANTED", value_parser = record, conflicts_with = "clear")]
+    chart_wanted: Option<ReleaseRecord>,
+    // The chart of 0.3.0 has left none.
+    #[arg(long, hide = true, env = "DECKLOG_CHART_INSTALLED", value_parser = record)]
+    chart_installed: Option<ReleaseRecord>,
+    // The installed --initial-cluster. Argo CD also runs the hook before there is one.
+    #[arg(long, hide = true, env = "DECKLOG_CHART_MEMBERS", value_delimiter = ',', value_parser = probe_url)]
+    chart_members: Vec<String>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+struct ReleaseRecord {
+    settings: BTreeMap<String, String>,
+    /// A digest of the pods' template. It is empty if the release restarts no pod.
+    pods: String,
+    /// The settings that must stay, each with its reason and remedy.
+    #[serde(default)]
+    refusals: BTreeMap<String, String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HookRefusal {
+    #[error("{setting} would change from {from} to {to}. {steps}")]
+    Setting { setting: String, from: String, to: String, steps: String },
+    #[error(
+        "restarting the pods would cost the quorum, because these members are not ready: {0}. Repair them first. If \
+         they need the new settings, upgrade with manualRestarts=true, and delete their pods. Helm's --no-hooks forces \
+         the restarts"
+    )]
+    Quorum(String),
+    #[error(
+        "the store would stay open in spite of auth.enabled, because its users were set up by hand. Run `etcdctl user \
+         add root` with the password in root's Secret, `etcdctl user grant-role root root` and `etcdctl auth enable`, \
+         and try again. Or set auth.enabled=false"
+    )]
+    Open,
+    #[error("cannot tell whether auth.enabled would take effect: {0}. Set it when the cluster answers")]
+    UnknownLogin(String),
+    #[error(
+        "the members must learn the new size, but do not answer: {0}. Repair the cluster at its installed size first. \
+         If the members already have the new size, add Helm's --no-hooks"
+    )]
+    Unreachable(String),
+    #[error(transparent)]
+    Tls(#[from] tls::Error),
+}
+
+/// See the module.
+pub(super) struct ChartHook<'a> {
+    resize: &'a Resize,
+    wanted: &'a ReleaseRecord,
+    installed: ReleaseRecord,
+    /// The URLs of the installed members' probes, by the numbers of their pods.
+    probes: &'a [String],
+    size: usize,
+    patience: Duration,
+}
+
+impl<'a> ChartHook<'a> {
+    /// `None` unless the chart runs the command.
+    pub(super) fn of(resize: &'a Resize) -> Option<Self> {
+        Some(Self {
+            resize,
+            wanted: resize.hook.chart_wanted.as_ref()?,
+            installed: resize.hook.chart_installed.clone().unwrap_or_default(),
+            probes: &resize.hook.chart_members,
+            size: resize.size? as usize,
+            patience: resize.timeout / PATIENCE_SHARE,
+        })
+    }
+
+    pub(super) async fn run(&self) -> Result<String, Error> {
+        self.check_settings()?;
+        if self.probes.is_empty() {
+            return Ok("Nothing is installed yet.\n".to_owned());
+        }
+        let connected = self.connect().await;
+        if !self.wanted.pods.is_empty() && self.wanted.pods != self.installed.pods {
+            self.check_restarts(connected.is_ok()).await?;
+        }
+        let is_resize = self.size != self.probes.len();
+        let needs_login = self.wanted.setting("login") == Some("required");
+        let client = match connected {
+            Ok((_, true)) if needs_login => return Err(HookRefusal::Open.into()),
+            Ok((client, _)) => client,
+            Err(error) if needs_login && self.installed.setting("login") == Some("optional") => {
+                return Err(HookRefusal::UnknownLogin(error.to_string()).into());
+            }
+            Err(error) if is_resize => return Err(HookRefusal::Unreachable(error.to_string()).into()),
+            Err(error) => return Ok(unchanged_size(&error)),
+        };
+        if is_resize {
+            return self.resize.resize(&client, self.resize.timeout).await;
+        }
+        // An interrupted change may have stored another size.
+        Ok(self.resize.resize(&client, self.patience).await.unwrap_or_else(|error| unchanged_size(&error)))
+    }
+
+    fn check_settings(&self) -> Result<(), HookRefusal> {
+        for (setting, steps) in &self.wanted.refusals {
+            if let Some((from, to)) = self.installed.setting(setting).zip(self.wanted.setting(setting))
+                && from != to
+            {
+                let (from, to) = (from.to_owned(), to.to_owned());
+                return Err(HookRefusal::Setting {
+                    setting: setting.clone(),
+                    from,
+                    to,
+                    steps: steps.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Kubernetes restarts the last pod first, and waits for each one, but ignores lower pods that are down. So the first
+    /// restart is the worst. A cluster that is down all the time has no quorum to lose, and the change may repair it.
+    async fn check_restarts(&self, mut has_served: bool) -> Result<(), HookRefusal> {
+        let (tls, deadline) = (TlsArguments::default().load()?, Instant::now() + self.patience);
+        let (others, tolerated) = (self.size - 1, (self.size - 1) / 2);
+        loop {
+            let ready = join_all(self.probes.iter().map(|url| is_ready(url, &tls))).await;
+            has_served |= ready.contains(&true);
+            let down = self.probes.iter().zip(ready).take(others).filter(|(_, is_ready)| !is_ready);
+            let down: Vec<_> = down.map(|(url, _)| url.as_str()).collect();
+            if down.is_empty() || down.len() < tolerated {
+                return Ok(());
+            }
+            if Instant::now() > deadline {
+                return if has_served { Err(HookRefusal::Quorum(down.join(", "))) } else { Ok(()) };
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Also tells whether the store would stay open, because `--initial-root-password-file` has no effect on its users.
+    async fn connect(&self) -> Result<(EtcdClient, bool), Error> {
+        let (client, deadline) = (self.client().await?, Instant::now() + self.patience);
+        loop {
+            match client.call(AuthStatusRequest {}).await {
+                Ok(status) => {
+                    let has_had_users = status.auth_revision > UserDirectory::default().revision();
+                    return Ok((client, !status.enabled && has_had_users));
+                }
+                Err(error) if Instant::now() > deadline => return Err(error.into()),
+                Err(error) => drop(passing_reason(error)?),
+            }
+            client.move_on();
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// The members still have the installed scheme, and a new certificate may not exist yet.
+    async fn client(&self) -> Result<EtcdClient, Error> {
+        let mut connection = self.resize.connection.clone();
+        let access = &mut connection.access;
+        for endpoint in &mut access.endpoints {
+            if let Some((scheme, (_, address))) =
+                self.installed.setting("clientScheme").zip(endpoint.split_once(':'))
+            {
+                *endpoint = format!("{scheme}:{address}");
+            }
+        }
+        if access.endpoints.iter().all(|endpoint| endpoint.starts_with("http:")) {
+            access.tls = TlsArguments::default();
+        }
+        Ok(connection.client(terminal::ask_password).await?)
+    }
+}
+
+impl ReleaseRecord {
+    fn setting(&self, name: &str) -> Option<&str> {
+        self.settings.get(name).map(String::as_str)
+    }
+}
+
+fn unchanged_size(error: &Error) -> String {
+    format!("The size stays, so the change needs no answer from the cluster: {error}.\n")
+}
+
+async fn is_ready(url: &str, tls: &Tls) -> bool {
+    let Some(target) = Target::of(url) else { return false };
+    let probe = async { HttpConnection::open(&target, tls).await?.get("/readyz", MAX_PROBE_BYTES).await };
+    matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(answer)) if answer.status().is_success())
+}
+
+fn record(text: &str) -> Result<ReleaseRecord, serde_json::Error> {
+    serde_json::from_str(text)
+}
+
+/// From `NAME=PEER-URL`. The chart's probes have the next port, which needs no certificate.
+fn probe_url(member: &str) -> Result<String, UrlError> {
+    let peer = Url::parse(member.split_once('=').map_or(member, |(_, url)| url))?;
+    Ok(format!("http://{}:{}", peer.host(), peer.port().saturating_add(1)))
+}

@@ -1,0 +1,29 @@
+# shellcheck shell=bash disable=SC2034,SC2154
+# Certificate and password change, and outlive a rollback and the release.
+
+install
+start_writer
+for host in store-1.store-headless{,".$namespace",".$namespace.svc"} store localhost; do
+  run "kubectl exec store-0 -- etcdctl --endpoints https://$host:2379 get key"
+done
+
+certificate() { on 1 kubectl get secret store-tls --output 'jsonpath={.data.tls\.crt}' | base64 -d; }
+is_served() { # is_served HOST:PORT: whether that port has the certificate of the Secret
+  [[ $(on 1 bash -c "openssl s_client -connect $1 </dev/null 2>/dev/null | openssl x509") == "$(certificate)" ]]
+}
+old=$(certificate) pods=$(of_pods .metadata.uid)
+manual "Root's password" 1 'password=a new: one'
+run "printf 'a new: one' >$writer/password"
+manual Certificates 1
+[[ $(certificate) != "$old" ]] || fail "the certificate is not new"
+for port in store-{0,1,2}.store-headless."$namespace".svc.cluster.local:{2379,2380}; do wait_for 300 is_served "$port"; done
+check 3 "the new certificate and password"
+[[ $(of_pods .metadata.uid) == "$pods" ]] || fail "they have restarted pods"
+
+run 'helm rollback store 1 --wait'
+kill_pods 1
+check 3 "the rollback"
+
+run 'helm uninstall store; kubectl wait --for delete pod/store-{0,1,2} --timeout 5m'
+manual Install 1
+check 3 "uninstall and install"

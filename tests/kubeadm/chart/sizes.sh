@@ -1,0 +1,31 @@
+# shellcheck shell=bash disable=SC2034,SC2154
+# The cluster and its volumes change their size, under a quota. Changes that cannot work remove no member.
+
+run 'kubectl create quota cpu --hard limits.cpu=20'
+install --set resources.limits.cpu=2
+start_writer
+shrink='helm upgrade store $chart --reuse-values --set size=1'
+refused 'start empty' "$shrink,fullnameOverride=other"
+refused --cascade=orphan "$shrink,volume.size=16Gi"
+refused --cascade=orphan "$shrink,volume.size=16Gi,confirm.volumeSize=16Gi"
+refused 'future claims' "$shrink,volume.storageClass=fast"
+refused 'old names' "$shrink,clusterDomain=example"
+refused 'both CAs' "$shrink,tls.existingSecret=mine"
+refused 'another CA' "$shrink,tls.issuerRef.name=internal"
+refused 'Peer TLS' "$shrink,tls.peers=false"
+check 3 "the refusals"
+
+for size in 5 3 1; do
+  manual Scale 1 "size=$size"
+  check "$size" "size $size"
+done
+run 'helm rollback store --wait'
+check 3 "the rollback to size 3"
+run 'helm rollback store --wait'
+check 1 "the rollback to size 1"
+
+pods=$(of_pods .metadata.uid)
+manual Upgrade 2
+refused 'volumeSize would change' 'helm rollback store'
+check 1 "the larger volumes"
+[[ $(of_pods .metadata.uid) == "$pods" ]] || fail "the larger volumes have restarted pods"

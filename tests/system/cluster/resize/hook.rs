@@ -1,0 +1,68 @@
+//! `decklog resize` as the hook of the chart. tests/kubeadm.sh runs it with the chart's own records.
+
+use serde_json::{Value, json};
+
+use super::{expect, named};
+use crate::support::server::{Server, decklog_program};
+
+/// The hook for a change between two records, with the probes of the members at these URLs.
+fn hook(size: u32, [installed, wanted]: [&Value; 2], urls: &[&str]) -> String {
+    let mut words =
+        format!("resize {size} --wait=removals --chart-installed={installed} --chart-wanted={wanted}");
+    for url in urls {
+        let (host, port) = url.rsplit_once(':').expect("a port");
+        let peer_port = port.parse::<u16>().expect("a number") - 1;
+        words += &format!(" --chart-members=m={host}:{peer_port} --endpoints={url}");
+    }
+    words
+}
+
+fn pods(digest: &str) -> Value {
+    json!({"settings": {}, "pods": digest})
+}
+
+#[tokio::test]
+async fn only_settings_with_a_refusal_must_stay() {
+    let installed = json!({"settings": {"name": "a", "free": "1"}, "pods": ""});
+    let wanted = |name| {
+        let refusals = json!({"name": "STEPS", "new": ""});
+        json!({"settings": {"name": name, "free": "2", "new": "3"}, "pods": "", "refusals": refusals})
+    };
+    expect(&hook(3, [&installed, &wanted("b")], &[]), 1, "name would change from a to b. STEPS").await;
+    expect(&hook(3, [&installed, &wanted("a")], &[]), 0, "Nothing is installed yet").await;
+}
+
+#[tokio::test]
+async fn restarts_must_leave_a_quorum_if_there_is_one() {
+    let (server, absent) =
+        (Server::launch(named(decklog_program(), "m0")).await, named(decklog_program(), "m1"));
+    let (up, down) = (server.launch.client_url(), absent.client_url());
+    let (up, down) = (up.as_str(), down.as_str());
+    for (size, digest, urls, code, text) in [
+        (3, "new", &[down, up, up][..], 1, "would cost the quorum"),
+        (3, "new", &[up, down, up, up, up], 1, "would cost the quorum"),
+        (5, "new", &[up, down, up, down, up], 1, "would cost the quorum"),
+        (5, "new", &[up, down, up, up, down], 0, "size"),
+        (3, "new", &[up, up, down], 0, "size"),
+        (3, "old", &[up, down, up], 0, "size"),
+        (3, "", &[up, down, up], 0, "size"),
+        (3, "new", &[down, down, down], 0, "The size stays"),
+        (1, "old", &[down, down, down], 1, "must learn the new size"),
+    ] {
+        let words = hook(size, [&pods("old"), &pods(digest)], urls);
+        expect(&format!("{words} --timeout=3s --command-timeout=500ms"), code, text).await;
+    }
+}
+
+#[tokio::test]
+async fn a_login_that_would_not_take_effect_is_refused() {
+    let server = Server::launch(named(decklog_program(), "m0")).await;
+    let url = server.launch.client_url();
+    let record = |login| json!({"settings": {"login": login}, "pods": login});
+    let words = hook(1, [&record("optional"), &record("required")], &[&url]);
+    expect(&words, 0, "Voters: m0").await;
+    expect(&format!("ctl --endpoints={url} role add app"), 0, "created").await;
+    expect(&words, 1, "would stay open").await;
+    let _stopped = server.kill();
+    expect(&format!("{words} --timeout=1s --command-timeout=200ms"), 1, "cannot tell").await;
+}
