@@ -24,6 +24,7 @@ pub fn run(config: Config) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
+            logging::claim_last_lines();
             // The reason for the exit is printed on stderr in any case.
             if log_is_elsewhere {
                 tracing::error!(%error, "decklog cannot continue");

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -32,6 +33,10 @@ const STDERR: &str = "stderr";
 
 /// The queues, by their names in `--log-outputs`. All servers in one process share the outputs of the first.
 static OUTPUTS: OnceLock<BTreeMap<String, Arc<LineQueue>>> = OnceLock::new();
+
+/// The thread that ends the process, once there is one. Held while a line is queued, so that all outputs have the same
+/// order.
+static LAST_THREAD: Mutex<Option<ThreadId>> = Mutex::new(None);
 
 /// Why logging cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +89,7 @@ fn start(config: &LogConfig, rotation: Option<RotationConfig>) -> Result<(), Err
         "error" | "dpanic" | "panic" | "fatal" => LevelFilter::ERROR,
         _ => LevelFilter::INFO,
     };
-    let logger = Logger { format, outputs: OUTPUTS.get_or_init(|| outputs), order: Mutex::new(()) };
+    let logger = Logger { format, outputs: OUTPUTS.get_or_init(|| outputs) };
     let subscriber = tracing_subscriber::registry().with(level).with(logger);
     if let Err(error) = tracing::subscriber::set_global_default(subscriber) {
         tracing::debug!(%error, "this process already has a logger");
@@ -100,8 +105,15 @@ pub fn finish() {
     }
 }
 
-/// Prints on stderr why the process ends, after all log lines. Also works when logging has not started.
+/// Drops all further lines of other threads. These run until the process ends, and would bury its cause under the
+/// consequences.
+pub(crate) fn claim_last_lines() {
+    *LAST_THREAD.lock() = Some(thread::current().id());
+}
+
+/// Prints on stderr why the process ends, as the last line. Also works when logging has not started.
 pub fn print_exit_reason(text: &str) {
+    claim_last_lines();
     let line = line::escape(text) + "\n";
     let origin = Origin { level: Level::ERROR, module: module_path!(), line: line!() };
     if let Some(stderr) = OUTPUTS.get().and_then(|outputs| outputs.get(STDERR)) {
@@ -136,8 +148,6 @@ fn open(name: &str, rotation: Option<RotationConfig>) -> Result<LogOutput, Error
 struct Logger {
     format: LineFormat,
     outputs: &'static BTreeMap<String, Arc<LineQueue>>,
-    /// Held while a line is queued, so that all outputs have the same order.
-    order: Mutex<()>,
 }
 
 impl<S: Subscriber> Layer<S> for Logger {
@@ -146,7 +156,10 @@ impl<S: Subscriber> Layer<S> for Logger {
         let line = metadata.line().unwrap_or(0);
         let origin = Origin { level: *metadata.level(), module: metadata.target(), line };
         let line = self.format.event(origin, event);
-        let _one_at_a_time = self.order.lock();
+        let last_thread = LAST_THREAD.lock();
+        if last_thread.is_some_and(|last| last != thread::current().id()) {
+            return;
+        }
         for output in self.outputs.values() {
             output.push(origin, &line);
         }
