@@ -23,6 +23,7 @@ mod stop;
 mod thread_runtime;
 mod tuning;
 pub mod turn;
+mod vote_recorder;
 
 use std::io;
 use std::sync::Arc;

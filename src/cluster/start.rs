@@ -20,7 +20,7 @@ pub(crate) use history::Force;
 pub(crate) use inputs::{
     AsideFolder, BackupContent, DataState, Directory, DiskRoom, FirstStart, OwnMember, StartFlags, StartRound,
 };
-pub(crate) use notes::{LastWrite, StartNotes};
+pub(crate) use notes::{Damage, DamagedPart, LastWrite, StartNotes};
 pub(crate) use report::{ClusterView, FoundingPlan, ListedMember, MemberReport, PeerAnswer};
 pub(crate) use reporter::{Reporter, stored_view};
 pub(crate) use status::{StartStatus, WaitLog, unix_millis};

@@ -35,6 +35,7 @@ pub use event_loop::{Committed, Loop, LoopOptions, LoopParts, Stopper, Transport
 pub use handle::{Handle, SubmittedCommand};
 pub(crate) use log::check_fit;
 pub use log::{BEGINNING, FinishedLogRead, LogRead, LogTimers, RaftLog};
+pub(crate) use message::is_vote;
 pub use message::{BadMessage, from_wire, to_wire};
 pub use node::{CommittedEntry, Error, KeptLogLimit, Network, Node, NodeOptions, Step};
 pub use progress::Progress;

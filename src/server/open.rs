@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::Error;
 use super::bootstrap::to_initial_member;
-use super::repair_store::repair_store;
+use super::repair_store::{fetch_store, set_store_aside};
 use crate::api::front::dispatch::{HttpScope, ListenerServices};
 use crate::api::front::listener::{Security, ServiceListener};
 use crate::base::ids::{LogIndex, LogPosition, MemberId};
@@ -196,6 +196,16 @@ impl OpenedLog {
         }
     }
 
+    /// The same, but the loss of a store that no other member can replace is `LostAlone`.
+    pub async fn open_replaceable_store(&mut self) -> Result<OpenedStore, Error> {
+        match self.open_store_when_unlocked().await {
+            Err(lost) if lost.is_lost_store() && self.others()?.is_empty() => {
+                Err(Error::LostAlone(Box::new(lost)))
+            }
+            opened => opened,
+        }
+    }
+
     /// The other members, as far as the directory and the log know them.
     ///
     /// # Errors
@@ -244,13 +254,10 @@ pub async fn open(
     tls: &Tls,
 ) -> Result<(OpenedLog, OpenedStore), Error> {
     let mut log = OpenedLog::open(config, first)?;
-    let opened = match log.open_store_when_unlocked().await {
+    let opened = match log.open_replaceable_store().await {
         Err(lost) if lost.is_lost_store() => {
-            let others = log.others()?;
-            if others.is_empty() {
-                return Err(Error::LostAlone(Box::new(lost)));
-            }
-            repair_store(&mut log, &others, tls, &lost).await?;
+            set_store_aside(&log, &lost.to_string(), lost.store_is_empty())?;
+            fetch_store(&mut log, tls).await?;
             log.open_store_when_unlocked().await?
         }
         opened => opened?,

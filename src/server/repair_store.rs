@@ -21,19 +21,22 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// The id and the peer URLs of another member.
 type Other = (MemberId, Vec<String>);
 
-/// Moves the rest of the store aside, and installs a snapshot of another member. Retries until a member provides one.
+/// Moves the rest of the store aside, unless it is empty.
+///
+/// # Errors
+/// `DataDir`.
+pub fn set_store_aside(log: &OpenedLog, lost: &str, is_empty: bool) -> Result<(), Error> {
+    let aside = if is_empty { None } else { log.data_dir.set_store_aside()? };
+    let kept = aside.map_or_else(|| "nothing was left".to_owned(), |path| path.display().to_string());
+    tracing::error!(lost, kept, "the store is lost; fetching a snapshot from another member");
+    Ok(())
+}
+
+/// Installs a snapshot of another member. Retries until a member provides one.
 ///
 /// # Errors
 /// `Removed`; errors of the disk; a log that contradicts the snapshot.
-pub async fn repair_store(
-    log: &mut OpenedLog,
-    others: &[InitialMember],
-    tls: &Tls,
-    lost: &Error,
-) -> Result<(), Error> {
-    let aside = if lost.store_is_empty() { None } else { log.data_dir.set_store_aside()? };
-    let kept = aside.map_or_else(|| "nothing was left".to_owned(), |path| path.display().to_string());
-    tracing::error!(%lost, kept, "the store is lost; fetching a snapshot from another member");
+pub async fn fetch_store(log: &mut OpenedLog, tls: &Tls) -> Result<(), Error> {
     let Some(NeededSnapshot { at_least, confirmed }) = consensus::needed_snapshot(&log.content) else {
         return Ok(());
     };
@@ -41,7 +44,7 @@ pub async fn repair_store(
     let (cluster, member) = (log.data_dir.cluster(), log.data_dir.member());
     let wanted =
         SnapshotFetch { cluster, member, incarnation: log.data_dir.incarnation(), at_least, confirmed };
-    let others: Vec<Other> = others.iter().map(to_other).collect();
+    let others: Vec<Other> = log.others()?.iter().map(to_other).collect();
     let (mut logged, mut pause) = (String::new(), FIRST_PAUSE);
     loop {
         match ask_all(&wanted, &others, &importer, tls).await? {

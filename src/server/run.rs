@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::config::Config;
-use crate::server::{self, process};
+use crate::server::{self, process, startup};
 use crate::telemetry::logging;
 
 /// Enough for the runtime to deliver a signal that has arrived.
@@ -45,14 +45,14 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
     }
     let notify_socket = config.notify_socket.clone();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let early_stop = EarlyStop::begin()?;
-    runtime.block_on(async {
+    let mut early_stop = Some(EarlyStop::begin()?);
+    let ended = runtime.block_on(async {
         let mut signals = process::StopSignals::listen()?;
         let mut running = match server::start(config.clone(), max_open_files).await {
             Err(server::Error::Removed(_)) if server::note_removal(&config)? => return wait_for_a_cluster(),
             started => started?,
         };
-        drop(early_stop);
+        early_stop = None;
         tracing::info!(addresses = ?running.addresses(), "ready to serve client requests");
         process::notify_ready(notify_socket.as_deref());
         let removed = running.removed();
@@ -63,12 +63,18 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
             }
             () = removed => {
                 match config.member.auto {
- None => tracing::error!("this member has been removed from the cluster; stopping"),
- Some(_) => tracing::error!("this member has been removed from the cluster, or another history has its place; stopping"),
-}
+                    None => tracing::error!("this member has been removed from the cluster; stopping"),
+                    Some(_) => tracing::error!(
+                        "this member has been removed from the cluster, or another history has its place; stopping"
+                    ),
+                }
                 true
             }
-            failed = running.failed() => return Err(failed.into()),
+            failed = running.failed() => {
+                // A new start may follow, which must not swallow a stop signal.
+                early_stop = config.member.auto.as_ref().and_then(|_| EarlyStop::begin().ok());
+                return Err(failed.into());
+            }
         };
         running.stop().await?;
         if is_removed && server::note_removal(&config)? {
@@ -79,12 +85,22 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
         }
         tracing::info!("stopped");
         Ok(())
-    })
+    });
+    // No task writes the notes after this.
+    drop(runtime);
+    let error = ended.as_ref().err().and_then(|error| error.downcast_ref::<server::Error>());
+    let may_heal = error.is_some_and(|error| startup::note_damage(&config, error));
+    let is_stopping = early_stop.is_none();
+    if may_heal && !is_stopping { start_again() } else { ended }
 }
 
 /// With `--initial-cluster-state=auto`, a removed member does not exit.
 fn wait_for_a_cluster() -> Result<(), Box<dyn std::error::Error>> {
     tracing::info!("this member must not serve; starting again, to wait until a cluster wants it");
+    start_again()
+}
+
+fn start_again() -> Result<(), Box<dyn std::error::Error>> {
     logging::finish();
     Err(format!("cannot start again: {}", process::start_again()).into())
 }

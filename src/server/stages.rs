@@ -5,12 +5,12 @@ mod missing_members;
 mod readiness;
 mod root_user;
 mod services;
+mod threads;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -28,6 +28,7 @@ use super::stop::{FrontEnd, RunningServer, StageEnd};
 use super::tuning::{
     budget, connection_options, hub_options, loop_options, persist_metrics, persist_options,
 };
+use super::vote_recorder::VoteRecorder;
 use crate::api::front::connection_limits::ConnectionLimits;
 use crate::api::front::dispatch::Observers;
 use crate::api::front::in_flight::InFlight;
@@ -56,6 +57,7 @@ use crate::storage::Store;
 use crate::storage::datadir::DataDir;
 use crate::telemetry::metrics::Metrics;
 use missing_members::MissingMembers;
+use threads::StageThreads;
 
 pub(super) use root_user::check_root_password_file;
 
@@ -114,8 +116,7 @@ pub(super) fn start(
 ) -> Result<Stages, Error> {
     let OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed } =
         opened;
-    let (reader, applied) = (state.keyspace.reader(), store.applied());
-    let tables = state.tables.clone();
+    let (reader, applied, tables) = (state.keyspace.reader(), store.applied(), state.tables.clone());
     let replayed_through = LogIndex(raft::Storage::last_index(node.log()).expect("the log is in memory"));
     let (peer_thread, peers, raft_thread, parts) =
         consensus(config, node, (&data_dir, removed, &tables), (&metrics, &server_tls.peers), startup)?;
@@ -147,11 +148,12 @@ pub(super) fn start(
     let apply = ApplyThread::new(apply, committed);
     let raft_thread = raft_thread.with_direct_apply(apply.direct_apply());
     let (options, rounds, (ends, ended)) = (persist_options(config), mailbox.clone(), mpsc::channel(4));
+    let stages = StageThreads { ends, is_auto: startup.status.is_auto() };
     let threads = vec![
-        stage("consensus", &ends, raft_thread, |consensus| consensus.run().map_err(text))?,
-        stage("apply", &ends, apply, |apply| apply.run().map_err(text))?,
-        stage("watch", &ends, hub, |hub| hub.run().map_err(text))?,
-        stage("store", &ends, persist, move |persist| persist.run(&rounds, &options).map_err(text))?,
+        stages.start("consensus", raft_thread, |consensus| consensus.run())?,
+        stages.start("apply", apply, |apply| apply.run())?,
+        stages.start("watch", hub, |hub| hub.run())?,
+        stages.start("store", persist, move |persist| persist.run(&rounds, &options))?,
     ];
     Ok(Stages {
         data_dir,
@@ -211,33 +213,16 @@ fn consensus(
     }
     let found = membership_of(data_dir.found());
     let seconds = metrics.request_seconds.clone();
+    let record_votes = || VoteRecorder::start(data_dir.vote_file(), config.raft.heartbeat);
+    let recorder = startup.status.is_auto().then(record_votes).transpose()?;
     let (consensus_loop, parts) = Loop::new(node, loop_options(config), seconds, |consensus| {
-        Box::new(peers.outbound(consensus, found))
+        let outbound = Box::new(peers.outbound(consensus, found));
+        match recorder {
+            Some(recorder) => recorder.before(outbound),
+            None => outbound,
+        }
     });
     Ok((peer_thread, peers, ConsensusThread::new(consensus_loop)?, parts))
-}
-
-fn text(error: impl std::error::Error) -> String {
-    error.to_string()
-}
-
-/// Starts the thread of a stage, which reports its result at the end. The stage itself is dropped after the report.
-/// Stages that then fail on its closed channels report later, so the first report names the cause.
-fn stage<S: Send + 'static>(
-    name: &'static str,
-    ends: &mpsc::Sender<StageEnd>,
-    mut stage: S,
-    run: impl FnOnce(&mut S) -> Result<(), String> + Send + 'static,
-) -> Result<JoinHandle<()>, Error> {
-    let ends = ends.clone();
-    let body = move || {
-        // The program ends at a panic, but the host of an embedded member continues.
-        let result = catch_unwind(AssertUnwindSafe(|| run(&mut stage)));
-        let result = result.unwrap_or_else(|_printed| Err("it panicked".to_owned()));
-        // The receiver is gone when the process ends.
-        drop(ends.try_send(StageEnd { stage: name, result }));
-    };
-    Ok(Builder::new().name(name.to_owned()).spawn(body)?)
 }
 
 impl Stages {

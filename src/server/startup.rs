@@ -2,9 +2,11 @@
 //! `watch` continues with the same decision while the member runs.
 
 mod backup;
+mod damage;
 mod directory;
 mod flags;
 mod membership;
+mod notes_file;
 mod probes;
 mod watch;
 
@@ -13,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 
-use super::open::{self, OpenedDataDir, ServerTls};
+use super::open::{self, OpenedDataDir, OpenedLog, OpenedStore, ServerTls};
 use super::{Error, bootstrap, certificates, convert, new_cluster};
 use crate::cluster::start::{
     self, Decider, Directory, DiskRoom, Force, NextStep, OwnMember, PeerAnswer, Questions, StartNotes,
@@ -24,6 +26,8 @@ use crate::net::Tls;
 use crate::storage::datadir::{MemberIdentity, VacantDirectory};
 use crate::telemetry::metrics::Metrics;
 use backup::BackupReader;
+use damage::FoundDamage;
+pub(super) use damage::note_damage;
 pub use directory::note_removal;
 pub(super) use directory::note_restore;
 pub(super) use probes::EarlyAnswers;
@@ -34,6 +38,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// The advice after a lost majority waits this long for the backup, and reads it again after the other time.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKUP_END_AGE: Duration = Duration::from_secs(30);
+/// A damaged member that waits opens its data again after this time, because a disk may return or be mounted late.
+const DAMAGE_AGE: Duration = Duration::from_secs(10);
 
 /// See the module.
 pub(super) struct Startup {
@@ -48,6 +54,7 @@ pub(super) struct Startup {
     lock: Option<VacantDirectory>,
     /// The result of the step `Examine`. It counts while the lock does.
     examined: Option<OwnMember>,
+    damage: Option<FoundDamage>,
     backup: BackupReader,
     backup_end: Option<(i64, Instant)>,
     log: WaitLog,
@@ -56,6 +63,8 @@ pub(super) struct Startup {
 /// The last step before a member serves.
 enum Opening {
     AsItIs,
+    /// With the time at which the log was last written before.
+    Opened(Box<(OpenedLog, OpenedStore)>, u64),
     New(MemberIdentity),
     Forced(Force),
 }
@@ -73,6 +82,7 @@ impl Startup {
             stored: None,
             lock: None,
             examined: None,
+            damage: None,
             backup_end: None,
             log: WaitLog::default(),
         }
@@ -95,10 +105,14 @@ impl Startup {
             decided = self.until_decided() => decided?,
             () = certificates::run(tls.clone(), metrics.clone()) => unreachable!("it runs until it is dropped"),
         };
-        (self.lock, self.examined) = (None, None);
+        (self.lock, self.examined, self.damage) = (None, None, None);
         self.status.end_wait();
-        let written_at = directory::log_written_at(config);
+        let written_at = match opening {
+            Opening::Opened(_, time) => time,
+            _ => directory::log_written_at(config),
+        };
         let (log, store) = match opening {
+            Opening::Opened(opened, _) => *opened,
             Opening::AsItIs => open::open(config, None, &self.tls).await?,
             Opening::Forced(force) => self.force(force).await?,
             Opening::New(first) => {
@@ -112,6 +126,7 @@ impl Startup {
         self.decider.begin_to_run(stored_view(log.data_dir.identity(), log.data_dir.known()));
         if self.status.is_auto() {
             self.decider.notes.own.note_last_write(directory::last_write(&log, &store, written_at));
+            self.begin_vote_file(&log.data_dir).await;
         }
         self.status.publish(self.decider.report());
         log.begin(config, store, metrics)
@@ -130,6 +145,12 @@ impl Startup {
                 self.status.publish(self.decider.report());
             }
             match step {
+                NextStep::Serve if self.status.is_auto() && matches!(directory, Directory::Member(_)) => {
+                    if let Some(opening) = self.open_if_intact().await? {
+                        return Ok(opening);
+                    }
+                }
+                NextStep::RepairStore { cause, room } => self.repair_store(&cause, room).await?,
                 NextStep::Serve => return Ok(Opening::AsItIs),
                 NextStep::Refuse(reason) => return Err(Error::Stage { stage: "the start", reason }),
                 NextStep::Wait(reason) => self.wait(&reason).await,
@@ -182,6 +203,7 @@ impl Startup {
             directory,
             notes: notes.as_ref(),
             room,
+            damage: self.damage.as_ref().map(|found| &found.damage),
             answers: answers.as_deref(),
             backup: backup.as_ref(),
             backup_end,
@@ -204,6 +226,7 @@ impl Startup {
         self.status.wait_because(reason);
         let unchanged = self.log.note(reason);
         tokio::time::sleep((unchanged / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        self.damage.take_if(|found| found.at.elapsed() > DAMAGE_AGE);
     }
 
     /// A backup that is down must not keep a survivor from continuing.

@@ -43,7 +43,7 @@ pub struct FrontEnd {
 #[derive(Debug)]
 pub struct StageEnd {
     pub(super) stage: &'static str,
-    pub(super) result: Result<(), String>,
+    pub(super) result: Result<(), Error>,
 }
 
 impl StageEnd {
@@ -52,8 +52,7 @@ impl StageEnd {
         let Some(Self { stage, result }) = end else {
             return Error::Stage { stage: "every stage", reason: "they ended unexpectedly".to_owned() };
         };
-        let reason = result.err().unwrap_or_else(|| "it ended unexpectedly".to_owned());
-        Error::Stage { stage, reason }
+        result.err().unwrap_or_else(|| Error::Stage { stage, reason: "it ended unexpectedly".to_owned() })
     }
 }
 

@@ -7,10 +7,12 @@ mod exported;
 mod known;
 mod layout;
 mod location;
+mod lost_stores;
 mod nearby;
 mod ownership;
 mod restoring;
 mod vacancy;
+mod votes;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -38,6 +40,7 @@ pub(crate) use restoring::RestoreMark;
 pub(crate) use vacancy::{
     VacantDirectory, aside_folders, lacks_log, read_notes, room_for_member, write_notes,
 };
+pub(crate) use votes::VoteFile;
 
 /// The format of a new directory. Data that needs release N (`src/base/version.rs`) raises it by N.
 const FORMAT: u32 = 5;
@@ -285,23 +288,6 @@ impl DataDir {
 
     pub fn root(&self) -> &Path {
         &self.places.root
-    }
-
-    /// Renames what is left of a store, and returns its new path. `None` without a store.
-    ///
-    /// # Errors
-    /// `Io`.
-    pub fn set_store_aside(&self) -> Result<Option<PathBuf>, Error> {
-        let store = self.store();
-        if !store.exists() {
-            return Ok(None);
-        }
-        let home = &self.places.home;
-        let free = (1..u64::MAX).map(|number| home.join(format!("store.lost-{number}")));
-        let aside = free.into_iter().find(|path| !path.exists()).expect("some number is free");
-        let renamed = fs::rename(&store, &aside).and_then(|()| File::open(home)?.sync_all());
-        renamed.map_err(|source| Error::Io { path: aside.display().to_string(), source })?;
-        Ok(Some(aside))
     }
 
     /// The directory of the raft log.

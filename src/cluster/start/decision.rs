@@ -4,10 +4,11 @@
 //! | the directory holds | the rules |
 //! | --- | --- |
 //! | no member, or a removed one | `applicant` chooses the cluster, and then `founding` or `joining` applies |
-//! | a member | `member` has their order: `rivals` with their `claims`, `placement`, `survivor`. `majority` explains a missing leader |
+//! | a member | `member` has their order: `rivals` with their `claims`, `placement`, `damage`, `survivor`. `majority` explains a missing leader |
 
 mod applicant;
 mod claims;
+mod damage;
 mod founding;
 mod joining;
 mod majority;
@@ -21,7 +22,7 @@ use std::time::Duration;
 
 use super::history::Force;
 use super::inputs::{DataState, Directory, FirstStart, OwnMember, StartFlags, StartRound};
-use super::notes::{MemberRecord, StartNotes, UnfinishedStep};
+use super::notes::{Damage, DamagedPart, MemberRecord, StartNotes, UnfinishedStep};
 use super::report::{ClusterView, FoundingPlan, Holding, MemberReport, Standing};
 use crate::cluster::peers::keep_callers;
 
@@ -67,6 +68,11 @@ pub(crate) enum NextStep {
     Enter(Box<ClusterView>),
     /// Drop all other members, and serve.
     Force(Force),
+    /// Move the store aside, and fetch another one. Old stores may be deleted to get `room` bytes, if that is set.
+    RepairStore {
+        cause: String,
+        room: Option<u64>,
+    },
     /// Move the member's data into a folder. `covered_by` is the history that has all its writes.
     SetAside {
         covered_by: Option<u64>,
@@ -111,6 +117,8 @@ pub(crate) struct Decider {
     pub notes: StartNotes,
     /// The member in the directory, with its notes in the view.
     own: Option<OwnMember>,
+    /// See `StartRound::damage`.
+    found_damage: Option<Damage>,
     memory: Memory,
     /// Lines for the log, which the caller takes.
     pub remarks: Vec<String>,
@@ -130,6 +138,8 @@ struct Memory {
     rounds_down: u64,
     /// The members that this one had removed before it asked.
     removed: Vec<u64>,
+    /// See `witnessed_vote`.
+    witnessed_vote: u64,
     /// See `trusted`.
     trusted: BTreeSet<u64>,
 }
@@ -138,7 +148,7 @@ impl Decider {
     /// `process` is random.
     pub fn new(flags: StartFlags, process: u64) -> Self {
         let (notes, memory, remarks) = Default::default();
-        Self { flags, process, notes, own: None, memory, remarks }
+        Self { flags, process, notes, own: None, found_damage: None, memory, remarks }
     }
 
     pub fn decide(&mut self, round: &StartRound<'_>) -> NextStep {
@@ -164,7 +174,7 @@ impl Decider {
             (Directory::Restoring, None) if is_own_restore => NextStep::DiscardRestore,
             _ => match (self.member().cloned(), &self.flags.contradiction) {
                 (None, Some(contradiction)) => NextStep::Refuse(contradiction.clone()),
-                // Opening the directory names the missing log.
+                // Opening the directory finds the damage.
                 (Some(_), _) if lacks_log && !self.flags.forces => NextStep::Serve,
                 _ if !has_answers => NextStep::Ask(self.questions()),
                 (Some(own), _) => self.as_member(&own, round),
@@ -176,6 +186,7 @@ impl Decider {
     /// Notes that the member in the directory has been opened. No flag forces it from here on.
     pub fn begin_to_run(&mut self, view: ClusterView) {
         (self.flags.forces, self.flags.code, self.memory.is_misplaced) = (false, None, false);
+        (self.found_damage, self.notes.own.has_resigned) = (None, false);
         self.hold(Some(OwnMember { view, state: DataState::Running }));
     }
 
@@ -192,6 +203,7 @@ impl Decider {
         };
         let standing = match (self.member(), &self.notes.own.yielded_to) {
             (None, _) => Standing::default(),
+            _ if self.damage().is_some_and(|it| it.part == DamagedPart::Log) => Standing::WithoutData,
             (Some(own), _) if own.state != DataState::Closed && !own.view.has_data() => Standing::WithoutData,
             (_, Some(rival)) => Standing::Yielded(rival.clone()),
             _ if self.memory.is_misplaced => Standing::Misplaced,
@@ -253,6 +265,9 @@ impl Decider {
             Directory::Member(own) => Some((**own).clone()),
             _ => None,
         });
+        self.found_damage = round.damage.cloned();
+        // Without `auto`, the operator vouches for the data.
+        self.notes.own.damage.take_if(|_| self.flags.fixed.is_some());
         let is_copy = !self.notes.urls.is_empty() && self.notes.urls != self.flags.urls;
         if self.member().is_none() && self.flags.fixed.is_none() {
             if self.notes.id == 0 || is_copy {

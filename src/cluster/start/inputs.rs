@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::notes::StartNotes;
+use super::notes::{Damage, StartNotes};
 use super::report::{ClusterView, ListedMember, PeerAnswer};
 
 /// The flags that the decision depends on.
@@ -105,6 +105,8 @@ pub(crate) struct StartRound<'a> {
     pub directory: &'a Directory,
     pub notes: Option<&'a StartNotes>,
     pub room: &'a DiskRoom,
+    /// Why the last step `Serve` could not open the member.
+    pub damage: Option<&'a Damage>,
     /// Only after the step `Ask`.
     pub answers: Option<&'a [PeerAnswer]>,
     /// `None` if it has not been read lately.

@@ -22,6 +22,9 @@ pub(crate) struct StartNotes {
     pub founded: Option<FoundingPlan>,
     #[serde(default)]
     pub own: MemberRecord,
+    /// When the recent repairs of this directory began.
+    #[serde(default)]
+    pub repairs: Vec<u64>,
 }
 
 /// The notes about one member. They count only while the directory holds it.
@@ -43,6 +46,25 @@ pub(crate) struct MemberRecord {
     /// `--force-new-cluster` was refused, so it must not act at a later start that meets only silence.
     pub was_refused: bool,
     pub unfinished: Option<UnfinishedStep>,
+    /// Damage that opening the data may not show.
+    pub damage: Option<Damage>,
+    /// It has asked for its own removal, because of damage.
+    pub has_resigned: bool,
+}
+
+/// A part of a member's data is damaged, unreadable or outdated.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Damage {
+    pub part: DamagedPart,
+    pub cause: String,
+}
+
+/// The worst comes last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum DamagedPart {
+    Store,
+    Notes,
+    Log,
 }
 
 /// Upper bounds for the last write of a client in the log.

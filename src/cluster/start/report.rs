@@ -93,6 +93,8 @@ pub(crate) struct ClusterView {
     pub incarnation: u64,
     /// The ids in `begun`, each with its incarnation.
     pub met: Vec<(u64, u64)>,
+    /// The members whose votes it has seen since its start, each with the last such term.
+    pub votes: Vec<(u64, u64)>,
     /// Its whole log was read, and has no other voter. So the view is current without a leader.
     pub is_alone: bool,
     pub revision: i64,

@@ -51,6 +51,7 @@ impl Reporter {
             leader: if is_confirmed { Leadership::Confirmed(leader.0) } else { Leadership::Absent },
             takes_learner: members.learners().len() < self.max_learners,
             last_entry: self.consensus.progress().last_entry(),
+            votes: self.consensus.progress().witnessed_votes(),
             revision: self.reader.revision().0,
             bytes: self.reader.sizes().in_use,
             ..stored.with_members(&members)

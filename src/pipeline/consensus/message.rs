@@ -57,6 +57,12 @@ fn continues(before: &Message, message: &Message) -> bool {
         && bytes(before) + bytes(message) <= MAX_MESSAGE_BYTES
 }
 
+/// Whether the sender has voted in the term of this message, for itself or for the receiver.
+pub(crate) fn is_vote(message: &Message) -> bool {
+    let kind = message.get_msg_type();
+    kind == MessageType::MsgRequestVote || (kind == MessageType::MsgRequestVoteResponse && !message.reject)
+}
+
 /// Converts a message for the wire.
 pub fn to_wire(mut message: Message) -> pb::RaftMessage {
     let entries = message.take_entries().into_iter().map(entry_to_wire).collect();

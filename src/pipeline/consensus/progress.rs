@@ -1,6 +1,7 @@
 //! The progress that the stages publish for each other and for the status. Owns these numbers, and the readers that
 //! wait for an entry to be applied.
 
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -68,6 +69,8 @@ pub struct Progress {
     pub(super) lags: Mutex<Vec<(MemberId, u64)>>,
     /// The end of the log when this member last had no leader. Behind a lock, which is taken only in that state.
     pub(super) end_without_leader: Mutex<LogPosition>,
+    /// See `witnessed_votes`. Behind a lock, which is taken once per vote and once per report.
+    pub(super) votes: Mutex<BTreeMap<u64, u64>>,
     /// The applied membership.
     members: OnceLock<Members>,
 }
@@ -112,6 +115,11 @@ impl Progress {
     pub(crate) fn last_entry(&self) -> (u64, u64) {
         let [end, applied] = [*self.end_without_leader.lock(), self.applied()];
         (end.term.0, end.index.0).max((applied.term.0, applied.index.0))
+    }
+
+    /// The members whose votes have arrived since the start, each with the last such term.
+    pub(crate) fn witnessed_votes(&self) -> Vec<(u64, u64)> {
+        self.votes.lock().clone().into_iter().collect()
     }
 
     /// See `Membership::mixed`.

@@ -4,6 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use tokio::task::spawn_blocking;
 
+use super::notes_file::{read_notes, read_notes_of, write_notes};
 use super::{Startup, new_id};
 use crate::backup::TimelineEnd;
 use crate::cluster::start::{
@@ -20,20 +21,24 @@ use crate::storage::datadir::{self, Exchange, KnownMembers, Places, Program, Res
 impl Startup {
     pub(super) fn read_directory(&mut self) -> Result<(Directory, DiskRoom), Error> {
         if self.lock.take_if(|lock| !lock.is_in_place()).is_some() {
-            self.examined = None;
+            (self.examined, self.damage) = (None, None);
         }
         let mut directory = content(&self.config);
+        match &mut directory {
+            // The damage includes a missing log.
+            Directory::Member(own) if self.damage.is_some() => own.state = DataState::Closed,
+            _ => self.damage = None,
+        }
         if let (Directory::Member(own), Some(examined)) = (&mut directory, &self.examined)
             && (own.view.own, own.state) == (examined.view.own, DataState::Closed)
         {
             **own = examined.clone();
         }
-        let has_notes = match directory {
-            Directory::Member(_) => true,
-            Directory::Empty | Directory::Restoring => self.status.is_auto(),
-            _ => false,
+        self.stored = match &directory {
+            Directory::Member(own) => read_notes_of(&self.config, &own.view)?,
+            Directory::Empty | Directory::Restoring if self.status.is_auto() => read_notes(&self.config)?,
+            _ => None,
         };
-        self.stored = if has_notes { read_notes(&self.config)? } else { None };
         let room =
             if matches!(directory, Directory::Empty) { room(&self.config) } else { DiskRoom::default() };
         Ok((directory, room))
@@ -50,7 +55,7 @@ impl Startup {
             return Ok(());
         }
         match (self.store_notes().await, step) {
-            (Err(error), NextStep::Serve) => {
+            (Err(error), NextStep::Serve | NextStep::RepairStore { .. }) => {
                 tracing::warn!(%error, "cannot save the notes of the start");
                 Ok(())
             }
@@ -152,7 +157,7 @@ fn content(config: &Config) -> Directory {
     }
 }
 
-fn closed_view(config: &Config) -> Result<ClusterView, Error> {
+pub(super) fn closed_view(config: &Config) -> Result<ClusterView, Error> {
     let known = KnownMembers::of(&Places::of(&config.data_dir, None).home)?;
     Ok(stored_view(&datadir::identity(&config.data_dir)?, &known))
 }
@@ -197,16 +202,4 @@ pub(super) fn room(config: &Config) -> DiskRoom {
     let aside = datadir::aside_folders(&config.data_dir).into_iter();
     let aside = aside.map(|(member, covered_by)| AsideFolder { member, covered_by }).collect();
     DiskRoom { bytes: datadir::room_for_member(&config.data_dir), aside }
-}
-
-/// Damaged notes count as lost ones, which the rules allow for.
-fn read_notes(config: &Config) -> Result<Option<StartNotes>, Error> {
-    let Some(text) = datadir::read_notes(&config.data_dir)? else { return Ok(None) };
-    let notes = serde_json::from_slice(&text);
-    Ok(notes.inspect_err(|error| tracing::warn!(%error, "ignoring the damaged file member/auto.json")).ok())
-}
-
-fn write_notes(config: &Config, notes: &StartNotes) -> Result<(), Error> {
-    let text = serde_json::to_string(notes).expect("the notes have only texts and numbers");
-    Ok(datadir::write_notes(&config.data_dir, &text)?)
 }

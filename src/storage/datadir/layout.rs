@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::{Error, IDENTITY, LOCK, LOG, STORE, io_error, known, replace_file};
+use super::{Error, IDENTITY, LOCK, LOG, STORE, io_error, known, lost_stores, replace_file, votes};
 use crate::storage::check_writable;
 use crate::storage::disk::{make_directory, make_private};
 
@@ -16,8 +16,17 @@ pub(super) const MEMBER: &str = "member";
 /// The notes of the start. Always in `member/`, so that they are deleted with the data.
 pub(super) const NOTES: &str = "auto.json";
 /// All that a member keeps next to its log. A file has the ending `.new` while it is written.
-const FILES_OF_MEMBER: [&str; 8] =
-    [IDENTITY, LOCK, STORE, known::FILE, NOTES, "backup.json", "backup.unsaved", "etcd-versions"];
+const FILES_OF_MEMBER: [&str; 9] = [
+    IDENTITY,
+    LOCK,
+    STORE,
+    known::FILE,
+    NOTES,
+    votes::FILE,
+    "backup.json",
+    "backup.unsaved",
+    "etcd-versions",
+];
 /// The folder of etcd's database below `member/`, and the name of that file.
 pub(super) const ETCD_FOLDER: &str = "snap";
 pub(super) const ETCD_DATABASE: &str = "db";
@@ -91,7 +100,7 @@ impl Places {
 
     /// Closes the member's files to other users. Earlier releases, and tools that copy, leave them readable.
     pub(super) fn make_private(&self) {
-        make_private(&self.home, &|name| is_of_member(name) || name.starts_with("store.lost-"));
+        make_private(&self.home, &|name| is_of_member(name) || name.starts_with(lost_stores::PREFIX));
         // The store may be a link to another disk.
         make_private(&self.store(), &|_| true);
         make_private(&self.log, &is_of_log);
@@ -158,7 +167,7 @@ impl Places {
         segments.filter_map(|segment| segment.metadata().ok()?.modified().ok()).max()
     }
 
-    pub(super) fn has_segments(&self) -> bool {
+    pub fn has_segments(&self) -> bool {
         holds(&self.log, |name| name.ends_with(".wal"))
     }
 }

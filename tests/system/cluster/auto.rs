@@ -1,6 +1,7 @@
 //! `--initial-cluster-state=auto` with real processes. Every start of a member has the same flags. This file has the
 //! parts that the tests share.
 
+mod damage;
 mod founding;
 mod histories;
 mod joining;

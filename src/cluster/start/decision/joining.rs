@@ -106,6 +106,7 @@ impl Decider {
         // Without a lineage, the removal may come from a force by an earlier release.
         let is_regular = is_removed
             && (own.view.removed.contains(&own.view.own)
+                || self.notes.own.has_resigned
                 || (own.view.lineage.is_some() && view.lineage.is_some()));
         if !is_regular && own.state == DataState::Closed {
             return NextStep::Examine;
@@ -183,8 +184,13 @@ fn has_answered(member: &ListedMember, view: &ClusterView, answers: &[PeerAnswer
 
 /// Whether a snapshot of this cluster may not fit. The estimate is generous only where deleting old data can help.
 pub(super) fn lacks_room(view: &ClusterView, room: &DiskRoom) -> bool {
-    let margin = if room.aside.is_empty() { 0 } else { view.bytes / 8 + EMPTY_MEMBER_BYTES };
-    room.bytes.is_some_and(|bytes| bytes < view.bytes.saturating_add(margin))
+    let needed = if room.aside.is_empty() { view.bytes } else { needed_bytes(view) };
+    room.bytes.is_some_and(|bytes| bytes < needed)
+}
+
+/// A generous estimate for a member of this cluster.
+pub(super) fn needed_bytes(view: &ClusterView) -> u64 {
+    view.bytes.saturating_add(view.bytes / 8 + EMPTY_MEMBER_BYTES)
 }
 
 /// A learner that cannot store its snapshot would keep all others from joining.

@@ -117,6 +117,7 @@ fn absence(voter: &ListedMember, ours: &[(&MemberReport, &ClusterView)], reports
                 );
             }
             (Some((_, Standing::Yielded(_))), _) => "has given way to another cluster",
+            (Some((_, Standing::WithoutData)), _) => "cannot read its data, or has not received it yet",
             (Some(_), _) | (None, Some((Holding::Unopened, None))) => {
                 "has not opened or received its data yet"
             }

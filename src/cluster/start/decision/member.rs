@@ -64,6 +64,9 @@ impl Decider {
             && side.mates.iter().any(|(_, mate)| mate.own != 0 && own.view.member(mate.own).is_none());
         let contender = side.mates.iter().find(|(report, _)| report.may_force).filter(|_| side.led.is_none());
         let obstacle = self.after_yielding(own, round.answers()).or(misplacement);
+        if let Some(damage) = self.damage().cloned() {
+            return obstacle.map_or_else(|| self.as_damaged(damage, own, &side, round), NextStep::Wait);
+        }
         let has_doubt = may_be_old_copy || contender.is_some() || obstacle.is_some();
         if own.state == DataState::Closed && (has_doubt || self.fresh_code().is_some()) {
             return NextStep::Examine;
@@ -125,6 +128,8 @@ impl Decider {
         let accepting = || side.mates.iter().filter(|(_, view)| view.member(own.view.own).is_some());
         self.memory.trusted =
             accepting().flat_map(|(_, view)| &view.members).map(|member| member.id).collect();
+        let votes = accepting().flat_map(|(_, view)| &view.votes).filter(|(id, _)| *id == own.view.own);
+        self.memory.witnessed_vote = votes.map(|(_, term)| *term).fold(self.memory.witnessed_vote, u64::max);
         // This member has joined by an earlier release, or by one that knew no lineage.
         if self.notes.own.lineage.is_none() && own.view.is_confirmed() {
             let mut current = accepting().filter(|(_, view)| view.leader == own.view.leader);

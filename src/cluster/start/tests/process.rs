@@ -172,6 +172,7 @@ impl World {
             directory: &directory,
             notes: volume.notes.as_ref(),
             room: &DiskRoom { bytes: (is_full && self.has_faults).then_some(0), aside },
+            damage: None,
             answers,
             backup: backup.as_ref(),
             backup_end,

@@ -44,6 +44,7 @@ fn decide_in(
         directory,
         notes: Some(&decider.notes.clone()),
         room: &DiskRoom::default(),
+        damage: None,
         answers: Some(answers),
         backup: Some(backup),
         backup_end: Some(0),

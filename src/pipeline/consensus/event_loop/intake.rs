@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use super::super::node::{CommittedEntry, Error};
-use super::super::{Message, MessageType};
+use super::super::{Message, MessageType, is_vote};
 use super::Loop;
-use crate::base::ids::LogIndex;
+use crate::base::ids::{LogIndex, MemberId};
 use crate::base::memory;
 use crate::state::command;
 
@@ -90,10 +90,21 @@ impl Loop {
                     self.flushes.note(&message);
                     self.node.receive(message)?;
                 }
+                _ if is_vote(&message) => {
+                    self.witness(&message);
+                    self.node.receive(message)?;
+                }
                 _ => self.node.receive(message)?,
             }
         }
         Ok(())
+    }
+
+    /// A member that starts from an old copy of its directory learns from the others that it has voted since.
+    fn witness(&self, vote: &Message) {
+        let mut votes = self.progress.votes.lock();
+        votes.entry(vote.from).and_modify(|term| *term = vote.term.max(*term)).or_insert(vote.term);
+        votes.retain(|id, _| self.node.members().contains(MemberId(*id)));
     }
 
     /// Whether only commands that free space are accepted, from local clients and from other members.

@@ -13,6 +13,12 @@ pub(crate) fn check_fit(content: &WalContent, applied: LogPosition) -> Result<()
     if applied > 0 && content.hard_state.term == 0 {
         return damaged(format!("it is empty, but the store holds the state after entry {applied}"));
     }
+    let term = content.hard_state.term.max(content.begins_after.map_or(0, |after| after.term.0));
+    if content.entries.is_empty() && term < applied_term {
+        return damaged(format!(
+            "it ends in term {term}, but the store has applied an entry of term {applied_term}"
+        ));
+    }
     let (Some(first), Some(last)) = (content.entries.first(), content.entries.last()) else {
         return Ok(());
     };

@@ -1,0 +1,73 @@
+//! The threads of the stages, and the errors with which they end.
+
+use std::thread::{Builder, JoinHandle};
+
+use tokio::sync::mpsc;
+
+use crate::pipeline::{apply, consensus, persist};
+use crate::server::stop::StageEnd;
+use crate::server::{Error, turn};
+use crate::state::mvcc;
+
+/// See the module.
+pub(super) struct StageThreads {
+    pub ends: mpsc::Sender<StageEnd>,
+    /// Damage keeps its type then, because the next start heals it. Other errors are text, with the name of their stage.
+    pub is_auto: bool,
+}
+
+/// The error of a stage.
+pub(super) trait StageError: std::error::Error {
+    /// The error of the server, if this one is about the member's data.
+    fn into_damage(self) -> Option<Error>;
+}
+
+impl StageThreads {
+    /// Starts the thread of a stage, which reports its result at the end. The stage itself is dropped after the report.
+    /// Stages that then fail on its closed channels report later, so the first report names the cause.
+    pub fn start<S: Send + 'static, E: StageError>(
+        &self,
+        name: &'static str,
+        mut stage: S,
+        run: impl FnOnce(&mut S) -> Result<(), E> + Send + 'static,
+    ) -> Result<JoinHandle<()>, Error> {
+        let (ends, is_auto) = (self.ends.clone(), self.is_auto);
+        let body = move || {
+            let result = run(&mut stage).map_err(|error| {
+                let as_text = Error::Stage { stage: name, reason: error.to_string() };
+                error.into_damage().filter(|_| is_auto).unwrap_or(as_text)
+            });
+            // The receiver is gone when the process ends.
+            drop(ends.try_send(StageEnd { stage: name, result }));
+        };
+        Ok(Builder::new().name(name.to_owned()).spawn(body)?)
+    }
+}
+
+impl StageError for consensus::Error {
+    fn into_damage(self) -> Option<Error> {
+        matches!(self, Self::LostEntries { .. }).then(|| self.into())
+    }
+}
+
+impl StageError for mvcc::Error {
+    fn into_damage(self) -> Option<Error> {
+        Some(Error::Keyspace(self)).filter(Error::is_lost_store)
+    }
+}
+
+impl StageError for turn::Error {
+    fn into_damage(self) -> Option<Error> {
+        let Self::Apply(apply::Error::Store(fault)) = self else { return None };
+        fault.into_damage()
+    }
+}
+
+impl StageError for persist::Error {
+    fn into_damage(self) -> Option<Error> {
+        match self {
+            Self::Store(fault) => Some(Error::Store(fault)).filter(Error::is_lost_store),
+            Self::Compaction(fault) => fault.into_damage(),
+        }
+    }
+}

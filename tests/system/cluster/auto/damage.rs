@@ -1,0 +1,254 @@
+//! A member whose data is damaged, unreadable or outdated returns by itself, and never votes twice.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+
+use super::{FAST, Hosts};
+use crate::cluster::members::{channel, retry_until_answered};
+use crate::support::libraries::library_or_skip;
+use crate::support::small_disk::SmallDisk;
+
+const SEGMENT: &str = "wal/0000000000000001.wal";
+const DATABASE: &str = "store/db-1/db";
+const LACKS_VOTE: &str = "lacks this member's vote";
+const NEEDS_LEADER: &str = "is replaced when the others have a leader";
+
+impl Hosts {
+    fn file(&self, host: usize, name: &str) -> PathBuf {
+        self.launches[host].data_dir().join("member").join(name)
+    }
+
+    /// Kills the member, and flips a bit at the beginning of a file.
+    fn damage(&mut self, host: usize, name: &str) {
+        self.kill(&[host]);
+        flip(&self.file(host, name), 1);
+    }
+
+    async fn stop_in_order(&mut self, host: usize) {
+        self.signal(&[host], "TERM");
+        self.processes[host].take().expect("it runs").ended().await.expect("it stops");
+    }
+
+    async fn ids(&self) -> Vec<u64> {
+        self.members(0).await.1.iter().map(|member| member.id).collect()
+    }
+
+    fn old_data(&self, host: usize, id: u64) -> PathBuf {
+        self.file(host, &format!("removed-{id:016x}"))
+    }
+
+    /// Copies a part of m-2, lets it elect a leader with m-0, and puts the copy back. Only m-0 runs afterwards.
+    async fn forget_a_vote(&mut self, names: &[&str]) {
+        self.kill(&[0, 1, 2]);
+        let old = self.copy_of(2);
+        self.start_until_ready(&[0, 2]).await;
+        self.put(0, "second").await;
+        self.roll_back(2, &old, names);
+    }
+
+    fn copy_of(&self, host: usize) -> PathBuf {
+        let old = self.launches[host].folder.path().join("old");
+        let copied = Command::new("cp").arg("-a").arg(self.file(host, "")).arg(&old).status();
+        assert!(copied.expect("cp runs").success());
+        old
+    }
+
+    fn roll_back(&mut self, host: usize, old: &Path, names: &[&str]) {
+        self.kill(&[host]);
+        for name in names {
+            fs::remove_dir_all(self.file(host, name)).expect("the folder exists");
+            fs::rename(old.join(name), self.file(host, name)).expect("the copy exists");
+        }
+    }
+}
+
+fn flip(path: &Path, offset: u64) {
+    let (file, mut byte) = (File::options().read(true).write(true).open(path).expect("the file exists"), [0]);
+    file.read_exact_at(&mut byte, offset).expect("the file has that byte");
+    file.write_all_at(&[byte[0] ^ 1], offset).expect("the file is writable");
+}
+
+#[tokio::test]
+async fn a_damaged_log_heals_until_the_disk_keeps_failing() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let faults: [fn(&Path); 3] = [
+        |segment| flip(segment, 1),
+        |segment| {
+            File::options().write(true).open(segment).and_then(|it| it.set_len(100)).expect("it is cut")
+        },
+        |segment| fs::remove_dir_all(segment.with_file_name("")).expect("the log exists"),
+    ];
+    for fault in faults {
+        let id = hosts.ids().await[2];
+        hosts.kill(&[2]);
+        fault(&hosts.file(2, SEGMENT));
+        hosts.start_until_ready(&[2]).await;
+        hosts.check(&[0, 1, 2], &["first"]).await;
+        assert_ne!(hosts.ids().await[2], id, "an id that may have lost a vote is not used again");
+        assert!(hosts.old_data(2, id).join("store").exists());
+    }
+    let ids = hosts.ids().await;
+    hosts.damage(2, SEGMENT);
+    hosts.start(&[2]);
+    hosts.until_waiting(2, "The disk keeps failing: after 3 repairs").await;
+    assert_eq!(hosts.ids().await, ids);
+}
+
+#[tokio::test]
+async fn two_damaged_logs_wait_for_an_operator() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    [1, 2].into_iter().for_each(|host| hosts.damage(host, SEGMENT));
+    let before = fs::read(hosts.file(1, SEGMENT)).expect("the segment exists");
+    hosts.start(&[1, 2]);
+    hosts.until_waiting(1, NEEDS_LEADER).await;
+    let code = hosts.code(0, "m-2 cannot read its data").await;
+    assert!(fs::read(hosts.file(1, SEGMENT)).is_ok_and(|now| now == before));
+    hosts.add_flag(&code);
+    hosts.start(&[0]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn a_store_and_a_log_heal_from_the_last_intact_member() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let ids = hosts.ids().await;
+    hosts.kill(&[0]);
+    hosts.damage(1, "store/CURRENT");
+    hosts.damage(2, SEGMENT);
+    hosts.start(&[1, 2]);
+    hosts.until_waiting(1, "until another one can provide a snapshot").await;
+    assert!(!hosts.file(1, "store.lost-1").exists());
+    hosts.start(&[0]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+    assert_eq!(hosts.ids().await[..2], ids[..2]);
+    assert!(hosts.file(1, "store.lost-1").exists());
+}
+
+/// With a vote of m-2, m-1 would lead in the same term again, and without the second key.
+#[tokio::test]
+async fn a_log_that_has_lost_a_vote_does_not_vote() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.forget_a_vote(&["wal", "store"]).await;
+    hosts.kill(&[0]);
+    hosts.start(&[1, 2]);
+    hosts.until_waiting(2, LACKS_VOTE).await;
+    hosts.start(&[0]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn an_old_directory_learns_of_its_vote_from_the_others() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.forget_a_vote(&[""]).await;
+    // A member that still tries to confirm its leader answers late, and a restart does not wait long.
+    hosts.until_waiting(0, "no majority").await;
+    hosts.start(&[2]);
+    hosts.until_waiting(2, LACKS_VOTE).await;
+    hosts.start(&[1]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    hosts.check(&[0, 1, 2], &["first", "second"]).await;
+}
+
+#[tokio::test]
+async fn an_old_directory_that_lacks_entries_heals() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.stop_in_order(2).await;
+    let old = hosts.copy_of(2);
+    hosts.start_until_ready(&[2]).await;
+    hosts.put(2, "second").await;
+    hosts.put(2, "third").await;
+    hosts.roll_back(2, &old, &[""]);
+    hosts.start_until_ready(&[2]).await;
+    hosts.check(&[0, 1, 2], &["first", "second", "third"]).await;
+}
+
+#[tokio::test]
+async fn unreadable_files_heal() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let Some(library) = library_or_skip("unreadable_files_heal", "faults", folder.path()) else { return };
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.launches[2].variables =
+        vec![("LD_PRELOAD".into(), library.into()), ("DECKLOG_FAULT_KIND".into(), "unreadable".into())];
+    for (name, repair) in [(DATABASE, "restored the lost store"), (SEGMENT, "gives up its id")] {
+        hosts.stop_in_order(2).await;
+        fs::set_permissions(hosts.file(2, name), Permissions::from_mode(0o1600)).expect("the file exists");
+        hosts.start_until_ready(&[2]).await;
+        hosts.until_logged(2, repair).await;
+        hosts.check(&[0, 1, 2], &["first"]).await;
+    }
+}
+
+/// A start does not read these values, so the running member finds the damage.
+#[tokio::test]
+async fn a_running_member_repairs_its_store() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let mut kv = KvClient::new(channel(&hosts.launches[2].client_url()));
+    let put = pb::PutRequest { key: "first".into(), value: vec![7; 16 << 10].into(), ..Default::default() };
+    for _ in 0..100 {
+        retry_until_answered(async || kv.put(put.clone()).await).await;
+    }
+    hosts.stop_in_order(2).await;
+    flip(&hosts.file(2, "store/blocks-0/1"), 8 << 10);
+    hosts.start(&[2]);
+    hosts.until_logged(2, "starting again, to repair it").await;
+    hosts.until_logged(2, "restored the lost store").await;
+    hosts.until_ready(&[2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn damaged_data_makes_room_for_its_repair() {
+    let mut hosts = Hosts::new(3, 3, &[FAST]);
+    let Some(disk) = SmallDisk::mount("room for a repair", &hosts.launches[2].data_dir(), 200) else {
+        return;
+    };
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.put(0, "first").await;
+    let old_member = hosts.old_data(2, hosts.ids().await[2]);
+    for (name, aside) in [("store/CURRENT", hosts.file(2, "store.lost-1")), (SEGMENT, old_member)] {
+        hosts.damage(2, name);
+        // This stands for the values of a large store.
+        fs::write(hosts.file(2, "store/values"), vec![7; 80 << 20]).expect("the disk has room");
+        hosts.start_until_ready(&[2]).await;
+        hosts.check(&[0, 1, 2], &["first"]).await;
+        assert!(!aside.exists(), "{}", hosts.logs());
+    }
+    hosts.kill(&[2]);
+    drop(disk);
+}
+
+#[tokio::test]
+async fn lost_notes_need_the_word_of_the_others() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    let ids = hosts.ids().await;
+    hosts.kill(&[1, 2]);
+    // The id gets another digit.
+    flip(&hosts.file(1, "auto.json"), 10);
+    fs::remove_file(hosts.file(2, "auto.json")).expect("it has notes");
+    hosts.start(&[1, 2]);
+    hosts.until_waiting(1, "auto.json is damaged").await;
+    hosts.until_waiting(2, "auto.json is missing").await;
+    hosts.launches[1].more_flags.push("--initial-cluster-state=existing".to_owned());
+    hosts.start(&[1]);
+    hosts.until_ready(&[0, 1, 2]).await;
+    assert_eq!(hosts.ids().await, ids);
+}
+
+#[tokio::test]
+async fn a_single_member_stops_with_the_remedy() {
+    let mut hosts = Hosts::new(1, 1, &[]);
+    hosts.start_until_ready(&[0]).await;
+    for name in ["store/CURRENT", SEGMENT] {
+        hosts.damage(0, name);
+        let log = hosts.refusal(0, &[]).await;
+        assert!(log.lines().last().is_some_and(|line| line.contains("restore a snapshot")), "{log}");
+    }
+}
