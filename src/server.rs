@@ -28,6 +28,8 @@ mod vote_recorder;
 use std::io;
 use std::sync::Arc;
 
+use rustix::io::Errno;
+
 use crate::api::front::connection_limits::ConnectionLimits;
 use crate::base::ids::LogIndex;
 use crate::cluster::discovery;
@@ -56,6 +58,8 @@ pub use tuning::persist_metrics;
 #[doc(hidden)]
 pub use {RunningServer as Running, StopResult as Ended};
 
+const CHECK_DISK: &str = "; check the disk, and start again";
+
 /// Why the server cannot start or must stop. The text is one line that says what is wrong and where.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -67,7 +71,10 @@ pub enum Error {
         "the store {path} ends at entry {applied}, but the raft log begins with entry {first}: the entries between are missing"
     )]
     StoreBehind { path: String, applied: LogIndex, first: LogIndex },
-    #[error("{0}; no other member can provide a copy: restore a snapshot (decklog snapshot restore)")]
+    #[error(
+        "{0}; no other member can provide a copy: restore a snapshot (decklog snapshot restore), or save what is left \
+         with decklog rescue DIR FILE"
+    )]
     LostAlone(Box<Error>),
     #[error("cannot use the log: {0}")]
     Log(storage::Error),
@@ -75,7 +82,8 @@ pub enum Error {
     Restore(String),
     #[error(
         "cannot use the log: {0}. In a cluster, replace the member. For a lone member, restore a snapshot, or continue \
-         from its store: move the log away and start once with --force-new-cluster"
+         from its store: move the log away and start once with --force-new-cluster. Before that, save what is left \
+         with decklog rescue DIR FILE"
     )]
     DamagedLog(storage::Error),
     #[error("cannot read the key space: {0}")]
@@ -139,6 +147,25 @@ impl Error {
             }
             Self::StoreBehind { .. } | Self::Keyspace(DamagedPair { .. } | MissingPair { .. }) => true,
             _ => false,
+        }
+    }
+
+    /// The end of the process's last line, for the faults of a disk whose own text names no remedy.
+    fn remedy(&self) -> &'static str {
+        use storage::Error::{Damaged, Full, Io};
+        let is_of_disk = |source: &io::Error| {
+            let errno = Errno::from_io_error(source);
+            matches!(errno, Some(Errno::IO | Errno::ROFS | Errno::NOSPC | Errno::DQUOT | Errno::UCLEAN))
+        };
+        match self {
+            Self::Store(Full { .. }) | Self::Log(Full { .. }) => "; make room on the disk, and start again",
+            Self::Store(Io { .. } | Damaged { .. }) | Self::Log(Io { .. }) | Self::Keyspace(_) => CHECK_DISK,
+            Self::DataDir(datadir::Error::Io { source, .. }) if is_of_disk(source) => CHECK_DISK,
+            Self::DataDir(datadir::Error::Damaged { .. }) => {
+                "; in a cluster, replace the member. For a lone member, restore a snapshot, or save what is left with \
+                 decklog rescue DIR FILE"
+            }
+            _ => "",
         }
     }
 

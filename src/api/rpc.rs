@@ -22,6 +22,7 @@ mod console;
 mod context;
 mod election;
 mod guard;
+mod hanging_disk;
 mod header;
 mod health;
 mod kv;

@@ -25,6 +25,7 @@ pub fn run(config: Config) -> ExitCode {
         }
         Err(error) => {
             logging::claim_last_lines();
+            let error = format!("{error}{}", error.downcast_ref().map_or("", server::Error::remedy));
             // The reason for the exit is printed on stderr in any case.
             if log_is_elsewhere {
                 tracing::error!(%error, "decklog cannot continue");

@@ -38,8 +38,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// The advice after a lost majority waits this long for the backup, and reads it again after the other time.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKUP_END_AGE: Duration = Duration::from_secs(30);
-/// A damaged member that waits opens its data again after this time, because a disk may return or be mounted late.
-const DAMAGE_AGE: Duration = Duration::from_secs(10);
 
 /// See the module.
 pub(super) struct Startup {
@@ -226,7 +224,7 @@ impl Startup {
         self.status.wait_because(reason);
         let unchanged = self.log.note(reason);
         tokio::time::sleep((unchanged / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
-        self.damage.take_if(|found| found.at.elapsed() > DAMAGE_AGE);
+        self.damage.take_if(|found| found.retry_at <= Instant::now());
     }
 
     /// A backup that is down must not keep a survivor from continuing.

@@ -27,5 +27,6 @@ pub async fn run(consensus: Handle, election_timeout: Duration, leaderless: watc
             tracing::warn!(milliseconds, "consensus waits for the disk of the log: this member cannot lead");
         }
         stalls = stalled.is_some();
+        consensus.progress().check_loop();
     }
 }

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::Peers;
+use super::queue::PushResult;
 use crate::base::ids::MemberId;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
 use crate::pipeline::consensus::MessageType;
@@ -96,14 +97,21 @@ impl Peers {
     }
 
     /// Queues the messages if the member runs etcd, and tells whether all had room. Otherwise it leaves them.
-    pub(super) fn send_to_etcd(&self, to: MemberId, messages: &mut Vec<pb::RaftMessage>) -> Option<bool> {
-        let (session, count) = (self.session(to)?, messages.len());
-        let mut messages = std::mem::take(messages);
+    pub(super) fn send_to_etcd(
+        &self,
+        to: MemberId,
+        messages: &mut Vec<pb::RaftMessage>,
+    ) -> Option<PushResult> {
+        let (session, mut messages) = (self.session(to)?, std::mem::take(messages));
+        // etcd would take the refusal of a proposal for the response to a heartbeat.
+        messages
+            .retain(|message| !(message.kind == MessageType::MsgHeartbeatResponse as u32 && message.reject));
+        let count = messages.len();
         if self.only_follows_etcd() {
             messages.retain(|message| FROM_FOLLOWER.contains(&message.kind));
         }
         let is_complete = messages.len() == count;
-        Some(session.push(messages) && is_complete)
+        Some(session.push(messages).and(is_complete.then_some(()).ok_or_else(Vec::new)))
     }
 
     /// See the module.

@@ -2,7 +2,7 @@
 //! carries those without entries. Otherwise a large value on a slow network would delay heartbeats, and the leader
 //! would lose its leadership.
 
-use super::queue::LinkQueue;
+use super::queue::{LinkQueue, PushResult};
 use crate::pipeline::consensus::MessageType;
 use crate::wire::peer as pb;
 
@@ -14,14 +14,14 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    /// Returns `false` if there is no room for all messages: some are lost.
-    pub fn push(&self, messages: Vec<pb::RaftMessage>) -> bool {
+    pub fn push(&self, messages: Vec<pb::RaftMessage>) -> PushResult {
         if !self.in_order.is_slow() || !self.urgent.is_connected() {
             return self.in_order.push(messages);
         }
         let (urgent, others) = messages.into_iter().partition(may_overtake);
         // Both queues get their messages, even if one of them has no room.
-        self.urgent.push(urgent) & self.in_order.push(others)
+        let urgent = self.urgent.push(urgent);
+        self.in_order.push(others).and(urgent)
     }
 }
 
@@ -68,14 +68,14 @@ mod tests {
         let (ours, theirs) = connect(&mut first).await;
         let turn = || vec![message(MessageType::MsgHeartbeat, 0), message(MessageType::MsgAppend, 1)];
         let kinds = turn().iter().map(|message| message.kind).collect::<Vec<_>>();
-        assert!(lanes.push(vec![message(MessageType::MsgAppend, 20 << 20)]));
+        assert!(lanes.push(vec![message(MessageType::MsgAppend, 20 << 20)]).is_ok());
         while !lanes.in_order.is_slow() {
             tokio::task::yield_now().await;
         }
         // There is no second connection yet.
-        assert!(lanes.push(turn()));
+        assert!(lanes.push(turn()).is_ok());
         let (_ours, urgent_stream) = connect(&mut second).await;
-        assert!(lanes.push(turn()));
+        assert!(lanes.push(turn()).is_ok());
         assert_eq!(next(&urgent_stream, &mut FrameReader::new(1000)).await, (vec![kinds[0]], 0));
         let mut frames = FrameReader::new(usize::MAX);
         let reading = async {
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!((before, after), (kinds.clone(), vec![kinds[1]]));
         // The other member has read all of these messages.
         assert!(!first.acknowledge(asked_at + 1) && first.acknowledge(asked_at) && !lanes.in_order.is_slow());
-        assert!(lanes.push(turn()));
+        assert!(lanes.push(turn()).is_ok());
         assert_eq!(next(&theirs, &mut frames).await.0, kinds);
     }
 }

@@ -60,9 +60,13 @@ impl Network for Outbound {
             let queue = self.queues.get(&to).cloned().or_else(|| self.peers.lanes(MemberId(to)));
             let is_known = queue.is_some() || self.members.contains(MemberId(to));
             let to_etcd = self.may_meet_etcd.then(|| self.peers.send_to_etcd(MemberId(to), &mut messages));
-            if to_etcd.flatten().unwrap_or_else(|| queue.is_some_and(|queue| queue.push(messages))) {
-                continue;
-            }
+            let pushed = match (to_etcd.flatten(), queue) {
+                (Some(pushed), _) => pushed,
+                (None, Some(queue)) => queue.push(messages),
+                (None, None) => Err(messages),
+            };
+            let Err(unsent) = pushed else { continue };
+            self.consensus.not_sent(unsent);
             // Raft answers every sender. A failure is counted only for known peers.
             if is_known {
                 let metrics = &self.peers.0.metrics;

@@ -34,6 +34,9 @@ const SLOW_ACK: Duration = Duration::from_millis(10);
 /// Bytes counted for each message in addition to its encoded length.
 const MESSAGE_COST: usize = 64;
 
+/// An error means that messages are lost. It has those of which certainly no byte was sent.
+pub(super) type PushResult = Result<(), Vec<pb::RaftMessage>>;
+
 /// Messages that are sent together.
 #[derive(Default)]
 struct Piece {
@@ -98,18 +101,18 @@ pub(super) fn queue() -> (LinkQueue, LinkWriter) {
 }
 
 impl LinkQueue {
-    /// Returns `false` if there is no room for all messages. The first one without room and all after it are lost.
-    pub fn push(&self, messages: Vec<pb::RaftMessage>) -> bool {
-        let mut piece = Piece::default();
-        for message in messages {
+    /// The first message without room and all after it are lost.
+    pub fn push(&self, messages: Vec<pb::RaftMessage>) -> PushResult {
+        let (mut piece, mut messages) = (Piece::default(), messages.into_iter());
+        while let Some(message) = messages.next() {
             let bytes = message.encoded_len() + MESSAGE_COST;
             let is_full = !piece.batch.messages.is_empty() && !piece.has_room_for(bytes);
-            if is_full && !self.push_piece(std::mem::take(&mut piece)) {
-                return false;
+            if is_full && let Err(unsent) = self.push_piece(std::mem::take(&mut piece)) {
+                return Err(unsent.into_iter().chain([message]).chain(messages).collect());
             }
             piece.push(message, bytes);
         }
-        piece.batch.messages.is_empty() || self.push_piece(piece)
+        if piece.batch.messages.is_empty() { Ok(()) } else { self.push_piece(piece) }
     }
 
     /// Whether an acknowledgement is overdue. New messages would wait behind the earlier ones.
@@ -121,14 +124,14 @@ impl LinkQueue {
         self.0.state.lock().connection.is_some()
     }
 
-    fn push_piece(&self, mut piece: Piece) -> bool {
+    fn push_piece(&self, mut piece: Piece) -> PushResult {
         let mut state = self.0.state.lock();
         // An empty queue takes a piece of any size.
         let has_room = state.pieces.is_empty()
             || state.pieces.len() < MAX_QUEUED_PIECES
                 && state.bytes + piece.bytes <= memory::part(16, MAX_QUEUED_BYTES);
         if state.is_closed || !has_room {
-            return false;
+            return Err(piece.batch.messages);
         }
         state.bytes_since_ack += piece.bytes;
         if state.pending_ack.is_none() && state.bytes_since_ack > ACK_BYTES {
@@ -147,10 +150,10 @@ impl LinkQueue {
                 Ok(written) => frame.advance(written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 // The link's task will get the same error.
-                Err(_broken) => return false,
+                Err(_broken) => return Err(Vec::new()),
             }
             if frame.is_empty() && !connection.stream.needs_flush() {
-                return true;
+                return Ok(());
             }
             state.rest = frame;
         } else {
@@ -162,7 +165,7 @@ impl LinkQueue {
         if wakes {
             self.0.more.notify_one();
         }
-        true
+        Ok(())
     }
 }
 
@@ -315,8 +318,9 @@ mod tests {
     async fn batches_respect_the_receivers_byte_limit() {
         let third = MAX_BATCH_BYTES / 3;
         // Raft fills the window of a lagging member like this.
-        let fill =
-            |queue: &LinkQueue| assert!(queue.push((0..64).map(|index| message(index, third)).collect()));
+        let fill = |queue: &LinkQueue| {
+            assert!(queue.push((0..64).map(|index| message(index, third)).collect()).is_ok())
+        };
         let batches = written(queue(), fill, 64).await;
         assert!(batches.iter().all(|batch| batch.len() <= 2), "{batches:?}");
         assert_eq!(batches.concat(), (0..64).collect::<Vec<_>>());
@@ -325,8 +329,10 @@ mod tests {
     #[tokio::test]
     async fn an_oversized_message_is_sent_alone_in_order() {
         let fill = |queue: &LinkQueue| {
-            assert!(queue.push(vec![message(0, 1), message(1, 3 << 20), message(2, 1), message(3, 1)]));
-            assert!(queue.push(vec![message(4, 1)]));
+            assert!(
+                queue.push(vec![message(0, 1), message(1, 3 << 20), message(2, 1), message(3, 1)]).is_ok()
+            );
+            assert!(queue.push(vec![message(4, 1)]).is_ok());
         };
         assert_eq!(written(queue(), fill, 5).await, [vec![0], vec![1], vec![2, 3], vec![4]]);
     }
@@ -334,8 +340,9 @@ mod tests {
     #[tokio::test]
     async fn batches_respect_the_receivers_message_limit() {
         let most = MAX_BATCH_MESSAGES as u64;
-        let fill =
-            |queue: &LinkQueue| assert!(queue.push((0..=most).map(|index| message(index, 0)).collect()));
+        let fill = |queue: &LinkQueue| {
+            assert!(queue.push((0..=most).map(|index| message(index, 0)).collect()).is_ok())
+        };
         let batches = written(queue(), fill, MAX_BATCH_MESSAGES + 1).await;
         assert_eq!(batches.concat(), (0..=most).collect::<Vec<_>>());
     }
@@ -346,12 +353,12 @@ mod tests {
         let (queue, mut writer) = queue();
         let sent_bytes = counter();
         writer.open(ours, sent_bytes.clone());
-        assert!(queue.push(vec![message(0, 1), message(1, 1)]));
+        assert!(queue.push(vec![message(0, 1), message(1, 1)]).is_ok());
         assert_eq!(receive(&theirs, 2).await, [[0, 1]]);
         assert!(sent_bytes.get() > 0);
         drop(theirs);
         drop(writer);
-        assert!(!queue.push(vec![message(2, 1)]), "the link is gone");
+        assert!(queue.push(vec![message(2, 1)]).is_err(), "the link is gone");
     }
 
     /// The rest of a partly written message goes before all others. Any thread may write it.
@@ -362,11 +369,11 @@ mod tests {
         writer.open(ours.clone(), counter());
         let mut sent = 0;
         while writer.shared.state.lock().rest.is_empty() {
-            assert!(queue.push(vec![message(sent, 50_000)]));
+            assert!(queue.push(vec![message(sent, 50_000)]).is_ok());
             sent += 1;
         }
         for _ in 0..3 {
-            assert!(queue.push(vec![message(sent, 1)]));
+            assert!(queue.push(vec![message(sent, 1)]).is_ok());
             sent += 1;
         }
         let batches = tokio::select! {
@@ -380,8 +387,8 @@ mod tests {
     #[test]
     fn an_empty_queue_takes_a_message_above_the_limits() {
         let (queue, mut writer) = queue();
-        assert!(queue.push(vec![message(0, MAX_QUEUED_BYTES)]));
-        assert!(!queue.push(vec![message(1, 1)]));
+        assert!(queue.push(vec![message(0, MAX_QUEUED_BYTES)]).is_ok());
+        assert!(queue.push(vec![message(1, 1)]).is_err());
         assert_eq!(writer.close(), 1);
     }
 
@@ -390,8 +397,11 @@ mod tests {
         let (queue, mut writer) = queue();
         let kept = (MAX_QUEUED_BYTES >> 20) as u64 - 1;
         let large = |index| message(index, (1 << 20) + 1);
-        assert!(!queue.push((0..200).map(large).chain([message(200, 1)]).collect()));
+        assert!(queue.push((0..200).map(large).chain([message(200, 1)]).collect()).is_err());
         assert_eq!(writer.close(), kept);
-        assert_eq!(written((queue, writer), |queue| assert!(queue.push(vec![large(201)])), 1).await, [[201]]);
+        assert_eq!(
+            written((queue, writer), |queue| assert!(queue.push(vec![large(201)]).is_ok()), 1).await,
+            [[201]]
+        );
     }
 }

@@ -186,7 +186,7 @@ impl Decider {
     /// Notes that the member in the directory has been opened. No flag forces it from here on.
     pub fn begin_to_run(&mut self, view: ClusterView) {
         (self.flags.forces, self.flags.code, self.memory.is_misplaced) = (false, None, false);
-        (self.found_damage, self.notes.own.has_resigned) = (None, false);
+        (self.found_damage, self.notes.own.damage, self.notes.own.has_resigned) = (None, None, false);
         self.hold(Some(OwnMember { view, state: DataState::Running }));
     }
 

@@ -39,6 +39,13 @@ impl DiskFault {
         }
     }
 
+    pub(super) fn log_change(now: Option<Self>) {
+        match now {
+            Some(cause) => tracing::warn!(%cause, "this member is unfit to lead"),
+            None => tracing::info!("this member is fit to lead again"),
+        }
+    }
+
     /// Whether a leader with this fault would stop the writes of its cluster.
     pub fn stops_writes(self) -> bool {
         self != Self::LogSlow

@@ -23,7 +23,7 @@ use tokio::task::yield_now;
 
 use super::handle::Inner;
 use super::log::FinishedLogRead;
-use super::node::{CommittedEntry, Error, Network, Node};
+use super::node::{CommittedEntry, Error, Network, Node, RefusalLog};
 use super::read_queue::{ReadQueue, read_queue};
 use super::timer::Timer;
 use super::{ConsensusError, Handle, Install, LeaderSnapshot, Message, Progress, Proposal};
@@ -144,6 +144,7 @@ pub struct Loop {
     stalled: Option<Duration>,
     flushes: FlushComparison,
     fitness: OwnFitness,
+    refusals: RefusalLog,
 }
 
 /// Stops the loop, after the proposals that are already queued.
@@ -208,6 +209,7 @@ impl Loop {
             stalled: None,
             flushes: FlushComparison::default(),
             fitness: OwnFitness::default(),
+            refusals: RefusalLog::default(),
         };
         this.members_changed();
         // The status is valid before the first event.
@@ -324,6 +326,7 @@ impl Loop {
             let step = self.node.step(&mut ReportingNetwork {
                 transport: &mut *self.transport,
                 fitness: &self.fitness,
+                refusals: &mut self.refusals,
                 flush_micros: self.flushes.micros,
             })?;
             self.publish_status(step.committed.last().map(|entry| entry.position));

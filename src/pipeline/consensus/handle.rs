@@ -11,10 +11,11 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 
 use super::event_loop::{LoopEvent, MAX_QUEUED_REQUESTS};
+use super::node::ProposalOrigin;
 use super::read_queue::ReadQueueSender;
 use super::{
     ConsensusError, LeaderSnapshot, MAX_APPLY_BACKLOG, MAX_COMMAND_BYTES, Message, Progress, Proposal,
-    ReadReply, Status,
+    ReadReply, Status, from_wire,
 };
 use crate::base::ids::{LogPosition, MemberId};
 use crate::base::inbox::{Refused, Sender};
@@ -24,6 +25,7 @@ use crate::state::command::{self, Command, Kind, MemberChange, Outcome};
 use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
+use crate::wire::peer::RaftMessage;
 
 /// The most bytes of proposals that wait for the loop, unless a single one is larger.
 const MAX_QUEUED_PROPOSAL_BYTES: usize = 256 << 20;
@@ -223,16 +225,32 @@ impl Handle {
         if was_connected { ConsensusError::Timeout } else { ConsensusError::TimeoutConnectionLost }
     }
 
-    /// Queues messages of a peer, which have `bytes` in total. Messages that do not fit are dropped, and raft sends
-    /// them again.
+    /// Queues messages of a peer, which have `bytes` in total. Messages that do not fit are dropped. Proposals
+    /// among them are refused, and raft sends the others again.
     pub fn receive(&self, messages: Vec<Message>, bytes: usize) {
         let queued = &self.progress.queued_messages;
+        let proposals: Vec<_> = messages.iter().filter_map(ProposalOrigin::of).collect();
         if !queued.add(bytes, memory::part(16, MAX_QUEUED_MESSAGE_BYTES)) {
             tracing::debug!("dropped messages of a peer: too many are queued");
+            self.refuse_dropped(proposals);
         } else if let Err(refused) = self.events.try_send(LoopEvent::Messages(messages, bytes)) {
             queued.remove(bytes);
             tracing::debug!(%refused, "dropped messages of a peer");
+            self.refuse_dropped(proposals);
         }
+    }
+
+    /// Reports messages of which no byte was sent. The callers of proposals among them try again.
+    pub(crate) fn not_sent(&self, messages: Vec<RaftMessage>) {
+        let origin = |message| ProposalOrigin::of(&from_wire(message).ok()?);
+        self.refuse_dropped(messages.into_iter().filter_map(origin).collect());
+    }
+
+    /// The next tick refuses them. Beyond the limit, their callers time out.
+    fn refuse_dropped(&self, proposals: Vec<ProposalOrigin>) {
+        let mut dropped = self.progress.dropped_proposals.lock();
+        dropped.extend(proposals);
+        dropped.truncate(MAX_QUEUED_REQUESTS);
     }
 
     /// Passes on a snapshot that was received completely.

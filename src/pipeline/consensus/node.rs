@@ -26,7 +26,7 @@ use changes::CatchUp;
 use disputes::Dispute;
 use lagging::KeptLog;
 pub use lagging::KeptLogLimit;
-use refusals::ProposalOrigin;
+pub(super) use refusals::{ProposalOrigin, RefusalLog};
 pub(super) use successors::Fitness;
 
 use super::log::RaftLog;

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::Status;
 use super::connections::Connections;
 use super::disk_fault::{DiskFault, MIN_HANG_TIME};
+use super::node::ProposalOrigin;
 use super::read_index::GrantedReads;
 use super::stall_detector::StallDetector;
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
@@ -59,6 +60,14 @@ pub struct Progress {
     pub(crate) apply_thread: WatchedThread,
     /// The fault at the last tick. Behind a lock, which is taken once per tick and once per probe.
     pub(super) disk_fault: Mutex<Option<DiskFault>>,
+    /// The store hangs, and `apply` waits for it.
+    pub(super) apply_is_held_up: AtomicBool,
+    /// The loop runs a turn of `apply`, which may read the store.
+    pub(super) applies_directly: AtomicBool,
+    /// The last result of `check_loop`. It spares requests a look at the clock.
+    loop_hangs: AtomicBool,
+    /// The forwarded proposals that full queues have dropped. Behind a lock, which is taken then and once per tick.
+    pub(super) dropped_proposals: Mutex<Vec<ProposalOrigin>>,
     /// The members that were unfit to lead at the last tick. Behind a lock, like `lags`.
     pub(super) unfit_members: Mutex<Vec<MemberId>>,
     /// When this member learned of the present leader.
@@ -240,9 +249,34 @@ impl Progress {
 
     /// Why this member is unfit to lead.
     pub(crate) fn disk_fault(&self) -> Option<DiskFault> {
-        // The loop cannot report that it hangs itself.
-        let hangs = self.stall_detector.stalled_for().is_some_and(|time| time >= MIN_HANG_TIME);
-        if hangs { Some(DiskFault::LogHangs) } else { *self.disk_fault.lock() }
+        self.hang_of_loop().or_else(|| *self.disk_fault.lock())
+    }
+
+    /// Called regularly by another thread, because the loop cannot report that it hangs itself.
+    pub(crate) fn check_loop(&self) {
+        let hangs = self.hang_of_loop().is_some();
+        if self.loop_hangs.swap(hangs, Ordering::Relaxed) != hangs {
+            DiskFault::log_change(self.disk_fault());
+        }
+    }
+
+    /// The hanging disk for which a write would wait.
+    pub(crate) fn hang_of_writes(&self) -> Option<DiskFault> {
+        if self.apply_is_held_up.load(Ordering::Relaxed) {
+            return Some(DiskFault::StoreHangs);
+        }
+        self.loop_hangs.load(Ordering::Relaxed).then(|| self.hang_of_loop())?
+    }
+
+    /// The same for a linearizable read.
+    pub(crate) fn hang_of_reads(&self) -> Option<DiskFault> {
+        self.hang_of_writes().filter(|_| !self.reads_need_no_round())
+    }
+
+    fn hang_of_loop(&self) -> Option<DiskFault> {
+        let is_in_store = self.applies_directly.load(Ordering::Relaxed);
+        let fault = if is_in_store { DiskFault::StoreHangs } else { DiskFault::LogHangs };
+        (self.stall_detector.busy_for() >= MIN_HANG_TIME).then_some(fault)
     }
 
     /// Whether another member would hand the leadership back at once. Only a leader knows that.

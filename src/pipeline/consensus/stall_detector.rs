@@ -41,6 +41,14 @@ impl StallDetector {
         stalled
     }
 
+    /// The length of the present iteration so far, also for a single voter.
+    pub(super) fn busy_for(&self) -> Duration {
+        match self.began.load(Ordering::Acquire) {
+            0 => Duration::ZERO,
+            began => Duration::from_millis(now().saturating_sub(began)),
+        }
+    }
+
     /// The length of the present iteration so far, if it is a stall.
     pub fn stalled_for(&self) -> Option<Duration> {
         let (began, threshold) = (self.began.load(Ordering::Acquire), self.threshold.load(Ordering::Relaxed));

@@ -1,12 +1,13 @@
 //! The threads of the stages, and the errors with which they end.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::{Builder, JoinHandle};
 
 use tokio::sync::mpsc;
 
 use crate::pipeline::{apply, consensus, persist};
 use crate::server::stop::StageEnd;
-use crate::server::{Error, turn};
+use crate::server::{CHECK_DISK, Error, turn};
 use crate::state::mvcc;
 
 /// See the module.
@@ -20,6 +21,10 @@ pub(super) struct StageThreads {
 pub(super) trait StageError: std::error::Error {
     /// The error of the server, if this one is about the member's data.
     fn into_damage(self) -> Option<Error>;
+
+    fn remedy(&self) -> &'static str {
+        CHECK_DISK
+    }
 }
 
 impl StageThreads {
@@ -33,10 +38,15 @@ impl StageThreads {
     ) -> Result<JoinHandle<()>, Error> {
         let (ends, is_auto) = (self.ends.clone(), self.is_auto);
         let body = move || {
-            let result = run(&mut stage).map_err(|error| {
-                let as_text = Error::Stage { stage: name, reason: error.to_string() };
+            let convert = |error: E| {
+                let as_text = Error::Stage { stage: name, reason: format!("{error}{}", error.remedy()) };
                 error.into_damage().filter(|_| is_auto).unwrap_or(as_text)
-            });
+            };
+            // The program ends at a panic, but the host of an embedded member continues.
+            let result = match catch_unwind(AssertUnwindSafe(|| run(&mut stage))) {
+                Ok(result) => result.map_err(convert),
+                Err(_printed) => Err(Error::Stage { stage: name, reason: "it panicked".to_owned() }),
+            };
             // The receiver is gone when the process ends.
             drop(ends.try_send(StageEnd { stage: name, result }));
         };
@@ -47,6 +57,10 @@ impl StageThreads {
 impl StageError for consensus::Error {
     fn into_damage(self) -> Option<Error> {
         matches!(self, Self::LostEntries { .. }).then(|| self.into())
+    }
+
+    fn remedy(&self) -> &'static str {
+        if matches!(self, Self::Log(_)) { CHECK_DISK } else { "" }
     }
 }
 

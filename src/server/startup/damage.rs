@@ -3,7 +3,7 @@
 //! would fail, too.
 
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::directory::closed_view;
 use super::notes_file::{read_notes_of, write_notes};
@@ -18,10 +18,15 @@ use crate::storage;
 use crate::storage::datadir::{self, DataDir, Places};
 use crate::storage::wal::HardState;
 
+/// A damaged member that waits opens its data again, because a disk may recover or be mounted late. The pause is this
+/// many times as long as the last attempt, which spares a failing disk.
+const RETRY_FACTOR: u32 = 10;
+const MIN_RETRY_PAUSE: Duration = Duration::from_secs(10);
+
 /// The damage that has kept a member from opening.
 pub(super) struct FoundDamage {
     pub damage: Damage,
-    pub at: Instant,
+    pub retry_at: Instant,
     store_is_empty: bool,
 }
 
@@ -30,11 +35,11 @@ impl Startup {
     pub(super) async fn open_if_intact(&mut self) -> Result<Option<Opening>, Error> {
         (self.lock, self.examined) = (None, None);
         self.status.end_wait();
-        let written_at = directory::log_written_at(&self.config);
+        let (began, written_at) = (Instant::now(), directory::log_written_at(&self.config));
         match self.open_checked().await {
             Ok(opened) => Ok(Some(Opening::Opened(Box::new(opened), written_at))),
             Err(error) if self.damage.is_some() => Err(error),
-            Err(error) => self.keep_damage(error).map(|()| None),
+            Err(error) => self.keep_damage(error, began.elapsed()).map(|()| None),
         }
     }
 
@@ -52,7 +57,7 @@ impl Startup {
             fetch_store(&mut log, &self.tls).await
         };
         let repaired = repair.await;
-        repaired.or_else(|error| self.keep_damage(error))
+        repaired.or_else(|error| self.keep_damage(error, Duration::ZERO))
     }
 
     /// Creates the file for votes, which also shows later starts that there were notes. A full disk may prevent both.
@@ -73,7 +78,7 @@ impl Startup {
     }
 
     /// Refuses a log that lacks a vote of which there is another record.
-    fn open_log(&self) -> Result<OpenedLog, Error> {
+    pub(super) fn open_log(&self) -> Result<OpenedLog, Error> {
         let log = OpenedLog::open(&self.config, None)?;
         let voted_in = log.data_dir.vote_file().read().unwrap_or(0).max(self.decider.witnessed_vote());
         let HardState { term, vote, .. } = log.content.hard_state;
@@ -88,10 +93,10 @@ impl Startup {
 
     /// # Errors
     /// The error itself, unless it is damage.
-    fn keep_damage(&mut self, error: Error) -> Result<(), Error> {
+    fn keep_damage(&mut self, error: Error, took: Duration) -> Result<(), Error> {
         let Some(damage) = damage_of(&self.config, &error) else { return Err(error) };
-        self.damage =
-            Some(FoundDamage { damage, at: Instant::now(), store_is_empty: error.store_is_empty() });
+        let retry_at = Instant::now() + MIN_RETRY_PAUSE.max(RETRY_FACTOR * took);
+        self.damage = Some(FoundDamage { damage, retry_at, store_is_empty: error.store_is_empty() });
         Ok(())
     }
 }

@@ -8,8 +8,8 @@ use super::notes_file::{read_notes, read_notes_of, write_notes};
 use super::{Startup, new_id};
 use crate::backup::TimelineEnd;
 use crate::cluster::start::{
-    AsideFolder, ClusterView, DataState, Directory, DiskRoom, LastWrite, NextStep, OwnMember, StartNotes,
-    stored_view, unix_millis,
+    AsideFolder, ClusterView, DataState, Directory, DiskRoom, LastWrite, NextStep, OwnMember, stored_view,
+    unix_millis,
 };
 use crate::config::Config;
 use crate::pipeline::consensus;
@@ -78,7 +78,7 @@ impl Startup {
         self.lock = None;
         let time = log_written_at(&self.config);
         let read = async {
-            let mut log = OpenedLog::open(&self.config, None)?;
+            let mut log = self.open_log()?;
             let store = log.open_store_when_unlocked().await?;
             Ok((examined_view(&log, &store)?, last_write(&log, &store, time)))
         };

@@ -8,6 +8,7 @@ mod limits;
 mod membership;
 mod oldest;
 mod posts;
+mod refusals;
 mod round_trip;
 mod take_over;
 

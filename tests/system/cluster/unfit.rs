@@ -153,20 +153,58 @@ async fn a_full_majority_refuses_writes_but_not_deletions() {
     }
 }
 
-#[tokio::test]
-async fn a_leader_whose_store_hangs_hands_over() {
+/// A member's syncs in the folder `place` hang while it has the file `stall`.
+async fn stallable_cluster(size: usize, place: &str) -> Option<Cluster> {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let test = "a_leader_whose_store_hangs_hands_over";
-    let Some(library) = library_or_skip(test, "faults", folder.path()) else { return };
+    let library = library_or_skip("hanging disks", "faults", folder.path())?;
     let options = Options::with_flags(&["--memory-limit=256MiB"]);
-    let cluster = Cluster::start_customized(3, options, |_, launch| {
+    let cluster = Cluster::start_customized(size, options, |_, launch| {
         launch.variables = vec![
             ("LD_PRELOAD".into(), library.clone().into()),
             ("DECKLOG_STALL_FLAG".into(), launch.folder.path().join("stall").into()),
-            ("DECKLOG_FAULT_IN".into(), launch.data_dir().join("member/store").into()),
+            ("DECKLOG_FAULT_IN".into(), launch.data_dir().join("member").join(place).into()),
         ];
-    })
-    .await;
+    });
+    Some(cluster.await)
+}
+
+/// Lets that disk hang on all members, until each names it everywhere. `disk` is its name in messages.
+async fn check_hang_of_all(size: usize, place: &str, disk: &str) {
+    let Some(cluster) = stallable_cluster(size, place).await else { return };
+    let cause = format!("the disk of the {disk} hangs");
+    let stalls: Vec<_> = (0..size).map(|member| cluster.folder(member).join("stall")).collect();
+    stalls.iter().for_each(|stall| fs::write(stall, "").expect("the file is written"));
+    for member in 0..size {
+        let has_cause =
+            |status: Status| status.code() == Code::Unavailable && status.message().ends_with(&cause);
+        until("a client gets the cause", async || {
+            put(&cluster, member, "key", 1 << 20).await.is_err_and(has_cause)
+        })
+        .await;
+        cluster.wait_for_log(member, &format!(r#""cause":"{cause}""#)).await;
+        assert!(get(&cluster, member, "/readyz?exclude=linearizable_read").body.contains(&cause));
+        let metrics = Scrape::parse(&get(&cluster, member, "/metrics").body);
+        assert_eq!(metrics.value("decklog_unfit_to_lead", &[("disk", disk), ("cause", "hanging")]), 1.0);
+    }
+    stalls.iter().for_each(|stall| fs::remove_file(stall).expect("the file exists"));
+    cluster.wait_for_log(0, "fit to lead again").await;
+    cluster.put_at(0, "after", "value").await;
+    cluster.wait_until_equal().await;
+}
+
+#[tokio::test]
+async fn clients_get_the_cause_if_all_stores_hang() {
+    check_hang_of_all(3, "store", "store").await;
+}
+
+#[tokio::test]
+async fn a_single_member_names_its_hanging_log() {
+    check_hang_of_all(1, "wal", "log").await;
+}
+
+#[tokio::test]
+async fn a_leader_whose_store_hangs_hands_over() {
+    let Some(cluster) = stallable_cluster(3, "store").await else { return };
     cluster.transfer_leadership_to(0).await;
     let stall = cluster.folder(0).join("stall");
     fs::write(&stall, "").expect("the file is written");

@@ -109,12 +109,20 @@ ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t offset) 
     return count > 0 ? faulty_write(fd, parts[0].iov_base, parts[0].iov_len, offset) : 0;
 }
 
-ssize_t pread64(int fd, void *data, size_t length, off64_t offset) {
+static int read_fails(int fd) {
     struct stat found;
-    if (unreadable && fstat(fd, &found) == 0 && found.st_mode & S_ISVTX) {
-        errno = EIO;
-        return -1;
-    }
+    if (!unreadable || fstat(fd, &found) != 0 || !(found.st_mode & S_ISVTX)) return 0;
+    errno = EIO;
+    return 1;
+}
+
+ssize_t read(int fd, void *data, size_t length) {
+    struct iovec part = {data, length};
+    return read_fails(fd) ? -1 : readv(fd, &part, 1);
+}
+
+ssize_t pread64(int fd, void *data, size_t length, off64_t offset) {
+    if (read_fails(fd)) return -1;
     if (slow_reads && fault_in && is_in(fd, fault_in)) usleep(10000);
     ssize_t (*real)(int, void *, size_t, off64_t) = dlsym(RTLD_NEXT, "pread64");
     return real(fd, data, length, offset);

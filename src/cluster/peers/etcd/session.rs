@@ -15,6 +15,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::super::handshake::broken;
+use super::super::queue::PushResult;
 use super::super::{MAX_BATCH_MESSAGES, Peers, REMOVED};
 use super::bodies::next_bytes;
 use super::client::{PeerUrlClient, ReportedVersions, SILENCE_LIMIT, describe};
@@ -143,15 +144,16 @@ impl Outlet {
 }
 
 impl Session {
-    /// Queues messages. `false` if some are lost.
-    pub fn push(&self, messages: Vec<pb::RaftMessage>) -> bool {
-        let mut is_complete = true;
+    /// Queues messages. Of the lost ones, an error has the proposals.
+    pub fn push(&self, messages: Vec<pb::RaftMessage>) -> PushResult {
+        let mut unsent: Option<Vec<_>> = None;
         for message in messages {
             let stream = if message.kind == MessageType::MsgAppend as u32 {
                 EtcdStream::Appends
             } else {
                 EtcdStream::Messages
             };
+            let proposal = (message.kind == MessageType::MsgPropose as u32).then(|| message.clone());
             let message = to_etcd(message).map(|message| message.encode_to_vec().into());
             if message.is_none() {
                 tracing::error!(
@@ -159,9 +161,11 @@ impl Session {
                     "a member runs etcd, but needs an entry that only Decklog can read: convert it with decklog import"
                 );
             }
-            is_complete &= message.is_some_and(|message| self.outlets[stream as usize].push(message));
+            if !message.is_some_and(|message| self.outlets[stream as usize].push(message)) {
+                unsent.get_or_insert_default().extend(proposal);
+            }
         }
-        is_complete
+        unsent.map_or(Ok(()), Err)
     }
 
     /// The bytes for a stream that the member has dialled. It replaces an earlier one.

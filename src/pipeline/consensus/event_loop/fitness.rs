@@ -2,12 +2,13 @@
 //! the others campaign first. Leadership goes only to a member that reports a better state, so it does not circle when
 //! all disks have a fault. The constants count election timeouts.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
 
 use super::super::disk_fault::{DiskFault, MIN_HANG_TIME};
-use super::super::node::{Fitness, Network};
+use super::super::node::{Fitness, Network, RefusalLog};
 use super::{Loop, Transport};
 use crate::base::ids::MemberId;
 use crate::storage::HangDetector;
@@ -35,16 +36,19 @@ pub(super) struct OwnFitness {
     lets_others_campaign: bool,
 }
 
-/// Adds this member's fitness and flush time to its responses, and holds back the campaign of an unfit member.
+/// Adds this member's fitness and flush time to its responses, counts refusals, and holds back the campaign of an unfit
+/// member.
 pub(super) struct ReportingNetwork<'a> {
     pub transport: &'a mut dyn Transport,
     pub fitness: &'a OwnFitness,
+    pub refusals: &'a mut RefusalLog,
     pub flush_micros: u64,
 }
 
 impl Network for ReportingNetwork<'_> {
     fn send(&mut self, mut message: Message) {
         match message.get_msg_type() {
+            MessageType::MsgHeartbeatResponse if message.reject => self.refusals.count(&message),
             MessageType::MsgHeartbeatResponse => {
                 self.fitness.level.add_to(&mut message);
                 // For an earlier release, a time means that this member is fit.
@@ -71,9 +75,12 @@ impl OwnFitness {
 impl Loop {
     /// Called at each tick.
     pub(super) fn check_fitness(&mut self, now: Instant) {
-        let (timeout, held_up) = (self.options.election_timeout, self.time_held_up_by_store());
+        let (timeout, [writing, applying]) = (self.options.election_timeout, self.times_held_up_by_store());
+        let held_up = writing.max(applying);
         let fault = self.find_fault(held_up);
         self.publish_fault(fault);
+        let stops_apply = fault == Some(DiskFault::StoreHangs) && applying >= timeout;
+        self.progress.apply_is_held_up.store(stops_apply, Ordering::Relaxed);
         let own = &mut self.fitness;
         if fault.is_some() {
             own.strained_until = Some(now + RECOVERY_TIMEOUTS * timeout);
@@ -120,12 +127,12 @@ impl Loop {
     }
 
     /// The store's thread waits for writes, and `apply` for reads.
-    fn time_held_up_by_store(&mut self) -> Duration {
+    fn times_held_up_by_store(&mut self) -> [Duration; 2] {
         let progress = &self.progress;
         let applying = self.intake.awaited_after(progress.applied().index).map(|index| index.0);
         let store = self.fitness.store.tick(&progress.store_thread, progress.store_thread.piece());
         let apply = self.fitness.apply.tick(&progress.apply_thread, applying);
-        self.options.tick.saturating_mul(store.max(apply))
+        [store, apply].map(|ticks| self.options.tick.saturating_mul(ticks))
     }
 
     fn find_fault(&mut self, held_up: Duration) -> Option<DiskFault> {
@@ -144,10 +151,8 @@ impl Loop {
     fn publish_fault(&self, fault: Option<DiskFault>) {
         *self.progress.unfit_members.lock() = self.node.unfit_members();
         let before = std::mem::replace(&mut *self.progress.disk_fault.lock(), fault);
-        match fault {
-            _ if fault == before => {}
-            Some(cause) => tracing::warn!(%cause, "this member is unfit to lead"),
-            None => tracing::info!("this member is fit to lead again"),
+        if fault != before {
+            DiskFault::log_change(fault);
         }
     }
 }

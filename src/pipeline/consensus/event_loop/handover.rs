@@ -1,5 +1,7 @@
 //! Hands committed entries to `apply`: through its queue, or in a quiet moment by running its turn on this thread.
 
+use std::sync::atomic::Ordering;
+
 use super::super::node::CommittedEntry;
 use super::{Committed, Loop};
 
@@ -22,7 +24,12 @@ impl Loop {
         let is_quiet =
             is_small && self.node.is_only_voter() && self.taken.is_empty() && self.events.is_empty();
         let queued = match &mut self.direct_apply {
-            Some(apply) if is_quiet => apply(entries),
+            Some(apply) if is_quiet => {
+                self.progress.applies_directly.store(true, Ordering::Relaxed);
+                let queued = apply(entries);
+                self.progress.applies_directly.store(false, Ordering::Relaxed);
+                queued
+            }
             _ => Some(entries),
         };
         self.backlog.extend(queued.map(Committed::Entries));

@@ -1,7 +1,10 @@
 //! Tells a follower that its proposal did not reach the log. Otherwise its callers would wait until they time out.
 //!
 //! A refusal is a response to a heartbeat with `reject` set, which a follower of an earlier release ignores. Its context
-//! is the cause (u8) and the proposal's sequence number (u64, big endian). A mixed cluster has no refusals, like etcd.
+//! is the cause (u8) and the proposal's sequence number (u64, big endian). etcd has no such message, so its
+//! links leave refusals out. Callers there time out, and only the log of the refusing member has the cause.
+
+use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -13,10 +16,11 @@ use crate::base::ids::MemberId;
 /// The follower proposes the commands again, while their callers have time left.
 const TRY_AGAIN: u8 = 0;
 const NO_SPACE: u8 = 1;
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The origin of a forwarded proposal.
-#[derive(Clone, Copy)]
-pub(super) struct ProposalOrigin {
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProposalOrigin {
     member: MemberId,
     sequence: u64,
 }
@@ -27,6 +31,33 @@ impl ProposalOrigin {
         let entry = message.entries.first().filter(|_| message.get_msg_type() == MessageType::MsgPropose)?;
         let member = MemberId(message.from);
         Some(Self { member, sequence: sequence_of(member, &entry.data)? })
+    }
+}
+
+/// Counts the refusals that are sent, and logs them now and then.
+#[derive(Default)]
+pub(crate) struct RefusalLog {
+    for_now: u64,
+    for_space: u64,
+    next_line: Option<Instant>,
+}
+
+impl RefusalLog {
+    pub fn count(&mut self, refusal: &Message) {
+        match refusal.context.first() {
+            Some(&NO_SPACE) => self.for_space += 1,
+            _ => self.for_now += 1,
+        }
+    }
+
+    pub fn tick(&mut self, now: Instant) {
+        let Self { for_now, for_space, next_line } = *self;
+        if for_now + for_space > 0 && next_line <= Some(now) {
+            let hint =
+                "members that run etcd or Decklog up to 0.3.0 cannot be told, so their clients time out";
+            tracing::warn!(for_now, for_space, hint, "refused proposals of other members");
+            *self = Self { next_line: Some(now + LOG_INTERVAL), ..Self::default() };
+        }
     }
 }
 
@@ -41,6 +72,15 @@ impl Node {
         let is_final = self.is_leader()
             && (self.needs_full_follower() || self.ready_successors(Fitness::Unknown).is_empty());
         self.refuse(ProposalOrigin::of(proposal), if is_final { NO_SPACE } else { TRY_AGAIN });
+    }
+
+    /// Refuses a proposal that a full queue has dropped, on its way from this member or to it.
+    pub(crate) fn refuse_dropped(&mut self, origin: ProposalOrigin) {
+        if origin.member == self.id {
+            self.pending.refused(origin.sequence, &ConsensusError::TooManyRequests);
+        } else {
+            self.ask_to_try_again(Some(origin));
+        }
     }
 
     pub(super) fn ask_to_try_again(&mut self, proposer: Option<ProposalOrigin>) {
@@ -60,7 +100,7 @@ impl Node {
     }
 
     fn refuse(&mut self, proposer: Option<ProposalOrigin>, cause: u8) {
-        let Some(ProposalOrigin { member, sequence }) = proposer.filter(|_| !self.is_mixed()) else { return };
+        let Some(ProposalOrigin { member, sequence }) = proposer else { return };
         let mut refusal = Message::default();
         refusal.set_msg_type(MessageType::MsgHeartbeatResponse);
         (refusal.from, refusal.to, refusal.term) = (self.id.0, member.0, self.raw.raft.term);

@@ -102,9 +102,10 @@ async fn a_damaged_log_heals_until_the_disk_keeps_failing() {
 #[tokio::test]
 async fn two_damaged_logs_wait_for_an_operator() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.kill(&[0]);
     [1, 2].into_iter().for_each(|host| hosts.damage(host, SEGMENT));
     let before = fs::read(hosts.file(1, SEGMENT)).expect("the segment exists");
-    hosts.start(&[1, 2]);
+    hosts.start(&[0, 1, 2]);
     hosts.until_waiting(1, NEEDS_LEADER).await;
     let code = hosts.code(0, "m-2 cannot read its data").await;
     assert!(fs::read(hosts.file(1, SEGMENT)).is_ok_and(|now| now == before));
@@ -115,8 +116,8 @@ async fn two_damaged_logs_wait_for_an_operator() {
 }
 
 #[tokio::test]
-async fn a_store_and_a_log_heal_from_the_last_intact_member() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
+async fn one_intact_member_heals_two_others() {
+    let mut hosts = Hosts::founded(3, &[]).await;
     let ids = hosts.ids().await;
     hosts.kill(&[0]);
     hosts.damage(1, "store/CURRENT");
@@ -133,7 +134,7 @@ async fn a_store_and_a_log_heal_from_the_last_intact_member() {
 
 /// With a vote of m-2, m-1 would lead in the same term again, and without the second key.
 #[tokio::test]
-async fn a_log_that_has_lost_a_vote_does_not_vote() {
+async fn an_outdated_log_does_not_vote_again() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     hosts.forget_a_vote(&["wal", "store"]).await;
     hosts.kill(&[0]);
@@ -145,7 +146,7 @@ async fn a_log_that_has_lost_a_vote_does_not_vote() {
 }
 
 #[tokio::test]
-async fn an_old_directory_learns_of_its_vote_from_the_others() {
+async fn others_remember_the_vote_of_an_old_directory() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     hosts.forget_a_vote(&[""]).await;
     // A member that still tries to confirm its leader answers late, and a restart does not wait long.
@@ -215,7 +216,7 @@ async fn damaged_data_makes_room_for_its_repair() {
     let old_member = hosts.old_data(2, hosts.ids().await[2]);
     for (name, aside) in [("store/CURRENT", hosts.file(2, "store.lost-1")), (SEGMENT, old_member)] {
         hosts.damage(2, name);
-        // This stands for the values of a large store.
+        // This file takes the room of a large store.
         fs::write(hosts.file(2, "store/values"), vec![7; 80 << 20]).expect("the disk has room");
         hosts.start_until_ready(&[2]).await;
         hosts.check(&[0, 1, 2], &["first"]).await;

@@ -80,13 +80,18 @@ impl Three {
 
     /// Proposes through member 2. Returns the error, if there is one at once.
     fn propose(&mut self) -> Option<ConsensusError> {
-        let (reply, mut answer) = oneshot::channel::<Result<Outcome, _>>();
+        let mut answer = self.submit();
+        self.deliver();
+        answer.try_recv().ok()?.err()
+    }
+
+    fn submit(&mut self) -> oneshot::Receiver<Result<Outcome, ConsensusError>> {
+        let (reply, answer) = oneshot::channel();
         let command = Command::from(Kind::Put(pb::PutRequest::default())).encode_to_vec().into();
         let proposal =
             Proposal { command, allowed_when_full: false, reply, reply_queue: ReplyQueue::current() };
         self.member(2).node.propose([proposal]);
-        self.deliver();
-        answer.try_recv().ok()?.err()
+        answer
     }
 }
 
@@ -130,4 +135,23 @@ fn a_proposal_during_a_transfer_is_refused() {
     three.cut_off = 3;
     three.member(1).node.transfer_leadership(MemberId(3));
     assert_eq!(three.propose(), Some(ConsensusError::TooManyRequests));
+}
+
+#[test]
+fn a_proposal_that_a_full_queue_drops_is_refused() {
+    let at_sender: fn(&Three, Vec<Message>) =
+        |three, messages| three.loops[1].1.handle.not_sent(messages.into_iter().map(to_wire).collect());
+    let at_receiver: fn(&Three, Vec<Message>) = |three, messages| {
+        three.loops[0].1.handle.receive(Vec::new(), 1 << 30);
+        three.loops[0].1.handle.receive(messages, 1);
+    };
+    for drop_messages in [at_sender, at_receiver] {
+        let mut three = Three::new();
+        let mut answer = three.submit();
+        apply_all(three.member(2));
+        let messages = std::mem::take(&mut *three.wire.0.lock());
+        drop_messages(&three, messages);
+        assert_eq!(three.leaders_during(1), [1]);
+        assert_eq!(answer.try_recv(), Ok(Err(ConsensusError::TooManyRequests)));
+    }
 }
