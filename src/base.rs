@@ -11,4 +11,5 @@ pub(crate) mod prefix;
 pub mod reply_queue;
 pub(crate) mod ticks;
 pub mod version;
+pub(crate) mod whole_file;
 pub mod yielding;

@@ -15,7 +15,7 @@ mod vacancy;
 mod votes;
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 
 use crate::base::ids::{ClusterId, MemberId};
 use crate::base::version::{RELEASE, RELEASE_OF_USERS};
+use crate::base::whole_file;
 use crate::config::{Config, InitialMember};
 use crate::storage::checksum;
 use crate::storage::disk::{make_directory, name_closed_folder, private_file};
@@ -441,14 +442,9 @@ fn write_identity(root: &Path, first: &MemberIdentity, format: u32) -> io::Resul
     replace_file(root, IDENTITY_NEW, IDENTITY, &text.to_string())
 }
 
-/// Replaces a file atomically. The new contents are durable when this returns.
+/// Replaces a file by one line of text. See `whole_file::replace`.
 fn replace_file(root: &Path, new: &str, name: &str, text: &str) -> io::Result<()> {
-    let temporary = root.join(new);
-    let mut file = private_file().truncate(true).open(&temporary)?;
-    writeln!(file, "{text}")?;
-    file.sync_all()?;
-    fs::rename(&temporary, root.join(name))?;
-    File::open(root)?.sync_all()
+    whole_file::replace(&root.join(name), &root.join(new), format!("{text}\n").as_bytes())
 }
 
 /// Warns if other users can access or own the directory. The mode and the owner may be intended, so they stay.

@@ -40,6 +40,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/storage/",
             "src/storage/datadir.rs",
             "src/storage/datadir/",
+            "src/base/whole_file.rs",
             "src/backup/key.rs",
             "src/backup/target/folder.rs",
             "src/backup/target/mounts.rs",

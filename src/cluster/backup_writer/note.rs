@@ -2,7 +2,7 @@
 //! lost its key file, and that its directory was restored or copied. A file that cannot be read counts as none.
 
 use std::fs;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
@@ -10,7 +10,7 @@ use std::time::UNIX_EPOCH;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::TimelineEnd;
-use crate::storage::disk::{private_file, sync_name};
+use crate::base::whole_file;
 
 const FILE: &str = "backup.json";
 
@@ -102,11 +102,6 @@ impl BackupNoteFile {
 
     /// Replaces the file as a whole.
     fn store(&self, stored: &StoredNote) -> io::Result<()> {
-        let draft = self.path.with_extension("json.new");
-        let mut file = private_file().truncate(true).open(&draft)?;
-        file.write_all(&serde_json::to_vec(stored)?)?;
-        file.sync_all()?;
-        fs::rename(&draft, &self.path)?;
-        sync_name(&self.path)
+        whole_file::replace(&self.path, &self.path.with_extension("json.new"), &serde_json::to_vec(stored)?)
     }
 }

@@ -1,9 +1,9 @@
 //! The self-signed certificate of a server that was given none. It is kept in the data directory, and replaced before
 //! it expires.
 
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -12,6 +12,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::certificate::Certificate;
 use super::{Error, files};
+use crate::base::whole_file;
 use crate::config::{KeyPair, NamedFile, Setting};
 
 /// A certificate is replaced when it expires within this time.
@@ -64,12 +65,7 @@ fn write(directory: &Path, pair: &KeyPair, certificate: &str, key: &str) -> io::
     // This may be the first directory that is made in a data directory.
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     for (file, text) in [(&pair.key, key), (&pair.certificate, certificate)] {
-        let new = file.path.with_extension("new");
-        let mut written =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        written.write_all(text.as_bytes())?;
-        written.sync_all()?;
-        fs::rename(&new, &file.path)?;
+        whole_file::replace(&file.path, &file.path.with_extension("new"), text.as_bytes())?;
     }
     Ok(())
 }

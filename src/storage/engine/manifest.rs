@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::io::ErrorKind::{DirectoryNotEmpty, ResourceBusy};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use super::super::Error;
 use super::super::access::LOST_AND_FOUND;
 use super::super::checksum;
-use super::super::disk::{io_error, private_file, sync_names};
+use super::super::disk::{io_error, sync_names};
 use super::staging::generation;
+use crate::base::whole_file;
 
 /// Name of the file. It is only replaced as a whole.
 pub(super) const CURRENT: &str = "CURRENT";
@@ -84,18 +84,9 @@ pub(super) fn refuse_foreign(directory: &Path) -> Result<(), Error> {
 /// `Io`: the change may have happened, but may not be durable. No database may then be written. `Full`:
 /// nothing has changed.
 pub(super) fn write_manifest(directory: &Path, number: u64) -> Result<(), Error> {
-    let (path, temporary) = (directory.join(CURRENT), directory.join("CURRENT.new"));
-    let write = || {
-        let mut file = private_file().truncate(true).open(&temporary)?;
-        file.write_all(manifest(number).as_bytes())?;
-        file.sync_all()?;
-        let names = fs::File::open(directory)?;
-        fs::rename(&temporary, &path)?;
-        Ok(names)
-    };
-    let names = write().map_err(|source| io_error(&path, source))?;
-    // The file was renamed, so an error must not be `Full` from here on, even if the disk is full.
-    names.sync_all().map_err(|source| Error::Io { path: path.display().to_string(), source })
+    let path = directory.join(CURRENT);
+    let written = whole_file::replace(&path, &directory.join("CURRENT.new"), manifest(number).as_bytes());
+    written.map_err(|source| io_error(&path, source))
 }
 
 /// Removes unfinished copies and replaced databases, and files of earlier generations. A staged database has a
