@@ -48,9 +48,10 @@ pub(crate) fn restore_replacing<E: From<Error>>(
     let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
     let user = ServiceUser::of(&places.root);
     let new_folders = [&places.log, &places.home].map(|folder| missing_above(folder)).concat();
+    let is_log_new = !places.log.exists();
     let mark = RestoreMark::set(&places).map_err(Error::DataDir)?;
     if let Err(error) = make(config, &places, replaces, fill) {
-        discard(&places, &mark, &new_folders);
+        discard(&places, &mark, is_log_new, &new_folders);
         return Err(error);
     }
     if !replaces.is_empty()
@@ -99,8 +100,9 @@ fn missing_above(folder: &Path) -> Vec<&Path> {
 }
 
 /// Removes what a failed restore has created. The mark is in `home`, and goes after the data.
-fn discard(places: &Places, mark: &RestoreMark, new_folders: &[&Path]) {
-    let mut removals = vec![fs::remove_dir_all(places.store()), fs::remove_dir_all(&places.log)];
+fn discard(places: &Places, mark: &RestoreMark, is_log_new: bool, new_folders: &[&Path]) {
+    let mut removals = vec![fs::remove_dir_all(places.store()), RestoreMark::remove_log(places)];
+    removals.extend(is_log_new.then(|| fs::remove_dir(&places.log)));
     if mark.owns_folder() {
         removals.push(fs::remove_dir_all(&places.home));
         removals.extend(new_folders.iter().map(fs::remove_dir));

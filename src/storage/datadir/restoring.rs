@@ -44,7 +44,7 @@ impl RestoreMark {
         if is_inherited {
             remove_folder(&places.store())?;
             if Self::covers_log(places) {
-                remove_folder(&places.log)?;
+                Self::remove_log(places).map_err(|source| io_error(&places.log, source))?;
             }
         }
         let written = text_of(places).and_then(|text| {
@@ -89,8 +89,32 @@ impl RestoreMark {
         }
     }
 
+    /// Whether a restore may write into the folder of the log: it is missing, a fresh volume, or left by an unfinished
+    /// restore.
+    pub fn is_log_free(places: &Places) -> bool {
+        let is_fresh = |mut entries: fs::ReadDir| {
+            entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST_AND_FOUND))
+        };
+        !places.log.exists() || fs::read_dir(&places.log).is_ok_and(is_fresh) || Self::covers_log(places)
+    }
+
+    /// Removes the log that a restore has written. Its folder stays, because it may be a volume.
+    pub fn remove_log(places: &Places) -> io::Result<()> {
+        let entries = match fs::read_dir(&places.log) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            if !entry.file_type()?.is_dir() {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
     /// Whether the folder of the log was made by the unfinished restore of this data directory.
-    pub fn covers_log(places: &Places) -> bool {
+    fn covers_log(places: &Places) -> bool {
         let is_named = || Ok::<_, io::Error>(fs::read(places.home.join(MARK))? == text_of(places)?);
         Self::is_in(&places.root) && (places.log.starts_with(&places.home) || is_named().unwrap_or(false))
     }

@@ -151,8 +151,7 @@ impl MemberArguments {
             return Err(Error::DataDirInUse(data_dir));
         }
         if let Some(wal_dir) = &wal_dir
-            && wal_dir.exists()
-            && !RestoreMark::covers_log(&Places::of(&data_dir, Some(wal_dir)))
+            && !RestoreMark::is_log_free(&Places::of(&data_dir, Some(wal_dir)))
         {
             return Err(Error::WalDirExists(wal_dir.clone()));
         }
