@@ -6,8 +6,10 @@
 
 mod access;
 mod blocks;
+mod btrfs;
 pub mod checksum;
 pub mod datadir;
+mod device;
 pub mod disk;
 mod engine;
 mod etcd_versions;
@@ -234,6 +236,15 @@ pub trait Store: Send + Sync + 'static {
     /// `Damaged`; I/O errors.
     fn scrub(&self, _from: FullRevision, _bytes: u64) -> Result<Option<FullRevision>, Error> {
         Ok(None)
+    }
+
+    /// Verifies that a start would find all rows on the device, and rewrites them otherwise. For the writing thread.
+    /// The callback runs after each part of the work.
+    ///
+    /// # Errors
+    /// `Damaged` if the rows cannot be rewritten; `Full`; I/O errors.
+    fn scrub_rows(&self, _on_progress: &dyn Fn()) -> Result<(), Error> {
+        Ok(())
     }
 
     /// Evicts a part of the cached data that no read used since the previous sweep. `true` means that more is left,

@@ -424,7 +424,7 @@ impl Persist {
         if !self.is_compacting() && self.defragmenting.is_empty() && !self.progress.disk_full() {
             self.step_verifying()?;
             if self.scrub.due <= Instant::now() {
-                self.scrub.step(&*self.store)?;
+                self.scrub.step(&*self.store, &|| self.progress.store_thread.begin_piece())?;
             }
         }
         Ok(())

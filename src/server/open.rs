@@ -148,7 +148,8 @@ impl OpenedLog {
         }
         let disk = Arc::new(RealDisk::new(data_dir.log()).map_err(Error::of_log)?);
         let owner = Owner { member: data_dir.member(), cluster: data_dir.cluster() };
-        let (wal, content) = Wal::open(disk, owner, WalOptions::default()).map_err(Error::of_log)?;
+        let (wal, content) =
+            Wal::open_unchanged(disk, owner, WalOptions::default()).map_err(Error::of_log)?;
         data_dir.mark_log_created()?;
         Ok(Self { data_dir, wal, content })
     }
@@ -162,7 +163,7 @@ impl OpenedLog {
         let (options, begins_after) = (DiskStoreOptions::for_this_machine(), self.content.begins_after);
         let mut recovery = Recovery::default();
         let store =
-            DiskStore::open_after(&place, &options, begins_after, &mut |change| recovery.add(change))?;
+            DiskStore::open_unchanged(&place, &options, begins_after, &mut |change| recovery.add(change))?;
         let store: Arc<dyn Store> = Arc::new(store);
         if let Some(initial) = self.data_dir.initial() {
             bootstrap(&membership_of(initial), &mut self.wal, &mut self.content, &*store)?;
@@ -240,6 +241,11 @@ impl OpenedLog {
             tracing::info!(count = removed.len(), "the log has removed members that the store still knows");
         }
         let node = node(config, (wal, content), store.applied(), &metrics, (data_dir.member(), membership))?;
+        // Nothing refuses this data any more, so the files of the store may change. On a full disk, reads still work.
+        match store.check_space(0) {
+            Ok(()) | Err(storage::Error::Full { .. }) => {}
+            Err(fault) => return Err(fault.into()),
+        }
         Ok(OpenedDataDir { data_dir, store, state, compaction_is_open, node, importer, metrics, removed })
     }
 }

@@ -12,6 +12,7 @@ pub mod fuzzing;
 mod loading;
 mod opening;
 mod outline;
+mod pair_outline;
 mod read_ahead;
 mod rows;
 mod scrub;
@@ -34,6 +35,7 @@ use cache::{BlockCache, IndexedBlock};
 pub use compaction::CompactedSlice;
 use files::BlockFiles;
 pub use files::Extent;
+pub use pair_outline::add_pair_outlines;
 
 /// Attempts to read a change while its block is being replaced.
 const MAX_READ_TRIES: usize = 8;
@@ -65,7 +67,7 @@ pub struct Blocks {
     cache: BlockCache,
     /// The lock is held for a few lookups, part of an eviction scan, or a batch that removes blocks.
     index: RwLock<BlockIndex>,
-    /// First revision of the last block that the start read from its outline.
+    /// First revision of the last block for which the start read an outline.
     last_outlined: FullRevision,
 }
 

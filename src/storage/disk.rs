@@ -14,7 +14,8 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 use rustix::fs::{Advice, FallocateFlags, StatVfs};
 
-use super::Error;
+use super::device::read_or_damage;
+use super::{Error, btrfs};
 
 #[doc(hidden)]
 pub use memory::{Fault, MemoryDisk};
@@ -60,6 +61,11 @@ pub trait Disk: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Whether writes to this file need no further space.
+    fn overwrites_in_place(&self, _name: &str) -> bool {
+        true
+    }
+
     /// The free space of the file system, if it is known.
     fn free_bytes(&self) -> Option<u64> {
         None
@@ -80,6 +86,7 @@ impl RealDisk {
     /// I/O errors.
     pub fn new(directory: &Path) -> Result<Self, Error> {
         make_directory(directory).map_err(|source| io_error(directory, source))?;
+        btrfs::overwrite_in_place(directory);
         Ok(Self { directory: directory.to_owned(), files: Mutex::default() })
     }
 
@@ -172,7 +179,7 @@ impl Disk for RealDisk {
             drop_cache(&file);
             Ok(bytes)
         };
-        read().map_err(|source| io_error(&path, source))
+        read_or_damage(&path, read)
     }
 
     fn length(&self, name: &str) -> Result<u64, Error> {
@@ -216,6 +223,10 @@ impl Disk for RealDisk {
             return Ok(());
         }
         allocate(&*self.file(name)?, 0, found.len()).map_err(|source| io_error(&path, source))
+    }
+
+    fn overwrites_in_place(&self, name: &str) -> bool {
+        !btrfs::copies_on_write(&self.path(name))
     }
 
     fn free_bytes(&self) -> Option<u64> {

@@ -7,9 +7,12 @@ mod database;
 mod defragmentation;
 mod disk_space;
 mod manifest;
+mod opening;
 mod panics;
 mod retired;
 mod row_sum;
+mod scratch;
+mod scrub;
 mod staging;
 #[cfg(test)]
 pub(super) mod tests;
@@ -23,15 +26,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sled::IVec;
 
-use super::disk::{io_error, make_directory};
+use super::disk::io_error;
 use super::row_batch::RowBatch;
 use super::{Error, VisitRow, locate_damage};
 pub use applied::AppliedRow;
-use database::{Database, LiveDatabase, SEGMENT_BYTES, check_present, make_durable, of_sled, open_existing};
+use database::{Database, LiveDatabase, SEGMENT_BYTES, make_durable, of_sled, open_existing};
 use defragmentation::Defragmentation;
 pub use disk_space::BallastShare;
 use disk_space::{Ballast, OPENING_BYTES, with_ballast};
-use manifest::{CURRENT, database, read_manifest, refuse_foreign, remove_others, write_manifest};
+use manifest::{CURRENT, database, read_manifest, remove_others};
 pub use panics::are_caught_here as panics_are_caught_here;
 use retired::RetiredDatabase;
 use row_sum::RowSum;
@@ -63,46 +66,13 @@ struct Writing {
     /// A batch was written since the last flush.
     is_unflushed: bool,
     sum: RowSum,
+    /// The open database is a scratch copy.
+    reads_copy: bool,
     /// The number of the database whose sum this process has made binding.
     marked: Option<u64>,
 }
 
 impl Engine {
-    /// Opens the live database of a directory. A missing one is created.
-    ///
-    /// # Errors
-    /// `Damaged`, `Locked`, `Full`, and I/O errors.
-    pub fn open(directory: &Path, cache_bytes: u64) -> Result<Self, Error> {
-        make_directory(directory).map_err(|source| io_error(directory, source))?;
-        let ballast = Ballast::of(directory);
-        let (live, sum) = match read_manifest(directory)? {
-            Some(number) => {
-                let path = database(directory, number);
-                // If `CURRENT` is outdated, another database is the only one.
-                check_present(&path)?;
-                // Unfinished databases are removed first, because the live one may need their disk space.
-                remove_others(directory, number)?;
-                let (database, sum) =
-                    with_ballast(&ballast, BallastShare::Opening, || open_existing(&path, cache_bytes))?;
-                (LiveDatabase::new(database, number), sum)
-            }
-            None => create(directory, cache_bytes)?,
-        };
-        let engine = Self::from_parts(directory, live, sum, cache_bytes);
-        engine.is_staged.store(false, Ordering::Release);
-        if engine.get(AppliedRow::KEY)?.is_none() {
-            let place = database(directory, engine.live.load().number).display().to_string();
-            return Err(Error::Damaged {
-                place,
-                detail: "the row of the applied entry is missing".to_owned(),
-            });
-        }
-        if let Err(error) = engine.check_space(0) {
-            tracing::warn!(%error, "too little disk space for the store to grow");
-        }
-        Ok(engine)
-    }
-
     /// An engine for a staged database. It becomes the live one with `mark_live`.
     fn from_parts(directory: &Path, live: LiveDatabase, sum: RowSum, cache_bytes: u64) -> Self {
         Self {
@@ -186,6 +156,7 @@ impl Engine {
     /// `Full`: if `has_failed` is true afterwards, the batch may or may not have been written. I/O errors.
     pub fn apply(&self, rows: &RowBatch, share: BallastShare) -> Result<(), Error> {
         let mut writing = self.writing.lock();
+        assert!(!writing.reads_copy, "a write to a scratch copy would be lost");
         let live = self.live.load_full();
         if writing.is_unflushed && !self.is_staged() {
             self.flush_live(&live)?;
@@ -346,6 +317,11 @@ impl Engine {
         allocated.and_then(|()| self.ballast.check(share))
     }
 
+    fn damaged(&self, detail: &str) -> Error {
+        let place = database(&self.directory, self.live.load().number).display().to_string();
+        Error::Damaged { place, detail: detail.to_owned() }
+    }
+
     /// Removes unfinished copies and replaced databases.
     ///
     /// # Errors
@@ -370,17 +346,6 @@ fn batch(rows: &RowBatch, sum: RowSum, holds: impl Fn(&[u8]) -> bool) -> sled::B
         }
     }
     batch
-}
-
-/// Creates the first database of a directory. `CURRENT` names it only when it is complete. If a named database is
-/// missing, it was therefore removed.
-fn create(directory: &Path, cache_bytes: u64) -> Result<(LiveDatabase, RowSum), Error> {
-    const FIRST: u64 = 1;
-    refuse_foreign(directory)?;
-    let created = create_database(directory, FIRST, cache_bytes)?;
-    make_durable(&database(directory, FIRST))?;
-    write_manifest(directory, FIRST)?;
-    Ok(created)
 }
 
 /// Creates an empty database. It is not durable yet, and `CURRENT` does not name it.

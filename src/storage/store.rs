@@ -10,6 +10,7 @@
 //! db-N/                     the database with the rows below; a defragmentation writes db-(N+1)
 //! blocks-G/1, 2, ...        full blocks and large pairs; G is N / 2^32, and a received snapshot begins the next G
 //! blocks-G/outlines-1, ...  blocks without values, for a fast start
+//! blocks-G/suspect          empty; damage was seen, so the next start reads all values
 //! ballast                   40 MiB that are reserved for a full disk
 //! ```
 //!
@@ -19,6 +20,7 @@
 //! | --- | --- | --- |
 //! | block | `b`, its first revision: main i64, sub u32 | count u32, changes, as in `blocks/block.rs` |
 //! | block in a file | the same | 0 u32, its extent, and that of its outline if it has one |
+//! | outline of a large pair | `o`, its extent | as in `blocks/pair_outline.rs` |
 //! | table | `t`, table u8, key | as in `store/tables.rs` |
 //! | applied entry | `a` | index, term, bytes in use: u64, big endian |
 //! | sum of the other rows | `as` | u64, big endian, as in `engine/row_sum.rs` |
@@ -42,7 +44,7 @@ use parking_lot::Mutex;
 
 pub(crate) use memory_limit::memory as available_memory;
 
-use super::blocks::{BlockChanges, BlockRows, Blocks, CompactedSlice, OpenBlock};
+use super::blocks::{BlockChanges, BlockRows, Blocks, CompactedSlice, OpenBlock, add_pair_outlines};
 use super::engine::{AppliedRow, BallastShare, Engine};
 use super::row_batch::RowBatch;
 use super::{Error, Sizes, Store, StoreBatch, StoredChange, Table, VisitPair, VisitRow, change_size};
@@ -124,6 +126,7 @@ impl Store for DiskStore {
         tables::add_rows(&round.tables, &mut rows);
         let pairs =
             self.engine.with_ballast(BallastShare::StoreBatch, || self.blocks.write_pairs(&round.changes))?;
+        add_pair_outlines(&round.changes, &pairs, &mut rows);
         let added = after.open.add(&round.changes, &pairs);
         after.applied = AppliedRow { position: round.applied, in_use };
         self.commit(&mut writer, rows, after, BlockChanges { added, pairs, ..BlockChanges::default() })
@@ -208,6 +211,11 @@ impl Store for DiskStore {
 
     fn scrub(&self, from: FullRevision, bytes: u64) -> Result<Option<FullRevision>, Error> {
         self.blocks.scrub(from, bytes)
+    }
+
+    fn scrub_rows(&self, on_progress: &dyn Fn()) -> Result<(), Error> {
+        self.flush()?;
+        self.engine.scrub(on_progress)
     }
 
     fn evict_unread(&self) -> bool {

@@ -4,14 +4,17 @@
 //!
 //! `ID.wal` is a segment of at least 16 MiB. IDs have 16 hexadecimal digits and rise by one. `N.spare` is a prepared
 //! segment. In the header of a record, `flushed` counts the synced bytes of the segment before that record. The length
-//! `0xffffffff` means that the next segment continues, `0xfffffffe` an orderly stop, and 0 the end of the log.
+//! `0xffffffff` means that the next segment continues, `0xfffffffe` an orderly stop, and 0 the end of the log. Directly
+//! after `0xffffffff`, `0xfffffffe` confirms that the next segment was created.
 //!
 //! Entries of kind 0 hold commands, and those of kind 2 a change of members, both as `EntryBatch` of `proto/log.proto`.
 //! Kind 255 marks that the log continues after a snapshot of this entry.
 
 mod kept;
+mod opening;
 mod record;
 mod recovery;
+mod scrub;
 mod spares;
 #[cfg(test)]
 mod tests;
@@ -32,6 +35,7 @@ use record::{HEADER_BYTES, RecordPosition};
 
 pub(crate) use kept::{Retention, SegmentRead};
 pub use recovery::{InspectedRecord, inspect};
+pub(crate) use scrub::scrub_segment;
 pub(crate) use spares::Shortage;
 // The name of 0.1.0.
 #[doc(hidden)]
@@ -148,6 +152,8 @@ pub struct Wal {
     last_page: Vec<u8>,
     bytes_written: u64,
     failed: bool,
+    /// The work that is left for `repair`.
+    unrepaired: Option<recovery::LogTail>,
 }
 
 #[derive(Clone, Debug)]
@@ -190,50 +196,6 @@ fn segment_name(id: u64) -> String {
 }
 
 impl Wal {
-    /// Opens the log in a directory. An empty directory gets an empty log of `owner`.
-    ///
-    /// # Errors
-    /// `ForeignLog` if any segment has another owner. `Damaged` for any damage except an unfinished last write. I/O
-    /// errors.
-    pub fn open(disk: Arc<dyn Disk>, owner: Owner, options: WalOptions) -> Result<(Self, WalContent), Error> {
-        // An earlier process may have ended before the name of the last segment was durable.
-        disk.sync_directory()?;
-        let found = recovery::recover(&*disk, owner)?;
-        let mut wal = Self {
-            disk,
-            owner,
-            options,
-            segments: found.segments,
-            kept: VecDeque::new(),
-            readable_from: found.last_marked,
-            next_spare: found.next_spare,
-            spares: found.spares,
-            preparing: None,
-            hard_state: found.content.hard_state,
-            offset: found.offset,
-            flushed: found.offset,
-            reserved: 0,
-            refused: None,
-            last_page: Vec::new(),
-            bytes_written: 0,
-            failed: false,
-        };
-        wal.remove_unfinished_spares()?;
-        wal.find_kept()?;
-        if wal.segments.is_empty() {
-            wal.begin_segment(1, 0)?;
-        }
-        wal.allocate_holes();
-        if wal.spares.is_empty()
-            && let Err(error) = wal.create_reserve()
-        {
-            // On a full disk, the log works without the reserve.
-            let Error::Full { .. } = error else { return Err(error) };
-            tracing::warn!(%error, "the log has no spare segment");
-        }
-        Ok((wal, found.content))
-    }
-
     /// Reserves space for another entry of `bytes`. The next `append` then succeeds even if the disk fills up. The
     /// last spare segment stays free for entries that free space.
     ///
@@ -313,7 +275,7 @@ impl Wal {
         let end = start + pages.len();
         let page_end = end.next_multiple_of(PAGE_BYTES).min(self.current().bytes);
         pages.extend_from_slice(&[0; PAGE_BYTES][..page_end - end]);
-        let written = self.disk.write(&segment_name(place.segment), start as u64, &pages);
+        let written = self.overwrite(&segment_name(place.segment), start, &pages);
         self.bytes_written += (end - self.offset) as u64;
         self.offset = end;
         pages.truncate(end - start);
@@ -380,7 +342,7 @@ impl Wal {
             return Ok(());
         }
         let name = segment_name(place.segment);
-        self.disk.write(&name, place.offset as u64, &record::closed(place, self.flushed))?;
+        self.overwrite(&name, place.offset, &record::closed(place, self.flushed))?;
         self.disk.sync(&name)
     }
 
@@ -393,7 +355,11 @@ impl Wal {
         self.segments.back().expect("a log has at least one segment")
     }
 
-    fn check(&self) -> Result<(), Error> {
+    /// Must precede each change of the files.
+    fn check(&mut self) -> Result<(), Error> {
+        if self.unrepaired.is_some() {
+            return self.repair();
+        }
         if !self.failed {
             return Ok(());
         }
@@ -410,9 +376,16 @@ impl Wal {
     fn roll(&mut self, size: usize) -> Result<(), Error> {
         let place = self.current().place(self.offset);
         let name = segment_name(place.segment);
-        self.disk.write(&name, place.offset as u64, &record::end(place, self.flushed))?;
+        self.overwrite(&name, place.offset, &record::end(place, self.flushed))?;
         self.disk.sync(&name)?;
-        self.begin_segment(place.segment + 1, size)
+        let behind = RecordPosition { offset: place.offset + HEADER_BYTES, ..place };
+        let has_room = behind.offset + HEADER_BYTES <= self.current().bytes;
+        self.begin_segment(place.segment + 1, size)?;
+        if has_room {
+            // This tells a lost next segment from one that a crash has prevented. No promise waits for its sync.
+            self.overwrite(&name, behind.offset, &record::closed(behind, place.offset))?;
+        }
+        Ok(())
     }
 
     /// Begins a segment with its owner and the hard state. Both are durable before the next record.
@@ -425,7 +398,7 @@ impl Wal {
         let head = record::head(id, self.owner, self.hard_state, salt);
         // The head is durable before the segment gets its name. An unreadable head is therefore always damage, never
         // an unfinished write.
-        self.disk.write(&spare.name, 0, &head)?;
+        self.overwrite(&spare.name, 0, &head)?;
         self.disk.sync(&spare.name)?;
         self.disk.rename(&spare.name, &segment_name(id))?;
         self.disk.sync_directory()?;

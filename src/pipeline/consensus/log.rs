@@ -61,13 +61,14 @@ impl RaftLog {
     /// # Errors
     /// When log and store contradict each other. Then one of them is damaged or belongs to another member.
     pub fn new(
-        wal: Wal,
+        mut wal: Wal,
         content: WalContent,
         applied: LogPosition,
         members: &Membership,
         timers: LogTimers,
     ) -> Result<Self, Error> {
         check_fit(&content, applied)?;
+        wal.repair()?;
         let mut hard_state = HardState::default();
         hard_state.term = content.hard_state.term.max(applied.term.0);
         hard_state.vote = content.hard_state.vote;

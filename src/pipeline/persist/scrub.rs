@@ -1,9 +1,15 @@
-//! Reads all values from the device daily, in small steps. Clients and compactions read only parts of it, so damage
-//! elsewhere would stay hidden until the day when this member has the last copy.
+//! Reads all values, the rows and the log from the device daily, in steps. Clients and compactions read only parts of
+//! them, so damage elsewhere would stay hidden until the day when this member has the last copy.
 
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use super::Persist;
 use crate::base::ids::FullRevision;
+use crate::storage::wal::scrub_segment;
 use crate::storage::{Error, Store};
 
 const ROUND: Duration = Duration::from_secs(24 * 60 * 60);
@@ -13,23 +19,75 @@ const MAX_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// See the module.
 pub(crate) struct Scrub {
-    next: FullRevision,
+    next_value: FullRevision,
+    /// When the rows are verified. The log follows them.
+    rows_due: Instant,
+    /// The directory of the log.
+    log: Option<PathBuf>,
+    next_segment: Option<u64>,
+    /// The place of damage in the log that the previous step has found.
+    log_damage: Option<String>,
     pub due: Instant,
+}
+
+impl Persist {
+    /// Includes the log in this directory in the daily verification.
+    pub(crate) fn with_log(mut self, directory: &Path) -> Self {
+        self.scrub.log = Some(directory.to_owned());
+        self
+    }
 }
 
 impl Scrub {
     pub fn new() -> Self {
-        Self { next: FullRevision::default(), due: Instant::now() + MAX_PAUSE }
+        Self {
+            next_value: FullRevision::default(),
+            // Batches wait for that step, so members that start together take it at different times.
+            rows_due: Instant::now() + ROUND.mul_f64(rand::random()),
+            log: None,
+            next_segment: None,
+            log_damage: None,
+            due: Instant::now() + MAX_PAUSE,
+        }
     }
 
-    /// Reads the next part. After the last one, the next round begins.
+    /// Reads the next part. After the last one, the next round begins. `on_progress` is called during a long step.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
-    pub fn step(&mut self, store: &dyn Store) -> Result<(), Error> {
-        self.next = store.scrub(self.next, STEP_BYTES)?.unwrap_or_default();
+    pub fn step(&mut self, store: &dyn Store, on_progress: &dyn Fn()) -> Result<(), Error> {
+        self.next_value = store.scrub(self.next_value, STEP_BYTES)?.unwrap_or_default();
+        if self.rows_due <= Instant::now() {
+            match store.scrub_rows(on_progress) {
+                Err(error @ Error::Full { .. }) => {
+                    tracing::warn!(%error, "cannot verify the rows of the store")
+                }
+                verified => verified?,
+            }
+            (self.rows_due, self.next_segment) = (Instant::now() + ROUND, Some(0));
+        }
+        self.step_in_log()?;
         let steps = u32::try_from(store.sizes().in_use / STEP_BYTES).unwrap_or(u32::MAX);
-        self.due = Instant::now() + MAX_PAUSE.min(ROUND / steps.max(1));
+        let pause = if self.log_damage.is_some() { MAX_PAUSE } else { MAX_PAUSE.min(ROUND / steps.max(1)) };
+        self.due = Instant::now() + pause;
+        Ok(())
+    }
+
+    /// A busy member soon drops a damaged segment, whereas a start would refuse it. So only lasting damage is an error.
+    fn step_in_log(&mut self) -> Result<(), Error> {
+        let (Some(log), Some(from)) = (&self.log, self.next_segment) else { return Ok(()) };
+        let known = self.log_damage.take();
+        match scrub_segment(log, from) {
+            Err(Error::Damaged { place, detail }) if known.as_ref() != Some(&place) => {
+                tracing::error!(
+                    place,
+                    detail,
+                    "the log is damaged; this member stops unless it soon drops that segment"
+                );
+                self.log_damage = Some(place);
+            }
+            next => self.next_segment = next?,
+        }
         Ok(())
     }
 }

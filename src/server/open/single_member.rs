@@ -24,8 +24,8 @@ use crate::wire::log::member_change::Kind as Change;
 /// `DataDir` when the store is empty; `Store`.
 pub fn check_without_log(data_dir: &DataDir) -> Result<(), Error> {
     let place = data_dir.store();
-    let has_state = place.exists()
-        && DiskStore::open(&place, &DiskStoreOptions::for_this_machine())?.applied().index > LogIndex(0);
+    let open = || DiskStore::open_unchanged(&place, &DiskStoreOptions::for_this_machine(), None, &mut |_| {});
+    let has_state = place.exists() && open()?.applied().index > LogIndex(0);
     let path = data_dir.log().display().to_string();
     if has_state { Ok(()) } else { Err(datadir::Error::LogGone { path }.into()) }
 }

@@ -10,7 +10,7 @@ use super::block::{self, BLOCK_BYTES, BlockEntry, MAX_PAIR_BYTES};
 use super::cache::{BlockIndex, IndexEntry};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
-use super::{Blocks, outline};
+use super::{Blocks, outline, pair_outline};
 use crate::base::ids::FullRevision;
 
 /// Smaller blocks are stored in rows.
@@ -168,6 +168,7 @@ impl Blocks {
         for first in &removed {
             batch.remove(rows::key(*first), MIN_BYTES_IN_FILE);
         }
+        pair_outline::remove(&old_extents, batch);
         let outlines = self.write_outlines(&mut blocks, &extents);
         let mut extents = extents.into_iter().zip(outlines);
         let added = blocks.into_iter().map(|block| {

@@ -62,7 +62,7 @@ impl Blocks {
             };
             let mut changes = Vec::with_capacity(block.len());
             for entry in block.entries() {
-                changes.push(self.resolve_pair(entry)?);
+                changes.push(self.resolve_pair(entry).inspect_err(|fault| self.files.note_damage(fault))?);
             }
             let is_all_within = first_reaching(within, block.first().main)
                 .is_some_and(|range| range.start <= block.first().main && block.last().main < range.end);

@@ -6,7 +6,7 @@
 //! A full block never changes, so it needs a location and no tree. As a database row, it would share a page with up to
 //! 16 others. Each access would then read or write the whole page.
 
-mod device;
+mod damage;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,20 +21,24 @@ use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 
 use super::super::Error;
+use super::super::device::count_failed_read;
 use super::super::disk::{allocate, io_error, make_directory, private_file, sync_names};
 use crate::base::ids::FullRevision;
-use usage::{FileUsage, free_pages};
+use usage::{FileUsage, free_pages, lacks_holes};
 
 /// When a file has reached this size, another one is created. All files stay open, so there should be few.
 const FILE_BYTES: u64 = 256 << 20;
 /// A file is worth emptying when less than one byte in `SPARSE` is in use.
 const SPARSE: u64 = 4;
+/// Without holes, only the removal of a file frees space. So files are emptied sooner, and they are smaller: they take
+/// one part in `PARTS_WITHOUT_HOLES` of the store.
+const SPARSE_WITHOUT_HOLES: u64 = 2;
+const PARTS_WITHOUT_HOLES: u64 = 32;
+const MIN_FILE_BYTES: u64 = 4 << 20;
 /// File systems free space in whole pages of this size.
 const PAGE_BYTES: u64 = 4 << 10;
 /// Bytes to read at once. They limit the memory that a damaged length can allocate.
 const READ_BYTES: usize = 4 << 20;
-/// Data counts as damaged when this many reads of it have failed.
-const MAX_FAILED_READS: u32 = 3;
 /// Outlines are passed to the device in portions of this size. Otherwise the system would collect tens of MiB and write
 /// them at once. Every sync of the log would then wait.
 const OUTLINE_WRITEBACK_BYTES: u64 = 256 << 10;
@@ -81,6 +85,8 @@ pub(super) struct BlockFiles {
     directory: PathBuf,
     /// `FILE_BYTES`, or less in tests.
     pub(super) file_bytes: u64,
+    /// An earlier process has found damage, so outlines prove nothing about their values.
+    pub(super) was_suspect: bool,
     open: RwLock<BTreeMap<u32, Arc<File>>>,
     ledger: Mutex<Ledger>,
 }
@@ -93,9 +99,20 @@ struct Ledger {
     unsynced: Vec<u32>,
     /// Between `keep` and `free_leftovers`: the files that are wholly unused.
     leftovers: Option<BTreeSet<u32>>,
+    /// The file system frees no space inside a file. Known from the first write on.
+    lacks_holes: bool,
 }
 
 impl Ledger {
+    /// The size at which another file is created.
+    fn file_bytes(&self, at_most: u64) -> u64 {
+        if !self.lacks_holes {
+            return at_most;
+        }
+        let used: u64 = self.files.values().map(|usage| usage.end - usage.unused_bytes).sum();
+        (used / PARTS_WITHOUT_HOLES).max(MIN_FILE_BYTES).min(at_most)
+    }
+
     fn last(&self, numbers: Numbers) -> Option<(u32, &FileUsage)> {
         self.files.range(numbers).next_back().map(|(number, usage)| (*number, usage))
     }
@@ -118,7 +135,8 @@ impl BlockFiles {
             open.insert(number, Arc::new(file));
         }
         let (open, ledger) = (RwLock::new(open), Mutex::new(ledger));
-        Ok(Self { directory, file_bytes: FILE_BYTES, open, ledger })
+        let was_suspect = directory.join(damage::SUSPECT).exists();
+        Ok(Self { directory, file_bytes: FILE_BYTES, was_suspect, open, ledger })
     }
 
     /// Notes that only these extents are in use. The files stay as they are until `free_leftovers`.
@@ -159,6 +177,8 @@ impl BlockFiles {
     pub fn free_leftovers(&self) -> Result<(), Error> {
         let mut ledger = self.ledger.lock();
         let Some(unused) = ledger.leftovers.take() else { return Ok(()) };
+        self.clear_suspicion();
+        ledger.lacks_holes = self.open.read().values().next().is_some_and(|file| lacks_holes(file));
         for number in unused {
             self.remove(&mut ledger, number)?;
         }
@@ -189,22 +209,11 @@ impl BlockFiles {
         self.append(OUTLINES, outlines)
     }
 
-    /// Truncates all outline files. Reads of outlines then fail, so that a start reads the blocks instead.
-    pub fn cut_outlines(&self) {
-        let ledger = self.ledger.lock();
-        for number in ledger.files.range(OUTLINES).map(|(number, _)| *number) {
-            let cut = self.file(number).map(|file| file.set_len(0)).transpose();
-            if let Err(error) = cut {
-                tracing::warn!(%error, "cannot truncate outlines; the next start may miss damage");
-            }
-        }
-    }
-
     fn append(&self, numbers: Numbers, blocks: &[&[u8]]) -> Result<Vec<Extent>, Error> {
         let mut ledger = self.ledger.lock();
         let last = ledger.last(numbers.clone()).map(|(number, usage)| (number, usage.end));
         let number = match last {
-            Some((number, end)) if end < self.file_bytes => number,
+            Some((number, end)) if end < ledger.file_bytes(self.file_bytes) => number,
             last => self.add_file(&mut ledger, last.map_or(numbers.start, |(number, _)| number + 1))?,
         };
         let (file, path) = (self.file(number).expect("every file of the ledger is open"), self.path(number));
@@ -270,26 +279,13 @@ impl BlockFiles {
             let offset = u64::from(block.start) + bytes.len() as u64;
             match rustix::io::pread(&file, spare_capacity(&mut bytes), offset) {
                 Ok(0) => return Err(self.damaged(block, "its file is too short")),
-                Ok(_) | Err(Errno::INTR) => {}
-                Err(source) => self.count_failed_read(block, source, &mut failures)?,
+                Ok(_) => {}
+                Err(source) => count_failed_read(&self.path(block.file), source.into(), &mut failures)?,
             }
         }
         // A vector may have more capacity than requested.
         bytes.truncate(length);
         Ok(bytes)
-    }
-
-    /// Bad sectors, and file systems with checksums, report damage as an error that repeats.
-    fn count_failed_read(&self, block: Extent, source: Errno, failures: &mut u32) -> Result<(), Error> {
-        *failures += 1;
-        if ![Errno::IO, Errno::BADMSG, Errno::UCLEAN].contains(&source) {
-            return Err(io_error(&self.path(block.file), source.into()));
-        }
-        if *failures < MAX_FAILED_READS {
-            Ok(())
-        } else {
-            Err(self.damaged(block, &format!("it cannot be read: {source}")))
-        }
     }
 
     /// Frees the space of extents to which nothing on the disk refers.
@@ -327,7 +323,8 @@ impl BlockFiles {
     pub fn sparse(&self) -> BTreeSet<u32> {
         let ledger = self.ledger.lock();
         let full = ledger.files.range(BLOCKS).rev().skip(1);
-        full.filter(|(_, usage)| (usage.end - usage.unused_bytes) * SPARSE < usage.end)
+        let sparse = if ledger.lacks_holes { SPARSE_WITHOUT_HOLES } else { SPARSE };
+        full.filter(|(_, usage)| (usage.end - usage.unused_bytes) * sparse < usage.end)
             .map(|(number, _)| *number)
             .collect()
     }
@@ -369,6 +366,7 @@ impl BlockFiles {
             Ok(file)
         };
         let file = add().map_err(|source| io_error(&path, source))?;
+        ledger.lacks_holes = lacks_holes(&file);
         self.open.write().insert(number, Arc::new(file));
         let before = ledger
             .last(numbers_with(number))

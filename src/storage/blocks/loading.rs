@@ -1,6 +1,6 @@
 //! Reads of changes by revision. The index leads to the block, and the block has the pair or its extent. A block may be
 //! replaced after the index lookup. This is not an error: the index is then asked again. Owns nothing. It modifies only
-//! the cache, and removes the outlines when it finds damage.
+//! the cache, and leaves a mark when it finds damage.
 
 use std::ops::Bound;
 
@@ -151,11 +151,7 @@ impl Blocks {
             // The block was replaced, and its space was freed.
             Err(_) if self.index.read().get(&first).is_none_or(|indexed| indexed.place != place) => Ok(None),
             Err(fault) => {
-                // The process may end because of this damage. Without outlines, the next start reads all
-                // blocks and finds it at once.
-                if matches!(fault, Error::Damaged { .. }) {
-                    self.files.cut_outlines();
-                }
+                self.files.note_damage(&fault);
                 Err(fault)
             }
         }
@@ -167,7 +163,7 @@ impl Blocks {
         row.map(|row| locate_damage(&self.directory, rows::decode_location(&row))).transpose()
     }
 
-    fn load_from_file(&self, first: FullRevision, extent: Extent) -> Result<Block, Error> {
+    pub(super) fn load_from_file(&self, first: FullRevision, extent: Extent) -> Result<Block, Error> {
         locate_damage(&self.directory, Block::decode_owned(first, self.files.read(extent)?))
     }
 
@@ -181,7 +177,10 @@ impl Blocks {
         let block = self.find_block(at).map(|found| self.load(found, |_| true)).transpose()?.flatten();
         let now = block.and_then(|block| Some(block.entry(block.find(at)?)));
         match now {
-            Some(now) if now.extent() == extent => Err(fault),
+            Some(now) if now.extent() == extent => {
+                self.files.note_damage(&fault);
+                Err(fault)
+            }
             // The pair was moved to another location.
             Some(now) => self.resolve_pair(now).map(Some),
             None => Ok(None),

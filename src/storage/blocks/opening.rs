@@ -1,9 +1,10 @@
 //! Reads the blocks at a start: the outline if a block has one, otherwise the block itself. The remaining data is
 //! verified later, in parts, while the store is in use. Owns nothing.
 
-use super::super::{Error, VisitChange, locate_damage};
+use super::super::checksum::CHECKSUM_BYTES;
+use super::super::{Error, OutlinedChange, VisitChange, locate_damage};
 use super::batch::OpenBlock;
-use super::block::{BLOCK_BYTES, Block};
+use super::block::{BLOCK_BYTES, Block, BlockEntry};
 use super::cache::{BlockIndex, IndexEntry};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
@@ -15,8 +16,8 @@ use crate::base::yielding;
 const MAX_VERIFIED_BYTES: usize = 1 << 20;
 
 impl Blocks {
-    /// Calls `visit` for every change, in order. Returns the index, and the first revision of the last block that was
-    /// read from its outline. Missing files and extents are found now. Damage is found only in the data that is read.
+    /// Calls `visit` for every change, in order. Returns the index, and the first revision of the last block with
+    /// unread values. Missing files and extents are found now. Damage is found only in the data that is read.
     pub(super) fn read_index(
         &self,
         visit: &mut VisitChange<'_>,
@@ -31,6 +32,9 @@ impl Blocks {
                     extents.push(*block);
                     match outline.and_then(|outline| self.read_outline(first, *block, outline)) {
                         Some(found) => {
+                            if self.files.was_suspect {
+                                self.load_from_file(first, *block)?;
+                            }
                             last_outlined = Some(first);
                             extents.extend(*outline);
                             Ok(found)
@@ -49,11 +53,10 @@ impl Blocks {
                     visit(if is_outline { outline::split_length(change) } else { change });
                 } else {
                     let entry = block.entry(place);
-                    if let Some(pair) = entry.extent() {
-                        extents.push(pair);
-                        self.files.note_pair(pair, entry.at);
+                    extents.extend(entry.extent());
+                    if self.visit_large_pair(entry, visit)? {
+                        last_outlined = Some(first);
                     }
-                    visit((&self.resolve_pair(entry)?).into());
                 }
             }
             index.push((first, IndexEntry::at(place)));
@@ -61,6 +64,21 @@ impl Blocks {
         })?;
         self.files.keep(extents)?;
         Ok((index.into_iter().collect(), last_outlined))
+    }
+
+    /// Returns whether only the outline of the pair was read.
+    fn visit_large_pair(&self, entry: BlockEntry, visit: &mut VisitChange<'_>) -> Result<bool, Error> {
+        let extent = entry.extent().expect("a pair outside its block has an extent");
+        self.files.note_pair(extent, entry.at);
+        let outline = self.read_pair_outline(entry.at, extent)?.filter(|_| !self.files.was_suspect);
+        let pair_bytes = (extent.length as usize).saturating_sub(CHECKSUM_BYTES);
+        match &outline {
+            Some(pair) => {
+                visit(OutlinedChange { at: entry.at, tombstone: entry.tombstone, pair, pair_bytes })
+            }
+            None => visit((&self.resolve_pair(entry)?).into()),
+        }
+        Ok(outline.is_some())
     }
 
     /// Frees the data that no row named at the start. Must be called before the first write.
@@ -92,13 +110,16 @@ impl Blocks {
     /// See `Store::verify`. Blocks that a compaction has repacked since the start are verified, too.
     pub fn verify(&self, from: FullRevision) -> Result<Option<FullRevision>, Error> {
         let mut bytes = 0;
-        let blocks = self.blocks_between(from, self.last_outlined.successor());
-        for found in blocks.filter(|(_, place)| matches!(place, BlockLocation::File(_, Some(_)))) {
+        for found in self.blocks_between(from, self.last_outlined.successor()) {
             if bytes >= MAX_VERIFIED_BYTES {
                 return Ok(Some(found.0));
             }
             yielding::yield_cpu();
-            bytes += self.load(found, |_| true)?.map_or(0, |block| block.len_bytes());
+            let Some(block) = self.load(found, |_| true)? else { continue };
+            bytes += block.len_bytes();
+            for place in (0..block.len()).filter(|place| block.pair(*place).is_none()) {
+                bytes += self.change(block.entry(place))?.map_or(0, |change| change.pair.len());
+            }
         }
         Ok(None)
     }

@@ -41,10 +41,10 @@ impl Blocks {
     ) -> Result<T, Error> {
         let read = self.files.read_from_device(extent);
         let checked = read.and_then(|read| locate_damage(&self.directory, check(read)));
-        if matches!(checked, Err(Error::Damaged { .. })) {
+        if let Err(damage @ Error::Damaged { .. }) = &checked {
             // The process ends. The next start must find the damage, so that it replaces the store.
             self.files.drop_cache(extent.file);
-            self.files.cut_outlines();
+            self.files.note_damage(damage);
         }
         checked
     }

@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use rustix::fs::IFlags;
 
-use super::super::Error;
+use super::super::device::ReadFrom;
 use super::super::disk::{io_error, make_directory, make_private, sync_names};
+use super::super::{Error, btrfs};
 use super::panics::{guarded, guarded_open};
 use super::row_sum::{MARK, RowSum};
+use super::scratch::ScratchCopy;
 
 /// Size of a segment of sled's file. A page above a quarter of this would go to a separate file, which sled never
 /// syncs. No page is that large: it has up to 17 rows of less than 50 KiB.
@@ -33,6 +35,8 @@ pub(super) struct Database {
     path: PathBuf,
     monitor: Arc<WriteMonitor>,
     watch: Option<JoinHandle<()>>,
+    /// The files that sled has open instead of those in `path`.
+    _scratch: Option<ScratchCopy>,
 }
 
 /// State shared with the thread that watches writes. After a failed write, sled does not wake all
@@ -79,7 +83,7 @@ impl Database {
         if file.exists() {
             write_through(&file);
         }
-        let opened = Self::open_engine(path, cache_bytes)?;
+        let opened = Self::open_engine(path, None, cache_bytes)?;
         write_through(&file);
         // The settings file `conf` is not synced by sled, nor are the names of the files and of the directory.
         let synced = fs::File::open(path.join("conf")).and_then(|file| file.sync_all());
@@ -95,28 +99,30 @@ impl Database {
     pub fn create_unsynced(path: &Path, cache_bytes: u64) -> Result<Self, Error> {
         make_directory(path).map_err(|source| io_error(path, source))?;
         write_through(path);
-        let begun = Self::open_engine(path, cache_bytes)?;
+        btrfs::overwrite_in_place(path);
+        let begun = Self::open_engine(path, None, cache_bytes)?;
         write_back(&path.join("db"));
         Ok(begun)
     }
 
-    fn open_engine(path: &Path, cache_bytes: u64) -> Result<Self, Error> {
+    fn open_engine(path: &Path, scratch: Option<ScratchCopy>, cache_bytes: u64) -> Result<Self, Error> {
+        let files = scratch.as_ref().map_or(path, |copy| copy.folder.as_path());
         let config = sled::Config::new()
-            .path(path)
+            .path(files)
             .mode(sled::Mode::HighThroughput)
             .cache_capacity(cache_bytes)
             .segment_size(usize::try_from(SEGMENT_BYTES).expect("a segment is below 4 GiB"))
             .flush_every_ms(None);
         let db = guarded_open(path, || config.open())?.map_err(|error| of_sled(path, error))?;
         // sled has no setting for the mode. It creates all its files at this point, in a private directory.
-        make_private(path, &|_| true);
+        make_private(files, &|_| true);
         let monitor = Arc::new(WriteMonitor::default());
         let watch = std::thread::Builder::new().name("store-watch".to_owned()).spawn({
             let (db, path, monitor) = (db.clone(), path.to_owned(), monitor.clone());
             move || monitor.run(&db, &path)
         });
         let watch = Some(watch.map_err(|source| io_error(path, source))?);
-        Ok(Self { db: Some(db), path: path.to_owned(), monitor, watch })
+        Ok(Self { db: Some(db), path: path.to_owned(), monitor, watch, _scratch: scratch })
     }
 
     /// Runs a call that may write. After a failed write, every call returns the error of that write.
@@ -178,12 +184,54 @@ pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<(Database, 
     Ok((database, sum))
 }
 
+/// Like `open_existing`, but opens a scratch copy. Returns `None` if there is no place for one.
+///
+/// # Errors
+/// `Damaged`.
+pub(super) fn open_copy(
+    path: &Path,
+    cache_bytes: u64,
+    from: ReadFrom,
+    on_progress: &dyn Fn(),
+) -> Result<Option<(Database, RowSum)>, Error> {
+    check_present(path)?;
+    let opened = ScratchCopy::of(path, from, on_progress).and_then(|copy| {
+        let database = Database::open_engine(path, Some(copy), cache_bytes)?;
+        database.verified_sum().map(|sum| (database, sum))
+    });
+    match opened {
+        Ok(opened) => Ok(Some(opened)),
+        Err(damage @ Error::Damaged { .. }) => Err(damage),
+        Err(error) => {
+            tracing::warn!(%error, "cannot verify the database of the store in a scratch copy");
+            Ok(None)
+        }
+    }
+}
+
+/// Repeats `open` while the threads of a closed database hold its lock.
+pub(super) fn when_unlocked<T>(mut open: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+    let deadline = Instant::now() + CLOSE_TIMEOUT;
+    loop {
+        match open() {
+            Err(Error::Locked { .. }) if Instant::now() < deadline => {
+                std::thread::park_timeout(CHECK_INTERVAL / 10);
+            }
+            opened => return opened,
+        }
+    }
+}
+
+pub(super) fn is_unfinished(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "generating") && !file.ends_with(MARK)
+}
+
 /// Removes unfinished snapshots of sled's page table. At the next start, sled would take one for complete and then
 /// report damage. Without a snapshot, it reads more of its log instead.
 fn remove_unfinished(database: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(database)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "generating") && !path.ends_with(MARK) {
+        if is_unfinished(&path) {
             fs::remove_file(path)?;
         }
     }
@@ -289,22 +337,12 @@ impl LiveDatabase {
     /// The errors of `open`. Readers then wait for the next attempt.
     pub fn reopen<T>(
         &self,
-        mut open: impl FnMut() -> Result<Database, Error>,
+        open: impl FnMut() -> Result<Database, Error>,
         on_open: impl Fn() -> T,
     ) -> Result<T, Error> {
         let mut slot = self.lock_slot();
         *slot = None;
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
-        let opened = loop {
-            match open() {
-                // The threads of sled hold the lock until they have ended.
-                Err(Error::Locked { .. }) if Instant::now() < deadline => {
-                    std::thread::park_timeout(CHECK_INTERVAL / 10);
-                }
-                opened => break opened,
-            }
-        };
-        let opened = opened?;
+        let opened = when_unlocked(open)?;
         let outcome = on_open();
         *slot = Some(opened);
         drop(slot);
@@ -379,6 +417,9 @@ pub(super) fn of_sled(path: &Path, error: sled::Error) -> Error {
         // A held lock is reported by sled only as text.
         sled::Error::Io(source) if source.to_string().contains("could not acquire lock") => {
             Error::Locked { path: path.display().to_string() }
+        }
+        sled::Error::Io(source) if source.kind() == std::io::ErrorKind::UnexpectedEof => {
+            Error::Damaged { place: path.display().to_string(), detail: "its file is too short".to_owned() }
         }
         sled::Error::Io(source) => io_error(path, source),
         error => Error::Damaged { place: path.display().to_string(), detail: error.to_string() },

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
-use super::super::Error;
 use super::super::disk::{allocate, check_free, io_error, private_file};
+use super::super::{Error, btrfs};
 use super::database::SEGMENT_BYTES;
 
 /// Size of the ballast: 20 MiB for store batches, 12 MiB for a compaction, 8 MiB to open the database.
@@ -24,7 +24,7 @@ pub(super) const OPENING_BYTES: u64 = 8 << 20;
 /// Also reserved for a compaction. If waiting store batches used up this space, nothing could free it again.
 const COMPACTION_BYTES: u64 = 12 << 20;
 /// With less free space, store batches and slices of a compaction must be small enough for the ballast.
-const NEARLY_FULL_BYTES: u64 = 256 << 20;
+pub(super) const NEARLY_FULL_BYTES: u64 = 256 << 20;
 /// Bytes by which sled's file may grow for each byte that is written. The highest measured value is 3.2
 /// (`tests::the_file_of_sled_stays_in_its_allocated_space`).
 const PER_BYTE_PUT: u64 = 4;
@@ -77,12 +77,11 @@ impl Ballast {
     /// # Errors
     /// `Full` if the ballast was below `LOW_BYTES` and cannot grow. I/O errors.
     pub fn refill(&self) -> Result<(), Error> {
-        let size = self.size();
-        if size > 0 && !self.is_solid.load(Ordering::Relaxed) {
-            let filled = private_file().open(&self.path).and_then(|file| occupy(&file, 0, size));
-            filled.map_err(|source| io_error(&self.path, source))?;
+        if self.size() > 0 && !self.is_solid.load(Ordering::Relaxed) {
+            self.make_solid().map_err(|source| io_error(&self.path, source))?;
         }
         self.is_solid.store(true, Ordering::Relaxed);
+        let size = self.size();
         match self.resize(size, BALLAST_BYTES) {
             Err(Error::Full { .. }) if size >= LOW_BYTES => Ok(()),
             resized => resized,
@@ -113,6 +112,16 @@ impl Ballast {
         Ok(())
     }
 
+    /// Prepares a file that this process has not written. On btrfs it may be a single extent, or share its space with
+    /// a copy. So it is emptied there, if there is space to create it again.
+    fn make_solid(&self) -> io::Result<()> {
+        let file = private_file().open(&self.path)?;
+        if btrfs::holds(&file) && check_available(&self.path, 2 * BALLAST_BYTES).is_ok() {
+            return file.set_len(0);
+        }
+        occupy(&file, 0, self.size())
+    }
+
     fn resize(&self, size: u64, bytes: u64) -> Result<(), Error> {
         if size == bytes {
             return Ok(());
@@ -136,7 +145,11 @@ fn occupy(file: &fs::File, from: u64, end: u64) -> io::Result<()> {
     const PIECE_BYTES: usize = 1 << 20;
     let has_space = || file.metadata().map(|found| found.blocks() * 512 >= end);
     if !has_space()? {
-        allocate(file, from, end - from)?;
+        // btrfs frees only whole extents, and each call makes one.
+        let step = if btrfs::holds(file) { PIECE_BYTES } else { usize::MAX };
+        for offset in (from..end).step_by(step) {
+            allocate(file, offset, (end - offset).min(step as u64))?;
+        }
     }
     if has_space()? {
         return Ok(());

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use super::super::Error;
 use super::super::access::LOST_AND_FOUND;
 use super::super::checksum;
+use super::super::device::read_or_damage;
 use super::super::disk::{io_error, sync_names};
 use super::staging::generation;
 use crate::base::whole_file;
@@ -38,10 +39,9 @@ pub(super) fn number_of(path: &Path) -> Option<u64> {
 /// The number of the live database. Returns `None` if the directory has no database yet.
 pub(super) fn read_manifest(directory: &Path) -> Result<Option<u64>, Error> {
     let path = directory.join(CURRENT);
-    let text = match fs::read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(io_error(&path, source)),
+    let text = match read_or_damage(&path, || fs::read(&path)) {
+        Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        text => text?,
     };
     match parse_manifest(&text) {
         Some(number) => Ok(Some(number)),

@@ -67,12 +67,8 @@ pub(super) fn mark(path: &Path) -> bool {
     marked.inspect_err(|error| tracing::debug!(%error, "the next flush marks the sum of the rows")).is_ok()
 }
 
-/// A value begins with its checksum, which each read verifies. The bits are spread as SplitMix64 does, so that no two
-/// changes cancel each other.
+/// A value begins with its checksum, which each read verifies.
 fn hash(key: &[u8], value: &[u8]) -> u64 {
     let of_value = value.first_chunk::<CHECKSUM_BYTES>().map_or(0, |sum| u32::from_le_bytes(*sum));
-    let both = u64::from(checksum::of(&[key])) << 32 | u64::from(of_value);
-    let both = (both ^ (both >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let both = (both ^ (both >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    both ^ (both >> 31)
+    checksum::spread(u64::from(checksum::of(&[key])) << 32 | u64::from(of_value))
 }

@@ -16,11 +16,13 @@ pub(super) struct StoreWriter {
     unflushed: Option<WrittenBatch>,
     /// The database was reopened, and must still be checked for that batch.
     is_unverified: bool,
+    /// An earlier process may have left a staged store that the log does not need.
+    pub may_have_stale_snapshot: bool,
 }
 
 impl StoreWriter {
     pub fn new(state: WriteState) -> Self {
-        Self { state, unflushed: None, is_unverified: false }
+        Self { state, unflushed: None, is_unverified: false, may_have_stale_snapshot: false }
     }
 }
 
@@ -130,7 +132,9 @@ impl DiskStore {
     /// # Errors
     /// See `reopen_if_failed`.
     pub(super) fn prepare_to_write(&self, writer: &mut StoreWriter) -> Result<(), Error> {
+        self.remove_stale_snapshot(writer)?;
         self.blocks.free_leftovers()?;
+        self.engine.leave_copy()?;
         self.reopen_if_failed(writer)
     }
 

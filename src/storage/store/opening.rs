@@ -48,10 +48,42 @@ impl DiskStore {
         visit: &mut VisitChange<'_>,
     ) -> Result<Self, Error> {
         let live = Engine::open(directory, options.engine_cache_bytes)?;
+        let store = Self::live_or_staged(directory, live, options, begins_after, visit)?;
+        store.remove_stale_snapshot(&mut store.writer.lock())?;
+        Ok(store)
+    }
+
+    /// Like `open_after`, for a caller that may still refuse the store. The files of a live store stay as they are
+    /// until the first write, or `check_space`. One of these must precede the next staged store.
+    pub(crate) fn open_unchanged(
+        directory: &Path,
+        options: &DiskStoreOptions,
+        begins_after: Option<LogPosition>,
+        visit: &mut VisitChange<'_>,
+    ) -> Result<Self, Error> {
+        let live = Engine::open_unchanged(directory, options.engine_cache_bytes)?;
+        Self::live_or_staged(directory, live, options, begins_after, visit)
+    }
+
+    /// Removes the staged store of an earlier process, once.
+    pub(super) fn remove_stale_snapshot(&self, writer: &mut StoreWriter) -> Result<(), Error> {
+        if std::mem::take(&mut writer.may_have_stale_snapshot) {
+            Engine::remove_staged(&self.directory)?;
+        }
+        Ok(())
+    }
+
+    fn live_or_staged(
+        directory: &Path,
+        live: Engine,
+        options: &DiskStoreOptions,
+        begins_after: Option<LogPosition>,
+        visit: &mut VisitChange<'_>,
+    ) -> Result<Self, Error> {
         let live_applied = live.applied()?.unwrap_or_default().position;
         let Some(begin) = begins_after.filter(|begin| live_applied.index < begin.index) else {
             let store = Self::from_engine(directory, live, options, visit)?;
-            Engine::remove_staged(directory)?;
+            store.writer.lock().may_have_stale_snapshot = true;
             return Ok(store);
         };
         let missing = |found: &str| {

@@ -1,18 +1,15 @@
 //! Recovery of the log. It finds all flushed records or reports their damage. An unfinished last write is dropped.
+//! It changes no file.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::record::{self, DecodedRecord, RecordPosition};
+use super::record::{self, DecodedRecord, HEADER_BYTES, RecordPosition};
 use super::{HardState, Owner, Segment, Spare, WalContent, WalEntry, segment_name};
 use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::storage::Error;
 use crate::storage::disk::Disk;
-
-/// The size of one write of zeros.
-const ZERO_BYTES: usize = 1 << 20;
 
 pub(super) struct RecoveredLog {
     owner: Owner,
@@ -24,6 +21,17 @@ pub(super) struct RecoveredLog {
     /// The id of the newest segment with a mark, or 0.
     pub last_marked: u64,
     pub content: WalContent,
+    pub tail: LogTail,
+}
+
+/// The parts of the last segment that must be written before the log continues.
+#[derive(Default)]
+pub(super) struct LogTail {
+    /// The last records, which no later one confirms as flushed. After a failed flush, the system may show data that
+    /// never reached the disk, and treat it as written.
+    pub unconfirmed: Vec<u8>,
+    /// The bytes after them that must become zeros. Parts of an unfinished write could otherwise count as records later.
+    pub stale_bytes: usize,
 }
 
 /// A record as `decklog inspect` shows it.
@@ -113,6 +121,7 @@ pub(super) fn recover(disk: &dyn Disk, owner: Owner) -> Result<RecoveredLog, Err
         offset: 0,
         last_marked: 0,
         content: WalContent::default(),
+        tail: LogTail::default(),
     };
     for (place, id) in ids.iter().enumerate() {
         if place > 0 && ids[place - 1] + 1 != *id {
@@ -172,6 +181,9 @@ impl RecoveredLog {
                     self.segments.push_back(segment);
                     return Ok(());
                 }
+                DecodedRecord::End if has_successor(&bytes, place) => {
+                    return damaged(offset, "the segment after it is missing");
+                }
                 // After an end mark, a crash prevented the next segment. This segment then continues in place of the
                 // mark.
                 DecodedRecord::Nothing | DecodedRecord::BadPayload | DecodedRecord::End => break,
@@ -180,11 +192,19 @@ impl RecoveredLog {
         if offset == 0 {
             return damaged(offset, "its first record is invalid");
         }
-        rewrite_unconfirmed(disk, &name, &bytes, flushed..offset)?;
-        self.content.torn_bytes = clear_tail(disk, &name, &bytes, segment.place(offset))?;
+        self.note_tail(&bytes, flushed, segment.place(offset));
         self.segments.push_back(segment);
         self.offset = offset;
         Ok(())
+    }
+
+    fn note_tail(&mut self, bytes: &Bytes, flushed: usize, end: RecordPosition) {
+        let stale_bytes = bytes[end.offset..].iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        let has_header = |offset| record::flushed_mark(bytes, RecordPosition { offset, ..end }).is_some();
+        if (end.offset..end.offset + stale_bytes).step_by(8).any(has_header) {
+            self.content.torn_bytes = stale_bytes as u64;
+        }
+        self.tail = LogTail { unconfirmed: bytes[flushed..end.offset].to_vec(), stale_bytes };
     }
 
     /// Adds entries. Returns `false` if they leave a gap, or return to an older term.
@@ -239,41 +259,21 @@ fn list(disk: &dyn Disk) -> Result<(Vec<u64>, Vec<Spare>), Error> {
 }
 
 /// The number in a file name, if the name has exactly the expected form. Adding 1 never overflows.
-fn number(name: &str, suffix: &str) -> Option<u64> {
+pub(super) fn number(name: &str, suffix: &str) -> Option<u64> {
     let number = u64::from_str_radix(name.strip_suffix(suffix)?, 16).ok()?;
     (format!("{number:016x}{suffix}") == name && number <= i64::MAX as u64).then_some(number)
 }
 
 /// Whether a later record says that the bad position had been flushed.
-fn was_flushed(bytes: &Bytes, bad: RecordPosition) -> bool {
+pub(super) fn was_flushed(bytes: &Bytes, bad: RecordPosition) -> bool {
     let offsets = (bad.offset + 8..bytes.len()).step_by(8);
     offsets
         .filter_map(|offset| record::flushed_mark(bytes, RecordPosition { offset, ..bad }))
         .any(|flushed| flushed > bad.offset)
 }
 
-/// Writes and syncs all data again that no record confirms as flushed. After a failed flush, the system may show data
-/// that never reached the disk, and treat it as written.
-fn rewrite_unconfirmed(disk: &dyn Disk, name: &str, bytes: &Bytes, range: Range<usize>) -> Result<(), Error> {
-    if range.is_empty() {
-        return Ok(());
-    }
-    disk.write(name, range.start as u64, &bytes[range])?;
-    disk.sync(name)
-}
-
-/// Zeros the rest of an unfinished write from `end` on. Parts of it could otherwise count as records later. Returns
-/// its length, or 0 if no header is left.
-fn clear_tail(disk: &dyn Disk, name: &str, bytes: &Bytes, end: RecordPosition) -> Result<u64, Error> {
-    let tail = &bytes[end.offset..];
-    let has_header = |offset| record::flushed_mark(bytes, RecordPosition { offset, ..end }).is_some();
-    let torn = (end.offset..bytes.len()).step_by(8).any(has_header);
-    let Some(last) = tail.iter().rposition(|byte| *byte != 0) else {
-        return Ok(0);
-    };
-    for (piece, zeros) in tail[..=last].chunks(ZERO_BYTES).enumerate() {
-        disk.write(name, (end.offset + piece * ZERO_BYTES) as u64, &vec![0; zeros.len()])?;
-    }
-    disk.sync(name)?;
-    Ok(if torn { last as u64 + 1 } else { 0 })
+/// Whether the next segment was created after this end mark.
+fn has_successor(bytes: &Bytes, end: RecordPosition) -> bool {
+    let behind = RecordPosition { offset: end.offset + HEADER_BYTES, ..end };
+    matches!(record::decode(bytes, behind), DecodedRecord::Closed { .. })
 }

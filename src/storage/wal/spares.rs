@@ -35,10 +35,35 @@ impl Wal {
         }
     }
 
+    /// Writes within a file. That needs new space if the file system copies on write, or shares the file with a
+    /// snapshot. On a full disk, the kept segments and then the spares give up theirs.
+    pub(super) fn overwrite(&mut self, name: &str, offset: usize, bytes: &[u8]) -> Result<(), Error> {
+        loop {
+            match self.disk.write(name, offset as u64, bytes) {
+                Err(full @ Error::Full { .. }) => self.free_space(full)?,
+                written => return written,
+            }
+        }
+    }
+
+    /// Returns `full` if nothing is left to remove.
+    #[cold]
+    fn free_space(&mut self, full: Error) -> Result<(), Error> {
+        self.note_shortage(&full);
+        if self.give_way()? {
+            return Ok(());
+        }
+        let spare = self.spares.pop().ok_or(full)?;
+        self.disk.remove(&spare.name)
+    }
+
     /// Turns a segment that is no longer needed into a spare, or removes it.
     pub(super) fn discard(&mut self, name: &str, bytes: usize) -> Result<(), Error> {
         let spares = self.spares.len() + usize::from(self.preparing.is_some());
-        if spares >= MAX_SPARES || (bytes as u64) < self.options.segment_bytes {
+        if spares >= MAX_SPARES
+            || (bytes as u64) < self.options.segment_bytes
+            || !self.disk.overwrites_in_place(name)
+        {
             return self.disk.remove(name);
         }
         let spare = self.spare_name();

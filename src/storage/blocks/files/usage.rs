@@ -10,6 +10,8 @@ use rustix::fs::{Advice, FallocateFlags};
 use super::PAGE_BYTES;
 use crate::base::ids::FullRevision;
 
+const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
+
 #[derive(Default)]
 pub(super) struct FileUsage {
     /// Length of the written data.
@@ -70,11 +72,22 @@ pub(super) fn free_pages(file: &File, start: u64, end: u64) {
     if start >= end {
         return;
     }
-    let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    if let Err(error) = rustix::fs::fallocate(file, mode, start, end - start) {
+    if let Err(error) = rustix::fs::fallocate(file, PUNCH, start, end - start) {
+        tracing::debug!(%error, "cannot free space inside a block file");
+    }
+}
+
+/// Whether the file system cannot free space inside a file. The probe is a hole after the end, which changes no data.
+pub(super) fn lacks_holes(file: &File) -> bool {
+    let probe = |end: u64| rustix::fs::fallocate(file, PUNCH, end.next_multiple_of(PAGE_BYTES), PAGE_BYTES);
+    let lacks = file.metadata().is_ok_and(|found| probe(found.len()) == Err(rustix::io::Errno::OPNOTSUPP));
+    if lacks {
         static WARNING: Once = Once::new();
         WARNING.call_once(|| {
-            tracing::warn!(%error, "this file system frees no space inside a file, so the store may take four times its size");
+            tracing::warn!(
+                "this file system frees no space inside a file, so the store may take twice its size"
+            );
         });
     }
+    lacks
 }

@@ -34,14 +34,14 @@ fn blocks_without_garbage_are_left_to_the_scrub() {
     put(&mut keyspace, 0..3000, 1000);
     assert_eq!(compact(&mut keyspace, &store), 0);
     let mut scrub = Scrub::new();
-    (0..10).try_for_each(|_| scrub.step(&*store)).expect("nothing is damaged");
+    (0..10).try_for_each(|_| scrub.step(&*store, &|| ())).expect("nothing is damaged");
 
     let blocks =
         fs::OpenOptions::new().write(true).open(directory.path().join("blocks-0/1")).expect("opened");
     blocks.write_all_at(&vec![0; 1_000_000], 1_500_000).expect("damaged");
     put(&mut keyspace, (0..1000).step_by(100).chain([2900]), 1000);
     assert_eq!(compact(&mut keyspace, &store), 11);
-    let round = (0..4).try_for_each(|_| scrub.step(&*store));
+    let round = (0..4).try_for_each(|_| scrub.step(&*store, &|| ()));
     assert!(matches!(round, Err(Error::Damaged { .. })), "{round:?}");
 }
 

@@ -86,8 +86,8 @@ fn a_start_prefers_outlines_to_blocks() {
     let (directory, all) = written();
     let (store, visited, whole) = start(directory.path()).expect("opened");
     assert_visited(&visited, &all);
-    // Pairs without a value, large pairs, and those of the last block.
-    assert!((80..120).contains(&whole), "{whole}");
+    // Pairs without a value, and those of the last block.
+    assert!((70..110).contains(&whole), "{whole}");
     assert!(contents(&store).2 == all);
     assert!(verify(&store).expect("nothing is damaged") > 0);
     assert_no_unreferenced_data(&store);
@@ -117,7 +117,7 @@ fn a_start_prefers_outlines_to_blocks() {
     fs::remove_file(&outlines).expect("removed");
     let (_, visited, whole) = start(directory.path()).expect("opened");
     assert_visited(&visited, &pairs(1..801));
-    assert_eq!(whole, 800);
+    assert_eq!(whole, 780, "all but the large pairs");
 }
 
 /// A start does not read values. Damage in them is found soon after it, and then by the next start. The first process
@@ -129,18 +129,40 @@ fn values_are_verified_after_the_start() {
         all.collect::<Result<Vec<_>, _>>().map(|found| found.len())
     };
     for finds in [verify, read] {
-        assert_found_by(finds);
+        // In the first large pair, and in one of the last blocks.
+        assert_found_by(finds, |_| 9000);
+        assert_found_by(finds, |length| length - 9000);
     }
 }
 
-fn assert_found_by(finds: impl Fn(&DiskStore) -> Result<usize, Error>) {
+fn assert_found_by(finds: impl Fn(&DiskStore) -> Result<usize, Error>, place: fn(usize) -> usize) {
     let (directory, all) = written();
     let blocks = directory.path().join("blocks-0/1");
-    // The place is after the large pairs.
-    flip(&blocks, fs::metadata(&blocks).expect("the file exists").len() as usize - 9000);
+    let place = place(fs::read(&blocks).expect("read").len());
+    flip(&blocks, place);
     let (store, visited, _) = start(directory.path()).expect("opened");
     assert_visited(&visited, &all);
     assert!(matches!(finds(&store), Err(Error::Damaged { .. })));
     drop(store);
     assert!(matches!(start(directory.path()), Err(Error::Damaged { .. })));
+    flip(&blocks, place);
+    start(directory.path()).expect("the damage is gone").0.flush().expect("flushed");
+    assert!(!directory.path().join("blocks-0/suspect").exists());
+}
+
+#[test]
+fn the_outline_of_a_large_pair_is_removed_with_it() {
+    let (directory, _) = written();
+    let store = open(directory.path());
+    let mut next = Some(FullRevision::default());
+    while let Some(from) = next {
+        next = store.retain(from, Revision(300), 1000, &mut |_| false).expect("compacted");
+    }
+    let mut outlines = 0;
+    let mut count = |_: &[u8], _: &[u8]| {
+        outlines += 1;
+        Ok(())
+    };
+    store.engine.scan(b"o", &mut count).expect("read");
+    assert_eq!(outlines, 3);
 }

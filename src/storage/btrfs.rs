@@ -1,0 +1,34 @@
+//! What btrfs needs to keep working on a full disk. It writes each change to new space, unless the file was created
+//! without copy-on-write (`chattr +C`). Such a file has no checksums of btrfs, but all its records have their own.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+
+/// Whether a file is on btrfs.
+pub(super) fn holds(file: &File) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(|found| found.f_type == 0x9123_683e)
+}
+
+/// Lets the files that are created in a folder from now on be overwritten in place.
+pub(super) fn overwrite_in_place(folder: &Path) {
+    let set = || -> io::Result<()> {
+        let folder = File::open(folder)?;
+        if holds(&folder) {
+            // btrfs compresses only what it copies.
+            ioctl_setflags(&folder, (ioctl_getflags(&folder)? - IFlags::COMPRESSED) | IFlags::NOCOW)?;
+        }
+        Ok(())
+    };
+    if let Err(error) = set() {
+        tracing::warn!(%error, path = %folder.display(), "cannot turn off copy-on-write, so a full disk may stop the server");
+    }
+}
+
+/// Whether overwriting a file needs new space. That cannot be changed once the file has data.
+pub(super) fn copies_on_write(path: &Path) -> bool {
+    let lacks_flag = |file: &File| ioctl_getflags(file).is_ok_and(|flags| !flags.contains(IFlags::NOCOW));
+    File::open(path).is_ok_and(|file| holds(&file) && lacks_flag(&file))
+}

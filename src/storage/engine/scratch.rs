@@ -1,0 +1,100 @@
+//! Scratch copies of a database. sled cannot open files without rewriting them, and after a damaged record it erases
+//! the later ones. So it gets a copy whenever the files are not known to be sound.
+//!
+//! The copy of the large file has no name, and is in memory if it fits. It then needs no disk space and no sync, and
+//! ends with the process. A private folder has a link to it, and copies of the small files.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::super::device::{ReadFrom, SourceFile};
+use super::super::disk::{io_error, private_file};
+use super::super::{Error, available_memory};
+use super::database::is_unfinished;
+use super::disk_space::{NEARLY_FULL_BYTES, check_available};
+use crate::base::memory;
+
+/// A copy may take one byte in this many of the memory. A larger one goes to the disk of the store.
+const MEMORY_SHARE: u64 = 8;
+const PIECE_BYTES: usize = 1 << 20;
+
+/// See the module. Dropping it frees the copy.
+pub(super) struct ScratchCopy {
+    pub folder: PathBuf,
+    file: File,
+}
+
+impl ScratchCopy {
+    /// Copies the database in `path`, which nobody may write meanwhile.
+    ///
+    /// # Errors
+    /// `Damaged` if it is unreadable. Other errors say nothing about the database.
+    pub fn of(path: &Path, from: ReadFrom, on_progress: &dyn Fn()) -> Result<Self, Error> {
+        let source = SourceFile::open(&path.join("db"), from)?;
+        let length = source.length()?;
+        let file = nameless_file(path, length)?;
+        let copy = Self { folder: make_folder(path).map_err(|source| io_error(path, source))?, file };
+        let failed = |source| io_error(&copy.folder, source);
+        for offset in (0..length).step_by(PIECE_BYTES) {
+            copy.file.write_all_at(&source.read(offset, PIECE_BYTES)?, offset).map_err(failed)?;
+            on_progress();
+        }
+        symlink(format!("/proc/self/fd/{}", copy.file.as_raw_fd()), copy.folder.join("db"))
+            .map_err(failed)?;
+        copy_small_files(path, &copy.folder, from)?;
+        Ok(copy)
+    }
+}
+
+impl Drop for ScratchCopy {
+    fn drop(&mut self) {
+        // The threads of sled may keep the file open for a while.
+        if let Err(error) = self.file.set_len(0).and(fs::remove_dir_all(&self.folder)) {
+            tracing::warn!(%error, path = %self.folder.display(), "cannot remove a scratch copy");
+        }
+    }
+}
+
+/// An empty file with room for `bytes`.
+fn nameless_file(database: &Path, bytes: u64) -> Result<File, Error> {
+    let path = database.with_file_name("scratch");
+    let created =
+        if bytes <= memory::limit().map_or_else(available_memory, |limit| limit as u64) / MEMORY_SHARE {
+            memfd_create("scratch", MemfdFlags::CLOEXEC).map(File::from).map_err(io::Error::from)
+        } else {
+            check_available(database, bytes + NEARLY_FULL_BYTES)?;
+            private_file().truncate(true).open(&path).and_then(|file| fs::remove_file(&path).map(|()| file))
+        };
+    created.map_err(|source| io_error(&path, source))
+}
+
+/// The name is the same for each copy of a database, so that the remains of a killed process are removed.
+fn make_folder(database: &Path) -> io::Result<PathBuf> {
+    let found = fs::metadata(database)?;
+    let name = format!("decklog-scratch-{:x}-{:x}", found.dev(), found.ino());
+    let make = |folder: PathBuf| match fs::remove_dir_all(&folder) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => DirBuilder::new().mode(0o700).create(&folder).map(|()| folder),
+    };
+    make(Path::new("/dev/shm").join(&name)).or_else(|_unusable| make(database.with_file_name(&name)))
+}
+
+fn copy_small_files(folder: &Path, to: &Path, from: ReadFrom) -> Result<(), Error> {
+    for entry in fs::read_dir(folder).map_err(|source| io_error(folder, source))? {
+        let name = entry.map_err(|source| io_error(folder, source))?.file_name();
+        let (path, target) = (folder.join(&name), to.join(&name));
+        let failed = |source| io_error(&target, source);
+        if name == "blobs" {
+            fs::create_dir(&target).map_err(failed)?;
+            copy_small_files(&path, &target, from)?;
+        } else if name != "db" && path.is_file() && !is_unfinished(&path) {
+            fs::write(&target, SourceFile::open(&path, from)?.read_all()?).map_err(failed)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Opens the log in two steps. The first only reads. The second clears up after the previous process.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::recovery::{self, LogTail};
+use super::{Disk, Error, Owner, Wal, WalContent, WalOptions, segment_name};
+
+/// The size of one write of zeros.
+const ZERO_BYTES: usize = 1 << 20;
+
+impl Wal {
+    /// Opens the log in a directory. An empty directory gets an empty log of `owner`.
+    ///
+    /// # Errors
+    /// `ForeignLog` if any segment has another owner. `Damaged` for any damage except an unfinished last write. I/O
+    /// errors.
+    pub fn open(disk: Arc<dyn Disk>, owner: Owner, options: WalOptions) -> Result<(Self, WalContent), Error> {
+        let (mut wal, content) = Self::open_unchanged(disk, owner, options)?;
+        wal.repair()?;
+        Ok((wal, content))
+    }
+
+    /// Like `open`, for a caller that may still refuse the log. Existing files stay as they are until `repair`.
+    pub(crate) fn open_unchanged(
+        disk: Arc<dyn Disk>,
+        owner: Owner,
+        options: WalOptions,
+    ) -> Result<(Self, WalContent), Error> {
+        // An earlier process may have ended before the name of the last segment was durable.
+        disk.sync_directory()?;
+        let found = recovery::recover(&*disk, owner)?;
+        let mut wal = Self {
+            disk,
+            owner,
+            options,
+            segments: found.segments,
+            kept: VecDeque::new(),
+            readable_from: found.last_marked,
+            next_spare: found.next_spare,
+            spares: found.spares,
+            preparing: None,
+            hard_state: found.content.hard_state,
+            offset: found.offset,
+            flushed: found.offset,
+            reserved: 0,
+            refused: None,
+            last_page: Vec::new(),
+            bytes_written: 0,
+            failed: false,
+            unrepaired: Some(found.tail),
+        };
+        if wal.segments.is_empty() {
+            wal.repair()?;
+        }
+        Ok((wal, found.content))
+    }
+
+    /// Makes the recovered records durable, and prepares the files for further ones. The first write does that, too.
+    ///
+    /// # Errors
+    /// I/O errors. After one, the log refuses all further calls.
+    #[cold]
+    pub(crate) fn repair(&mut self) -> Result<(), Error> {
+        let Some(tail) = self.unrepaired.take() else { return Ok(()) };
+        let repaired = self.repair_files(&tail);
+        self.fail_on(repaired)
+    }
+
+    fn repair_files(&mut self, tail: &LogTail) -> Result<(), Error> {
+        self.remove_unfinished_spares()?;
+        self.find_kept()?;
+        if self.segments.is_empty() {
+            self.begin_segment(1, 0)?;
+        }
+        self.allocate_holes();
+        self.repair_tail(tail)?;
+        if self.spares.is_empty()
+            && let Err(error) = self.create_reserve()
+        {
+            // On a full disk, the log works without the reserve.
+            let Error::Full { .. } = error else { return Err(error) };
+            tracing::warn!(%error, "the log has no spare segment");
+        }
+        Ok(())
+    }
+
+    fn repair_tail(&mut self, LogTail { unconfirmed, stale_bytes }: &LogTail) -> Result<(), Error> {
+        let name = segment_name(self.current().id);
+        if !unconfirmed.is_empty() {
+            self.overwrite(&name, self.offset - unconfirmed.len(), unconfirmed)?;
+            self.disk.sync(&name)?;
+        }
+        if *stale_bytes > 0 {
+            for done in (0..*stale_bytes).step_by(ZERO_BYTES) {
+                self.overwrite(&name, self.offset + done, &vec![0; ZERO_BYTES.min(stale_bytes - done)])?;
+            }
+            self.disk.sync(&name)?;
+        }
+        Ok(())
+    }
+}
