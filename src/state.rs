@@ -27,6 +27,7 @@ pub mod snapshot;
 
 use std::sync::Arc;
 
+use crate::base::ids::LogIndex;
 use crate::base::version::{RELEASE_OF_MIXING, RELEASE_OF_SIZE, RELEASE_OF_USERS};
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
@@ -85,6 +86,12 @@ impl Tables {
             return RELEASE_OF_MIXING;
         }
         if self.auth.now().is_used() || members.downgrade().is_some() { RELEASE_OF_USERS } else { 0 }
+    }
+
+    /// Begins the sums that members compare. The tables were loaded as of this entry.
+    pub(crate) fn begin_sums(&self, index: LogIndex) {
+        self.leases.begin_sums(index);
+        self.auth.begin_sums(index);
     }
 
     /// Replaces all tables by those of a received snapshot, which the store already has.

@@ -1,12 +1,14 @@
-//! Members compare their data by HashKV: at a start, periodically, and after compactions. A difference raises the
-//! CORRUPT alarm, or stops the member that has it. Owns the times of the checks and their consequences.
+//! Members compare their data at a start, periodically, and after compactions: keys by HashKV, and leases, users and
+//! roles by their sums. A difference raises the CORRUPT alarm, or stops the member that has it. Owns the times of the
+//! checks and their consequences.
 //!
-//! Only one kind of comparison has consequences: fresh hashes of present data, at equal revision and compaction. A
+//! For keys, only one comparison has consequences: fresh hashes of present data, at equal revision and compaction. A
 //! member that cannot give such a hash has no vote. So no delay, restart or older release causes an alarm.
 
 mod compactions;
 mod comparison;
 pub(crate) mod route;
+mod tables;
 
 use std::time::Duration;
 
@@ -20,12 +22,14 @@ use crate::pipeline::consensus::Handle;
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
 use crate::state::command::Kind;
+use crate::state::lease::Leases;
 use crate::state::members::Members;
 use crate::state::mvcc::Reader;
 use crate::telemetry::metrics::Metrics;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::{AlarmRequest, AlarmType, Member};
-use comparison::{Comparison, VoteResult};
+use comparison::{Comparison, Subject, VoteResult};
+pub(crate) use tables::TableSums;
 
 /// The default time between the checks of each member, while etcd's members may be present.
 const MIXED_INTERVAL: Duration = Duration::from_secs(60);
@@ -38,11 +42,11 @@ const WHOLE_CLUSTER: MemberId = MemberId(0);
 
 /// The reason why this member must stop.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "found data inconsistency with peers: {0}; compare the members with etcdctl endpoint hashkv --cluster, and \
-     replace the one that differs"
-)]
-pub(crate) struct DataDiffers(String);
+#[error("found data inconsistency with peers: {hashes}; {remedy}")]
+pub(crate) struct DataDiffers {
+    hashes: String,
+    remedy: &'static str,
+}
 
 /// The occasion of a comparison.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,6 +76,7 @@ pub(crate) struct CorruptionChecks {
     pub members: Members,
     pub alarms: Alarms,
     pub auth: Auth,
+    pub leases: Leases,
     pub tls: Tls,
     pub metrics: Metrics,
 }
@@ -133,6 +138,7 @@ impl CorruptionChecks {
         if self.others().is_empty() {
             return Ok(false);
         }
+        let are_tables_equal = self.check_tables(occasion).await?;
         let comparison = match self.compare(confirmed).await {
             Ok(comparison) => comparison,
             Err(error) => {
@@ -141,11 +147,23 @@ impl CorruptionChecks {
                 return Ok(false);
             }
         };
+        if comparison.result() != VoteResult::Equal {
+            return self.act_on_difference(occasion, &comparison).await.map(|()| false);
+        }
+        if are_tables_equal {
+            self.report_equal(occasion, &comparison);
+        }
+        Ok(are_tables_equal && comparison.skipped.is_empty())
+    }
+
+    /// Stops this member, or raises the alarm.
+    async fn act_on_difference(
+        &self,
+        occasion: Occasion,
+        comparison: &Comparison,
+    ) -> Result<(), DataDiffers> {
         let suspects = match comparison.result() {
-            VoteResult::Equal => {
-                self.report_equal(occasion, &comparison);
-                return Ok(comparison.skipped.is_empty());
-            }
+            VoteResult::Equal => return Ok(()),
             VoteResult::Outvoted(members) => members,
             VoteResult::NoMajority => vec![WHOLE_CLUSTER],
         };
@@ -159,16 +177,23 @@ impl CorruptionChecks {
             false => occasion == Occasion::Start && (is_outvoted || suspects == [WHOLE_CLUSTER]),
         };
         if must_stop {
-            return Err(DataDiffers(hashes));
+            let remedy = match comparison.subject {
+                Subject::Keys(_) => {
+                    "compare the members with etcdctl endpoint hashkv --cluster, and replace the one that differs"
+                }
+                Subject::Tables(_) => "replace the member whose sums differ from those of the majority",
+            };
+            return Err(DataDiffers { hashes, remedy });
         }
         for member in suspects {
             self.raise_alarm(member).await;
         }
-        Ok(false)
+        Ok(())
     }
 
     fn report_equal(&self, occasion: Occasion, comparison: &Comparison) {
-        let (check, revision, members) = (occasion.name(), comparison.own.revision.0, comparison.votes.len());
+        let (check, revision, members) =
+            (occasion.name(), comparison.subject.revision(), comparison.votes.len());
         if comparison.skipped.is_empty() {
             self.count(occasion, "equal");
             tracing::info!(check, revision, members, "all members have the same data");

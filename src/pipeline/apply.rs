@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use crate::base::ids::{LogPosition, MemberId, Revision};
+use crate::base::ids::{LogIndex, LogPosition, MemberId, Revision};
 use crate::state::auth::{self, Identity};
 use crate::state::command::{self, Batch, Command, CommandResult, Kind, Outcome, Rejection};
 use crate::state::mvcc::{self, Change, Keyspace, Operations};
@@ -22,6 +22,7 @@ use crate::state::{ReplicatedState, Tables};
 use crate::storage::{StoreBatch, TableWrite};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
+use crate::wire::log::auth_change;
 pub(crate) use effects::AppliedEffects;
 use etcd::EtcdRules;
 pub(crate) use etcd::EtcdSettings;
@@ -104,6 +105,7 @@ impl Applier {
     /// `position` is the last entry that the recovered state includes.
     pub fn new(state: ReplicatedState, position: LogPosition) -> Self {
         let ReplicatedState { keyspace, tables } = state;
+        tables.begin_sums(position.index);
         let needed_release = tables.needed_release();
         Self {
             keyspace,
@@ -283,6 +285,7 @@ impl Applier {
         let ReceivedSnapshot { state, store_swap } = received;
         self.keyspace.replace(state.keyspace);
         self.tables.replace(&state.tables);
+        self.tables.begin_sums(position.index);
         self.needed_release = self.tables.needed_release();
         self.position = position;
         store_swap
@@ -296,6 +299,11 @@ impl Applier {
     /// Whether the index is still being pruned. Then `publish` has work to do even without new entries.
     pub fn is_pruning(&self) -> bool {
         self.keyspace.is_pruning()
+    }
+
+    /// The entry that is being applied.
+    fn current_entry(&self) -> LogIndex {
+        LogIndex(self.position.index.0 + 1)
     }
 
     fn command(&mut self, command: Command) -> Result<Outcome, Failure> {
@@ -344,7 +352,11 @@ impl Applier {
                 Ok(Outcome::Member)
             }
             Kind::Auth(change) => {
+                let is_login = matches!(change.kind, Some(auth_change::Kind::Login(_)));
                 self.tables.auth.apply(change).map_err(Rejection::Auth)?;
+                if !is_login {
+                    self.tables.auth.note_sum(self.current_entry());
+                }
                 self.needed_release = self.tables.needed_release();
                 Ok(Outcome::Auth)
             }

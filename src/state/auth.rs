@@ -9,6 +9,7 @@ pub mod jwt;
 mod passwords;
 mod permissions;
 mod sessions;
+mod sum;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::base::ids::LeaseId;
+use crate::base::recent_sums::RecentSums;
 pub use crate::state::command::AuthError;
 use crate::state::command::{AuthChange, Command, Kind};
 use crate::state::lease::Leases;
@@ -65,6 +67,8 @@ pub struct Auth {
     /// Changed rows that `take_rows` has not returned yet. Only `apply` locks this.
     rows: Arc<Mutex<Vec<TableWrite>>>,
     sessions: Sessions,
+    /// `apply` writes them, and the checks among members read them.
+    sums: Arc<Mutex<RecentSums>>,
 }
 
 /// The result of a check of a simple token.

@@ -3,6 +3,7 @@
 //! not replicated. They start again after a restart and on a new leader, and never end earlier than promised.
 
 mod deadlines;
+mod sum;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::base::ids::{LeaseId, Term};
+use crate::base::recent_sums::RecentSums;
 use crate::state::command::Rejection;
 use crate::state::mvcc::{Attachment, LeasedKeys};
 use crate::storage::{Error, Store, Table, TableWrite};
@@ -31,6 +33,9 @@ pub struct Leases(Arc<Mutex<Inner>>);
 struct Inner {
     leases: HashMap<LeaseId, Lease>,
     keys: LeasedKeys,
+    /// See the module `sum`. They are valid from `begin_sums` on.
+    sum: u64,
+    sums: RecentSums,
     /// Changed rows that `take_rows` has not returned yet.
     rows: Vec<TableWrite>,
     deadlines: Deadlines,
@@ -147,6 +152,7 @@ impl Leases {
         inner.rows.push(row(id, Some(&lease)));
         inner.leases.insert(id, lease);
         inner.deadlines.add(id);
+        inner.sum = inner.sum.wrapping_add(sum::share(id, ttl));
         Ok(ttl)
     }
 
@@ -156,7 +162,8 @@ impl Leases {
     /// `LeaseNotFound`.
     pub fn revoke(&self, id: LeaseId) -> Result<Vec<Bytes>, Rejection> {
         let mut inner = self.0.lock();
-        inner.leases.remove(&id).ok_or(Rejection::LeaseNotFound)?;
+        let lease = inner.leases.remove(&id).ok_or(Rejection::LeaseNotFound)?;
+        inner.sum = inner.sum.wrapping_sub(sum::share(id, lease.ttl));
         inner.rows.push(row(id, None));
         inner.deadlines.remove(id);
         Ok(inner.keys.remove(id))

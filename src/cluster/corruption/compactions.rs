@@ -56,6 +56,10 @@ impl CorruptionChecks {
         if others.is_empty() {
             return Ok(());
         }
+        // After a difference, no member is done. So the alarm returns after a disarm.
+        if !self.check_tables(Occasion::Compaction).await? {
+            return Ok(());
+        }
         let answers = join_all(others.iter().map(|member| self.ask(member, own.revision, time))).await;
         let (mut different, mut skipped) = (Vec::new(), Vec::new());
         for (member, answer) in others.iter().zip(answers) {

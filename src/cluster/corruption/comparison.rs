@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::CorruptionChecks;
 use super::route::{self, HashCallError, PeerHash};
-use crate::base::ids::{MemberId, Revision};
+use super::{CorruptionChecks, TableSums};
+use crate::base::ids::{LogIndex, MemberId, Revision};
 use crate::pipeline::consensus::ConsensusError;
 use crate::state::mvcc::{self, HashKv};
 use crate::wire::etcdserverpb::Member;
@@ -34,6 +34,7 @@ pub(super) enum Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Vote {
     Hash(u32),
+    Tables(TableSums),
     /// The member has a revision or a compaction that the log has not given this one.
     Ahead,
 }
@@ -47,8 +48,26 @@ pub(super) enum VoteResult {
     NoMajority,
 }
 
+/// What the members vote on.
+#[derive(Clone, Copy)]
+pub(super) enum Subject {
+    /// With the hash of this member.
+    Keys(HashKv),
+    /// Leases, users and roles after this entry.
+    Tables(LogIndex),
+}
+
+impl Subject {
+    pub fn revision(self) -> Option<i64> {
+        match self {
+            Self::Keys(own) => Some(own.revision.0),
+            Self::Tables(_) => None,
+        }
+    }
+}
+
 pub(super) struct Comparison {
-    pub own: HashKv,
+    pub subject: Subject,
     /// With that of this member.
     pub votes: BTreeMap<MemberId, Vote>,
     /// For each member without a vote, its id and the reason.
@@ -71,10 +90,20 @@ impl Comparison {
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "at revision {}, compacted at {}", self.own.revision, self.own.compacted)?;
+        match self.subject {
+            Subject::Keys(own) => write!(f, "at revision {}, compacted at {}", own.revision, own.compacted)?,
+            Subject::Tables(index) => write!(f, "after entry {index}")?,
+        }
         for (member, vote) in &self.votes {
             match vote {
                 Vote::Hash(hash) => write!(f, ", member {:x} has hash {hash}", member.0)?,
+                Vote::Tables(TableSums { leases, users }) => {
+                    write!(
+                        f,
+                        ", member {:x} has sum {leases:x} of leases and {users:x} of users and roles",
+                        member.0
+                    )?;
+                }
                 Vote::Ahead => write!(f, ", member {:x} is ahead of the log", member.0)?,
             }
         }
@@ -124,7 +153,7 @@ impl CorruptionChecks {
         // After the barrier, this member has applied all entries that any answer includes.
         self.consensus.read_barrier().await?;
         let votes = BTreeMap::from([(self.own, Vote::Hash(own.hash))]);
-        let mut comparison = Comparison { own, votes, skipped: Vec::new() };
+        let mut comparison = Comparison { subject: Subject::Keys(own), votes, skipped: Vec::new() };
         for (member, answer) in answers {
             match answer.map_err(|error| error.to_string()).and_then(|answer| self.vote(answer, own)) {
                 Ok(vote) => drop(comparison.votes.insert(member, vote)),

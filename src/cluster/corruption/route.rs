@@ -1,5 +1,5 @@
 //! etcd's peer route `/members/hashkv`: its messages, and the call to another member, which may run etcd or Decklog.
-//! `front` serves the route.
+//! Also Decklog's own route for the sums of the tables. `front` serves both.
 
 use std::io;
 use std::time::Duration;
@@ -11,12 +11,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::base::ids::{ClusterId, Revision};
+use super::TableSums;
+use crate::base::ids::{ClusterId, LogIndex, Revision};
 use crate::net::{HttpConnection, Target, Tls};
 use crate::state::mvcc::HashKv;
 use crate::wire::etcdserverpb::Member;
 
 pub(crate) const PATH: &str = "/members/hashkv";
+/// Its request has the field `index`, and its answer is a `TableSums`. It refuses in the words of etcd's route.
+pub(crate) const SUMS_PATH: &str = "/decklog/table-sums";
 pub(crate) const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 /// The member that answers, because its predecessor may still run at the same URL. etcd does not send this.
 pub(crate) const MEMBER_HEADER: HeaderName = HeaderName::from_static("decklog-member");
@@ -107,13 +110,36 @@ pub(super) async fn ask(
     tls: &Tls,
     time: Duration,
 ) -> Result<PeerHash, HashCallError> {
+    let request = request(cluster, PATH, &json!({"revision": revision.0}));
+    Ok(PeerHash::of_json(&exchange(cluster, member, &request, tls, time).await?, revision)?)
+}
+
+/// Asks a member for the sums of its tables after an entry.
+pub(super) async fn ask_for_sums(
+    cluster: ClusterId,
+    member: &Member,
+    index: LogIndex,
+    tls: &Tls,
+    time: Duration,
+) -> Result<TableSums, HashCallError> {
+    let request = request(cluster, SUMS_PATH, &json!({"index": index.0}));
+    Ok(serde_json::from_slice(&exchange(cluster, member, &request, tls, time).await?)?)
+}
+
+/// Returns the body of the member's answer.
+async fn exchange(
+    cluster: ClusterId,
+    member: &Member,
+    request: &Request<Bytes>,
+    tls: &Tls,
+    time: Duration,
+) -> Result<Bytes, HashCallError> {
     let mut retries = 0..RETRIES;
     let mut outcome = Err(HashCallError::NoUrl);
     for url in &member.peer_ur_ls {
         loop {
-            let answer = call((url, tls), request(cluster, revision), time).await;
-            outcome =
-                answer.map_err(Into::into).and_then(|answer| read(&answer, (cluster, member), revision));
+            let answer = call((url, tls), request.clone(), time).await;
+            outcome = answer.map_err(Into::into).and_then(|answer| read(&answer, cluster, member));
             match outcome {
                 Err(HashCallError::Behind) if retries.next().is_some() => sleep(RETRY_PAUSE).await,
                 Err(HashCallError::Call(_)) => break,
@@ -135,24 +161,20 @@ async fn call(
         .await?
 }
 
-fn request(cluster: ClusterId, revision: Revision) -> Request<Bytes> {
-    let mut request = Request::new(json!({"revision": revision.0}).to_string().into());
-    *request.uri_mut() = Uri::from_static(PATH);
+fn request(cluster: ClusterId, path: &'static str, body: &serde_json::Value) -> Request<Bytes> {
+    let mut request = Request::new(body.to_string().into());
+    *request.uri_mut() = Uri::from_static(path);
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     request.headers_mut().insert(CLUSTER_HEADER, id_header(cluster.0));
     request
 }
 
-fn read(
-    answer: &Response<Bytes>,
-    (cluster, member): (ClusterId, &Member),
-    asked: Revision,
-) -> Result<PeerHash, HashCallError> {
+fn read(answer: &Response<Bytes>, cluster: ClusterId, member: &Member) -> Result<Bytes, HashCallError> {
     let (headers, text) = (answer.headers(), String::from_utf8_lossy(answer.body()));
     let is_from_member = headers.get(CLUSTER_HEADER) == Some(&id_header(cluster.0))
         && headers.get(MEMBER_HEADER).is_none_or(|id| *id == id_header(member.id));
     match answer.status() {
-        StatusCode::OK if is_from_member => Ok(PeerHash::of_json(answer.body(), asked)?),
+        StatusCode::OK if is_from_member => Ok(answer.body().clone()),
         StatusCode::OK | StatusCode::PRECONDITION_FAILED => Err(HashCallError::OtherServer),
         StatusCode::NOT_FOUND => Err(HashCallError::Unsupported),
         StatusCode::BAD_REQUEST if text.contains(FUTURE_REVISION) => Err(HashCallError::Behind),

@@ -212,6 +212,7 @@ impl Applier {
                 if proposer == Proposer::Etcd =>
             {
                 self.tables.auth.grant_as_etcd(&request).map_err(Rejection::Auth)?;
+                self.tables.auth.note_sum(self.current_entry());
                 Ok(Outcome::Auth)
             }
             kind => self.execute(kind),
@@ -248,6 +249,7 @@ impl Applier {
         let (leases, lease) = (&self.tables.leases, LeaseId(id));
         let keys = if self.is_missing(id) && ttl <= MAX_TTL { leases.revoke(lease)? } else { Vec::new() };
         let ttl = leases.grant(lease, ttl)?;
+        leases.note_sum(self.current_entry());
         keys.iter().for_each(|key| leases.attach(key, lease));
         let header = Some(header(self.keyspace.revision()));
         Ok(Outcome::LeaseGrant(pb::LeaseGrantResponse { header, id, ttl, error: String::new() }))

@@ -27,6 +27,7 @@ impl Stages {
             members: self.tables.members.clone(),
             alarms: self.tables.alarms.clone(),
             auth: self.tables.auth.clone(),
+            leases: self.tables.leases.clone(),
             tls: self.server_tls.peers.clone(),
             metrics: self.metrics.clone(),
         };

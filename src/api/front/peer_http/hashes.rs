@@ -1,4 +1,5 @@
 //! Serves `/members/hashkv`, by which other members compare their data with this one's. The answers are etcd's.
+//! Also serves the sums of leases, users and roles.
 
 use std::time::Duration;
 
@@ -12,8 +13,10 @@ use tokio::time::timeout;
 use super::super::http::{HttpResponse, plain};
 use super::{json_answer, only_get};
 use crate::api::rpc::MaintenanceService;
+use crate::base::ids::LogIndex;
+use crate::cluster::corruption::TableSums;
 use crate::cluster::corruption::route::{
-    CLUSTER_HEADER, FUTURE_REVISION, MAX_BODY_BYTES, MEMBER_HEADER, PATH, PeerHash, id_header,
+    CLUSTER_HEADER, FUTURE_REVISION, MAX_BODY_BYTES, MEMBER_HEADER, PATH, PeerHash, SUMS_PATH, id_header,
 };
 use crate::state::mvcc::{self, Reader};
 
@@ -24,11 +27,11 @@ static TURN: Semaphore = Semaphore::const_new(1);
 static PLACES: Semaphore = Semaphore::const_new(16);
 
 pub(crate) fn asks_for_hash(request: &Request<Incoming>) -> bool {
-    request.uri().path() == PATH
+    [PATH, SUMS_PATH].contains(&request.uri().path())
 }
 
 pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceService) -> HttpResponse {
-    let (cluster, member) = (service.headers.cluster, service.headers.member);
+    let (cluster, asks_for_sums) = (service.headers.cluster, request.uri().path() == SUMS_PATH);
     if request.method() != Method::GET {
         return only_get();
     }
@@ -37,7 +40,30 @@ pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceSer
     }
     let body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
     let Ok(Ok(body)) = timeout(BODY_TIMEOUT, body).await else { return refuse("error reading body") };
-    let Some(revision) = revision_of(&body.to_bytes()) else { return refuse("error unmarshalling request") };
+    match number_in(&body.to_bytes(), if asks_for_sums { "index" } else { "revision" }) {
+        Some(index) if asks_for_sums => table_sums(LogIndex(index.cast_unsigned()), service),
+        Some(revision) => hash_of_keys(revision, service).await,
+        None => refuse("error unmarshalling request"),
+    }
+}
+
+fn table_sums(index: LogIndex, service: &MaintenanceService) -> HttpResponse {
+    if index > service.consensus.progress().applied().index {
+        return refuse(FUTURE_REVISION);
+    }
+    match TableSums::after(index, &service.guard.leases, &service.guard.auth) {
+        Some(sums) => answer(&serde_json::json!(sums).to_string(), service),
+        None => refuse("decklog: the sums of this entry are no longer known"),
+    }
+}
+
+fn answer(body: &str, service: &MaintenanceService) -> HttpResponse {
+    let mut answer = json_answer(service.headers.cluster, body);
+    answer.headers_mut().insert(MEMBER_HEADER, id_header(service.headers.member.0));
+    answer
+}
+
+async fn hash_of_keys(revision: i64, service: &MaintenanceService) -> HttpResponse {
     let Ok(place) = PLACES.try_acquire() else {
         return plain(StatusCode::SERVICE_UNAVAILABLE, "decklog: too many requests for hashes\n");
     };
@@ -49,11 +75,7 @@ pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceSer
         hash(&reader, revision)
     });
     match hashing.await {
-        Ok(Ok(hash)) => {
-            let mut answer = json_answer(cluster, &hash.to_json());
-            answer.headers_mut().insert(MEMBER_HEADER, id_header(member.0));
-            answer
-        }
+        Ok(Ok(hash)) => answer(&hash.to_json(), service),
         Ok(Err(mvcc::Error::FutureRevision)) => refuse(FUTURE_REVISION),
         Ok(Err(error)) => refuse(&format!("mvcc: {error}")),
         Err(ended) => {
@@ -70,11 +92,11 @@ fn hash(reader: &Reader, revision: i64) -> Result<PeerHash, mvcc::Error> {
 }
 
 /// Reads the request as Go does: the case of a name does not matter, and null is zero.
-fn revision_of(body: &[u8]) -> Option<i64> {
+fn number_in(body: &[u8], field: &str) -> Option<i64> {
     let fields = serde_json::from_slice::<Option<Map<String, Value>>>(body).ok()?.unwrap_or_default();
-    match fields.iter().find(|(name, _)| name.eq_ignore_ascii_case("revision")) {
+    match fields.iter().find(|(name, _)| name.eq_ignore_ascii_case(field)) {
         None | Some((_, Value::Null)) => Some(0),
-        Some((_, revision)) => revision.as_i64(),
+        Some((_, number)) => number.as_i64(),
     }
 }
 

@@ -1,0 +1,78 @@
+//! The comparison of leases, users and roles, which HashKV does not cover. They have no revisions, so members compare
+//! their sums after the same entry of the log. That reads no data.
+
+use std::collections::BTreeMap;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+
+use super::comparison::{Comparison, Subject, Vote, VoteResult};
+use super::route::{self, HashCallError};
+use super::{CorruptionChecks, DataDiffers, Occasion};
+use crate::base::ids::{LogIndex, MemberId};
+use crate::state::auth::Auth;
+use crate::state::lease::Leases;
+
+/// The sums of a member after one entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub(crate) struct TableSums {
+    pub leases: u64,
+    /// With the roles.
+    pub users: u64,
+}
+
+impl TableSums {
+    /// The entry must be applied. `None` if that was too long ago.
+    pub fn after(index: LogIndex, leases: &Leases, auth: &Auth) -> Option<Self> {
+        Some(Self { leases: leases.sum_after(index)?, users: auth.sum_after(index)? })
+    }
+}
+
+impl CorruptionChecks {
+    /// Compares the tables, and acts on a difference. Returns whether there is none. A mixed cluster is not compared,
+    /// because etcd has no such sums.
+    pub(super) async fn check_tables(&self, occasion: Occasion) -> Result<bool, DataDiffers> {
+        let index = self.consensus.progress().applied().index;
+        let Some(own) = TableSums::after(index, &self.leases, &self.auth).filter(|_| !self.is_mixed()) else {
+            return Ok(true);
+        };
+        let comparison = self.compare_tables(occasion, index, own).await;
+        if comparison.result() != VoteResult::Equal {
+            return self.act_on_difference(occasion, &comparison).await.map(|()| false);
+        }
+        let (check, members, skipped) =
+            (occasion.name(), comparison.votes.len(), comparison.skipped.join("; "));
+        tracing::info!(check, members, skipped, "the compared members have the same leases, users and roles");
+        Ok(true)
+    }
+
+    async fn compare_tables(&self, occasion: Occasion, index: LogIndex, own: TableSums) -> Comparison {
+        let (others, time) = (self.others(), self.consensus.request_timeout());
+        let ask =
+            async |member| (member, route::ask_for_sums(self.cluster, member, index, &self.tls, time).await);
+        let mut calls: FuturesUnordered<_> = others.iter().map(ask).collect();
+        let votes = BTreeMap::from([(self.own, Vote::Tables(own))]);
+        let mut comparison = Comparison { subject: Subject::Tables(index), votes, skipped: Vec::new() };
+        let mut without_objection = 1;
+        while let Some((member, answer)) = calls.next().await {
+            match answer {
+                Ok(sums) => {
+                    without_objection += usize::from(sums == own);
+                    comparison.votes.insert(MemberId(member.id), Vote::Tables(sums));
+                }
+                Err(error) => {
+                    without_objection += usize::from(matches!(error, HashCallError::Unsupported));
+                    comparison.skipped.push(format!("member {:x}: {error}", member.id));
+                }
+            }
+            // A member that hangs must not delay a start that a majority allows.
+            let is_allowed =
+                2 * without_objection > others.len() + 1 && comparison.result() == VoteResult::Equal;
+            if occasion == Occasion::Start && is_allowed {
+                break;
+            }
+        }
+        comparison
+    }
+}
