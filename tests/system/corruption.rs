@@ -1,6 +1,7 @@
 //! Members compare their data. A difference is planted by restoring one member from a snapshot with another value.
 //! The members use peer TLS. `cluster/no_false_alarm.rs` has the clusters without a difference.
 
+mod tables;
 mod with_etcd;
 
 use std::path::{Path, PathBuf};
@@ -33,22 +34,28 @@ struct Planted {
 }
 
 impl Planted {
-    async fn new() -> Self {
+    fn without_snapshots() -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let authority = Authority::new(folder.path());
         authority.sign("peer", &CertificateOptions::default());
-        let planted = Self { folder, authority };
+        Self { folder, authority }
+    }
+
+    async fn new() -> Self {
+        let planted = Self::without_snapshots();
         for value in ["right", "wrong"] {
             let server = Server::start(decklog_program(), &[]).await;
             for (key, value) in [("a", "same"), ("b", value), ("c", "same")] {
                 put(&server, key, value).await.expect("the key is put");
             }
-            let endpoints = format!("--endpoints={}", server.launch.client_url());
-            run(Command::new(decklog_program())
-                .args(["snapshot", "save", &endpoints])
-                .arg(planted.file(value)));
+            planted.save(&server, value);
         }
         planted
+    }
+
+    fn save(&self, server: &Server, value: &str) {
+        let endpoints = format!("--endpoints={}", server.launch.client_url());
+        run(Command::new(decklog_program()).args(["snapshot", "save", &endpoints]).arg(self.file(value)));
     }
 
     fn file(&self, value: &str) -> PathBuf {

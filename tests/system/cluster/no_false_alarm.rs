@@ -1,11 +1,13 @@
 //! Members with the same data never raise the CORRUPT alarm, however far apart they are.
 
 use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::auth_client::AuthClient;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 
 use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
 use crate::cluster::membership;
-use crate::cluster::releases::{first_release, go_back};
+use crate::cluster::releases::{first_release, go_back, released_program};
 use crate::support::until::until;
 
 const ALL_CHECKS: [&str; 5] = [
@@ -16,10 +18,23 @@ const ALL_CHECKS: [&str; 5] = [
     "--strict-reconfig-check=false",
 ];
 
+/// Requests may fail, because of an election, an earlier release, or an earlier round.
+async fn change_tables(cluster: &Cluster, round: usize) {
+    let channel = channel(&cluster.urls()[0]);
+    let (mut leases, mut auth) = (LeaseClient::new(channel.clone()), AuthClient::new(channel));
+    for (id, ttl) in [(0, 1), (0, 3600), (7, 100)] {
+        drop(leases.lease_grant(pb::LeaseGrantRequest { id, ttl }).await);
+    }
+    drop(leases.lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await);
+    drop(auth.role_add(pb::AuthRoleAddRequest { name: format!("role-{round}") }).await);
+    drop(auth.role_delete(pb::AuthRoleDeleteRequest { role: format!("role-{}", round / 2) }).await);
+}
+
 /// Compacts at puts, at deletions, and when no key is left.
 async fn churn(cluster: &Cluster) {
     let mut client = KvClient::new(channel(&cluster.urls()[0]));
     for round in 0..6 {
+        change_tables(cluster, round).await;
         for key in ["a", "b", "a", "c"] {
             cluster.put_at(0, key, format!("{round}")).await;
         }
@@ -56,8 +71,10 @@ async fn restarts_and_new_members_raise_no_alarm() {
     churn(&cluster).await;
     cluster.transfer_leadership_to(1).await;
     churn(&cluster).await;
-    let has_compared_all = |line: &str| line.contains("have the same data") && line.contains("\"members\":4");
-    until("all four are compared", async || cluster.log(1).lines().any(has_compared_all)).await;
+    for same in ["have the same data", "have the same leases"] {
+        let has_compared_all = |line: &str| line.contains(same) && line.contains("\"members\":4");
+        until("all four are compared", async || cluster.log(1).lines().any(has_compared_all)).await;
+    }
     assert_no_difference(&cluster);
 }
 
@@ -72,5 +89,25 @@ async fn a_released_member_is_not_compared() {
     cluster.wait_for_log(0, "its release does not answer such requests").await;
     cluster.kill(1);
     cluster.launch(1).await;
+    assert_no_difference(&cluster);
+}
+
+#[tokio::test]
+async fn a_release_without_sums_is_compared_by_its_keys() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let Some(old_program) = released_program("f7bf632", directory.path()) else { return };
+    let mut cluster = Cluster::start_with(3, Options::with_flags(&ALL_CHECKS)).await;
+    cluster.kill(2);
+    let new_program = std::mem::replace(&mut cluster.launch_of_stopped(2).program, old_program);
+    cluster.launch(2).await;
+    for leader in [2, 0] {
+        cluster.transfer_leadership_to(leader).await;
+        churn(&cluster).await;
+        cluster.wait_for_log(leader, "all members have the same data").await;
+    }
+    cluster.wait_for_log(0, "its release does not answer such requests").await;
+    cluster.kill(2);
+    cluster.launch_of_stopped(2).program = new_program;
+    cluster.launch(2).await;
     assert_no_difference(&cluster);
 }

@@ -7,11 +7,12 @@ use std::process::Command;
 
 use decklog::ids::FullRevision;
 use decklog::storage::{DiskStore, DiskStoreOptions, Error, Store};
-use decklog::wire::etcdserverpb::{DefragmentRequest, PutRequest};
+use decklog::wire::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest,
+};
 
 use crate::crash::damaged_files::assert_refused_start;
 use crate::crash::process::Member;
-use crate::support::peers::skip_on_this_machine;
 use crate::support::small_disk::SmallDisk;
 
 fn succeeds(command: &mut Command) -> bool {
@@ -26,12 +27,7 @@ fn has_holes(path: &Path) -> bool {
 #[tokio::test]
 async fn fuse_has_a_reserve_and_is_defragmented() {
     let [below, above] = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
-    if !rustix::process::geteuid().is_root()
-        || !succeeds(Command::new("bindfs").args([below.path(), above.path()]))
-    {
-        return skip_on_this_machine("data on FUSE", "it needs root and bindfs");
-    }
-    let mounted = SmallDisk { path: above.path().to_owned() };
+    let Some(mounted) = SmallDisk::fuse_over(below.path(), &above.path().join("fuse")) else { return };
     let mut process = Member::new(&mounted.path.join("data")).start().await;
     assert!(!has_holes(&below.path().join("data/member/store/ballast")));
     for _ in 0..2 {
@@ -60,18 +56,65 @@ async fn a_sparse_copy_gets_its_reserve_back() {
     assert_eq!(reserve.iter().find(|path| has_holes(path)), None);
 }
 
+/// Nothing is freed inside a file there, so files must be small, and be emptied.
+#[tokio::test]
+async fn compactions_free_space_without_holes() {
+    let [below, above] = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
+    let Some(mounted) = SmallDisk::fuse_over(below.path(), &above.path().join("fuse")) else { return };
+    let process = Member::new(&mounted.path.join("data")).start().await;
+    // One value in five stays, so no file becomes empty by itself.
+    for number in 1..=300 {
+        let key = format!("key-{}", if number % 5 == 0 { number } else { 0 }).into();
+        let put =
+            process.kv().put(PutRequest { key, value: vec![7; 100_000].into(), ..Default::default() }).await;
+        let revision = put.expect("written").into_inner().header.expect("a header").revision;
+        if number % 20 == 0 {
+            process.kv().compact(CompactionRequest { revision, physical: true }).await.expect("compacted");
+        }
+    }
+    let files = fs::read_dir(below.path().join("data/member/store/blocks-0")).expect("listed").flatten();
+    let bytes: u64 = files.flat_map(|file| file.metadata()).map(|found| found.blocks() * 512).sum();
+    assert!(bytes < 20_000_000, "6 of 30 MB are in use, and take {bytes} bytes");
+}
+
+/// Changes the last occurrence of `pattern` in a file. The page cache keeps the old bytes.
+fn damage_on_device(disk: &SmallDisk, file: &Path, pattern: &[u8]) {
+    let (cached, image) = (fs::read(file).expect("read"), disk.path.with_extension("image"));
+    let place = cached.windows(pattern.len()).rposition(|bytes| bytes == pattern).expect("the file has it");
+    let wanted = cached.chunks(4096).nth(place / 4096).expect("the page exists");
+    let device = fs::File::options().write(true).open(&image).expect("opened");
+    for (number, page) in fs::read(&image).expect("read").chunks(4096).enumerate() {
+        if page.starts_with(wanted) {
+            device.write_all_at(&[!pattern[0]], (number * 4096 + place % 4096) as u64).expect("damaged");
+        }
+    }
+}
+
+#[tokio::test]
+async fn rows_with_damage_beneath_the_cache_are_rewritten() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let Some(mounted) = SmallDisk::in_image("ext4", &folder.path().join("disk"), 160) else { return };
+    let (member, ttl) = (Member::new(&mounted.path.join("data")), 0x7a5c_3e1f);
+    let mut process = member.start().await;
+    process.lease().lease_grant(LeaseGrantRequest { id: 1, ttl }).await.expect("granted");
+    process.stop().await;
+    let place = member.data.join("member/store");
+    let store = DiskStore::open(&place, &DiskStoreOptions::default()).expect("opened");
+    store.scrub_rows(&|| ()).expect("nothing is damaged");
+
+    damage_on_device(&mounted, &place.join("db-1/db"), &ttl.to_be_bytes());
+    store.scrub_rows(&|| ()).expect("the cache has the rows");
+    assert!(!place.join("db-1").exists(), "the damage was not found");
+    drop(store);
+    let listed = member.start().await.lease().lease_leases(LeaseLeasesRequest {}).await;
+    assert_eq!(listed.expect("listed").into_inner().leases.len(), 1);
+}
+
 /// A server begins its daily verification after minutes, so the test runs that step itself.
 #[tokio::test]
 async fn damage_beneath_the_cache_is_found() {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let (image, path) = (folder.path().join("image"), folder.path().join("mounted"));
-    fs::create_dir(&path).expect("the folder is created");
-    if !succeeds(Command::new("mkfs.ext4").arg("-b4096").arg(&image).arg("160M"))
-        || !succeeds(Command::new("mount").arg("-oloop").args([&image, &path]))
-    {
-        return skip_on_this_machine("damage beneath the cache", "it needs root and a loop device");
-    }
-    let mounted = SmallDisk { path };
+    let Some(mounted) = SmallDisk::in_image("ext4", &folder.path().join("disk"), 160) else { return };
     let member = Member::new(&mounted.path.join("data"));
     let mut process = member.start().await;
     let request = PutRequest { key: "key".into(), value: vec![7; 30_000].into(), ..PutRequest::default() };
@@ -81,10 +124,7 @@ async fn damage_beneath_the_cache_is_found() {
         DiskStore::open(&member.data.join("member/store"), &DiskStoreOptions::default()).expect("opened");
     assert_eq!(store.scrub(FullRevision::default(), u64::MAX).expect("nothing is damaged"), None);
 
-    let cached = fs::read(member.data.join("member/store/blocks-0/1")).expect("the value is in a file");
-    let page = fs::read(&image).expect("read").chunks(4096).position(|page| cached.starts_with(page));
-    let device = fs::File::options().write(true).open(&image).expect("opened");
-    device.write_all_at(&[6], page.expect("the device has the block") as u64 * 4096 + 2000).expect("damaged");
+    damage_on_device(&mounted, &member.data.join("member/store/blocks-0/1"), b"key");
     assert!(matches!(store.scrub(FullRevision::default(), u64::MAX), Err(Error::Damaged { .. })));
     drop(store);
     assert_refused_start(&member.try_start().await.err().expect("the start finds the damage"), "is damaged");

@@ -2,6 +2,7 @@
 //! but reads and watches continue. No acknowledged write is lost. When there is space again, writes continue without
 //! a restart.
 
+mod kinds;
 mod operator;
 mod under_load;
 
@@ -60,7 +61,12 @@ impl Writer {
     async fn put_until_refused(&mut self, process: &Process, only_log: bool) {
         for _ in 0..if only_log { MAX_LOG_WRITES } else { MAX_WRITES } {
             if let Err(status) = self.put(process).await {
-                assert_eq!((status.code(), status.message()), (Code::ResourceExhausted, NO_SPACE));
+                assert_eq!(
+                    (status.code(), status.message()),
+                    (Code::ResourceExhausted, NO_SPACE),
+                    "{}",
+                    process.log()
+                );
                 return;
             }
         }
@@ -147,7 +153,7 @@ async fn wait_until_writable(writer: &mut Writer, process: &Process) {
             }
         }
     });
-    recovered.await.expect("writes continue when there is space");
+    assert!(recovered.await.is_ok(), "writes do not continue: {}", process.log());
 }
 
 /// With `only_log`, the small disk has the log, but not the store.

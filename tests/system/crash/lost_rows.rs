@@ -1,7 +1,8 @@
-//! Stores whose database has lost writes. A start notices that, and leaves the values where they are.
+//! Stores whose database has lost writes. A start notices that, and changes no file.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;
@@ -38,15 +39,24 @@ async fn put(server: &Server, bytes: usize) {
 }
 
 async fn assert_refused(launch: &Launch, cause: &str) {
+    let before = data_of(launch);
     let mut server = Server::begin(launch.clone());
     assert!(!server.wait_for_log("ready to serve").await, "it serves {} leases", count_leases(&server).await);
     let (status, launch) = server.ended().await;
     assert!(status.code() == Some(1) && launch.log().contains(cause), "{status}: {}", launch.log());
+    assert_eq!(data_of(&launch), before, "the refused start has changed files");
 }
 
-fn files_in(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(folder).expect("the folder exists").flatten().map(|file| file.path());
-    paths.filter(|path| path.is_file()).map(|path| (path.clone(), fs::read(path).expect("read"))).collect()
+/// The checksum of each file of the store and of the log.
+fn data_of(launch: &Launch) -> BTreeMap<PathBuf, u32> {
+    ["member/store", "member/wal"].iter().flat_map(|name| files_in(&launch.data_dir().join(name))).collect()
+}
+
+fn files_in(path: &Path) -> Vec<(PathBuf, u32)> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().flat_map(|entry| files_in(&entry.path())).collect(),
+        Err(_) => vec![(path.to_owned(), crc32c::crc32c(&fs::read(path).expect("read")))],
+    }
 }
 
 /// After a damaged record, sled skips the rest of its segment, and continues with the later ones.
@@ -84,6 +94,7 @@ async fn writes_of_an_earlier_release_are_no_damage() {
         assert_eq!(count_leases(&server).await, count);
         grant(&server, 0, 3600).await;
         put(&server, 20_000).await;
+        put(&server, 40_000).await;
         launch = server.stop().await;
         let is_checked = launch.data_dir().join("member/store/db-1/rows-are-summed.generating").exists();
         assert_eq!(is_checked, !is_earlier);
@@ -103,13 +114,22 @@ async fn a_refused_start_keeps_the_values() {
     until("the log is cut", async || !first_segment.exists()).await;
     MaintenanceClient::new(server.channel.clone()).defragment(DefragmentRequest {}).await.expect("done");
     let launch = server.stop().await;
-    let [values, rows] = ["blocks-0", "db-2"].map(|name| files_in(&store.join(name)));
 
     fs::copy(older.join("CURRENT"), store.join("CURRENT")).expect("copied");
     assert_refused(&launch, "db-1 is damaged").await;
-    assert!(files_in(&store.join("db-2")) == rows, "the only database has changed");
 
     copy_tree(&older.join("db-1"), &store.join("db-1"));
     assert_refused(&launch, "the entries between are missing").await;
-    assert!(files_in(&store.join("blocks-0")) == values, "the values have changed");
+}
+
+/// Without the mark of the orderly stop, the damage looks like an unfinished write. Only the store reveals it.
+#[tokio::test]
+async fn a_refused_start_keeps_the_end_of_the_log() {
+    let server = start().await;
+    put(&server, 20_000).await;
+    let launch = server.stop().await;
+    let segment = launch.data_dir().join(format!("member/wal/{:016x}.wal", 1));
+    let segment = fs::File::options().write(true).open(segment).expect("opened");
+    segment.write_all_at(&[0; 16 << 10], 16 << 10).expect("damaged");
+    assert_refused(&launch, "but the store holds the state after entry").await;
 }

@@ -120,3 +120,17 @@ async fn saved_snapshot_is_private() {
     let mode = fs::metadata(save(&server)).expect("the snapshot exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 }
+
+#[tokio::test]
+async fn a_fresh_volume_takes_the_log() {
+    let (source, volume) =
+        (Server::start(decklog_program(), &[]).await, tempfile::tempdir().expect("a folder"));
+    let revision = put(&source, "a", 0).await;
+    fs::create_dir(volume.path().join("lost+found")).expect("created");
+    let log = format!("--wal-dir={}", volume.path().display());
+    let (launch, file) = (Launch::new(decklog_program(), &[&log]), save(&source));
+    let data = format!("--data-dir={}", launch.data_dir().display());
+    run(decklog_program(), &["snapshot", "restore", file.to_str().expect("a plain name"), &data, &log]);
+    assert_eq!(put(&Server::launch(launch).await, "b", 0).await, revision + 1);
+    assert!(volume.path().join("lost+found").exists());
+}

@@ -37,6 +37,37 @@ impl SmallDisk {
         }
     }
 
+    /// A file system such as ext4, on a loop device. Its image is `path` with the extension `image`.
+    pub fn in_image(kind: &str, path: &Path, mebibytes: u64) -> Option<Self> {
+        let image = path.with_extension("image");
+        File::create(&image).and_then(|file| file.set_len(mebibytes << 20)).expect("the image is created");
+        let mut format = Command::new(format!("mkfs.{kind}"));
+        // A small ext4 would get small blocks. Its reserve for root would hide a full disk from the tests.
+        format.args(if kind == "ext4" { &["-b4096", "-m0"][..] } else { &[] }).arg(&image);
+        Self::mount_by(
+            kind,
+            path,
+            &mut [&mut format, Command::new("mount").arg("-oloop").arg(&image).arg(path)],
+        )
+    }
+
+    /// Shows the folder `below` through FUSE, which has neither holes nor allocations.
+    pub fn fuse_over(below: &Path, path: &Path) -> Option<Self> {
+        Self::mount_by("FUSE", path, &mut [Command::new("bindfs").args([below, path])])
+    }
+
+    fn mount_by(kind: &str, path: &Path, commands: &mut [&mut Command]) -> Option<Self> {
+        fs::create_dir(path).expect("the folder can be created");
+        for command in commands {
+            if !rustix::process::geteuid().is_root() || !command.output().is_ok_and(|it| it.status.success())
+            {
+                skip_on_this_machine(&format!("data on {kind}"), &format!("it needs root and {command:?}"));
+                return None;
+            }
+        }
+        Some(Self { path: path.to_owned() })
+    }
+
     fn foreign_file(&self) -> PathBuf {
         self.path.join("foreign")
     }

@@ -89,3 +89,17 @@ fn damage_is_reported_or_harmless() {
     }
     assert!(reported > 0 && whole > 0, "{reported} reported, {whole} whole");
 }
+
+#[test]
+fn rows_in_use_pass_their_verification() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let store = open(directory.path());
+    let (mut random, mut main) = (SmallRng::seed_from_u64(2), 1);
+    for index in 1..=600 {
+        store.write(&round(&mut random, index, &mut main)).expect("written");
+        if index % 30 == 0 {
+            store.scrub_rows(&|| ()).expect("nothing is damaged");
+        }
+    }
+    assert!(directory.path().join("db-1").exists(), "sound rows were rewritten");
+}

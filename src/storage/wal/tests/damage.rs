@@ -327,3 +327,14 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_missing_last_segment_is_damage() {
+    let disk = MemoryDisk::default();
+    let (mut wal, _) = open(&disk).expect("opened");
+    for index in 1..=2 {
+        wal.append(None, &[entry(index, 1, 1200)]).and_then(|()| wal.flush()).expect("written");
+    }
+    disk.remove(SECOND).expect("removed");
+    assert!(matches!(open(&disk), Err(Error::Damaged { .. })));
+}

@@ -1,0 +1,116 @@
+//! The same story on each kind of file system. A foreign file fills it and stays. The server restarts there, and gets
+//! its space back by a deletion, a compaction and a defragmentation.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use decklog::wire::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest};
+use rustix::fs::FallocateFlags;
+
+use super::{SmallDisk, Writer, wait_until_writable};
+use crate::crash::process::{Member, Process};
+use crate::support::until::LIMIT;
+
+/// The smallest size of XFS is 300 MiB.
+const DISK_MEBIBYTES: u64 = 512;
+/// More than a server needs to accept writes again.
+const BULK_MEBIBYTES: usize = 90;
+
+/// Allocates most of the space, which is faster than writing it.
+fn fill(disk: &SmallDisk) {
+    let (file, piece) = (File::create(disk.path.join("allocated")).expect("created"), 4 << 20);
+    let mut end = 0;
+    while rustix::fs::fallocate(&file, FallocateFlags::empty(), end, piece).is_ok() {
+        end += piece;
+    }
+    disk.fill();
+}
+
+async fn free_space(process: &Process) -> Result<(), tonic::Status> {
+    let delete = DeleteRangeRequest { key: "bulk".into(), ..Default::default() };
+    let revision = process.kv().delete_range(delete).await?.into_inner().header.expect("a header").revision;
+    process.kv().compact(CompactionRequest { revision, physical: true }).await?;
+    process.maintenance().defragment(DefragmentRequest {}).await.map(drop)
+}
+
+async fn fill_and_free(member: &Member, disk: &SmallDisk) {
+    let (process, mut writer) = (member.start().await, Writer::default());
+    for _ in 0..BULK_MEBIBYTES {
+        let request = PutRequest { key: "bulk".into(), value: vec![7; 1 << 20].into(), ..Default::default() };
+        process.kv().put(request).await.expect("there is space");
+        writer.put(&process).await.expect("there is space");
+    }
+    fill(disk);
+    writer.put_until_refused(&process, false).await;
+    writer.check(&process).await;
+    process.kill();
+
+    let process = member.start().await;
+    writer.check(&process).await;
+    let freed = tokio::time::timeout(LIMIT, free_space(&process)).await;
+    assert!(matches!(freed, Ok(Ok(()))), "{freed:?}: {}", process.log());
+    wait_until_writable(&mut writer, &process).await;
+    process.kill();
+    writer.check(&member.start().await).await;
+}
+
+/// Creates a member elsewhere, and copies it. The copy has holes, and lacks the flags of the files.
+async fn copied_member(from: &Path, to: &Path) -> Member {
+    let member = Member::new(from);
+    member.start().await.stop().await;
+    let copied = Command::new("cp").args(["-a", "--sparse=always"]).args([from, to]).status();
+    assert!(copied.expect("cp runs").success());
+    fs::remove_dir_all(from).expect("removed");
+    member.in_directory(to)
+}
+
+async fn on(kind: &str) {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::in_image(kind, &folder.path().join("disk"), DISK_MEBIBYTES) else { return };
+    fill_and_free(&Member::new(&disk.path.join("data")), &disk).await;
+}
+
+async fn after_a_copy_to(kind: &str) {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::in_image(kind, &folder.path().join("disk"), DISK_MEBIBYTES) else { return };
+    fill_and_free(&copied_member(&folder.path().join("data"), &disk.path.join("data")).await, &disk).await;
+}
+
+#[tokio::test]
+async fn ext4_recovers() {
+    on("ext4").await;
+}
+
+#[tokio::test]
+async fn xfs_recovers() {
+    on("xfs").await;
+}
+
+#[tokio::test]
+async fn btrfs_recovers() {
+    on("btrfs").await;
+}
+
+#[tokio::test]
+async fn a_copy_recovers_on_ext4() {
+    after_a_copy_to("ext4").await;
+}
+
+#[tokio::test]
+async fn a_copy_recovers_on_xfs() {
+    after_a_copy_to("xfs").await;
+}
+
+#[tokio::test]
+async fn a_copy_recovers_on_btrfs() {
+    after_a_copy_to("btrfs").await;
+}
+
+#[tokio::test]
+async fn fuse_recovers() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::mount("data on FUSE", &folder.path().join("disk"), 320) else { return };
+    let Some(fuse) = SmallDisk::fuse_over(&disk.path, &folder.path().join("fuse")) else { return };
+    fill_and_free(&Member::new(&fuse.path.join("data")), &disk).await;
+}
