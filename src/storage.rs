@@ -247,6 +247,14 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Lets the writing thread learn of damage that only a reader has met.
+    ///
+    /// # Errors
+    /// `Damaged`.
+    fn check_reads(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Evicts a part of the cached data that no read used since the previous sweep. `true` means that more is left,
     /// so the next call should come soon. `false` ends the sweep, and the next call begins a new one.
     fn evict_unread(&self) -> bool {

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sum_holds_until_the_next_change_and_is_never_guessed() {
+    fn a_sum_holds_until_the_next_change() {
         let mut sums = RecentSums::beginning_at(LogIndex(5), 1);
         sums.note(LogIndex(7), 2);
         sums.note(LogIndex(7), 3);

@@ -58,6 +58,8 @@ const EVICTION_PAUSE: Duration = Duration::from_secs(1);
 const FREE_BYTES_AFTER_FULL: u64 = 32 << 20;
 /// The pause before the next attempt on a full disk.
 const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
+/// An idle stage looks this often for damage that a reader has met.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// Intervals and limits of this stage.
 #[derive(Clone, Copy, Debug)]
@@ -338,6 +340,7 @@ impl Persist {
             let slice_pause =
                 if waits { READERS_PAUSE } else { options.compaction_pause.max(self.slice_pause) };
             let until_upkeep = next_eviction.min(self.scrub.due).saturating_duration_since(Instant::now());
+            let until_upkeep = until_upkeep.min(MAX_IDLE_TIME);
             let verifying =
                 if self.has_recent_writes() { VERIFYING_PAUSE_DURING_WRITES } else { VERIFYING_PAUSE };
             let verifies = self.unverified_from.map(|_| verifying);
@@ -410,6 +413,7 @@ impl Persist {
     /// Runs one slice of the work between batches.
     fn run_background_slice(&mut self, mailbox: &Mailbox, options: &PersistOptions) -> Result<(), Error> {
         self.progress.store_thread.begin_piece();
+        self.store.check_reads()?;
         self.slice_pause = Duration::ZERO;
         match self.step_compaction(options.compaction_batch) {
             Err(

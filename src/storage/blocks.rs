@@ -166,6 +166,11 @@ impl Blocks {
         Ok(())
     }
 
+    /// See `Store::check_reads`.
+    pub fn check_reads(&self) -> Result<(), Error> {
+        self.files.noted_damage().map_or(Ok(()), Err)
+    }
+
     /// See `Store::evict_unread`.
     pub fn evict_unread(&self) -> bool {
         self.cache.evict_unread(&self.index)

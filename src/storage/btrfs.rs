@@ -1,4 +1,4 @@
-//! What btrfs needs to keep working on a full disk. It writes each change to new space, unless the file was created
+//! Keeps a full btrfs usable. That file system writes each change to new space, unless the file was created
 //! without copy-on-write (`chattr +C`). Such a file has no checksums of btrfs, but all its records have their own.
 
 use std::fs::File;

@@ -218,6 +218,10 @@ impl Store for DiskStore {
         self.engine.scrub(on_progress)
     }
 
+    fn check_reads(&self) -> Result<(), Error> {
+        self.blocks.check_reads()
+    }
+
     fn evict_unread(&self) -> bool {
         self.blocks.evict_unread()
     }

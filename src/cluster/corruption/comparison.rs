@@ -48,7 +48,7 @@ pub(super) enum VoteResult {
     NoMajority,
 }
 
-/// What the members vote on.
+/// The data that the members vote on.
 #[derive(Clone, Copy)]
 pub(super) enum Subject {
     /// With the hash of this member.

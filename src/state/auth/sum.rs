@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_never_changes_and_ignores_what_members_of_etcd_decide_alone() {
+    fn the_sum_is_stable_and_ignores_harmless_differences() {
         let usual = sum_with(5, "$2a$salt", ["a", "b"]);
         assert_eq!(usual, 0x3308_f0b1_e6af_a84c);
         assert_eq!(usual, sum_with(6, "$2a$pepper", ["b", "a"]));

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sum_never_changes_and_ignores_what_members_of_etcd_decide_alone() {
+    fn the_sum_is_stable_and_ignores_harmless_differences() {
         for (short, missing) in [(2, 8), (15, 9)] {
             let leases = Leases::default();
             for (id, ttl) in [(1, short), (2, 3600), (3, 100), (missing, 100)] {

@@ -135,7 +135,8 @@ impl Blocks {
                     Ok(BlockLocation::Row) => Block::decode(first, row).is_ok_and(|block| is_wanted(&block)),
                     named => named.is_ok(),
                 };
-                let Some(row) = self.rows.read(&rows::key(first), &is_wanted)? else {
+                let row = self.rows.read(&rows::key(first), &is_wanted);
+                let Some(row) = row.inspect_err(|fault| self.files.note_damage(fault))? else {
                     return Ok(None);
                 };
                 match locate_damage(&self.directory, rows::decode_location(&row))? {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use rustix::fs::IFlags;
 
-use super::super::device::ReadFrom;
+use super::super::device::{ReadFrom, count_failed_read};
 use super::super::disk::{io_error, make_directory, make_private, sync_names};
 use super::super::{Error, btrfs};
 use super::panics::{guarded, guarded_open};
@@ -275,13 +275,17 @@ impl LiveDatabase {
         is_found: impl Fn(&T) -> bool,
         call: impl Fn(&sled::Db) -> sled::Result<T>,
     ) -> Result<T, Error> {
-        let deadline = Instant::now() + READ_TIMEOUT;
+        let (deadline, mut failures) = (Instant::now() + READ_TIMEOUT, 0);
         loop {
             let slot = self.slot.read();
             let error = match &*slot {
                 Some(database) => {
                     let found = guarded(directory, || call(database.db()));
                     match (failure(database.db()), found) {
+                        (None, Ok(Err(sled::Error::Io(source)))) if source.raw_os_error().is_some() => {
+                            count_failed_read(&database.path, source, &mut failures)?;
+                            continue;
+                        }
                         (None, found) => return found?.map_err(|error| of_sled(directory, error)),
                         (Some(_), Ok(Ok(found))) if is_found(&found) => return Ok(found),
                         (Some(failure), _) => of_sled(directory, failure),

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{DefragmentRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest};
+use decklog::wire::etcdserverpb::{
+    DefragmentRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest, RangeRequest,
+};
 use futures_util::future::join_all;
 
 use crate::cluster::releases::released_program;
@@ -132,4 +134,19 @@ async fn a_refused_start_keeps_the_end_of_the_log() {
     let segment = fs::File::options().write(true).open(segment).expect("opened");
     segment.write_all_at(&[0; 16 << 10], 16 << 10).expect("damaged");
     assert_refused(&launch, "but the store holds the state after entry").await;
+}
+
+/// The start reads no large values, so it needs the mark of the process that has met the damage.
+#[tokio::test]
+async fn a_read_of_damage_stops_an_idle_server() {
+    let server = start().await;
+    put(&server, 100_000).await;
+    let mut server = Server::launch(server.stop().await).await;
+    assert!(server.wait_for_log("verified all data").await);
+    let values =
+        fs::File::options().write(true).open(server.launch.data_dir().join("member/store/blocks-0/1"));
+    values.and_then(|file| file.write_all_at(&[6], 50_000)).expect("damaged");
+    let request = RangeRequest { key: "key".into(), ..RangeRequest::default() };
+    KvClient::new(server.channel.clone()).range(request).await.expect_err("the value is damaged");
+    assert_refused(&server.ended().await.1, "the pair of revision 2.0 is damaged").await;
 }

@@ -21,7 +21,7 @@ fn append(wal: &mut Wal, index: u64) {
 }
 
 #[test]
-fn damage_in_the_log_is_an_error_if_it_lasts() {
+fn only_lasting_damage_is_an_error() {
     for (segment, is_dropped) in [(1, false), (2, false), (1, true)] {
         let folder = tempfile::tempdir().expect("a folder");
         let (mut wal, store) = (open(folder.path()), MemoryStore::new());

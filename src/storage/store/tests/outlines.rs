@@ -151,7 +151,7 @@ fn assert_found_by(finds: impl Fn(&DiskStore) -> Result<usize, Error>, place: fn
 }
 
 #[test]
-fn the_outline_of_a_large_pair_is_removed_with_it() {
+fn removed_pairs_leave_no_outlines() {
     let (directory, _) = written();
     let store = open(directory.path());
     let mut next = Some(FullRevision::default());
