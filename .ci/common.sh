@@ -46,12 +46,18 @@ finish() { # finish NAME
   return "$status"
 }
 
-need_package() { # need_package NAME: a Debian package with a program of that name
+need_package() { # need_package NAME [PROGRAM]: a Debian package with a program, by default of that name
   local as_root=()
-  type -P "$1" >/dev/null && return
+  type -P "${2:-$1}" >/dev/null && return
   [[ $(id -u) == 0 ]] || as_root=(sudo)
   "${as_root[@]}" apt-get update -qq
   "${as_root[@]}" apt-get install -qq --yes --no-install-recommends "$1"
+}
+
+need_file_systems() {
+  need_package bindfs
+  need_package btrfs-progs mkfs.btrfs
+  need_package xfsprogs mkfs.xfs
 }
 
 need_peers() {

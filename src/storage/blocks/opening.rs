@@ -14,6 +14,9 @@ use crate::base::yielding;
 
 /// Bytes of blocks to verify per call.
 const MAX_VERIFIED_BYTES: usize = 1 << 20;
+/// A start reads this many bytes of large pairs despite their outlines. That takes milliseconds, and a small store with
+/// damage in them is then refused or replaced before it serves.
+const WHOLE_PAIRS_BYTES: u64 = 4 << 20;
 
 impl Blocks {
     /// Calls `visit` for every change, in order. Returns the index, and the first revision of the last block with
@@ -23,6 +26,7 @@ impl Blocks {
         visit: &mut VisitChange<'_>,
     ) -> Result<(BlockIndex, Option<FullRevision>), Error> {
         let (mut index, mut extents, mut last_outlined) = (Vec::new(), Vec::new(), None);
+        let mut budget = if self.files.was_suspect { u64::MAX } else { WHOLE_PAIRS_BYTES };
         self.rows.visit(rows::PREFIX, &mut |key, row| {
             let first = locate_damage(&self.directory, rows::first_revision(key))?;
             let mut place = locate_damage(&self.directory, rows::decode_location(row))?;
@@ -54,7 +58,7 @@ impl Blocks {
                 } else {
                     let entry = block.entry(place);
                     extents.extend(entry.extent());
-                    if self.visit_large_pair(entry, visit)? {
+                    if self.visit_large_pair(entry, &mut budget, visit)? {
                         last_outlined = Some(first);
                     }
                 }
@@ -66,11 +70,17 @@ impl Blocks {
         Ok((index.into_iter().collect(), last_outlined))
     }
 
-    /// Returns whether only the outline of the pair was read.
-    fn visit_large_pair(&self, entry: BlockEntry, visit: &mut VisitChange<'_>) -> Result<bool, Error> {
+    /// Reads the whole pair while `budget` has bytes left. Returns whether only its outline was read.
+    fn visit_large_pair(
+        &self,
+        entry: BlockEntry,
+        budget: &mut u64,
+        visit: &mut VisitChange<'_>,
+    ) -> Result<bool, Error> {
         let extent = entry.extent().expect("a pair outside its block has an extent");
         self.files.note_pair(extent, entry.at);
-        let outline = self.read_pair_outline(entry.at, extent)?.filter(|_| !self.files.was_suspect);
+        let outline = if *budget == 0 { self.read_pair_outline(entry.at, extent)? } else { None };
+        *budget = budget.saturating_sub(extent.length.into());
         let pair_bytes = (extent.length as usize).saturating_sub(CHECKSUM_BYTES);
         match &outline {
             Some(pair) => {

@@ -136,7 +136,6 @@ async fn a_refused_start_keeps_the_end_of_the_log() {
     assert_refused(&launch, "but the store holds the state after entry").await;
 }
 
-/// The start reads no large values, so it needs the mark of the process that has met the damage.
 #[tokio::test]
 async fn a_read_of_damage_stops_an_idle_server() {
     let server = start().await;

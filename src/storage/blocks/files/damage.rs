@@ -1,4 +1,4 @@
-//! Damage in block files. A start reads no values, so a process that finds damage leaves a mark for the next start.
+//! Damage in block files. A start reads few values, so a process that finds damage leaves a mark for the next start.
 //! Otherwise that start would succeed, and stop at the same damage instead of replacing the store.
 
 use std::fs;

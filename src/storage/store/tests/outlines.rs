@@ -86,8 +86,8 @@ fn a_start_prefers_outlines_to_blocks() {
     let (directory, all) = written();
     let (store, visited, whole) = start(directory.path()).expect("opened");
     assert_visited(&visited, &all);
-    // Pairs without a value, and those of the last block.
-    assert!((70..110).contains(&whole), "{whole}");
+    // Pairs without a value, large pairs, and those of the last block.
+    assert!((80..120).contains(&whole), "{whole}");
     assert!(contents(&store).2 == all);
     assert!(verify(&store).expect("nothing is damaged") > 0);
     assert_no_unreferenced_data(&store);
@@ -117,7 +117,7 @@ fn a_start_prefers_outlines_to_blocks() {
     fs::remove_file(&outlines).expect("removed");
     let (_, visited, whole) = start(directory.path()).expect("opened");
     assert_visited(&visited, &pairs(1..801));
-    assert_eq!(whole, 780, "all but the large pairs");
+    assert_eq!(whole, 800);
 }
 
 /// A start does not read values. Damage in them is found soon after it, and then by the next start. The first process
@@ -129,25 +129,41 @@ fn values_are_verified_after_the_start() {
         all.collect::<Result<Vec<_>, _>>().map(|found| found.len())
     };
     for finds in [verify, read] {
-        // In the first large pair, and in one of the last blocks.
-        assert_found_by(finds, |_| 9000);
-        assert_found_by(finds, |length| length - 9000);
+        assert_found_by(finds);
     }
 }
 
-fn assert_found_by(finds: impl Fn(&DiskStore) -> Result<usize, Error>, place: fn(usize) -> usize) {
+fn assert_found_by(finds: impl Fn(&DiskStore) -> Result<usize, Error>) {
     let (directory, all) = written();
     let blocks = directory.path().join("blocks-0/1");
-    let place = place(fs::read(&blocks).expect("read").len());
-    flip(&blocks, place);
+    // The place is after the large pairs.
+    flip(&blocks, fs::metadata(&blocks).expect("the file exists").len() as usize - 9000);
     let (store, visited, _) = start(directory.path()).expect("opened");
     assert_visited(&visited, &all);
     assert!(matches!(finds(&store), Err(Error::Damaged { .. })));
     drop(store);
     assert!(matches!(start(directory.path()), Err(Error::Damaged { .. })));
-    flip(&blocks, place);
+}
+
+#[test]
+fn a_start_reads_few_large_values() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let all: Vec<_> = (1..=200).flat_map(|number| pairs(40 * number..40 * number + 1)).collect();
+    let batch = StoreBatch { applied: position(1), changes: all.clone(), tables: Vec::new() };
+    let store = open(directory.path());
+    store.write(&batch).and_then(|()| store.flush()).expect("written");
+    drop(store);
+    let blocks = directory.path().join("blocks-0/1");
+    flip(&blocks, 9_000_000);
+    let (store, visited, whole) = start(directory.path()).expect("opened");
+    assert_visited(&visited, &all);
+    assert_eq!(whole, 84, "4 MiB of them");
+    assert!(matches!(verify(&store), Err(Error::Damaged { .. })));
+    drop(store);
+    assert!(matches!(start(directory.path()), Err(Error::Damaged { .. })));
+    flip(&blocks, 9_000_000);
     start(directory.path()).expect("the damage is gone").0.flush().expect("flushed");
-    assert!(!directory.path().join("blocks-0/suspect").exists());
+    assert_eq!(start(directory.path()).expect("opened").2, whole);
 }
 
 #[test]
