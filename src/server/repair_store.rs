@@ -40,6 +40,8 @@ pub async fn fetch_store(log: &mut OpenedLog, tls: &Tls) -> Result<(), Error> {
     let Some(NeededSnapshot { at_least, confirmed }) = consensus::needed_snapshot(&log.content) else {
         return Ok(());
     };
+    // On a full disk, this frees the kept segments.
+    log.wal.repair().map_err(Error::of_log)?;
     let importer = snapshot_importer(&log.data_dir)?;
     let (cluster, member) = (log.data_dir.cluster(), log.data_dir.member());
     let wanted =

@@ -86,6 +86,10 @@ impl Scrub {
                 );
                 self.log_damage = Some(place);
             }
+            Err(error @ Error::Io { .. }) => {
+                tracing::warn!(%error, "cannot verify the log");
+                self.next_segment = None;
+            }
             next => self.next_segment = next?,
         }
         Ok(())

@@ -54,7 +54,7 @@ impl ScratchCopy {
 impl Drop for ScratchCopy {
     fn drop(&mut self) {
         // The threads of sled may keep the file open for a while.
-        if let Err(error) = self.file.set_len(0).and(fs::remove_dir_all(&self.folder)) {
+        if let Err(error) = self.file.set_len(0).and(remove_folder(&self.folder)) {
             tracing::warn!(%error, path = %self.folder.display(), "cannot remove a scratch copy");
         }
     }
@@ -73,15 +73,27 @@ fn nameless_file(database: &Path, bytes: u64) -> Result<File, Error> {
     created.map_err(|source| io_error(&path, source))
 }
 
-/// The name is the same for each copy of a database, so that the remains of a killed process are removed.
+/// Also removes the folders that killed processes have left for this database.
 fn make_folder(database: &Path) -> io::Result<PathBuf> {
     let found = fs::metadata(database)?;
-    let name = format!("decklog-scratch-{:x}-{:x}", found.dev(), found.ino());
-    let make = |folder: PathBuf| match fs::remove_dir_all(&folder) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => DirBuilder::new().mode(0o700).create(&folder).map(|()| folder),
+    let prefix = format!("decklog-scratch-{:x}-{:x}-", found.dev(), found.ino());
+    let make_in = |parent: &Path| -> io::Result<PathBuf> {
+        for entry in fs::read_dir(parent)?.flatten() {
+            if entry.file_name().to_string_lossy().starts_with(&prefix) {
+                remove_folder(&entry.path())?;
+            }
+        }
+        let folder = parent.join(format!("{prefix}{:x}", rand::random::<u64>()));
+        DirBuilder::new().mode(0o700).create(&folder).map(|()| folder)
     };
-    make(Path::new("/dev/shm").join(&name)).or_else(|_unusable| make(database.with_file_name(&name)))
+    make_in(Path::new("/dev/shm")).or_else(|_unusable| make_in(database.parent().unwrap_or(database)))
+}
+
+fn remove_folder(folder: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 fn copy_small_files(folder: &Path, to: &Path, from: ReadFrom) -> Result<(), Error> {
