@@ -27,8 +27,10 @@ use crate::storage::datadir::{self, KnownMembers, Places};
 pub struct EmbeddedMember {
     endpoint: String,
     /// The thread stops the member when the sender is dropped.
-    running: Option<(oneshot::Sender<()>, JoinHandle<Result<(), Cause>>)>,
+    running: Option<(oneshot::Sender<()>, MemberThread)>,
 }
+
+type MemberThread = JoinHandle<Result<(), Cause>>;
 
 /// Why a member could not start, or has failed. The text is one line.
 #[derive(Debug, thiserror::Error)]

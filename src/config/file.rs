@@ -43,7 +43,7 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
         }
     }
     let mut values = read.values;
-    if entries.iter().all(|entry| matches!(entry.value, DocumentNode::Nothing)) {
+    if entries.is_empty() {
         values.warnings.push(format!("--config-file {path} has no settings, so the defaults are used"));
     }
     values.take_from(&mut others_given, flags::overrides_file);

@@ -103,7 +103,7 @@ async fn check_all(Options { timeout, output, access }: &Options) -> Result<Exit
             .ok()
             .filter(|time| !time.is_zero())
             .ok_or_else(|| Error::Timeout(text.clone()))?,
-        None => access.command_timeout.unwrap_or(TIMEOUT),
+        None => access.command_timeout.filter(|time| !time.is_zero()).unwrap_or(TIMEOUT),
     };
     let mut code = ExitCode::SUCCESS;
     for endpoint in access.servers().await? {

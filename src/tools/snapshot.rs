@@ -43,7 +43,7 @@ enum Command {
     /// Check a snapshot file and show its summary.
     Status {
         #[command(flatten)]
-        options: utl::StatusOptions,
+        options: Box<utl::StatusOptions>,
         /// Output format: fields, json, simple or table.
         #[arg(short, long, default_value = "simple")]
         write_out: String,

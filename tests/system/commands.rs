@@ -57,7 +57,7 @@ async fn mistakes_get_a_useful_answer() {
 #[test]
 fn a_file_without_settings_gets_a_warning() {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    for (text, warns) in [("", true), ("# name: a\n", true), ("name:\n", true), ("name: a\n", false)] {
+    for (text, warns) in [("", true), ("# name: a\n", true), ("{}", true), ("name: a\n", false)] {
         fs::write(&file, text).expect("written");
         let loaded = decklog::config::load(vec!["--config-file".into(), file.path().into()], &[], &|_| false);
         let Ok(decklog::config::Invocation::Serve(config)) = loaded else { panic!("{text:?} is refused") };

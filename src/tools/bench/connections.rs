@@ -164,7 +164,7 @@ impl LoadedServers {
             endpoints: access.servers().await?,
             channel: access.channel()?,
             identity: access.identity(terminal::ask_password)?.into(),
-            call_limit: access.command_timeout,
+            call_limit: access.command_timeout.filter(|time| !time.is_zero()),
         })
     }
 

@@ -65,11 +65,17 @@ async fn the_status_fails_during_and_after_a_downgrade() {
     let version = client.status(pb::StatusRequest {}).await.expect("etcd answers").into_inner().version;
     let lower = if version.starts_with("3.7") { "3.6" } else { "3.5" };
     let refusal = format!("because the cluster has version {lower}.0");
-    expect(etcd, &format!("ctl downgrade enable {lower}"), true, "").await;
-    expect(etcd, "move status", false, "a downgrade is enabled").await;
-    expect(etcd, "move status", false, &refusal).await;
-    expect(etcd, "ctl downgrade cancel", true, "").await;
-    expect(etcd, "move status", false, &refusal).await;
+    for (words, is_enabled) in [(&["enable", lower][..], true), (&["cancel"], false)] {
+        // etcd may apply a request that fails, and then refuses its repetition. So only the status counts.
+        until(&format!("the status shows the result of {words:?}"), async || {
+            let (_, answer) =
+                decklog(&[&["ctl", "--endpoints", &etcd[0], "downgrade"], words].concat()).await;
+            let (succeeded, text) = mixed.ask("status").await;
+            println!("{answer}{text}");
+            !succeeded && text.contains(&refusal) && text.contains("a downgrade is enabled") == is_enabled
+        })
+        .await;
+    }
 
     for member in [1, 2] {
         mixed.cluster.stop(member).await;
