@@ -30,7 +30,7 @@ const SPARE: usize = HOSTS - 1;
 const DEFAULT_RUNS: u64 = 100;
 /// With this many runs, each kind of event must have happened.
 const RUNS_FOR_COVERAGE: u64 = 2000;
-const KINDS_OF_EVENTS: usize = 28;
+const KINDS_OF_EVENTS: usize = 29;
 /// All times are milliseconds. An election timeout is a second.
 const TICK: u64 = 100;
 const SECOND: u64 = 1000;

@@ -5,7 +5,7 @@ use rand::Rng;
 use super::replica::{LoggedCommand, Replica, Seat, Truth};
 use super::{Day, Guest, HOSTS, SECOND, SPARE, Volume, World};
 use crate::cluster::start::decision::NextStep;
-use crate::cluster::start::notes::StartNotes;
+use crate::cluster::start::notes::{Damage, DamagedPart, StartNotes};
 
 /// The only host with mistakes on a day of strangers.
 pub(super) const VICTIM: usize = 2;
@@ -41,12 +41,22 @@ impl World {
                 self.count("lost volumes", host);
                 self.mount(host, Volume::default());
             }
+            2 if self.day == Day::Disasters && self.running(host).is_some() => self.damage_log(host),
             2 | 3 => self.take_down(host, 5),
             4 => (0..HOSTS).for_each(|host| self.stop(host)),
             5..=7 => self.cut_or_heal(host, other),
             8 if self.leader_of(host).is_some() => self.target = [1, 3, 5][self.random.random_range(0..3)],
             _ => {}
         }
+    }
+
+    /// A running member notes the damage, and stops. It may have lost votes, so it must never run again.
+    fn damage_log(&mut self, host: usize) {
+        self.count("damaged logs", host);
+        self.data(host).has_damaged_log = true;
+        let damage = Damage { part: DamagedPart::Log, cause: "the log is damaged".to_owned() };
+        self.hosts[host].volume.notes.get_or_insert_default().own.damage = Some(damage);
+        self.stop(host);
     }
 
     fn cut_or_heal(&mut self, host: usize, other: usize) {

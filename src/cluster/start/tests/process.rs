@@ -310,6 +310,7 @@ impl World {
     }
 
     fn open(&mut self, host: usize) {
+        assert!(!self.data(host).has_damaged_log, "{host} may vote twice {}", self.describe());
         let view = self.data(host).closed_view();
         self.process(host).decider.begin_to_run(view);
         self.read_log(host);

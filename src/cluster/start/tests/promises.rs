@@ -254,6 +254,7 @@ impl World {
             let is_newer = other.volume.data.as_ref().is_some_and(|it| {
                 it.truth.line == own.truth.line
                     && it.seat(it.id).is_some()
+                    && !it.has_damaged_log
                     && it.last_entry() > own.last_entry()
                     && it.written_at < process.asked_at
             });

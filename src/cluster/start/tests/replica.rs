@@ -40,6 +40,7 @@ pub(super) struct Replica {
     pub term: u64,
     pub log: Vec<(u64, LoggedCommand)>,
     pub commit: usize,
+    pub has_damaged_log: bool,
     /// When the log was last touched, by the clock of the world.
     pub written_at: u64,
     pub seats: Vec<Seat>,
