@@ -75,7 +75,9 @@ enum Error {
     NotStored(String),
     #[error("the time is over: {0}. The size is stored, and the cluster continues by itself")]
     Unfinished(String),
-    #[error(transparent)]
+    #[error(
+        "{0}\nHelm leaves a refused rollback pending. To end that, roll back to the deployed revision of `helm history`."
+    )]
     Hook(#[from] HookRefusal),
 }
 

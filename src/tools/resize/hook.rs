@@ -105,11 +105,12 @@ impl<'a> ChartHook<'a> {
         if self.probes.is_empty() {
             return Ok("Nothing is installed yet.\n".to_owned());
         }
-        let connected = self.connect().await;
+        let is_resize = self.size != self.probes.len();
+        let limit = if is_resize { self.resize.timeout } else { self.patience };
+        let connected = self.connect(limit).await;
         if !self.wanted.pods.is_empty() && self.wanted.pods != self.installed.pods {
             self.check_restarts(connected.is_ok()).await?;
         }
-        let is_resize = self.size != self.probes.len();
         let needs_login = self.wanted.setting("login") == Some("required");
         let client = match connected {
             Ok((_, true)) if needs_login => return Err(HookRefusal::Open.into()),
@@ -120,11 +121,11 @@ impl<'a> ChartHook<'a> {
             Err(error) if is_resize => return Err(HookRefusal::Unreachable(error.to_string()).into()),
             Err(error) => return Ok(unchanged_size(&error)),
         };
-        if is_resize {
-            return self.resize.resize(&client, self.resize.timeout).await;
+        // The same size is sent, too, because an interrupted change may have stored another.
+        match self.resize.resize(&client, limit).await {
+            Err(error) if !is_resize => Ok(unchanged_size(&error)),
+            result => result,
         }
-        // An interrupted change may have stored another size.
-        Ok(self.resize.resize(&client, self.patience).await.unwrap_or_else(|error| unchanged_size(&error)))
     }
 
     fn check_settings(&self) -> Result<(), HookRefusal> {
@@ -165,8 +166,8 @@ impl<'a> ChartHook<'a> {
     }
 
     /// Also tells whether the store would stay open, because `--initial-root-password-file` has no effect on its users.
-    async fn connect(&self) -> Result<(EtcdClient, bool), Error> {
-        let (client, deadline) = (self.client().await?, Instant::now() + self.patience);
+    async fn connect(&self, limit: Duration) -> Result<(EtcdClient, bool), Error> {
+        let (client, deadline) = (self.client().await?, Instant::now() + limit);
         loop {
             match client.call(AuthStatusRequest {}).await {
                 Ok(status) => {

@@ -12,8 +12,8 @@ is_served() { # is_served HOST:PORT: whether that port has the certificate of th
   [[ $(on 1 bash -c "openssl s_client -connect $1 </dev/null 2>/dev/null | openssl x509") == "$(certificate)" ]]
 }
 old=$(certificate) pods=$(of_pods .metadata.uid)
-manual "Root's password" 1 'password=a new: one'
-run "printf 'a new: one' >$writer/password"
+manual "Root's password" 1
+run "kubectl get secret store-root --output 'jsonpath={.data.password}' | base64 -d >$writer/password"
 manual Certificates 1
 [[ $(certificate) != "$old" ]] || fail "the certificate is not new"
 for port in store-{0,1,2}.store-headless."$namespace".svc.cluster.local:{2379,2380}; do wait_for 300 is_served "$port"; done
