@@ -115,7 +115,10 @@ struct EarlyStop {
 impl EarlyStop {
     fn begin() -> std::io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-        let mut signals = runtime.block_on(async { process::StopSignals::listen() })?;
+        let mut signals = {
+            let _context = runtime.enter();
+            process::StopSignals::listen()?
+        };
         let (until, started) = oneshot::channel();
         let watch = async move {
             tokio::select! {

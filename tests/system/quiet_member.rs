@@ -87,8 +87,9 @@ async fn an_error_in_a_direct_turn_stops_the_member() {
 /// At this level, other threads log the end of their connections while the process ends.
 #[tokio::test]
 async fn no_line_follows_the_cause_of_an_exit() {
-    for _ in 0..5 {
-        let server = Server::start(decklog_program(), &["--log-level=debug"]).await;
+    for state in ["new", "new", "auto"] {
+        let server =
+            Server::start(decklog_program(), &["--log-level=debug", "--initial-cluster-state", state]).await;
         fs::remove_file(server.launch.data_dir().join("member/decklog.json")).expect("the file exists");
         let role = AuthRoleAddRequest { name: "role".into() };
         AuthClient::new(server.channel.clone()).role_add(role).await.expect_err("the turn fails");
