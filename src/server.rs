@@ -45,6 +45,7 @@ use apply_stage::CheckedBackup;
 pub use configure::configure;
 use open::ServerTls;
 pub use open::bootstrap;
+pub(crate) use open::membership_of;
 pub use restore::restore;
 pub(crate) use restore::{fill_from_backup, restore_replacing};
 #[doc(hidden)]

@@ -16,6 +16,7 @@ mod etcd_versions;
 mod hang_detector;
 mod memory;
 mod row_batch;
+pub(crate) mod salvage;
 mod store;
 pub mod wal;
 

@@ -12,6 +12,7 @@ pub mod inspect;
 mod moving;
 mod output;
 mod pflag;
+mod rescue;
 mod resize;
 pub(crate) mod snapshot;
 mod table;
@@ -56,6 +57,7 @@ fn run(tool: Tool, args: Vec<OsString>) -> ExitCode {
         Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),
         Tool::Move => moving::run(args),
+        Tool::Rescue => rescue::run(args),
         Tool::Resize => resize::run(args),
         Tool::Restore => backup::restore(args),
         Tool::Snapshot => snapshot::run(args),

@@ -25,6 +25,8 @@ pub(crate) enum Tool {
     Inspect,
     /// move a running cluster from etcd, or back
     Move,
+    /// save what a damaged data directory still has
+    Rescue,
     /// grow or shrink a cluster
     Resize,
     /// restore any moment from a continuous backup

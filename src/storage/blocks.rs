@@ -15,6 +15,7 @@ mod outline;
 mod pair_outline;
 mod read_ahead;
 mod rows;
+pub(super) mod salvage;
 mod scrub;
 #[cfg(test)]
 pub(super) mod tests;

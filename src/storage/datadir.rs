@@ -50,7 +50,7 @@ const NEWEST_FORMAT: u32 = FORMAT + RELEASE;
 /// blocks.
 const OLDEST_FORMAT: u32 = 3;
 const IDENTITY: &str = "decklog.json";
-const LOCK: &str = "lock";
+pub(crate) const LOCK: &str = "lock";
 /// The raft log, unless `--wal-dir` names another directory.
 pub const LOG: &str = "wal";
 pub const STORE: &str = "store";

@@ -11,6 +11,7 @@ mod opening;
 mod panics;
 mod retired;
 mod row_sum;
+pub(super) mod salvage;
 mod scratch;
 mod scrub;
 mod staging;

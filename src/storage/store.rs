@@ -43,6 +43,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 pub(crate) use memory_limit::memory as available_memory;
+pub(super) use tables::key as table_key;
 
 use super::blocks::{BlockChanges, BlockRows, Blocks, CompactedSlice, OpenBlock, add_pair_outlines};
 use super::engine::{AppliedRow, BallastShare, Engine};

@@ -14,6 +14,7 @@ mod kept;
 mod opening;
 mod record;
 mod recovery;
+pub(super) mod salvage;
 mod scrub;
 mod spares;
 #[cfg(test)]

@@ -13,6 +13,9 @@ mod times;
 mod undo;
 mod verify;
 
+pub(super) use restore::append_digest;
+pub(super) use scratch::{Unfinished, temporary_name};
+
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;

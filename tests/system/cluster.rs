@@ -29,7 +29,7 @@ mod leases;
 mod load;
 mod lost_connection;
 mod lost_store;
-mod members;
+pub mod members;
 mod membership;
 mod metrics;
 mod mixed;

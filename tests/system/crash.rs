@@ -21,6 +21,7 @@ mod live_copies;
 mod log_files;
 mod lost_rows;
 mod maintainer;
+mod matrix;
 mod missing_files;
 mod power_cuts;
 mod process;

@@ -53,6 +53,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/telemetry/logging/output.rs",
             "src/telemetry/logging/output/",
             "src/tools/inspect.rs",
+            "src/tools/rescue.rs",
             "src/tools/snapshot/",
             "src/tools/backup/",
             "src/tools/utl/",

@@ -118,6 +118,14 @@ pub(super) fn encode_into(
     checksum::seal_in_place(&mut out[begin..]);
 }
 
+/// Advances over one encoded change, and returns its revision. Nothing is verified.
+pub(super) fn skip_change(rest: &mut &[u8]) -> Option<FullRevision> {
+    let (mut head, data) = rest.split_at_checked(CHANGE_BYTES)?;
+    let at = FullRevision { main: Revision(head.get_i64_le()), sub: head.get_u32_le() };
+    *rest = data.get(if head.get_u8() & EXTERNAL == 0 { head.get_u32_le() as usize } else { 8 }..)?;
+    Some(at)
+}
+
 /// A decoded block: its bytes, and where each change is in them.
 pub(super) struct Block {
     data: Bytes,

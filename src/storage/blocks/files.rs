@@ -392,10 +392,7 @@ impl BlockFiles {
     }
 
     fn path(&self, number: u32) -> PathBuf {
-        match number.checked_sub(OUTLINES.start) {
-            Some(outlines) => self.directory.join(format!("{OUTLINES_NAME}{}", outlines + 1)),
-            None => self.directory.join(number.to_string()),
-        }
+        self.directory.join(file_name(number))
     }
 
     fn damaged(&self, block: Extent, detail: &str) -> Error {
@@ -420,6 +417,13 @@ fn write_all(file: &File, mut offset: u64, blocks: &[&[u8]]) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+pub(super) fn file_name(number: u32) -> String {
+    match number.checked_sub(OUTLINES.start) {
+        Some(outlines) => format!("{OUTLINES_NAME}{}", outlines + 1),
+        None => number.to_string(),
+    }
 }
 
 /// The number of a file with this name.

@@ -41,13 +41,18 @@ impl Blocks {
     /// The large pair of this revision without its value, if it has an outline.
     pub(super) fn read_pair_outline(&self, at: FullRevision, pair: Extent) -> Result<Option<Bytes>, Error> {
         let Some(row) = self.rows.read(&key(pair), &|_| true)? else { return Ok(None) };
-        let name = || format!("the outline of the pair of revision {}.{}", at.main, at.sub);
-        let mut value = locate_damage(&self.directory, checksum::check_owned(row, name))?;
-        let is_its_own = value.try_get_i64() == Ok(at.main.0) && value.try_get_u32() == Ok(at.sub);
-        Ok(is_its_own.then_some(value))
+        locate_damage(&self.directory, decode(at, row))
     }
 }
 
-fn key(Extent { file, start, length }: Extent) -> Vec<u8> {
+/// The pair in a row, unless the row is of another revision.
+pub(super) fn decode(at: FullRevision, row: Bytes) -> Result<Option<Bytes>, Error> {
+    let name = || format!("the outline of the pair of revision {}.{}", at.main, at.sub);
+    let mut value = checksum::check_owned(row, name)?;
+    let is_its_own = value.try_get_i64() == Ok(at.main.0) && value.try_get_u32() == Ok(at.sub);
+    Ok(is_its_own.then_some(value))
+}
+
+pub(super) fn key(Extent { file, start, length }: Extent) -> Vec<u8> {
     [&b"o"[..], &file.to_be_bytes(), &start.to_be_bytes(), &length.to_be_bytes()].concat()
 }

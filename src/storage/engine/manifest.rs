@@ -27,7 +27,7 @@ pub(super) fn files(directory: &Path, generation: u64) -> PathBuf {
 }
 
 /// The generation to which such a directory belongs.
-fn generation_of_files(path: &Path) -> Option<u64> {
+pub(super) fn generation_of_files(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.strip_prefix("blocks-")?.parse().ok()
 }
 

@@ -27,7 +27,7 @@ use super::DiskStore;
 /// The first byte of the keys. Rows of blocks and of the applied entry have others.
 const PREFIX: u8 = b't';
 
-pub(super) fn key(table: Table, key: &[u8]) -> Vec<u8> {
+pub(in crate::storage) fn key(table: Table, key: &[u8]) -> Vec<u8> {
     let number = match table {
         Table::Meta => 0,
         Table::Lease => 1,

@@ -1,0 +1,134 @@
+//! Reads the intact records of a damaged log. A record's checksums cover its position, so the search for the next
+//! record cannot be misled by values of clients.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::super::Error;
+use super::super::salvage::{ReadableBytes, names_in};
+use super::record::{self, DecodedRecord, HEAD_BYTES, RecordPosition};
+use super::recovery::{number, was_flushed};
+use super::{HardState, Owner, WalEntry, segment_name};
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct SalvagedLog {
+    /// By their indexes, which may have gaps.
+    pub entries: BTreeMap<u64, WalEntry>,
+    /// The index of the snapshot after which the log begins, or 0.
+    pub begins_after: u64,
+    /// One line for each damaged place.
+    pub damage: Vec<String>,
+    /// No entry follows the last damage, so the newest entries may be lost.
+    pub lacks_end: bool,
+    /// The last record is invalid. A crash during its write leaves the same bytes as damage.
+    pub has_torn_end: bool,
+    /// The commit index before the last damage, or else the newest one.
+    commit: u64,
+}
+
+impl SalvagedLog {
+    /// # Errors
+    /// `ForeignLog` if the owner is known, and a segment has another one.
+    pub fn read(directory: &Path, owner: Option<Owner>) -> Result<Self, Error> {
+        let ids: Vec<_> = names_in(directory).iter().filter_map(|name| number(name, ".wal")).collect();
+        let mut log = Self::default();
+        if ids.is_empty() {
+            log.note_damage(directory, "it has no segment; check --wal-dir");
+        }
+        for (place, id) in ids.iter().enumerate() {
+            let path = directory.join(segment_name(*id));
+            let file = match ReadableBytes::of(&path) {
+                Ok(file) => file,
+                Err(error) => {
+                    log.note_damage(&path, &error.to_string());
+                    continue;
+                }
+            };
+            let continues = log.read_segment((&path, &file), *id, owner)?;
+            if ids.get(place + 1).copied() != id.checked_add(1).filter(|_| continues) {
+                log.note_damage(&path, "its end or the next segment is missing");
+            }
+        }
+        Ok(log)
+    }
+
+    /// Returns whether the segment says that another one follows.
+    fn read_segment(
+        &mut self,
+        (path, file): (&Path, &ReadableBytes),
+        id: u64,
+        owner: Option<Owner>,
+    ) -> Result<bool, Error> {
+        let (bytes, mut place) = (&file.bytes, RecordPosition::head(id));
+        loop {
+            place.offset = match record::decode(bytes, place) {
+                DecodedRecord::Head { owner: found, salt, next, .. } => {
+                    if let Some(expected) = owner.filter(|expected| *expected != found) {
+                        return Err(Error::ForeignLog { path: path.display().to_string(), found, expected });
+                    }
+                    place.salt = salt;
+                    next
+                }
+                DecodedRecord::Batch { hard_state, entries, next } => {
+                    self.add(hard_state, entries);
+                    next
+                }
+                DecodedRecord::Closed { next } => next,
+                DecodedRecord::End => return Ok(true),
+                _ if place.offset == 0 => {
+                    self.note_damage(path, "its first record is invalid");
+                    // The head ends with the salt. If that part is intact, the other records confirm it.
+                    let salt = bytes.get(..HEAD_BYTES).and_then(|head| head.last_chunk());
+                    place.salt = salt.map_or(0, |salt| u64::from_le_bytes(*salt));
+                    HEAD_BYTES
+                }
+                invalid => {
+                    let has_header = |&offset: &usize| {
+                        record::flushed_mark(bytes, RecordPosition { offset, ..place }).is_some()
+                    };
+                    let next = (place.offset + 8..bytes.len()).step_by(8).find(has_header);
+                    if (next.is_none() || !was_flushed(bytes, place))
+                        && invalid != DecodedRecord::CutShort
+                        && file.unreadable_until <= place.offset
+                    {
+                        self.has_torn_end = next.is_some() || invalid == DecodedRecord::BadPayload;
+                        return Ok(false);
+                    }
+                    self.note_damage(path, &format!("the record at byte {} is lost", place.offset));
+                    let Some(next) = next else { return Ok(false) };
+                    next
+                }
+            };
+        }
+    }
+
+    fn add(&mut self, hard_state: HardState, entries: Vec<WalEntry>) {
+        if let Some(first) = entries.first() {
+            self.entries.split_off(&first.index);
+            // A new leader may have replaced the uncommitted entries of earlier terms in a lost record.
+            while self.lacks_end
+                && let Some(last) = self.entries.last_entry()
+                && last.get().index > self.commit
+                && last.get().term != first.term
+            {
+                last.remove();
+            }
+            if first.is_mark() {
+                self.entries.clear();
+                self.begins_after = first.index;
+            }
+            self.lacks_end = false;
+        }
+        if !self.lacks_end {
+            self.commit = hard_state.commit;
+        }
+        self.entries
+            .extend(entries.into_iter().filter(|entry| !entry.is_mark()).map(|entry| (entry.index, entry)));
+    }
+
+    fn note_damage(&mut self, path: &Path, detail: &str) {
+        self.damage.push(format!("{}: {detail}", path.display()));
+        self.lacks_end = true;
+    }
+}

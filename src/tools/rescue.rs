@@ -1,0 +1,190 @@
+//! `decklog rescue DIR FILE` writes a snapshot of all that a damaged data directory still has, and names what is lost.
+//! It only reads that directory.
+//!
+//! `rebuild` copies the intact data to a temporary store, and applies the log to it. `ledger` decides which keys are
+//! proven to be current. This file decides whether a snapshot is written, and `report` tells the result.
+
+mod ledger;
+mod rebuild;
+mod report;
+
+use std::ffi::OsString;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Parser;
+
+use crate::pipeline::apply;
+use crate::server::process;
+use crate::state::etcd_files::{self, Export};
+use crate::state::mvcc;
+use crate::storage;
+use crate::storage::datadir::{self, Places};
+use crate::storage::disk::{make_directory, private_file, sync_name};
+use crate::tools::backup::{Unfinished, append_digest, temporary_name};
+use crate::tools::output::OutputArguments;
+use crate::tools::terminal;
+use rebuild::RebuiltState;
+use report::RescueReport;
+
+/// The exit code after a snapshot that lacks something.
+const PARTIAL: u8 = 3;
+
+/// Write a snapshot of all that a damaged data directory still has, and name what is lost. Changes nothing there.
+///
+/// Exit code 0: the snapshot is whole. 3: it is partial. 1: there is no snapshot.
+#[derive(Debug, Parser)]
+#[command(name = "decklog rescue", bin_name = "decklog rescue")]
+struct Options {
+    /// Data directory of a stopped member.
+    #[arg(value_name = "DIR")]
+    data_dir: PathBuf,
+    /// The new snapshot. Its disk needs space for three times the data.
+    file: PathBuf,
+    /// Directory of the raft log, if the member runs with this flag.
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    /// Keep the keys that a lost write may have changed or deleted, with their last known values.
+    #[arg(long)]
+    keep_unproven: bool,
+    /// Write a snapshot without authentication, although the member may have had it on.
+    #[arg(long)]
+    allow_no_auth: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("{0} holds no data of Decklog; give the member's --data-dir, and check that its disk is mounted")]
+    NoData(PathBuf),
+    #[error("{0} is in use; stop the member, or ask it for a snapshot with decklog snapshot save")]
+    InUse(PathBuf),
+    #[error("{0} exists; choose another name")]
+    Exists(PathBuf),
+    #[error("{0} would change the damaged directory; choose a file outside it, best on another disk")]
+    Inside(PathBuf),
+    #[error("no snapshot was written. {0}")]
+    NeedsConsent(String),
+    #[error("{0}: {1}")]
+    Io(PathBuf, io::Error),
+    #[error(transparent)]
+    DataDir(#[from] datadir::Error),
+    #[error(transparent)]
+    Storage(#[from] storage::Error),
+    #[error(transparent)]
+    Keyspace(#[from] mvcc::Error),
+    #[error(transparent)]
+    Apply(#[from] apply::Error),
+    #[error(transparent)]
+    Export(#[from] etcd_files::Error),
+}
+
+/// Runs `decklog rescue` with the arguments after its name.
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
+    let options = Options::parse_from(std::iter::once("rescue".into()).chain(args));
+    // The storage engine panics on some damage. These panics become errors, and are not printed.
+    process::abort_on_panic(|reason| {
+        terminal::print_error(reason);
+    });
+    match options.rescue() {
+        Ok(report) => {
+            let file = &options.file;
+            let printed = terminal::print(&options.output.render(|| report.text(file), || report.json(file)));
+            if report.is_whole() { printed } else { ExitCode::from(PARTIAL) }
+        }
+        Err(error) => terminal::print_error(&format!("decklog rescue: {error}")),
+    }
+}
+
+impl Options {
+    fn rescue(&self) -> Result<RescueReport, Error> {
+        let places = self.places()?;
+        self.check_file(&places)?;
+        let _lock = lock(&places)?;
+        let (scratch, at) = (temporary_name(&self.file), |error| Error::Io(self.file.clone(), error));
+        let _unfinished = Unfinished::at(&scratch).map_err(at)?;
+        make_directory(&scratch).map_err(at)?;
+        let report = self.write_snapshot(&places, &scratch);
+        if let Err(error) = fs::remove_dir_all(&scratch) {
+            terminal::print_error(&format!("decklog rescue: cannot remove {}: {error}", scratch.display()));
+        }
+        report
+    }
+
+    fn write_snapshot(&self, places: &Places, scratch: &Path) -> Result<RescueReport, Error> {
+        let _spinner = terminal::spinner(format!("reading {}", self.data_dir.display()));
+        let (state, mut report) = RebuiltState::of(places, scratch)?;
+        report.keeps_unproven = self.keep_unproven;
+        self.check_consent(&report)?;
+        let source = state.into_snapshot(&report)?;
+        report.revision = source.revisions().0.0;
+        let (part, at) = (scratch.join("snapshot"), |error| Error::Io(self.file.clone(), error));
+        let file = private_file().read(true).open(&part).map_err(at)?;
+        Export::new(source).save((&file, &part), &mut |_| {})?;
+        append_digest(&file).and_then(|()| fs::rename(&part, &self.file)).map_err(at)?;
+        sync_name(&self.file).map_err(at)?;
+        Ok(report)
+    }
+
+    /// Refuses a snapshot that would be empty or open to everyone, unless a flag settles that.
+    fn check_consent(&self, report: &RescueReport) -> Result<(), Error> {
+        let mut needs = Vec::new();
+        if report.proven_keys == 0 && !report.unproven_keys.is_empty() && !self.keep_unproven {
+            needs.push(
+                "A lost write may have changed any key: --keep-unproven takes their last known values.",
+            );
+        }
+        if report.has_unproven_users && !report.has_authentication && !self.allow_no_auth {
+            needs.push("Authentication may have been on: --allow-no-auth writes a snapshot that lets every client in.");
+        }
+        if needs.is_empty() {
+            return Ok(());
+        }
+        terminal::print_error(&report.findings().join("\n"));
+        Err(Error::NeedsConsent(needs.join(" ")))
+    }
+
+    /// The identity, which tells the layout of a directory, may be lost. So the store tells it here.
+    fn places(&self) -> Result<Places, Error> {
+        let mut places = Places::of(&self.data_dir, self.wal_dir.as_deref());
+        if !places.home.exists() && places.root.join(datadir::STORE).exists() {
+            places.home = places.root.clone();
+            places.log = self.wal_dir.clone().unwrap_or(places.root.join(datadir::LOG));
+        }
+        // Missing rights are no damage.
+        for folder in [places.store(), places.log.clone()] {
+            if let Err(error) = folder.read_dir()
+                && error.kind() == ErrorKind::PermissionDenied
+            {
+                return Err(Error::Io(folder, error));
+            }
+        }
+        let has_data = places.store().exists() || places.identity().exists();
+        if has_data { Ok(places) } else { Err(Error::NoData(places.root)) }
+    }
+
+    fn check_file(&self, places: &Places) -> Result<(), Error> {
+        if self.file.symlink_metadata().is_ok() {
+            return Err(Error::Exists(self.file.clone()));
+        }
+        let folder = self.file.with_file_name(".").canonicalize();
+        let folder = folder.map_err(|error| Error::Io(self.file.clone(), error))?;
+        let holds_it = |own: &&PathBuf| own.canonicalize().is_ok_and(|own| folder.starts_with(own));
+        match [&places.root, &places.log, &places.store()].iter().any(holds_it) {
+            true => Err(Error::Inside(self.file.clone())),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Keeps a server from starting meanwhile. A lock that is lost or unusable does not prevent the rescue.
+fn lock(places: &Places) -> Result<Option<File>, Error> {
+    let file = File::open(places.home.join(datadir::LOCK)).ok();
+    match file.as_ref().map(File::try_lock_shared) {
+        Some(Err(TryLockError::WouldBlock)) => Err(Error::InUse(places.root.clone())),
+        _ => Ok(file),
+    }
+}

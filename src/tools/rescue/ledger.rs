@@ -1,0 +1,186 @@
+//! Decides which keys of a rescue are current. A key is *lost* if its newest value is known to be missing. It is
+//! *unproven* if a missing write may have changed or deleted it. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::report::RescueReport;
+use crate::base::ids::FullRevision;
+use crate::state::command::{AuthChange, Kind};
+use crate::state::mvcc::{Error, KeyRange};
+use crate::storage::StoredChange;
+use crate::wire::KeyValue;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::log::auth_change::Kind as UserChange;
+
+/// The newest known change of a key that exists.
+struct Newest {
+    at: FullRevision,
+    lease: i64,
+    has_value: bool,
+    /// A command that was not applied may have changed the key.
+    is_touched: bool,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct KeyLedger {
+    keys: BTreeMap<Bytes, Newest>,
+    /// The newest revision at which unknown keys have changed.
+    unknown_at: Option<FullRevision>,
+    /// The keys that skipped commands may have created, and the leases that they may have revoked.
+    created: BTreeSet<Bytes>,
+    revoked: BTreeSet<i64>,
+    has_unproven_leases: bool,
+    has_unproven_users: bool,
+}
+
+impl KeyLedger {
+    /// Notes the next change.
+    pub fn add(&mut self, change: &StoredChange, has_value: bool) -> Result<(), Error> {
+        let at = change.at;
+        let pair =
+            KeyValue::decode(change.pair.clone()).map_err(|source| Error::DamagedPair { at, source })?;
+        // The mark of a raised revision has an empty key.
+        if change.tombstone || pair.key.is_empty() {
+            self.keys.remove(&pair.key);
+        } else {
+            // A slice would keep its whole block in memory.
+            let key = Bytes::copy_from_slice(&pair.key);
+            self.keys.insert(key, Newest { at, lease: pair.lease, has_value, is_touched: false });
+        }
+        Ok(())
+    }
+
+    /// Notes that changes of unknown keys are missing at this revision.
+    pub fn add_unknown(&mut self, at: FullRevision) {
+        self.unknown_at = self.unknown_at.max(Some(at));
+    }
+
+    /// Notes that the newest write of anything may be missing.
+    pub fn doubt_all(&mut self) {
+        self.add_unknown(FullRevision::new(i64::MAX, 0));
+        (self.has_unproven_leases, self.has_unproven_users) = (true, true);
+    }
+
+    pub fn has_unknown_changes(&self) -> bool {
+        self.unknown_at.is_some()
+    }
+
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    /// The leases that keys name.
+    pub fn leases(&self) -> BTreeSet<i64> {
+        self.keys.values().map(|newest| newest.lease).filter(|id| *id != 0).collect()
+    }
+
+    /// Whether a command has the same outcome as it had with all data. With unknown keys, even a deletion is uncertain,
+    /// because it takes a revision only if it finds a key.
+    pub fn is_certain(&self, command: &Kind) -> bool {
+        match command {
+            Kind::Put(put) => self.is_certain_put(put),
+            Kind::Txn(txn) => !self.has_unknown_changes() && self.is_certain_txn(txn),
+            Kind::DeleteRange(_) | Kind::LeaseRevoke(_) => !self.has_unknown_changes(),
+            _ => true,
+        }
+    }
+
+    /// Notes all that a command may have changed, because it cannot be applied.
+    pub fn skip(&mut self, command: &Kind) {
+        match command {
+            Kind::Put(put) => self.skip_put(put),
+            Kind::DeleteRange(delete) => self.touch(&delete.key, &delete.range_end),
+            Kind::Txn(txn) => self.skip_txn(txn),
+            Kind::LeaseGrant(_) => self.has_unproven_leases = true,
+            Kind::LeaseRevoke(revoke) => {
+                self.has_unproven_leases = true;
+                self.revoked.insert(revoke.id);
+            }
+            Kind::Auth(AuthChange { kind: Some(UserChange::Login(_)) }) => {}
+            Kind::Auth(_) => self.has_unproven_users = true,
+            _ => {}
+        }
+    }
+
+    /// Adds the verdict on each key to a report.
+    pub fn judge(&self, report: &mut RescueReport) {
+        report.lost_keys.extend(self.created.iter().cloned());
+        for (key, newest) in &self.keys {
+            if !newest.has_value {
+                report.lost_keys.insert(key.clone());
+            } else if newest.is_touched
+                || Some(newest.at) < self.unknown_at
+                || self.revoked.contains(&newest.lease)
+            {
+                report.unproven_keys.insert(key.clone());
+            } else {
+                report.proven_keys += 1;
+            }
+        }
+        report.may_lack_other_keys = self.has_unknown_changes();
+        (report.has_unproven_leases, report.has_unproven_users) =
+            (self.has_unproven_leases, self.has_unproven_users);
+    }
+
+    fn is_certain_put(&self, put: &pb::PutRequest) -> bool {
+        !(put.ignore_value || put.ignore_lease)
+            || !self.has_unknown_changes() && self.has_values(&put.key, &Bytes::new())
+    }
+
+    fn is_certain_txn(&self, txn: &pb::TxnRequest) -> bool {
+        let mut of_values =
+            txn.compare.iter().filter(|compare| compare.target() == pb::compare::CompareTarget::Value);
+        of_values.all(|compare| self.has_values(&compare.key, &compare.range_end))
+            && requests(txn).all(|request| match request {
+                Request::RequestPut(put) => self.is_certain_put(put),
+                Request::RequestTxn(inner) => self.is_certain_txn(inner),
+                Request::RequestRange(_) | Request::RequestDeleteRange(_) => true,
+            })
+    }
+
+    fn has_values(&self, key: &Bytes, range_end: &Bytes) -> bool {
+        self.keys.range(bounds(key, range_end)).all(|(_, newest)| newest.has_value)
+    }
+
+    fn skip_put(&mut self, put: &pb::PutRequest) {
+        self.touch(&put.key, &Bytes::new());
+        if !self.has_key(&put.key) {
+            self.created.insert(put.key.clone());
+        }
+    }
+
+    fn skip_txn(&mut self, txn: &pb::TxnRequest) {
+        for request in requests(txn) {
+            match request {
+                Request::RequestPut(put) => self.skip_put(put),
+                Request::RequestDeleteRange(delete) => self.touch(&delete.key, &delete.range_end),
+                Request::RequestTxn(inner) => self.skip_txn(inner),
+                Request::RequestRange(_) => {}
+            }
+        }
+    }
+
+    fn touch(&mut self, key: &Bytes, range_end: &Bytes) {
+        self.keys.range_mut(bounds(key, range_end)).for_each(|(_, newest)| newest.is_touched = true);
+    }
+}
+
+/// The requests of both branches.
+fn requests(txn: &pb::TxnRequest) -> impl Iterator<Item = &Request> {
+    txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref())
+}
+
+fn bounds(key: &Bytes, range_end: &Bytes) -> (Bound<Bytes>, Bound<Bytes>) {
+    let end = match KeyRange::new(key, range_end) {
+        KeyRange::One(key) => Bound::Included(key),
+        KeyRange::Span(start, Some(end)) => Bound::Excluded(end.max(start)),
+        KeyRange::Span(_, None) => Bound::Unbounded,
+    };
+    (Bound::Included(key.clone()), end)
+}

@@ -1,0 +1,261 @@
+//! Builds the state of a rescue in a temporary store: first the remains of the damaged store, then the log.
+//!
+//! A change whose value is lost is copied without it, so that later entries meet the right keys and revisions. No such
+//! pair reaches the snapshot: its key is deleted unless it has a newer value, and all history is compacted.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use prost::Message;
+
+use super::Error;
+use super::ledger::KeyLedger;
+use super::report::RescueReport;
+use crate::base::ids::{FullRevision, LeaseId, LogIndex, LogPosition, Revision, Term};
+use crate::pipeline::apply::{Applier, EtcdSettings, Unobserved};
+use crate::pipeline::consensus::BEGINNING;
+use crate::server::membership_of;
+use crate::state::ReplicatedState;
+use crate::state::auth::{ROOT, UserDirectory};
+use crate::state::command::{self, Kind};
+use crate::state::lease::{MISSING_TTL, StoredLease};
+use crate::state::members::Membership;
+use crate::state::mvcc::{Keyspace, meta_rows};
+use crate::state::snapshot::SnapshotSource;
+use crate::storage::datadir::{self, MemberIdentity, Places};
+use crate::storage::salvage::{RowProof, SalvagedBlocks, SalvagedChange, SalvagedLog, SalvagedRows};
+use crate::storage::wal::{Owner, WalEntry};
+use crate::storage::{
+    DiskStore, DiskStoreOptions, EtcdVersions, Store, StoreBatch, StoredChange, Table, TableWrite,
+};
+use crate::wire::KeyValue;
+
+const BATCH_BYTES: usize = 8 << 20;
+/// No compaction runs, so the time for reading the state is not limited.
+const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// See the module.
+pub(super) struct RebuiltState {
+    store: Arc<DiskStore>,
+    applied: LogPosition,
+    revision: Revision,
+    ledger: KeyLedger,
+    losses: Vec<String>,
+}
+
+impl RebuiltState {
+    /// Reads a data directory. The temporary files are made in `scratch`.
+    pub fn of(places: &Places, scratch: &Path) -> Result<(Self, RescueReport), Error> {
+        let mut report = RescueReport::default();
+        let identity = match datadir::identity(&places.root) {
+            Err(unknown @ datadir::Error::Format { .. }) => return Err(unknown.into()),
+            read => read.inspect_err(|error| report.damage.push(error.to_string())).ok(),
+        };
+        let owner = identity.as_ref().map(|own| Owner { member: own.member, cluster: own.cluster });
+        let log = SalvagedLog::read(&places.log, owner)?;
+        let rows = SalvagedRows::read(&places.store(), log.begins_after, scratch)?;
+        report.damage.extend(log.damage.iter().chain(&rows.damage).cloned());
+        let mut state = Self::new(&scratch.join("store"), rows.applied, rows.tables())?;
+        report.damage.extend(state.copy_changes(&rows, &log)?);
+        if let Some(founders) = founders_of_complete_log(identity, &log, rows.applied)
+            && (!state.losses.is_empty() || rows.proof != RowProof::Summed)
+        {
+            state = Self::new(&scratch.join("store-of-log"), BEGINNING, founders.rows())?;
+        } else if rows.proof == RowProof::Unsummed {
+            report
+                .warnings
+                .push("an earlier release wrote this store, so no checksum proves that it has all rows");
+        }
+        state.apply_log(&log, places)?;
+        if log.has_torn_end {
+            report
+                .warnings
+                .push("the log's last record is invalid, and counts as a write that a crash interrupted");
+        }
+        if Membership::of_store(&*state.store)?.list().len() > 1 {
+            report.warnings.push("this member was not alone, so another one may have newer writes");
+        }
+        state.ledger.judge(&mut report);
+        report.losses.append(&mut state.losses);
+        report.has_authentication = state.settle_authentication(&report)?;
+        Ok((state, report))
+    }
+
+    /// The state without the keys that the report leaves out.
+    pub fn into_snapshot(self, report: &RescueReport) -> Result<SnapshotSource, Error> {
+        if !report.is_whole() {
+            let revision = Revision(self.revision.0 + 1);
+            let omitted = report.omitted_keys().filter(|key| self.ledger.has_key(key));
+            let deletions = omitted.zip(0..).map(|(key, sub)| StoredChange {
+                at: FullRevision { main: revision, sub },
+                tombstone: true,
+                pair: KeyValue { key: key.clone(), ..KeyValue::default() }.encode_to_vec().into(),
+            });
+            self.write(deletions.collect(), meta_rows(revision, Some(revision), None))?;
+        }
+        Ok(self.applier()?.capture(Instant::now() + READING_TIME))
+    }
+
+    fn new(directory: &Path, applied: LogPosition, tables: Vec<TableWrite>) -> Result<Self, Error> {
+        let store = Arc::new(DiskStore::open(directory, &DiskStoreOptions::default())?);
+        store.write(&StoreBatch { applied, changes: Vec::new(), tables })?;
+        let revision = Keyspace::recover(store.clone())?.keyspace.revision();
+        Ok(Self { store, applied, revision, ledger: KeyLedger::default(), losses: Vec::new() })
+    }
+
+    /// Returns the damage in the blocks.
+    fn copy_changes(&mut self, rows: &SalvagedRows, log: &SalvagedLog) -> Result<Vec<String>, Error> {
+        let mut blocks = SalvagedBlocks::of(rows);
+        let reaches_log =
+            self.applied.index.0 >= last_index(log) || log.entries.contains_key(&(self.applied.index.0 + 1));
+        if rows.proof == RowProof::Unproven || !reaches_log {
+            self.lose_unknown_writes(
+                "an unknown part of the store's rows, or of the log entries after them".to_owned(),
+            );
+            blocks.search_files();
+        }
+        let (mut batch, mut bytes, mut last, mut lost_values) = (Vec::new(), 0, FullRevision::default(), 0);
+        for found in std::iter::from_fn(|| blocks.next_block()).flatten() {
+            let (has_value, change) = match found {
+                SalvagedChange::Whole(change) => (true, change),
+                SalvagedChange::WithoutValue(change) => (change.tombstone, change),
+                SalvagedChange::Unknown(at) => {
+                    self.losses.push(format!("changes of unknown keys, beginning at revision {}", at.main));
+                    self.ledger.add_unknown(at);
+                    continue;
+                }
+            };
+            if change.at <= last {
+                continue;
+            }
+            self.ledger.add(&change, has_value)?;
+            (last, bytes) = (change.at, bytes + change.pair.len());
+            lost_values += u64::from(!has_value);
+            batch.push(change);
+            if bytes >= BATCH_BYTES {
+                self.write(std::mem::take(&mut batch), Vec::new())?;
+                bytes = 0;
+            }
+        }
+        self.losses.extend((lost_values > 0).then(|| format!("current or earlier values: {lost_values}")));
+        if last.main > self.revision {
+            // No entry of the log is known to follow these changes.
+            self.lose_unknown_writes(format!("the leases and users as of revision {}", last.main));
+            (self.revision, self.applied) = (last.main, LogPosition::default());
+        }
+        self.write(batch, meta_rows(self.revision, None, None))?;
+        self.add_missing_leases()?;
+        Ok(blocks.damage)
+    }
+
+    /// A state cannot be loaded while a key names a lease that it lacks.
+    fn add_missing_leases(&mut self) -> Result<(), Error> {
+        let mut missing = self.ledger.leases();
+        for lease in
+            self.store.table(Table::Lease)?.iter().filter_map(|(key, row)| StoredLease::of_row(key, row))
+        {
+            missing.remove(&lease.id.0);
+        }
+        if !missing.is_empty() && !self.ledger.has_unknown_changes() {
+            self.ledger.doubt_all();
+        }
+        self.losses
+            .extend(missing.iter().map(|id| format!("the lease {id:016x}; its keys no longer expire")));
+        let row = |id| StoredLease { id: LeaseId(id), ttl: MISSING_TTL, remaining: 0 }.row();
+        self.write(Vec::new(), missing.into_iter().map(row).collect())
+    }
+
+    /// Applies entries until one is missing or uncertain. That includes the uncommitted ones, because the commit index
+    /// on disk lags behind the acknowledged writes.
+    fn apply_log(&mut self, log: &SalvagedLog, places: &Places) -> Result<(), Error> {
+        let LogPosition { index: LogIndex(stored), term: Term(term) } = self.applied;
+        if log.entries.get(&stored).is_some_and(|entry| entry.term != term) {
+            self.lose_unknown_writes(format!(
+                "the log after entry {stored}, because it contradicts the store"
+            ));
+            return Ok(());
+        }
+        let versions = Some(EtcdVersions::next_to(&places.store()));
+        let settings = EtcdSettings { versions, max_learners: usize::MAX, ..EtcdSettings::default() };
+        let mut applier = self.applier()?.with_etcd(settings);
+        let (mut changes, mut tables) = (Vec::new(), Vec::new());
+        while let Some(entry) = log.entries.get(&(self.applied.index.0 + 1))
+            && commands(entry).is_some_and(|all| all.iter().all(|command| self.ledger.is_certain(command)))
+        {
+            self.applied = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
+            applier.apply_without_caller(self.applied, &entry.data, &mut Unobserved)?;
+            let batch = applier.publish().store_batch;
+            batch.changes.iter().try_for_each(|change| self.ledger.add(change, true))?;
+            changes.extend(batch.changes);
+            tables.extend(batch.tables);
+        }
+        self.revision = applier.revision();
+        self.skip_rest(log);
+        self.write(changes, tables)
+    }
+
+    fn skip_rest(&mut self, log: &SalvagedLog) {
+        let (applied, last) = (self.applied.index.0, last_index(log));
+        let skipped: Vec<_> =
+            log.entries.range(applied + 1..).filter_map(|(_, entry)| commands(entry)).collect();
+        skipped.iter().flatten().for_each(|command| self.ledger.skip(command));
+        if !skipped.is_empty() {
+            self.losses.push(format!("log entries whose outcome depends on lost data: {}", skipped.len()));
+        }
+        if applied + (skipped.len() as u64) < last {
+            self.lose_unknown_writes(format!("log entries between {applied} and {}", last + 1));
+        }
+        if log.lacks_end || last < applied {
+            self.lose_unknown_writes(format!("any writes after log entry {}", last.max(applied)));
+        }
+    }
+
+    /// Returns whether authentication is on. If root is lost, it is turned off, because no client could repair the users.
+    fn settle_authentication(&self, report: &RescueReport) -> Result<bool, Error> {
+        let users = UserDirectory::of_store(&*self.store)?;
+        if !report.has_unproven_users || !users.is_enabled() || users.has_role(ROOT, ROOT) {
+            return Ok(users.is_enabled());
+        }
+        let (all, roles) = (users.users().cloned().collect(), users.roles().cloned().collect());
+        self.write(Vec::new(), UserDirectory::new(false, users.revision(), all, roles).rows())?;
+        Ok(false)
+    }
+
+    fn lose_unknown_writes(&mut self, loss: String) {
+        self.losses.push(loss);
+        self.ledger.doubt_all();
+    }
+
+    fn write(&self, changes: Vec<StoredChange>, tables: Vec<TableWrite>) -> Result<(), Error> {
+        Ok(self.store.write(&StoreBatch { applied: self.applied, changes, tables })?)
+    }
+
+    fn applier(&self) -> Result<Applier, Error> {
+        Ok(Applier::new(ReplicatedState::recover(self.store.clone())?.0, self.applied))
+    }
+}
+
+/// The first members, if the log has every entry since they founded the cluster. It then needs no store.
+fn founders_of_complete_log(
+    identity: Option<MemberIdentity>,
+    log: &SalvagedLog,
+    stored: LogPosition,
+) -> Option<Membership> {
+    let all = BEGINNING.index.0 + 1..=last_index(log).max(stored.index.0);
+    let is_complete = log.damage.is_empty()
+        && log.begins_after == 0
+        && !all.is_empty()
+        && log.entries.keys().copied().eq(all);
+    identity.filter(|own| is_complete && !own.joins).map(|own| membership_of(&own.members))
+}
+
+fn last_index(log: &SalvagedLog) -> u64 {
+    log.entries.last_key_value().map_or(log.begins_after.max(BEGINNING.index.0), |(index, _)| *index)
+}
+
+/// `None` for an entry that this release cannot read.
+fn commands(entry: &WalEntry) -> Option<Vec<Kind>> {
+    let batch = command::decode(entry.index, &entry.data).ok()?;
+    Some(batch.commands.into_iter().filter_map(|command| command.kind).collect())
+}

@@ -1,0 +1,139 @@
+//! The matrix of disk faults: each fault, in each kind of file, at a leader, a follower and a single member.
+//!
+//! Among three members, no acknowledged write is lost, no answer is wrong, and the healthy members accept writes. A
+//! single member is right, or stops with cause and remedy. `cell` has the steps.
+//!
+//! `DECKLOG_CELLS` is the size of a random sample, `all`, or parts of names with commas between them, such as
+//! `hanging/segment/leader,/blocks/`. `DECKLOG_CELLS_AT_ONCE` of them run at the same time.
+
+mod cell;
+mod contents;
+mod files;
+mod flips;
+mod rescue;
+mod site;
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+
+use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+
+use crate::crash::{number_variable, seed};
+use crate::support::libraries::library_or_skip;
+use cell::{Cell, Fault, Need, Place, Role};
+use files::Damage;
+use site::Site;
+
+const SAMPLE: usize = 6;
+const AT_ONCE: u64 = 3;
+
+const FAULTS: [(&str, Fault); 12] = [
+    ("full", Fault::OfCalls),
+    ("no-inodes", Fault::OfCalls),
+    ("read-only", Fault::OfCalls),
+    ("hanging", Fault::OfCalls),
+    ("read-error", Fault::OfCalls),
+    ("write-error", Fault::OfCalls),
+    ("sync-error", Fault::OfCalls),
+    ("flipped-bit", Fault::Damage(Damage::FlippedBit)),
+    ("zeroed-page", Fault::Damage(Damage::ZeroedPage)),
+    ("cut-short", Fault::Damage(Damage::CutShort)),
+    ("missing", Fault::Damage(Damage::Missing)),
+    ("older-copy", Fault::OlderCopy),
+];
+
+/// The files of docs/storage.md. No member runs with the marks of an unfinished restore or conversion.
+const PLACES: [Place; 17] = [
+    Place::new("identity", &["member/decklog.json", "member/lock.new"], Need::Nothing),
+    Place::new("members", &["member/members.json*"], Need::Nothing),
+    Place::new("backup-note", &["member/backup.json*"], Need::Backup),
+    Place::new("auto-notes", &["member/auto.*"], Need::Nothing),
+    Place::new("lock", &["member/lock"], Need::Nothing),
+    Place::new("segment", &["member/wal/*.wal"], Need::Nothing),
+    Place::new("spare", &["member/wal/*.spare"], Need::NextSegment),
+    Place::new("kept", &["member/wal/0000000000000001-0000000000000002.kept"], Need::Planting),
+    Place::new("current", &["member/store/CURRENT*"], Need::Defragmentation),
+    Place::new("rows", &["member/store/db-*/db"], Need::Nothing),
+    Place::new("page-table", &["member/store/db-1/snap.*", "member/store/db-1/conf"], Need::Nothing),
+    Place::new("blocks", &["member/store/blocks-*/1"], Need::Nothing),
+    Place::new("outlines", &["member/store/blocks-*/outlines-1"], Need::Nothing),
+    Place::new("ballast", &["member/store/ballast"], Need::Nothing),
+    Place::new("etcd-note", &["member/snap/db*"], Need::Nothing),
+    Place::new("certificates", &["fixtures/*"], Need::Certificates),
+    Place::new("leftovers", &LEFTOVERS, Need::Planting),
+];
+const LEFTOVERS: [&str; 6] = [
+    "member/removed-1/store/CURRENT",
+    "member/store.lost-1/CURRENT",
+    "member/received.db",
+    "member/etcd-versions/3.5.30",
+    "member/decklog-incarnation",
+    "member.etcd-1/snap/db",
+];
+/// Calls usually fail for all files at once.
+const WHOLE_DISK: Place = Place::new("disk", &["*"], Need::NextSegment);
+
+const ROLES: [(&str, Role); 3] =
+    [("leader", Role::Leader), ("follower", Role::Follower), ("single", Role::Single)];
+
+#[test]
+fn no_disk_fault_loses_or_changes_data() {
+    let test = "no_disk_fault_loses_or_changes_data";
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(library) = library_or_skip(test, "bad_disk", folder.path()) else { return };
+    let cells = chosen_cells(seed(test));
+    let (one, three) = block_on(async { tokio::join!(Site::prepared(1), Site::prepared(3)) });
+    run_all(cells, |cell| {
+        block_on(cell.run(if cell.role == Role::Single { &one } else { &three }, &library))
+    });
+}
+
+fn chosen_cells(seed: u64) -> Vec<(String, Cell)> {
+    let mut cells = Vec::new();
+    for (fault_name, fault) in FAULTS {
+        for place in PLACES.into_iter().chain((fault == Fault::OfCalls).then_some(WHOLE_DISK)) {
+            for (role_name, role) in ROLES {
+                let cell = Cell { fault_name, fault, place, role, seed: seed + cells.len() as u64 };
+                cells.push((format!("{fault_name}/{}/{role_name}", place.name), cell));
+            }
+        }
+    }
+    cells.shuffle(&mut StdRng::seed_from_u64(seed));
+    let wanted = std::env::var("DECKLOG_CELLS").unwrap_or(SAMPLE.to_string());
+    match wanted.parse() {
+        Ok(count) => cells.truncate(count),
+        Err(_) => {
+            cells.retain(|(name, _)| wanted == "all" || wanted.split(',').any(|part| name.contains(part)))
+        }
+    }
+    assert!(!cells.is_empty(), "DECKLOG_CELLS={wanted} names no cell");
+    cells
+}
+
+/// Runs all named cases, also after a failure, and counts their outcomes.
+fn run_all<T: Send>(cases: Vec<(String, T)>, run: impl Fn(T) -> &'static str + Sync) {
+    const FAILED: &str = "FAILED";
+    let (waiting, outcomes) = (Mutex::new(cases), Mutex::new(BTreeMap::<_, Vec<_>>::new()));
+    let work = || {
+        for (name, case) in std::iter::from_fn(|| waiting.lock().pop()) {
+            let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| run(case))).unwrap_or(FAILED);
+            println!("{name}: {outcome}");
+            outcomes.lock().entry(outcome).or_default().push(name);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..number_variable("DECKLOG_CELLS_AT_ONCE").unwrap_or(AT_ONCE) {
+            scope.spawn(work);
+        }
+    });
+    let outcomes = outcomes.into_inner();
+    outcomes.iter().for_each(|(outcome, names)| println!("{:5} {outcome}", names.len()));
+    assert_eq!(outcomes.get(FAILED).map(|names| names.join(",")), None);
+}
+
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(work)
+}

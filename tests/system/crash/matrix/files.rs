@@ -1,0 +1,108 @@
+//! Finds, copies and damages the files of a data directory.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+const PAGE_BYTES: usize = 4096;
+/// Only reserves are longer in these tests.
+const MAX_SEARCHED_BYTES: u64 = 24 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Damage {
+    FlippedBit,
+    ZeroedPage,
+    CutShort,
+    Missing,
+}
+
+impl Damage {
+    /// Returns `false` if the file has nothing to damage, or if the member has just removed it.
+    pub fn apply(self, path: &Path, random: &mut StdRng) -> bool {
+        let Ok(file) = File::options().read(true).write(true).open(path) else { return false };
+        let mut bytes = Vec::new();
+        (&file).take(MAX_SEARCHED_BYTES).read_to_end(&mut bytes).expect("the file can be read");
+        let damaged = match (self, used_offset(&bytes, random)) {
+            (Self::Missing, _) => return fs::remove_file(path).is_ok(),
+            (_, None) => return false,
+            (Self::FlippedBit, Some(at)) => {
+                file.write_all_at(&[bytes[at] ^ (1_u8 << random.random_range(0..8_u8))], at as u64)
+            }
+            (Self::ZeroedPage, Some(at)) => {
+                let start = at - at % PAGE_BYTES;
+                file.write_all_at(&vec![0; PAGE_BYTES.min(bytes.len() - start)], start as u64)
+            }
+            (Self::CutShort, Some(at)) => file.set_len(at as u64),
+        };
+        damaged.expect("the file can be written");
+        true
+    }
+}
+
+/// A random offset. It avoids padding, of which most files mainly consist.
+fn used_offset(bytes: &[u8], random: &mut StdRng) -> Option<usize> {
+    const PIECE_BYTES: usize = 512;
+    let pieces = bytes.chunks(PIECE_BYTES).enumerate();
+    let used: Vec<_> = pieces.clone().filter(|(_, piece)| piece[1..] != piece[..piece.len() - 1]).collect();
+    let (number, piece) = used.choose(random).copied().or(pieces.clone().next())?;
+    Some(number * PIECE_BYTES + random.random_range(0..piece.len()))
+}
+
+/// The sorted files that match one of the patterns. A pattern has at most one `*`, which also matches slashes.
+pub fn matching(root: &Path, patterns: &[&str]) -> Vec<PathBuf> {
+    let (mut found, mut folders) = (Vec::new(), vec![root.to_owned()]);
+    while let Some(folder) = folders.pop() {
+        for path in fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()) {
+            let name = path.strip_prefix(root).expect("it is below the root").display().to_string();
+            let matches = |pattern: &&str| match pattern.split_once('*') {
+                Some((start, end)) => name.starts_with(start) && name.ends_with(end),
+                None => name == *pattern,
+            };
+            if path.is_dir() {
+                folders.push(path);
+            } else if patterns.iter().any(matches) {
+                found.push(path);
+            }
+        }
+    }
+    found.sort();
+    found
+}
+
+/// Copies a file or a folder. Its zeros become holes, which saves most of the time.
+pub fn copy(from: &Path, to: &Path) {
+    let copied = Command::new("cp").args(["-aT", "--sparse=always"]).args([from, to]).status();
+    assert!(copied.expect("cp runs").success(), "cannot copy {}", from.display());
+}
+
+/// Replaces the matching files by those of an older directory, if it has any. Returns whether they differ.
+pub fn put_back(older: &Path, root: &Path, patterns: &[&str]) -> bool {
+    let (old, new) = (matching(older, patterns), matching(root, patterns));
+    let read = |path: &PathBuf| fs::read(path).expect("the file can be read");
+    if old.is_empty() || old.iter().map(read).eq(new.iter().map(read)) {
+        return false;
+    }
+    new.iter().for_each(|path| fs::remove_file(path).expect("the file can be removed"));
+    for path in old {
+        let target = root.join(path.strip_prefix(older).expect("it is below the root"));
+        fs::create_dir_all(target.parent().expect("it is in a folder")).expect("the folder is created");
+        copy(&path, &target);
+    }
+    true
+}
+
+/// Leaves about `room` bytes after the last record of a stopped member's log. The log takes a segment's size from its
+/// file. A short one fills up after a few writes, and a start reads it quickly.
+pub fn shorten_segment(root: &Path, room: u64) {
+    let path = matching(root, &["member/wal/*.wal"]).pop().expect("the log has a segment");
+    let bytes = fs::read(&path).expect("the segment can be read");
+    let last = bytes.chunks(PAGE_BYTES).rposition(|page| page != [0; PAGE_BYTES]).expect("it has a record");
+    let file = File::options().write(true).open(path).expect("the segment can be opened");
+    file.set_len(((last + 1) * PAGE_BYTES) as u64 + room).expect("the segment can be shortened");
+}

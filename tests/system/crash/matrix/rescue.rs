@@ -1,0 +1,216 @@
+//! `decklog rescue` on damaged directories. Each snapshot is restored, and compared with the acknowledged writes.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use serde_json::{Value, json};
+
+use super::contents::{Contents, Item, put};
+use super::files;
+use super::flips::aged_member;
+use super::site::Site;
+use crate::support::captured::{CapturedProcess, Output};
+use crate::support::server::decklog_program;
+use crate::support::until::LIMIT;
+
+pub const ACCEPT_ALL: [&str; 2] = ["--keep-unproven", "--allow-no-auth"];
+const BLOCKS: &str = "member/store/blocks-0/1";
+const SEGMENTS: &str = "member/wal/*.wal";
+
+fn rescue(site: &Site, file: &str, flags: &[&str]) -> Output {
+    let mut command = Command::new(decklog_program());
+    command.arg("rescue").arg(site.data(0)).arg(file).args(flags).current_dir(site.folder());
+    CapturedProcess::run(&mut command, "", LIMIT).expect("the rescue ends")
+}
+
+fn assert_refused(site: &Site, file: &str, flags: &[&str], text: &str) {
+    let output = rescue(site, file, flags);
+    assert!(output.code == Some(1) && output.stderr_text().contains(text), "{}", output.stderr_text());
+    assert!(files::matching(site.folder(), &["saved*"]).is_empty(), "a refusal leaves no file");
+}
+
+/// Starts a single member with a damaged store, and follows the advice to start again. Returns whether it serves.
+pub async fn serves_or_names_rescue(site: &mut Site) -> bool {
+    for _ in 0..2 {
+        site.start(0);
+        let Err(reason) = site.check(0).await else { return true };
+        if reason.contains("/store") && reason.contains("decklog rescue") {
+            return false;
+        }
+        assert!(reason.contains("start again"), "no cause or no remedy: {reason}");
+    }
+    panic!("the second start does not name the rescue");
+}
+
+/// Checks the promises of every rescue. Returns the report, and the restored contents.
+pub async fn checked_rescue(site: &Site, flags: &[&str]) -> (Value, Contents) {
+    let stamp = |path: PathBuf| (path.metadata().and_then(|found| found.modified()).ok(), path);
+    let stamps = || files::matching(&site.data(0), &["*"]).into_iter().map(stamp).collect::<Vec<_>>();
+    let (before, mut restored) = (stamps(), Site::empty(1));
+    let file = restored.folder().join("saved.db").display().to_string();
+    let output = rescue(site, &file, &[flags, &["-w", "json"]].concat());
+    assert_eq!(stamps(), before, "the directory has changed");
+    let report: Value =
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", output.stderr_text()));
+    assert_eq!(output.code, Some(if report["whole"] == true { 0 } else { 3 }));
+
+    let mut restore = Command::new(decklog_program());
+    restore.args(["snapshot", "restore", &file]).args(restored.member_flags(0));
+    let output = CapturedProcess::run(&mut restore, "", LIMIT).expect("the restore ends");
+    assert_eq!(output.code, Some(0), "{}", output.stderr_text());
+    files::shorten_segment(&restored.data(0), 512 << 10);
+    restored.start(0);
+    let found = restored.read(0).await.expect("the restored member serves");
+    assert_eq!(report["authentication"], found.contains_key(&Item::Authentication));
+    for item in site.expected.differences(&found) {
+        let is_admitted = match &item {
+            Item::Key(key) if found.contains_key(&item) => {
+                flags.contains(&"--keep-unproven") && names(&report, "unproven_keys").contains(&key.as_str())
+            }
+            Item::Key(key) => {
+                ["lost_keys", "unproven_keys"].iter().any(|list| names(&report, list).contains(&key.as_str()))
+                    || report["may_lack_other_keys"] == true
+            }
+            Item::Lease(_) => report["unproven_leases"] == true,
+            Item::User(_) => report["unproven_users"] == true,
+            Item::Authentication => report["unproven_users"] == true && flags.contains(&"--allow-no-auth"),
+        };
+        assert!(is_admitted && report["whole"] == false, "{item:?} differs, but the report is {report}");
+    }
+    (report, found)
+}
+
+fn names<'a>(report: &'a Value, list: &str) -> Vec<&'a str> {
+    report[list].as_array().expect("a list").iter().filter_map(|key| key["key"].as_str()).collect()
+}
+
+fn key(name: &str) -> Item {
+    Item::Key(name.to_owned())
+}
+
+/// Flips a bit where a file first has this text.
+fn damage(site: &Site, pattern: &str, text: &str) {
+    let path = files::matching(&site.data(0), &[pattern]).pop().expect("the file exists");
+    let mut bytes = fs::read(&path).expect("the file can be read");
+    let at = bytes.windows(text.len()).position(|found| found == text.as_bytes()).expect("it has the text");
+    bytes[at] ^= 1;
+    fs::write(path, bytes).expect("the file can be written");
+}
+
+fn remove(site: &Site, pattern: &str) {
+    files::matching(&site.data(0), &[pattern])
+        .iter()
+        .for_each(|path| fs::remove_file(path).expect("removed"));
+}
+
+/// Writes two versions of the key `twice`, each in a block of its own, and stops the member.
+async fn with_two_versions(mut site: Site) -> Site {
+    site.start_all().await;
+    for (key, text) in [("before", "<before>"), ("twice", "<old>"), ("twice", "<new>"), ("after", "<after>")]
+    {
+        site.write(0, vec![put(key, text, 16_000)]).await;
+    }
+    site.stop_all().await;
+    site
+}
+
+#[tokio::test]
+async fn a_damaged_value_costs_at_most_its_key() {
+    let prepared = with_two_versions(Site::prepared(1).await).await;
+    let site = prepared.copy();
+    damage(&site, BLOCKS, "<old>");
+    let (report, found) = checked_rescue(&site, &[]).await;
+    site.expected.check(&found);
+    assert_eq!((&report["whole"], &report["lost_keys"]), (&json!(false), &json!([])));
+
+    // This value is too large for a block.
+    damage(&site, BLOCKS, &"<round 4>".repeat(2000));
+    let (report, found) = checked_rescue(&site, &[]).await;
+    assert_eq!(names(&report, "lost_keys"), ["large 4"]);
+    assert_eq!(site.expected.differences(&found), [key("large 4")]);
+
+    let mut site = prepared.copy();
+    damage(&site, BLOCKS, "<new>");
+    assert!(!serves_or_names_rescue(&mut site).await);
+    let (report, found) = checked_rescue(&site, &ACCEPT_ALL).await;
+    assert_eq!(
+        (names(&report, "lost_keys"), site.expected.differences(&found)),
+        (vec!["twice"], vec![key("twice")])
+    );
+    assert!(rescue(&site, "saved.db", &[]).stdout_text().contains("Lost key: \"twice\""));
+
+    // Without its outline, the block may have changed any older key.
+    remove(&site, "member/store/blocks-0/outlines-1");
+    let (report, found) = checked_rescue(&site, &[]).await;
+    assert!(names(&report, "unproven_keys").contains(&"twice") && found.contains_key(&key("after")));
+    assert!(checked_rescue(&site, &["--keep-unproven"]).await.1[&key("twice")].starts_with(b"<old>"));
+}
+
+#[tokio::test]
+async fn the_log_is_applied_while_outcomes_are_certain() {
+    let older = with_two_versions(Site::prepared(1).await).await;
+    let mut site = older.copy();
+    site.start_all().await;
+    site.write(0, vec![put("only in the log", "<logged>", 1)]).await;
+    let compare = pb::Compare {
+        key: "twice".into(),
+        target: pb::compare::CompareTarget::Value.into(),
+        target_union: put("twice", "<new>", 16_000).1.map(pb::compare::TargetUnion::Value),
+        ..Default::default()
+    };
+    let request = pb::PutRequest { key: "after".into(), value: "x".into(), ..Default::default() };
+    let success = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request)) }];
+    let txn = pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
+    KvClient::new(site.channel(0)).txn(txn).await.expect("the transaction runs");
+    site.expected.acknowledge(put("after", "x", 1));
+    site.kill(0);
+    files::put_back(&older.data(0), &site.data(0), &["member/store/*"]);
+
+    // The store has this record already.
+    damage(&site, SEGMENTS, "<old>");
+    assert_eq!(checked_rescue(&site, &[]).await.0["whole"], true);
+    damage(&site, BLOCKS, "<new>");
+    let (report, found) = checked_rescue(&site, &[]).await;
+    assert_eq!(names(&report, "unproven_keys"), ["after"]);
+    assert_eq!(site.expected.differences(&found), [key("after"), key("twice")]);
+    damage(&site, SEGMENTS, "<logged>");
+    assert_refused(&site, "saved.db", &[], "--keep-unproven");
+}
+
+#[tokio::test]
+async fn lost_users_never_open_the_data_silently() {
+    let site = aged_member().await;
+    for pattern in ["member/decklog.json", "member/store/CURRENT", "member/store/db-1/conf"] {
+        remove(&site, pattern);
+    }
+    assert_eq!(checked_rescue(&site, &[]).await.0["whole"], true);
+    remove(&site, SEGMENTS);
+    site.expected.check(&checked_rescue(&site, &["--keep-unproven"]).await.1);
+
+    remove(&site, "member/store/db-1/db");
+    assert_refused(&site, "saved.db", &["--keep-unproven"], "--allow-no-auth");
+    let (_, found) = checked_rescue(&site, &ACCEPT_ALL).await;
+    assert!((1..=12).all(|round| found.contains_key(&key(&format!("large {round}")))));
+    assert!(rescue(&site, "saved.db", &ACCEPT_ALL).stdout_text().contains("Authentication is OFF"));
+}
+
+#[tokio::test]
+async fn a_complete_log_replaces_the_store() {
+    let site = with_two_versions(Site::empty(1)).await;
+    damage(&site, BLOCKS, "<new>");
+    assert_eq!(checked_rescue(&site, &[]).await.0["whole"], true);
+}
+
+#[tokio::test]
+async fn mistakes_are_refused() {
+    let mut site = Site::empty(1);
+    assert_refused(&site, "saved.db", &ACCEPT_ALL, "holds no data of Decklog");
+    site.start_all().await;
+    assert_refused(&site, "saved.db", &[], "is in use");
+    site.kill(0);
+    assert_refused(&site, "log-0", &[], "exists");
+    assert_refused(&site, "data-0/member/saved.db", &[], "outside");
+}
