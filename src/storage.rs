@@ -240,15 +240,15 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Verifies that a start would find all rows on the device, and rewrites them otherwise. For the writing thread.
-    /// The callback runs after each part of the work.
+    /// The callback runs after each part of the work. Returns `false` if there is no room for it.
     ///
     /// # Errors
     /// `Damaged` if the rows cannot be rewritten; `Full`; I/O errors.
-    fn scrub_rows(&self, _on_progress: &dyn Fn()) -> Result<(), Error> {
-        Ok(())
+    fn scrub_rows(&self, _on_progress: &dyn Fn()) -> Result<bool, Error> {
+        Ok(true)
     }
 
-    /// Lets the writing thread learn of damage that only a reader has met.
+    /// Lets the writing thread learn of damage that only a reader has met, if that damage lasts.
     ///
     /// # Errors
     /// `Damaged`.

@@ -23,9 +23,10 @@ pub(super) mod tests;
 use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
-use parking_lot::{RwLock, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use super::{Error, StoredChange, VisitChange, VisitRow};
 use crate::base::ids::FullRevision;
@@ -70,6 +71,8 @@ pub struct Blocks {
     index: RwLock<BlockIndex>,
     /// First revision of the last block for which the start read an outline.
     last_outlined: FullRevision,
+    /// Where and when a reader has met damage, until the writing thread has checked that place.
+    failed_read: Mutex<Option<(FullRevision, Instant)>>,
 }
 
 impl Blocks {
@@ -91,6 +94,7 @@ impl Blocks {
             cache: BlockCache::new(cache_bytes),
             index: RwLock::default(),
             last_outlined: FullRevision::default(),
+            failed_read: Mutex::default(),
         };
         let (index, last_outlined) = blocks.read_index(visit)?;
         blocks.index = RwLock::new(index);
@@ -165,11 +169,6 @@ impl Blocks {
             next = following.max(block.last().successor());
         }
         Ok(())
-    }
-
-    /// See `Store::check_reads`.
-    pub fn check_reads(&self) -> Result<(), Error> {
-        self.files.noted_damage().map_or(Ok(()), Err)
     }
 
     /// See `Store::evict_unread`.

@@ -214,7 +214,7 @@ impl Store for DiskStore {
         self.blocks.scrub(from, bytes)
     }
 
-    fn scrub_rows(&self, on_progress: &dyn Fn()) -> Result<(), Error> {
+    fn scrub_rows(&self, on_progress: &dyn Fn()) -> Result<bool, Error> {
         self.flush()?;
         self.engine.scrub(on_progress)
     }

@@ -30,14 +30,22 @@ impl TableSums {
 }
 
 impl CorruptionChecks {
-    /// Compares the tables, and acts on a difference. Returns whether there is none. A mixed cluster is not compared,
+    /// Compares the tables, and acts on a difference. Returns `false` after an alarm. A mixed cluster is not compared,
     /// because etcd has no such sums.
     pub(super) async fn check_tables(&self, occasion: Occasion) -> Result<bool, DataDiffers> {
         let index = self.consensus.progress().applied().index;
         let Some(own) = TableSums::after(index, &self.leases, &self.auth).filter(|_| !self.is_mixed()) else {
             return Ok(true);
         };
-        let comparison = self.compare_tables(occasion, index, own).await;
+        let (comparison, has_earlier_release) = self.compare_tables(occasion, index, own).await;
+        // An alarm would stop an upgrade halfway, and name no member to replace. A starting member can wait instead.
+        let lacks_votes =
+            has_earlier_release || occasion != Occasion::Start && !comparison.skipped.is_empty();
+        if lacks_votes && comparison.result() == VoteResult::NoMajority {
+            self.count(occasion, "different");
+            tracing::error!(sums = %comparison, "leases, users or roles differ; start and upgrade all members, so that a majority decides");
+            return Ok(true);
+        }
         if comparison.result() != VoteResult::Equal {
             return self.act_on_difference(occasion, &comparison).await.map(|()| false);
         }
@@ -47,32 +55,38 @@ impl CorruptionChecks {
         Ok(true)
     }
 
-    async fn compare_tables(&self, occasion: Occasion, index: LogIndex, own: TableSums) -> Comparison {
+    /// Also returns whether a member runs a release without sums.
+    async fn compare_tables(
+        &self,
+        occasion: Occasion,
+        index: LogIndex,
+        own: TableSums,
+    ) -> (Comparison, bool) {
         let (others, time) = (self.others(), self.consensus.request_timeout());
         let ask =
             async |member| (member, route::ask_for_sums(self.cluster, member, index, &self.tls, time).await);
         let mut calls: FuturesUnordered<_> = others.iter().map(ask).collect();
         let votes = BTreeMap::from([(self.own, Vote::Tables(own))]);
         let mut comparison = Comparison { subject: Subject::Tables(index), votes, skipped: Vec::new() };
-        let mut without_objection = 1;
+        let (mut equal, mut earlier_releases) = (1_usize, 0_usize);
         while let Some((member, answer)) = calls.next().await {
             match answer {
                 Ok(sums) => {
-                    without_objection += usize::from(sums == own);
+                    equal += usize::from(sums == own);
                     comparison.votes.insert(MemberId(member.id), Vote::Tables(sums));
                 }
                 Err(error) => {
-                    without_objection += usize::from(matches!(error, HashCallError::Unsupported));
+                    earlier_releases += usize::from(matches!(error, HashCallError::Unsupported));
                     comparison.skipped.push(format!("member {:x}: {error}", member.id));
                 }
             }
             // A member that hangs must not delay a start that a majority allows.
             let is_allowed =
-                2 * without_objection > others.len() + 1 && comparison.result() == VoteResult::Equal;
+                2 * (equal + earlier_releases) > others.len() + 1 && comparison.result() == VoteResult::Equal;
             if occasion == Occasion::Start && is_allowed {
                 break;
             }
         }
-        comparison
+        (comparison, earlier_releases > 0)
     }
 }

@@ -13,6 +13,8 @@ use crate::storage::wal::scrub_segment;
 use crate::storage::{Error, Store};
 
 const ROUND: Duration = Duration::from_secs(24 * 60 * 60);
+/// The pause after a verification of the rows that had no room.
+const RETRY_PAUSE: Duration = Duration::from_secs(60 * 60);
 const STEP_BYTES: u64 = 1 << 20;
 /// A store may grow quickly, so the pause is computed again after this time.
 const MAX_PAUSE: Duration = Duration::from_secs(5 * 60);
@@ -58,13 +60,17 @@ impl Scrub {
     pub fn step(&mut self, store: &dyn Store, on_progress: &dyn Fn()) -> Result<(), Error> {
         self.next_value = store.scrub(self.next_value, STEP_BYTES)?.unwrap_or_default();
         if self.rows_due <= Instant::now() {
-            match store.scrub_rows(on_progress) {
-                Err(error @ Error::Full { .. }) => {
-                    tracing::warn!(%error, "cannot verify the rows of the store")
+            let pause = match store.scrub_rows(on_progress) {
+                Ok(true) => ROUND,
+                Ok(false) | Err(Error::Full { .. }) => {
+                    tracing::warn!(
+                        "there is no room to verify the rows of the store; trying again in an hour"
+                    );
+                    RETRY_PAUSE
                 }
-                verified => verified?,
-            }
-            (self.rows_due, self.next_segment) = (Instant::now() + ROUND, Some(0));
+                Err(fault) => return Err(fault),
+            };
+            (self.rows_due, self.next_segment) = (Instant::now() + pause, Some(0));
         }
         self.step_in_log()?;
         let steps = u32::try_from(store.sizes().in_use / STEP_BYTES).unwrap_or(u32::MAX);

@@ -14,7 +14,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 use rustix::buffer::spare_capacity;
@@ -87,8 +87,6 @@ pub(super) struct BlockFiles {
     pub(super) file_bytes: u64,
     /// An earlier process has found damage, so outlines prove nothing about their values.
     pub(super) was_suspect: bool,
-    /// Place and detail of the first damage that this process has found.
-    damage: OnceLock<(String, String)>,
     open: RwLock<BTreeMap<u32, Arc<File>>>,
     ledger: Mutex<Ledger>,
 }
@@ -138,7 +136,7 @@ impl BlockFiles {
         }
         let (open, ledger) = (RwLock::new(open), Mutex::new(ledger));
         let was_suspect = directory.join(damage::SUSPECT).exists();
-        Ok(Self { directory, file_bytes: FILE_BYTES, was_suspect, damage: OnceLock::new(), open, ledger })
+        Ok(Self { directory, file_bytes: FILE_BYTES, was_suspect, open, ledger })
     }
 
     /// Notes that only these extents are in use. The files stay as they are until `free_leftovers`.

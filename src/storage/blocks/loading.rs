@@ -136,7 +136,7 @@ impl Blocks {
                     named => named.is_ok(),
                 };
                 let row = self.rows.read(&rows::key(first), &is_wanted);
-                let Some(row) = row.inspect_err(|fault| self.files.note_damage(fault))? else {
+                let Some(row) = row.inspect_err(|fault| self.note_failed_read(first, fault))? else {
                     return Ok(None);
                 };
                 match locate_damage(&self.directory, rows::decode_location(&row))? {
@@ -152,7 +152,7 @@ impl Blocks {
             // The block was replaced, and its space was freed.
             Err(_) if self.index.read().get(&first).is_none_or(|indexed| indexed.place != place) => Ok(None),
             Err(fault) => {
-                self.files.note_damage(&fault);
+                self.note_failed_read(first, &fault);
                 Err(fault)
             }
         }
@@ -179,7 +179,7 @@ impl Blocks {
         let now = block.and_then(|block| Some(block.entry(block.find(at)?)));
         match now {
             Some(now) if now.extent() == extent => {
-                self.files.note_damage(&fault);
+                self.note_failed_read(at, &fault);
                 Err(fault)
             }
             // The pair was moved to another location.

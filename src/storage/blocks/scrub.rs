@@ -1,6 +1,8 @@
 //! Verifies blocks and large pairs as the device has them. Only the writing thread may do that, because no block must
 //! move meanwhile. Owns nothing.
 
+use std::time::{Duration, Instant};
+
 use super::super::{Error, checksum, locate_damage};
 use super::Blocks;
 use super::block::Block;
@@ -8,7 +10,34 @@ use super::files::Extent;
 use super::rows::BlockLocation;
 use crate::base::ids::{FullRevision, Revision};
 
+/// A device may fail for a moment. So a reader's damage counts only if it is still there after this time.
+const SECOND_READ_DELAY: Duration = Duration::from_secs(3);
+
 impl Blocks {
+    /// Any thread may call this.
+    #[cold]
+    pub(super) fn note_failed_read(&self, at: FullRevision, fault: &Error) {
+        if matches!(fault, Error::Damaged { .. }) {
+            self.files.note_damage(fault);
+            self.failed_read.lock().get_or_insert((at, Instant::now()));
+        }
+    }
+
+    /// See `Store::check_reads`.
+    pub fn check_reads(&self) -> Result<(), Error> {
+        let due = self.failed_read.lock().take_if(|(_, since)| since.elapsed() >= SECOND_READ_DELAY);
+        let Some((at, _)) = due else { return Ok(()) };
+        match self.read(at) {
+            Err(damage @ Error::Damaged { .. }) => return Err(damage),
+            Err(error) => tracing::warn!(%error, "cannot repeat a failed read of the store"),
+            Ok(_) => tracing::warn!(
+                revision = at.main.0,
+                "a read of the store has failed for a moment; check the disk"
+            ),
+        }
+        Ok(())
+    }
+
     /// See `Store::scrub`.
     pub fn scrub(&self, from: FullRevision, max_bytes: u64) -> Result<Option<FullRevision>, Error> {
         let mut bytes = 0;

@@ -15,8 +15,9 @@ const SLICE_BYTES: u64 = 1 << 20;
 
 impl Engine {
     /// See `Store::scrub_rows`. All batches must be flushed.
-    pub fn scrub(&self, on_progress: &dyn Fn()) -> Result<(), Error> {
-        let Err(damage) = self.verify_on_device(on_progress) else { return Ok(()) };
+    pub fn scrub(&self, on_progress: &dyn Fn()) -> Result<bool, Error> {
+        let verified = self.verify_on_device(on_progress);
+        let Err(damage) = &verified else { return verified };
         tracing::error!(%damage, "rewriting the rows of the store from memory; check the disk");
         let rewritten = self.rewrite(on_progress);
         if matches!(rewritten, Err(Error::Damaged { .. })) {
@@ -27,21 +28,23 @@ impl Engine {
         rewritten
     }
 
-    fn rewrite(&self, on_progress: &dyn Fn()) -> Result<(), Error> {
+    fn rewrite(&self, on_progress: &dyn Fn()) -> Result<bool, Error> {
         while self.defragment(SLICE_BYTES)? {
             on_progress();
         }
         self.verify_on_device(on_progress)
     }
 
+    /// Returns whether there was room for the copy.
+    ///
     /// # Errors
     /// `Damaged`.
-    fn verify_on_device(&self, on_progress: &dyn Fn()) -> Result<(), Error> {
+    fn verify_on_device(&self, on_progress: &dyn Fn()) -> Result<bool, Error> {
         let writing = self.writing.lock();
         let path = database(&self.directory, self.live.load().number);
         match open_copy(&path, CACHE_BYTES, ReadFrom::Device, on_progress)? {
             Some((_, sum)) if sum != writing.sum => Err(self.damaged("the device lacks its newest rows")),
-            _ => Ok(()),
+            copy => Ok(copy.is_some()),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Members with the same keys, but other leases, users or roles.
 
 use super::*;
+use crate::cluster::releases::released_program;
 
 /// The wrong snapshot follows the right one after this command.
 async fn planted_by(command: &str) -> Planted {
@@ -39,5 +40,22 @@ async fn a_member_with_another_user_does_not_start() {
     let launches = planted.three(&[AT_START]);
     let servers = start_all(&launches[..2]).await;
     assert_stops(Server::begin(launches[2].clone())).await;
+    assert_eq!(alarms(&servers[0]).await, [0; 0]);
+}
+
+#[tokio::test]
+async fn the_alarm_waits_for_an_upgraded_majority() {
+    let planted = planted_by("lease grant 3600").await;
+    let Some(program) = released_program("f7bf632", planted.folder.path()) else { return };
+    let launches = planted.three(&[PERIODIC]);
+    let earlier = Launch { program, ..launches[1].clone() };
+    let mut servers = start_all(&[launches[0].clone(), earlier]).await;
+    let request = pb::MoveLeaderRequest { target_id: id(&servers[0]).await };
+    servers.push(Server::launch(launches[2].clone()).await);
+    until("the difference is seen", async || {
+        drop(MaintenanceClient::new(servers[1].channel.clone()).move_leader(request).await);
+        checks(&servers, "periodic", "different") > 1.0
+    })
+    .await;
     assert_eq!(alarms(&servers[0]).await, [0; 0]);
 }

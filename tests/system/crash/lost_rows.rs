@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
+use decklog::ids::FullRevision;
+use decklog::storage::{DiskStore, DiskStoreOptions, Store};
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -148,4 +151,25 @@ async fn a_read_of_damage_stops_an_idle_server() {
     let request = RangeRequest { key: "key".into(), ..RangeRequest::default() };
     KvClient::new(server.channel.clone()).range(request).await.expect_err("the value is damaged");
     assert_refused(&server.ended().await.1, "the pair of revision 2.0 is damaged").await;
+}
+
+/// The test takes the part of the store's thread, so that the second read certainly follows the fault.
+#[tokio::test]
+async fn a_passing_fault_of_a_read_stops_nothing() {
+    let server = start().await;
+    put(&server, 100_000).await;
+    let launch = server.stop().await;
+    let place = launch.data_dir().join("member/store");
+    let store = DiskStore::open(&place, &DiskStoreOptions::default()).expect("opened");
+    let values = fs::File::options().write(true).open(place.join("blocks-0/1")).expect("opened");
+    values.write_all_at(&[6], 50_000).expect("damaged");
+    store.read(FullRevision::new(2, 0)).expect_err("the value is damaged");
+    values.write_all_at(&[7], 50_000).expect("mended");
+    let failed = Instant::now();
+    until("the read was repeated", async || {
+        let is_due = failed.elapsed().as_secs() >= 3;
+        store.check_reads().expect("the damage is gone");
+        is_due
+    })
+    .await;
 }

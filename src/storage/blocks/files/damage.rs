@@ -27,20 +27,14 @@ impl BlockFiles {
         forget_cached(&self.path(number));
     }
 
-    /// If `fault` is damage, keeps it for `noted_damage`, and makes the next start read all values.
+    /// If `fault` is damage, makes the next start read all values.
     #[cold]
     pub fn note_damage(&self, fault: &Error) {
-        let Error::Damaged { place, detail } = fault else { return };
-        self.damage.get_or_init(|| {
-            if let Err(error) = private_file().open(self.directory.join(SUSPECT)) {
-                tracing::warn!(%error, "cannot mark the store as damaged; the next start may miss the damage");
-            }
-            (place.clone(), detail.clone())
-        });
-    }
-
-    pub fn noted_damage(&self) -> Option<Error> {
-        self.damage.get().cloned().map(|(place, detail)| Error::Damaged { place, detail })
+        if matches!(fault, Error::Damaged { .. })
+            && let Err(error) = private_file().open(self.directory.join(SUSPECT))
+        {
+            tracing::warn!(%error, "cannot mark the store as damaged; the next start may miss the damage");
+        }
     }
 
     /// Removes the mark of an earlier process, after all values have proved to be intact.
