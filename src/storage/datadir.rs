@@ -14,7 +14,7 @@ mod restoring;
 mod vacancy;
 mod votes;
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
