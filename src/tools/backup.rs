@@ -6,6 +6,7 @@ mod findings;
 mod list;
 mod rescue;
 mod restore;
+mod restore_report;
 mod scratch;
 #[cfg(test)]
 mod tests;

@@ -136,4 +136,10 @@ async fn reports_about_a_backup_have_json() {
     let list = report(&server, "backup list backup", 0);
     assert_eq!(list["timelines"][0]["spans"][0]["to"]["revision"], changes[0]["revision"]);
     assert_eq!(report(&server, "backup verify backup", 0)["timelines"][0]["remarks"][0]["kind"], "ok");
+    let plan = reports(&server, "restore --from=backup --dry-run", 0);
+    assert_eq!(
+        plan.iter().map(|line| &line["kind"]).collect::<Vec<_>>(),
+        ["found", "point", "code", "result"]
+    );
+    assert_eq!(plan[0]["revision"], changes[0]["revision"]);
 }

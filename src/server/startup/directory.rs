@@ -136,6 +136,10 @@ pub(in crate::server) fn note_restore(
     notes.note_restore(config.member.id.0, founders, unix_millis(), new_id());
     let lineage = notes.own.lineage.get_or_insert_default();
     (lineage.replaces, lineage.source) = (replaces.iter().filter_map(|end| end.cluster).collect(), source);
+    // A command only reads the backup. Founders also continue it.
+    if lineage.token.is_none() {
+        lineage.source.append(&mut lineage.replaces);
+    }
     write_notes(config, &notes)
 }
 

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
+use serde_json::json;
 
 use super::choice::{self, WantedMoment};
-use super::{Error, OpenBackup, say};
+use super::restore_report::RestoreReport;
+use super::{Error, OpenBackup};
 use crate::backup::{self, Archive, Replay, RestorePoint};
 use crate::base::ids::LeaseId;
 use crate::state::lease::{MAX_TTL, StoredLease};
@@ -13,19 +15,24 @@ use crate::storage::Table;
 use crate::tools::terminal;
 use crate::wire::KeyValue;
 
-pub(super) fn find(backup: &OpenBackup, revision: Option<i64>) -> Result<(Replay, RestorePoint), Error> {
+pub(super) fn find(
+    backup: &OpenBackup,
+    revision: Option<i64>,
+    report: RestoreReport,
+) -> Result<(Replay, RestorePoint), Error> {
     let timeline = revision.map_or(WantedMoment::Newest, WantedMoment::Revision).timeline(backup)?;
     let spinner = terminal::spinner(format!("reading timeline {}", timeline.number));
     let rescued = backup.archive.rescue(timeline, revision.unwrap_or(i64::MAX));
     spinner.finish_and_clear();
     let (mut replay, losses) = rescued?.ok_or(choice::Error::NoBase(timeline.number))?;
-    losses.iter().for_each(|loss| say(&format!("Missing: {loss}")));
+    losses.iter().for_each(|loss| report.line("missing", &format!("Missing: {loss}"), json!({})));
     for id in missing_leases(&backup.archive, &replay)? {
-        say(&format!("Missing: the lease {id:016x}; its keys stay until you revoke it"));
+        let text = format!("Missing: the lease {id:016x}; its keys stay until you revoke it");
+        report.line("missing", &text, json!({ "lease": format!("{id:016x}") }));
         replay.add_row(StoredLease { id: LeaseId(id), ttl: MAX_TTL, remaining: 0 }.row());
     }
     if !losses.is_empty() {
-        say(
+        report.note(
             "Keys that changed only there are absent or outdated, and keys that were deleted there are back. \
              So are old users, passwords and rights, and authentication may be off: check them before clients connect.",
         );

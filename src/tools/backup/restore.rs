@@ -6,11 +6,13 @@ use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Parser};
+use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::choice::WantedMoment;
+use super::restore_report::RestoreReport;
 use super::scratch::{self, RaisedState, Unfinished};
-use super::{Error, OpenBackup, Reading, rescue, say, times, undo};
+use super::{Error, OpenBackup, Reading, rescue, times, undo};
 use crate::backup::{BackupSummary, MAX_BUMP, Replay, RestorePoint, Timeline};
 use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
@@ -49,6 +51,8 @@ pub(super) struct RestoreCommand {
     from: BackupLocation,
     #[command(flatten)]
     reading: Reading,
+    #[command(flatten)]
+    report: RestoreReport,
     /// Restore the last moment with this revision.
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
@@ -96,17 +100,24 @@ impl RestoreCommand {
         let wanted = (self.revision.map(WantedMoment::Revision))
             .or(self.time.map(WantedMoment::Time))
             .or(self.point.map(WantedMoment::Point));
-        self.time.inspect(|time| say(&format!("Wanted: {}", times::shown(*time))));
+        self.time.inspect(|time| self.report.note(&format!("Wanted: {}", times::shown(*time))));
         let backup = OpenBackup { founders, ..self.reading.open(&self.from)? };
         let (replay, point) = match self.rescue {
-            true => rescue::find(&backup, self.revision)?,
+            true => rescue::find(&backup, self.revision, self.report)?,
             false => wanted.unwrap_or(WantedMoment::Newest).find(&backup)?,
         };
         let end = if replay.has_reached_bound { "" } else { "; the backup has no later moment" };
         let (moment, timeline) = (times::described(&replay.moment), replay.base.timeline);
-        say(&format!("Found:  {moment}, timeline {timeline}, keys: {}{end}", replay.keys()));
+        let (revision, time, keys) =
+            (replay.moment.revision, times::in_utc(replay.moment.time), replay.keys());
+        self.report.line(
+            "found",
+            &format!("Found:  {moment}, timeline {timeline}, keys: {keys}{end}"),
+            json!({ "timeline": timeline, "revision": revision, "time": time, "keys": keys }),
+        );
         if is_undo {
             let undo = undo::Undo {
+                report: self.report,
                 prefixes: &self.prefix,
                 overwrites: self.overwrite,
                 is_dry_run: self.dry_run,
@@ -137,25 +148,28 @@ impl RestoreCommand {
                 self.write_directory(point, state, &backup.summary)?.display()
             ),
         };
-        say(&format!("{made} at revision {}.", point.raised));
+        let result = json!({ "revision": point.raised, "dry_run": self.dry_run });
+        self.report.line("result", &format!("{made} at revision {}.", point.raised), result);
         Ok(())
     }
 
     fn show_point(&self, point: RestorePoint, replay: &Replay, summary: &BackupSummary) {
-        say(&format!("Point:  {point}; every member of the new cluster needs the same --point"));
+        let text = format!("Point:  {point}; every member of the new cluster needs the same --point");
+        self.report.line("point", &text, json!({ "point": point.to_string() }));
         let fresh = summary.point(point.timeline, &replay.moment);
         if point.raised < fresh.raised {
-            say(&format!(
+            self.report.note(&format!(
                 "Note:   a cluster may have used the revisions of this point; a new one needs --point {fresh}"
             ));
         }
         if self.dry_run {
             let it = summary.candidate(RestorePoint { raised: point.raised.max(fresh.raised), ..fresh });
             let losses = summary.losses(Some(it.point));
-            say(&format!(
+            let text = format!(
                 "Code:   --accept-restore={} lets founders with auto restore it, and loses {losses}",
                 it.code
-            ));
+            );
+            self.report.line("code", &text, json!({ "code": it.code, "loses": losses }));
         }
     }
 
@@ -184,7 +198,7 @@ impl RestoreCommand {
         let doubt = Error::SeveralPoints(choices);
         match &self.to_snapshot {
             _ if rivals.is_empty() => {}
-            None if self.dry_run => say(&format!("Note:   {doubt}")),
+            None if self.dry_run => self.report.note(&format!("Note:   {doubt}")),
             None if self.member.config()?.member.initial.len() > 1 => return Err(doubt),
             _ => {}
         }

@@ -8,9 +8,11 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use prost::Message;
+use serde_json::json;
 use tonic::{Code, Status};
 
-use super::{Error, has_prefix, say, shown};
+use super::restore_report::RestoreReport;
+use super::{Error, has_prefix};
 use crate::backup::{self, Archive, Replay, block_on};
 use crate::client_error::ClientError;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
@@ -30,6 +32,7 @@ const TOO_LARGE_HINT: &str = "The condition of a write makes it larger than the 
 
 pub(super) struct Undo<'a> {
     pub prefixes: &'a [OsString],
+    pub report: RestoreReport,
     pub overwrites: bool,
     pub is_dry_run: bool,
     /// Otherwise the moment is the end of the backup, which may have stopped long ago.
@@ -62,7 +65,7 @@ impl Undo<'_> {
             Ok(())
         })?;
         if difference.lost.is_empty() {
-            say(
+            self.report.note(
                 "That moment has no key with such a prefix. To undo a deletion, give a revision before its own.",
             );
         }
@@ -78,10 +81,12 @@ impl Undo<'_> {
                 return Err(Error::NewerThanBackup(end));
             }
             if self.is_dry_run {
-                say(&format!("Nothing was written. Keys to put back: {}", difference.lost.len()));
+                let keys = difference.lost.len();
+                let text = format!("Nothing was written. Keys to put back: {keys}");
+                self.report.line("result", &text, json!({ "keys": keys, "dry_run": true }));
                 return Ok(());
             }
-            put_back(&client, replay, difference.lost.into_values().collect()).await
+            put_back(self.report, &client, replay, difference.lost.into_values().collect()).await
         };
         block_on(work).map_err(Error::Runtime)?
     }
@@ -90,12 +95,12 @@ impl Undo<'_> {
         let changed = if self.overwrites { "changed, to replace" } else { "changed, stays" };
         for (key, (_, revision)) in &difference.lost {
             let fate = if *revision == 0 { "deleted, to put back" } else { changed };
-            say(&format!("{fate:20}  {}", shown(key)));
+            self.report.key(fate, key, None);
         }
-        difference.added.iter().for_each(|key| say(&format!("{:20}  {}", "new, stays", shown(key))));
-        say(&format!("Keys that are as they were: {}", difference.equal.len()));
+        difference.added.iter().for_each(|key| self.report.key("new, stays", key, None));
+        self.report.note(&format!("Keys that are as they were: {}", difference.equal.len()));
         if !self.overwrites && difference.lost.values().any(|(_, revision)| *revision != 0) {
-            say("To replace the changed keys, too, add --overwrite.");
+            self.report.note("To replace the changed keys, too, add --overwrite.");
         }
     }
 }
@@ -138,6 +143,7 @@ impl Difference {
 
 /// A key that the cluster refuses does not keep the others from coming back.
 async fn put_back(
+    report: RestoreReport,
     client: &EtcdClient,
     replay: &Replay,
     mut pairs: Vec<(KeyValue, i64)>,
@@ -164,13 +170,13 @@ async fn put_back(
         bar.inc(1);
     }
     bar.finish_and_clear();
-    raced.iter().for_each(|key| say(&format!("{:20}  {}", "changed meanwhile", shown(key))));
+    raced.iter().for_each(|key| report.key("changed meanwhile", key, None));
     for (key, status) in &refused {
-        say(&format!("{:20}  {}: {}", "refused", shown(key), status.message()));
+        report.key("refused", key, Some(status.message()));
     }
-    say(&format!("Keys put back: {written}"));
+    report.line("result", &format!("Keys put back: {written}"), json!({ "keys": written, "dry_run": false }));
     if refused.iter().any(|(_, status)| is_too_large(status)) {
-        say(TOO_LARGE_HINT);
+        report.note(TOO_LARGE_HINT);
     }
     match (refused.len(), raced.len()) {
         (0, 0) => Ok(()),

@@ -72,16 +72,22 @@ impl Decider {
         // A token's flag may have changed since the founding, on either side.
         let is_own_token = |token: &String| *token == self.flags.token || own.token() == Some(token);
         let has_same_token = other.token().into_iter().chain(&report.token).any(is_own_token);
-        let is_in_our_place =
-            (has_same_token || other.token().is_none()) && self.is_in_our_place(own, report, other);
-        // One member's host may have been reused, so a single seat counts only for a restore of this very cluster. A
-        // drill has the same source, but neither continues the backup nor has the token.
-        let is_our_heir = other.lineage.as_ref().is_some_and(|Lineage { replaces, source, .. }| {
-            let is_ours = |id: &u64| *id == own.cluster || own.member(*id).is_some();
-            replaces.contains(&own.cluster) || (has_same_token && source.iter().any(is_ours))
-        });
-        let holds_seat = is_our_heir && restored_seats(other, own).any(|seat| seat.id == other.own);
+        let is_near = self.is_in_our_place(own, report, other);
+        let is_in_our_place = is_near && (has_same_token || other.token().is_none());
+        // One member's host may have been reused, so a single seat counts only for a restore of this very cluster.
+        let holds_seat =
+            continues_backup(other, own) && restored_seats(other, own).any(|seat| seat.id == other.own);
         if has_replaced(other, own) && (is_in_our_place || holds_seat) {
+            return Some(Claim::Stronger);
+        }
+        // A restore that only reads its source may be a drill. No operator has said that it ends the source.
+        let may_be_drill =
+            |new, old| has_replaced(new, old) && !continues_backup(new, old) && has_data_of(new, old);
+        if may_be_drill(other, own) {
+            return Some(Claim::Void);
+        }
+        // The source yields by the first rule if it finds this cluster in its place.
+        if may_be_drill(own, other) && !(is_near && (has_same_token || own.token().is_none())) {
             return Some(Claim::Stronger);
         }
         is_in_our_place.then(|| match (has_replaced(own, other), rank(other) > rank(own)) {
@@ -153,6 +159,18 @@ fn has_replaced(new: &ClusterView, old: &ClusterView) -> bool {
     let may_have =
         |new: &ClusterView, old| new.voters().count() > 1 && restored_seats(new, old).next().is_some();
     may_have(new, old) && (!may_have(old, new) || began(new) > began(old))
+}
+
+fn continues_backup(new: &ClusterView, old: &ClusterView) -> bool {
+    new.lineage.as_ref().is_some_and(|lineage| lineage.replaces.contains(&old.cluster))
+}
+
+/// Without `auto`, ids follow from the flags. So unrelated clusters may share one.
+fn has_data_of(new: &ClusterView, old: &ClusterView) -> bool {
+    new.lineage.as_ref().is_some_and(|Lineage { source, .. }| {
+        let known = source.iter().filter(|id| old.member(**id).is_some() || old.removed.contains(id));
+        source.contains(&old.cluster) || known.count() > source.len() / 2
+    })
 }
 
 /// The founders of a restored cluster that have the name and the URL of a member of the other one.

@@ -187,15 +187,18 @@ async fn on_first_host_of(old: &Hosts, flags: &[&str]) -> Hosts {
 }
 
 /// The majority of the `old` cluster serves when it meets the one that these flags restore.
-async fn check_replacement(mut old: Hosts, flags: &[&str]) {
-    let mut new = on_first_host_of(&old, flags).await;
+async fn meet_restored(old: &mut Hosts, flags: &[&str]) -> Hosts {
+    let mut new = on_first_host_of(old, flags).await;
     new.kill(&[0]);
     old.start_until_ready(&[1, 2]).await;
-    new.start_until_ready(&[0]).await;
+    new.start(&[0]);
+    new
+}
+
+async fn until_yielded(hosts: &mut Hosts) {
     for host in [1, 2] {
-        old.until_waiting(host, "there are two histories").await;
+        hosts.until_waiting(host, "there are two histories").await;
     }
-    new.check(&[0, 1, 2], &["first"]).await;
 }
 
 #[tokio::test]
@@ -203,30 +206,41 @@ async fn a_restored_cluster_ends_the_one_it_replaces() {
     let backup = tempfile::tempdir().expect("a temporary folder");
     let target = format!("--backup-to={}", backup.path().display());
     let flags = [&target, "--restore-from-backup", "--initial-cluster-token=second"];
-    check_replacement(saved_in(backup.path()).await, &flags).await;
+    let mut old = saved_in(backup.path()).await;
+    let new = meet_restored(&mut old, &flags).await;
+    until_yielded(&mut old).await;
+    new.check(&[0, 1, 2], &["first"]).await;
 }
 
 #[tokio::test]
-async fn a_restored_source_ends_only_its_own_cluster() {
+async fn a_restored_copy_yields_only_to_its_source() {
     let backup = tempfile::tempdir().expect("a temporary folder");
     let source = format!("--restore-from={}", backup.path().display());
-    let (old, mut unrelated) = (saved_in(backup.path()).await, Hosts::founded(3, &[FAST]).await);
+    let (mut old, mut unrelated) = (saved_in(backup.path()).await, Hosts::founded(3, &[FAST]).await);
     unrelated.kill(&[0, 1, 2]);
     let new = on_first_host_of(&unrelated, &[&source]).await;
     unrelated.start_until_ready(&[1, 2]).await;
     assert!(unrelated.put(1, "second").await < new.put(0, "other").await);
-    check_replacement(old, &[&source]).await;
+    let mut new = meet_restored(&mut old, &[&source, "--initial-cluster-token=second"]).await;
+    until_yielded(&mut new).await;
+    old.put(1, "second").await;
+    old.lose_data(&[1, 2]);
+    old.start(&[1, 2]);
+    new.until_ready(&[0, 1, 2]).await;
+    new.check(&[0, 1, 2], &["first"]).await;
 }
 
 #[tokio::test]
-async fn a_restored_snapshot_ends_its_cluster() {
+async fn a_restored_snapshot_yields_to_its_source() {
     let mut old = Hosts::founded(3, &[FAST]).await;
     let file = old.launches[0].folder.path().join("saved.db");
     let mut save = Command::new(decklog_program());
     save.args(["ctl", "--endpoints", &old.launches[0].client_url(), "snapshot", "save"]).arg(&file);
     assert!(save.output().expect("it runs").status.success());
     old.kill(&[0, 1, 2]);
-    check_replacement(old, &[&format!("--restore-from={}", file.display())]).await;
+    let mut new = meet_restored(&mut old, &[&format!("--restore-from={}", file.display())]).await;
+    until_yielded(&mut new).await;
+    assert_eq!(old.put(1, "second").await, 3);
 }
 
 #[tokio::test]
