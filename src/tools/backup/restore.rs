@@ -245,7 +245,7 @@ fn write_snapshot(path: &Path, state: RaisedState<'_>) -> Result<(), Error> {
 }
 
 /// Completes a snapshot file, and syncs it.
-pub(in crate::tools) fn append_digest(mut file: &File) -> io::Result<()> {
+pub(crate) fn append_digest(mut file: &File) -> io::Result<()> {
     let mut digest = Sha256::new();
     file.rewind()?;
     io::copy(&mut file, &mut digest)?;

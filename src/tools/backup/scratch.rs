@@ -15,7 +15,7 @@ use crate::state::members::Membership;
 use crate::state::snapshot::{IncomingSnapshot, ReceivedSnapshot, SnapshotSource};
 use crate::storage::disk::make_directory;
 use crate::tools::{terminal, utl};
-pub(in crate::tools) use unfinished::Unfinished;
+pub(crate) use unfinished::Unfinished;
 
 /// No compaction runs, so the time for reading the state is not limited.
 const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -63,7 +63,7 @@ pub(super) fn with_state<T>(
 }
 
 /// A name next to a path.
-pub(in crate::tools) fn temporary_name(path: &Path) -> PathBuf {
+pub(crate) fn temporary_name(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{:016x}.part", rand::random::<u64>()));
     name.into()

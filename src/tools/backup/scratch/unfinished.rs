@@ -19,7 +19,7 @@ const REMOVAL_ATTEMPTS: usize = 100;
 static PATHS: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
 
 /// A file or directory that a signal removes, until this is dropped.
-pub(in crate::tools) struct Unfinished(PathBuf);
+pub(crate) struct Unfinished(PathBuf);
 
 impl Unfinished {
     /// The path must be the command's own.
