@@ -112,7 +112,11 @@ refuses 'restore: {point: 1-9-7-20}' 'no source'
 refuses 'restore: {code: "source:0123abcd"}' 'no target'
 refuses 'tls: {clients: false, clientCertificates: true}' 'needs TLS'
 refuses 'takeOver: true' tls.clientCertificates
-refuses '{takeOver: true, tls: {clients: false}}' 'no claim'
+refuses '{takeOver: true, tls: {clientCertificates: false}}' 'no claim'
+refuses "{takeOver: true, deployedBy: argocd, $own}" 'move with helm install'
+refuses 'confirm: {peerScheme: http}' outdated
+refuses '{image: {tag: 0.3.0}, restore: {from: /tmp/a}}' 'clear image.tag'
+refuses "{image: {tag: 0.3.0}, deployedBy: argocd, $own}" 'clear image.tag'
 refuses 'deployedBy: argocd' 'another password'
 refuses '{deployedBy: argocd, auth: {enabled: false}}' 'another CA'
 refuses "{deployedBy: kubectl, $own}" 'set pods to 3'

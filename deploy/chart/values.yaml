@@ -20,8 +20,8 @@ pods: 0
 manualRestarts: false
 
 # Upgrades and rollbacks refuse to change name, clusterDomain, volumeSize, storageClass, peerScheme, tlsSecret or
-# issuer, and to end clientCertificates. The refusal names the steps to take first, and an entry such as
-# {volumeSize: 16Gi}. An entry allows only that value.
+# issuer, and to end clientCertificates or backup. The refusal names the steps to take first, and an entry such as
+# {volumeSize: 16Gi}. An entry allows only that value, and no rollback.
 confirm: {}
 
 # Converts the volumes of etcd, as docs/helm-move.md describes. The install is refused if it does not find them.

@@ -16,7 +16,8 @@
 #     ssl: {enabled: true, existingCASecret: apisix-etcd-ca, certCAFilename: ca.crt}
 #
 # To keep existing data, follow docs/helm-move.md. By default, the etcd in APISIX's chart has neither TLS nor a login.
-# So add --set takeOver=true,tls.clients=false,tls.peers=false,auth.enabled=false, and give APISIX http:// and user: "".
+# So add --set takeOver=true,tls.clientCertificates=false,tls.clients=false,tls.peers=false,auth.enabled=false,
+# and give APISIX http:// and user: "".
 fullnameOverride: apisix-etcd
 networkPolicy:
   clientsFrom: [{podSelector: {}}]

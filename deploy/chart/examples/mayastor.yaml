@@ -6,7 +6,7 @@
 #
 #   etcd: {enabled: false, externalUrl: "mayastor-etcd:2379"}
 #
-# To keep existing data, follow docs/helm-move.md, and add --set takeOver=true,tls.peers=false.
+# To keep existing data, follow docs/helm-move.md, and add --set takeOver=true,tls.clientCertificates=false,tls.peers=false.
 # Disabling Mayastor's etcd deletes its StorageClass, so first run:
 #
 #   kubectl annotate storageclass mayastor-etcd-localpv helm.sh/resource-policy=keep

@@ -7,7 +7,7 @@
 #   etcd: {enabled: false}
 #   externalEtcd: {enabled: true, endpoints: ["milvus-etcd:2379"]}
 #
-# To keep existing data, follow docs/helm-move.md, and add --set takeOver=true,tls.peers=false.
+# To keep existing data, follow docs/helm-move.md, and add --set takeOver=true,tls.clientCertificates=false,tls.peers=false.
 fullnameOverride: milvus-etcd
 # externalEtcd takes neither a CA nor a password, so only the network policy keeps other namespaces out.
 tls: {clients: false}

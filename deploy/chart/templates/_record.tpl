@@ -15,7 +15,7 @@ An upgrade does so in changes.yaml. A rollback renders nothing, and Argo CD look
 {{- $_ := set $settings "issuer" (and .Values.tls.peers (.Values.tls.issuerRef).name | default "_none") }}
 {{- /* Without a digest, no pod restarts. */}}
 {{- $pods := ternary (toJson $pod | sha256sum) "" (not .Values.manualRestarts) }}
-{{- dict "settings" $settings "pods" $pods | toJson }}
+{{- dict "settings" $settings "pods" $pods "revision" .Release.Revision | toJson }}
 {{- end }}
 
 {{- /* Reads the pod instead of the values, because extraArgs and extraEnv count, and 0.3.0 has left no record. */}}
@@ -35,6 +35,7 @@ peerScheme: {{ if not (contains "https:" $peers) }}http{{ else if contains "http
 clientScheme: {{ ternary "https" "http" (contains "https:" (get $flags "--listen-client-urls")) }}
 {{- $isPlain := contains "http:" (get $flags "--listen-client-urls") }}
 clientCertificates: {{ if and (get $flags "--trusted-ca-file") (not $isPlain) }}required{{ else }}optional{{ end }}
+backup: {{ ternary "saved" "none" (hasKey $flags "--backup-to") }}
 login: {{ ternary "required" "optional" (hasKey $flags "--initial-root-password-file") }}
 {{- range .spec.volumes }}
 {{- if and (eq .name "files") (eq (get $flags "--peer-cert-file" | toString) "/etc/decklog/tls.crt") .projected.sources }}
@@ -60,7 +61,7 @@ tlsSecret: {{ (first .projected.sources).secret.name | quote }}
 {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
 {{- $notes := .metadata.annotations | default dict }}
 {{- $isDecklog := eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "decklog" }}
-{{- if and $isDecklog (eq (get $notes "meta.helm.sh/release-name") $.Release.Name) (not (hasKey $notes "decklog/record")) }}
+{{- if and $isDecklog (eq (get $notes "meta.helm.sh/release-name") $.Release.Name) (not (hasKey $notes "decklog/pods")) }}
 {{- $settings = dict "name" .metadata.name }}
 {{- end }}
 {{- end }}
@@ -72,15 +73,25 @@ tlsSecret: {{ (first .projected.sources).secret.name | quote }}
 {{- /* The settings that must equal the installed ones, each with the text of its refusal. */}}
 {{- define "decklog.refusals" }}
 {{- $wanted := (include "decklog.record" . | fromJson).settings }}
-{{- $harmless := dict "clientCertificates" "required" "peerScheme" "both" }}
+{{- $harmless := dict "clientCertificates" "required" "peerScheme" "both" "backup" "saved" }}
 {{- $refusals := dict }}
 {{- range $setting, $steps := include "decklog.steps" . | fromYaml }}
 {{- $value := get $wanted $setting }}
-{{- if not (has $value (list "" (get $harmless $setting) (get ($.Values.confirm | default dict) $setting))) }}
+{{- if not (has $value (list "" (get $harmless $setting))) }}
 {{- $_ := set $refusals $setting (printf "%s upgrade with --set-string confirm.%s=%s" $steps $setting $value) }}
 {{- end }}
 {{- end }}
 {{- toJson $refusals }}
+{{- end }}
+
+{{- /* The settings whose refusal the user has lifted. */}}
+{{- define "decklog.confirmed" }}
+{{- $wanted := (include "decklog.record" . | fromJson).settings }}
+{{- range $setting, $value := .Values.confirm }}
+{{- if and $value (eq $value (get $wanted $setting)) }}
+- {{ $setting }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "decklog.steps" }}
@@ -102,6 +113,8 @@ tlsSecret: >-
   member logs "changed certificate files are in use", and
 issuer: >-
   With another CA, members and clients refuse each other until all have it. If the CA stays, or you accept that outage,
+backup: >-
+  The backup would end, and members without data would start empty instead of waiting for it. To end it,
 clientCertificates: >-
   Clients without a certificate would be let in. Set tls.clientCertificates=true. To let them in,
 {{- end }}

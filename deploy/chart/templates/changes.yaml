@@ -1,11 +1,19 @@
 {{- /* Refuses what cannot work with the objects that are installed, before anything changes. */}}
 {{- $name := include "decklog.name" . }}
 {{- $namespace := .Release.Namespace }}
-{{- $wanted := (include "decklog.record" . | fromJson).settings }}
-{{- $installed := (include "decklog.installed" . | fromJson).settings }}
+{{- $record := include "decklog.record" . | fromJson }}
+{{- $installedRecord := include "decklog.installed" . | fromJson }}
+{{- $wanted := $record.settings }}
+{{- $installed := $installedRecord.settings }}
+{{- $confirmed := include "decklog.confirmed" . | fromYamlArray | default list }}
 {{- range $setting, $refusal := include "decklog.refusals" . | fromJson }}
-{{- if and (hasKey $installed $setting) (ne (get $installed $setting) (get $wanted $setting)) }}
+{{- if and (hasKey $installed $setting) (ne (get $installed $setting) (get $wanted $setting)) (not (has $setting $confirmed)) }}
 {{- fail (printf "%s would change from %s to %s. %s" $setting (get $installed $setting) (get $wanted $setting) $refusal) }}
+{{- end }}
+{{- end }}
+{{- range $setting, $value := .Values.confirm }}
+{{- if and $value (not (has $setting $confirmed)) }}
+{{- fail (printf "confirm.%s is outdated, and would allow a later mistake: clear it with --set-string confirm.%s=" $setting $setting) }}
 {{- end }}
 {{- end }}
 
@@ -22,6 +30,19 @@
 {{- end }}
 {{- if ne ($claim.storageClassName | default "_default") $wanted.storageClass }}
 {{- fail (printf "the StatefulSet has another storage class. %s upgrade again" $steps.storageClass) }}
+{{- end }}
+{{- $pods := dig "metadata" "annotations" "decklog/pods" "of 0.3.0" $set }}
+{{- with $set.spec.updateStrategy.rollingUpdate }}
+{{- if and $.Values.manualRestarts (or (eq $pods "of 0.3.0") .maxUnavailable) }}
+{{- $patch := `{"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null}}}` }}
+{{- fail (printf "Helm cannot remove the defaults of this StatefulSet's strategy. Helm 4 will need --force-conflicts to unset manualRestarts. First run: kubectl --namespace %s patch statefulset %s --patch '%s'" $namespace $name $patch) }}
+{{- end }}
+{{- end }}
+{{- /* The hook cannot check restarts with an old image, nor after a failed upgrade has written only the record. */}}
+{{- $isUnchecked := or (include "decklog.hasOldImage" .) (eq $record.pods ($installedRecord.pods | default "")) }}
+{{- $ready := int $set.status.readyReplicas }}
+{{- if and $isUnchecked $record.pods (ne $record.pods $pods) $ready (lt $ready (int $set.spec.replicas)) }}
+{{- fail "restarting the pods could cost the quorum, because one is not ready: repair it first, or set manualRestarts=true" }}
 {{- end }}
 {{- end }}
 
@@ -40,14 +61,15 @@
 {{- end }}
 {{- end }}
 
-{{- $movesByValue := and .Values.takeOver (eq (include "decklog.deployedBy" .) "helm") }}
 {{- $movesByFlag := and (has "--take-over" (.Values.extraArgs | default list)) (include "decklog.seesNamespace" .) }}
 {{- if and (not $installed) (or .Values.takeOver $movesByFlag) }}
-{{- if and .Values.tls.clients (eq $wanted.clientCertificates "optional") (not (hasKey .Values.tls "clientCertificates")) }}
+{{- if and (or .Values.takeOver .Values.tls.clients) (eq $wanted.clientCertificates "optional") (not (hasKey .Values.tls "clientCertificates")) }}
 {{- fail "etcd's data does not tell whether clients needed a certificate: set tls.clientCertificates to true or false, like Bitnami's auth.client.enableAuthentication" }}
 {{- end }}
+{{- $first := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) }}
+{{- if and .Values.takeOver (eq (dig "metadata" "labels" "app.kubernetes.io/name" "" $first) "decklog") }}
+{{- fail (printf "this chart has created the claim data-%s-0, so it has no data of etcd: correct fullnameOverride, or unset takeOver" $name) }}
 {{- end }}
-{{- if and (not $installed) (or $movesByValue $movesByFlag) }}
 {{- range until (int .Values.size) }}
 {{- if not (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name .)) }}
 {{- fail (printf "there is no claim data-%s-%d in %s to take over: use the namespace, the name (fullnameOverride) and the size of etcd's StatefulSet. To start empty, do not take over" $name . $namespace) }}

@@ -38,7 +38,13 @@
 {{- fail "the chart cannot add tls.extraNames to tls.existingSecret: put the names into your certificate instead" }}
 {{- end }}
 {{- $tool := include "decklog.deployedBy" . }}
+{{- if and (include "decklog.hasOldImage" .) (or (eq $tool "argocd") (.Values.restore).from (.Values.restore).code) }}
+{{- fail "the image of 0.3 ignores the values below restore, and has no hook for Argo CD: clear image.tag, or raise it" }}
+{{- end }}
 {{- if ne $tool "helm" }}
+{{- if .Values.takeOver }}
+{{- fail "a render cannot look for etcd's volumes, and a wrong name would start empty: move with helm install, and then render without takeOver" }}
+{{- end }}
 {{- if and .Values.auth.enabled (not .Values.auth.existingSecret) }}
 {{- fail "each render would generate another password: set auth.existingSecret" }}
 {{- end }}

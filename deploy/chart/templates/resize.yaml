@@ -16,7 +16,7 @@ kubectl knows no hooks. There, this is an ordinary Job that only resizes, and th
 {{- /* A Job that is left may have stored another size. */}}
 {{- $wasInterrupted := ne $size (dig "metadata" "annotations" "decklog/size" $size (lookup "batch/v1" "Job" .Release.Namespace (print $name "-resize"))) }}
 {{- $canCheck := not (include "decklog.hasOldImage" .) }}
-{{- $isNeeded := or $isResize $wasInterrupted (and $canCheck (or (not $record.pods) (ne (toJson $record) (toJson $installed)))) -}}
+{{- $isNeeded := or $isResize $wasInterrupted (and $canCheck (or (not $record.pods) (ne (omit $record "revision" | toJson) (omit $installed "revision" | toJson)))) -}}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -68,6 +68,7 @@ spec:
             {{- include "decklog.clientTls" . | indent 12 }}
             {{- end }}
             {{- if $isHook }}
+            {{- $_ := set $record "confirmed" (include "decklog.confirmed" . | fromYamlArray | default list) }}
             - name: DECKLOG_CHART_WANTED
               value: {{ set $record "refusals" (include "decklog.refusals" . | fromJson) | toJson | quote }}
             - name: DECKLOG_CHART_INSTALLED

@@ -4,7 +4,7 @@ kind: StatefulSet
 metadata:
   name: {{ quote $name }}
   {{- include "decklog.metadata" . | nindent 2 }}
-  annotations: {decklog/record: {{ include "decklog.recordName" . | quote }}}
+  annotations: {decklog/pods: {{ (include "decklog.record" . | fromJson).pods | quote }}}
 spec:
   replicas: {{ .Values.pods | default .Values.size }}
   serviceName: {{ $name }}-headless
@@ -13,8 +13,10 @@ spec:
   # DNS may give some members a pod's old address for this long. Until then, the next pod must not stop.
   minReadySeconds: 30
   {{- if .Values.manualRestarts }}
-  # Kubernetes adds `rollingUpdate` by itself, and refuses it beside this type.
-  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  updateStrategy: {type: OnDelete}
+  {{- else }}
+  # These are the defaults. OnDelete needs them removed, and Helm removes only what it has set.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   {{- end }}
   selector:
     matchLabels: {{- include "decklog.labels" . | nindent 6 }}

@@ -14,12 +14,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{CHECK_INTERVAL, Error, Resize, passing_reason};
 use crate::config::{Url, UrlError};
-use crate::net::client::EtcdClient;
+use crate::net::client::{self, EtcdClient};
 use crate::net::tls::{self, TlsArguments};
 use crate::net::{HttpConnection, Target, Tls};
 use crate::state::auth::UserDirectory;
 use crate::tools::terminal;
 use crate::wire::etcdserverpb::AuthStatusRequest;
+use crate::wire::size::GetSizeRequest;
 
 /// Each check waits for one of this many parts of `--timeout`. In the chart, that outlasts an old address in DNS.
 const PATIENCE_SHARE: u32 = 6;
@@ -47,6 +48,20 @@ struct ReleaseRecord {
     /// The settings that must stay, each with its reason and remedy.
     #[serde(default)]
     refusals: BTreeMap<String, String>,
+    /// The refusals that the user has lifted for the upgrade to this revision. That does not hold for a rollback to it.
+    #[serde(default)]
+    confirmed: Vec<String>,
+    #[serde(default)]
+    revision: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PodState {
+    Ready,
+    /// The member says so, its port is closed, or its pod has no address.
+    Down,
+    /// A network policy or a mesh may keep the hook from a member that serves.
+    Silent,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -54,9 +69,9 @@ pub(super) enum HookRefusal {
     #[error("{setting} would change from {from} to {to}. {steps}")]
     Setting { setting: String, from: String, to: String, steps: String },
     #[error(
-        "restarting the pods would cost the quorum, because these members are not ready: {0}. Repair them first. If \
-         they need the new settings, upgrade with manualRestarts=true, and delete their pods. Helm's --no-hooks forces \
-         the restarts"
+        "restarting the pods would cost the quorum, because these members are not ready, or this Job cannot reach them: \
+         {0}. Repair that first. Or upgrade with manualRestarts=true, and delete the pods yourself, first those that are \
+         not ready"
     )]
     Quorum(String),
     #[error(
@@ -108,6 +123,9 @@ impl<'a> ChartHook<'a> {
         let is_resize = self.size != self.probes.len();
         let limit = if is_resize { self.resize.timeout } else { self.patience };
         let connected = self.connect(limit).await;
+        if let (Ok((client, _)), false) = (&connected, is_resize) {
+            self.undo_interrupted_resize(client).await?;
+        }
         if !self.wanted.pods.is_empty() && self.wanted.pods != self.installed.pods {
             self.check_restarts(connected.is_ok()).await?;
         }
@@ -115,23 +133,36 @@ impl<'a> ChartHook<'a> {
         let client = match connected {
             Ok((_, true)) if needs_login => return Err(HookRefusal::Open.into()),
             Ok((client, _)) => client,
+            // The pods could not start without that Secret.
+            Err(error @ Error::Client(client::Error::PasswordFile { .. })) => return Err(error),
             Err(error) if needs_login && self.installed.setting("login") == Some("optional") => {
                 return Err(HookRefusal::UnknownLogin(error.to_string()).into());
             }
             Err(error) if is_resize => return Err(HookRefusal::Unreachable(error.to_string()).into()),
             Err(error) => return Ok(unchanged_size(&error)),
         };
-        // The same size is sent, too, because an interrupted change may have stored another.
+        // The same size is sent, too, because a restored cluster has none.
         match self.resize.resize(&client, limit).await {
             Err(error) if !is_resize => Ok(unchanged_size(&error)),
             result => result,
         }
     }
 
+    /// A change that has failed may have stored its size, and the cluster would still take it.
+    async fn undo_interrupted_resize(&self, client: &EtcdClient) -> Result<(), Error> {
+        let stored = client.call(GetSizeRequest {}).await;
+        if stored.is_ok_and(|stored| ![0, self.size].contains(&(stored.size as usize))) {
+            self.resize.resize(client, self.resize.timeout).await?;
+        }
+        Ok(())
+    }
+
     fn check_settings(&self) -> Result<(), HookRefusal> {
+        let is_rollback = self.wanted.revision < self.installed.revision;
         for (setting, steps) in &self.wanted.refusals {
             if let Some((from, to)) = self.installed.setting(setting).zip(self.wanted.setting(setting))
                 && from != to
+                && (is_rollback || !self.wanted.confirmed.contains(setting))
             {
                 let (from, to) = (from.to_owned(), to.to_owned());
                 return Err(HookRefusal::Setting {
@@ -151,15 +182,18 @@ impl<'a> ChartHook<'a> {
         let (tls, deadline) = (TlsArguments::default().load()?, Instant::now() + self.patience);
         let (others, tolerated) = (self.size - 1, (self.size - 1) / 2);
         loop {
-            let ready = join_all(self.probes.iter().map(|url| is_ready(url, &tls))).await;
-            has_served |= ready.contains(&true);
-            let down = self.probes.iter().zip(ready).take(others).filter(|(_, is_ready)| !is_ready);
+            let states = join_all(self.probes.iter().map(|url| probe(url, &tls))).await;
+            has_served |= states.contains(&PodState::Ready);
+            let silent = states.iter().filter(|state| **state == PodState::Silent).count();
+            let may_serve = has_served || silent > states.len() / 2;
+            let down =
+                self.probes.iter().zip(states).take(others).filter(|(_, state)| *state != PodState::Ready);
             let down: Vec<_> = down.map(|(url, _)| url.as_str()).collect();
             if down.is_empty() || down.len() < tolerated {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return if has_served { Err(HookRefusal::Quorum(down.join(", "))) } else { Ok(()) };
+                return if may_serve { Err(HookRefusal::Quorum(down.join(", "))) } else { Ok(()) };
             }
             sleep(CHECK_INTERVAL).await;
         }
@@ -210,10 +244,21 @@ fn unchanged_size(error: &Error) -> String {
     format!("The size stays, so the change needs no answer from the cluster: {error}.\n")
 }
 
-async fn is_ready(url: &str, tls: &Tls) -> bool {
-    let Some(target) = Target::of(url) else { return false };
-    let probe = async { HttpConnection::open(&target, tls).await?.get("/readyz", MAX_PROBE_BYTES).await };
-    matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(answer)) if answer.status().is_success())
+async fn probe(url: &str, tls: &Tls) -> PodState {
+    let Some(target) = Target::of(url) else { return PodState::Silent };
+    let ask = async {
+        let mut connection = match HttpConnection::open(&target, tls).await {
+            Ok(connection) => connection,
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => return PodState::Silent,
+            Err(_no_server) => return PodState::Down,
+        };
+        match connection.get("/readyz", MAX_PROBE_BYTES).await {
+            Ok(answer) if answer.status().is_success() => PodState::Ready,
+            Ok(_) => PodState::Down,
+            Err(_cut_off) => PodState::Silent,
+        }
+    };
+    timeout(PROBE_TIMEOUT, ask).await.unwrap_or(PodState::Silent)
 }
 
 fn record(text: &str) -> Result<ReleaseRecord, serde_json::Error> {

@@ -13,7 +13,7 @@ sync() { # sync VALUES: prints the commands
     [[ $result != Fail* ]]
     render --no-hooks | kubectl apply --filename -'
 }
-apply() { manual 'Argo CD and Kustomize' 1 "size=$1" "pods=$2" KUBECONFIG=/etc/kubernetes/admin.conf; }
+apply() { manual 'Argo CD and Kustomize' 1 "size=$1" "pods=$2" "kubernetes=$version" KUBECONFIG=/etc/kubernetes/admin.conf; }
 is_alone() { [[ $(members | wc -l) == 1 ]]; }
 
 secrets='helm template store $chart --namespace $namespace --show-only templates/secrets.yaml | kubectl apply --filename -'

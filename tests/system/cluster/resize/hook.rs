@@ -42,7 +42,6 @@ async fn restarts_must_leave_a_quorum_if_there_is_one() {
         (3, "new", &[down, up, up][..], 1, "would cost the quorum"),
         (3, "new", &[up, down, up, up, up], 1, "would cost the quorum"),
         (5, "new", &[up, down, up, down, up], 1, "would cost the quorum"),
-        (5, "new", &[up, down, up, up, down], 0, "size"),
         (3, "new", &[up, up, down], 0, "size"),
         (3, "old", &[up, down, up], 0, "size"),
         (3, "", &[up, down, up], 0, "size"),
@@ -65,4 +64,29 @@ async fn a_login_that_would_not_take_effect_is_refused() {
     expect(&words, 1, "would stay open").await;
     let _stopped = server.kill();
     expect(&format!("{words} --timeout=1s --command-timeout=200ms"), 1, "cannot tell").await;
+}
+
+#[tokio::test]
+async fn a_confirmation_does_not_hold_for_a_rollback() {
+    let installed = json!({"settings": {"name": "a"}, "pods": "", "revision": 5});
+    for (revision, code, text) in [(6, 0, "Nothing is installed"), (4, 1, "would change")] {
+        let mut wanted = json!({"settings": {"name": "b"}, "pods": "", "refusals": {"name": ""}});
+        (wanted["confirmed"], wanted["revision"]) = (json!(["name"]), json!(revision));
+        expect(&hook(3, [&installed, &wanted], &[]), code, text).await;
+    }
+}
+
+#[tokio::test]
+async fn the_size_returns_and_silence_is_not_down() {
+    let server = Server::launch(named(decklog_program(), "m0")).await;
+    let absent = named(decklog_program(), "m1");
+    let (up, down) = (server.launch.client_url(), absent.client_url());
+    let (up, down) = (up.as_str(), down.as_str());
+    let records = [&pods("old"), &pods("new")];
+    expect(&format!("resize 1 --endpoints={up}"), 0, "size is 1").await;
+    expect(&hook(5, records, &[up, down, up, up, down]), 0, "size is 5").await;
+    server.signal("STOP");
+    let words = hook(3, records, &[down, up, up]);
+    expect(&format!("{words} --timeout=1s --command-timeout=200ms"), 1, "cannot reach them").await;
+    server.signal("CONT");
 }
