@@ -154,6 +154,22 @@ impl OpenedLog {
         Ok(Self { data_dir, wal, content })
     }
 
+    /// Refuses a log that lacks the vote in the member's vote file, or one in the term that others have `witnessed`.
+    ///
+    /// # Errors
+    /// `DamagedLog`.
+    pub fn check_votes(&self, witnessed: u64) -> Result<(), Error> {
+        let voted_in = self.data_dir.vote_file().read().unwrap_or(0).max(witnessed);
+        let HardState { term, vote, .. } = self.content.hard_state;
+        if voted_in > 0 && (term < voted_in || (term == voted_in && vote == 0)) {
+            return Err(Error::DamagedLog(storage::Error::Damaged {
+                place: self.data_dir.log().display().to_string(),
+                detail: format!("it is outdated, because it lacks this member's vote in term {voted_in}"),
+            }));
+        }
+        Ok(())
+    }
+
     /// Opens the store that belongs to the log. In a new cluster, it also writes the initial state.
     ///
     /// # Errors
@@ -260,6 +276,7 @@ pub async fn open(
     tls: &Tls,
 ) -> Result<(OpenedLog, OpenedStore), Error> {
     let mut log = OpenedLog::open(config, first)?;
+    log.check_votes(0)?;
     let opened = match log.open_replaceable_store().await {
         Err(lost) if lost.is_lost_store() => {
             set_store_aside(&log, &lost.to_string(), lost.store_is_empty())?;

@@ -215,7 +215,8 @@ fn consensus(
     let found = membership_of(data_dir.found());
     let seconds = metrics.request_seconds.clone();
     let record_votes = || VoteRecorder::start(data_dir.vote_file(), config.raft.heartbeat);
-    let recorder = startup.status.is_auto().then(record_votes).transpose()?;
+    let has_vote_file = data_dir.vote_file().read().is_some();
+    let recorder = has_vote_file.then(record_votes).transpose()?;
     let (consensus_loop, parts) = Loop::new(node, loop_options(config), seconds, |consensus| {
         let outbound = Box::new(peers.outbound(consensus, found));
         match recorder {

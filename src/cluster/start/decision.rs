@@ -168,7 +168,7 @@ impl Decider {
             }
             (Directory::Member(_), Some(_)) => {
                 self.notes.own.yielded_to = None;
-                NextStep::Serve
+                self.refuse_outdated_log().unwrap_or(NextStep::Serve)
             }
             _ if self.flags.forces && !lacks_log => NextStep::Refuse(survivor::ONLY_FOR_LOST_LOG.to_owned()),
             (Directory::Restoring, None) if is_own_restore => NextStep::DiscardRestore,
@@ -266,8 +266,9 @@ impl Decider {
             _ => None,
         });
         self.found_damage = round.damage.cloned();
-        // Without `auto`, the operator vouches for the data.
-        self.notes.own.damage.take_if(|_| self.flags.fixed.is_some());
+        // Without `auto`, the operator vouches for the data, but only a force overrules a log that is known to be outdated.
+        let is_waived = |it: &Damage| it.part != DamagedPart::Log || it.may_have_passed || self.flags.forces;
+        self.notes.own.damage.take_if(|damage| self.flags.fixed.is_some() && is_waived(damage));
         let is_copy = !self.notes.urls.is_empty() && self.notes.urls != self.flags.urls;
         if self.member().is_none() && self.flags.fixed.is_none() {
             if self.notes.id == 0 || is_copy {

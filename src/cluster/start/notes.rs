@@ -57,6 +57,10 @@ pub(crate) struct MemberRecord {
 pub(crate) struct Damage {
     pub part: DamagedPart,
     pub cause: String,
+    /// A running member has met it in a read. The disk may have recovered since.
+    pub may_have_passed: bool,
+    /// The entry that a snapshot must have to replace the store.
+    pub needed_entry: u64,
 }
 
 /// The worst comes last.
@@ -103,6 +107,12 @@ pub(crate) struct Offer {
 pub(crate) enum UnfinishedStep {
     Force,
     SetAside { covered_by: Option<u64> },
+}
+
+impl Damage {
+    pub fn new(part: DamagedPart, cause: String) -> Self {
+        Self { part, cause, may_have_passed: false, needed_entry: 0 }
+    }
 }
 
 impl StartNotes {

@@ -92,6 +92,11 @@ impl OpenedLog {
         // From now on, the data of the other members may differ. So no later start may ask them for a snapshot.
         let remembered = self.data_dir.remembered().into_iter().filter(|member| member.id == own);
         self.data_dir.known().set_members(remembered.collect())?;
+        // A vote that the log has lost was for the election of a cluster that ends here.
+        let votes = self.data_dir.vote_file();
+        if votes.read().is_some() {
+            votes.write(0)?;
+        }
         let applied = opened.store.applied();
         if self.content.hard_state == HardState::default() && applied.index > LogIndex(0) {
             self.begin_log_after_store(opened)?;

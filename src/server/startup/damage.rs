@@ -12,11 +12,10 @@ use crate::cluster::start::{Damage, DamagedPart};
 use crate::config::Config;
 use crate::pipeline::consensus;
 use crate::server::Error;
-use crate::server::open::{OpenedLog, OpenedStore};
+use crate::server::open::OpenedLog;
 use crate::server::repair_store::{fetch_store, set_store_aside};
 use crate::storage;
 use crate::storage::datadir::{self, DataDir, Places};
-use crate::storage::wal::HardState;
 
 /// A damaged member that waits opens its data again, because a disk may recover or be mounted late. The pause is this
 /// many times as long as the last attempt, which spares a failing disk.
@@ -36,10 +35,20 @@ impl Startup {
         (self.lock, self.examined) = (None, None);
         self.status.end_wait();
         let (began, written_at) = (Instant::now(), directory::log_written_at(&self.config));
-        match self.open_checked().await {
+        let mut needed_entry = 0;
+        let opening = async {
+            let mut log = self.open_log()?;
+            let needed = consensus::needed_snapshot(&log.content);
+            needed_entry = needed.map_or(0, |it| if it.confirmed { u64::MAX } else { it.at_least.0 });
+            let opened = log.open_replaceable_store().await?;
+            consensus::check_fit(&log.content, opened.store.applied()).map_err(Error::of_log)?;
+            Ok::<_, Error>((log, opened))
+        };
+        let opened = opening.await;
+        match opened {
             Ok(opened) => Ok(Some(Opening::Opened(Box::new(opened), written_at))),
             Err(error) if self.damage.is_some() => Err(error),
-            Err(error) => self.keep_damage(error, began.elapsed()).map(|()| None),
+            Err(error) => self.keep_damage(error, needed_entry, began.elapsed()).map(|()| None),
         }
     }
 
@@ -57,7 +66,7 @@ impl Startup {
             fetch_store(&mut log, &self.tls).await
         };
         let repaired = repair.await;
-        repaired.or_else(|error| self.keep_damage(error, Duration::ZERO))
+        repaired.or_else(|error| self.keep_damage(error, 0, Duration::ZERO))
     }
 
     /// Creates the file for votes, which also shows later starts that there were notes. A full disk may prevent both.
@@ -70,31 +79,17 @@ impl Startup {
         }
     }
 
-    async fn open_checked(&self) -> Result<(OpenedLog, OpenedStore), Error> {
-        let mut log = self.open_log()?;
-        let opened = log.open_replaceable_store().await?;
-        consensus::check_fit(&log.content, opened.store.applied()).map_err(Error::of_log)?;
-        Ok((log, opened))
-    }
-
-    /// Refuses a log that lacks a vote of which there is another record.
     pub(super) fn open_log(&self) -> Result<OpenedLog, Error> {
         let log = OpenedLog::open(&self.config, None)?;
-        let voted_in = log.data_dir.vote_file().read().unwrap_or(0).max(self.decider.witnessed_vote());
-        let HardState { term, vote, .. } = log.content.hard_state;
-        if voted_in > 0 && (term < voted_in || (term == voted_in && vote == 0)) {
-            return Err(Error::DamagedLog(storage::Error::Damaged {
-                place: log.data_dir.log().display().to_string(),
-                detail: format!("it is outdated, because it lacks this member's vote in term {voted_in}"),
-            }));
-        }
+        log.check_votes(self.decider.witnessed_vote())?;
         Ok(log)
     }
 
     /// # Errors
     /// The error itself, unless it is damage.
-    fn keep_damage(&mut self, error: Error, took: Duration) -> Result<(), Error> {
+    fn keep_damage(&mut self, error: Error, needed_entry: u64, took: Duration) -> Result<(), Error> {
         let Some(damage) = damage_of(&self.config, &error) else { return Err(error) };
+        let damage = Damage { needed_entry, ..damage };
         let retry_at = Instant::now() + MIN_RETRY_PAUSE.max(RETRY_FACTOR * took);
         self.damage = Some(FoundDamage { damage, retry_at, store_is_empty: error.store_is_empty() });
         Ok(())
@@ -105,6 +100,7 @@ impl Startup {
 pub(in crate::server) fn note_damage(config: &Config, error: &Error) -> bool {
     let may_heal = config.member.auto.is_some() && !config.member.force_new_cluster;
     let Some(damage) = damage_of(config, error).filter(|_| may_heal) else { return false };
+    let damage = Damage { may_have_passed: !matches!(error, Error::Consensus(_)), ..damage };
     let note = || {
         let view = closed_view(config)?;
         let mut notes = read_notes_of(config, &view)?.unwrap_or_default();
@@ -150,10 +146,8 @@ fn damage_of(config: &Config, error: &Error) -> Option<Damage> {
             fault.to_string()
         }
         _ => {
-            return error
-                .is_lost_store()
-                .then(|| Damage { part: DamagedPart::Store, cause: error.to_string() });
+            return error.is_lost_store().then(|| Damage::new(DamagedPart::Store, error.to_string()));
         }
     };
-    Some(Damage { part: DamagedPart::Log, cause })
+    Some(Damage::new(DamagedPart::Log, cause))
 }

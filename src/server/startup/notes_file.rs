@@ -38,7 +38,7 @@ pub(super) fn read_notes_of(config: &Config, member: &ClusterView) -> Result<Opt
         NotesFile::Damaged(error) => format!("member/auto.json is damaged: {error}"),
     };
     let mut notes = StartNotes::default();
-    (notes.own.member, notes.own.damage) = (member.own, Some(Damage { part: DamagedPart::Notes, cause }));
+    (notes.own.member, notes.own.damage) = (member.own, Some(Damage::new(DamagedPart::Notes, cause)));
     Ok(Some(notes))
 }
 

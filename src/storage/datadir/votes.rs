@@ -1,5 +1,5 @@
 //! A second record of a member's last vote, outside its log. A log that has lost its end, or was replaced by an older
-//! copy, may look intact. This file shows that it lacks a vote. Only members with `auto` have it.
+//! copy, may look intact. This file shows that it lacks a vote. A start with `auto` creates it.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -3,7 +3,7 @@
 //!
 //! | damaged | the member needs | and then |
 //! | --- | --- | --- |
-//! | the store | one running member | fetches a snapshot. Its log has its votes, so it keeps its id |
+//! | the store | a running member that does not lag too far | fetches a snapshot. Its log has its votes, so it keeps its id |
 //! | the log | a leader that was confirmed without it | has its id removed, and joins like any removed member |
 //! | the notes | the same | serves, because its history is the one that counts |
 
@@ -34,16 +34,36 @@ impl Decider {
         self.memory.witnessed_vote
     }
 
+    /// Without `auto`, nothing replaces a log that is known to be outdated. Opening the data finds other damage.
+    pub(super) fn refuse_outdated_log(&self) -> Option<NextStep> {
+        let damage = self.notes.own.damage.as_ref()?;
+        Some(NextStep::Refuse(format!(
+            "{}: empty its data directory and start it with --rejoin",
+            damage.cause
+        )))
+    }
+
     pub(super) fn as_damaged(
         &mut self,
-        Damage { part, cause }: Damage,
+        Damage { part, cause, may_have_passed, needed_entry }: Damage,
         own: &OwnMember,
         side: &OwnSide<'_>,
         round: &StartRound<'_>,
     ) -> NextStep {
         let is_alone = own.view.members.len() <= 1 && side.mates.is_empty();
-        let has_source = side.mates.iter().any(|(report, _)| report.view().is_some());
+        // Earlier releases do not tell where their log ends.
+        let has_entry = |view: &ClusterView| view.own == 0 || view.last_entry.1 >= needed_entry;
+        let has_source =
+            side.led.is_some() || side.mates.iter().filter_map(|(report, _)| report.view()).any(has_entry);
         match (part, side.led) {
+            // A fault of shared storage may have stopped all members. The wait keeps a lasting one from causing a loop.
+            (_, None) if may_have_passed && round.uptime < self.flags.patience => NextStep::Wait(format!(
+                "{cause}. Unless the others have a leader soon, this member reads its data again"
+            )),
+            (_, None) if may_have_passed => {
+                self.notes.own.damage = None;
+                NextStep::Repeat
+            }
             (DamagedPart::Notes, Some(_)) => {
                 self.remarks.push(format!("{cause}, but the others have confirmed this member"));
                 self.notes.own.damage = None;

@@ -54,7 +54,7 @@ impl World {
     fn damage_log(&mut self, host: usize) {
         self.count("damaged logs", host);
         self.data(host).has_damaged_log = true;
-        let damage = Damage { part: DamagedPart::Log, cause: "the log is damaged".to_owned() };
+        let damage = Damage::new(DamagedPart::Log, "the log is damaged".to_owned());
         self.hosts[host].volume.notes.get_or_insert_default().own.damage = Some(damage);
         self.stop(host);
     }

@@ -34,6 +34,15 @@ impl Hosts {
         self.processes[host].take().expect("it runs").ended().await.expect("it stops");
     }
 
+    async fn fill_a_block_file(&self) {
+        let mut kv = KvClient::new(channel(&self.launches[2].client_url()));
+        let put =
+            pb::PutRequest { key: "first".into(), value: vec![7; 16 << 10].into(), ..Default::default() };
+        for _ in 0..100 {
+            retry_until_answered(async || kv.put(put.clone()).await).await;
+        }
+    }
+
     async fn ids(&self) -> Vec<u64> {
         self.members(0).await.1.iter().map(|member| member.id).collect()
     }
@@ -138,6 +147,7 @@ async fn an_outdated_log_does_not_vote_again() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     hosts.forget_a_vote(&["wal", "store"]).await;
     hosts.kill(&[0]);
+    assert!(hosts.refusal(2, &["--initial-cluster-state=existing"]).await.contains(LACKS_VOTE));
     hosts.start(&[1, 2]);
     hosts.until_waiting(2, LACKS_VOTE).await;
     hosts.start(&[0]);
@@ -191,17 +201,33 @@ async fn unreadable_files_heal() {
 #[tokio::test]
 async fn a_running_member_repairs_its_store() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
-    let mut kv = KvClient::new(channel(&hosts.launches[2].client_url()));
-    let put = pb::PutRequest { key: "first".into(), value: vec![7; 16 << 10].into(), ..Default::default() };
-    for _ in 0..100 {
-        retry_until_answered(async || kv.put(put.clone()).await).await;
-    }
+    hosts.fill_a_block_file().await;
     hosts.stop_in_order(2).await;
     flip(&hosts.file(2, "store/blocks-0/1"), 8 << 10);
     hosts.start(&[2]);
     hosts.until_logged(2, "starting again, to repair it").await;
     hosts.until_logged(2, "restored the lost store").await;
     hosts.until_ready(&[2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
+async fn a_passing_fault_of_all_needs_no_repair() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.fill_a_block_file().await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+    let files = [0, 1, 2].map(|host| hosts.file(host, "store/blocks-0/1"));
+    for host in 0..3 {
+        hosts.stop_in_order(host).await;
+    }
+    for (host, file) in files.iter().enumerate() {
+        flip(file, 8 << 10);
+        hosts.start(&[host]);
+        hosts.until_logged(host, "starting again, to repair it").await;
+        hosts.kill(&[host]);
+        flip(file, 8 << 10);
+    }
+    hosts.start_until_ready(&[0, 1, 2]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
 }
 
