@@ -58,7 +58,9 @@ pub enum Error {
         "client certificates are required, but this system has no CAs to verify them: set --trusted-ca-file"
     )]
     NoAuthorities,
-    #[error("cannot make a certificate in {directory}: {reason}")]
+    #[error(
+        "cannot make a certificate in {directory}: {reason}; check the disk, and the rights of that folder"
+    )]
     SelfSigned { directory: String, reason: String },
     #[error("cannot use these TLS settings: {0}")]
     Protocol(rustls::Error),

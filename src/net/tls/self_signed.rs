@@ -8,10 +8,11 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair as GeneratedKey, KeyUsagePurpose};
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::CertificateDer;
 
 use super::certificate::Certificate;
-use super::{Error, files};
+use super::{Error, certified, files};
 use crate::base::whole_file;
 use crate::config::{KeyPair, NamedFile, Setting};
 
@@ -34,13 +35,15 @@ pub(super) fn make(directory: &Path, hosts: &[String], validity: Duration) -> Re
         let first = certificates.first().and_then(|first| Certificate::read(first).ok());
         first.is_some_and(|first| !is_old(&first, SystemTime::now()))
     };
-    let is_there = files::certificates(&pair.certificate).is_ok_and(is_good) && files::key(&pair.key).is_ok();
+    let check = || certified(&pair, &aws_lc_rs::default_provider(), &mut Vec::new());
+    let is_there = files::certificates(&pair.certificate).is_ok_and(is_good) && check().is_ok();
     if !is_there {
         let failed =
             |reason: String| Error::SelfSigned { directory: directory.display().to_string(), reason };
         let (certificate, key) = generate(hosts, validity).map_err(|error| failed(error.to_string()))?;
         let written = write(directory, &pair, &certificate, &key);
         written.map_err(|error| failed(error.to_string()))?;
+        check().map_err(|error| failed(error.to_string()))?;
         tracing::warn!(directory = %directory.display(), "created a self-signed certificate, which others cannot verify");
     }
     Ok(pair)
