@@ -44,7 +44,7 @@ impl ReadableBytes {
 }
 
 /// The sorted names in a folder, as far as it can be listed. Callers notice a missing file by its missing contents.
-pub(super) fn names_in(folder: &Path) -> Vec<String> {
+pub(crate) fn names_in(folder: &Path) -> Vec<String> {
     let entries = folder.read_dir().into_iter().flatten().flatten();
     let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort_unstable();

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::record::{self, DecodedRecord, HEADER_BYTES, RecordPosition};
-use super::{HardState, Owner, Segment, Spare, WalContent, WalEntry, segment_name};
+use super::{HardState, Owner, PAGE_BYTES, Segment, Spare, WalContent, WalEntry, segment_name};
 use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::storage::Error;
 use crate::storage::disk::Disk;
@@ -199,7 +199,7 @@ impl RecoveredLog {
     }
 
     fn note_tail(&mut self, bytes: &Bytes, flushed: usize, end: RecordPosition) {
-        let stale_bytes = bytes[end.offset..].iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        let stale_bytes = used_bytes(&bytes[end.offset..]);
         let has_header = |offset| record::flushed_mark(bytes, RecordPosition { offset, ..end }).is_some();
         if (end.offset..end.offset + stale_bytes).step_by(8).any(has_header) {
             self.content.torn_bytes = stale_bytes as u64;
@@ -264,9 +264,17 @@ pub(super) fn number(name: &str, suffix: &str) -> Option<u64> {
     (format!("{number:016x}{suffix}") == name && number <= i64::MAX as u64).then_some(number)
 }
 
+/// The length without the zeros at the end. Most of a new segment is zeros, so they are skipped by whole pages.
+pub(super) fn used_bytes(mut bytes: &[u8]) -> usize {
+    while let Some(before) = bytes.strip_suffix(&[0_u8; PAGE_BYTES]) {
+        bytes = before;
+    }
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
+}
+
 /// Whether a later record says that the bad position had been flushed.
 pub(super) fn was_flushed(bytes: &Bytes, bad: RecordPosition) -> bool {
-    let offsets = (bad.offset + 8..bytes.len()).step_by(8);
+    let offsets = (bad.offset + 8..used_bytes(bytes)).step_by(8);
     offsets
         .filter_map(|offset| record::flushed_mark(bytes, RecordPosition { offset, ..bad }))
         .any(|flushed| flushed > bad.offset)

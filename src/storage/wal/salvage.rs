@@ -7,7 +7,7 @@ use std::path::Path;
 use super::super::Error;
 use super::super::salvage::{ReadableBytes, names_in};
 use super::record::{self, DecodedRecord, HEAD_BYTES, RecordPosition};
-use super::recovery::{number, was_flushed};
+use super::recovery::{number, used_bytes, was_flushed};
 use super::{HardState, Owner, WalEntry, segment_name};
 
 /// See the module.
@@ -87,7 +87,7 @@ impl SalvagedLog {
                     let has_header = |&offset: &usize| {
                         record::flushed_mark(bytes, RecordPosition { offset, ..place }).is_some()
                     };
-                    let next = (place.offset + 8..bytes.len()).step_by(8).find(has_header);
+                    let next = (place.offset + 8..used_bytes(bytes)).step_by(8).find(has_header);
                     if (next.is_none() || !was_flushed(bytes, place))
                         && invalid != DecodedRecord::CutShort
                         && file.unreadable_until <= place.offset

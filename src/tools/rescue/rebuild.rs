@@ -24,7 +24,9 @@ use crate::state::members::Membership;
 use crate::state::mvcc::{Keyspace, meta_rows};
 use crate::state::snapshot::SnapshotSource;
 use crate::storage::datadir::{self, MemberIdentity, Places};
-use crate::storage::salvage::{RowProof, SalvagedBlocks, SalvagedChange, SalvagedLog, SalvagedRows};
+use crate::storage::salvage::{
+    RowProof, SalvagedBlocks, SalvagedChange, SalvagedLog, SalvagedRows, names_in,
+};
 use crate::storage::wal::{Owner, WalEntry};
 use crate::storage::{
     DiskStore, DiskStoreOptions, EtcdVersions, Store, StoreBatch, StoredChange, Table, TableWrite,
@@ -58,16 +60,33 @@ impl RebuiltState {
         report.damage.extend(log.damage.iter().chain(&rows.damage).cloned());
         let mut state = Self::new(&scratch.join("store"), rows.applied, rows.tables())?;
         report.damage.extend(state.copy_changes(&rows, &log)?);
+        let mut caveat = (rows.proof == RowProof::Unsummed)
+            .then_some("an earlier release wrote this store, so no checksum proves that it has all rows");
+        let mut of_log: Option<Self> = None;
         if let Some(founders) = founders_of_complete_log(identity, &log, rows.applied)
             && (!state.losses.is_empty() || rows.proof != RowProof::Summed)
         {
-            state = Self::new(&scratch.join("store-of-log"), BEGINNING, founders.rows())?;
-        } else if rows.proof == RowProof::Unsummed {
+            let empty = Self::new(&scratch.join("store-of-log"), BEGINNING, founders.rows())?;
+            of_log.insert(empty).apply_log(&log, places)?;
+        }
+        // An older copy of the log looks complete, too. Newer revisions in the store reveal it.
+        match of_log.filter(|of_log| of_log.revision >= state.revision) {
+            Some(of_log) => {
+                state = of_log;
+                caveat = (rows.proof == RowProof::Unproven).then_some(
+                    "all data comes from the log, and the store cannot confirm that it is no older copy",
+                );
+            }
+            None => state.apply_log(&log, places)?,
+        }
+        report.warnings.extend(caveat);
+        if !state.losses.is_empty()
+            && names_in(&places.home).iter().any(|name| name.starts_with("store.lost-"))
+        {
             report
                 .warnings
-                .push("an earlier release wrote this store, so no checksum proves that it has all rows");
+                .push("a folder store.lost-N may have more; in a copy of the directory, name it store");
         }
-        state.apply_log(&log, places)?;
         if log.has_torn_end {
             report
                 .warnings

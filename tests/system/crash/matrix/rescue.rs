@@ -61,7 +61,6 @@ pub async fn checked_rescue(site: &Site, flags: &[&str]) -> (Value, Contents) {
     restore.args(["snapshot", "restore", &file]).args(restored.member_flags(0));
     let output = CapturedProcess::run(&mut restore, "", LIMIT).expect("the restore ends");
     assert_eq!(output.code, Some(0), "{}", output.stderr_text());
-    files::shorten_segment(&restored.data(0), 512 << 10);
     restored.start(0);
     let found = restored.read(0).await.expect("the restored member serves");
     assert_eq!(report["authentication"], found.contains_key(&Item::Authentication));
@@ -202,6 +201,20 @@ async fn a_complete_log_replaces_the_store() {
     let site = with_two_versions(Site::empty(1)).await;
     damage(&site, BLOCKS, "<new>");
     assert_eq!(checked_rescue(&site, &[]).await.0["whole"], true);
+}
+
+#[tokio::test]
+async fn an_older_log_does_not_replace_the_store() {
+    let mut older = Site::empty(1);
+    older.start_all().await;
+    older.write(0, vec![put("twice", "<oldest>", 1)]).await;
+    older.stop_all().await;
+    let site = with_two_versions(older.copy()).await;
+    files::put_back(&older.data(0), &site.data(0), &[SEGMENTS]);
+    remove(&site, "member/store/db-1/db");
+    let (report, found) = checked_rescue(&site, &ACCEPT_ALL).await;
+    assert_eq!(report["whole"], false);
+    site.expected.check(&found);
 }
 
 #[tokio::test]
