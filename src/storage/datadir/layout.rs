@@ -197,7 +197,9 @@ pub(super) fn holds_etcd_data(member: &Path) -> Result<bool, Error> {
     {
         return Err(io_error(&database, source));
     }
-    Ok(!(start.is_empty() || start == NOTE_START)
+    // Damage leaves the note its length or its beginning. No database of etcd is that short.
+    let has_its_length = fs::metadata(&database).is_ok_and(|found| found.len() == NOTE.len() as u64 + 1);
+    Ok(!(NOTE_START.starts_with(&start) || has_its_length)
         || holds(&folder, |name| name.ends_with(".snap") || name.ends_with(".snap.db"))
         || holds(&member.join(LOG), |name| name.ends_with(".wal") && name.contains('-')))
 }
