@@ -1,4 +1,4 @@
-//! What `decklog restore` prints while it works. As JSON, each line is an object with a `kind`.
+//! The lines that `decklog restore` prints while it works. As JSON, each is an object with a `kind`.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
