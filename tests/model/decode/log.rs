@@ -201,7 +201,7 @@ fn any_log_starts_a_member_or_is_refused() {
     let mut random = SmallRng::seed_from_u64(3);
     let metrics = Metrics::new(false);
     let (mut started, mut refused) = (0, 0);
-    for _ in 0..3000 {
+    for _ in 0..4000 {
         let content = content(&mut random);
         let applied = LogPosition { index: LogIndex(number(&mut random)), term: Term(number(&mut random)) };
         let last = content.entries.last().map_or(applied.index.0, |entry| entry.index);
