@@ -18,6 +18,7 @@ use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::http_client;
 use crate::support::scrape::Scrape;
 use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::transfers::try_transfer;
 use crate::support::until::{LIMIT, until, wait_for};
 
 const PERIODIC: &str = "--experimental-corrupt-check-time=100ms";
@@ -178,16 +179,15 @@ async fn only_a_majority_names_a_member() {
     let planted = Planted::new().await;
     let launches = planted.three(&[]);
     let mut servers = start_all(&[launches[1].clone(), with_flag(&launches[2], PERIODIC)]).await;
-    let request = pb::MoveLeaderRequest { target_id: id(&servers[1]).await };
-    let mut leader = MaintenanceClient::new(servers[0].channel.clone());
+    let target = id(&servers[1]).await;
     until("the wrong member leads", async || {
-        drop(leader.move_leader(request).await);
+        drop(try_transfer(servers[0].channel.clone(), target).await);
         servers[1].metric("etcd_server_is_leader") > 0.0
     })
     .await;
     assert_eq!(first_alarms(&servers[0]).await, [0]);
     servers.push(Server::launch(launches[0].clone()).await);
-    until("the leader names itself", async || alarms(&servers[0]).await == [0, request.target_id]).await;
+    until("the leader names itself", async || alarms(&servers[0]).await == [0, target]).await;
 }
 
 #[tokio::test]

@@ -23,6 +23,12 @@ pub async fn move_leader(consensus: &Handle, members: &Members, target: MemberId
     if members.get(target).is_none_or(|member| member.is_learner) {
         return Err(ClientError::BadLeaderTransferee.into());
     }
+    while consensus.status().leader != target && consensus.progress().awaits_fitness_of(target) {
+        tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
+        if !consensus.status().is_leader {
+            return Err(ClientError::NotLeader.into());
+        }
+    }
     if consensus.progress().is_unfit(target) {
         return Err(Status::failed_precondition(
             "decklog: a fault of its disk makes that member unfit to lead; its /readyz names the fault",

@@ -11,13 +11,16 @@ use parking_lot::Mutex;
 use super::Status;
 use super::connections::Connections;
 use super::disk_fault::{DiskFault, MIN_HANG_TIME};
-use super::node::ProposalOrigin;
+use super::node::{Fitness, ProposalOrigin};
 use super::read_index::GrantedReads;
 use super::stall_detector::StallDetector;
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::base::reply_queue::Outbox;
 use crate::state::members::Members;
 use crate::storage::WatchedThread;
+
+/// A new leader gets the first reports of fitness with the responses to its first heartbeats.
+const FIRST_REPORT_TIME: Duration = Duration::from_secs(1);
 
 /// Numbers that the loop, apply and the store publish for each other and for the status. Each has one writer, except
 /// for the counters of callers.
@@ -68,8 +71,8 @@ pub struct Progress {
     loop_hangs: AtomicBool,
     /// The forwarded proposals that full queues have dropped. Behind a lock, which is taken then and once per tick.
     pub(super) dropped_proposals: Mutex<Vec<ProposalOrigin>>,
-    /// The members that were unfit to lead at the last tick. Behind a lock, like `lags`.
-    pub(super) unfit_members: Mutex<Vec<MemberId>>,
+    /// The fitness of the members that had reported it at the last tick. Behind a lock, like `lags`.
+    pub(super) reported_fitness: Mutex<BTreeMap<MemberId, Fitness>>,
     /// When this member learned of the present leader.
     leader_since: Mutex<Option<Instant>>,
     /// Readers that wait for an entry to be applied. Behind a lock, because consensus adds them and apply takes them.
@@ -281,7 +284,13 @@ impl Progress {
 
     /// Whether another member would hand the leadership back at once. Only a leader knows that.
     pub(crate) fn is_unfit(&self, member: MemberId) -> bool {
-        self.unfit_members.lock().contains(&member)
+        self.reported_fitness.lock().get(&member).is_some_and(|fitness| *fitness >= Fitness::Unfit)
+    }
+
+    /// Whether this leader is so new that another member may not have had time to report its fitness.
+    pub(crate) fn awaits_fitness_of(&self, member: MemberId) -> bool {
+        let is_new = self.leader_since.lock().is_some_and(|since| since.elapsed() < FIRST_REPORT_TIME);
+        is_new && !self.reported_fitness.lock().contains_key(&member)
     }
 
     pub(super) fn set_reads_need_no_round(&self, none: bool) {

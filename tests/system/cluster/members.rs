@@ -8,9 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{
-    HashKvRequest, MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest,
-};
+use decklog::wire::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, StatusRequest};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tonic::Status;
@@ -20,6 +18,7 @@ use crate::cluster::network::Network;
 use crate::cluster::recorder::is_expected;
 use crate::support::server::{Launch, Process, Server, decklog_program};
 use crate::support::small_disk::SmallDisk;
+use crate::support::transfers::try_transfer;
 use crate::support::until::{until, wait_for};
 
 /// A request without an answer is repeated after this time. It may have gone to a lost leader.
@@ -391,11 +390,10 @@ impl Cluster {
 
     /// Makes a member the leader. Repeats the transfer, because it may fail on a busy machine.
     pub async fn transfer_leadership_to(&self, member: usize) {
-        let request = MoveLeaderRequest { target_id: self.id(member) };
         until("the member takes over the leadership", async || {
             let leader = self.leader_known_to(member).await;
             if leader != member {
-                drop(MaintenanceClient::new(channel(&self.urls[leader])).move_leader(request).await);
+                drop(try_transfer(channel(&self.urls[leader]), self.id(member)).await);
             }
             self.status(member).await.leader == self.id(member)
         })

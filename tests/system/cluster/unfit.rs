@@ -3,8 +3,7 @@
 use std::fs;
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use decklog::wire::etcdserverpb::{DeleteRangeRequest, MoveLeaderRequest, PutRequest};
+use decklog::wire::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
@@ -14,6 +13,7 @@ use crate::support::http_client::{self, Answer};
 use crate::support::libraries::library_or_skip;
 use crate::support::scrape::Scrape;
 use crate::support::small_disk::SmallDisk;
+use crate::support::transfers::try_transfer;
 use crate::support::until::until;
 
 const STORE_FULL: &str = "the disk of the store has no space";
@@ -74,10 +74,7 @@ async fn put(cluster: &Cluster, member: usize, key: &str, bytes: usize) -> Resul
 }
 
 async fn move_leader(cluster: &Cluster, to: usize) -> Result<(), Status> {
-    let mut request = tonic::Request::new(MoveLeaderRequest { target_id: cluster.id(to) });
-    request.set_timeout(std::time::Duration::from_secs(2));
-    let leader = &cluster.urls()[cluster.leader().await];
-    MaintenanceClient::new(channel(leader)).move_leader(request).await.map(drop)
+    try_transfer(channel(&cluster.urls()[cluster.leader().await]), cluster.id(to)).await
 }
 
 /// Member 0 names its fault everywhere, and the others accept writes.
@@ -99,8 +96,13 @@ async fn a_leader_with_a_full_store_hands_over() {
     let (cluster, acknowledged) = (&tight.cluster, tight.fill(STORE_FULL).await);
     assert_replaced(cluster, STORE_FULL, ["store", "full"]).await;
     let is_refused = |status: Status| status.message().contains("unfit to lead");
-    until("the full member may not lead", async || move_leader(cluster, 0).await.is_err_and(is_refused))
-        .await;
+    // Known bug: a new leader had no report yet, and took the member for fit.
+    until("even a new leader refuses the full member", async || {
+        let other = if cluster.leader().await == 1 { 2 } else { 1 };
+        cluster.transfer_leadership_to(other).await;
+        try_transfer(channel(&cluster.urls()[other]), cluster.id(0)).await.is_err_and(is_refused)
+    })
+    .await;
     tight.disks[0].make_room();
     cluster.wait_for_log(0, "fit to lead again").await;
     cluster.transfer_leadership_to(0).await;

@@ -50,10 +50,10 @@ async fn the_alarm_waits_for_an_upgraded_majority() {
     let launches = planted.three(&[PERIODIC]);
     let earlier = Launch { program, ..launches[1].clone() };
     let mut servers = start_all(&[launches[0].clone(), earlier]).await;
-    let request = pb::MoveLeaderRequest { target_id: id(&servers[0]).await };
+    let target = id(&servers[0]).await;
     servers.push(Server::launch(launches[2].clone()).await);
     until("the difference is seen", async || {
-        drop(MaintenanceClient::new(servers[1].channel.clone()).move_leader(request).await);
+        drop(try_transfer(servers[1].channel.clone(), target).await);
         checks(&servers, "periodic", "different") > 1.0
     })
     .await;

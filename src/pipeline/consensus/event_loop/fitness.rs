@@ -149,7 +149,7 @@ impl Loop {
     }
 
     fn publish_fault(&self, fault: Option<DiskFault>) {
-        *self.progress.unfit_members.lock() = self.node.unfit_members();
+        *self.progress.reported_fitness.lock() = self.node.reported_fitness().collect();
         let before = std::mem::replace(&mut *self.progress.disk_fault.lock(), fault);
         if fault != before {
             DiskFault::log_change(fault);

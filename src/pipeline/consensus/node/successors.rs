@@ -76,9 +76,12 @@ impl Node {
         ranks.into_iter().map(|(.., id)| id).collect()
     }
 
+    pub(crate) fn reported_fitness(&self) -> impl Iterator<Item = (MemberId, Fitness)> {
+        self.fitness.iter().map(|(id, (fitness, _))| (*id, *fitness))
+    }
+
     pub(crate) fn unfit_members(&self) -> Vec<MemberId> {
-        let unfit = self.fitness.iter().filter(|(_, (fitness, _))| *fitness >= Fitness::Unfit);
-        unfit.map(|(id, _)| *id).collect()
+        self.reported_fitness().filter(|(_, fitness)| *fitness >= Fitness::Unfit).map(|(id, _)| id).collect()
     }
 
     /// Whether each majority includes a follower with a full store. Further writes would use up its reserve, and then
