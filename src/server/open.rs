@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::Error;
 use super::bootstrap::to_initial_member;
-use super::repair_store::{fetch_store, set_store_aside};
+use super::repair_store::open_or_replace_store;
 use crate::api::front::dispatch::{HttpScope, ListenerServices};
 use crate::api::front::listener::{Security, ServiceListener};
 use crate::base::ids::{LogIndex, LogPosition, MemberId};
@@ -277,14 +277,7 @@ pub async fn open(
 ) -> Result<(OpenedLog, OpenedStore), Error> {
     let mut log = OpenedLog::open(config, first)?;
     log.check_votes(0)?;
-    let opened = match log.open_replaceable_store().await {
-        Err(lost) if lost.is_lost_store() => {
-            set_store_aside(&log, &lost.to_string(), lost.store_is_empty())?;
-            fetch_store(&mut log, tls).await?;
-            log.open_store_when_unlocked().await?
-        }
-        opened => opened?,
-    };
+    let opened = open_or_replace_store(&mut log, tls).await?;
     Ok((log, opened))
 }
 

@@ -3,11 +3,11 @@
 //! is safe. The snapshot counts only once the log refers to it, and the next start finishes or repeats the work.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Error;
-use super::open::{OpenedLog, snapshot_importer};
-use crate::base::ids::MemberId;
+use super::open::{OpenedLog, OpenedStore, snapshot_importer};
+use crate::base::ids::{ClusterId, MemberId};
 use crate::cluster::peers::{self, FetchError, KnownCluster, SnapshotFetch};
 use crate::config::InitialMember;
 use crate::net::Tls;
@@ -20,6 +20,47 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// The id and the peer URLs of another member.
 type Other = (MemberId, Vec<String>);
+
+/// Opens the store of a member without `auto`, or replaces it. A fault may hit all members at once, and pass. So a store
+/// is set aside only while another member runs, and is tried again until then.
+///
+/// # Errors
+/// See `Error`.
+pub async fn open_or_replace_store(log: &mut OpenedLog, tls: &Tls) -> Result<OpenedStore, Error> {
+    let mut logged = String::new();
+    loop {
+        let began = Instant::now();
+        let lost = match log.open_replaceable_store().await {
+            Err(lost) if lost.is_lost_store() => lost,
+            opened => return opened,
+        };
+        // An attempt may read all values, so the disk rests at least as long.
+        let (cause, pause) = (lost.to_string(), began.elapsed().max(MAX_PAUSE));
+        let (others, cluster) = (log.others()?, log.data_dir.cluster());
+        if lost.store_is_empty() || any_runs(&others, cluster, tls).await {
+            set_store_aside(log, &cause, lost.store_is_empty())?;
+            fetch_store(log, tls).await?;
+            return log.open_store_when_unlocked().await;
+        }
+        if cause != logged {
+            tracing::error!(
+                cause,
+                "keeping the damaged store until another member runs; if none can, see decklog rescue --help"
+            );
+            logged = cause;
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+async fn any_runs(others: &[InitialMember], cluster: ClusterId, tls: &Tls) -> bool {
+    for other in others {
+        if peers::ask_members(&to_other(other).1, tls).await.is_ok_and(|known| known.id == cluster) {
+            return true;
+        }
+    }
+    false
+}
 
 /// Moves the rest of the store aside, unless it is empty.
 ///

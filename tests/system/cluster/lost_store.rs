@@ -11,6 +11,7 @@ use rand::{Rng, SeedableRng};
 use crate::cluster::members::{Acknowledged, Cluster, Options};
 use crate::cluster::number_from_env;
 use crate::support::libraries::library_or_skip;
+use crate::support::server::Server;
 use crate::support::until::LIMIT;
 
 const VALUE_BYTES: usize = 1 << 20;
@@ -232,5 +233,25 @@ async fn an_unreadable_store_is_replaced() {
         vec![("LD_PRELOAD".into(), library.into()), ("DECKLOG_FAULT_KIND".into(), "unreadable".into())];
     cluster.launch(2).await;
     cluster.wait_for_log(2, "it cannot be read").await;
+    cluster.check(&acknowledged).await;
+}
+
+/// If all members set their stores aside after a common fault, none could send a snapshot.
+#[tokio::test]
+async fn a_store_is_kept_while_no_member_runs() {
+    let (mut cluster, mut acknowledged) = (Cluster::start(3).await, Acknowledged::new());
+    put(&cluster, 0, "large".to_owned(), vec![VALUE_BYTE; VALUE_BYTES], &mut acknowledged).await;
+    for member in 0..3 {
+        cluster.stop(member).await;
+    }
+    let (file, away) = (cluster.data_dir(0).join("member/store/blocks-0/1"), cluster.folder(0).join("away"));
+    fs::rename(&file, &away).expect("the file exists");
+    let mut alone = Server::begin(cluster.launch_of_stopped(0).clone());
+    assert!(alone.wait_for_log("keeping the damaged store").await, "{:?}", alone.end());
+    fs::rename(&away, &file).expect("the store is still in its place");
+    assert!(alone.wait_for_log(STORE_RESTORED).await, "{:?}", alone.end());
+    drop(alone);
+    cluster.launch_members(&[0, 1, 2]).await;
+    assert!(!cluster.data_dir(0).join("member/store.lost-1").exists());
     cluster.check(&acknowledged).await;
 }
