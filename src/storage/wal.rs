@@ -384,7 +384,11 @@ impl Wal {
         self.begin_segment(place.segment + 1, size)?;
         if has_room {
             // This tells a lost next segment from one that a crash has prevented. No promise waits for its sync.
-            self.overwrite(&name, behind.offset, &record::closed(behind, place.offset))?;
+            match self.disk.write(&name, behind.offset as u64, &record::closed(behind, place.offset)) {
+                // The log works without this mark, so the spares do not give up their space for it.
+                Err(Error::Full { .. }) => {}
+                written => written?,
+            }
         }
         Ok(())
     }

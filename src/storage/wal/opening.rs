@@ -30,6 +30,10 @@ impl Wal {
         // An earlier process may have ended before the name of the last segment was durable.
         disk.sync_directory()?;
         let found = recovery::recover(&*disk, owner)?;
+        if found.content.begins_after.is_some() && found.content.entries.is_empty() {
+            // The caller may switch to a received store because of this mark, so the mark must survive a power cut.
+            disk.sync(&segment_name(found.last_marked))?;
+        }
         let mut wal = Self {
             disk,
             owner,
