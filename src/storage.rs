@@ -9,7 +9,7 @@ mod blocks;
 mod btrfs;
 pub mod checksum;
 pub mod datadir;
-mod device;
+pub(crate) mod device;
 pub mod disk;
 mod engine;
 mod etcd_versions;

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{Advice, OFlags};
 use rustix::io::Errno;
@@ -12,6 +13,8 @@ use rustix::io::Errno;
 use super::Error;
 use super::disk::io_error;
 
+/// A device may fail for a moment. So a running member stops only for damage that is still there after this time.
+pub(crate) const SECOND_READ_DELAY: Duration = Duration::from_secs(3);
 /// Offset, length and memory of a direct read are multiples of this.
 const ALIGNMENT: usize = 4 << 10;
 /// Data counts as damaged when this many reads of it have failed.

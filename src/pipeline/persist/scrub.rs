@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::Persist;
 use crate::base::ids::FullRevision;
+use crate::storage::device::SECOND_READ_DELAY;
 use crate::storage::wal::scrub_segment;
 use crate::storage::{Error, Store};
 
@@ -22,6 +23,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(5 * 60);
 /// See the module.
 pub(crate) struct Scrub {
     next_value: FullRevision,
+    /// Whether the previous step could not read its values.
+    values_failed: bool,
     /// When the rows are verified. The log follows them.
     rows_due: Instant,
     /// The directory of the log.
@@ -44,6 +47,7 @@ impl Scrub {
     pub fn new() -> Self {
         Self {
             next_value: FullRevision::default(),
+            values_failed: false,
             // Batches wait for that step, so members that start together take it at different times.
             rows_due: Instant::now() + ROUND.mul_f64(rand::random()),
             log: None,
@@ -58,7 +62,15 @@ impl Scrub {
     /// # Errors
     /// `Damaged`; I/O errors.
     pub fn step(&mut self, store: &dyn Store, on_progress: &dyn Fn()) -> Result<(), Error> {
-        self.next_value = store.scrub(self.next_value, STEP_BYTES)?.unwrap_or_default();
+        let is_second_read = std::mem::take(&mut self.values_failed);
+        match store.scrub(self.next_value, STEP_BYTES) {
+            Err(damage @ Error::Damaged { .. }) if !is_second_read => {
+                tracing::warn!(%damage, "cannot verify values of the store; reading them again");
+                (self.values_failed, self.due) = (true, Instant::now() + SECOND_READ_DELAY);
+                return Ok(());
+            }
+            next => self.next_value = next?.unwrap_or_default(),
+        }
         if self.rows_due <= Instant::now() {
             let pause = match store.scrub_rows(on_progress) {
                 Ok(true) => ROUND,

@@ -1,17 +1,15 @@
 //! Verifies blocks and large pairs as the device has them. Only the writing thread may do that, because no block must
 //! move meanwhile. Owns nothing.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use super::super::device::SECOND_READ_DELAY;
 use super::super::{Error, checksum, locate_damage};
 use super::Blocks;
 use super::block::Block;
 use super::files::Extent;
 use super::rows::BlockLocation;
 use crate::base::ids::{FullRevision, Revision};
-
-/// A device may fail for a moment. So a reader's damage counts only if it is still there after this time.
-const SECOND_READ_DELAY: Duration = Duration::from_secs(3);
 
 impl Blocks {
     /// Any thread may call this.
