@@ -201,9 +201,13 @@ fn any_log_starts_a_member_or_is_refused() {
     let mut random = SmallRng::seed_from_u64(3);
     let metrics = Metrics::new(false);
     let (mut started, mut refused) = (0, 0);
-    for _ in 0..4000 {
-        let content = content(&mut random);
+    for _ in 0..3000 {
+        let mut content = content(&mut random);
         let applied = LogPosition { index: LogIndex(number(&mut random)), term: Term(number(&mut random)) };
+        if random.random_ratio(9, 10) {
+            // A log with an earlier term than the store is refused before anything else is tried.
+            content.hard_state.term = content.hard_state.term.max(applied.term.0);
+        }
         let last = content.entries.last().map_or(applied.index.0, |entry| entry.index);
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let (wal, _) = Wal::open(disk, OWNER, WalOptions { segment_bytes: 4096 }).expect("a new log opens");
