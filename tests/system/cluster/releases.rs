@@ -1,9 +1,7 @@
 //! Members of the first release together with members of this one.
 
-use std::fs::{self, File, Permissions};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use decklog::wire::etcdserverpb::DowngradeRequest;
 use decklog::wire::etcdserverpb::downgrade_request::DowngradeAction;
@@ -14,6 +12,7 @@ use crate::cluster::leases::{Renewals, grant};
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership;
 use crate::support::peers::skip_on_this_machine;
+use crate::support::programs::write_program;
 
 /// The program of the first release, if this machine has it.
 pub fn first_release(directory: &Path) -> Option<PathBuf> {
@@ -31,10 +30,9 @@ pub fn released_program(commit: &str, directory: &Path) -> Option<PathBuf> {
         return None;
     }
     let program = directory.join("decklog");
-    let unpacked = File::create(&program).expect("the file is created");
-    let status = Command::new("xz").arg("-dc").arg(archive).stdout(Stdio::from(unpacked)).status();
-    assert!(status.expect("xz is installed").success(), "the released program could not be unpacked");
-    fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("the program is executable");
+    let unpacked = Command::new("xz").arg("-dc").arg(archive).output().expect("xz is installed");
+    assert!(unpacked.status.success(), "the released program could not be unpacked");
+    write_program(&program, unpacked.stdout);
     Some(program)
 }
 

@@ -1,9 +1,7 @@
 //! Invalid, incomplete and excessive input. The server continues to serve others, and its memory stays small.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt;
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::{PutRequest, RangeRequest};
@@ -13,6 +11,7 @@ use tonic::transport::Channel;
 
 use crate::http2::{PREFACE, frame, session};
 use crate::support::http_client;
+use crate::support::programs::write_program;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
@@ -217,8 +216,7 @@ async fn server_survives_a_lack_of_file_descriptors() {
     launch.more_flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"));
     let script = launch.folder.path().join("limited");
     let text = format!("#!/bin/sh\nulimit -n {limit} && exec {} \"$@\"\n", decklog_program().display());
-    fs::write(&script, text).expect("a file can be written");
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o700)).expect("the file belongs to this user");
+    write_program(&script, text);
     launch.program = script;
     let server = Server::launch(launch).await;
     let mut kv = KvClient::new(server.channel.clone());

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use super::put;
 use crate::support::captured::CapturedProcess;
+use crate::support::programs::copy_program;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 
@@ -50,7 +51,7 @@ async fn read_only_files_are_reported_at_the_start() {
     let data = launch.data_dir();
     // A copy that every user may run.
     let program = launch.folder.path().join("decklog");
-    fs::copy(decklog_program(), &program).expect("the program is copied");
+    copy_program(decklog_program(), &program);
     if is_root() {
         tree(launch.folder.path()).iter().for_each(|path| chown(path, Some(NOBODY), None).expect("root may"));
     }

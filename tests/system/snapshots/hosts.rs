@@ -9,6 +9,7 @@ use std::process::Command;
 use crate::etcdctl::own;
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::peers::skip_on_this_machine;
+use crate::support::programs::copy_program;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::{LIMIT, until};
 
@@ -105,7 +106,7 @@ async fn root_restores_for_the_owner_of_the_directory() {
         }
     }
     fs::set_permissions(folder, Permissions::from_mode(0o755)).expect("the owner may");
-    fs::copy(decklog_program(), folder.join("decklog")).expect("the program is copied");
+    copy_program(decklog_program(), &folder.join("decklog"));
     let mut start = Command::new(folder.join("decklog"));
     start.uid(SERVICE).gid(SERVICE).args(launch.args()).arg("--wal-dir=logs/one").current_dir(folder);
     CapturedProcess::spawn(&mut start).wait_for_stderr("ready to serve", LIMIT).expect("the service starts");

@@ -1,7 +1,6 @@
 //! A cluster is founded only when all founders are empty, and never twice.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use super::{FAST, Hosts};
@@ -9,6 +8,7 @@ use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::http_client;
 use crate::support::peers::skip_on_this_machine;
 use crate::support::ports::free_port;
+use crate::support::programs::write_program;
 use crate::support::server::decklog_program;
 
 #[tokio::test]
@@ -95,9 +95,7 @@ async fn a_lone_founder_asks_every_address_of_its_service() {
         "exec unshare --mount sh -c '{mounts} && exec \"$0\" \"$@\"' {} \"$@\"",
         decklog_program().display()
     );
-    fs::write(&program, format!("#!/bin/sh\nexport RESOLV_HOST_CONF={settings}\n{script}\n"))
-        .expect("the file is written");
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("it is executable");
+    write_program(&program, format!("#!/bin/sh\nexport RESOLV_HOST_CONF={settings}\n{script}\n"));
     for (host, launch) in hosts.launches.iter_mut().enumerate() {
         launch.program = program.clone().into();
         launch.more_flags.extend([

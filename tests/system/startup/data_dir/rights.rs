@@ -11,6 +11,7 @@ use super::layout::{flatten, put_once};
 use crate::startup::{LIMIT, assert_refused, names_in};
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::skip;
+use crate::support::programs::copy_program;
 use crate::support::server::{Launch, decklog_program};
 use crate::support::small_disk::SmallDisk;
 
@@ -57,7 +58,7 @@ fn folder_above_needs_no_right_to_list() {
     let (folder, closed) = (launch.folder.path(), launch.folder.path().join("closed"));
     let is_root = folder.metadata().expect("the folder exists").uid() == 0;
     // A copy that every user may run.
-    fs::copy(decklog_program(), folder.join("decklog")).expect("the program is copied");
+    copy_program(decklog_program(), &folder.join("decklog"));
     set_mode(folder, 0o755);
     for name in ["data", "log"] {
         fs::create_dir_all(closed.join(name)).expect("the folder is created");
