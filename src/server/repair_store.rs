@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::Error;
 use super::open::{OpenedLog, OpenedStore, snapshot_importer};
-use crate::base::ids::{ClusterId, MemberId};
+use crate::base::ids::MemberId;
 use crate::cluster::peers::{self, FetchError, KnownCluster, SnapshotFetch};
 use crate::config::InitialMember;
 use crate::net::Tls;
@@ -21,8 +21,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// The id and the peer URLs of another member.
 type Other = (MemberId, Vec<String>);
 
-/// Opens the store of a member without `auto`, or replaces it. A fault may hit all members at once, and pass. So a store
-/// is set aside only while another member runs, and is tried again until then.
+/// Opens the store of a member without `auto`, or replaces it. A store that must stay is tried again.
 ///
 /// # Errors
 /// See `Error`.
@@ -36,30 +35,53 @@ pub async fn open_or_replace_store(log: &mut OpenedLog, tls: &Tls) -> Result<Ope
         };
         // An attempt may read all values, so the disk rests at least as long.
         let (cause, pause) = (lost.to_string(), began.elapsed().max(MAX_PAUSE));
-        let (others, cluster) = (log.others()?, log.data_dir.cluster());
-        if lost.store_is_empty() || any_runs(&others, cluster, tls).await {
+        let Some(reason) = reason_to_keep_store(log, lost.store_is_empty(), tls).await? else {
             set_store_aside(log, &cause, lost.store_is_empty())?;
             fetch_store(log, tls).await?;
             return log.open_store_when_unlocked().await;
-        }
-        if cause != logged {
-            tracing::error!(
-                cause,
-                "keeping the damaged store until another member runs; if none can, see decklog rescue --help"
-            );
-            logged = cause;
+        };
+        if reason != logged {
+            tracing::error!(cause, reason, "keeping the damaged store");
+            logged = reason;
         }
         tokio::time::sleep(pause).await;
     }
 }
 
-async fn any_runs(others: &[InitialMember], cluster: ClusterId, tls: &Tls) -> bool {
-    for other in others {
-        if peers::ask_members(&to_other(other).1, tls).await.is_ok_and(|known| known.id == cluster) {
-            return true;
+/// A fault may hit most members at once, and pass. So a damaged store stays in its place until the log, or the snapshot
+/// that another member offers, can replace it.
+///
+/// # Errors
+/// `Removed`, `DataDir`, `Log`.
+pub async fn reason_to_keep_store(
+    log: &mut OpenedLog,
+    is_empty: bool,
+    tls: &Tls,
+) -> Result<Option<String>, Error> {
+    let Some(wanted) = wanted_snapshot(log).filter(|_| !is_empty) else { return Ok(None) };
+    let others: Vec<Other> = log.others()?.iter().map(to_other).collect();
+    let mut failed = Vec::new();
+    for (id, urls) in current_members(&wanted, &others, tls).await? {
+        for url in urls {
+            match wanted.try_source(id, &url, tls).await {
+                Ok(()) => return Ok(None),
+                Err(FetchError::Removed) => return Err(Error::Removed(wanted.member)),
+                Err(error) => failed.push(error.to_string()),
+            }
         }
     }
-    false
+    Ok(Some(format!(
+        "no other member can provide a snapshot yet: {}. Start the others. If no member has intact data, restore a \
+         backup, or run decklog rescue",
+        failed.join("; ")
+    )))
+}
+
+/// `None` if the log has all entries.
+fn wanted_snapshot(log: &OpenedLog) -> Option<SnapshotFetch> {
+    let NeededSnapshot { at_least, confirmed } = consensus::needed_snapshot(&log.content)?;
+    let (cluster, member) = (log.data_dir.cluster(), log.data_dir.member());
+    Some(SnapshotFetch { cluster, member, incarnation: log.data_dir.incarnation(), at_least, confirmed })
 }
 
 /// Moves the rest of the store aside, unless it is empty.
@@ -78,22 +100,19 @@ pub fn set_store_aside(log: &OpenedLog, lost: &str, is_empty: bool) -> Result<()
 /// # Errors
 /// `Removed`; errors of the disk; a log that contradicts the snapshot.
 pub async fn fetch_store(log: &mut OpenedLog, tls: &Tls) -> Result<(), Error> {
-    let Some(NeededSnapshot { at_least, confirmed }) = consensus::needed_snapshot(&log.content) else {
+    let Some(wanted) = wanted_snapshot(log) else {
         return Ok(());
     };
     // On a full disk, this frees the kept segments.
     log.wal.repair().map_err(Error::of_log)?;
     let importer = snapshot_importer(&log.data_dir)?;
-    let (cluster, member) = (log.data_dir.cluster(), log.data_dir.member());
-    let wanted =
-        SnapshotFetch { cluster, member, incarnation: log.data_dir.incarnation(), at_least, confirmed };
     let others: Vec<Other> = log.others()?.iter().map(to_other).collect();
     let (mut logged, mut pause) = (String::new(), FIRST_PAUSE);
     loop {
         match ask_all(&wanted, &others, &importer, tls).await? {
             Ok(received) => return install_snapshot(log, received),
             Err(why) if why != logged => {
-                tracing::warn!(%why, "no other member can provide a snapshot yet; retrying");
+                tracing::warn!(%why, "no other member can provide a snapshot yet; retrying. If none ever can, run decklog rescue");
                 logged = why;
             }
             Err(_already_logged) => {}

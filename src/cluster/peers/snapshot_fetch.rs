@@ -76,6 +76,11 @@ impl SnapshotFetch {
         Ok(received)
     }
 
+    /// Succeeds if the member begins to send this snapshot, and then hangs up.
+    pub(crate) async fn try_source(&self, from: MemberId, url: &str, tls: &Tls) -> Result<(), FetchError> {
+        self.ask(from, url, tls).await.map(drop)
+    }
+
     async fn ask(
         &self,
         from: MemberId,

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::pipeline::consensus;
 use crate::server::Error;
 use crate::server::open::OpenedLog;
-use crate::server::repair_store::{fetch_store, set_store_aside};
+use crate::server::repair_store::{fetch_store, reason_to_keep_store, set_store_aside};
 use crate::storage;
 use crate::storage::datadir::{self, DataDir, Places};
 
@@ -55,10 +55,17 @@ impl Startup {
     /// See `NextStep::RepairStore`.
     pub(super) async fn repair_store(&mut self, cause: &str, room: Option<u64>) -> Result<(), Error> {
         (self.lock, self.examined) = (None, None);
-        self.status.wait_because(&format!("{cause}. This member is fetching a snapshot from another one"));
-        let is_empty = self.damage.take().is_some_and(|found| found.store_is_empty);
+        let is_empty = self.damage.as_ref().is_some_and(|found| found.store_is_empty);
         let repair = async {
             let mut log = self.open_log()?;
+            if let Some(reason) = reason_to_keep_store(&mut log, is_empty, &self.tls).await? {
+                self.decider.postpone_repair();
+                self.wait(&format!("{cause}. This member keeps its data, because {reason}")).await;
+                return Ok(());
+            }
+            self.status
+                .wait_because(&format!("{cause}. This member is fetching a snapshot from another one"));
+            self.damage = None;
             set_store_aside(&log, cause, is_empty)?;
             room.map_or(Ok(()), |bytes| log.data_dir.delete_lost_stores(bytes))?;
             self.decider.notes.own.damage = None;

@@ -60,7 +60,7 @@ impl RebuiltState {
         report.damage.extend(log.damage.iter().chain(&rows.damage).cloned());
         let mut state = Self::new(&scratch.join("store"), rows.applied, rows.tables())?;
         report.damage.extend(state.copy_changes(&rows, &log)?);
-        let mut caveat = (rows.proof == RowProof::Unsummed)
+        let mut caveat = (rows.proof == RowProof::Unsummed && rows.applied.index.0 > 0)
             .then_some("an earlier release wrote this store, so no checksum proves that it has all rows");
         let mut of_log: Option<Self> = None;
         if let Some(founders) = founders_of_complete_log(identity, &log, rows.applied)

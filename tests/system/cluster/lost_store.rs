@@ -11,8 +11,7 @@ use rand::{Rng, SeedableRng};
 use crate::cluster::members::{Acknowledged, Cluster, Options};
 use crate::cluster::number_from_env;
 use crate::support::libraries::library_or_skip;
-use crate::support::server::Server;
-use crate::support::until::LIMIT;
+use crate::support::until::{LIMIT, until};
 
 const VALUE_BYTES: usize = 1 << 20;
 const VALUE_BYTE: u8 = b'v';
@@ -236,21 +235,29 @@ async fn an_unreadable_store_is_replaced() {
     cluster.check(&acknowledged).await;
 }
 
-/// If all members set their stores aside after a common fault, none could send a snapshot.
+/// If the majority set its stores aside after a common fault, no member could send a snapshot.
 #[tokio::test]
-async fn a_store_is_kept_while_no_member_runs() {
-    let (mut cluster, mut acknowledged) = (Cluster::start(3).await, Acknowledged::new());
-    put(&cluster, 0, "large".to_owned(), vec![VALUE_BYTE; VALUE_BYTES], &mut acknowledged).await;
-    for member in 0..3 {
-        cluster.stop(member).await;
-    }
+async fn a_store_is_kept_until_another_can_replace_it() {
+    let mut cluster = Cluster::start_with(3, Options::with_flags(&[NO_CATCH_UP])).await;
+    let mut acknowledged = Acknowledged::new();
+    cluster.stop(2).await;
+    let first_segment = cluster.data_dir(0).join("member/wal/0000000000000001.wal");
+    until("the log is cut", async || {
+        put(&cluster, 0, "large".to_owned(), vec![VALUE_BYTE; VALUE_BYTES], &mut acknowledged).await;
+        !first_segment.exists()
+    })
+    .await;
+    cluster.stop(0).await;
+    cluster.kill(1);
     let (file, away) = (cluster.data_dir(0).join("member/store/blocks-0/1"), cluster.folder(0).join("away"));
     fs::rename(&file, &away).expect("the file exists");
-    let mut alone = Server::begin(cluster.launch_of_stopped(0).clone());
-    assert!(alone.wait_for_log("keeping the damaged store").await, "{:?}", alone.end());
+    let damaged = cluster.spawn(0);
+    cluster.wait_for_log(0, "keeping the damaged store").await;
+    let lagging = cluster.spawn(2);
+    cluster.wait_for_log(0, "its snapshot ends at entry").await;
     fs::rename(&away, &file).expect("the store is still in its place");
-    assert!(alone.wait_for_log(STORE_RESTORED).await, "{:?}", alone.end());
-    drop(alone);
+    cluster.wait_for_log(0, STORE_RESTORED).await;
+    drop((damaged, lagging));
     cluster.launch_members(&[0, 1, 2]).await;
     assert!(!cluster.data_dir(0).join("member/store.lost-1").exists());
     cluster.check(&acknowledged).await;

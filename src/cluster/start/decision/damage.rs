@@ -34,6 +34,11 @@ impl Decider {
         self.memory.witnessed_vote
     }
 
+    /// The last `NextStep::RepairStore` has found no source, so it does not count as a repair.
+    pub fn postpone_repair(&mut self) {
+        self.notes.repairs.pop();
+    }
+
     /// Without `auto`, nothing replaces a log that is known to be outdated. Opening the data finds other damage.
     pub(super) fn refuse_outdated_log(&self) -> Option<NextStep> {
         let damage = self.notes.own.damage.as_ref()?;
