@@ -7,6 +7,7 @@ use super::{AwsVariables, BackupLocation, Error, auto};
 
 const NEWEST: &str = "restore-from-backup";
 const ACCEPT: &str = "accept-restore";
+const EXPECT: &str = "expect-data";
 const FROM: &str = "restore-from";
 const POINT: &str = "restore-point";
 const TO: &str = "backup-to";
@@ -15,6 +16,8 @@ const TO: &str = "backup-to";
 pub(crate) struct RestoreConfig {
     /// Whether the newest point in `--backup-to` is restored, unless it is in doubt.
     pub takes_newest: bool,
+    /// Whether founders refuse to begin without data.
+    pub expects_data: bool,
     /// The code of `--accept-restore`.
     pub code: Option<String>,
     pub source: Option<RestoreSource>,
@@ -32,7 +35,7 @@ pub(crate) struct RestoreSource {
 /// The caller adds the variables.
 pub(super) fn build(values: &Values) -> Result<RestoreConfig, Error> {
     let given = |flag| Some(values.text(flag).trim().to_ascii_lowercase()).filter(|text| !text.is_empty());
-    for (flag, needed) in [(NEWEST, TO), (ACCEPT, TO), (FROM, FROM), (POINT, FROM)] {
+    for (flag, needed) in [(NEWEST, TO), (ACCEPT, TO), (EXPECT, EXPECT), (FROM, FROM), (POINT, FROM)] {
         let name = |other| values.setting(flag).sibling(other);
         if values.is_changed(flag) && !auto::is_chosen(values) {
             return Err(values.wrong(flag, format!("it needs {}=auto", name("initial-cluster-state"))));
@@ -53,7 +56,7 @@ pub(super) fn build(values: &Values) -> Result<RestoreConfig, Error> {
         );
     }
     let source = values.is_changed(FROM).then(|| source(values, point)).transpose()?;
-    Ok(RestoreConfig { takes_newest: values.bool(NEWEST), code, source })
+    Ok(RestoreConfig { takes_newest: values.bool(NEWEST), expects_data: values.bool(EXPECT), code, source })
 }
 
 fn source(values: &Values, point: Option<String>) -> Result<RestoreSource, Error> {

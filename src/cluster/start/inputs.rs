@@ -17,6 +17,8 @@ pub(crate) struct StartFlags {
     /// `None` with `--initial-cluster-state=auto`.
     pub fixed: Option<FirstStart>,
     pub takes_over: bool,
+    /// `--expect-data`.
+    pub expects_data: bool,
     /// `--force-new-cluster`.
     pub forces: bool,
     /// `--continue-alone`.

@@ -24,6 +24,12 @@ pub(super) const HEALING: &[Flag] = &[
         "With auto: restore the newest point in --backup-to when all founders are empty; may stay set",
     ),
     honoured(
+        "expect-data",
+        Bool,
+        "false",
+        "With auto: founders that have nothing to restore wait instead of starting empty",
+    ),
+    honoured(
         "accept-restore",
         Text,
         "",

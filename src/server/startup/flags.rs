@@ -32,6 +32,7 @@ pub(super) fn of(config: &Config) -> StartFlags {
         token: auto.token,
         service: auto.service.as_ref().map(Url::to_string),
         fixed: None,
+        expects_data: member.features.restore.expects_data,
         code: auto.recovery_code,
         contradiction: auto.contradiction,
         ..fixed

@@ -25,6 +25,7 @@ const OUR_FLAGS: &[(&str, &str)] = &[
     ("rejoin", "false"),
     ("initial-cluster-service", ""),
     ("restore-from-backup", "false"),
+    ("expect-data", "false"),
     ("accept-restore", ""),
     ("restore-from", ""),
     ("restore-point", ""),

@@ -43,6 +43,14 @@ impl Decider {
         }
         match round.backup {
             None => NextStep::ReadBackup,
+            Some(BackupContent::Nothing) if self.flags.expects_data => {
+                self.memory.plan = None;
+                NextStep::Wait(
+                    "all founders are empty, but --expect-data is set. Check their volumes and --data-dir. To start \
+                     empty, unset that flag, or the chart's takeOver"
+                        .to_owned(),
+                )
+            }
             Some(BackupContent::Nothing) => self.agree(None, round),
             Some(BackupContent::Point(point)) => self.agree(Some(point.clone()), round),
             Some(BackupContent::Obstacle(why)) => {

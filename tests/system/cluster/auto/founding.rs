@@ -149,3 +149,15 @@ async fn flags_that_contradict_auto_are_refused() {
         assert!(log.contains(expected) && !hosts.launches[0].data_dir().exists(), "{flags:?}: {log}");
     }
 }
+
+#[tokio::test]
+async fn members_that_expect_data_join_but_found_nothing() {
+    let mut hosts = Hosts::founded(3, &[FAST]).await;
+    hosts.add_flag("--expect-data");
+    hosts.lose_data(&[0]);
+    hosts.start_until_ready(&[0]).await;
+    hosts.lose_data(&[0, 1, 2]);
+    hosts.start(&[0, 1, 2]);
+    hosts.until_waiting(0, "--expect-data is set").await;
+    assert!(!hosts.has_member(0));
+}

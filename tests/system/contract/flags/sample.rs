@@ -61,6 +61,7 @@ impl Sample {
             "backup-key-file" => ("sample", &[("backup-to", "other")]),
             "initial-cluster-service" => (URL, &[AUTO]),
             "accept-restore" => ("1-9-7-2000000000:0123abcd", &[AUTO, ("backup-to", "other")]),
+            "expect-data" => ("true", &[AUTO]),
             "restore-from" => ("other", &[AUTO]),
             "restore-point" => ("1-9-7-2000000000", &[AUTO, ("restore-from", "other")]),
             "restore-from-backup" => ("true", &[AUTO, ("backup-to", "other")]),
