@@ -33,7 +33,10 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml")
 [[ $(grep -cxE "(version|appVersion): $version" "$chart/Chart.yaml") == 2 ]] || die "Chart.yaml must have the version $version twice"
 
 gives '{}' "decklog:$version" 'store-2=https://store-2.store-headless.apps.svc.cluster.local:2380' --peer-client-cert-auth \
-  --initial-root-password-file 'kind: NetworkPolicy' 'kind: PodDisruptionBudget' '!command:' '!exec:' '!monitoring.coreos.com'
+  --initial-root-password-file 'kind: NetworkPolicy' 'kind: PodDisruptionBudget' '!  command:' '!EXPECT_DATA' '!monitoring.coreos.com'
+# The image has no shell, so the only command is the program itself.
+[[ $("$helm" template store "$chart" | grep -o 'command: [^,]*') == 'command: [decklog' ]] || die "the chart runs another command"
+gives '{extraArgs: [--take-over]}' 'ETCD_EXPECT_DATA: "true"'
 gives '{tls: {clients: false, peers: false}, auth: {enabled: false}, networkPolicy: {enabled: false}}' \
   '!https:' '!kind: Secret' '!password' '!NetworkPolicy'
 gives '{tls: {existingSecret: mine}, auth: {existingSecret: "2024", secretKey: word}}' 'name: "mine"' 'name: "2024"' '!kind: Secret'
@@ -60,7 +63,7 @@ gives '{hook: {resources: {limits: {cpu: 7}}, podAnnotations: {mesh: "off"}}, se
   '{"cpu":7}' '{"mesh":"off"}' '"NodePort"' '{"a":"b"}' 'serviceAccountName: "store"' '"side"' '"first"' '"periodSeconds":77'
 kubernetes=1.33.0 gives '{}' '"initialDelaySeconds":30'
 gives '{}' '!initialDelaySeconds' 'hook: pre-rollback,pre-upgrade'
-gives '{image: {tag: 0.3.0}}' '!pre-rollback,pre-upgrade'
+gives '{image: {tag: 0.3.0}}' '!pre-rollback,pre-upgrade' '!exec:'
 for example in "$chart"/examples/*.yaml; do gives "$(<"$example")" "$(basename "$example" .yaml)-etcd-headless"; done
 
 # Every object names its namespace, and text that YAML would take for something else stays text.

@@ -21,10 +21,12 @@ manualRestarts: false
 
 # Upgrades and rollbacks refuse to change name, clusterDomain, volumeSize, storageClass, peerScheme, tlsSecret or
 # issuer, and to end clientCertificates or backup. The refusal names the steps to take first, and an entry such as
-# {volumeSize: 16Gi}. An entry allows only that value, and no rollback.
+# {volumeSize: 16Gi}. An entry allows only that value, and no rollback. While no member is ready, the source of their
+# data must stay, too: restore.from, or else the backup.
 confirm: {}
 
 # Converts the volumes of etcd, as docs/helm-move.md describes. The install is refused if it does not find them.
+# While this is set, members whose volumes are all empty wait.
 takeOver: false
 
 # The name of the StatefulSet and of the clients' Service; by default that of the release. It cannot change later.

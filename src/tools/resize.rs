@@ -2,6 +2,8 @@
 //! so an interruption does no harm.
 
 mod hook;
+mod pods;
+mod pre_stop;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -32,7 +34,7 @@ const MAX_SIZE: i64 = 99;
 #[command(name = "decklog resize", bin_name = "decklog resize")]
 struct Resize {
     /// Number of members.
-    #[arg(required_unless_present = "clear", value_parser = clap::value_parser!(u32).range(1..=MAX_SIZE))]
+    #[arg(required_unless_present_any = ["clear", "chart_pre_stop"], value_parser = clap::value_parser!(u32).range(1..=MAX_SIZE))]
     size: Option<u32>,
     /// Forget the size, so that members with any name may stay.
     #[arg(long, conflicts_with_all = ["size", "wait"])]
@@ -47,6 +49,9 @@ struct Resize {
     connection: ConnectionArguments,
     #[command(flatten)]
     hook: HookArguments,
+    // The URL of the probes of the pod that is about to stop.
+    #[arg(long, hide = true, conflicts_with_all = ["size", "clear"])]
+    chart_pre_stop: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -76,8 +81,11 @@ enum Error {
     #[error("the time is over: {0}. The size is stored, and the cluster continues by itself")]
     Unfinished(String),
     #[error(
-        "{0}\nHelm leaves a refused rollback pending. To end that, roll back to the deployed revision of `helm history`."
+        "{refusal}\nHelm leaves a refused rollback pending. To end that, roll back to revision {installed}, even if it has \
+         failed. That changes nothing, and allows upgrades again."
     )]
+    RefusedChange { refusal: HookRefusal, installed: u64 },
+    #[error(transparent)]
     Hook(#[from] HookRefusal),
 }
 
@@ -107,6 +115,9 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
+        if let Some(own_probe) = &self.chart_pre_stop {
+            return pre_stop::run(own_probe, &self.connection).await;
+        }
         match ChartHook::of(self) {
             Some(hook) => hook.run().await,
             None => self.resize(&self.connection.client(terminal::ask_password).await?, self.timeout).await,

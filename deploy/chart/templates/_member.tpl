@@ -14,6 +14,10 @@ spec:
   {{- with include "decklog.serviceAccount" . }}
   serviceAccountName: {{ quote . }}
   {{- end }}
+  {{- if not (include "decklog.hasOldImage" .) }}
+  # The longest wait of preStop. The member itself stops within seconds.
+  terminationGracePeriodSeconds: 3600
+  {{- end }}
   topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
   {{- if .Values.affinity }}
   affinity: {{ toJson .Values.affinity }}
@@ -113,14 +117,17 @@ spec:
         - {name: metrics, containerPort: 2381}
       # Ready is a voter in sync, so a rolling update waits for it. Alive needs neither quorum nor data.
       {{- $ready := fromYaml "{httpGet: {path: /readyz, port: metrics}, periodSeconds: 2, timeoutSeconds: 5}" }}
-      {{- $alive := fromYaml "{httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}" }}
+      {{- $alive := fromYaml "{httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6, terminationGracePeriodSeconds: 30}" }}
       {{- if and (semverCompare "<1.34-0" .Capabilities.KubeVersion.Version) (gt (int .Values.size) 1) }}
       {{- /* These versions ignore minReadySeconds when they update parallel pods (kubernetes#119234). */}}
       {{- $_ := set $ready "initialDelaySeconds" 30 }}
       {{- end }}
       readinessProbe: {{ mergeOverwrite $ready (.Values.readinessProbe | default dict) | toJson }}
       livenessProbe: {{ mergeOverwrite $alive (.Values.livenessProbe | default dict) | toJson }}
-      {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
+      {{- if not (include "decklog.hasOldImage" .) }}
+      # Waits until the Service sends no more clients, and while a rollout would cost the quorum.
+      lifecycle: {preStop: {exec: {command: [decklog, resize, "--chart-pre-stop=http://127.0.0.1:2381"]}}}
+      {{- else if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
       # The Service needs a moment until it sends no more clients to a pod that stops.
       lifecycle: {preStop: {sleep: {seconds: 3}}}
       {{- end }}

@@ -13,6 +13,7 @@ An upgrade does so in changes.yaml. A rollback renders nothing, and Argo CD look
 {{- $_ := set $settings "volumeSize" .Values.volume.size }}
 {{- $_ := set $settings "storageClass" (.Values.volume.storageClass | default "_default") }}
 {{- $_ := set $settings "issuer" (and .Values.tls.peers (.Values.tls.issuerRef).name | default "_none") }}
+{{- $_ := set $settings "source" (coalesce (.Values.restore).from .Values.backup.to .Values.backup.existingClaim "_none") }}
 {{- /* Without a digest, no pod restarts. */}}
 {{- $pods := ternary (toJson $pod | sha256sum) "" (not .Values.manualRestarts) }}
 {{- dict "settings" $settings "pods" $pods "revision" .Release.Revision | toJson }}
@@ -73,7 +74,7 @@ tlsSecret: {{ (first .projected.sources).secret.name | quote }}
 {{- /* The settings that must equal the installed ones, each with the text of its refusal. */}}
 {{- define "decklog.refusals" }}
 {{- $wanted := (include "decklog.record" . | fromJson).settings }}
-{{- $harmless := dict "clientCertificates" "required" "peerScheme" "both" "backup" "saved" }}
+{{- $harmless := dict "clientCertificates" "required" "peerScheme" "both" "backup" "saved" "source" (.Values.restore).from }}
 {{- $refusals := dict }}
 {{- range $setting, $steps := include "decklog.steps" . | fromYaml }}
 {{- $value := get $wanted $setting }}
@@ -115,6 +116,9 @@ issuer: >-
   With another CA, members and clients refuse each other until all have it. If the CA stays, or you accept that outage,
 backup: >-
   The backup would end, and members without data would start empty instead of waiting for it. To end it,
+source: >-
+  No member is ready. If they wait for data from the old place, they could start empty. Let them restore first. If
+  they have their data, or should begin with what the new place has,
 clientCertificates: >-
   Clients without a certificate would be let in. Set tls.clientCertificates=true. To let them in,
 {{- end }}

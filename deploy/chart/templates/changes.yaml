@@ -6,7 +6,8 @@
 {{- $wanted := $record.settings }}
 {{- $installed := $installedRecord.settings }}
 {{- $confirmed := include "decklog.confirmed" . | fromYamlArray | default list }}
-{{- range $setting, $refusal := include "decklog.refusals" . | fromJson }}
+{{- /* The source may change while the members serve, which the hook checks. */}}
+{{- range $setting, $refusal := omit (include "decklog.refusals" . | fromJson) "source" }}
 {{- if and (hasKey $installed $setting) (ne (get $installed $setting) (get $wanted $setting)) (not (has $setting $confirmed)) }}
 {{- fail (printf "%s would change from %s to %s. %s" $setting (get $installed $setting) (get $wanted $setting) $refusal) }}
 {{- end }}
@@ -38,8 +39,8 @@
 {{- fail (printf "Helm cannot remove the defaults of this StatefulSet's strategy. Helm 4 will need --force-conflicts to unset manualRestarts. First run: kubectl --namespace %s patch statefulset %s --patch '%s'" $namespace $name $patch) }}
 {{- end }}
 {{- end }}
-{{- /* The hook cannot check restarts with an old image, nor after a failed upgrade has written only the record. */}}
-{{- $isUnchecked := or (include "decklog.hasOldImage" .) (eq $record.pods ($installedRecord.pods | default "")) }}
+{{- /* The hook cannot check restarts with an image or the services of 0.3.0, nor after a failed upgrade has written only the record. */}}
+{{- $isUnchecked := or (include "decklog.hasOldImage" .) (eq $pods "of 0.3.0") (eq $record.pods ($installedRecord.pods | default "")) }}
 {{- $ready := int $set.status.readyReplicas }}
 {{- if and $isUnchecked $record.pods (ne $record.pods $pods) $ready (lt $ready (int $set.spec.replicas)) }}
 {{- fail "restarting the pods could cost the quorum, because one is not ready: repair it first, or set manualRestarts=true" }}

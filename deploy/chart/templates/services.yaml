@@ -31,3 +31,15 @@ spec:
     - {name: client, port: 2379, targetPort: client}
     - {name: peer, port: 2380, targetPort: peer}
     - {name: metrics, port: 2381, targetPort: metrics}
+---
+# Its name has an address only while a member is ready. So the hook can tell an outage from a network that rejects it.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "decklog.name" . }}-ready
+  {{- include "decklog.metadata" . | nindent 2 }}
+spec:
+  clusterIP: None
+  selector: {{- include "decklog.labels" . | nindent 4 }}
+  ports:
+    - {name: client, port: 2379, targetPort: client}

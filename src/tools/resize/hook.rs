@@ -10,13 +10,12 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use serde::Deserialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
+use super::pods::{PodState, probe, probe_url};
 use super::{CHECK_INTERVAL, Error, Resize, passing_reason};
-use crate::config::{Url, UrlError};
 use crate::net::client::{self, EtcdClient};
 use crate::net::tls::{self, TlsArguments};
-use crate::net::{HttpConnection, Target, Tls};
 use crate::state::auth::UserDirectory;
 use crate::tools::terminal;
 use crate::wire::etcdserverpb::AuthStatusRequest;
@@ -24,9 +23,9 @@ use crate::wire::size::GetSizeRequest;
 
 /// Each check waits for one of this many parts of `--timeout`. In the chart, that outlasts an old address in DNS.
 const PATIENCE_SHARE: u32 = 6;
-/// As for the pod's own probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_PROBE_BYTES: usize = 64 << 10;
+/// The setting that tells from where empty members get data, and its value if there is no such place.
+const SOURCE: &str = "source";
+const NO_SOURCE: &str = "_none";
 
 #[derive(Args)]
 pub(super) struct HookArguments {
@@ -38,6 +37,9 @@ pub(super) struct HookArguments {
     // The installed --initial-cluster. Argo CD also runs the hook before there is one.
     #[arg(long, hide = true, env = "DECKLOG_CHART_MEMBERS", value_delimiter = ',', value_parser = probe_url)]
     chart_members: Vec<String>,
+    // A name that has an address only while a member is ready.
+    #[arg(long, hide = true, env = "DECKLOG_CHART_READY_HOST")]
+    chart_ready_host: Option<String>,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -53,15 +55,6 @@ struct ReleaseRecord {
     confirmed: Vec<String>,
     #[serde(default)]
     revision: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum PodState {
-    Ready,
-    /// The member says so, its port is closed, or its pod has no address.
-    Down,
-    /// A network policy or a mesh may keep the hook from a member that serves.
-    Silent,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -116,13 +109,27 @@ impl<'a> ChartHook<'a> {
     }
 
     pub(super) async fn run(&self) -> Result<String, Error> {
-        self.check_settings()?;
+        match self.check_and_resize().await {
+            Err(Error::Hook(refusal)) if self.installed.revision > 0 => {
+                Err(Error::RefusedChange { refusal, installed: self.installed.revision })
+            }
+            result => result,
+        }
+    }
+
+    async fn check_and_resize(&self) -> Result<String, Error> {
+        self.check_settings(|setting| setting != SOURCE)?;
         if self.probes.is_empty() {
             return Ok("Nothing is installed yet.\n".to_owned());
         }
         let is_resize = self.size != self.probes.len();
         let limit = if is_resize { self.resize.timeout } else { self.patience };
         let connected = self.connect(limit).await;
+        // Members that serve have their data. Others may be waiting for it.
+        let has_source = self.installed.setting(SOURCE) != Some(NO_SOURCE);
+        if has_source && connected.is_err() && !self.has_ready_pod().await {
+            self.check_settings(|setting| setting == SOURCE)?;
+        }
         if let (Ok((client, _)), false) = (&connected, is_resize) {
             self.undo_interrupted_resize(client).await?;
         }
@@ -157,11 +164,18 @@ impl<'a> ChartHook<'a> {
         Ok(())
     }
 
-    fn check_settings(&self) -> Result<(), HookRefusal> {
+    /// A network that rejects this Job looks like closed ports. DNS still tells what Kubernetes sees.
+    async fn has_ready_pod(&self) -> bool {
+        let Some(host) = &self.resize.hook.chart_ready_host else { return false };
+        tokio::net::lookup_host((host.as_str(), 0)).await.is_ok_and(|mut found| found.next().is_some())
+    }
+
+    fn check_settings(&self, is_checked: impl Fn(&str) -> bool) -> Result<(), HookRefusal> {
         let is_rollback = self.wanted.revision < self.installed.revision;
         for (setting, steps) in &self.wanted.refusals {
             if let Some((from, to)) = self.installed.setting(setting).zip(self.wanted.setting(setting))
                 && from != to
+                && is_checked(setting)
                 && (is_rollback || !self.wanted.confirmed.contains(setting))
             {
                 let (from, to) = (from.to_owned(), to.to_owned());
@@ -193,6 +207,7 @@ impl<'a> ChartHook<'a> {
                 return Ok(());
             }
             if Instant::now() > deadline {
+                let may_serve = may_serve || self.has_ready_pod().await;
                 return if may_serve { Err(HookRefusal::Quorum(down.join(", "))) } else { Ok(()) };
             }
             sleep(CHECK_INTERVAL).await;
@@ -244,29 +259,6 @@ fn unchanged_size(error: &Error) -> String {
     format!("The size stays, so the change needs no answer from the cluster: {error}.\n")
 }
 
-async fn probe(url: &str, tls: &Tls) -> PodState {
-    let Some(target) = Target::of(url) else { return PodState::Silent };
-    let ask = async {
-        let mut connection = match HttpConnection::open(&target, tls).await {
-            Ok(connection) => connection,
-            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => return PodState::Silent,
-            Err(_no_server) => return PodState::Down,
-        };
-        match connection.get("/readyz", MAX_PROBE_BYTES).await {
-            Ok(answer) if answer.status().is_success() => PodState::Ready,
-            Ok(_) => PodState::Down,
-            Err(_cut_off) => PodState::Silent,
-        }
-    };
-    timeout(PROBE_TIMEOUT, ask).await.unwrap_or(PodState::Silent)
-}
-
 fn record(text: &str) -> Result<ReleaseRecord, serde_json::Error> {
     serde_json::from_str(text)
-}
-
-/// From `NAME=PEER-URL`. The chart's probes have the next port, which needs no certificate.
-fn probe_url(member: &str) -> Result<String, UrlError> {
-    let peer = Url::parse(member.split_once('=').map_or(member, |(_, url)| url))?;
-    Ok(format!("http://{}:{}", peer.host(), peer.port().saturating_add(1)))
 }

@@ -14,6 +14,8 @@ refused 'permission denied' 'kubectl exec store-0 -- etcdctl --user ann:secret g
 
 refused 'would be let in' 'helm upgrade store $chart --reuse-values --set tls.clientCertificates=false'
 refused 'would be let in' 'helm rollback store 1'
+run "helm rollback store $(grep -oPm1 'roll back to revision \K\d+' "$log.last")"
+upgrade
 run 'for file in ca.crt tls.crt tls.key; do
     kubectl get secret store-tls --output "jsonpath={.data.${file/./\\.}}" | base64 -d >$file
   done'

@@ -46,6 +46,7 @@ check 3 "the drill"
 lose_volumes 0 1 2
 wait_for 300 all_wait
 forgive_since "$saved"
+refused 'could start empty' 'helm upgrade store $chart --reuse-values --set backup.to=s3://backups/other'
 manual Restore 1
 check 3 "the loss of all volumes"
 has_value store-0 colour green

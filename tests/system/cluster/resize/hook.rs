@@ -69,7 +69,9 @@ async fn a_login_that_would_not_take_effect_is_refused() {
 #[tokio::test]
 async fn a_confirmation_does_not_hold_for_a_rollback() {
     let installed = json!({"settings": {"name": "a"}, "pods": "", "revision": 5});
-    for (revision, code, text) in [(6, 0, "Nothing is installed"), (4, 1, "would change")] {
+    for (revision, code, text) in
+        [(6, 0, "Nothing is installed"), (4, 1, "would change"), (4, 1, "roll back to revision 5")]
+    {
         let mut wanted = json!({"settings": {"name": "b"}, "pods": "", "refusals": {"name": ""}});
         (wanted["confirmed"], wanted["revision"]) = (json!(["name"]), json!(revision));
         expect(&hook(3, [&installed, &wanted], &[]), code, text).await;
@@ -89,4 +91,26 @@ async fn the_size_returns_and_silence_is_not_down() {
     let words = hook(3, records, &[down, up, up]);
     expect(&format!("{words} --timeout=1s --command-timeout=200ms"), 1, "cannot reach them").await;
     server.signal("CONT");
+}
+
+#[tokio::test]
+async fn the_source_stays_while_members_may_wait_for_it() {
+    let (server, absent) =
+        (Server::launch(named(decklog_program(), "m0")).await, named(decklog_program(), "m1"));
+    let (up, down) = (server.launch.client_url(), absent.client_url());
+    let record =
+        |source| json!({"settings": {"source": source}, "pods": "", "refusals": {"source": "STEPS"}});
+    expect(&hook(1, [&record("a"), &record("b")], &[&up]), 0, "Voters: m0").await;
+    for (installed, code, text) in [("a", 1, "source would change"), ("_none", 0, "The size stays")] {
+        let words = hook(1, [&record(installed), &record("b")], &[&down]);
+        expect(&format!("{words} --timeout=1s --command-timeout=200ms"), code, text).await;
+    }
+}
+
+#[tokio::test]
+async fn a_rejecting_network_is_no_outage() {
+    let absent = named(decklog_program(), "m0");
+    let words = hook(3, [&pods("old"), &pods("new")], &[absent.client_url().as_str(); 3]);
+    let words = format!("{words} --chart-ready-host=localhost --timeout=1s --command-timeout=200ms");
+    expect(&words, 1, "cannot reach them").await;
 }
