@@ -35,7 +35,9 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml")
 gives '{}' "decklog:$version" 'store-2=https://store-2.store-headless.apps.svc.cluster.local:2380' --peer-client-cert-auth \
   --initial-root-password-file 'kind: NetworkPolicy' 'kind: PodDisruptionBudget' '!  command:' '!EXPECT_DATA' '!monitoring.coreos.com'
 # The image has no shell, so the only command is the program itself.
-[[ $("$helm" template store "$chart" | grep -o 'command: [^,]*') == 'command: [decklog' ]] || die "the chart runs another command"
+[[ $("$helm" template store "$chart" 2>/dev/null | grep -o 'command: [^,]*') == 'command: [decklog' ]] || die "the chart runs another command"
+gives '{restore: {from: "s3://a/b"}, backup: {to: "s3://a/c"}}' confirm.backupTarget=s3://a/c '!confirm.source'
+gives '{}' confirm.source=_none
 gives '{extraArgs: [--take-over]}' 'ETCD_EXPECT_DATA: "true"'
 gives '{tls: {clients: false, peers: false}, auth: {enabled: false}, networkPolicy: {enabled: false}}' \
   '!https:' '!kind: Secret' '!password' '!NetworkPolicy'

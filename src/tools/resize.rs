@@ -7,6 +7,7 @@ mod pre_stop;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use crate::tools::terminal;
 use crate::wire::etcdserverpb::Member;
 use crate::wire::size::{GetSizeRequest, SetSizeRequest, SizeResponse};
 use hook::{ChartHook, HookArguments, HookRefusal};
+use pods::ReadyPods;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Far above any useful size.
@@ -49,9 +51,11 @@ struct Resize {
     connection: ConnectionArguments,
     #[command(flatten)]
     hook: HookArguments,
-    // The URL of the probes of the pod that is about to stop.
+    #[command(flatten)]
+    ready_pods: ReadyPods,
+    // The data directory of the pod that is about to stop.
     #[arg(long, hide = true, conflicts_with_all = ["size", "clear"])]
-    chart_pre_stop: Option<String>,
+    chart_pre_stop: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -82,7 +86,7 @@ enum Error {
     Unfinished(String),
     #[error(
         "{refusal}\nHelm leaves a refused rollback pending. To end that, roll back to revision {installed}, even if it has \
-         failed. That changes nothing, and allows upgrades again."
+         failed. Then upgrades work again."
     )]
     RefusedChange { refusal: HookRefusal, installed: u64 },
     #[error(transparent)]
@@ -115,8 +119,8 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
-        if let Some(own_probe) = &self.chart_pre_stop {
-            return pre_stop::run(own_probe, &self.connection).await;
+        if let Some(data_dir) = &self.chart_pre_stop {
+            return pre_stop::run(data_dir, &self.ready_pods).await;
         }
         match ChartHook::of(self) {
             Some(hook) => hook.run().await,

@@ -4,9 +4,10 @@ and is read as `(.Values.group).name`, or with its default.
 */}}
 {{- define "decklog.name" }}{{ .Values.fullnameOverride | default .Release.Name }}{{ end }}
 
-{{- /* The hosts of the two services. A member's host is its name, followed by the second one. */}}
+{{- /* The hosts of the services. A member's host is its name, followed by the second one. */}}
 {{- define "decklog.service" }}{{ include "decklog.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}{{ end }}
 {{- define "decklog.headless" }}{{ include "decklog.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}{{ end }}
+{{- define "decklog.readyHost" }}{{ include "decklog.name" . }}-ready.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}.{{ end }}
 
 {{- define "decklog.clientScheme" }}{{ ternary "https" "http" .Values.tls.clients }}{{ end }}
 {{- define "decklog.peerScheme" }}{{ ternary "https" "http" .Values.tls.peers }}{{ end }}

@@ -125,8 +125,8 @@ spec:
       readinessProbe: {{ mergeOverwrite $ready (.Values.readinessProbe | default dict) | toJson }}
       livenessProbe: {{ mergeOverwrite $alive (.Values.livenessProbe | default dict) | toJson }}
       {{- if not (include "decklog.hasOldImage" .) }}
-      # Waits until the Service sends no more clients, and while a rollout would cost the quorum.
-      lifecycle: {preStop: {exec: {command: [decklog, resize, "--chart-pre-stop=http://127.0.0.1:2381"]}}}
+      # Waits until the Service sends no more clients, and while the quorum needs this member.
+      lifecycle: {preStop: {exec: {command: [decklog, resize, --chart-pre-stop=/data/data, {{ print "--chart-ready-host=" (include "decklog.readyHost" .) | quote }}]}}}
       {{- else if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
       # The Service needs a moment until it sends no more clients to a pod that stops.
       lifecycle: {preStop: {sleep: {seconds: 3}}}

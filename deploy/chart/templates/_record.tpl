@@ -13,7 +13,8 @@ An upgrade does so in changes.yaml. A rollback renders nothing, and Argo CD look
 {{- $_ := set $settings "volumeSize" .Values.volume.size }}
 {{- $_ := set $settings "storageClass" (.Values.volume.storageClass | default "_default") }}
 {{- $_ := set $settings "issuer" (and .Values.tls.peers (.Values.tls.issuerRef).name | default "_none") }}
-{{- $_ := set $settings "source" (coalesce (.Values.restore).from .Values.backup.to .Values.backup.existingClaim "_none") }}
+{{- $_ := set $settings "source" ((.Values.restore).from | default "_none") }}
+{{- $_ := set $settings "backupTarget" (coalesce .Values.backup.to .Values.backup.existingClaim "_none") }}
 {{- /* Without a digest, no pod restarts. */}}
 {{- $pods := ternary (toJson $pod | sha256sum) "" (not .Values.manualRestarts) }}
 {{- dict "settings" $settings "pods" $pods "revision" .Release.Revision | toJson }}
@@ -116,9 +117,10 @@ issuer: >-
   With another CA, members and clients refuse each other until all have it. If the CA stays, or you accept that outage,
 backup: >-
   The backup would end, and members without data would start empty instead of waiting for it. To end it,
-source: >-
-  No member is ready. If they wait for data from the old place, they could start empty. Let them restore first. If
-  they have their data, or should begin with what the new place has,
+source: &source >-
+  No member is ready. If they wait for data from the old place, they could start empty or outdated. Let them
+  restore first. If they have their data, or should begin with what the new place has,
+backupTarget: *source
 clientCertificates: >-
   Clients without a certificate would be let in. Set tls.clientCertificates=true. To let them in,
 {{- end }}

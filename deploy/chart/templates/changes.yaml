@@ -6,8 +6,8 @@
 {{- $wanted := $record.settings }}
 {{- $installed := $installedRecord.settings }}
 {{- $confirmed := include "decklog.confirmed" . | fromYamlArray | default list }}
-{{- /* The source may change while the members serve, which the hook checks. */}}
-{{- range $setting, $refusal := omit (include "decklog.refusals" . | fromJson) "source" }}
+{{- /* The sources of data may change while the members serve, which the hook checks. */}}
+{{- range $setting, $refusal := omit (include "decklog.refusals" . | fromJson) "source" "backupTarget" }}
 {{- if and (hasKey $installed $setting) (ne (get $installed $setting) (get $wanted $setting)) (not (has $setting $confirmed)) }}
 {{- fail (printf "%s would change from %s to %s. %s" $setting (get $installed $setting) (get $wanted $setting) $refusal) }}
 {{- end }}

@@ -73,7 +73,7 @@ spec:
               value: {{ set $record "refusals" (include "decklog.refusals" . | fromJson) | toJson | quote }}
             - name: DECKLOG_CHART_INSTALLED
               valueFrom: {configMapKeyRef: {name: {{ include "decklog.recordName" . | quote }}, key: record, optional: true}}
-            - {name: DECKLOG_CHART_READY_HOST, value: "{{ $name }}-ready.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}."}
+            - {name: DECKLOG_CHART_READY_HOST, value: {{ include "decklog.readyHost" . | quote }}}
             - name: DECKLOG_CHART_MEMBERS
               valueFrom: {configMapKeyRef: {name: {{ quote $name }}, key: ETCD_INITIAL_CLUSTER, optional: true}}
             {{- else }}

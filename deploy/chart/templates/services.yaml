@@ -32,7 +32,7 @@ spec:
     - {name: peer, port: 2380, targetPort: peer}
     - {name: metrics, port: 2381, targetPort: metrics}
 ---
-# Its name has an address only while a member is ready. So the hook can tell an outage from a network that rejects it.
+# Its name has an address only while a member is ready. The hook and preStop have no other view of Kubernetes.
 apiVersion: v1
 kind: Service
 metadata:

@@ -23,8 +23,8 @@ use crate::wire::size::GetSizeRequest;
 
 /// Each check waits for one of this many parts of `--timeout`. In the chart, that outlasts an old address in DNS.
 const PATIENCE_SHARE: u32 = 6;
-/// The setting that tells from where empty members get data, and its value if there is no such place.
-const SOURCE: &str = "source";
+/// The settings that tell from where empty members get data, and their value if there is no such place.
+const SOURCES: [&str; 2] = ["source", "backupTarget"];
 const NO_SOURCE: &str = "_none";
 
 #[derive(Args)]
@@ -37,9 +37,6 @@ pub(super) struct HookArguments {
     // The installed --initial-cluster. Argo CD also runs the hook before there is one.
     #[arg(long, hide = true, env = "DECKLOG_CHART_MEMBERS", value_delimiter = ',', value_parser = probe_url)]
     chart_members: Vec<String>,
-    // A name that has an address only while a member is ready.
-    #[arg(long, hide = true, env = "DECKLOG_CHART_READY_HOST")]
-    chart_ready_host: Option<String>,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -110,7 +107,8 @@ impl<'a> ChartHook<'a> {
 
     pub(super) async fn run(&self) -> Result<String, Error> {
         match self.check_and_resize().await {
-            Err(Error::Hook(refusal)) if self.installed.revision > 0 => {
+            // Argo CD renders each change as the first revision.
+            Err(Error::Hook(refusal)) if ![0, self.wanted.revision].contains(&self.installed.revision) => {
                 Err(Error::RefusedChange { refusal, installed: self.installed.revision })
             }
             result => result,
@@ -118,7 +116,7 @@ impl<'a> ChartHook<'a> {
     }
 
     async fn check_and_resize(&self) -> Result<String, Error> {
-        self.check_settings(|setting| setting != SOURCE)?;
+        self.check_settings(|setting| !SOURCES.contains(&setting))?;
         if self.probes.is_empty() {
             return Ok("Nothing is installed yet.\n".to_owned());
         }
@@ -126,9 +124,9 @@ impl<'a> ChartHook<'a> {
         let limit = if is_resize { self.resize.timeout } else { self.patience };
         let connected = self.connect(limit).await;
         // Members that serve have their data. Others may be waiting for it.
-        let has_source = self.installed.setting(SOURCE) != Some(NO_SOURCE);
-        if has_source && connected.is_err() && !self.has_ready_pod().await {
-            self.check_settings(|setting| setting == SOURCE)?;
+        if connected.is_err() && self.resize.ready_pods.exist().await != Some(true) {
+            let had_place = |setting: &str| self.installed.setting(setting) != Some(NO_SOURCE);
+            self.check_settings(|setting| SOURCES.contains(&setting) && had_place(setting))?;
         }
         if let (Ok((client, _)), false) = (&connected, is_resize) {
             self.undo_interrupted_resize(client).await?;
@@ -162,12 +160,6 @@ impl<'a> ChartHook<'a> {
             self.resize.resize(client, self.resize.timeout).await?;
         }
         Ok(())
-    }
-
-    /// A network that rejects this Job looks like closed ports. DNS still tells what Kubernetes sees.
-    async fn has_ready_pod(&self) -> bool {
-        let Some(host) = &self.resize.hook.chart_ready_host else { return false };
-        tokio::net::lookup_host((host.as_str(), 0)).await.is_ok_and(|mut found| found.next().is_some())
     }
 
     fn check_settings(&self, is_checked: impl Fn(&str) -> bool) -> Result<(), HookRefusal> {
@@ -207,7 +199,7 @@ impl<'a> ChartHook<'a> {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                let may_serve = may_serve || self.has_ready_pod().await;
+                let may_serve = may_serve || self.resize.ready_pods.exist().await != Some(false);
                 return if may_serve { Err(HookRefusal::Quorum(down.join(", "))) } else { Ok(()) };
             }
             sleep(CHECK_INTERVAL).await;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use clap::Args;
+use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use crate::config::{Url, UrlError};
@@ -18,6 +20,33 @@ pub(super) enum PodState {
     Down,
     /// A network policy or a mesh may keep the hook from a member that serves.
     Silent,
+}
+
+// DNS tells what Kubernetes sees, also if the network rejects connections to the pods.
+#[derive(Args)]
+pub(super) struct ReadyPods {
+    // A name that has an address only while a pod is ready, and not deleted.
+    #[arg(long, hide = true, env = "DECKLOG_CHART_READY_HOST")]
+    chart_ready_host: Option<String>,
+    // A name that always has an address.
+    #[arg(long, hide = true, default_value = "kubernetes.default.svc")]
+    chart_known_host: String,
+}
+
+impl ReadyPods {
+    /// `None` if DNS does not work.
+    pub async fn exist(&self) -> Option<bool> {
+        let Some(host) = &self.chart_ready_host else { return Some(false) };
+        if has_address(host).await {
+            return Some(true);
+        }
+        // DNS may have failed only for the first question.
+        if has_address(&self.chart_known_host).await { Some(has_address(host).await) } else { None }
+    }
+}
+
+async fn has_address(host: &str) -> bool {
+    lookup_host((host, 0)).await.is_ok_and(|mut found| found.next().is_some())
 }
 
 pub(super) async fn probe(url: &str, tls: &Tls) -> PodState {

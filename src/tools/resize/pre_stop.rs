@@ -1,79 +1,77 @@
-//! The command that each pod of the Helm chart runs before it stops. It holds up a rollout that would cost the quorum.
+//! The command that each pod of the Helm chart runs before it stops. It waits while the quorum needs the pod's member.
 //!
-//! Kubernetes restarts a pod when all higher ones are ready, even if a lower one has failed meanwhile. Only in that state
-//! does a pod wait. The highest one never does, so pods that are deleted together do not wait for each other.
+//! Kubernetes continues a rollout although a lower pod has failed, and notices a dead node only after most of a minute.
+//! The members come from the data directory, so that the answer needs neither a login nor a leader.
 
-use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::Error;
 use super::hook::HookRefusal;
-use super::pods::{PodState, probe, probe_url};
+use super::pods::{PodState, ReadyPods, probe, probe_url};
 use crate::net::Tls;
-use crate::net::client::ConnectionArguments;
 use crate::net::tls::TlsArguments;
-use crate::state::members::size::number_of;
-use crate::tools::terminal;
-use crate::wire::size::GetSizeRequest;
+use crate::storage::datadir::{self, KnownMembers, Places};
 
 /// The Service needs this long until it sends no more clients to a pod that stops.
 const DRAIN_TIME: Duration = Duration::from_secs(3);
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A pod that has waited stops after this many harmless rounds in a row, because one may be due to an election.
-const HARMLESS_ROUNDS: u32 = 5;
+/// A member that serves no quorum stops after this many rounds in a row, because it may be in an election.
+const ELECTION_ROUNDS: u32 = 10;
 
-/// The URLs of the voters' probes, by the numbers of their pods, and the position of this pod among them.
-struct Voters {
-    probes: Vec<String>,
-    own: usize,
+#[derive(Debug, PartialEq, Eq)]
+enum Need {
+    /// The others are a majority, or could never be one.
+    Spare,
+    Needed,
+    NotInQuorum,
 }
 
-pub(super) async fn run(own_probe: &str, connection: &ConnectionArguments) -> Result<String, Error> {
+pub(super) async fn run(data_dir: &Path, ready_pods: &ReadyPods) -> Result<String, Error> {
     let tls = TlsArguments::default().load().map_err(HookRefusal::Tls)?;
-    let listing = timeout(LIST_TIMEOUT, voters(own_probe, connection, &tls));
-    let (listed, ()) = tokio::join!(listing, sleep(DRAIN_TIME));
-    let Some(Voters { probes, own }) = listed.unwrap_or(Ok(None))? else {
-        return Ok("This member does not serve, so it may stop.\n".to_owned());
-    };
-    let mut rounds_left = 1;
-    loop {
-        let states = join_all(probes.iter().map(|url| probe(url, &tls))).await;
-        rounds_left = if must_wait(&states, own) { HARMLESS_ROUNDS } else { rounds_left - 1 };
-        if rounds_left == 0 {
-            return Ok("This member may stop.\n".to_owned());
+    sleep(DRAIN_TIME).await;
+    let mut rounds_left = ELECTION_ROUNDS;
+    while rounds_left > 0 {
+        rounds_left = match find_need(data_dir, &tls).await {
+            None | Some(Need::Spare) => break,
+            Some(Need::Needed) => ELECTION_ROUNDS,
+            Some(Need::NotInQuorum) => rounds_left - 1,
+        };
+        // A deleted pod does not count as ready there. So pods that are all deleted do not wait for each other.
+        if ready_pods.exist().await == Some(false) {
+            break;
         }
         sleep(PROBE_INTERVAL).await;
     }
+    Ok("This member may stop.\n".to_owned())
 }
 
-/// `None` unless this member is a ready voter.
-async fn voters(
-    own_probe: &str,
-    connection: &ConnectionArguments,
-    tls: &Tls,
-) -> Result<Option<Voters>, Error> {
-    if probe(own_probe, tls).await != PodState::Ready {
-        return Ok(None);
+/// `None` if the directory has no member that could start.
+async fn find_need(data_dir: &Path, tls: &Tls) -> Option<Need> {
+    let identity = datadir::identity(data_dir).ok()?;
+    let known = KnownMembers::of(&Places::of(data_dir, None).home).ok()?;
+    let members = known.members().unwrap_or(identity.members);
+    let own = members.iter().position(|member| member.id == identity.member)?;
+    let urls = members.iter().map(|member| member.peer_urls.iter().find_map(|url| probe_url(url).ok()));
+    let urls: Vec<String> = urls.map(Option::unwrap_or_default).collect();
+    Some(need_for(own, &join_all(urls.iter().map(|url| probe(url, tls))).await))
+}
+
+/// A learner counts as a voter that is down, which can only prolong the wait.
+fn need_for(own: usize, states: &[PodState]) -> Need {
+    let is_ready = states[own] == PodState::Ready;
+    let ready_others =
+        states.iter().filter(|state| **state == PodState::Ready).count() - usize::from(is_ready);
+    if states.len() < 3 || ready_others > states.len() / 2 {
+        Need::Spare
+    } else if is_ready && ready_others > 0 {
+        Need::Needed
+    } else {
+        Need::NotInQuorum
     }
-    let answer = connection.client(terminal::ask_password).await?.call(GetSizeRequest {}).await?;
-    let voters = answer.members.iter().filter(|member| !member.is_learner);
-    let voters: BTreeMap<_, _> =
-        voters.map(|voter| ((number_of(&voter.name), voter.id), &voter.peer_ur_ls)).collect();
-    let own = answer.header.and_then(|header| voters.keys().position(|(_, id)| *id == header.member_id));
-    let probes =
-        voters.values().map(|urls| urls.iter().find_map(|url| probe_url(url).ok()).unwrap_or_default());
-    Ok(own.map(|own| Voters { probes: probes.collect(), own }))
-}
-
-fn must_wait(states: &[PodState], own: usize) -> bool {
-    let is_ready = |state: &PodState| *state == PodState::Ready;
-    let ready = states.iter().filter(|state| is_ready(state)).count();
-    let is_its_turn = own + 1 < states.len() && states[own..].iter().all(is_ready);
-    is_its_turn && ready < states.len() && ready == states.len() / 2 + 1
 }
 
 #[cfg(test)]
@@ -81,24 +79,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_needed_pod_in_a_rollout_waits() {
-        let none: &[usize] = &[];
-        let cases = [
-            ("+", none),
-            ("++", none),
-            ("+++", none),
-            ("-++", &[1]),
-            ("+-+", none),
-            ("++-", none),
-            ("-++++", none),
-            ("--+++", &[2, 3]),
-            ("-+-++", &[3]),
-        ];
-        for (pods, waiting) in cases {
-            let states: Vec<_> =
-                pods.chars().map(|pod| if pod == '+' { PodState::Ready } else { PodState::Down }).collect();
-            let found: Vec<_> = (0..states.len()).filter(|own| must_wait(&states, *own)).collect();
-            assert_eq!(found, waiting, "{pods}");
+    fn only_a_bare_majority_needs_its_members() {
+        for (pods, need_for_first) in [
+            ("+", Need::Spare),
+            ("++", Need::Spare),
+            ("+++", Need::Spare),
+            ("-++", Need::Spare),
+            ("++-", Need::Needed),
+            ("-+-", Need::NotInQuorum),
+            ("---", Need::NotInQuorum),
+            ("++++-", Need::Spare),
+            ("+-+-+", Need::Needed),
+        ] {
+            let state = |pod| if pod == '+' { PodState::Ready } else { PodState::Silent };
+            assert_eq!(need_for(0, &pods.chars().map(state).collect::<Vec<_>>()), need_for_first, "{pods}");
         }
     }
 }

@@ -34,10 +34,14 @@ check 3 "the rollback of a stopped cluster"
 # Kubernetes deletes the next pod of a rollout although a lower one has failed.
 is_deleted() { [[ -n $(on 1 kubectl get pod "$1" --output 'jsonpath={.metadata.deletionTimestamp}') ]]; }
 needed=$(of_pods .metadata.uid | cut -d' ' -f2)
-run "kubectl rollout restart statefulset store; kubectl set image pod/store-0 decklog=$name/kubernetes"
+is_replaced() { [[ $(of_pods .metadata.uid) != *"$1"* ]]; }
+first=$(of_pods .metadata.uid | cut -d' ' -f3)
+run 'kubectl rollout restart statefulset store'
+wait_for 300 is_replaced "$first"
+run "kubectl set image pod/store-0 decklog=$name/kubernetes"
 wait_for 300 is_deleted store-1
 if run 'kubectl wait --for delete pod/store-1 --timeout 20s'; then fail "the rollout has stopped a needed member"; fi
 await_writes
-[[ $(of_pods .metadata.uid) == *"$needed"* ]] || fail "the rollout has replaced a needed member"
+if is_replaced "$needed"; then fail "the rollout has replaced a needed member"; fi
 run 'kubectl delete pod store-0; kubectl rollout status statefulset store --timeout 10m'
 check 3 "a failure during a rollout"

@@ -46,7 +46,7 @@ impl Decider {
             Some(BackupContent::Nothing) if self.flags.expects_data => {
                 self.memory.plan = None;
                 NextStep::Wait(
-                    "all founders are empty, but --expect-data is set. Check their volumes and --data-dir. To start \
+                    "all founders are empty, but --expect-data is set. Put their data into the data directories. To start \
                      empty, unset that flag, or the chart's takeOver"
                         .to_owned(),
                 )

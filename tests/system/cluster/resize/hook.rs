@@ -111,6 +111,13 @@ async fn the_source_stays_while_members_may_wait_for_it() {
 async fn a_rejecting_network_is_no_outage() {
     let absent = named(decklog_program(), "m0");
     let words = hook(3, [&pods("old"), &pods("new")], &[absent.client_url().as_str(); 3]);
-    let words = format!("{words} --chart-ready-host=localhost --timeout=1s --command-timeout=200ms");
-    expect(&words, 1, "cannot reach them").await;
+    // A name with an empty label fails without a question to DNS.
+    for (ready, known, code, text) in [
+        ("localhost", "localhost", 1, "cannot reach them"),
+        ("no..name", "no..name", 1, "cannot reach them"),
+        ("no..name", "localhost", 0, "The size stays"),
+    ] {
+        let words = format!("{words} --chart-ready-host={ready} --chart-known-host={known}");
+        expect(&format!("{words} --timeout=1s --command-timeout=200ms"), code, text).await;
+    }
 }
