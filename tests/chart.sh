@@ -64,6 +64,8 @@ gives '{hook: {resources: {limits: {cpu: 7}}, podAnnotations: {mesh: "off"}}, se
   serviceAccount: {create: true}, sidecars: [{name: side}], initContainers: [{name: first}], livenessProbe: {periodSeconds: 77}}' \
   '{"cpu":7}' '{"mesh":"off"}' '"NodePort"' '{"a":"b"}' 'serviceAccountName: "store"' '"side"' '"first"' '"periodSeconds":77'
 kubernetes=1.33.0 gives '{}' '"initialDelaySeconds":30'
+kubernetes=1.33.0 gives '{size: 1}' '!initialDelaySeconds'
+gives '{}' 'A rollback can reset ca.crt'
 gives '{}' '!initialDelaySeconds' 'hook: pre-rollback,pre-upgrade'
 gives '{image: {tag: 0.3.0}}' '!pre-rollback,pre-upgrade' '!exec:'
 for example in "$chart"/examples/*.yaml; do gives "$(<"$example")" "$(basename "$example" .yaml)-etcd-headless"; done

@@ -157,7 +157,7 @@ openShift: false
 # For all objects and pods.
 commonLabels: {}
 # initialDelaySeconds, periodSeconds, timeoutSeconds and failureThreshold. Before Kubernetes 1.34, the readiness of
-# several members has a delay of 30 s, which is the pause between their restarts.
+# several members has a delay of 30 s, which is the pause between their restarts. Helm keeps it when they shrink to one.
 readinessProbe: {}
 livenessProbe: {}
 

@@ -118,7 +118,10 @@ spec:
       # Ready is a voter in sync, so a rolling update waits for it. Alive needs neither quorum nor data.
       {{- $ready := fromYaml "{httpGet: {path: /readyz, port: metrics}, periodSeconds: 2, timeoutSeconds: 5}" }}
       {{- $alive := fromYaml "{httpGet: {path: /livez, port: metrics}, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6, terminationGracePeriodSeconds: 30}" }}
-      {{- if and (semverCompare "<1.34-0" .Capabilities.KubeVersion.Version) (gt (int .Values.size) 1) }}
+      {{- /* A single member needs no delay, but removing it would restart that member. */}}
+      {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "template" "spec" "containers" (list dict) | first }}
+      {{- $hasDelay := eq (dig "readinessProbe" "initialDelaySeconds" 0 $installed | int) 30 }}
+      {{- if and (semverCompare "<1.34-0" .Capabilities.KubeVersion.Version) (or (gt (int .Values.size) 1) $hasDelay) }}
       {{- /* These versions ignore minReadySeconds when they update parallel pods (kubernetes#119234). */}}
       {{- $_ := set $ready "initialDelaySeconds" 30 }}
       {{- end }}

@@ -111,7 +111,8 @@ peerScheme: >-
   The members would not reach each other. Follow "Peer TLS" in docs/helm-move.md. When `etcdctl member list` shows
   only peer URLs with the new scheme,
 tlsSecret: >-
-  A restarted member and the others may not trust each other. Put both CAs into ca.crt of both Secrets, wait until each
+  A restarted member and the others may not trust each other. A rollback can reset ca.crt of the generated Secret, so
+  repeat these steps after one. Put both CAs into ca.crt of both Secrets, wait until each
   member logs "changed certificate files are in use", and
 issuer: >-
   With another CA, members and clients refuse each other until all have it. If the CA stays, or you accept that outage,

@@ -29,3 +29,11 @@ manual Upgrade 2
 refused 'volumeSize would change' 'helm rollback store'
 check 1 "the larger volumes"
 [[ $(of_pods .metadata.uid) == "$pods" ]] || fail "the larger volumes have restarted pods"
+
+# Before Kubernetes 1.34, too, the last member keeps its pod. This copy takes every version for old, and starts no member.
+template() { on 1 kubectl get statefulset old --output 'jsonpath={.spec.template}'; }
+run 'cp --recursive $chart old && sed --in-place "s/<1.34-0/<9.0-0/" old/templates/_member.tpl
+  helm install old ./old --set image.repository=$image,volume.storageClass=none'
+before=$(template)
+run 'helm upgrade old ./old --reuse-values --no-hooks --set size=1'
+[[ $before == *initialDelaySeconds* && $(template) == "$before" ]] || fail "size 1 would restart the last member"
