@@ -32,7 +32,8 @@ moment=$EPOCHSECONDS
 revision=$(on 1 kubectl exec store-0 -- etcdctl put colour blue --write-out json | grep -oP '"revision":\K\d+')
 wait_for 120 is_saved colour
 
-refused 'backup would end' 'helm upgrade store $chart'
+# Helm reuses the installed values only if an upgrade sets none.
+refused 'backup would end' 'helm upgrade store $chart --set image.repository=$image'
 refused 'already saves' 'helm install drill $chart --set backup.to=s3://backups/store/,backup.restore=true'
 manual 'Drills and snapshots' 1
 has_value drill-0 colour blue
