@@ -31,11 +31,12 @@ pub(super) fn read_notes(config: &Config) -> Result<Option<StartNotes>, Error> {
 pub(super) fn read_notes_of(config: &Config, member: &ClusterView) -> Result<Option<StartNotes>, Error> {
     // That file is written after the first notes.
     let had_notes = || VoteFile::of(&config.data_dir, member.own, member.incarnation).read().is_some();
+    let path = config.data_dir.join("member/auto.json");
     let cause = match read(config)? {
         NotesFile::Intact(notes) => return Ok(Some(*notes)),
-        NotesFile::Missing if had_notes() => "member/auto.json is missing".to_owned(),
+        NotesFile::Missing if had_notes() => format!("{} is missing", path.display()),
         NotesFile::Missing => return Ok(None),
-        NotesFile::Damaged(error) => format!("member/auto.json is damaged: {error}"),
+        NotesFile::Damaged(error) => format!("{} is damaged: {error}", path.display()),
     };
     let mut notes = StartNotes::default();
     (notes.own.member, notes.own.damage) = (member.own, Some(Damage::new(DamagedPart::Notes, cause)));
