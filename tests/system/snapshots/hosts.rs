@@ -8,6 +8,7 @@ use std::process::Command;
 
 use crate::etcdctl::own;
 use crate::support::captured::{CapturedProcess, Output};
+use crate::support::libraries::library_or_skip;
 use crate::support::peers::skip_on_this_machine;
 use crate::support::programs::copy_program;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -55,9 +56,11 @@ async fn an_interrupted_restore_is_refused_and_repeatable() {
     let mut launch = with_snapshot().await;
     launch.more_flags = vec!["--wal-dir=log-disk".to_owned()];
     let (folder, places) = (launch.folder.path(), "--data-dir=data --wal-dir=log-disk");
-    // A restore waits at a pipe, as at a slow disk.
-    assert_eq!(run(Command::new("mkfifo").arg(folder.join("slow"))).code, Some(0));
-    let first = CapturedProcess::spawn(&mut restore(&launch, &format!("slow {places}")));
+    let Some(library) = library_or_skip("an interrupted restore", "faults", folder) else { return };
+    fs::write(folder.join("stall"), "").expect("the file is written");
+    let mut hanging = restore(&launch, &format!("saved {places}"));
+    hanging.env("LD_PRELOAD", library).env("DECKLOG_STALL_FLAG", folder.join("stall"));
+    let first = CapturedProcess::spawn(hanging.env("DECKLOG_FAULT_IN", folder.join("data/member/store")));
     until("the restore has begun", async || folder.join("data/member/store").exists()).await;
     let second = run(&mut restore(&launch, &format!("saved {places}")));
     assert!(second.stderr_text().contains("is in use by another process"), "{second:?}");
