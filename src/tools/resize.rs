@@ -7,7 +7,6 @@ mod pre_stop;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use crate::wire::etcdserverpb::Member;
 use crate::wire::size::{GetSizeRequest, SetSizeRequest, SizeResponse};
 use hook::{ChartHook, HookArguments, HookRefusal};
 use pods::ReadyPods;
+use pre_stop::PreStopArguments;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Far above any useful size.
@@ -53,9 +53,8 @@ struct Resize {
     hook: HookArguments,
     #[command(flatten)]
     ready_pods: ReadyPods,
-    // The data directory of the pod that is about to stop.
-    #[arg(long, hide = true, conflicts_with_all = ["size", "clear"])]
-    chart_pre_stop: Option<PathBuf>,
+    #[command(flatten)]
+    pre_stop: PreStopArguments,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -119,8 +118,8 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
-        if let Some(data_dir) = &self.chart_pre_stop {
-            return pre_stop::run(data_dir, &self.ready_pods).await;
+        if let Some(data_dir) = &self.pre_stop.chart_pre_stop {
+            return pre_stop::run(data_dir, &self.pre_stop.chart_own_probe, &self.ready_pods).await;
         }
         match ChartHook::of(self) {
             Some(hook) => hook.run().await,

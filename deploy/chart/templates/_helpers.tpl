@@ -7,6 +7,7 @@ and is read as `(.Values.group).name`, or with its default.
 {{- /* The hosts of the services. A member's host is its name, followed by the second one. */}}
 {{- define "decklog.service" }}{{ include "decklog.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}{{ end }}
 {{- define "decklog.headless" }}{{ include "decklog.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}{{ end }}
+{{- /* Without the last dot, a timeout of DNS would look like a name without an address. */}}
 {{- define "decklog.readyHost" }}{{ include "decklog.name" . }}-ready.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}.{{ end }}
 
 {{- define "decklog.clientScheme" }}{{ ternary "https" "http" .Values.tls.clients }}{{ end }}

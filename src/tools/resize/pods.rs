@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use tokio::net::lookup_host;
+use dns_lookup::{LookupErrorKind, getaddrinfo};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::config::{Url, UrlError};
@@ -37,16 +38,24 @@ impl ReadyPods {
     /// `None` if DNS does not work.
     pub async fn exist(&self) -> Option<bool> {
         let Some(host) = &self.chart_ready_host else { return Some(false) };
-        if has_address(host).await {
+        if has_address(host).await? {
             return Some(true);
         }
-        // DNS may have failed only for the first question.
-        if has_address(&self.chart_known_host).await { Some(has_address(host).await) } else { None }
+        // A resolver that knows no names of the cluster proves nothing.
+        if has_address(&self.chart_known_host).await? { has_address(host).await } else { None }
     }
 }
 
-async fn has_address(host: &str) -> bool {
-    lookup_host((host, 0)).await.is_ok_and(|mut found| found.next().is_some())
+/// `None` unless DNS has answered. One of its servers may be on the node that has failed. The name must end with
+/// a dot, because a timeout within the search list would count as an answer.
+pub(super) async fn has_address(host: &str) -> Option<bool> {
+    let host = host.to_owned();
+    let found = spawn_blocking(move || getaddrinfo(Some(&host), None, None).map(drop)).await.ok()?;
+    match found.map_err(|error| error.kind()) {
+        Ok(()) => Some(true),
+        Err(LookupErrorKind::NoName | LookupErrorKind::NoData) => Some(false),
+        Err(_no_answer) => None,
+    }
 }
 
 pub(super) async fn probe(url: &str, tls: &Tls) -> PodState {

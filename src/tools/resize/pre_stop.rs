@@ -2,72 +2,146 @@
 //!
 //! Kubernetes continues a rollout although a lower pod has failed, and notices a dead node only after most of a minute.
 //! The members come from the data directory, so that the answer needs neither a login nor a leader.
+//!
+//! A ready member is part of a quorum. It counts as needed until enough others say that they are ready, because the node
+//! that has failed may also have run DNS. For the same reason, the own member is asked on loopback.
+//!
+//! Members do not wait for each other in a shutdown: an uninstall, or the deletion of all pods while the cluster could
+//! spare one. If a member has failed instead, the last pods may have been deleted by two rollouts, and they wait.
 
-use std::path::Path;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
+use clap::Args;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::Error;
 use super::hook::HookRefusal;
-use super::pods::{PodState, ReadyPods, probe, probe_url};
+use super::pods::{PodState, ReadyPods, has_address, probe, probe_url};
+use crate::config::Url;
 use crate::net::Tls;
 use crate::net::tls::TlsArguments;
 use crate::storage::datadir::{self, KnownMembers, Places};
+use crate::tools::terminal;
 
-/// The Service needs this long until it sends no more clients to a pod that stops.
-const DRAIN_TIME: Duration = Duration::from_secs(3);
+/// The Service needs this long until it sends no more clients to a pod that stops. Pods that are deleted together
+/// all begin within this time.
+const DRAIN_TIME: Duration = Duration::from_secs(5);
+/// Within this time, DNS shows that they were all deleted.
+const SHUTDOWN_TIME: Duration = Duration::from_secs(120);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A member that serves no quorum stops after this many rounds in a row, because it may be in an election.
+/// A member that seems not to be needed stops after this many rounds in a row, because there may be an election.
 const ELECTION_ROUNDS: u32 = 10;
+/// Pods that have waited become spare at the same moment. They take turns, so that the later one sees the earlier stop.
+const TURN_ROUNDS: u32 = 5;
+
+#[derive(Args)]
+pub(super) struct PreStopArguments {
+    // The data directory of the pod that is about to stop.
+    #[arg(long, hide = true, conflicts_with_all = ["size", "clear"])]
+    pub chart_pre_stop: Option<PathBuf>,
+    // Where that pod's member answers probes.
+    #[arg(long, hide = true, default_value = "http://127.0.0.1:2381")]
+    pub chart_own_probe: String,
+}
 
 #[derive(Debug, PartialEq, Eq)]
 enum Need {
-    /// The others are a majority, or could never be one.
+    /// The others are a majority, or there are none.
     Spare,
     Needed,
     NotInQuorum,
 }
 
-pub(super) async fn run(data_dir: &Path, ready_pods: &ReadyPods) -> Result<String, Error> {
-    let tls = TlsArguments::default().load().map_err(HookRefusal::Tls)?;
-    sleep(DRAIN_TIME).await;
-    let mut rounds_left = ELECTION_ROUNDS;
+/// What one round has found out.
+struct Finding {
+    need: Need,
+    /// The URLs of the own member's probes, and of those of the members that are not ready.
+    own: String,
+    missing: Vec<String>,
+    /// The number of members with a lower id.
+    rank: u32,
+}
+
+pub(super) async fn run(data_dir: &Path, own_probe: &str, ready_pods: &ReadyPods) -> Result<String, Error> {
+    let (tls, began) = (TlsArguments::default().load().map_err(HookRefusal::Tls)?, Instant::now());
+    let (at_deletion, ()) = tokio::join!(find_need(data_dir, own_probe, &tls), sleep(DRAIN_TIME));
+    let (mut rounds_left, mut spare_rounds, mut was_held) = (ELECTION_ROUNDS, 0, false);
     while rounds_left > 0 {
-        rounds_left = match find_need(data_dir, &tls).await {
-            None | Some(Need::Spare) => break,
-            Some(Need::Needed) => ELECTION_ROUNDS,
-            Some(Need::NotInQuorum) => rounds_left - 1,
-        };
-        // A deleted pod does not count as ready there. So pods that are all deleted do not wait for each other.
-        if ready_pods.exist().await == Some(false) {
+        let Finding { need, own, missing, rank } = find_need(data_dir, own_probe, &tls).await;
+        spare_rounds = if need == Need::Spare { spare_rounds + 1 } else { 0 };
+        if spare_rounds > u32::from(was_held) * rank * TURN_ROUNDS {
             break;
+        }
+        // A deleted pod does not count as ready there.
+        let are_all_deleted = ready_pods.exist().await == Some(false);
+        if are_all_deleted && need == Need::NotInQuorum {
+            break;
+        }
+        let may_be_shutdown = at_deletion.need == Need::Spare && began.elapsed() < SHUTDOWN_TIME;
+        let is_shutdown =
+            are_all_deleted && (may_be_shutdown && are_gone(&missing).await || are_gone(&[own]).await);
+        let may_end = need == Need::NotInQuorum || is_shutdown;
+        rounds_left = if may_end { rounds_left - 1 } else { ELECTION_ROUNDS };
+        if rounds_left == ELECTION_ROUNDS && !std::mem::replace(&mut was_held, true) {
+            terminal::print("Waiting: the quorum may need this member.\n");
         }
         sleep(PROBE_INTERVAL).await;
     }
     Ok("This member may stop.\n".to_owned())
 }
 
-/// `None` if the directory has no member that could start.
-async fn find_need(data_dir: &Path, tls: &Tls) -> Option<Need> {
+/// Whether DNS knows none of these members. A pod that has failed or is deleted keeps its name, until it is removed or the
+/// chart is uninstalled.
+async fn are_gone(urls: &[String]) -> bool {
+    let is_gone = async |url: &String| match Url::parse(url) {
+        Ok(url) => has_address(&format!("{}.", url.host())).await == Some(false),
+        Err(_unknown) => false,
+    };
+    !join_all(urls.iter().map(is_gone)).await.contains(&false)
+}
+
+async fn find_need(data_dir: &Path, own_probe: &str, tls: &Tls) -> Finding {
+    let Some((own, others, rank)) = probe_urls(data_dir) else {
+        return Finding {
+            need: need_for(probe(own_probe, tls).await == PodState::Ready, None),
+            own: String::new(),
+            missing: Vec::new(),
+            rank: 0,
+        };
+    };
+    // Flags may have moved the probes away from loopback.
+    let urls = [own_probe, &own].into_iter().chain(others.iter().map(String::as_str));
+    let states = join_all(urls.map(|url| probe(url, tls))).await;
+    let (own_states, states) = states.split_at(2);
+    let missing = others.into_iter().zip(states).filter(|(_, state)| **state != PodState::Ready);
+    let missing = missing.map(|(url, _)| url).collect();
+    Finding { need: need_for(own_states.contains(&PodState::Ready), Some(states)), own, missing, rank }
+}
+
+/// Those of the own member and of the others, and the own rank. `None` if the directory does not tell who they are.
+fn probe_urls(data_dir: &Path) -> Option<(String, Vec<String>, u32)> {
     let identity = datadir::identity(data_dir).ok()?;
     let known = KnownMembers::of(&Places::of(data_dir, None).home).ok()?;
     let members = known.members().unwrap_or(identity.members);
-    let own = members.iter().position(|member| member.id == identity.member)?;
     let urls = members.iter().map(|member| member.peer_urls.iter().find_map(|url| probe_url(url).ok()));
-    let urls: Vec<String> = urls.map(Option::unwrap_or_default).collect();
-    Some(need_for(own, &join_all(urls.iter().map(|url| probe(url, tls))).await))
+    let mut urls: Vec<String> = urls.map(Option::unwrap_or_default).collect();
+    let own = members.iter().position(|member| member.id == identity.member);
+    let rank = members.iter().map(|member| u32::from(member.id < identity.member)).sum();
+    Some((own.map(|own| urls.remove(own)).unwrap_or_default(), urls, rank))
 }
 
-/// A learner counts as a voter that is down, which can only prolong the wait.
-fn need_for(own: usize, states: &[PodState]) -> Need {
-    let is_ready = states[own] == PodState::Ready;
-    let ready_others =
-        states.iter().filter(|state| **state == PodState::Ready).count() - usize::from(is_ready);
-    if states.len() < 3 || ready_others > states.len() / 2 {
+/// A learner counts as a voter that is down, which can only prolong the wait. Two members need each other: the chart has
+/// them while a third one is replaced.
+fn need_for(is_ready: bool, others: Option<&[PodState]>) -> Need {
+    let can_spare_one = |others: &[PodState]| {
+        let ready = others.iter().filter(|state| **state == PodState::Ready).count();
+        others.is_empty() || 2 * ready > others.len() + 1
+    };
+    if others.is_some_and(can_spare_one) {
         Need::Spare
-    } else if is_ready && ready_others > 0 {
+    } else if is_ready {
         Need::Needed
     } else {
         Need::NotInQuorum
@@ -79,20 +153,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_bare_majority_needs_its_members() {
+    fn a_member_is_needed_until_enough_others_are_ready() {
         for (pods, need_for_first) in [
             ("+", Need::Spare),
-            ("++", Need::Spare),
+            ("++", Need::Needed),
             ("+++", Need::Spare),
             ("-++", Need::Spare),
             ("++-", Need::Needed),
+            ("+--", Need::Needed),
             ("-+-", Need::NotInQuorum),
             ("---", Need::NotInQuorum),
             ("++++-", Need::Spare),
             ("+-+-+", Need::Needed),
         ] {
-            let state = |pod| if pod == '+' { PodState::Ready } else { PodState::Silent };
-            assert_eq!(need_for(0, &pods.chars().map(state).collect::<Vec<_>>()), need_for_first, "{pods}");
+            let state = |pod| if pod == '+' { PodState::Ready } else { PodState::Down };
+            let states: Vec<_> = pods.chars().map(state).collect();
+            assert_eq!(need_for(states[0] == PodState::Ready, Some(&states[1..])), need_for_first, "{pods}");
         }
+    }
+
+    #[test]
+    fn unknown_members_are_no_majority() {
+        assert_eq!(need_for(true, None), Need::Needed);
+        assert_eq!(need_for(false, None), Need::NotInQuorum);
     }
 }

@@ -41,6 +41,9 @@ wait_for 300 is_replaced "$first"
 run "kubectl set image pod/store-0 decklog=$name/kubernetes"
 wait_for 300 is_deleted store-1
 if run 'kubectl wait --for delete pod/store-1 --timeout 20s'; then fail "the rollout has stopped a needed member"; fi
+# Neither does a second deletion. DNS shows it within 30 s.
+run 'kubectl delete pod store-2 --wait=false'
+if run 'kubectl wait --for delete pod/store-2 --timeout 60s'; then fail "a second deletion has stopped a needed member"; fi
 await_writes
 if is_replaced "$needed"; then fail "the rollout has replaced a needed member"; fi
 run 'kubectl delete pod store-0; kubectl rollout status statefulset store --timeout 10m'

@@ -1,6 +1,7 @@
 //! `decklog resize`: the cluster stores a size, and its leader removes the members above it.
 
 mod hook;
+mod pre_stop;
 
 use std::fs;
 use std::path::Path;
