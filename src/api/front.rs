@@ -28,3 +28,4 @@ pub use gateway::encoding::encode as encode_json;
 #[doc(hidden)]
 pub use protocol_detection::detect as detect_protocol;
 pub use unary_calls::call as answer_call;
+pub(crate) use write_batching::batch_client_writes;

@@ -5,6 +5,7 @@
 #[doc(hidden)]
 pub mod baseline;
 mod cases;
+mod client;
 pub mod codec;
 mod connections;
 mod cpu;

@@ -22,7 +22,8 @@ use crate::net::Stream;
 const MAX_WAITING_BYTES: usize = 64 << 10;
 /// Buffer capacity that an idle connection keeps.
 const MAX_KEPT_BYTES: usize = 8 << 10;
-/// A write of this size bypasses the buffer. The buffered bytes go out first.
+/// A write of this size bypasses the buffer. The buffered bytes go out first. The first such frame of a turn is copied,
+/// because most messages end soon after it, and three more system calls would cost more than the copy.
 const LARGE_WRITE_BYTES: usize = 16 << 10;
 /// A turn is over after this many bytes, which takes about 0.1 ms. Shorter turns do not reduce the delay of others.
 const MAX_TURN_BYTES: usize = 128 << 10;
@@ -52,6 +53,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 struct WriteBatch<S> {
     stream: S,
     sleeps: bool,
+    limits_reads: bool,
     waiting: Vec<u8>,
     /// Bytes of `waiting` that the stream has taken.
     written: usize,
@@ -86,6 +88,7 @@ pub fn batch_writes<S>(stream: S, sleeps: bool) -> (BatchedStream<S>, FlushHandl
     let shared = Arc::new(Mutex::new(WriteBatch {
         stream,
         sleeps,
+        limits_reads: true,
         waiting: Vec::new(),
         written: 0,
         turn_bytes: 0,
@@ -99,6 +102,13 @@ pub fn batch_writes<S>(stream: S, sleeps: bool) -> (BatchedStream<S>, FlushHandl
         is_between_frames: false,
     }));
     (BatchedStream(shared.clone()), FlushHandle(shared))
+}
+
+/// The same for a client. It always reads, because a server may take no more requests until its answers are read.
+pub fn batch_client_writes<S>(stream: S) -> (BatchedStream<S>, FlushHandle<S>) {
+    let (stream, output) = batch_writes(stream, false);
+    output.0.lock().limits_reads = false;
+    (stream, output)
 }
 
 impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
@@ -195,7 +205,8 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
             return Poll::Pending;
         }
         let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
-        if bytes >= LARGE_WRITE_BYTES {
+        let is_first = self.bytes + self.turn_bytes == 0 && self.waiting.len() < LARGE_WRITE_BYTES;
+        if bytes >= LARGE_WRITE_BYTES && !(is_first && bytes < 2 * LARGE_WRITE_BYTES) {
             if !self.is_corked {
                 self.stream.cork(true)?;
                 self.is_corked = true;
@@ -209,6 +220,8 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
         let room = MAX_WAITING_BYTES.saturating_sub(self.waiting.len());
         let mut left = bytes.min(room);
         let taken = left;
+        // Spares the copies of a growing buffer.
+        self.waiting.reserve(if taken >= LARGE_WRITE_BYTES { room } else { taken });
         for slice in slices {
             let piece = &slice[..left.min(slice.len())];
             self.waiting.extend_from_slice(piece);
@@ -267,7 +280,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for BatchedStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let mut shared = self.0.lock();
-        if shared.read_bytes >= MAX_READ_BYTES || shared.blocked_read_bytes >= MAX_BLOCKED_READ_BYTES {
+        let is_over =
+            shared.read_bytes >= MAX_READ_BYTES || shared.blocked_read_bytes >= MAX_BLOCKED_READ_BYTES;
+        if is_over && shared.limits_reads {
             shared.wants_to_read = true;
             return Poll::Pending;
         }
@@ -375,12 +390,14 @@ mod tests {
             stream.write_all(b"small").await?;
             assert!(!is_corked(), "small writes are sent together without holding back packets");
             stream.write_all(&[7; LARGE_WRITE_BYTES]).await?;
+            assert!(!is_corked(), "so is the first large one");
+            stream.write_all(&[7; LARGE_WRITE_BYTES]).await?;
             assert!(is_corked());
             Ok::<(), io::Error>(())
         });
         output.drive(write.as_mut()).await.expect("reader is open");
         assert!(!is_corked());
-        let mut read = vec![0; 5 + LARGE_WRITE_BYTES];
+        let mut read = vec![0; 5 + 2 * LARGE_WRITE_BYTES];
         far.read_exact(&mut read).await.expect("all bytes arrive");
         assert!(read.starts_with(b"small\x07"));
     }

@@ -47,6 +47,8 @@ pub(crate) struct ChannelOptions {
 }
 
 impl ChannelOptions {
+    pub(crate) const CONNECTION_WINDOW_BYTES: u32 = WINDOW_BYTES;
+
     pub(crate) fn of_flags(flags: &TlsArguments) -> Result<Self, Error> {
         let asks_for_tls = flags.asks_for_tls();
         let tls = asks_for_tls.then(|| flags.load()).transpose()?;
@@ -74,7 +76,7 @@ impl ChannelOptions {
         Some(certificate.common_name)
     }
 
-    async fn stream(&self, target: &Target) -> io::Result<Stream> {
+    pub(crate) async fn stream(&self, target: &Target) -> io::Result<Stream> {
         target.connect_with(|| self.tls(), WireProtocol::Http2).await.map_err(|error| explain(error, target))
     }
 
@@ -93,7 +95,7 @@ impl ChannelOptions {
             .grpc_endpoint()
             .map_err(io::Error::other)?
             .initial_stream_window_size(self.stream_window_bytes)
-            .initial_connection_window_size(WINDOW_BYTES);
+            .initial_connection_window_size(Self::CONNECTION_WINDOW_BYTES);
         if let Some((silence, limit)) = self.keepalive {
             endpoint = endpoint.http2_keep_alive_interval(silence).keep_alive_timeout(limit);
         }

@@ -1,3 +1,3 @@
-//! The codec of the load tool, which does not decode answers.
+//! A codec that does not decode answers, under its released path.
 
 pub use crate::wire::RawCodec;

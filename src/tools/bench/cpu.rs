@@ -15,7 +15,7 @@ pub struct UsageCounters {
     /// In whole ticks, including threads that have ended.
     cpu: Duration,
     /// Each live thread, to the nanosecond.
-    threads: BTreeMap<u32, Usage>,
+    threads: BTreeMap<u32, (String, Usage)>,
 }
 
 /// The resource usage of processes between two readings.
@@ -37,7 +37,8 @@ impl UsageCounters {
                 let id = task.file_name().to_str()?.parse().ok()?;
                 // A thread that ends after the listing is only part of the process's time.
                 if let Some(usage) = Usage::of_thread(&task.path()) {
-                    total.threads.insert(id, usage);
+                    let name = fs::read_to_string(task.path().join("comm")).unwrap_or_default();
+                    total.threads.insert(id, (name.trim_end().to_owned(), usage));
                 }
             }
         }
@@ -48,18 +49,32 @@ impl UsageCounters {
     /// nanosecond. If threads have ended, the process's time in ticks is larger, and is used instead.
     pub fn since(&self, before: &Self) -> Usage {
         let mut total = Usage::default();
-        for (id, usage) in &self.threads {
-            let before = before.threads.get(id).copied().unwrap_or_default();
-            total.cpu += usage.cpu.saturating_sub(before.cpu);
-            total.context_switches += usage.context_switches.saturating_sub(before.context_switches);
-        }
+        self.by_thread_since(before).values().for_each(|usage| total.add(usage));
         // Either reading may lack part of a tick.
         let ticks = self.cpu.saturating_sub(before.cpu).saturating_sub(TICK);
         Usage { cpu: total.cpu.max(ticks), ..total }
     }
+
+    /// The same for the live threads, by their names.
+    pub fn by_thread_since(&self, before: &Self) -> BTreeMap<String, Usage> {
+        let mut by_name = BTreeMap::<_, Usage>::new();
+        for (id, (name, usage)) in &self.threads {
+            let before = before.threads.get(id).map(|(_, usage)| *usage).unwrap_or_default();
+            by_name.entry(name.clone()).or_default().add(&Usage {
+                cpu: usage.cpu.saturating_sub(before.cpu),
+                context_switches: usage.context_switches.saturating_sub(before.context_switches),
+            });
+        }
+        by_name
+    }
 }
 
 impl Usage {
+    fn add(&mut self, more: &Self) {
+        self.cpu += more.cpu;
+        self.context_switches += more.context_switches;
+    }
+
     fn of_thread(task: &Path) -> Option<Self> {
         let times = fs::read_to_string(task.join("schedstat")).ok()?;
         let status = fs::read_to_string(task.join("status")).ok()?;
@@ -111,7 +126,7 @@ mod tests {
         let usage = |millis| Usage { cpu: Duration::from_millis(millis), context_switches: millis };
         let reading = |cpu, threads: &[(u32, u64)]| UsageCounters {
             cpu: Duration::from_millis(cpu),
-            threads: threads.iter().map(|(id, millis)| (*id, usage(*millis))).collect(),
+            threads: threads.iter().map(|(id, millis)| (*id, (String::new(), usage(*millis)))).collect(),
         };
         let before = reading(5100, &[(1, 100), (2, 5000)]);
         assert_eq!(reading(5360, &[(1, 150), (2, 5200), (3, 5)]).since(&before), usage(255));
@@ -123,7 +138,9 @@ mod tests {
     #[test]
     fn usage_of_this_process_is_read() {
         let reading = UsageCounters::of(&[std::process::id()]).expect("this process is running");
-        assert!(!reading.threads.is_empty() && reading.threads.values().any(|usage| !usage.cpu.is_zero()));
+        assert!(
+            !reading.threads.is_empty() && reading.threads.values().any(|(_, usage)| !usage.cpu.is_zero())
+        );
         assert!(UsageCounters::of(&[]).is_none());
     }
 }

@@ -15,7 +15,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::cases::{self, RequestGenerator};
-use super::connections::{Client, LoadedServers};
+use super::client::Client;
+use super::connections::LoadedServers;
 use super::cpu::{self, UsageCounters};
 use super::report::{LoadReport, Tally};
 use super::steering::Steering;
@@ -232,7 +233,7 @@ async fn fill(shared: Arc<LoadRun>, mut client: Client, requests: RequestGenerat
             break;
         }
         let due = shared.due().await;
-        match client.call_and_discard(cases::PUT, &requests.put(number)).await {
+        match client.call_and_discard(cases::PUT, requests.put(number)).await {
             Ok(()) => shared.count(&mut tally, due.elapsed()),
             Err(status) => tally.failed(&status),
         }
@@ -245,7 +246,7 @@ async fn unary(shared: Arc<LoadRun>, mut client: Client, mut requests: RequestGe
     while shared.is_running() {
         let (path, message) = requests.next();
         let due = shared.due().await;
-        match client.call_and_discard(path, &message).await {
+        match client.call_and_discard(path, message).await {
             Ok(()) => shared.count(&mut tally, due.elapsed()),
             Err(status) => tally.failed(&status),
         }
@@ -272,13 +273,13 @@ async fn renew(shared: &LoadRun, mut client: Client, tally: &mut Tally) -> Resul
     // The first renewal is sent before the call, because etcd sends no headers until it answers one.
     sender.try_send(message.clone()).map_err(|_full| ended())?;
     let mut answers = client.stream(cases::KEEP_ALIVE, ReceiverStream::new(receiver)).await?;
-    answers.message().await?;
+    answers.message().await?.ok_or_else(ended)?;
     while shared.is_running() {
         let due = shared.due().await;
         if sender.send(message.clone()).await.is_err() {
             return Err(ended());
         }
-        answers.message().await?;
+        answers.message().await?.ok_or_else(ended)?;
         shared.count(tally, due.elapsed());
     }
     Ok(())

@@ -106,7 +106,7 @@ pub struct KubeOptions {
     /// Seconds of the steady phase.
     #[arg(long, value_parser = seconds, default_value_t = 30.0, default_value_ifs = by_profile(["1320"; 3]))]
     pub seconds: f64,
-    /// Seconds before the steady phase. The nodes register in this time.
+    /// Seconds of load before the steady phase is measured.
     #[arg(long, value_parser = seconds, default_value_t = 5.0, default_value_ifs = by_profile(["15"; 3]))]
     pub warm_up: f64,
     /// Process id of a server. The CPU time, context switches, memory and written bytes of all servers are reported.
@@ -244,13 +244,17 @@ async fn steady(
     }
     let callers = servers.connect(cluster::CONNECTIONS).await?.into_iter();
     let mut callers: Vec<_> = callers.map(|client| KubeCaller::new(client, samples.clone(), clock)).collect();
-    let running = match options.profile {
-        // A list in pages would fill the queue of samples, which has no other reader yet.
-        Some(_) => tokio::select! {
-            stored = RunningPods::stored(&mut callers[0], options) => stored?,
-            _ = phase::collect(&mut received, None, None) => unreachable!("this function has a sender"),
-        },
-        None => RunningPods::none(options.objects),
+    let prepare = async {
+        let running = match options.profile {
+            Some(_) => RunningPods::stored(&mut callers[0], options).await?,
+            None => RunningPods::none(options.objects),
+        };
+        Ok::<_, tonic::Status>((cluster::register_nodes(options, &callers).await, running))
+    };
+    // These requests would fill the queue of samples, which has no other reader yet.
+    let objects = tokio::select! {
+        objects = prepare => objects?,
+        _ = phase::collect(&mut received, None, None) => unreachable!("this function has a sender"),
     };
     let compactions = (options.compaction_interval > 0).then(|| {
         let (log, interval) = (Arc::<CompactionLog>::default(), options.compaction_interval.into());
@@ -258,7 +262,7 @@ async fn steady(
         tasks.spawn(compactor::run(caller, Duration::from_secs(interval), options.pids.clone(), log.clone()));
         log
     });
-    cluster::spawn(options, callers, running, &mut tasks);
+    cluster::spawn(options, callers, objects, &mut tasks);
     // Samples of the warm-up are dropped.
     phase::collect(&mut received, Some(Duration::from_secs_f64(options.warm_up)), None).await;
     let time = Some(Duration::from_secs_f64(options.seconds));

@@ -11,7 +11,8 @@ use tonic::Status;
 
 use super::Case;
 use super::cases::{self, RequestGenerator};
-use super::connections::{Client, LoadedServers};
+use super::client::{Answers, Client};
+use super::connections::LoadedServers;
 use super::drive::LoadRun;
 use super::report::Tally;
 
@@ -86,7 +87,7 @@ pub(super) async fn spawn(
 }
 
 /// Opens a stream of watchers, and waits until all of them are created.
-async fn watch(mut client: Client, creates: Vec<Bytes>) -> Result<tonic::Streaming<Bytes>, Status> {
+async fn watch(mut client: Client, creates: Vec<Bytes>) -> Result<Answers, Status> {
     let watchers = creates.len();
     // The stream stays open after the last request.
     let messages = tokio_stream::iter(creates).chain(tokio_stream::pending());
@@ -99,7 +100,7 @@ async fn watch(mut client: Client, creates: Vec<Bytes>) -> Result<tonic::Streami
 
 async fn count_events(
     shared: Arc<LoadRun>,
-    mut events: tonic::Streaming<Bytes>,
+    mut events: Answers,
     window: Arc<Semaphore>,
     read_rate: Option<u32>,
 ) -> Tally {

@@ -12,6 +12,7 @@ use super::lists::{self, ListOptions};
 use super::phase::LatencySample;
 use super::{requests, values};
 use crate::tools::bench::cases::WATCH;
+use crate::tools::bench::client::Answers;
 
 /// Resources that the cluster writes.
 pub const BUSY: [&str; 4] = ["events", "leases", "minions", "pods"];
@@ -88,7 +89,7 @@ pub fn counted(turn: usize) -> &'static str {
 
 /// An open watch.
 pub struct Informer {
-    answers: tonic::Streaming<Bytes>,
+    answers: Answers,
     requests: Sender<Bytes>,
     is_busy: bool,
 }

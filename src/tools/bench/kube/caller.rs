@@ -13,7 +13,7 @@ use super::phase::LatencySample;
 use super::requests::{self, TxnOutcome};
 use super::values;
 use crate::tools::bench::cases::{LEASE_GRANT, TXN};
-use crate::tools::bench::connections::Client;
+use crate::tools::bench::client::Client;
 use crate::wire::etcdserverpb as pb;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";

@@ -1,13 +1,13 @@
 //! The requests of a running cluster: from nodes, pods with their events, controllers, and the API server itself.
 
-use std::ops::Range;
 use std::time::Duration;
 
+use futures_util::stream::{self, StreamExt};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, interval, interval_at, sleep_until};
+use tokio::time::{Instant, interval, interval_at};
 
 use super::api_server::{BUSY, counted};
-use super::caller::KubeCaller;
+use super::caller::{KubeCaller, Object};
 use super::events::EventWriter;
 use super::lists::{self, ListOptions};
 use super::pods::{self, RunningPods};
@@ -17,6 +17,7 @@ use crate::tools::bench::cases::RANGE;
 /// An API server has one client for each resource: leases, nodes, pods, events, and one for the rest.
 pub const CONNECTIONS: usize = 5;
 
+const REGISTERING_NODES: usize = 200;
 const NODE_LEASE_INTERVAL: Duration = Duration::from_secs(10);
 /// A node reports its status every 5 minutes.
 const RENEWALS_PER_STATUS: u64 = 30;
@@ -29,17 +30,42 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 const READS_PER_STATUS: usize = 30;
 const KEY_LIST_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The objects of a node.
+pub struct NodeObjects {
+    lease: Object,
+    status: Object,
+}
+
+/// Registers the nodes before the cluster runs. Together with its load, that would leave a backlog for minutes.
+pub async fn register_nodes(options: &KubeOptions, callers: &[KubeCaller]) -> Vec<NodeObjects> {
+    let register = |number| {
+        let (mut leases, mut nodes, name) =
+            (callers[0].clone(), callers[1].clone(), format!("node-{number:06}"));
+        async move {
+            let key = format!("/registry/leases/kube-node-lease/{name}");
+            let lease = leases.create("create lease", key, LEASE_BYTES, 0).await;
+            let status =
+                nodes.create("create node", format!("/registry/minions/{name}"), NODE_BYTES, 0).await;
+            NodeObjects { lease, status }
+        }
+    };
+    stream::iter(0..options.nodes).map(register).buffered(REGISTERING_NODES).collect().await
+}
+
 /// Starts all tasks of the cluster.
-pub fn spawn(options: &KubeOptions, callers: Vec<KubeCaller>, running: RunningPods, tasks: &mut JoinSet<()>) {
+pub fn spawn(
+    options: &KubeOptions,
+    callers: Vec<KubeCaller>,
+    (registered, running): (Vec<NodeObjects>, RunningPods),
+    tasks: &mut JoinSet<()>,
+) {
     let [leases, nodes, pods, events, others]: [KubeCaller; CONNECTIONS] =
         callers.try_into().unwrap_or_else(|_| unreachable!("there is one caller for each connection"));
     let began = Instant::now();
-    for number in 0..options.nodes {
+    for (number, node) in (0..).zip(registered) {
         // The renewals of all nodes are spread over the interval.
         let first = began + NODE_LEASE_INTERVAL.mul_f64(number as f64 / options.nodes as f64);
-        // The nodes of a profile are too many to register at once.
-        let registers = if options.profile.is_some() { first } else { began };
-        tasks.spawn(run_node(leases.clone(), nodes.clone(), number, registers..first));
+        tasks.spawn(run_node([leases.clone(), nodes.clone()], node, number, first));
     }
     if options.churn > 0.0 {
         tasks.spawn(pods::run(pods, EventWriter::new(events, options), options.clone(), running));
@@ -54,19 +80,18 @@ pub fn spawn(options: &KubeOptions, callers: Vec<KubeCaller>, running: RunningPo
     tasks.spawn(read(others));
 }
 
-/// `start` is the time from the registration to the first renewal.
-async fn run_node(mut leases: KubeCaller, mut nodes: KubeCaller, number: u64, start: Range<Instant>) {
-    sleep_until(start.start).await;
-    let name = format!("node-{number:06}");
-    let key = format!("/registry/leases/kube-node-lease/{name}");
-    let mut lease = leases.create("create lease", key, LEASE_BYTES, 0).await;
-    let mut node = nodes.create("create node", format!("/registry/minions/{name}"), NODE_BYTES, 0).await;
-    let mut renewals = interval_at(start.end, NODE_LEASE_INTERVAL);
+async fn run_node(
+    [mut leases, mut nodes]: [KubeCaller; 2],
+    mut node: NodeObjects,
+    number: u64,
+    first: Instant,
+) {
+    let mut renewals = interval_at(first, NODE_LEASE_INTERVAL);
     for renewal in number.. {
         renewals.tick().await;
-        leases.update("renew lease", &mut lease, LEASE_BYTES, 0).await;
+        leases.update("renew lease", &mut node.lease, LEASE_BYTES, 0).await;
         if renewal.is_multiple_of(RENEWALS_PER_STATUS) {
-            nodes.update("update node", &mut node, NODE_BYTES, 0).await;
+            nodes.update("update node", &mut node.status, NODE_BYTES, 0).await;
         }
     }
 }

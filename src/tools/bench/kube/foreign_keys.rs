@@ -9,7 +9,8 @@ use prost::Message;
 use super::{KubeOptions, values};
 use crate::base::prefix;
 use crate::tools::bench::cases::{self, RANGE};
-use crate::tools::bench::connections::{Client, LoadedServers};
+use crate::tools::bench::client::Client;
+use crate::tools::bench::connections::LoadedServers;
 use crate::wire::KeyValue;
 use crate::wire::etcdserverpb as pb;
 

@@ -37,6 +37,9 @@ pub struct Phase {
     tallies: Tallies,
     compactions: Vec<FinishedCompaction>,
     used: Option<Usage>,
+    used_by_thread: BTreeMap<String, Usage>,
+    /// By the load tool, which may share the cores.
+    used_here: Option<Usage>,
     written_bytes: Option<u64>,
     resident_bytes: Option<u64>,
 }
@@ -49,17 +52,22 @@ pub async fn measure(
     time: Option<Duration>,
     compactions: Option<&CompactionLog>,
 ) -> Phase {
-    let before = (UsageCounters::of(pids), cpu::written_bytes(pids));
+    let read =
+        || (UsageCounters::of(pids), cpu::written_bytes(pids), UsageCounters::of(&[std::process::id()]));
+    let before = read();
     let began = Instant::now();
     let tallies = collect(&mut samples, time, compactions).await;
     let took = began.elapsed();
-    let after = (UsageCounters::of(pids), cpu::written_bytes(pids));
+    let after = read();
+    let servers = after.0.as_ref().zip(before.0.as_ref());
     Phase {
         name,
         took,
         tallies,
         compactions: compactions.map(CompactionLog::finished).unwrap_or_default(),
-        used: after.0.zip(before.0).map(|(after, before)| after.since(&before)),
+        used: servers.map(|(after, before)| after.since(before)),
+        used_by_thread: servers.map(|(after, before)| after.by_thread_since(before)).unwrap_or_default(),
+        used_here: after.2.zip(before.2).map(|(after, before)| after.since(&before)),
         written_bytes: after.1.zip(before.1).map(|(after, before)| after - before),
         resident_bytes: cpu::resident_bytes(pids),
     }
@@ -130,6 +138,9 @@ impl Phase {
             });
             ((*request).to_owned(), figures)
         });
+        let threads = self.used_by_thread.iter().map(|(name, Usage { cpu, context_switches })| {
+            (name.clone(), json!({"cpu_seconds": cpu.as_secs_f64(), "context_switches": context_switches}))
+        });
         json!({
             "seconds": self.took.as_secs_f64(),
             "operations": self.operations(),
@@ -138,6 +149,8 @@ impl Phase {
             "compactions": self.compactions.iter().map(FinishedCompaction::json).collect::<Vec<_>>(),
             "server_cpu_seconds": self.used.map(|used| used.cpu.as_secs_f64()),
             "server_context_switches": self.used.map(|used| used.context_switches),
+            "server_threads": threads.collect::<Map<_, _>>(),
+            "own_cpu_seconds": self.used_here.map(|used| used.cpu.as_secs_f64()),
             "server_written_bytes": self.written_bytes,
             "server_resident_bytes": self.resident_bytes,
         })
@@ -198,6 +211,7 @@ mod tests {
         assert_eq!(json["requests"]["get"]["errors"]["Unavailable: gone"], 1);
         assert_eq!(json["requests"]["event"]["count"], 1);
         assert!(json["server_written_bytes"].is_u64() && json["server_resident_bytes"].is_u64(), "{json}");
+        assert!(json["server_threads"].as_object().is_some_and(|threads| !threads.is_empty()), "{json}");
         assert!(phase.text().contains("error: 1 x Unavailable: gone"), "{}", phase.text());
     }
 

@@ -5,7 +5,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
@@ -23,12 +23,12 @@ const RANDOM_RUN: usize = 24;
 
 pub fn new(now: Duration, bytes: usize) -> Bytes {
     thread_local!(static RANDOM: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng()));
-    let mut value = BytesMut::with_capacity(bytes + HEAD_BYTES + TEXT_RUN + RANDOM_RUN);
+    let mut value = Vec::with_capacity(bytes + HEAD_BYTES + TEXT_RUN + RANDOM_RUN);
     value.put_u64_le(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
     value.put_u8(MARK);
     RANDOM.with_borrow_mut(|random| {
         let runs = bytes.saturating_sub(HEAD_BYTES).div_ceil(TEXT_RUN + RANDOM_RUN);
-        for text in TEXT.chunks_exact(TEXT_RUN).cycle().take(runs) {
+        for text in TEXT.as_chunks::<TEXT_RUN>().0.iter().cycle().take(runs) {
             let mut run = [0; RANDOM_RUN];
             random.fill_bytes(&mut run);
             value.extend_from_slice(&run);
@@ -36,7 +36,7 @@ pub fn new(now: Duration, bytes: usize) -> Bytes {
         }
     });
     value.truncate(bytes.max(size_of::<u64>()));
-    value.freeze()
+    value.into()
 }
 
 /// The send time of a value. `None` if another program wrote it.

@@ -1,0 +1,298 @@
+//! The gRPC client of the load tool. It shares the cores with the server, so it works directly on h2, and copies no
+//! answer that arrives in one frame. Like Go's client, it sends the frames that are ready in one system call.
+
+use std::future::poll_fn;
+use std::io::{self, Cursor};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::buf::Chain;
+use bytes::{Buf, Bytes, BytesMut};
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{RecvStream, SendStream};
+use http::header::{CONTENT_TYPE, HeaderValue, TE, USER_AGENT};
+use http::uri::{Authority, PathAndQuery, Scheme};
+use http::{HeaderMap, Request, Uri};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Code, Status};
+
+use crate::api::front::batch_client_writes;
+use crate::net::Target;
+use crate::net::client::{ChannelOptions, DEADLINE_EXCEEDED};
+use crate::wire::{PREFIX_BYTES, put_prefix};
+
+/// A message after its prefix.
+type Framed = Chain<Cursor<[u8; PREFIX_BYTES]>, Bytes>;
+
+/// A client on one connection. Its clones share the connection, which is opened again when it has ended.
+#[derive(Clone)]
+pub struct Client {
+    sender: SendRequest<Framed>,
+    shared: Arc<SharedConnection>,
+}
+
+struct SharedConnection {
+    /// Locked while a new connection is opened, so that all clones get the same one.
+    newest: Mutex<SendRequest<Framed>>,
+    authority: Authority,
+    settings: CallSettings,
+}
+
+pub struct CallSettings {
+    pub target: Target,
+    pub channel: ChannelOptions,
+    /// Only after a login.
+    pub token: Option<HeaderValue>,
+    pub call_limit: Option<Duration>,
+}
+
+/// The messages of a response. Dropping it cancels the call.
+pub struct Answers {
+    body: RecvStream,
+    /// The status of a response without a body.
+    status: Option<Status>,
+    /// The unread part of the last frame.
+    frame: Bytes,
+    /// The beginning of a message that spans frames.
+    begun: BytesMut,
+    /// The task that sends the requests of a stream.
+    requests: Option<JoinSet<()>>,
+}
+
+impl Client {
+    /// # Errors
+    /// When the server cannot be reached.
+    pub async fn connect(settings: CallSettings) -> io::Result<Self> {
+        let authority = settings.target.authority().parse().map_err(io::Error::other)?;
+        let sender = open_connection(&settings).await?;
+        let newest = Mutex::new(sender.clone());
+        Ok(Self { sender, shared: Arc::new(SharedConnection { newest, authority, settings }) })
+    }
+
+    /// # Errors
+    /// The status of a failed call.
+    pub async fn unary(&mut self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
+        within(self.shared.settings.call_limit, async {
+            let mut answers = self.send(path, message).await?;
+            let answer = answers.message().await?.ok_or_else(not_one_message)?;
+            answers.message().await?.map_or(Ok(answer), |_| Err(not_one_message()))
+        })
+        .await
+    }
+
+    /// Calls a method and drops the answer as it arrives. Keeping an answer of 300 MB would load the machine.
+    ///
+    /// # Errors
+    /// The status of a failed call.
+    pub async fn call_and_discard(&mut self, path: &'static str, message: Bytes) -> Result<(), Status> {
+        within(self.shared.settings.call_limit, async {
+            let (mut answers, mut prefix, mut bytes) = (self.send(path, message).await?, Vec::new(), 0);
+            while let Some(frame) = answers.next_frame().await? {
+                prefix.extend(frame.iter().take(PREFIX_BYTES - prefix.len()));
+                bytes += frame.len();
+            }
+            if framed_bytes(&prefix) == Some(bytes) { Ok(()) } else { Err(not_one_message()) }
+        })
+        .await
+    }
+
+    /// # Errors
+    /// The status of a failed call.
+    pub async fn stream(
+        &mut self,
+        path: &'static str,
+        messages: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> Result<Answers, Status> {
+        let (response, mut body) = self.open(path).await?;
+        let mut requests = JoinSet::new();
+        // The response reports a failure of these writes.
+        requests.spawn(async move {
+            let mut messages = pin!(messages);
+            while let Some(message) = messages.next().await
+                && body.send_data(framed(message), false).is_ok()
+            {}
+            let mut end = framed(Bytes::new());
+            end.advance(PREFIX_BYTES);
+            drop(body.send_data(end, true));
+        });
+        Ok(Answers { requests: Some(requests), ..Answers::of(response).await? })
+    }
+
+    async fn send(&mut self, path: &'static str, message: Bytes) -> Result<Answers, Status> {
+        let (response, mut body) = self.open(path).await?;
+        body.send_data(framed(message), true).map_err(unavailable)?;
+        Answers::of(response).await
+    }
+
+    async fn open(&mut self, path: &'static str) -> Result<(ResponseFuture, SendStream<Framed>), Status> {
+        if !is_open(&mut self.sender).await {
+            self.sender = Box::pin(self.shared.reconnect()).await.map_err(unavailable)?;
+        }
+        let uri = Uri::builder().scheme(Scheme::HTTP).authority(self.shared.authority.clone());
+        let uri = uri.path_and_query(PathAndQuery::from_static(path)).build().expect("all parts are valid");
+        let mut request = Request::post(uri).body(()).expect("the URI is valid");
+        let headers = request.headers_mut();
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        headers.insert(USER_AGENT, HeaderValue::from_static("decklog-bench"));
+        if let Some(token) = &self.shared.settings.token {
+            headers.insert("token", token.clone());
+        }
+        self.sender.send_request(request, false).map_err(unavailable)
+    }
+}
+
+impl SharedConnection {
+    async fn reconnect(&self) -> io::Result<SendRequest<Framed>> {
+        let mut newest = self.newest.lock().await;
+        if !is_open(&mut newest).await {
+            *newest = open_connection(&self.settings).await?;
+        }
+        Ok(newest.clone())
+    }
+}
+
+impl Answers {
+    async fn of(response: ResponseFuture) -> Result<Self, Status> {
+        let (head, body) = response.await.map_err(unavailable)?.into_parts();
+        let status = Status::from_header_map(&head.headers);
+        Ok(Self { body, status, frame: Bytes::new(), begun: BytesMut::new(), requests: None })
+    }
+
+    /// The next message, or `None` at the end. A call that is dropped loses nothing.
+    ///
+    /// # Errors
+    /// The status of a failed call.
+    pub async fn message(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some(framed) = take_message(&mut self.begun, &mut self.frame) {
+                return Ok(Some(framed.slice(PREFIX_BYTES..)));
+            }
+            match self.next_frame().await? {
+                Some(frame) => self.frame = frame,
+                None if self.begun.is_empty() => return Ok(None),
+                None => return Err(not_one_message()),
+            }
+        }
+    }
+
+    async fn next_frame(&mut self) -> Result<Option<Bytes>, Status> {
+        if let Some(frame) = self.body.data().await {
+            let frame = frame.map_err(unavailable)?;
+            self.body.flow_control().release_capacity(frame.len()).map_err(unavailable)?;
+            return Ok(Some(frame));
+        }
+        let trailers = self.body.trailers().await.map_err(unavailable)?;
+        self.requests = None;
+        if trailers.as_ref().is_some_and(is_ok) {
+            return Ok(None);
+        }
+        match trailers.as_ref().and_then(Status::from_header_map).or_else(|| self.status.take()) {
+            Some(status) if status.code() == Code::Ok => Ok(None),
+            Some(status) => Err(status),
+            None => Err(Status::unknown("the answer has no status")),
+        }
+    }
+}
+
+/// Saves the copy of all headers that a `Status` makes.
+fn is_ok(trailers: &HeaderMap) -> bool {
+    trailers.get("grpc-status").is_some_and(|code| code == "0")
+}
+
+async fn open_connection(settings: &CallSettings) -> io::Result<SendRequest<Framed>> {
+    let CallSettings { target, channel, .. } = settings;
+    let (stream, output) = batch_client_writes(timeout(channel.dial_timeout, channel.stream(target)).await??);
+    let mut builder = h2::client::Builder::new();
+    builder.initial_window_size(channel.stream_window_bytes).enable_push(false);
+    builder.initial_connection_window_size(ChannelOptions::CONNECTION_WINDOW_BYTES);
+    let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+    // The calls report a failure.
+    tokio::spawn(async move { drop(output.drive(pin!(connection)).await) });
+    Ok(sender)
+}
+
+async fn is_open(sender: &mut SendRequest<Framed>) -> bool {
+    poll_fn(|context| sender.poll_ready(context)).await.is_ok()
+}
+
+async fn within<T>(
+    limit: Option<Duration>,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let call = pin!(call);
+    let Some(limit) = limit else { return call.await };
+    timeout(limit, call).await.unwrap_or_else(|_elapsed| Err(Status::deadline_exceeded(DEADLINE_EXCEEDED)))
+}
+
+fn framed(message: Bytes) -> Framed {
+    let mut prefix = [0; PREFIX_BYTES];
+    put_prefix(u32::try_from(message.len()).expect("requests are small"), &mut &mut prefix[..]);
+    Cursor::new(prefix).chain(message)
+}
+
+/// The length of an uncompressed message with its prefix, if `beginning` has that prefix.
+fn framed_bytes(beginning: &[u8]) -> Option<usize> {
+    let [0, length @ ..] = *beginning.first_chunk::<PREFIX_BYTES>()? else { return None };
+    Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
+}
+
+/// Takes the next message with its prefix. If it is incomplete, all of `frame` is moved to `begun`.
+fn take_message(begun: &mut BytesMut, frame: &mut Bytes) -> Option<Bytes> {
+    if let Some(bytes) = framed_bytes(frame).filter(|bytes| begun.is_empty() && *bytes <= frame.len()) {
+        return Some(frame.split_to(bytes));
+    }
+    let mut fill = |begun: &mut BytesMut, bytes: usize| {
+        begun.extend_from_slice(&frame.split_to(bytes.saturating_sub(begun.len()).min(frame.len())));
+    };
+    fill(begun, PREFIX_BYTES);
+    let bytes = framed_bytes(begun)?;
+    begun.reserve(bytes - begun.len());
+    fill(begun, bytes);
+    (begun.len() == bytes).then(|| begun.split().freeze())
+}
+
+fn not_one_message() -> Status {
+    Status::internal("the answer is not one whole message")
+}
+
+fn unavailable(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_uncompressed_messages_have_a_length() {
+        assert_eq!(framed_bytes(&[0, 0, 0, 1, 2]), Some(5 + 258));
+        assert_eq!(framed_bytes(&[0, 0, 0, 0, 0, 9]), Some(5));
+        assert_eq!((framed_bytes(&[1, 0, 0, 0, 7]), framed_bytes(&[0, 0])), (None, None));
+    }
+
+    proptest! {
+        #[test]
+        fn messages_are_taken_from_any_frames(
+            messages in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 0..6),
+            frame_bytes in 1usize..60,
+        ) {
+            let mut sent = BytesMut::new();
+            messages.iter().for_each(|message| bytes::BufMut::put(&mut sent, framed(message.clone().into())));
+            let (mut begun, mut taken) = (BytesMut::new(), Vec::new());
+            for mut frame in sent.chunks(frame_bytes).map(Bytes::copy_from_slice) {
+                while let Some(message) = take_message(&mut begun, &mut frame) {
+                    taken.push(message[PREFIX_BYTES..].to_vec());
+                }
+                prop_assert!(frame.is_empty());
+            }
+            prop_assert_eq!(taken, messages);
+        }
+    }
+}
