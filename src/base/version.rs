@@ -23,7 +23,7 @@ pub(crate) const RELEASE_OF_SIZE: u32 = 3;
 const MIXING: [(u64, u64, &str); 3] = [(5, 16, "3.5.30"), (6, 0, "3.6.14"), (7, 0, ETCD_VERSION)];
 
 /// The minor version and the patch in "3.6" or "3.6.14".
-fn minor_and_patch(version: &str) -> Option<(u64, u64)> {
+pub(crate) fn minor_and_patch(version: &str) -> Option<(u64, u64)> {
     let rest = version.strip_prefix("3.")?;
     let (minor, patch) = rest.split_once('.').unwrap_or((rest, "0"));
     Some((minor.parse().ok()?, patch.parse().ok()?))
@@ -44,6 +44,12 @@ pub(crate) fn reported_version(mixed: Option<&str>) -> &str {
     };
     let tested = MIXING.iter().find(|(minor, ..)| Some((*minor, 0)) == minor_and_patch(cluster));
     tested.map_or(cluster, |(.., tested)| tested)
+}
+
+/// Whether a range with `keys_only` returns the leases of its keys. etcd does so before 3.7, and all members of a mixed
+/// cluster should answer alike.
+pub(crate) fn keys_only_has_leases(mixed: Option<&str>) -> bool {
+    minor_and_patch(reported_version(mixed)).is_some_and(|(minor, _)| minor < 7)
 }
 
 /// The oldest etcd that may be a member of a mixed cluster with this cluster version, such as "3.5.16".

@@ -2,6 +2,7 @@
 //! calls it for this member's clients, and `peers` for those of other members.
 
 mod change;
+mod etcd_renewals;
 mod reconfiguration;
 mod shrinking;
 
@@ -21,6 +22,7 @@ use crate::wire::log::member_change::Kind as Change;
 use reconfiguration::Connection;
 
 pub use change::peer_urls;
+pub(crate) use etcd_renewals::LastConfirmation;
 
 /// The percentage of the leader's log that a learner must have before it can be promoted.
 const READY_PERCENT: u64 = 90;

@@ -1,6 +1,6 @@
 //! Consensus: one loop owns raft and its log. All other modules hold a [`Handle`]. Owns the order and the durability of
-//! commands. It reads two things of a command: membership changes, and whether the command frees space on a full disk.
-//! `apply` interprets everything else.
+//! commands. It reads three things of a command: membership changes, whether it frees space on a full disk, and in a
+//! mixed cluster which lease it revokes. `apply` interprets everything else.
 
 mod connections;
 mod disk_fault;
@@ -16,6 +16,7 @@ mod proposal;
 mod read_index;
 mod read_queue;
 mod recovery;
+mod revocations;
 mod stall_detector;
 mod timer;
 

@@ -129,6 +129,10 @@ impl Membership {
         self.removed.contains(&id)
     }
 
+    pub(crate) fn with_downgrade(self, downgrade: Option<String>) -> Self {
+        Self { downgrade, ..self }
+    }
+
     /// The version that the cluster is to be downgraded to.
     pub fn downgrade(&self) -> Option<&str> {
         self.downgrade.as_deref()

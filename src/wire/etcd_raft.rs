@@ -127,6 +127,13 @@ pub(crate) struct HeaderOnly {
     pub header: Option<RequestHeader>,
 }
 
+/// The request of an `InternalRaftRequest`, if it revokes a lease. Other requests are skipped, which is cheap.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct RevocationOnly {
+    #[prost(message, optional, tag = "9")]
+    pub revocation: Option<pb::LeaseRevokeRequest>,
+}
+
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct InternalRaftRequest {
     #[prost(message, optional, tag = "100")]

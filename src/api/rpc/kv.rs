@@ -14,7 +14,7 @@ use super::guard::Guard;
 use super::header::Headers;
 use super::quota::Quota;
 use super::writes::{self, Admission};
-use super::{hanging_disk, range_stream, reads, usage, validate};
+use super::{hanging_disk, moving, range_stream, reads, usage, validate};
 use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
 use crate::base::ids::Revision;
 use crate::client_error::{ClientError, wrong_outcome};
@@ -106,10 +106,15 @@ impl KvService {
         let key = usage::first_key(&request).cloned().unwrap_or_default();
         let (compares, ranges) = (request.compare.len(), Arc::new(AtomicUsize::new(0)));
         let (header, read_ranges) = (self.headers.at(snapshot.revision()), ranges.clone());
+        let is_keys_only = |operation: &pb::RequestOp| matches!(&operation.request, Some(Operation::RequestRange(range)) if range.keys_only);
+        let gives_leases = request.success.iter().chain(&request.failure).any(is_keys_only)
+            && moving::gives_leases(&self.consensus);
+        let cost = cost.with_leases(gives_leases);
+        let needs_leases = move |range: &pb::RangeRequest| range.keys_only && gives_leases;
         let read_txn = move |reader: &Reader, snapshot, may_load: MayLoad<'_>| {
             reader.read(snapshot, |snapshot| {
                 let path = TxnPath::choose(snapshot, &request)?;
-                let output = snapshot.answer_txn_within(&path, &header, may_load)?;
+                let output = snapshot.answer_txn_within(&path, &header, may_load, &needs_leases)?;
                 read_ranges.store(path.operations.len(), Ordering::Relaxed);
                 Ok(output)
             })
@@ -140,8 +145,13 @@ impl KvService {
         let snapshot = self.reader.snapshot();
         let (cost, header) = (ReadCost::of_range(&snapshot, &request), self.headers.at(snapshot.revision()));
         let key = request.key.clone();
+        let needs_leases = request.keys_only && moving::gives_leases(&self.consensus);
+        let cost = cost.with_leases(needs_leases);
         let read_range = move |reader: &Reader, snapshot, may_load: MayLoad<'_>| {
-            reader.read(snapshot, |snapshot| snapshot.answer_within(&request, &header, may_load))
+            reader.read(snapshot, |snapshot| match needs_leases {
+                true => snapshot.answer_with_leases(&request, &header),
+                false => snapshot.answer_within(&request, &header, may_load),
+            })
         };
         let result =
             reads::answer((&self.reader, Account::of(&extensions)), (snapshot, cost), read_range).await;
@@ -162,7 +172,7 @@ impl KvService {
         if is_read_only(&request) {
             return self.read_txn(&extensions, request).await;
         }
-        super::moving::check_txn(&self.consensus, &request)?;
+        moving::check_txn(&self.consensus, &request)?;
         let (outcome, mut write_permit) = self.propose(&extensions, Kind::Txn(request)).await?;
         let account = Account::of(&extensions);
         match outcome {

@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status};
 
 use super::ClusterService;
 use super::context::log_administration;
-use crate::base::version::{DECKLOG_VERSION, etcd_cluster_version};
+use crate::base::version::{DECKLOG_VERSION, etcd_cluster_version, keys_only_has_leases};
 use crate::client_error::ClientError;
 use crate::pipeline::consensus::Handle;
 use crate::state::auth::Auth;
@@ -58,6 +58,11 @@ pub(super) fn refuse_while_mixed(consensus: &Handle, what: &str) -> Result<(), S
     let text =
         format!("decklog: {what} is refused while members may run etcd: run decklog move finish first");
     Err(Status::failed_precondition(text))
+}
+
+/// See `keys_only_has_leases`.
+pub(super) fn gives_leases(consensus: &Handle) -> bool {
+    keys_only_has_leases(consensus.progress().mixed().as_deref())
 }
 
 /// Checks the grant of a permission. etcd accepts an unknown type, and it changes only the first of the permissions

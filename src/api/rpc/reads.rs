@@ -40,7 +40,7 @@ pub(super) async fn answer(
     read: impl SnapshotRead,
 ) -> Result<Reply, Status> {
     // The other futures are boxed, because they would enlarge those of all calls.
-    if cost.keys > MAX_SMALL_KEYS || cost.has_sorts() {
+    if cost.keys > MAX_SMALL_KEYS || cost.has_sorts() || cost.reads_leases {
         drop(snapshot);
         return Box::pin(answer_large(reader.clone(), account, cost, read)).await;
     }
@@ -58,12 +58,13 @@ async fn answer_large(
     cost: ReadCost,
     read: impl SnapshotRead,
 ) -> Result<Reply, Status> {
-    let ReadCost { keys, bytes, .. } = with_sorts(account, cost).await?;
+    let ReadCost { keys, bytes, reads_leases, .. } = with_sorts(account, cost).await?;
     let pair_bytes = if bytes == 0 { 0 } else { (keys as usize * USUAL_PAIR_BYTES).min(PART_BYTES) };
     let phase = CallPhase::Memory.enter();
     let mut permit = account.take(Lane::Answers, bytes + pair_bytes).await?;
     drop(phase);
-    let (output, permit) = run(account, weight(&reader, keys), move || {
+    let weight = if reads_leases { u64::MAX } else { weight(&reader, keys) };
+    let (output, permit) = run(account, weight, move || {
         let output = read(&reader, reader.snapshot(), &mut |pairs| permit.try_resize(bytes + pairs))?;
         Ok((output, permit))
     })

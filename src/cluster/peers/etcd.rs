@@ -11,6 +11,7 @@
 mod bodies;
 mod calls;
 mod client;
+mod downgrades;
 mod frames;
 mod messages;
 mod routes;
@@ -30,6 +31,7 @@ use super::Peers;
 use super::queue::PushResult;
 use crate::base::ids::MemberId;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
+use crate::cluster::leader::LastConfirmation;
 use crate::pipeline::consensus::MessageType;
 use crate::storage::EtcdVersions;
 use crate::storage::datadir::DataDir;
@@ -61,6 +63,7 @@ pub(super) struct EtcdMembers {
     snapshot_file: PathBuf,
     versions: EtcdVersions,
     requests: RequestRoom,
+    confirmation: LastConfirmation,
     /// When a refused member was last logged. A lock, because any thread may serve its requests.
     last_refusal: Mutex<Option<Instant>>,
 }
@@ -74,6 +77,7 @@ impl EtcdMembers {
             snapshot_file: data_dir.store().with_file_name("received.db"),
             versions: EtcdVersions::next_to(&data_dir.store()),
             requests: RequestRoom::new(),
+            confirmation: LastConfirmation::default(),
             last_refusal: Mutex::default(),
         }
     }

@@ -5,6 +5,8 @@ use bytes::Bytes;
 
 use super::kv::{check_key, check_lease, delete_range, put};
 use super::{Applier, Caller, Failure, header};
+use crate::base::version::keys_only_has_leases;
+use crate::state::Tables;
 use crate::state::command::{Outcome, Rejection};
 use crate::state::lease::Leases;
 use crate::state::mvcc::{TxnPath, TxnWrite, UnreadRanges};
@@ -20,7 +22,7 @@ impl Applier {
         path.check_ranges(&write)?;
         write.count_as_command();
         let mut ranges = UnreadRanges::default();
-        let mut response = execute(&mut write, &mut self.tables.leases, &path, (&mut ranges, self.caller))?;
+        let mut response = execute(&mut write, &mut self.tables, &path, (&mut ranges, self.caller))?;
         response.header = Some(header(write.revision()));
         Ok(if ranges.is_empty() {
             Outcome::Txn(response)
@@ -72,7 +74,7 @@ fn check_puts<'a>(
 
 fn execute(
     write: &mut TxnWrite<'_>,
-    leases: &mut Leases,
+    tables: &mut Tables,
     path: &TxnPath<'_>,
     (ranges, caller): (&mut UnreadRanges, Caller),
 ) -> Result<pb::TxnResponse, Failure> {
@@ -84,17 +86,20 @@ fn execute(
                 None
             }
             Some(Request::RequestRange(request)) => {
+                if request.keys_only && keys_only_has_leases(tables.members.now().mixed()) {
+                    ranges.give_leases();
+                }
                 Some(Response::ResponseRange(ranges.add(write, request)?))
             }
             Some(Request::RequestPut(request)) => {
-                Some(Response::ResponsePut(put(write, leases, request.clone(), caller)?))
+                Some(Response::ResponsePut(put(write, &mut tables.leases, request.clone(), caller)?))
             }
             Some(Request::RequestDeleteRange(request)) => {
-                Some(Response::ResponseDeleteRange(delete_range(write, leases, request, caller)?))
+                Some(Response::ResponseDeleteRange(delete_range(write, &mut tables.leases, request, caller)?))
             }
             Some(Request::RequestTxn(_)) => match nested {
                 Some(nested) => {
-                    Some(Response::ResponseTxn(execute(write, leases, nested, (ranges, caller))?))
+                    Some(Response::ResponseTxn(execute(write, tables, nested, (ranges, caller))?))
                 }
                 None => None,
             },

@@ -323,6 +323,9 @@ impl Loop {
         self.finish_log_read();
         self.start_queued();
         while self.node.has_ready() {
+            for (lease, index) in self.node.new_revocations() {
+                self.progress.revocations.note(lease, index);
+            }
             let step = self.node.step(&mut ReportingNetwork {
                 transport: &mut *self.transport,
                 fitness: &self.fitness,

@@ -13,8 +13,9 @@ use super::connections::Connections;
 use super::disk_fault::{DiskFault, MIN_HANG_TIME};
 use super::node::{Fitness, ProposalOrigin};
 use super::read_index::GrantedReads;
+use super::revocations::Revocations;
 use super::stall_detector::StallDetector;
-use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
+use crate::base::ids::{LeaseId, LogIndex, LogPosition, MemberId, Term};
 use crate::base::reply_queue::Outbox;
 use crate::state::members::Members;
 use crate::storage::WatchedThread;
@@ -83,6 +84,7 @@ pub struct Progress {
     pub(super) end_without_leader: Mutex<LogPosition>,
     /// See `witnessed_votes`. Behind a lock, which is taken once per vote and once per report.
     pub(super) votes: Mutex<BTreeMap<u64, u64>>,
+    pub(super) revocations: Revocations,
     /// The applied membership.
     members: OnceLock<Members>,
 }
@@ -137,6 +139,11 @@ impl Progress {
     /// See `Membership::mixed`.
     pub(crate) fn mixed(&self) -> Option<String> {
         self.members.get()?.now().mixed().map(str::to_owned)
+    }
+
+    /// Whether the log of a mixed cluster may revoke this lease in an entry that is not applied yet.
+    pub(crate) fn may_revoke(&self, lease: LeaseId) -> bool {
+        self.revocations.newest(lease) > self.applied().index
     }
 
     /// Called by apply: everything through `position` is visible.

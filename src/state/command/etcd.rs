@@ -16,7 +16,8 @@ use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 use serde::{Deserialize, Serialize};
 
-use crate::wire::etcd_raft::{ConfChange, HeaderOnly};
+use crate::base::ids::LeaseId;
+use crate::wire::etcd_raft::{ConfChange, HeaderOnly, RevocationOnly};
 use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::{Member, TxnRequest};
 
@@ -129,6 +130,12 @@ pub(crate) fn request_id(data: &Bytes) -> Option<u64> {
         (EtcdEntryKind::Normal, data) => Some(HeaderOnly::decode(data).ok()?.header?.id),
         (EtcdEntryKind::ConfChange, data) => Some(ConfChange::decode(data).ok()?.id),
     }
+}
+
+/// The lease that a wrapped entry revokes.
+pub(crate) fn revoked_lease(data: &Bytes) -> Option<LeaseId> {
+    let (EtcdEntryKind::Normal, data) = unwrap(data)? else { return None };
+    Some(LeaseId(RevocationOnly::decode(data).ok()?.revocation?.id))
 }
 
 /// `None` for an entry that is empty, or that only Decklog can read.

@@ -18,17 +18,16 @@ use crate::wire::etcdserverpb::Member;
 pub(crate) struct StoredCluster {
     /// The last entry whose effect is in the database. etcd 3.4 stores no term, so that is 0.
     pub position: LogPosition,
-    /// With the cluster version as `mixed`.
+    /// With the cluster version as `mixed`, and the target of an enabled downgrade.
     pub members: Membership,
     /// From etcd 3.6 on.
     pub storage_version: Option<String>,
-    pub is_downgrading: bool,
 }
 
 impl StoredCluster {
     pub(super) fn read(file: &File, buckets: &BTreeMap<Bytes, BucketRoot>) -> Result<Self, Error> {
-        let (mut found, mut members, mut removed, mut version) =
-            (Self::default(), Vec::new(), BTreeSet::new(), None);
+        let (mut found, mut members, mut removed) = (Self::default(), Vec::new(), BTreeSet::new());
+        let (mut version, mut downgrade) = (None, None);
         for name in ["cluster", "members", "members_removed", "meta"] {
             let Some(bucket) = buckets.get(name.as_bytes()) else { continue };
             file.visit(bucket, &mut |key, value| {
@@ -38,7 +37,11 @@ impl StoredCluster {
                 let text = || Some(String::from_utf8_lossy(&value).into_owned());
                 match (name, key.as_ref()) {
                     ("cluster", b"clusterVersion") => version = text(),
-                    ("cluster", b"downgrade") => found.is_downgrading = json()?["enabled"] == true,
+                    ("cluster", b"downgrade") => {
+                        let row = json()?;
+                        let target = row["target-version"].as_str().unwrap_or_default();
+                        downgrade = (row["enabled"] == true).then(|| target.to_owned());
+                    }
                     ("members", _) => members.push(member_of_json(&json()?).ok_or_else(invalid)?),
                     ("members_removed", id) => drop(removed.insert(parse_id(id).ok_or_else(invalid)?)),
                     ("meta", b"consistent_index") => found.position.index = LogIndex(number()?),
@@ -49,7 +52,8 @@ impl StoredCluster {
                 Ok(())
             })?;
         }
-        found.members = Membership::new(members).with_removed(removed).with_mixed(version);
+        found.members =
+            Membership::new(members).with_removed(removed).with_mixed(version).with_downgrade(downgrade);
         Ok(found)
     }
 }

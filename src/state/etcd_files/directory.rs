@@ -116,6 +116,7 @@ impl StoppedEtcd {
         let applied = applied.ok_or(mismatch)?;
         let (after, store) = newest_v2_store(&log, &folder, &stored.members)?;
         check_v2_keys(&log, after, store.as_ref())?;
+        let is_downgrading = stored.members.downgrade().is_some();
         let members = members_at(index, &log, (&folder, after, store), stored.members)?;
 
         let committed = index.max(log.hard_state.commit);
@@ -125,7 +126,7 @@ impl StoppedEtcd {
             return Err(DirectoryError::NotAMember(own));
         }
         let last_members = replay(&log, committed + 1..=log.last(), committed_members.clone())?;
-        if stored.is_downgrading || last_members.downgrade().is_some() {
+        if is_downgrading || last_members.downgrade().is_some() {
             return Err(DirectoryError::Downgrade);
         }
         let is_alone = committed_members.list().len() == 1

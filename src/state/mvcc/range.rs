@@ -1,6 +1,8 @@
 //! Answers a range: selects keys, sorts them, and reads their pairs. Limit, filters, order and count use the
 //! index where they can. Then only the pairs of the answer are read.
 
+mod leases;
+
 use std::cell::Cell;
 
 use bytes::Bytes;

@@ -100,19 +100,32 @@ impl Snapshot {
         Ok(RangeOutput::Complete(Reply::Whole(fields.into_buffers().next().unwrap_or_default())))
     }
 
-    /// The same for a transaction that has only ranges. Its path must have been chosen on this snapshot.
+    /// The answer to a range with `keys_only`, with the leases of its keys.
+    pub(crate) fn answer_with_leases(
+        &self,
+        request: &RangeRequest,
+        header: &ResponseHeader,
+    ) -> Result<RangeOutput, Error> {
+        let (mut response, _) = self.select(request, header, &mut |_| true)?;
+        self.add_leases(&mut response.kvs)?;
+        Ok(RangeOutput::Complete(Reply::range(response)?))
+    }
+
+    /// Like `answer`, for a transaction that has only ranges. Its path must have been chosen on this snapshot.
     ///
     /// # Errors
     /// Those of `answer`.
     pub fn answer_txn(&self, path: &TxnPath<'_>, header: &ResponseHeader) -> Result<RangeOutput, Error> {
-        self.answer_txn_within(path, header, &mut |_| true)
+        self.answer_txn_within(path, header, &mut |_| true, &|_| false)
     }
 
+    /// `needs_leases` chooses the ranges for `add_leases`.
     pub(crate) fn answer_txn_within(
         &self,
         path: &TxnPath<'_>,
         header: &ResponseHeader,
         may_load: MayLoad<'_>,
+        needs_leases: &dyn Fn(&RangeRequest) -> bool,
     ) -> Result<RangeOutput, Error> {
         path.check_ranges(self)?;
         let (mut responses, mut gaps) = (Vec::new(), TxnGaps::default());
@@ -120,7 +133,10 @@ impl Snapshot {
             let Some(Request::RequestRange(request)) = &operation.request else {
                 unreachable!("a read-only transaction has only ranges");
             };
-            let response = gaps.select(self, request)?;
+            let mut response = gaps.select(self, request)?;
+            if needs_leases(request) {
+                self.add_leases(&mut response.kvs)?;
+            }
             responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
         }
         let header = Some(ResponseHeader { revision: self.revision().0, ..*header });

@@ -18,6 +18,8 @@ pub(crate) struct ReadCost {
     pub keys: u64,
     /// The memory for selecting them.
     pub bytes: usize,
+    /// Whole values are read for their leases, so even a few keys may take long.
+    pub reads_leases: bool,
     /// Ranges that load their pairs to sort them.
     sorts: Vec<(Snapshot, RangeRequest)>,
 }
@@ -43,6 +45,10 @@ impl ReadCost {
             }
         }
         cost
+    }
+
+    pub fn with_leases(self, reads_leases: bool) -> Self {
+        Self { reads_leases, ..self }
     }
 
     pub(super) fn add_range(&mut self, snapshot: &Snapshot, request: &RangeRequest) {

@@ -31,10 +31,17 @@ pub struct UnreadRanges {
     /// The size of the ranges so far. Once one is too large, all later ones stay unread.
     read_keys: u64,
     read_bytes: usize,
+    /// Ranges with `keys_only` have the leases of their keys.
+    gives_leases: bool,
     pin: Option<Arc<CompactionPin>>,
 }
 
 impl UnreadRanges {
+    /// From now on, ranges with `keys_only` have the leases of their keys.
+    pub(crate) fn give_leases(&mut self) {
+        self.gives_leases = true;
+    }
+
     /// Returns the response to a small range. For another one it returns an empty response, which `answer` replaces.
     pub(crate) fn add(
         &mut self,
@@ -43,7 +50,11 @@ impl UnreadRanges {
     ) -> Result<RangeResponse, Error> {
         let number = self.ranges;
         self.ranges += 1;
-        if let Some(result) = self.read_if_small(&write.source_for_range(), request)? {
+        let source = write.source_for_range();
+        // The leases are read with the values, which may be large.
+        if !(request.keys_only && self.gives_leases)
+            && let Some(result) = self.read_if_small(&source, request)?
+        {
             return Ok(response_of(result));
         }
         let snapshot = write.snapshot();
@@ -89,7 +100,7 @@ impl UnreadRanges {
     }
 
     pub(crate) fn cost(&self) -> ReadCost {
-        let mut cost = ReadCost::default();
+        let mut cost = ReadCost::default().with_leases(self.gives_leases);
         self.unread.iter().for_each(|(_, snapshot, request)| cost.add_range(snapshot, request));
         cost
     }
@@ -102,7 +113,12 @@ impl UnreadRanges {
         let (mut gaps, mut unread) = (TxnGaps::default(), self.unread.iter().peekable());
         for (number, range) in ranges_of(&mut response).into_iter().enumerate() {
             match unread.next_if(|(its, ..)| *its == number) {
-                Some((_, snapshot, request)) => *range = gaps.select(snapshot, request)?,
+                Some((_, snapshot, request)) => {
+                    *range = gaps.select(snapshot, request)?;
+                    if request.keys_only && self.gives_leases {
+                        snapshot.add_leases(&mut range.kvs)?;
+                    }
+                }
                 None => gaps.skip(),
             }
         }

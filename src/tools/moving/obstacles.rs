@@ -56,9 +56,13 @@ impl Survey {
         let refusals = etcd.filter_map(|(member, state)| {
             let (name, version) = (&member.name, &state.status.version);
             let why = etcd_cannot_mix(version, cluster.as_deref())?;
+            let wait = match etcd_cannot_mix(version, None) {
+                None => "wait until a cancelled downgrade has restored that version, or ",
+                Some(_) => "",
+            };
             Some(format!(
-                "Decklog would refuse member {name}, which runs etcd {version}, because {why}: accept a pause, and \
-                 take over all members of etcd at once"
+                "Decklog would refuse member {name}, which runs etcd {version}, because {why}: {wait}accept a pause, \
+                 and take over all members of etcd at once"
             ))
         });
         refusals.collect()

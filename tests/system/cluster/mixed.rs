@@ -4,11 +4,14 @@
 mod advice;
 mod authentication;
 mod comparisons;
+mod downgrades;
+mod keys_only;
 mod limits;
 mod membership;
 mod oldest;
 mod posts;
 mod refusals;
+mod renewals;
 mod round_trip;
 mod take_over;
 
@@ -219,6 +222,28 @@ async fn snapshots_pass_in_both_directions() {
     check_snapshots(mixed, 0).await;
 }
 
+/// Writes more than the 5000 entries that etcd keeps for members that lag.
+async fn outrun_kept_entries(
+    cluster: &Cluster,
+    leader: usize,
+    lease: i64,
+) -> KvClient<tonic::transport::Channel> {
+    let kv = KvClient::new(channel(&cluster.urls()[leader]));
+    let writers = (0..100).map(async |writer| {
+        let put = pb::PutRequest {
+            key: format!("key{writer}").into(),
+            value: vec![7; 300].into(),
+            lease,
+            ..Default::default()
+        };
+        for _ in 0..55 {
+            retry_until_answered(async || kv.clone().put(put.clone()).await).await;
+        }
+    });
+    futures_util::future::join_all(writers).await;
+    kv
+}
+
 /// Member `ours` moves to Decklog. It gets a snapshot from member 1, and sends one back.
 async fn check_snapshots(mut mixed: Mixed, ours: usize) {
     mixed.cluster.stop(ours).await;
@@ -231,20 +256,7 @@ async fn check_snapshots(mut mixed: Mixed, ours: usize) {
         cluster.transfer_leadership_to(leader).await;
         cluster.kill(laggard);
         let lease = grant(cluster, leader, 600).await;
-        // etcd keeps 5000 entries for members that lag.
-        let kv = KvClient::new(channel(&cluster.urls()[leader]));
-        let writers = (0..100).map(async |writer| {
-            let put = pb::PutRequest {
-                key: format!("key{writer}").into(),
-                value: vec![7; 300].into(),
-                lease,
-                ..Default::default()
-            };
-            for _ in 0..55 {
-                retry_until_answered(async || kv.clone().put(put.clone()).await).await;
-            }
-        });
-        futures_util::future::join_all(writers).await;
+        let kv = outrun_kept_entries(cluster, leader, lease).await;
         let revision = cluster.put_at(leader, "last", "").await - 1000;
         kv.clone()
             .compact(pb::CompactionRequest { revision, physical: true })

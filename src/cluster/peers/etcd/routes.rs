@@ -147,7 +147,7 @@ impl PeerService {
             }
             (Method::POST, LEASES, _) => {
                 let pb::LeaseKeepAliveRequest { id } = requests.decode(body).await?;
-                let ttl = self.leader.renew_lease(LeaseId(id)).await?;
+                let ttl = self.leader.renew_for_etcd(LeaseId(id), &self.peers.0.etcd.confirmation).await?;
                 of_lease(ttl != 0, &pb::LeaseKeepAliveResponse { header: None, id, ttl })
             }
             (Method::POST, LEASE_TIMES, _) => {

@@ -76,6 +76,8 @@ impl Peers {
         (member, target, versions): (MemberId, &Target, ReportedVersions),
         connected: impl FnOnce(),
     ) -> Result<Infallible, Status> {
+        let versions =
+            self.before_downgrade(versions).map_err(|error| Status::internal(error.to_string()))?;
         self.check_mixing(&versions).map_err(Status::failed_precondition)?;
         // `apply` needs the version for some of the entries that this session brings.
         self.0.etcd.versions.add(&versions.server).map_err(|error| Status::internal(error.to_string()))?;
@@ -91,6 +93,7 @@ impl Peers {
             ended = session.dial(self, consensus, EtcdStream::Messages) => ended,
             ended = session.dial(self, consensus, EtcdStream::Appends) => ended,
             ended = session.watch_limits(self) => ended,
+            never = self.restore_cluster_version(consensus, member) => match never {},
         }
     }
 

@@ -170,7 +170,8 @@ fn convert(
     }
     let members = members_in_message(snapshot)?;
     let version = members.mixed().or(cluster.members.mixed()).map(str::to_owned);
-    Ok(database.fill(incoming, announced, &members.with_mixed(version))?)
+    let downgrade = cluster.members.downgrade().map(str::to_owned);
+    Ok(database.fill(incoming, announced, &members.with_mixed(version).with_downgrade(downgrade))?)
 }
 
 /// The members as etcd 3.5 knows them. Its database misses promotions and new URLs before 3.5.20, and may keep removed

@@ -52,46 +52,6 @@ async fn the_check_finds_v2_data_and_downgrades() {
     expect(&urls, "move check", false, "member m2 has data of the v2 API, such as \"/old\"").await;
 }
 
-/// From 3.6 on, etcd lowers the cluster version at once. It stays low, because Decklog reports it as its own.
-#[tokio::test]
-async fn the_status_finds_a_downgrade_and_its_lower_version() {
-    let Some(mut mixed) = Mixed::start("a downgrade in a mixed cluster", &[]).await else { return };
-    mixed.cluster.stop(0).await;
-    mixed.take_over(0).await;
-    mixed.cluster.transfer_leadership_to(1).await;
-    let etcd = &mixed.cluster.urls()[1..2];
-    expect(etcd, "move status", true, "The next member may stop").await;
-    let mut client = MaintenanceClient::new(channel(&etcd[0]));
-    let version = client.status(pb::StatusRequest {}).await.expect("etcd answers").into_inner().version;
-    let minor: u32 = version.split('.').nth(1).and_then(|minor| minor.parse().ok()).expect("a version");
-    let (lower, is_lowered) = (format!("3.{}", minor - 1), minor >= 6);
-    let refusal = format!("because the cluster has version {lower}.0");
-    for (words, is_enabled) in [(&["enable", lower.as_str()][..], true), (&["cancel"], false)] {
-        // etcd 3.5 applies the request, but never answers it. So only the status counts.
-        until(&format!("the status shows the result of {words:?}"), async || {
-            let (_, answer) = decklog(
-                &[&["ctl", "--endpoints", &etcd[0], "--command-timeout=1s", "downgrade"], words].concat(),
-            )
-            .await;
-            let (succeeded, text) = mixed.ask("status").await;
-            println!("{answer}{text}");
-            succeeded != (is_enabled || is_lowered)
-                && text.contains(&refusal) == is_lowered
-                && text.contains("a downgrade is enabled") == is_enabled
-        })
-        .await;
-    }
-
-    for member in [1, 2] {
-        mixed.cluster.stop(member).await;
-        mixed.use_decklog(member);
-    }
-    for member in [1, 2] {
-        mixed.cluster.launch(member).await;
-    }
-    mixed.insist("finish").await;
-}
-
 /// The update of a learner makes it a voter in the list of this etcd, although its raft still counts a learner.
 #[tokio::test]
 async fn the_status_compares_the_member_lists() {

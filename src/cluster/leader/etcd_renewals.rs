@@ -1,0 +1,64 @@
+//! The renewals that members of etcd forward. They send those of a stream one at a time, so a barrier for each would
+//! limit the stream to one renewal per flush, and its leases would expire. Instead, one barrier serves for a short time.
+//! No lease ends early by that: a later leader is elected after the barrier began, and then extends all leases.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tonic::Status;
+
+use super::Leader;
+use crate::base::ids::{LeaseId, Term};
+
+/// The term that a majority has last confirmed, and when that barrier began. A lock, because any thread may serve a
+/// renewal.
+#[derive(Default)]
+pub(crate) struct LastConfirmation(Mutex<Option<(Term, Instant)>>);
+
+impl LastConfirmation {
+    fn note(&self, term: Term, began: Instant) {
+        let mut last = self.0.lock();
+        *last = last.max(Some((term, began)));
+    }
+
+    /// Only half of the extension is used, because the next leader may have another clock or election timeout.
+    fn covers(&self, term: Term, now: Instant, extension: Duration) -> bool {
+        self.0.lock().is_some_and(|(confirmed, began)| confirmed == term && now < began + extension / 2)
+    }
+}
+
+impl Leader {
+    /// Like `renew_lease`, but usually without a barrier.
+    pub(crate) async fn renew_for_etcd(&self, id: LeaseId, last: &LastConfirmation) -> Result<i64, Status> {
+        let (term, now) = (self.term()?, Instant::now());
+        // In this order: a revocation that is applied by now has left the table of leases.
+        if last.covers(term, now, self.extension)
+            && self.lead(term)
+            && !self.consensus.progress().may_revoke(id)
+            && let Some(renewed) = self.leases.renew(id, now).filter(|renewed| !renewed.is_checkpointed)
+        {
+            self.metrics.lease_renewed.inc();
+            return Ok(renewed.ttl);
+        }
+        let ttl = self.renew_lease(id).await?;
+        last.note(term, now);
+        Ok(ttl)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_confirmation_serves_its_term_for_half_the_extension() {
+        let (last, began) = (LastConfirmation::default(), Instant::now());
+        let covers = |term, millis| {
+            last.covers(Term(term), began + Duration::from_millis(millis), Duration::from_secs(1))
+        };
+        assert!(!covers(2, 0));
+        last.note(Term(2), began);
+        last.note(Term(1), began + Duration::from_secs(1));
+        assert_eq!([covers(2, 499), covers(2, 500), covers(1, 0), covers(3, 0)], [true, false, false, false]);
+    }
+}

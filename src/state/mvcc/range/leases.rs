@@ -1,0 +1,62 @@
+//! Adds the leases to the pairs of a range with `keys_only`. The index has no leases, so the stored pairs are read.
+
+use prost::Message;
+
+use super::super::Error;
+use super::super::read::{LOOKUP_BATCH, Snapshot};
+use super::super::source::Source;
+use crate::base::ids::{FullRevision, Revision};
+use crate::wire::{EncodedKeyValue, KeyValue};
+
+/// A stored pair. Its value is skipped, not copied.
+#[derive(Message)]
+struct LeaseOnly {
+    #[prost(int64, tag = "6")]
+    lease: i64,
+}
+
+impl Snapshot {
+    /// `pairs` must come from a range of this snapshot.
+    pub(crate) fn add_leases(&self, pairs: &mut [EncodedKeyValue]) -> Result<(), Error> {
+        self.source().add_leases(pairs)
+    }
+}
+
+impl Source<'_> {
+    fn add_leases(&self, pairs: &mut [EncodedKeyValue]) -> Result<(), Error> {
+        let steps = self.options.steps();
+        let changes = pairs.iter().inspect(|_| steps.step()).map(|pair| self.change_of(&decoded(pair)));
+        let mut changes: Vec<_> = changes.zip(0..).collect();
+        // In the store's order, each block is loaded once.
+        changes.sort_unstable_by(|left, right| {
+            steps.step();
+            left.cmp(right)
+        });
+        for batch in changes.chunks(LOOKUP_BATCH) {
+            let ascending: Vec<_> = batch.iter().map(|(at, _)| *at).collect();
+            let mut found = Vec::with_capacity(batch.len());
+            self.visit_ascending(&ascending, &mut |stored| {
+                found.push(stored.map(|stored| LeaseOnly::decode(stored.pair)));
+            })?;
+            for (&(at, place), found) in batch.iter().zip(found) {
+                steps.step();
+                let found = found.ok_or_else(|| self.missing(at))?;
+                let LeaseOnly { lease } = found.map_err(|source| Error::DamagedPair { at, source })?;
+                if lease != 0 {
+                    pairs[place] = (&KeyValue { lease, ..decoded(&pairs[place]) }).into();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn change_of(&self, pair: &KeyValue) -> FullRevision {
+        let version =
+            self.view.tree.get(&pair.key).and_then(|history| history.at(Revision(pair.mod_revision)));
+        version.expect("the pair comes from this index").modified()
+    }
+}
+
+fn decoded(pair: &EncodedKeyValue) -> KeyValue {
+    pair.decode().expect("the range has just encoded the pair")
+}

@@ -1,0 +1,49 @@
+//! Renewals that a member of etcd forwards to a leader that runs Decklog.
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+
+use super::{Mixed, renew, renew_at};
+use crate::cluster::leases::grant;
+use crate::cluster::members::channel;
+use crate::support::http_client;
+use crate::support::peers::peer_or_skip;
+use crate::support::scrape::Scrape;
+use crate::support::until::until;
+
+/// Known bug: each renewal waited for a barrier, which was too slow for a stream with many leases.
+/// Two of four members are down here, so no barrier ends and no revocation is applied.
+#[tokio::test]
+async fn a_renewal_needs_a_barrier_only_before_a_revocation() {
+    let Some(etcd) = peer_or_skip("renewals without a barrier", "etcd") else { return };
+    let mut mixed = Mixed::start_unchecked(etcd, 4, &[]).await;
+    mixed.insist("check").await;
+    mixed.cluster.stop(0).await;
+    // The leader keeps its role and its confirmation for long.
+    mixed.cluster.add_flags(0, &["--election-timeout=50000"]);
+    let port = mixed.cluster.launch_of_stopped(0).client_port;
+    mixed.take_over(0).await;
+    let cluster = &mut mixed.cluster;
+    cluster.transfer_leadership_to(0).await;
+    let (kept, revoked) = (grant(cluster, 1, 600).await, grant(cluster, 1, 600).await);
+    assert_eq!(renew(cluster, 1, &[kept]).await, [600]);
+    (2..4).for_each(|member| cluster.kill(member));
+    assert_eq!(renew(cluster, 1, &[kept, revoked]).await, [600, 600]);
+
+    let logged = || {
+        Scrape::parse(&http_client::get(port, "/metrics").body).value("etcd_disk_wal_write_bytes_total", &[])
+    };
+    let (before, url) = (logged(), cluster.urls()[1].clone());
+    let mut client = LeaseClient::new(channel(&url));
+    let revocation =
+        tokio::spawn(async move { client.lease_revoke(pb::LeaseRevokeRequest { id: revoked }).await });
+    until("the revocation is in the leader's log", async || logged() > before).await;
+    // For all that the leader knows, a follower may acknowledge the revocation at any moment.
+    let renewal = tokio::spawn(async move { renew_at(&url, revoked).await.is_ok() });
+    assert_eq!(renew(cluster, 1, &[kept; 20]).await, [600; 20]);
+    assert!(!renewal.is_finished() || !renewal.await.expect("no panic"), "a revoked lease was renewed");
+
+    cluster.launch(2).await;
+    until("the lease is revoked", async || renew(cluster, 1, &[kept, revoked]).await == [600, 0]).await;
+    revocation.abort();
+}
