@@ -173,6 +173,11 @@ pub trait Store: Send + Sync + 'static {
     /// Reads one change.
     fn read(&self, at: FullRevision) -> Result<Option<StoredChange>, Error>;
 
+    /// Like `read`, for a change that is unlikely to be read again, whereas its neighbours may be wanted next.
+    fn read_once(&self, at: FullRevision) -> Result<Option<StoredChange>, Error> {
+        self.read(at)
+    }
+
     /// Passes the pairs of sorted changes to `found`: one call for each change, in order, until an error. A change may
     /// occur several times. The flag allows repeatedly read data to stay in memory.
     fn visit_ascending(
@@ -222,13 +227,13 @@ pub trait Store: Send + Sync + 'static {
         self.retain(from, through, limit, &mut |change| !is_within(ranges, change.at.main) || keep(change))
     }
 
-    /// Verifies a part of the data that the start did not read. The first call passes the default revision. Each call
+    /// Verifies about a megabyte of changes by reading them. The first call passes the default revision. Each call
     /// returns where the next one continues, or `None` at the end.
     ///
     /// # Errors
     /// `Damaged`; I/O errors.
-    fn verify(&self, _from: FullRevision) -> Result<Option<FullRevision>, Error> {
-        Ok(None)
+    fn verify(&self, from: FullRevision) -> Result<Option<FullRevision>, Error> {
+        scan_part(self, from..FullRevision::start_of(Revision(i64::MAX)), &mut |_| {})
     }
 
     /// Like `verify`, but for about `bytes` of all changes, and as the device has them. For the writing thread.
@@ -287,6 +292,23 @@ pub trait Store: Send + Sync + 'static {
     /// Runs one slice of a defragmentation, of about `bytes`. Returns `true` while more work is left. Reads and
     /// writes continue between slices.
     fn defragment(&self, bytes: u64) -> Result<bool, Error>;
+}
+
+/// Visits about `PART_BYTES` of the changes in `range`. Returns where the next call continues, or `None` at the end.
+pub(crate) fn scan_part(
+    store: &(impl Store + ?Sized),
+    range: Range<FullRevision>,
+    visit: &mut dyn FnMut(&StoredChange),
+) -> Result<Option<FullRevision>, Error> {
+    const PART_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+    let (mut bytes, mut next) = (0, None);
+    store.scan(range.start, range.end, &mut |change| {
+        visit(change);
+        bytes += change_size(change);
+        next = (bytes >= PART_BYTES).then(|| change.at.successor());
+        if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    Ok(next)
 }
 
 /// Whether one of the sorted ranges has the revision.

@@ -2,6 +2,7 @@
 //! defragmentation in slices. Only this stage writes to the store. It acknowledges nothing, because the log has
 //! already made the entries durable.
 
+mod defragmentation;
 mod mailbox;
 mod scrub;
 
@@ -13,26 +14,13 @@ use tokio::sync::{oneshot, watch};
 pub use mailbox::Mailbox;
 pub(crate) use scrub::Scrub;
 
-use crate::base::ids::{FullRevision, Revision};
+use crate::base::ids::Revision;
 use crate::base::yielding;
 use crate::pipeline::consensus::Progress;
-use crate::state::mvcc::{self, Compaction, Reader, WriteBuffer};
+use crate::state::mvcc::{self, Compaction, Reader, StoreDigester, WriteBuffer};
 use crate::state::snapshot::StoreSwap;
 use crate::storage::{self, Store, StoreBatch};
 
-/// The size of a slice of a defragmentation, and the pause after it.
-struct Pace {
-    /// Bytes of rows that a slice copies.
-    bytes: u64,
-    /// The pause, as a multiple of the time that the slice took.
-    pause_factor: u32,
-}
-
-const PACE: Pace = Pace { bytes: 1 << 20, pause_factor: 1 };
-/// A slice takes 3 to 10 ms. With longer pauses, a defragmentation of 1 M keys exceeds etcdctl's timeout of 5 s on
-/// slow cores.
-const PACE_DURING_WRITES: Pace = Pace { bytes: 32 << 10, pause_factor: 2 };
-const MIN_DEFRAGMENT_PAUSE: Duration = Duration::from_millis(10);
 /// A slice does nothing while a reader completes its hash, and must then not be repeated at once.
 const MIN_COMPACTION_PAUSE: Duration = Duration::from_millis(1);
 /// While clients write, a compaction pauses for this part of the time that its slice took, and leaves them the disk.
@@ -103,8 +91,10 @@ pub struct Persist {
     reader: Reader,
     write_buffer: WriteBuffer,
     progress: Arc<Progress>,
-    /// The next data to verify, unless all data is verified.
-    unverified_from: Option<FullRevision>,
+    /// `None` while a received snapshot is about to replace the store.
+    digester: Option<StoreDigester>,
+    /// Some values that the start did not read are not verified yet.
+    is_verifying: bool,
     scrub: Scrub,
     compaction: Option<Compaction>,
     /// The newest compaction, while an earlier one runs. If it replaced that one, slow compactions would never end.
@@ -139,11 +129,12 @@ impl Persist {
         progress.set_flushed(store.applied().index);
         progress.set_store_bytes(store.sizes().in_use);
         let this = Self {
+            digester: StoreDigester::of(&reader, &store),
             store,
             reader,
             write_buffer,
             progress,
-            unverified_from: Some(FullRevision::default()),
+            is_verifying: true,
             scrub: Scrub::new(),
             compaction,
             next_compaction: None,
@@ -181,6 +172,7 @@ impl Persist {
             self.write_buffer.remove_written(last.at);
         }
         timer.observe_duration();
+        self.digester.iter().for_each(|digester| digester.add_written(&batch.changes));
         self.progress.set_flushed(flushed.index);
         self.progress.set_store_bytes(self.store.sizes().in_use);
         Ok(())
@@ -208,7 +200,8 @@ impl Persist {
             (staged_store.store.clone(), write_buffer.clone(), None);
         self.next_compaction = None;
         // The data was just written.
-        self.unverified_from = None;
+        self.is_verifying = false;
+        self.digester = StoreDigester::of(&self.reader, &self.store);
         self.answer_defragment(&Ok(()));
         if store_swap.compaction_is_open {
             self.begin_compaction(*compacted);
@@ -267,32 +260,6 @@ impl Persist {
         Ok(())
     }
 
-    /// Runs one slice of a defragmentation, if a caller waits for one.
-    ///
-    /// # Errors
-    /// I/O errors, because it is unknown which database is active. Other errors go to the callers of Defragment.
-    fn step_defragment(&mut self) -> Result<(), storage::Error> {
-        if self.defragmenting.is_empty() {
-            return Ok(());
-        }
-        let pace = if self.has_recent_writes() { PACE_DURING_WRITES } else { PACE };
-        let began = Instant::now();
-        let done = match self.store.defragment(pace.bytes) {
-            Ok(true) => {
-                self.slice_pause = (began.elapsed() * pace.pause_factor).max(MIN_DEFRAGMENT_PAUSE);
-                return Ok(());
-            }
-            Ok(false) => Ok(()),
-            Err(fault @ storage::Error::Io { .. }) => return Err(fault),
-            Err(error) => {
-                tracing::error!(%error, "defragmentation stopped");
-                Err(error.to_string())
-            }
-        };
-        self.answer_defragment(&done);
-        Ok(())
-    }
-
     fn has_recent_writes(&self) -> bool {
         self.last_write.is_some_and(|last| last.elapsed() < RECENT_WRITE_TIME)
     }
@@ -302,23 +269,14 @@ impl Persist {
     /// # Errors
     /// `Damaged`; I/O errors.
     fn step_verifying(&mut self) -> Result<(), storage::Error> {
-        let Some(from) = self.unverified_from else {
+        let Some(digester) = self.digester.as_mut().filter(|_| self.is_verifying) else {
             return Ok(());
         };
-        self.unverified_from = self.store.verify(from)?;
-        if self.unverified_from.is_none() {
+        self.is_verifying = digester.verify_part()?;
+        if !self.is_verifying {
             tracing::info!("verified all data in the store");
         }
         Ok(())
-    }
-
-    fn answer_defragment(&mut self, done: &Result<(), String>) {
-        // Reset before the callers get the result.
-        self.metrics.defragment_in_flight.set(0);
-        for waiting in self.defragmenting.drain(..) {
-            // The caller may have gone away.
-            drop(waiting.send(done.clone()));
-        }
     }
 
     /// Runs until the mailbox is closed and empty.
@@ -343,7 +301,7 @@ impl Persist {
             let until_upkeep = until_upkeep.min(MAX_IDLE_TIME);
             let verifying =
                 if self.has_recent_writes() { VERIFYING_PAUSE_DURING_WRITES } else { VERIFYING_PAUSE };
-            let verifies = self.unverified_from.map(|_| verifying);
+            let verifies = self.is_verifying.then_some(verifying);
             let timeout =
                 busy.then_some(slice_pause).or(full_disk_pause).or(verifies).unwrap_or(until_upkeep);
             // Each batch costs syncs, so fewer of them leave more time for a compaction.

@@ -30,6 +30,7 @@ use bytes::Bytes;
 pub(crate) use bump::{bump_mark, etcd_pair};
 pub use compact::Compaction;
 pub use compare::{Readable, all_hold};
+pub(crate) use digests::StoreDigester;
 pub use hash::HashKv;
 pub use lazy_pairs::LazyPairs;
 pub(crate) use leased_keys::LeasedKeys;

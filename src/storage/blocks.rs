@@ -14,6 +14,7 @@ mod opening;
 mod outline;
 mod pair_outline;
 mod read_ahead;
+mod recent;
 mod rows;
 pub(super) mod salvage;
 mod scrub;
@@ -38,6 +39,7 @@ pub use compaction::CompactedSlice;
 use files::BlockFiles;
 pub use files::Extent;
 pub use pair_outline::add_pair_outlines;
+use recent::RecentBlocks;
 
 /// Attempts to read a change while its block is being replaced.
 const MAX_READ_TRIES: usize = 8;
@@ -69,8 +71,7 @@ pub struct Blocks {
     cache: BlockCache,
     /// The lock is held for a few lookups, part of an eviction scan, or a batch that removes blocks.
     index: RwLock<BlockIndex>,
-    /// First revision of the last block for which the start read an outline.
-    last_outlined: FullRevision,
+    recent: RecentBlocks,
     /// Where and when a reader has met damage, until the writing thread has checked that place.
     failed_read: Mutex<Option<(FullRevision, Instant)>>,
 }
@@ -93,12 +94,10 @@ impl Blocks {
             files: BlockFiles::open(files)?,
             cache: BlockCache::new(cache_bytes),
             index: RwLock::default(),
-            last_outlined: FullRevision::default(),
+            recent: RecentBlocks::default(),
             failed_read: Mutex::default(),
         };
-        let (index, last_outlined) = blocks.read_index(visit)?;
-        blocks.index = RwLock::new(index);
-        blocks.last_outlined = last_outlined.unwrap_or_default();
+        blocks.index = RwLock::new(blocks.read_index(visit)?);
         Ok(blocks)
     }
 

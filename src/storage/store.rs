@@ -145,6 +145,10 @@ impl Store for DiskStore {
         self.blocks.read(at)
     }
 
+    fn read_once(&self, at: FullRevision) -> Result<Option<StoredChange>, Error> {
+        self.blocks.read_once(at)
+    }
+
     fn visit_ascending(
         &self,
         wanted: &[FullRevision],
@@ -204,10 +208,6 @@ impl Store for DiskStore {
             self.update_size();
         }
         Ok(next)
-    }
-
-    fn verify(&self, from: FullRevision) -> Result<Option<FullRevision>, Error> {
-        self.blocks.verify(from)
     }
 
     fn scrub(&self, from: FullRevision, bytes: u64) -> Result<Option<FullRevision>, Error> {

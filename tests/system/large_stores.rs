@@ -88,3 +88,44 @@ async fn slow_compactions_end_although_more_arrive() {
     })
     .await;
 }
+
+/// The bytes that the server has read from files and sockets, and written to them.
+fn moved_bytes(server: &Server) -> [u64; 2] {
+    let text = std::fs::read_to_string(format!("/proc/{}/io", server.process.id())).expect("the server runs");
+    let number = |name| text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
+    ["rchar: ", "wchar: "].map(|name| number(name).expect("the kernel counts them"))
+}
+
+/// Known bug: the first compaction read all values again, and each one copied the neighbours of what it dropped.
+#[tokio::test]
+async fn compactions_read_and_write_only_what_they_drop() {
+    const VALUES: u64 = 2000;
+    const VALUE_BYTES: u64 = 10_000;
+    let put = async |server: &Server, keys: Vec<u64>| {
+        let puts = keys.into_iter().map(async |key| {
+            let (key, value) = (format!("key-{key}").into(), vec![7; VALUE_BYTES as usize].into());
+            let put = PutRequest { key, value, ..PutRequest::default() };
+            let answer = KvClient::new(server.channel.clone()).put(put).await.expect("it is written");
+            answer.into_inner().header.expect("a header").revision
+        });
+        futures_util::future::join_all(puts).await.into_iter().max().expect("there are keys")
+    };
+    // It also moves the last batch of values.
+    let values_moved_by_compaction = async |server: &Server, revision| {
+        let (before, compact) = (moved_bytes(server), CompactionRequest { revision, physical: true });
+        KvClient::new(server.channel.clone()).compact(compact).await.expect("it is compacted");
+        let after = moved_bytes(server);
+        [0, 1].map(|way| (after[way] - before[way]) / VALUE_BYTES)
+    };
+    let server = Server::start(decklog_program(), &[]).await;
+    put(&server, (0..VALUES).collect()).await;
+    let mut server = Server::launch(server.stop().await).await;
+    assert!(server.wait_for_log("verified all data").await);
+    let revision = put(&server, (VALUES..VALUES + 500).collect()).await;
+    let [read, _] = values_moved_by_compaction(&server, revision).await;
+    assert!(read < 100, "{read} values were read");
+
+    let revision = put(&server, (0..VALUES).step_by(10).collect()).await;
+    let [read, written] = values_moved_by_compaction(&server, revision).await;
+    assert!(read < 300 && written < 300, "{read} values were read and {written} written, to drop 200");
+}

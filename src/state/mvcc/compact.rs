@@ -185,7 +185,8 @@ impl Compaction {
         let mut census = match std::mem::replace(&mut self.phase, Phase::NotBegun) {
             Phase::NotBegun => {
                 let unpruned = hashing.iter().find_map(|hash| hash.unpruned_index(view.compacted));
-                Census::new(std::mem::take(&mut *view.pairs.digests.lock()), unpruned)
+                let new = view.pairs.new_digests.lock().take_through(view.compacted);
+                Census::new(std::mem::take(&mut *view.pairs.digests.lock()), new, unpruned)
             }
             Phase::Counting(census) => census,
             removing @ Phase::Removing(_) => return self.phase = removing,

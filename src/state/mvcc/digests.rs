@@ -1,12 +1,15 @@
-//! Digests of what earlier compactions have left in the store. They let a compaction skip the revisions in which it
-//! drops nothing, and still compute HashKV over them, because checksums of the kind CRC32C can be joined.
+//! Digests of the changes in the store. They let a compaction skip the revisions in which it drops nothing, and still
+//! compute HashKV over them, because checksums of the kind CRC32C can be joined.
 //!
 //! A compaction only ever removes changes. So a digest is still true if the index keeps as many changes in its
-//! revisions as it has counted, or has lost none of them. Digests are only in memory: the first compaction
-//! after a start reads the whole store.
+//! revisions as it has counted, or has lost none of them. Digests are only in memory. They are made when changes are
+//! written, when a start verifies them, and when a compaction reads them. Revisions without a digest are read.
+
+mod new;
 
 use std::ops::Range;
 
+use super::history::History;
 use super::read::View;
 use super::tree::{Entry, Tree};
 use super::{etcd_pair, hash};
@@ -14,9 +17,12 @@ use crate::base::ids::{FullRevision, Revision};
 use crate::storage::StoredChange;
 use crate::storage::checksum::ChecksumSuffix;
 
+pub(super) use new::NewDigests;
+pub(crate) use new::StoreDigester;
+
 /// A digest covers about one block of the store, which a compaction reads as a whole.
 const DIGEST_BYTES: u64 = if cfg!(test) { 256 } else { 15 << 10 };
-/// Keys that one step counts. The store writes no batch meanwhile.
+/// Keys or versions that one step counts. The store writes no batch meanwhile.
 const COUNTED_KEYS: usize = if cfg!(test) { 150 } else { 1 << 18 };
 
 /// The changes that the store has in some revisions.
@@ -50,8 +56,14 @@ pub(super) struct Census {
 }
 
 impl Census {
-    /// `unpruned` is the index before this compaction pruned it, with the revision of the previous compaction.
-    pub fn new(digests: Digests, unpruned: Option<(Tree, Revision)>) -> Self {
+    /// `unpruned` is the index before this compaction pruned it, with the revision of the previous compaction. No
+    /// compaction has touched the revisions of `new`, which is sorted by their starts.
+    pub fn new(mut digests: Digests, new: Vec<Digest>, unpruned: Option<(Tree, Revision)>) -> Self {
+        for digest in new {
+            if digests.list.last().is_none_or(|last| last.revisions.end <= digest.revisions.start) {
+                digests.list.push(digest);
+            }
+        }
         let unpruned = unpruned.filter(|(_, previous)| digests.true_at == Some(*previous));
         Self { found: vec![0; digests.list.len()], digests: digests.list, unpruned, next_key: Vec::new() }
     }
@@ -61,20 +73,21 @@ impl Census {
         if self.digests.is_empty() {
             return false;
         }
-        let kept_at = |entry: Entry<'_>, revision| Some(entry.history().kept_at(revision)?.modified());
         let tree = self.unpruned.as_ref().map_or(&view.tree, |(tree, _)| tree);
-        let mut entries = tree.range(&self.next_key, None);
-        let mut changes: Vec<_> = match &self.unpruned {
-            Some((_, previous)) => (std::iter::from_fn(|| entries.next_with_history()).take(COUNTED_KEYS))
-                .filter_map(|entry| {
-                    kept_at(entry, *previous).filter(|old| kept_at(entry, view.compacted) != Some(*old))
-                })
-                .map(|lost| lost.main)
-                .collect(),
-            None => (entries.by_ref().take(COUNTED_KEYS))
-                .filter_map(|entry| Some(kept_at(entry, view.compacted)?.main))
-                .collect(),
-        };
+        let (mut entries, mut changes) = (tree.range(&self.next_key, None), Vec::new());
+        if let Some((_, previous)) = &self.unpruned {
+            let mut counted = 0;
+            while counted < COUNTED_KEYS
+                && let Some(entry) = entries.next_with_history()
+            {
+                let before = changes.len();
+                changes.extend(lost_between(entry.history(), *previous, view.compacted));
+                counted += (changes.len() - before).max(1);
+            }
+        } else {
+            let kept = |entry: Entry<'_>| Some(entry.history().kept_at(view.compacted)?.modified().main);
+            changes.extend(entries.by_ref().take(COUNTED_KEYS).filter_map(kept));
+        }
         // A search for each key would wait for memory at every step.
         changes.sort_unstable();
         let mut digests = self.digests.iter().zip(&mut self.found).peekable();
@@ -111,6 +124,20 @@ impl Census {
     }
 }
 
+/// The revisions of those versions that the compaction at `previous` has kept, and the one at `through` drops.
+fn lost_between(
+    history: History<'_>,
+    previous: Revision,
+    through: Revision,
+) -> impl Iterator<Item = Revision> {
+    let [kept_before, kept] = [previous, through].map(|at| history.kept_at(at).map(|kept| kept.modified()));
+    let versions =
+        history.versions().map(|version| version.modified()).take_while(move |at| at.main <= through);
+    versions
+        .filter(move |at| (at.main > previous || Some(*at) == kept_before) && Some(*at) != kept)
+        .map(|at| at.main)
+}
+
 /// Makes the digests of a compaction, from the unchanged ones and the changes that it reads between them.
 pub(super) struct Rewrite {
     /// The revisions that the compaction must read.
@@ -129,6 +156,29 @@ struct OpenDigest {
     changes: u32,
     bytes: u64,
     checksum: u32,
+    is_full: bool,
+}
+
+impl OpenDigest {
+    fn at(start: Revision) -> Self {
+        Self { start, ..Self::default() }
+    }
+
+    /// A large change ends its digest. If it is overwritten, a compaction then reads its block and no other.
+    fn add(&mut self, change: &StoredChange) {
+        let bytes = hashed_bytes(change);
+        self.changes += 1;
+        self.bytes += bytes;
+        self.checksum = hash::append(self.checksum, change);
+        self.is_full = self.bytes >= DIGEST_BYTES || bytes >= DIGEST_BYTES / 2;
+    }
+
+    /// Ends this digest before `end`, and begins the next one there.
+    fn close(&mut self, end: Revision) -> Digest {
+        let Self { start, changes, bytes, checksum, .. } = std::mem::replace(self, Self::at(end));
+        let (is_small, hash) = (bytes < DIGEST_BYTES / 2, ChecksumSuffix::new(checksum, bytes));
+        Digest { revisions: start..end, changes, is_small, hash }
+    }
 }
 
 impl Rewrite {
@@ -165,12 +215,10 @@ impl Rewrite {
         if kept.at < self.next {
             return;
         }
-        if self.open.bytes >= DIGEST_BYTES && kept.at.main > self.next.main {
+        if self.open.is_full && kept.at.main > self.next.main {
             self.close(kept.at.main);
         }
-        self.open.changes += 1;
-        self.open.bytes += hashed_bytes(kept);
-        self.open.checksum = hash::append(self.open.checksum, kept);
+        self.open.add(kept);
         self.next = kept.at.successor();
     }
 
@@ -179,16 +227,10 @@ impl Rewrite {
         if self.open.start >= end {
             return;
         }
-        let OpenDigest { start, changes, bytes, checksum } =
-            std::mem::replace(&mut self.open, OpenDigest { start: end, ..OpenDigest::default() });
+        let digest = self.open.close(end);
         match self.made.last_mut() {
-            Some(last) if changes == 0 => last.revisions.end = end,
-            _ => self.made.push(Digest {
-                revisions: start..end,
-                changes,
-                is_small: bytes < DIGEST_BYTES / 2,
-                hash: ChecksumSuffix::new(checksum, bytes),
-            }),
+            Some(last) if digest.changes == 0 => last.revisions.end = end,
+            _ => self.made.push(digest),
         }
     }
 

@@ -214,7 +214,7 @@ impl<'a> History<'a> {
     }
 
     /// All versions, oldest first.
-    pub fn versions(&self) -> impl Iterator<Item = Version> {
+    pub fn versions(&self) -> impl Iterator<Item = Version> + use<'a> {
         self.older.of(self.key).flatten().map(OldVersion::version).chain([self.newest])
     }
 

@@ -48,6 +48,8 @@ pub(super) struct Pairs {
     pub pins: Arc<Pins>,
     /// A compaction takes them at its first step, and puts new ones back at its end.
     pub digests: parking_lot::Mutex<super::digests::Digests>,
+    /// Only the store's thread uses them.
+    pub new_digests: parking_lot::Mutex<super::digests::NewDigests>,
 }
 
 impl Pairs {
@@ -283,7 +285,7 @@ impl Snapshot {
         if version.is_tombstone() {
             return Ok(None);
         }
-        match self.source().pair(version.modified()) {
+        match self.source().pair_by(version.modified(), |store, at| store.read_once(at)) {
             Ok(pair) => Ok(Some(EncodedKeyValue::from_encoded(pair))),
             // A compaction after this snapshot has removed the pair.
             Err(Error::Compacted) => Ok(None),

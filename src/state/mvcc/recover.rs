@@ -132,6 +132,7 @@ impl Recovery {
             store,
             pins: Arc::default(),
             digests: Default::default(),
+            new_digests: Default::default(),
         });
         let view = View { revision, compacted, tree: self.tree.finish(), pairs };
         let hashes = CompactionHashes::of_row(meta.get(compaction_hashes::ROW), compacted)?;

@@ -8,7 +8,7 @@ use super::history::{NumberedLocation, PairLocation};
 use super::read::{LOOKUP_BATCH, SharedKeyspace, View};
 use crate::base::ids::{FullRevision, Revision};
 use crate::base::yielding::{self, YieldCounter};
-use crate::storage::{self, PairSlice, StoredChange, VisitPair};
+use crate::storage::{self, PairSlice, Store, StoredChange, VisitPair};
 use crate::wire::{EncodedKeyValue, PairFields};
 
 /// A pair of this size is a large part of its block, and is not copied.
@@ -49,13 +49,22 @@ impl ReadOptions {
 impl Source<'_> {
     /// The encoded pair of a change in the index.
     pub fn pair(&self, at: FullRevision) -> Result<Bytes, Error> {
+        self.pair_by(at, |store, at| store.read(at))
+    }
+
+    /// The same with a certain kind of read of the store.
+    pub fn pair_by(
+        &self,
+        at: FullRevision,
+        read: impl FnOnce(&dyn Store, FullRevision) -> Result<Option<StoredChange>, storage::Error>,
+    ) -> Result<Bytes, Error> {
         if let Some(pair) = self.pending_pair(at) {
             return Ok(pair);
         }
         if let Some(change) = self.view.pairs.write_buffer.get(at) {
             return Ok(change.pair);
         }
-        let stored = self.view.pairs.store.read(at)?;
+        let stored = read(&*self.view.pairs.store, at)?;
         stored.map(|change| change.pair).ok_or_else(|| self.missing(at))
     }
 

@@ -6,15 +6,12 @@ use std::collections::BTreeSet;
 
 use super::super::row_batch::RowBatch;
 use super::super::{Error, StoredChange, checksum};
-use super::block::{self, BLOCK_BYTES, BlockEntry, MAX_PAIR_BYTES};
+use super::block::{self, BlockEntry, MAX_PAIR_BYTES, MIN_BYTES_IN_FILE};
 use super::cache::{BlockIndex, IndexEntry};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
 use super::{Blocks, outline, pair_outline};
 use crate::base::ids::FullRevision;
-
-/// Smaller blocks are stored in rows.
-pub(super) const MIN_BYTES_IN_FILE: usize = 8 << 10;
 
 /// The newest block until it is full. Each store batch writes it again.
 #[derive(Clone, Default)]
@@ -33,8 +30,9 @@ impl OpenBlock {
             let external = if change.pair.len() > MAX_PAIR_BYTES { pairs.next() } else { None };
             let entry = BlockEntry::of(change, external.copied());
             self.fill += entry.fill();
+            let is_full = entry.ends_block(self.fill);
             self.entries.push(entry);
-            if self.fill >= BLOCK_BYTES {
+            if is_full {
                 blocks.extend(NewBlock::of(&self.entries, false));
                 self.entries.clear();
                 self.fill = 0;

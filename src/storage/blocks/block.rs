@@ -25,6 +25,8 @@ use crate::base::ids::{FullRevision, Revision};
 /// the allocator would use 20 KiB. With smaller blocks, single reads are cheaper. Ranges of keys that were written in
 /// random order are then more expensive.
 pub(super) const BLOCK_BYTES: usize = 15 << 10;
+/// Smaller blocks are stored in rows.
+pub(super) const MIN_BYTES_IN_FILE: usize = 8 << 10;
 /// Larger new pairs are stored outside their blocks, in extents of their own. A compaction may move them
 /// into the block.
 pub(super) const MAX_PAIR_BYTES: usize = 32 << 10;
@@ -61,6 +63,12 @@ impl BlockEntry {
             Pair::Inline(pair) => fill(pair.len(), false),
             Pair::External(extent) => fill(extent.length as usize, true),
         }
+    }
+
+    /// Whether a block that has `fill` with this entry takes no further one. A pair that is worth a block of its own ends
+    /// it. Otherwise a compaction that drops one of two such pairs would have to copy the other.
+    pub fn ends_block(&self, fill: usize) -> bool {
+        fill >= BLOCK_BYTES || matches!(&self.pair, Pair::Inline(pair) if pair.len() >= MIN_BYTES_IN_FILE)
     }
 
     pub fn extent(&self) -> Option<Extent> {

@@ -5,8 +5,8 @@ use std::ops::{Bound, Range};
 
 use super::super::{Error, StoredChange, change_size, is_within};
 use super::Blocks;
-use super::batch::{BlockChanges, MIN_BYTES_IN_FILE, NewBlock};
-use super::block::{BLOCK_BYTES, Block, BlockEntry};
+use super::batch::{BlockChanges, NewBlock};
+use super::block::{BLOCK_BYTES, Block, BlockEntry, MIN_BYTES_IN_FILE};
 use super::cache::IndexedBlock;
 use super::rows::BlockLocation;
 use crate::base::ids::{FullRevision, Revision};
@@ -171,11 +171,11 @@ impl Slice {
         let run = std::mem::take(&mut self.run);
         let (mut start, mut filled) = (0, 0);
         for (place, entry) in run.iter().enumerate() {
-            if filled >= BLOCK_BYTES {
-                self.changes.added.extend(NewBlock::of(&run[start..place], false));
-                (start, filled) = (place, 0);
-            }
             filled += entry.fill();
+            if entry.ends_block(filled) {
+                self.changes.added.extend(NewBlock::of(&run[start..=place], false));
+                (start, filled) = (place + 1, 0);
+            }
         }
         self.changes.added.extend(NewBlock::of(&run[start..], false));
     }

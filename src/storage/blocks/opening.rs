@@ -1,31 +1,25 @@
 //! Reads the blocks at a start: the outline if a block has one, otherwise the block itself. The remaining data is
-//! verified later, in parts, while the store is in use. Owns nothing.
+//! verified later, by a scan while the store is in use. Owns nothing.
 
 use super::super::checksum::CHECKSUM_BYTES;
 use super::super::{Error, OutlinedChange, VisitChange, locate_damage};
 use super::batch::OpenBlock;
-use super::block::{BLOCK_BYTES, Block, BlockEntry};
+use super::block::{Block, BlockEntry};
 use super::cache::{BlockIndex, IndexEntry};
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
 use super::{Blocks, outline};
 use crate::base::ids::FullRevision;
-use crate::base::yielding;
 
-/// Bytes of blocks to verify per call.
-const MAX_VERIFIED_BYTES: usize = 1 << 20;
 /// A start reads this many bytes of large pairs despite their outlines. That takes milliseconds, and a small store with
 /// damage in them is then refused or replaced before it serves.
 const WHOLE_PAIRS_BYTES: u64 = 4 << 20;
 
 impl Blocks {
-    /// Calls `visit` for every change, in order. Returns the index, and the first revision of the last block with
-    /// unread values. Missing files and extents are found now. Damage is found only in the data that is read.
-    pub(super) fn read_index(
-        &self,
-        visit: &mut VisitChange<'_>,
-    ) -> Result<(BlockIndex, Option<FullRevision>), Error> {
-        let (mut index, mut extents, mut last_outlined) = (Vec::new(), Vec::new(), None);
+    /// Calls `visit` for every change, in order. Missing files and extents are found now. Damage is found only in the
+    /// data that is read.
+    pub(super) fn read_index(&self, visit: &mut VisitChange<'_>) -> Result<BlockIndex, Error> {
+        let (mut index, mut extents) = (Vec::new(), Vec::new());
         let mut budget = if self.files.was_suspect { u64::MAX } else { WHOLE_PAIRS_BYTES };
         self.rows.visit(rows::PREFIX, &mut |key, row| {
             let first = locate_damage(&self.directory, rows::first_revision(key))?;
@@ -39,7 +33,6 @@ impl Blocks {
                             if self.files.was_suspect {
                                 self.load_from_file(first, *block)?;
                             }
-                            last_outlined = Some(first);
                             extents.extend(*outline);
                             Ok(found)
                         }
@@ -58,25 +51,23 @@ impl Blocks {
                 } else {
                     let entry = block.entry(place);
                     extents.extend(entry.extent());
-                    if self.visit_large_pair(entry, &mut budget, visit)? {
-                        last_outlined = Some(first);
-                    }
+                    self.visit_large_pair(entry, &mut budget, visit)?;
                 }
             }
             index.push((first, IndexEntry::at(place)));
             Ok(())
         })?;
         self.files.keep(extents)?;
-        Ok((index.into_iter().collect(), last_outlined))
+        Ok(index.into_iter().collect())
     }
 
-    /// Reads the whole pair while `budget` has bytes left. Returns whether only its outline was read.
+    /// Reads the whole pair while `budget` has bytes left.
     fn visit_large_pair(
         &self,
         entry: BlockEntry,
         budget: &mut u64,
         visit: &mut VisitChange<'_>,
-    ) -> Result<bool, Error> {
+    ) -> Result<(), Error> {
         let extent = entry.extent().expect("a pair outside its block has an extent");
         self.files.note_pair(extent, entry.at);
         let outline = if *budget == 0 { self.read_pair_outline(entry.at, extent)? } else { None };
@@ -88,7 +79,7 @@ impl Blocks {
             }
             None => visit((&self.resolve_pair(entry)?).into()),
         }
-        Ok(outline.is_some())
+        Ok(())
     }
 
     /// Frees the data that no row named at the start. Must be called before the first write.
@@ -112,25 +103,8 @@ impl Blocks {
     pub fn open_block(&self) -> Result<OpenBlock, Error> {
         let last = self.index.read().last_key_value().map(|(first, indexed)| (*first, indexed.place));
         let block = last.map(|last| self.load(last, |_| true)).transpose()?.flatten();
-        let open = block.filter(|block| block.fill() < BLOCK_BYTES);
+        let open = block.filter(|block| !block.entry(block.len() - 1).ends_block(block.fill()));
         let open = open.map(|block| OpenBlock { entries: block.entries().collect(), fill: block.fill() });
         Ok(open.unwrap_or_default())
-    }
-
-    /// See `Store::verify`. Blocks that a compaction has repacked since the start are verified, too.
-    pub fn verify(&self, from: FullRevision) -> Result<Option<FullRevision>, Error> {
-        let mut bytes = 0;
-        for found in self.blocks_between(from, self.last_outlined.successor()) {
-            if bytes >= MAX_VERIFIED_BYTES {
-                return Ok(Some(found.0));
-            }
-            yielding::yield_cpu();
-            let Some(block) = self.load(found, |_| true)? else { continue };
-            bytes += block.len_bytes();
-            for place in (0..block.len()).filter(|place| block.pair(*place).is_none()) {
-                bytes += self.change(block.entry(place))?.map_or(0, |change| change.pair.len());
-            }
-        }
-        Ok(None)
     }
 }

@@ -16,6 +16,7 @@ use crate::storage::{DiskStore, DiskStoreOptions, MemoryStore, Store, StoreBatch
 struct Twins {
     store: Arc<dyn Store>,
     keyspaces: [Keyspace; 2],
+    digester: Option<StoreDigester>,
     random: SmallRng,
 }
 
@@ -23,7 +24,7 @@ impl Twins {
     fn new(store: Arc<dyn Store>, seed: u64) -> Self {
         let stores = [store.clone(), Arc::new(MemoryStore::new())];
         let keyspaces = stores.map(|store| Keyspace::recover(store).expect("recovered").keyspace);
-        Self { store, keyspaces, random: SmallRng::seed_from_u64(seed) }
+        Self { store, keyspaces, digester: None, random: SmallRng::seed_from_u64(seed) }
     }
 
     /// One revision with a few changes of the first `keys` keys.
@@ -62,6 +63,7 @@ impl Twins {
             tables: published.tables,
         };
         self.store.write(&batch).expect("written");
+        self.digester.iter().for_each(|digester| digester.add_written(&batch.changes));
         last.into_iter().for_each(|last| real.write_buffer().remove_written(last));
     }
 
@@ -81,11 +83,18 @@ impl Twins {
         assert_eq!(stored, kept.sum::<usize>());
     }
 
-    /// Some compactions are replaced by the next one before their end, or before their first step.
+    /// Some compactions are replaced by the next one before their end, or before their first step. In most runs, the
+    /// first changes are verified between compactions, as after a start.
     fn run(&mut self) {
         (0..200).for_each(|_| self.write(300));
+        self.publish();
+        let digester = StoreDigester::of(&self.keyspaces[0].reader(), &self.store);
+        self.digester = digester.filter(|_| self.random.random_ratio(3, 4));
         let mut unchecked = Vec::new();
         for _ in 0..25 {
+            if let Some(digester) = self.digester.as_mut().filter(|_| unchecked.is_empty()) {
+                (0..self.random.random_range(0..4)).for_each(|_| _ = digester.verify_part().expect("intact"));
+            }
             let (writes, keys) = (self.random.random_range(1..12), self.random.random_range(1..400));
             (0..writes).for_each(|_| self.write(keys));
             let (compacted, newest) =
@@ -93,7 +102,7 @@ impl Twins {
             if compacted == newest {
                 continue;
             }
-            let revision = self.random.random_range(compacted + 1..=newest).max(newest - 20);
+            let revision = self.random.random_range(compacted + 1..=newest);
             self.keyspaces.iter_mut().for_each(|keyspace| keyspace.compact(revision).expect("compacted"));
             self.keyspaces[0].prune(self.random.random_range(0..30));
             self.publish();
@@ -137,7 +146,7 @@ fn the_census_passes_keys_without_history() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(16))]
+    #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
     fn skipping_digests_changes_no_result(seed: u64) {

@@ -64,3 +64,18 @@ fn sparse_files_are_emptied_without_garbage_in_them() {
         assert!(!directory.path().join("blocks-0/1").exists(), "with values of {bytes} bytes");
     }
 }
+
+#[test]
+fn recent_blocks_follow_a_compaction() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let store = Arc::new(open(directory.path()));
+    let mut keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
+    for keys in [(0..200).step_by(1), (0..200).step_by(3)] {
+        put(&mut keyspace, keys, 1000);
+        compact(&mut keyspace, &store);
+        let all = || (1..300).map(|main| FullRevision::new(main, 0));
+        let once: Vec<_> = all().map(|at| store.read_once(at).expect("intact")).collect();
+        assert_eq!(once.iter().flatten().count(), 200);
+        assert!(once.into_iter().eq(all().map(|at| store.read(at).expect("intact"))));
+    }
+}

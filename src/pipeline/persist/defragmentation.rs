@@ -1,0 +1,57 @@
+//! Runs a defragmentation in slices between the batches, and answers those who have asked for it. Owns its pace.
+
+use std::time::{Duration, Instant};
+
+use super::Persist;
+use crate::storage;
+
+/// The size of a slice of a defragmentation, and the pause after it.
+struct Pace {
+    /// Bytes of rows that a slice copies.
+    bytes: u64,
+    /// The pause, as a multiple of the time that the slice took.
+    pause_factor: u32,
+}
+
+const PACE: Pace = Pace { bytes: 1 << 20, pause_factor: 1 };
+/// A slice takes 3 to 10 ms. With longer pauses, a defragmentation of 1 M keys exceeds etcdctl's timeout of 5 s on
+/// slow cores.
+const PACE_DURING_WRITES: Pace = Pace { bytes: 32 << 10, pause_factor: 2 };
+const MIN_DEFRAGMENT_PAUSE: Duration = Duration::from_millis(10);
+
+impl Persist {
+    /// Runs one slice of a defragmentation, if a caller waits for one.
+    ///
+    /// # Errors
+    /// I/O errors, because it is unknown which database is active. Other errors go to the callers of Defragment.
+    pub(super) fn step_defragment(&mut self) -> Result<(), storage::Error> {
+        if self.defragmenting.is_empty() {
+            return Ok(());
+        }
+        let pace = if self.has_recent_writes() { PACE_DURING_WRITES } else { PACE };
+        let began = Instant::now();
+        let done = match self.store.defragment(pace.bytes) {
+            Ok(true) => {
+                self.slice_pause = (began.elapsed() * pace.pause_factor).max(MIN_DEFRAGMENT_PAUSE);
+                return Ok(());
+            }
+            Ok(false) => Ok(()),
+            Err(fault @ storage::Error::Io { .. }) => return Err(fault),
+            Err(error) => {
+                tracing::error!(%error, "defragmentation stopped");
+                Err(error.to_string())
+            }
+        };
+        self.answer_defragment(&done);
+        Ok(())
+    }
+
+    pub(super) fn answer_defragment(&mut self, done: &Result<(), String>) {
+        // Reset before the callers get the result.
+        self.metrics.defragment_in_flight.set(0);
+        for waiting in self.defragmenting.drain(..) {
+            // The caller may have gone away.
+            drop(waiting.send(done.clone()));
+        }
+    }
+}

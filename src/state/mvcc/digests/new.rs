@@ -1,0 +1,105 @@
+//! Digests of revisions that no compaction has touched since the start. They are made from changes that pass through
+//! memory anyway: the batches that the store writes, and the values that a start verifies. So values are read once for
+//! verification and first compaction together.
+
+use std::sync::Arc;
+
+use super::super::etcd_pair;
+use super::super::read::{Pairs, Reader};
+use super::{Digest, OpenDigest};
+use crate::base::ids::{FullRevision, Revision};
+use crate::storage::{self, Store, StoredChange};
+
+/// See the module.
+#[derive(Default)]
+pub(in super::super) struct NewDigests {
+    /// In any order.
+    list: Vec<Digest>,
+    written: Sequence,
+    verified: Sequence,
+    /// Earlier changes were left to a compaction.
+    uncompacted: FullRevision,
+}
+
+/// Changes in the order of the store, without a gap.
+#[derive(Default)]
+struct Sequence {
+    open: Option<OpenDigest>,
+    /// Earlier changes are not wanted any more.
+    next: FullRevision,
+}
+
+impl Sequence {
+    fn add(&mut self, change: &StoredChange, list: &mut Vec<Digest>) {
+        if change.at < self.next {
+            return;
+        }
+        if etcd_pair(change).is_empty() {
+            // The index does not know the mark of a restore, so it could not tell that a compaction drops it.
+            return self.restart_after(change.at.main);
+        }
+        let open = self.open.get_or_insert_with(|| OpenDigest::at(change.at.main));
+        if open.is_full && change.at.main > self.next.main {
+            list.push(open.close(change.at.main));
+        }
+        open.add(change);
+        self.next = change.at.successor();
+    }
+
+    /// Drops the open digest. The next one begins with a new revision, and after `revision`.
+    fn restart_after(&mut self, revision: Revision) {
+        let first_new = self.next.main.0 + i64::from(self.next.sub > 0);
+        *self = Self { open: None, next: FullRevision::new(first_new.max(revision.0 + 1), 0) };
+    }
+}
+
+impl NewDigests {
+    /// Takes the digests that the compaction at `through` may touch, in order. It reads all other revisions up to
+    /// there, which verifies them.
+    pub fn take_through(&mut self, through: Revision) -> Vec<Digest> {
+        // The compaction closes the newest block before it is full. Without a digest, a later one repacks that block.
+        self.written.restart_after(through);
+        self.verified.restart_after(through);
+        self.uncompacted = FullRevision::start_of(Revision(through.0 + 1));
+        let mut taken: Vec<_> =
+            self.list.extract_if(.., |digest| digest.revisions.start <= through).collect();
+        self.list.shrink_to_fit();
+        taken.sort_unstable_by_key(|digest| digest.revisions.start);
+        taken
+    }
+}
+
+/// Makes the digests of one store. For the only thread that writes the store.
+pub(crate) struct StoreDigester {
+    pairs: Arc<Pairs>,
+    /// The next change to verify, and the end of those that the store had at the beginning.
+    unverified: std::ops::Range<FullRevision>,
+}
+
+impl StoreDigester {
+    /// `None` if the published view uses another store.
+    pub fn of(reader: &Reader, store: &Arc<dyn Store>) -> Option<Self> {
+        let view = reader.snapshot().view;
+        let unverified = FullRevision::default()..FullRevision::start_of(Revision(view.revision.0 + 1));
+        Arc::ptr_eq(&view.pairs.store, store).then(|| Self { pairs: view.pairs.clone(), unverified })
+    }
+
+    /// Must get every batch that the store has flushed from now on, before a compaction removes any of its changes.
+    pub fn add_written(&self, changes: &[StoredChange]) {
+        let NewDigests { list, written, .. } = &mut *self.pairs.new_digests.lock();
+        changes.iter().for_each(|change| written.add(change, list));
+    }
+
+    /// Reads a part of the values that the start did not read. Returns `true` while there are more. No compaction may be
+    /// unfinished.
+    ///
+    /// # Errors
+    /// `Damaged`; I/O errors.
+    pub fn verify_part(&mut self) -> Result<bool, storage::Error> {
+        let NewDigests { list, verified, uncompacted, .. } = &mut *self.pairs.new_digests.lock();
+        let range = self.unverified.start.max(*uncompacted)..self.unverified.end;
+        let next = storage::scan_part(&*self.pairs.store, range, &mut |change| verified.add(change, list))?;
+        self.unverified.start = next.unwrap_or(self.unverified.end);
+        Ok(next.is_some())
+    }
+}
