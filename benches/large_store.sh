@@ -7,14 +7,16 @@
 #   backup    the store of `one` with a continuous backup, and its restore; 25 minutes, 55 GB
 #   files     that store through snapshot save, restore, export and import; 15 minutes, 40 GB
 #   three     three members with 8 GB of data (THREE_MB) and 1 GiB; one is away, and then wiped; 25 minutes, 45 GB
-#   etcd      etcd and Decklog in turn at profile 5000; etcd is in $DECKLOG_PEERS or target/peers; 25 minutes
+#   bytes     the bytes on the disk for a start, and for random overwrites in 2 GB (BYTES_MB); 2 minutes
+#   etcd      etcd and Decklog in turn at profile 5000; 25 minutes
 #
 # DIR keeps data, logs and the load tool's results. PROFILE chooses another profile, and KUBE_FLAGS has more flags for
-# the load tool, for example "--seconds 60".
+# the load tool, for example "--seconds 60". RIVAL is the path of any etcd, or of an earlier Decklog; by default etcd is
+# in $DECKLOG_PEERS or target/peers. SERVER measures another Decklog under the load of BINARY.
 # shellcheck disable=SC2034 # The parts in benches/large_store use the variables.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
-(($# >= 3)) || { echo "usage: benches/large_store.sh BINARY DIR one|backup|files|three|etcd..." >&2; exit 2; }
+(($# >= 3)) || { echo "usage: benches/large_store.sh BINARY DIR one|backup|files|three|bytes|etcd..." >&2; exit 2; }
 for program in jq curl ip /usr/bin/time; do
   command -v $program >/dev/null || { echo "large_store.sh: $program is missing: install its package" >&2; exit 1; }
 done
@@ -22,7 +24,8 @@ done
 [[ -n ${LARGE_STORE_NETWORK:-} ]] || LARGE_STORE_NETWORK=own exec unshare --net "$0" "$@"
 ip link set lo up
 decklog=$(realpath "$1")
-etcd=$(realpath --canonicalize-missing "${DECKLOG_PEERS:-$root/target/peers}/bin/etcd")
+etcd=$(realpath --canonicalize-missing "${RIVAL:-${DECKLOG_PEERS:-$root/target/peers}/bin/etcd}")
+server=$(realpath "${SERVER:-$1}")
 mkdir -p "$2"
 cd "$2"
 trap 'jobs -p | xargs --no-run-if-empty kill -9' EXIT
@@ -36,6 +39,7 @@ status() { ctl "$1" endpoint status -w fields | sed -n "/^\"$2\" : /{s///p;q}"; 
 metric() { curl --silent "$(client "$1")/metrics" | awk "/^$2/ { sum += \$2 } END { print sum + 0 }"; }
 peak_mib() { awk '/VmHWM/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
 gigabytes() { du -s --block-size=1MB "$1" | awk '{ printf "%.1f GB", $1 / 1000 }'; }
+drop_page_cache() { find "$1" -type f -exec dd if={} iflag=nocache count=0 status=none \; ; } # drop_page_cache DIR
 
 launch() { # launch MEMBER MIB PROGRAM DATA_DIR FLAGS...
   LIMITED_MIB=$2 LIMITED_PROGRAM=$3 "$root/tests/limited.sh" --name "m$1" --data-dir "$4" \
@@ -65,6 +69,7 @@ describe() { # describe RESULT
     (.steady
       | "steady: \(.operations_per_second | round) requests a second for \(.seconds | round) s, \(.server_cpu_seconds | round) s of CPU, \(.server_resident_bytes / 1e6 | round) MB resident",
         writes("usual writes"), writes("in compaction"), writes("event"),
+        "CPU by thread, s: \(.server_threads | map_values(.cpu_seconds | round | select(. > 0)) | tojson); load tool: \(.own_cpu_seconds | round)",
         (.compactions[] | "compaction: \(.seconds | round) s, then \(.server_disk_bytes / 1e8 | round / 10) GB on the disk and \(.server_resident_bytes / 1e6 | round) MB resident")),
     "errors: \([(.fill, .start, .steady).requests[].errors] | add | tojson)"' "$1"
 }

@@ -69,6 +69,9 @@ train() {
     # shellcheck disable=SC2086 # a load has several words
     "$program" bench $load "${endpoints[@]}" --insecure-skip-tls-verify --warm-up=0 --seconds=1.5 >/dev/null
   done
+  # Large objects, their previous values from the disk, and compactions.
+  "$program" bench kube --profile=5000 --objects=2000 --nodes=10000 --event-ttl=20 --compaction-interval=3 --allow-foreign-keys \
+    "${endpoints[@]}" --insecure-skip-tls-verify --warm-up=0 --seconds=15 >/dev/null
   # A member writes its profile when it stops.
   kill "${members[@]}"
   wait "${members[@]}"

@@ -168,7 +168,8 @@ pub fn headline(report: &Report) -> String {
         floods().filter(|case| rounds(case, kind).iter().any(|round| round["end"].is_string())).count()
     });
     format!(
-        "\nOf {} [floods](benches/results/floods.md) on a member with 512 MiB, {decklog} killed Decklog or failed its other clients, and {etcd} did so to etcd.\n",
-        floods().count()
+        "\nOf {} [floods](benches/results/floods.md) on a member with 512 MiB, {decklog} killed Decklog or failed its other clients, and {etcd} did so to etcd {}.\n",
+        floods().count(),
+        report.etcd_version
     )
 }

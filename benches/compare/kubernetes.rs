@@ -19,7 +19,16 @@ struct Run {
 /// A run with this flag has three members, with TLS on all connections.
 const SECURE: &str = "--insecure-skip-tls-verify";
 
-const RUNS: [Run; 6] = [
+const RUNS: [Run; 7] = [
+    Run {
+        args: &["kube", "--profile", "5000", "--seconds", "150", "--compaction-interval", "60"],
+        figures: &[
+            ("5000 nodes, CPU in 150 s", "s", "/steady/server_cpu_seconds", 1.0),
+            ("5000 nodes, resident memory", "MiB", "/steady/server_resident_bytes", 1.0 / usage::MIB),
+            ("5000 nodes, p50 of writes", "us", "/steady/requests/usual writes/latency_us/p50", 1.0),
+            ("5000 nodes, p99 of writes", "us", "/steady/requests/usual writes/latency_us/p99", 1.0),
+        ],
+    },
     Run {
         args: &["kube", "--nodes", "1000", "--seconds", "30"],
         figures: &[

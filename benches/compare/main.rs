@@ -13,7 +13,7 @@
 //! ```
 //!
 //! The servers have their data below `$TMPDIR`. If that is in memory, `--limits` measures only those that a slow disk
-//! would dominate. The programs of etcd must be in `$DECKLOG_PEERS` or PATH.
+//! would dominate. `--etcd PROGRAM` chooses any version of etcd; by default it is in `$DECKLOG_PEERS` or PATH.
 
 mod activity;
 mod backup;
@@ -71,7 +71,9 @@ async fn run(options: Options) -> Result<(), String> {
     let measured = usage::environment(&options.decklog)?;
     // Otherwise the system would write the output of a build during a measurement.
     rustix::fs::sync();
-    let programs = Programs { etcd: servers::find_etcd()?, decklog: options.decklog.clone() };
+    let etcd = options.etcd.clone().map_or_else(servers::find_etcd, Ok)?;
+    let etcd_version = servers::etcd_version(&etcd)?;
+    let programs = Programs { etcd, decklog: options.decklog.clone() };
     let cases = match options.mode {
         Mode::OneMember => one_member::measure(&programs, &options).await?,
         Mode::ThreeMembers => three_members::measure(&programs, &options).await?,
@@ -87,6 +89,7 @@ async fn run(options: Options) -> Result<(), String> {
         seconds: options.seconds,
         rate: options.rate,
         measured,
+        etcd_version,
         cases,
     };
     println!("{}", table::of(&report));

@@ -4,7 +4,7 @@ use crate::disk;
 use crate::report::Mode;
 
 const KNOWN: &str = "--members 1 or 3, --store, --kubernetes, --busy-host, --floods, --limits, --large, --rounds, --seconds, --kills, \
-                     --keys, --rate, --only TEXT, --decklog PROGRAM, --redraw, --write";
+                     --keys, --rate, --only TEXT, --decklog PROGRAM, --etcd PROGRAM, --redraw, --write";
 
 pub struct Options {
     pub mode: Mode,
@@ -21,6 +21,8 @@ pub struct Options {
     /// Measure only the cases whose names contain this text, and write no file.
     pub only: Option<String>,
     pub decklog: String,
+    /// Any version of etcd.
+    pub etcd: Option<String>,
     /// Measure nothing. Write all tables and charts again from the figures in benches/results.
     pub redraw: bool,
     /// Write the ratios into README.md and docs/performance.md.
@@ -41,6 +43,7 @@ impl Options {
             large: false,
             only: None,
             decklog: concat!(env!("CARGO_MANIFEST_DIR"), "/target/release/decklog").to_owned(),
+            etcd: None,
             redraw: false,
             write: false,
         };
@@ -62,6 +65,7 @@ impl Options {
                 "--rate" => options.rate = number(&arg, &value()?)?,
                 "--only" => options.only = Some(value()?),
                 "--decklog" => options.decklog = value()?,
+                "--etcd" => options.etcd = Some(value()?),
                 "--redraw" => options.redraw = true,
                 "--write" => options.write = true,
                 // Cargo passes this to every bench.

@@ -61,7 +61,7 @@ impl Mode {
         format!("{ROOT}/benches/results/{}.{extension}", self.name())
     }
 
-    pub fn title(self) -> &'static str {
+    fn title(self) -> &'static str {
         match self {
             Self::OneMember => "One member compared with etcd",
             Self::ThreeMembers => "Three members compared with three of etcd",
@@ -174,6 +174,7 @@ pub struct Report {
     pub rate: f64,
     /// The date and the machine.
     pub measured: String,
+    pub etcd_version: String,
     pub cases: Vec<Case>,
 }
 
@@ -203,6 +204,7 @@ impl Report {
             seconds: field("seconds")?,
             rate: field("rate")?,
             measured: word(&whole["measured"]),
+            etcd_version: word(&whole["etcd_version"]),
             cases: cases.collect(),
         })
     }
@@ -221,16 +223,21 @@ impl Report {
         let cases: Vec<Value> = cases.collect();
         let whole = json!({
             "measured": self.measured, "rounds": self.rounds, "seconds": self.seconds, "rate": self.rate,
-            "cases": cases,
+            "etcd_version": self.etcd_version, "cases": cases,
         });
         let text = serde_json::to_string_pretty(&whole).map_err(|error| error.to_string())?;
         write(&self.mode.path("json"), &(text + "\n"))?;
         self.draw()
     }
 
+    /// It names the version of etcd, if there is a comparison.
+    pub fn title(&self) -> String {
+        self.mode.title().replace("etcd", &format!("etcd {}", self.etcd_version))
+    }
+
     /// Writes table and chart.
     fn draw(&self) -> Result<(), String> {
-        let table = format!("# {}\n\n{}", self.mode.title(), table::of(self));
+        let table = format!("# {}\n\n{}", self.title(), table::of(self));
         write(&self.mode.path("md"), &table)?;
         // Limits have no figures of etcd to draw, and floods have no ratios.
         if matches!(self.mode, Mode::Floods | Mode::Limits | Mode::LimitsInMemory) {

@@ -107,6 +107,18 @@ pub fn find_etcd() -> Result<String, String> {
     })
 }
 
+/// The version of an etcd program, such as "3.7.1".
+///
+/// # Errors
+/// The program does not run, or tells no version.
+pub fn etcd_version(program: &str) -> Result<String, String> {
+    let output = std::process::Command::new(program).arg("--version").output();
+    let output = output.map_err(|error| format!("{program}: {error}"))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.lines().find_map(|line| line.strip_prefix("etcd Version: "));
+    version.map(str::to_owned).ok_or_else(|| format!("{program} --version names no version of etcd"))
+}
+
 /// Two different ports. Both listeners are open at the same time.
 fn free_ports() -> std::io::Result<(u16, u16)> {
     let (first, second) = (TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?);

@@ -2,11 +2,14 @@
 
 use crate::report::{CPU, Case, MEASURES, Mode, ONCE, P99, Report, ratio_text};
 
-const HEAD: &str = "| | Decklog / etcd |\n| --- | --- |\n";
+const HEAD: &str = "| | Decklog / etcd | etcd |\n| --- | --- | --- |\n";
 const P50: &str = "/latency_us/p50";
 
 /// The name of a row, its report, the beginning of its case's name, and the JSON pointer to its figure.
 const ROWS: &[(&str, Mode, &str, &str)] = &[
+    ("Kubernetes, 5000 nodes, CPU", Mode::Kubernetes, "5000 nodes, CPU", ONCE),
+    ("Kubernetes, 5000 nodes, memory", Mode::Kubernetes, "5000 nodes, resident", ONCE),
+    ("Kubernetes, 5000 nodes, p99 of writes", Mode::Kubernetes, "5000 nodes, p99", ONCE),
     ("put, 1000 clients, CPU", Mode::OneMember, "put, 1000 clients", CPU),
     ("put, one client, CPU", Mode::OneMember, "put, 1 client", CPU),
     ("txn-put, 1000 clients, CPU", Mode::OneMember, "txn-put, 1000 clients", CPU),
@@ -51,13 +54,14 @@ const ROWS: &[(&str, Mode, &str, &str)] = &[
 ];
 
 /// The rows in the README.
-const HEADLINES: [&str; 6] = [
+const HEADLINES: [&str; 7] = [
+    "Kubernetes, 5000 nodes, CPU",
+    "Kubernetes, 5000 nodes, memory",
+    "Kubernetes, 5000 nodes, p99 of writes",
     "put, 1000 clients, CPU",
     "linearizable get, 1000 clients, CPU",
     "put p99, 1000 clients",
     "leader killed, next accepted write",
-    "resident memory, full store",
-    "Kubernetes, 1000 nodes, CPU",
 ];
 
 /// The table for the README. Its last row is the highest ratio of all reports.
@@ -72,7 +76,7 @@ pub fn headlines(reports: &[Report]) -> String {
     let weakest = weakest.map_or(String::new(), |(_, report, case, (measure, pointer))| {
         let measure = if pointer == ONCE { String::new() } else { format!(", {measure}") };
         let (name, page) = (&case.name, report.mode.name());
-        let figure = figure(case, pointer);
+        let figure = figure(report, case, pointer);
         format!("| the weakest of all: {name}{measure} ([{page}](benches/results/{page}.md)) | {figure} |\n")
     });
     let floods = reports
@@ -86,22 +90,24 @@ pub fn headlines(reports: &[Report]) -> String {
 pub fn table(reports: &[Report]) -> String {
     let used = reports.iter().filter(|report| ROWS.iter().any(|(_, mode, ..)| *mode == report.mode));
     let sources: String =
-        used.map(|report| format!("- {}: {}.\n", report.mode.title(), report.measured)).collect();
+        used.map(|report| format!("- {}: {}.\n", report.title(), report.measured)).collect();
     format!("{sources}\n{HEAD}{}", rows(reports, |_| true))
 }
 
 fn rows(reports: &[Report], is_wanted: impl Fn(&str) -> bool) -> String {
     let mut text = String::new();
     for (name, mode, case, pointer) in ROWS.iter().filter(|(name, ..)| is_wanted(name)) {
-        let mut cases = reports.iter().filter(|report| report.mode == *mode).flat_map(|report| &report.cases);
-        let found = cases.find(|found| found.name.starts_with(case));
-        let figure = found.map_or("not measured".to_owned(), |case| figure(case, pointer));
+        let figure = reports.iter().find(|report| report.mode == *mode).and_then(|report| {
+            Some(figure(report, report.cases.iter().find(|found| found.name.starts_with(case))?, pointer))
+        });
+        let figure = figure.unwrap_or_else(|| "not measured |".to_owned());
         text += &format!("| {name} | {figure} |\n");
     }
     text
 }
 
-fn figure(case: &Case, pointer: &str) -> String {
-    let text = case.ratios(pointer).text(ratio_text);
-    if case.decklog.len() == 1 { text + " (one round)" } else { text }
+/// The two cells with the ratio and the version of etcd.
+fn figure(report: &Report, case: &Case, pointer: &str) -> String {
+    let rounds = if case.decklog.len() == 1 { " (one round)" } else { "" };
+    format!("{}{rounds} | {}", case.ratios(pointer).text(ratio_text), report.etcd_version)
 }

@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154
 # The continuous backup of the store of `one`, under the same load. The restored store replaces it.
 rm -rf backup one.log
-launch 1 8192 "$decklog" one --backup-to "$PWD/backup"
+launch 1 8192 "$server" one --backup-to "$PWD/backup"
 await_read 1
 kube 100000 backup.json --endpoint "$(client 1)" --pid "${pids[1]}" --no-lists --seconds 330
 describe backup.json
@@ -20,7 +20,7 @@ rm -rf one
 
 timed restore restore --from backup --revision "$revision" --data-dir one --name m1 \
   --initial-cluster "m1=$(peer 1)" --initial-advertise-peer-urls "$(peer 1)"
-launch 1 8192 "$decklog" one
+launch 1 8192 "$server" one
 await_read 1
 raised=$(sed -n 's/.* continues at revision \([0-9]*\)\./\1/p' restore.log)
 restored=$(hash "$raised")

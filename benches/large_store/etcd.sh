@@ -1,8 +1,8 @@
 # shellcheck shell=bash disable=SC2154
 # The same load on etcd and on Decklog, through the first compaction that removes history.
-for program in "$etcd" "$decklog"; do
+for program in "$etcd" "$server"; do
   name=compared-$([[ $program == "$etcd" ]] && echo etcd || echo decklog)
-  echo "-- $name"
+  echo "-- $("$program" --version | sed -n '1,2p' | xargs)"
   rm -rf "$name"
   launch 1 8192 "$program" "$name" --initial-cluster "m1=$(peer 1)"
   await_read 1

@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2154
 # The store of `one` goes through a snapshot file, and through a directory of etcd. Each step removes its input.
-launch 1 8192 "$decklog" one
+launch 1 8192 "$server" one
 await_read 1
 started_mib=$(peak_mib 1)
 timed save snapshot save snapshot --endpoints "$(client 1)"

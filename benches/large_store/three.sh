@@ -1,9 +1,10 @@
 # shellcheck shell=bash disable=SC2154
-# Three members under 1500 puts of 10 KB a second. The third is away for a minute, and later loses its data.
+# Three members under 1500 puts of 10 KB a second, for THREE_STEADY compactions. Then the third is away for a minute, and
+# later loses its data.
 # They share one disk, so they get a longer election timeout.
 keys=$((${THREE_MB:-8000} * 100))
 member() { # member NUMBER FLAGS...
-  launch "$1" 1024 "$decklog" "three-$1" --initial-cluster "m1=$(peer 1),m2=$(peer 2),m3=$(peer 3)" \
+  launch "$1" 1024 "$server" "three-$1" --initial-cluster "m1=$(peer 1),m2=$(peer 2),m3=$(peer 3)" \
     --election-timeout 3000 --auto-compaction-mode periodic --auto-compaction-retention 30s "${@:2}"
 }
 snapshots() {
@@ -18,7 +19,7 @@ catch_up() { # catch_up CASE FLAGS...: ends when the member answers a linearizab
   echo "$1: in sync after $((SECONDS - began)) s, with $(($(snapshots) - before)) snapshots"
 }
 
-rm -rf three-?
+rm -rf three-? three-?.log
 for number in 1 2 3; do member $number; done
 await_read 1
 ctl 1 --endpoints "$(client 2),$(client 3)" move-leader "$(printf %x "$(status 1 MemberID)")" >/dev/null
@@ -29,6 +30,13 @@ term=$(status 1 RaftTerm)
 # The load ends with its input.
 "${load[@]}" put --rate 1500 --steered >three.json < <(echo && until [[ -e three-done || ! -e /proc/$$ ]]; do sleep 1; done) &
 loading=$!
+
+# Each compaction keeps 30 s of history. Its removal must end before the next one begins.
+for _ in $(seq "${THREE_STEADY:-6}"); do
+  sleep 30
+  echo "stores: $(for number in 1 2 3; do gigabytes "three-$number"; echo ,; done | xargs | sed 's/ ,/,/g; s/,$//')"
+done
+echo "compactions: $(cat three-?.log | jq --raw-output --raw-input 'fromjson? | select(.msg == "finished compaction").took' | xargs)"
 
 stop 3
 sleep 60
