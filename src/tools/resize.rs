@@ -36,7 +36,7 @@ const MAX_SIZE: i64 = 99;
 #[command(name = "decklog resize", bin_name = "decklog resize")]
 struct Resize {
     /// Number of members.
-    #[arg(required_unless_present_any = ["clear", "chart_pre_stop"], value_parser = clap::value_parser!(u32).range(1..=MAX_SIZE))]
+    #[arg(required_unless_present_any = ["clear", "chart_pre_stop", "stop_anyway"], value_parser = clap::value_parser!(u32).range(1..=MAX_SIZE))]
     size: Option<u32>,
     /// Forget the size, so that members with any name may stay.
     #[arg(long, conflicts_with_all = ["size", "wait"])]
@@ -118,6 +118,9 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
+        if self.pre_stop.stop_anyway {
+            return pre_stop::allow_stop();
+        }
         if let Some(data_dir) = &self.pre_stop.chart_pre_stop {
             return pre_stop::run(data_dir, &self.pre_stop.chart_own_probe, &self.ready_pods).await;
         }

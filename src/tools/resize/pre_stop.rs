@@ -38,6 +38,9 @@ const TURN_ROUNDS: u32 = 5;
 
 #[derive(Args)]
 pub(super) struct PreStopArguments {
+    /// In a pod of the Helm chart: let this pod stop although the quorum needs it.
+    #[arg(long, conflicts_with_all = ["size", "clear"])]
+    pub stop_anyway: bool,
     // The data directory of the pod that is about to stop.
     #[arg(long, hide = true, conflicts_with_all = ["size", "clear"])]
     pub chart_pre_stop: Option<PathBuf>,
@@ -64,11 +67,22 @@ struct Finding {
     rank: u32,
 }
 
+/// Ends the wait of `run`. A shorter grace period cannot, because the kubelet does not interrupt this command.
+pub(super) fn allow_stop() -> Result<String, Error> {
+    std::fs::write(stop_mark(), "")?;
+    Ok("This pod will stop without waiting for the quorum.\n".to_owned())
+}
+
+/// Each pod has a temporary folder of its own.
+fn stop_mark() -> PathBuf {
+    std::env::temp_dir().join("decklog-stop-anyway")
+}
+
 pub(super) async fn run(data_dir: &Path, own_probe: &str, ready_pods: &ReadyPods) -> Result<String, Error> {
     let (tls, began) = (TlsArguments::default().load().map_err(HookRefusal::Tls)?, Instant::now());
     let (at_deletion, ()) = tokio::join!(find_need(data_dir, own_probe, &tls), sleep(DRAIN_TIME));
     let (mut rounds_left, mut spare_rounds, mut was_held) = (ELECTION_ROUNDS, 0, false);
-    while rounds_left > 0 {
+    while rounds_left > 0 && std::fs::remove_file(stop_mark()).is_err() {
         let Finding { need, own, missing, rank } = find_need(data_dir, own_probe, &tls).await;
         spare_rounds = if need == Need::Spare { spare_rounds + 1 } else { 0 };
         if spare_rounds > u32::from(was_held) * rank * TURN_ROUNDS {
@@ -76,7 +90,8 @@ pub(super) async fn run(data_dir: &Path, own_probe: &str, ready_pods: &ReadyPods
         }
         // A deleted pod does not count as ready there.
         let are_all_deleted = ready_pods.exist().await == Some(false);
-        if are_all_deleted && need == Need::NotInQuorum {
+        // A member that was needed may only be in an election.
+        if are_all_deleted && need == Need::NotInQuorum && !was_held && at_deletion.need != Need::Needed {
             break;
         }
         let may_be_shutdown = at_deletion.need == Need::Spare && began.elapsed() < SHUTDOWN_TIME;
@@ -113,8 +128,14 @@ async fn find_need(data_dir: &Path, own_probe: &str, tls: &Tls) -> Finding {
     };
     // Flags may have moved the probes away from loopback.
     let urls = [own_probe, &own].into_iter().chain(others.iter().map(String::as_str));
-    let states = join_all(urls.map(|url| probe(url, tls))).await;
-    let (own_states, states) = states.split_at(2);
+    let mut states = join_all(urls.map(|url| probe(url, tls))).await;
+    let (own_states, states) = states.split_at_mut(2);
+    if states.contains(&PodState::Silent) {
+        // That took seconds, in which another member may have stopped.
+        let ready = others.iter().zip(states.iter_mut()).filter(|(_, state)| **state == PodState::Ready);
+        join_all(ready.map(|(url, state)| async move { *state = probe(url, tls).await })).await;
+    }
+    let states = &*states;
     let missing = others.into_iter().zip(states).filter(|(_, state)| **state != PodState::Ready);
     let missing = missing.map(|(url, _)| url).collect();
     Finding { need: need_for(own_states.contains(&PodState::Ready), Some(states)), own, missing, rank }

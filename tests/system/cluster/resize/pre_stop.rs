@@ -39,15 +39,22 @@ async fn a_ready_member_waits_without_finding_the_others() {
         let known_host = if all_deleted.starts_with(folder.path()) { "localhost" } else { "no..name" };
         command.args(["resize", "--chart-ready-host=no..name", "--chart-known-host", known_host]);
         command.arg(format!("--chart-own-probe={}", server.launch.client_url()));
+        command.env("TMPDIR", folder.path());
         CapturedProcess::spawn(command.arg("--chart-pre-stop").arg(folder.path()))
     });
     for hook in &hooks {
         let said = hook.wait_for_lines(1, LIMIT).expect("a line");
         assert_eq!(String::from_utf8_lossy(&said), "Waiting: the quorum may need this member.\n");
     }
-    server.kill();
-    for hook in hooks {
+    let assert_ends = |hook: CapturedProcess| {
         let output = hook.end(LIMIT).expect("the command ends");
         assert!(output.code == Some(0) && output.stdout_text().ends_with("may stop.\n"), "{output:?}");
-    }
+    };
+    let [first, others @ ..] = hooks;
+    let mut insist = Command::new(decklog_program());
+    insist.args(["resize", "--stop-anyway"]).env("TMPDIR", folders[0].path());
+    assert!(insist.output().expect("the command runs").status.success());
+    assert_ends(first);
+    server.kill();
+    others.into_iter().for_each(assert_ends);
 }
