@@ -192,7 +192,11 @@ impl<S: AsyncWrite + Cork + Unpin> WriteBatch<S> {
     }
 
     fn poll_write_rest(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let written = self.poll_write_out(context);
+        let written = match self.poll_write_out(context) {
+            // TLS also takes bytes while the socket is full, and keeps them until a flush.
+            Poll::Ready(Ok(())) => Pin::new(&mut self.stream).poll_flush(context),
+            unfinished => unfinished,
+        };
         if std::mem::take(&mut self.is_corked) {
             self.stream.cork(false)?;
         }
@@ -333,6 +337,29 @@ mod tests {
         drop((output, stream));
         let read = reader.await.expect("reader does not panic").expect("stream is closed");
         assert!(read == expected, "{} bytes arrived of {}", read.len(), expected.len());
+    }
+
+    impl Cork for tokio::io::BufWriter<tokio::io::DuplexStream> {
+        fn cork(&self, _holds_back: bool) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// Known bug: with TLS and a full socket, the end of an answer waited for the next answer.
+    #[tokio::test(start_paused = true)]
+    async fn bytes_that_the_stream_has_buffered_arrive() {
+        let (near, mut far) = tokio::io::duplex(10);
+        let (mut stream, output) = batch_writes(tokio::io::BufWriter::new(near), true);
+        let write = pin!(async {
+            stream.write_all(&[7; 100]).await?;
+            std::future::pending::<io::Result<()>>().await
+        });
+        let mut read = [0; 100];
+        tokio::select! {
+            ended = output.drive(write) => panic!("{ended:?}"),
+            _ = tokio::time::timeout(Duration::from_secs(1), far.read_exact(&mut read)) => {}
+        }
+        assert_eq!(read, [7; 100]);
     }
 
     #[tokio::test]
