@@ -267,6 +267,12 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
+    /// Frees a little of the disk space that `retain` has left for later. Returns `false` if there was none. For the
+    /// writing thread.
+    fn free_deferred_space(&self) -> bool {
+        false
+    }
+
     fn sizes(&self) -> Sizes;
 
     /// Checks that `bytes` more fit on the disk, not counting the reserve for requests that free space. `write` can

@@ -3,6 +3,7 @@
 //! already made the entries durable.
 
 mod defragmentation;
+mod holes;
 mod mailbox;
 mod scrub;
 
@@ -84,6 +85,17 @@ pub enum Error {
     Compaction(#[from] mvcc::Error),
 }
 
+/// How the wait for disk space has ended.
+#[must_use]
+#[derive(PartialEq, Eq)]
+enum WriteOutcome {
+    Written,
+    /// The process stops. Nothing later may be written, or the next start would not replay what is missing.
+    Stopping,
+    /// The store of a received snapshot will replace this one. It already contains these changes.
+    Superseded,
+}
+
 /// The synchronous core of this stage. `run` drives it on the store's thread, and simulations call its steps
 /// directly.
 pub struct Persist {
@@ -93,8 +105,8 @@ pub struct Persist {
     progress: Arc<Progress>,
     /// `None` while a received snapshot is about to replace the store.
     digester: Option<StoreDigester>,
-    /// Some values that the start did not read are not verified yet.
-    is_verifying: bool,
+    /// When to verify more of the values that the start did not read, if there are any.
+    next_verifying: Option<Instant>,
     scrub: Scrub,
     compaction: Option<Compaction>,
     /// The newest compaction, while an earlier one runs. If it replaced that one, slow compactions would never end.
@@ -106,6 +118,8 @@ pub struct Persist {
     defragmenting: Vec<oneshot::Sender<Result<(), String>>>,
     /// The pause before the next slice of a compaction or a defragmentation.
     slice_pause: Duration,
+    /// When to free more of the space that compactions have deferred, if there may be any.
+    next_holes: Option<Instant>,
     last_write: Option<Instant>,
     metrics: PersistMetrics,
 }
@@ -134,7 +148,7 @@ impl Persist {
             reader,
             write_buffer,
             progress,
-            is_verifying: true,
+            next_verifying: Some(Instant::now() + VERIFYING_PAUSE),
             scrub: Scrub::new(),
             compaction,
             next_compaction: None,
@@ -143,6 +157,7 @@ impl Persist {
             removed_through,
             defragmenting: Vec::new(),
             slice_pause: Duration::ZERO,
+            next_holes: None,
             last_write: None,
             metrics,
         };
@@ -200,7 +215,7 @@ impl Persist {
             (staged_store.store.clone(), write_buffer.clone(), None);
         self.next_compaction = None;
         // The data was just written.
-        self.is_verifying = false;
+        self.next_verifying = None;
         self.digester = StoreDigester::of(&self.reader, &self.store);
         self.answer_defragment(&Ok(()));
         if store_swap.compaction_is_open {
@@ -269,11 +284,13 @@ impl Persist {
     /// # Errors
     /// `Damaged`; I/O errors.
     fn step_verifying(&mut self) -> Result<(), storage::Error> {
-        let Some(digester) = self.digester.as_mut().filter(|_| self.is_verifying) else {
+        let pause = if self.has_recent_writes() { VERIFYING_PAUSE_DURING_WRITES } else { VERIFYING_PAUSE };
+        let due = self.next_verifying.take_if(|due| *due <= Instant::now());
+        let Some(digester) = due.and(self.digester.as_mut()) else {
             return Ok(());
         };
-        self.is_verifying = digester.verify_part()?;
-        if !self.is_verifying {
+        self.next_verifying = digester.verify_part()?.then(|| Instant::now() + pause);
+        if self.next_verifying.is_none() {
             tracing::info!("verified all data in the store");
         }
         Ok(())
@@ -299,11 +316,10 @@ impl Persist {
                 if waits { READERS_PAUSE } else { options.compaction_pause.max(self.slice_pause) };
             let until_upkeep = next_eviction.min(self.scrub.due).saturating_duration_since(Instant::now());
             let until_upkeep = until_upkeep.min(MAX_IDLE_TIME);
-            let verifying =
-                if self.has_recent_writes() { VERIFYING_PAUSE_DURING_WRITES } else { VERIFYING_PAUSE };
-            let verifies = self.is_verifying.then_some(verifying);
+            let verifies = self.next_verifying.map(|due| due.saturating_duration_since(Instant::now()));
             let timeout =
                 busy.then_some(slice_pause).or(full_disk_pause).or(verifies).unwrap_or(until_upkeep);
+            let timeout = self.until_holes(timeout);
             // Each batch costs syncs, so fewer of them leave more time for a compaction.
             let batch_interval =
                 if self.is_removing() { options.small_batch_interval } else { options.batch_interval };
@@ -314,7 +330,8 @@ impl Persist {
             self.progress.store_thread.begin_piece();
             self.defragmenting.extend(work.defragment);
             if let Some(store_swap) = work.install
-                && !self.retry_until_space(mailbox, options, |this| this.install(&store_swap))?
+                && self.retry_until_space(mailbox, options, |this| this.install(&store_swap))?
+                    == WriteOutcome::Stopping
             {
                 // The process stops before the received store is active. Later batches belong to that store, and the
                 // next start applies them to it.
@@ -325,8 +342,11 @@ impl Persist {
                 let began = *self.last_write.insert(Instant::now());
                 self.update_disk_full(mailbox::bytes_of(&batch) as u64)?;
                 yielding::yield_cpu();
-                self.retry_until_space(mailbox, options, |this| this.write(&batch))?;
-                write_time = began.elapsed();
+                match self.retry_until_space(mailbox, options, |this| this.write(&batch))? {
+                    WriteOutcome::Written => write_time = began.elapsed(),
+                    WriteOutcome::Stopping => return Ok(()),
+                    WriteOutcome::Superseded => continue,
+                }
             }
             if self.progress.disk_full() {
                 self.update_disk_full(0)?;
@@ -377,12 +397,13 @@ impl Persist {
             Err(
                 Error::Store(storage::Error::Full { .. })
                 | Error::Compaction(mvcc::Error::Storage(storage::Error::Full { .. })),
-            ) => mailbox.pause(FULL_DISK_PAUSE),
+            ) => self.wait_for_space(mailbox),
             stepped => stepped?,
         }
         self.begin_next_compaction();
         self.metrics.defragment_in_flight.set(i64::from(!self.defragmenting.is_empty()));
         self.step_defragment()?;
+        self.step_holes();
         if !self.is_compacting() && self.defragmenting.is_empty() && !self.progress.disk_full() {
             self.step_verifying()?;
             if self.scrub.due <= Instant::now() {
@@ -414,17 +435,17 @@ impl Persist {
     }
 
     /// Repeats a write until the disk has space. Meanwhile, the log keeps the entries, and accepts only new ones that
-    /// free space. Returns `false` if the process stops before that.
+    /// free space.
     fn retry_until_space(
         &mut self,
         mailbox: &Mailbox,
         options: &PersistOptions,
         mut write: impl FnMut(&mut Self) -> Result<(), storage::Error>,
-    ) -> Result<bool, Error> {
+    ) -> Result<WriteOutcome, Error> {
         loop {
             self.progress.store_thread.begin_piece();
             match write(self) {
-                Ok(()) => return Ok(true),
+                Ok(()) => return Ok(WriteOutcome::Written),
                 Err(storage::Error::Full { path }) => {
                     tracing::debug!(%path, "the store waits for disk space");
                     self.progress.set_disk_full(true);
@@ -432,18 +453,17 @@ impl Persist {
                 Err(fault) => return Err(fault.into()),
             }
             if mailbox.is_closed() {
-                return Ok(false);
+                return Ok(WriteOutcome::Stopping);
             }
             if mailbox.has_store_swap() {
-                // The store of a received snapshot will replace this one. It already contains these changes.
-                return Ok(true);
+                return Ok(WriteOutcome::Superseded);
             }
             // These requests may free space.
             self.defragmenting.extend(mailbox.take_defragment());
             if !self.defragmenting.is_empty() || self.is_compacting() {
                 self.run_background_slice(mailbox, options)?;
             }
-            mailbox.pause(FULL_DISK_PAUSE);
+            self.wait_for_space(mailbox);
             // With new space, this first refills the reserve for accepted changes.
             self.update_disk_full(0)?;
         }

@@ -227,6 +227,14 @@ impl Store for DiskStore {
         self.blocks.evict_unread()
     }
 
+    fn free_deferred_space(&self) -> bool {
+        let has_freed = self.blocks.punch_deferred();
+        if has_freed {
+            self.update_size();
+        }
+        has_freed
+    }
+
     fn sizes(&self) -> Sizes {
         Sizes { on_disk: self.on_disk.load(Ordering::Acquire), in_use: self.in_use.load(Ordering::Acquire) }
     }

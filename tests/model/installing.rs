@@ -20,12 +20,19 @@ use decklog::persist::{Mailbox, Persist, PersistOptions, PersistParts};
 use decklog::server::persist_metrics;
 use decklog::snapshot::{Error, Importer, SnapshotSource};
 use decklog::state::ReplicatedState;
+use decklog::storage::disk::Fault;
 use decklog::storage::{DiskStore, DiskStoreOptions, Error as StoreError, MemoryStore, Store, StoreBatch};
 use decklog::wire::etcdserverpb::PutRequest;
 
 use crate::support::{METRICS, copy_directory};
 
 const SMALL_CACHES: DiskStoreOptions = DiskStoreOptions { cache_bytes: 1 << 20, engine_cache_bytes: 1 << 20 };
+const WITHOUT_PAUSES: PersistOptions = PersistOptions {
+    batch_interval: Duration::ZERO,
+    small_batch_interval: Duration::ZERO,
+    compaction_batch: 10,
+    compaction_pause: Duration::ZERO,
+};
 
 fn position(index: u64) -> LogPosition {
     LogPosition { index: LogIndex(index), term: Term(2) }
@@ -238,16 +245,35 @@ fn batches_after_an_install_reach_the_new_store() {
     mailbox.install(applier.install(incoming.finish().expect("the snapshot is complete")));
     mailbox.put(store_batch(41), None);
     mailbox.close();
-    let options = PersistOptions {
-        batch_interval: Duration::ZERO,
-        small_batch_interval: Duration::ZERO,
-        compaction_batch: 10,
-        compaction_pause: Duration::ZERO,
-    };
-    persist.run(&mailbox, &options).expect("the store's thread ends without an error");
+    persist.run(&mailbox, &WITHOUT_PAUSES).expect("the store's thread ends without an error");
     assert_eq!((old.applied(), store.applied()), (position(5), position(41)));
     assert_eq!(progress.flushed(), LogIndex(41));
     assert_eq!(defragmented.blocking_recv().expect("the defragmentation is answered"), Ok(()));
     assert!(!persist.is_compacting(), "the compaction of the old store continues");
     importer.begin().expect("the next snapshot can be received");
+}
+
+/// Known bug: a stop dropped the batch that waited for space, and wrote the next one. A start then skipped the first.
+#[test]
+fn a_stop_on_a_full_disk_skips_no_batch() {
+    let store = Arc::new(MemoryStore::new());
+    let Member { reader, write_buffer, .. } = member(store.clone(), 5, 10);
+    let (progress, metrics) = (Arc::new(Progress::default()), persist_metrics(&METRICS));
+    let (mut persist, _) =
+        Persist::new(PersistParts { store: store.clone(), reader, write_buffer, progress, metrics }, false);
+    let (mailbox, calls) = (Mailbox::default(), store.calls());
+    let put = |index| mailbox.put(StoreBatch { applied: position(index), ..StoreBatch::default() }, None);
+    put(6);
+    store.fail_at(0, Fault::Full);
+    std::thread::scope(|scope| {
+        scope.spawn(|| persist.run(&mailbox, &WITHOUT_PAUSES).expect("a full disk is no error"));
+        while store.calls() == calls {
+            std::thread::yield_now();
+        }
+        store.fail_at(0, Fault::Full);
+        put(7);
+        mailbox.close();
+    });
+    // After a long pause of this thread, both batches may have been written: two failures, two writes and two flushes.
+    assert!(store.applied().index < LogIndex(7) || store.calls() - calls >= 6, "batch 6 was skipped");
 }

@@ -232,6 +232,11 @@ impl Blocks {
         self.files.free(unused);
     }
 
+    /// See `Store::free_deferred_space`.
+    pub fn punch_deferred(&self) -> bool {
+        self.files.punch_deferred()
+    }
+
     /// Frees what was written for a batch that was rolled back.
     pub fn free_new(&self, written: &WrittenBlocks) {
         self.files.free(&written.new_extents);

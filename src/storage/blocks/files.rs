@@ -24,7 +24,7 @@ use super::super::Error;
 use super::super::device::count_failed_read;
 use super::super::disk::{allocate, io_error, make_directory, private_file, sync_names};
 use crate::base::ids::FullRevision;
-use usage::{FileUsage, free_pages, lacks_holes};
+use usage::{FileUsage, lacks_holes};
 
 /// When a file has reached this size, another one is created. All files stay open, so there should be few.
 const FILE_BYTES: u64 = 256 << 20;
@@ -37,6 +37,8 @@ const PARTS_WITHOUT_HOLES: u64 = 32;
 const MIN_FILE_BYTES: u64 = 4 << 20;
 /// File systems free space in whole pages of this size.
 const PAGE_BYTES: u64 = 4 << 10;
+/// The most small holes that one call makes. On a nearly full disk, a slice of a compaction has no more blocks.
+const SMALL_HOLES_AT_ONCE: usize = 32;
 /// Bytes to read at once. They limit the memory that a damaged length can allocate.
 const READ_BYTES: usize = 4 << 20;
 /// Outlines are passed to the device in portions of this size. Otherwise the system would collect tens of MiB and write
@@ -185,8 +187,7 @@ impl BlockFiles {
         for (number, usage) in &mut ledger.files {
             let file = self.file(*number).expect("every file of the ledger is open");
             if usage.on_disk > usage.end - usage.unused_bytes + SLACK_BYTES {
-                usage.unused_ranges.iter().for_each(|(start, end)| free_pages(&file, *start, *end));
-                usage.update_on_disk(&file);
+                usage.free_all_unused(&file);
             }
         }
         Ok(())
@@ -288,24 +289,22 @@ impl BlockFiles {
         Ok(bytes)
     }
 
-    /// Frees the space of extents to which nothing on the disk refers.
+    /// Frees the space of extents to which nothing on the disk refers. Of many small ranges, most are left for
+    /// `punch_deferred`.
     pub fn free(&self, blocks: &[Extent]) {
         let mut blocks = blocks.to_vec();
         blocks.sort_unstable();
         let mut ledger = self.ledger.lock();
-        for run in
-            blocks.chunk_by(|left, right| left.file == right.file && left.end() == u64::from(right.start))
-        {
-            let (first, last) = (run[0], run[run.len() - 1]);
+        let mut small_holes = SMALL_HOLES_AT_ONCE;
+        for of_file in blocks.chunk_by(|left, right| left.file == right.file) {
+            let first = of_file[0];
             let (Some(usage), Some(file)) = (ledger.files.get_mut(&first.file), self.file(first.file)) else {
                 continue;
             };
-            let (start, end) = usage.mark_unused(u64::from(first.start), last.end());
-            // If the rest of the first or last page was freed before, the whole page can be freed now.
-            let from =
-                start.next_multiple_of(PAGE_BYTES).max(u64::from(first.start) / PAGE_BYTES * PAGE_BYTES);
-            free_pages(&file, from, end.min(last.end().next_multiple_of(PAGE_BYTES)));
-            usage.update_on_disk(&file);
+            for run in of_file.chunk_by(|left, right| left.end() == u64::from(right.start)) {
+                usage.free(&file, u64::from(run[0].start), run[run.len() - 1].end());
+            }
+            small_holes -= usage.punch_deferred(&file, small_holes);
             let is_empty = usage.unused_bytes == usage.end;
             let is_last = ledger.last(numbers_with(first.file)).is_some_and(|(last, _)| last == first.file);
             if is_empty
@@ -317,16 +316,27 @@ impl BlockFiles {
         }
     }
 
+    /// Frees some of the small ranges that `free` has left. Returns `false` if there were none.
+    pub fn punch_deferred(&self) -> bool {
+        let mut ledger = self.ledger.lock();
+        let oldest = ledger.files.iter_mut().find(|(_, usage)| usage.has_deferred_holes());
+        let Some((number, usage)) = oldest else { return false };
+        let file = self.file(*number).expect("every file of the ledger is open");
+        usage.punch_deferred(&file, SMALL_HOLES_AT_ONCE) > 0
+    }
+
     /// Block files that are mostly unused, except the one that is being written. A compaction should
     /// move their remaining blocks. Otherwise a single old block could keep each file forever. The
     /// outlines move with their blocks.
     pub fn sparse(&self) -> BTreeSet<u32> {
         let ledger = self.ledger.lock();
         let full = ledger.files.range(BLOCKS).rev().skip(1);
-        let sparse = if ledger.lacks_holes { SPARSE_WITHOUT_HOLES } else { SPARSE };
-        full.filter(|(_, usage)| (usage.end - usage.unused_bytes) * sparse < usage.end)
-            .map(|(number, _)| *number)
-            .collect()
+        let is_sparse = |usage: &FileUsage| {
+            let used = usage.end - usage.unused_bytes;
+            let holes_lag = usage.has_deferred_holes() && used * SPARSE_WITHOUT_HOLES < usage.on_disk;
+            used * if ledger.lacks_holes || holes_lag { SPARSE_WITHOUT_HOLES } else { SPARSE } < usage.end
+        };
+        full.filter(|(_, usage)| is_sparse(usage)).map(|(number, _)| *number).collect()
     }
 
     /// Notes whose large pair an extent is. Its block may be in any other file.

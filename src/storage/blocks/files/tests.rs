@@ -96,3 +96,32 @@ fn an_unused_file_is_removed() {
     files.write(&[small]).expect("written");
     assert!(!files.path(4).exists() && files.path(5).exists());
 }
+
+#[test]
+fn deferred_holes_survive_a_restart_and_spare_their_neighbours() {
+    for restarts in [false, true] {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mut files = BlockFiles { file_bytes: 1 << 20, ..open(folder.path()) };
+        let bytes = [7; 10_000];
+        let blocks = files.write(&[&bytes[..]; 900]).expect("written");
+        let third = |first| blocks.iter().copied().skip(first).step_by(3).collect::<Vec<_>>();
+        let kept = [third(0), files.write(&[&bytes]).expect("written")].concat();
+        files.sync().expect("synced");
+        let whole = files.size_on_disk();
+        files.free(&third(1));
+        assert!(files.sparse().is_empty());
+        files.free(&third(2));
+        if restarts {
+            files = open(folder.path());
+            files.keep(kept.clone()).expect("the extents exist");
+            files.free_leftovers().expect("freed");
+        }
+        assert!(files.size_on_disk() > whole * 3 / 4);
+        assert_eq!(files.sparse(), [1].into(), "a file takes at most twice its contents");
+        // Adjacent holes have become one.
+        let steps = (0..).take_while(|_| files.punch_deferred()).count();
+        assert!(steps <= kept.len().div_ceil(SMALL_HOLES_AT_ONCE), "{steps}");
+        assert!(files.size_on_disk() < whole / 2 && files.sparse().is_empty());
+        assert!(kept.iter().all(|block| files.read(*block).expect("read") == bytes));
+    }
+}
