@@ -5,7 +5,8 @@ use crate::report::{MEASURES, ratio_text};
 use crate::table::Row;
 
 const COLOURS: [&str; 4] = ["#2f81c7", "#3fa66a", "#c77b2f", "#8a63c7"];
-const LEFT: f64 = 250.0;
+/// Room for the longest name.
+const LEFT: f64 = 420.0;
 const STEP: f64 = 90.0;
 const BAR: f64 = 9.0;
 const GROUP: f64 = 42.0;
@@ -16,7 +17,11 @@ const HIGHEST: f64 = 1.0;
 
 /// Draws the chart as SVG. The colours are readable on light and dark backgrounds.
 pub fn draw(rows: &[Row]) -> String {
-    let (width, height) = (LEFT + STEP * (HIGHEST - LOWEST) + 70.0, TOP + GROUP * rows.len() as f64 + 20.0);
+    let is_drawn = |place: usize| rows.iter().any(|row| row.ratios[place].median.is_finite());
+    // Single bars need no legend, and less room.
+    let has_groups = (0..MEASURES.len()).filter(|place| is_drawn(*place)).count() > 1;
+    let group = if has_groups { GROUP } else { GROUP / 2.0 };
+    let (width, height) = (LEFT + STEP * (HIGHEST - LOWEST) + 70.0, TOP + group * rows.len() as f64 + 20.0);
     let x = |ratio: f64| LEFT + STEP * (ratio.log2().clamp(LOWEST, HIGHEST) - LOWEST);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
@@ -26,8 +31,8 @@ pub fn draw(rows: &[Row]) -> String {
         "<text x=\"{}\" y=\"20\" text-anchor=\"end\">Decklog / etcd: lower is better</text>\n",
         LEFT - 20.0
     );
-    let is_drawn = |place: usize| rows.iter().any(|row| row.ratios[place].median.is_finite());
-    for (place, (name, _)) in MEASURES.iter().enumerate().filter(|(place, _)| is_drawn(*place)) {
+    for (place, (name, _)) in MEASURES.iter().enumerate().filter(|(place, _)| has_groups && is_drawn(*place))
+    {
         let at = LEFT + 150.0 * place as f64;
         svg += &format!(
             "<rect x=\"{at}\" y=\"10\" width=\"12\" height=\"12\" fill=\"{}\"/><text x=\"{}\" y=\"20\">{name}</text>\n",
@@ -50,11 +55,11 @@ pub fn draw(rows: &[Row]) -> String {
         doubling += 1.0;
     }
     for (place, row) in rows.iter().enumerate() {
-        let top = TOP + GROUP * place as f64;
+        let top = TOP + group * place as f64;
         svg += &format!(
             "<text x=\"{}\" y=\"{}\" text-anchor=\"end\">{}</text>\n",
             LEFT - 10.0,
-            top + GROUP / 2.0 - 2.0,
+            top + group / 2.0 - 2.0,
             row.name
         );
         for (number, spread) in row.ratios.iter().enumerate().filter(|(_, spread)| spread.median.is_finite())

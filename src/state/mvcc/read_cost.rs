@@ -47,8 +47,9 @@ impl ReadCost {
         cost
     }
 
+    /// For a cost that has all its ranges. One value costs no more than any other get.
     pub fn with_leases(self, reads_leases: bool) -> Self {
-        Self { reads_leases, ..self }
+        Self { reads_leases: reads_leases && self.keys > 1, ..self }
     }
 
     pub(super) fn add_range(&mut self, snapshot: &Snapshot, request: &RangeRequest) {

@@ -100,9 +100,9 @@ impl UnreadRanges {
     }
 
     pub(crate) fn cost(&self) -> ReadCost {
-        let mut cost = ReadCost::default().with_leases(self.gives_leases);
+        let mut cost = ReadCost::default();
         self.unread.iter().for_each(|(_, snapshot, request)| cost.add_range(snapshot, request));
-        cost
+        cost.with_leases(self.gives_leases)
     }
 
     pub(crate) fn answer_within(

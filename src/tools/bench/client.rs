@@ -210,6 +210,8 @@ async fn open_connection(settings: &CallSettings) -> io::Result<SendRequest<Fram
     let mut builder = h2::client::Builder::new();
     builder.initial_window_size(channel.stream_window_bytes).enable_push(false);
     builder.initial_connection_window_size(ChannelOptions::CONNECTION_WINDOW_BYTES);
+    // Until the server has told its limit.
+    builder.initial_max_send_streams(1);
     let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
     // The calls report a failure.
     tokio::spawn(async move { drop(output.drive(pin!(connection)).await) });

@@ -57,7 +57,7 @@ impl Survey {
             let (name, version) = (&member.name, &state.status.version);
             let why = etcd_cannot_mix(version, cluster.as_deref())?;
             let wait = match etcd_cannot_mix(version, None) {
-                None => "wait until a cancelled downgrade has restored that version, or ",
+                None => "if you have cancelled a downgrade, wait until that version is restored; otherwise ",
                 Some(_) => "",
             };
             Some(format!(

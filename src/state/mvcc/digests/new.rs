@@ -35,7 +35,7 @@ impl Sequence {
             return;
         }
         if etcd_pair(change).is_empty() {
-            // The index does not know the mark of a restore, so it could not tell that a compaction drops it.
+            // The mark of a restore is no version of a key, so a compaction always reads it.
             return self.restart_after(change.at.main);
         }
         let open = self.open.get_or_insert_with(|| OpenDigest::at(change.at.main));
