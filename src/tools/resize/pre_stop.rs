@@ -57,7 +57,7 @@ enum Need {
     NotInQuorum,
 }
 
-/// What one round has found out.
+/// The result of one round.
 struct Finding {
     need: Need,
     /// The URLs of the own member's probes, and of those of the members that are not ready.
