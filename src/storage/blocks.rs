@@ -175,6 +175,11 @@ impl Blocks {
         self.cache.evict_unread(&self.index)
     }
 
+    /// Whether only the removal of a file frees space.
+    pub fn lacks_holes(&self) -> bool {
+        self.files.lacks_holes()
+    }
+
     /// Bytes of the files on the disk.
     pub fn size_on_disk(&self) -> u64 {
         self.files.size_on_disk()

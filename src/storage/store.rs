@@ -103,6 +103,20 @@ pub struct DiskStore {
 }
 
 impl DiskStore {
+    fn write_slice(&self, writer: &mut StoreWriter, slice: CompactedSlice) -> Result<(), Error> {
+        if slice.changes.removed.is_empty() {
+            return Ok(());
+        }
+        let AppliedRow { position, in_use } = writer.state.applied;
+        let applied = AppliedRow { position, in_use: in_use.saturating_sub(slice.dropped_bytes) };
+        let after = WriteState { applied, open: OpenBlock::default() };
+        self.commit(writer, RowBatch::default(), after, slice.changes)?;
+        // Frees the space of the removed blocks now, and not only with the next batch.
+        self.flush_batch(writer)?;
+        self.update_size();
+        Ok(())
+    }
+
     fn update_size(&self) {
         self.on_disk.store(self.engine.size_on_disk() + self.blocks.size_on_disk(), Ordering::Release);
     }
@@ -196,16 +210,17 @@ impl Store for DiskStore {
         writer.state.open = OpenBlock::default();
         let end = FullRevision::start_of(Revision(through.0 + 1));
         let max_bytes = if self.engine.is_nearly_full() { MAX_TIGHT_SLICE_BYTES } else { slice_bytes() };
-        let CompactedSlice { changes, dropped_bytes, next } =
-            self.blocks.compact(from..end, ranges, limit, max_bytes, keep)?;
-        if !changes.removed.is_empty() {
-            let AppliedRow { position, in_use } = writer.state.applied;
-            let applied = AppliedRow { position, in_use: in_use.saturating_sub(dropped_bytes) };
-            let after = WriteState { applied, open: OpenBlock::default() };
-            self.commit(&mut writer, RowBatch::default(), after, changes)?;
-            // Frees the space of the removed blocks now, and not only with the next batch.
-            self.flush_batch(&mut writer)?;
-            self.update_size();
+        let slice = self.blocks.compact(from..end, ranges, limit, max_bytes, keep)?;
+        let next = slice.next;
+        self.write_slice(&mut writer, slice)?;
+        if self.blocks.lacks_holes() {
+            // Blocks that this compaction has passed would keep their files, and so all space, until the next one.
+            let passed = FullRevision::default()..next.unwrap_or(end);
+            let moved = self.blocks.compact(passed, &[], limit, max_bytes, &mut |_| true)?;
+            match self.write_slice(&mut writer, moved) {
+                Err(Error::Full { .. }) => {}
+                written => written?,
+            }
         }
         Ok(next)
     }

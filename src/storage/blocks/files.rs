@@ -356,6 +356,10 @@ impl BlockFiles {
         pairs.filter_map(|pairs| pairs.get(pairs.partition_point(|at| *at < from))).min().copied()
     }
 
+    pub fn lacks_holes(&self) -> bool {
+        self.ledger.lock().lacks_holes
+    }
+
     /// Bytes of the files on the disk.
     pub fn size_on_disk(&self) -> u64 {
         self.ledger.lock().files.values().map(|usage| usage.on_disk).sum()
