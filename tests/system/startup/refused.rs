@@ -51,6 +51,9 @@ fn assert_decklog_refuses(args: &[&str], variables: &[(&str, &str)], line: &str)
 }
 
 fn assert_etcd_refuses(etcd: &Path, args: &[&str], variables: &[(&str, &str)], text: &str) {
+    // etcd binds its default ports before it finds some mistakes.
+    static DEFAULT_PORTS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _alone = DEFAULT_PORTS.lock();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let output = run_in(folder.path(), etcd, args, variables);
     let stderr = output.stderr_text();
