@@ -35,6 +35,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const ELECTION_ROUNDS: u32 = 10;
 /// Pods that have waited become spare at the same moment. They take turns, so that the later one sees the earlier stop.
 const TURN_ROUNDS: u32 = 5;
+/// `--stop-anyway` may precede the deletion by this time. In the wrong pod, it must not release a later stop.
+const STOP_MARK_TIME: Duration = Duration::from_secs(120);
 
 #[derive(Args)]
 pub(super) struct PreStopArguments {
@@ -70,7 +72,13 @@ struct Finding {
 /// Ends the wait of `run`. A shorter grace period cannot, because the kubelet does not interrupt this command.
 pub(super) fn allow_stop() -> Result<String, Error> {
     std::fs::write(stop_mark(), "")?;
-    Ok("This pod will stop without waiting for the quorum.\n".to_owned())
+    Ok("For the next two minutes, this pod may stop although the quorum needs it.\n".to_owned())
+}
+
+/// Whether `allow_stop` has run recently.
+fn take_stop_mark() -> bool {
+    let age = stop_mark().metadata().ok().and_then(|found| found.modified().ok()?.elapsed().ok());
+    age.is_some_and(|age| age < STOP_MARK_TIME) && std::fs::remove_file(stop_mark()).is_ok()
 }
 
 /// Each pod has a temporary folder of its own.
@@ -82,7 +90,7 @@ pub(super) async fn run(data_dir: &Path, own_probe: &str, ready_pods: &ReadyPods
     let (tls, began) = (TlsArguments::default().load().map_err(HookRefusal::Tls)?, Instant::now());
     let (at_deletion, ()) = tokio::join!(find_need(data_dir, own_probe, &tls), sleep(DRAIN_TIME));
     let (mut rounds_left, mut spare_rounds, mut was_held) = (ELECTION_ROUNDS, 0, false);
-    while rounds_left > 0 && std::fs::remove_file(stop_mark()).is_err() {
+    while rounds_left > 0 && !take_stop_mark() {
         let Finding { need, own, missing, rank } = find_need(data_dir, own_probe, &tls).await;
         spare_rounds = if need == Need::Spare { spare_rounds + 1 } else { 0 };
         if spare_rounds > u32::from(was_held) * rank * TURN_ROUNDS {
@@ -128,10 +136,11 @@ async fn find_need(data_dir: &Path, own_probe: &str, tls: &Tls) -> Finding {
     };
     // Flags may have moved the probes away from loopback.
     let urls = [own_probe, &own].into_iter().chain(others.iter().map(String::as_str));
+    let began = Instant::now();
     let mut states = join_all(urls.map(|url| probe(url, tls))).await;
     let (own_states, states) = states.split_at_mut(2);
-    if states.contains(&PodState::Silent) {
-        // That took seconds, in which another member may have stopped.
+    if began.elapsed() > PROBE_INTERVAL {
+        // Another member may have stopped since it answered.
         let ready = others.iter().zip(states.iter_mut()).filter(|(_, state)| **state == PodState::Ready);
         join_all(ready.map(|(url, state)| async move { *state = probe(url, tls).await })).await;
     }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use decklog::config::InitialMember;
 use decklog::datadir::KnownMembers;
@@ -33,6 +34,8 @@ async fn a_ready_member_waits_without_finding_the_others() {
         KnownMembers::of(home).expect("no file yet").set_members(others).expect("the file is written");
     }
     fs::write(damaged.join("members.json"), "{").expect("the file is written");
+    let forgotten = fs::File::create(folders[0].path().join("decklog-stop-anyway")).expect("a new file");
+    forgotten.set_modified(SystemTime::now() - Duration::from_secs(600)).expect("its time is set");
 
     let hooks = folders.each_ref().map(|folder| {
         let mut command = Command::new(decklog_program());
