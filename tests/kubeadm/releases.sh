@@ -11,7 +11,11 @@ extraEnv:
   - {name: ETCD_HEARTBEAT_INTERVAL, value: "500"}
   - {name: ETCD_ELECTION_TIMEOUT, value: "3000"}
 END
-patient_helm='helm() { [[ $1 != install ]] || set -- "$@" --values /shared/patience.yaml; command helm "$1" --timeout 15m "${@:2}"; }'
+patient_helm='helm() {
+  [[ $1 != install ]] || set -- "$@" --values /shared/patience.yaml
+  [[ $1 == get ]] || set -- "$1" --timeout 15m "${@:2}"
+  command helm "$@"
+}'
 run() { # run COMMANDS [VARIABLE=VALUE...]
   on 1 env --chdir "/root/$namespace" namespace="$namespace" chart=/shared/chart image="$name/decklog" "${@:2}" \
     bash -eo pipefail -c "$patient_helm; $1" >>"$log" 2>&1
