@@ -60,8 +60,8 @@ pub(super) enum HookRefusal {
     Setting { setting: String, from: String, to: String, steps: String },
     #[error(
         "restarting the pods would cost the quorum, because these members are not ready, or this Job cannot reach them: \
-         {0}. Repair that first. Or upgrade with manualRestarts=true, and delete the pods yourself, first those that are \
-         not ready"
+         {0}. Repair that first. Or upgrade with manualRestarts=true, delete only the pods that are not ready, and \
+         unset manualRestarts when they are ready"
     )]
     Quorum(String),
     #[error(

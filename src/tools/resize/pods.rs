@@ -11,7 +11,7 @@ use crate::config::{Url, UrlError};
 use crate::net::{HttpConnection, Target, Tls};
 
 /// As for the pod's own probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PROBE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -48,3 +48,17 @@ await_writes
 if is_replaced "$needed"; then fail "the rollout has replaced a needed member"; fi
 run 'kubectl delete pod store-0; kubectl rollout status statefulset store --timeout 10m'
 check 3 "a failure during a rollout"
+
+# Each of two pods that are deleted together sees two ready members. The quota keeps the first one from returning.
+run 'kubectl create quota no-pods --hard pods=0'
+run 'kubectl delete pod store-1 store-2 --wait=false'
+is_one_gone() { (($(of_pods .metadata.uid | wc -w) < 3)); }
+wait_for 120 is_one_gone
+left=$(of_pods .metadata.name | cut -d' ' -f2 --only-delimited)
+[[ -n $left ]] && ! run "kubectl wait --for delete pod/$left --timeout 20s" || fail "two pods have stopped together"
+await_writes
+needed=$(of_pods .metadata.uid | cut -d' ' -f2)
+# A change of the StatefulSet ends the pause after its failed attempts.
+run 'kubectl delete quota no-pods; kubectl annotate statefulset store retry=now'
+wait_for 300 is_replaced "$needed"
+check 3 "the deletion of two pods at once"
