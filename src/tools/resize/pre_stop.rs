@@ -6,8 +6,8 @@
 //! A ready member is part of a quorum. It counts as needed until enough others say that they are ready, because the node
 //! that has failed may also have run DNS. For the same reason, the own member is asked on loopback.
 //!
-//! Members do not wait for each other in a shutdown: an uninstall, or scaling to no pods while the cluster could
-//! spare one. If a member has failed instead, the last pods may have been deleted by two rollouts, and they wait.
+//! A shutdown ends the wait: an uninstall within seconds, and scaling to no pods after a minute, if the cluster could spare
+//! one. If a member has failed instead, the last pods may have been deleted by two rollouts, and they wait.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
