@@ -18,6 +18,14 @@ struct Run {
 
 /// A run with this flag has three members, with TLS on all connections.
 const SECURE: &str = "--insecure-skip-tls-verify";
+/// The steady rates of the two servers may differ by this share. One that falls behind would seem to need less CPU.
+const RATE_TOLERANCE: f64 = 0.03;
+
+pub const METHOD: &str = "The rows with nodes are `decklog bench kube`. Both servers carried the same rate, and no request failed.
+
+**5000 nodes** is [profile 5000](../../docs/large-stores.md#try-your-hardware), shortened by `--seconds 150 --compaction-interval 60`. \
+So it has two compactions, of which the first removes little. Kubernetes compacts only every five minutes, and Decklog's lead may then be smaller. \
+Memory is read at the end. It includes the pages of etcd's mapped file, but not the page cache of Decklog's files.";
 
 const RUNS: [Run; 7] = [
     Run {
@@ -25,8 +33,24 @@ const RUNS: [Run; 7] = [
         figures: &[
             ("5000 nodes, CPU in 150 s", "s", "/steady/server_cpu_seconds", 1.0),
             ("5000 nodes, resident memory", "MiB", "/steady/server_resident_bytes", 1.0 / usage::MIB),
-            ("5000 nodes, p50 of writes", "us", "/steady/requests/usual writes/latency_us/p50", 1.0),
-            ("5000 nodes, p99 of writes", "us", "/steady/requests/usual writes/latency_us/p99", 1.0),
+            (
+                "5000 nodes, p50 of writes between compactions",
+                "us",
+                "/steady/requests/usual writes/latency_us/p50",
+                1.0,
+            ),
+            (
+                "5000 nodes, p99 of writes between compactions",
+                "us",
+                "/steady/requests/usual writes/latency_us/p99",
+                1.0,
+            ),
+            (
+                "5000 nodes, p99 of writes in compactions",
+                "us",
+                "/steady/requests/in compaction/latency_us/p99",
+                1.0,
+            ),
         ],
     },
     Run {
@@ -98,7 +122,7 @@ const RUNS: [Run; 7] = [
 ];
 
 /// # Errors
-/// A server or the load tool fails.
+/// A server or the load tool fails, or one server falls behind the other.
 pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
     let mut cases = Vec::new();
     for Run { args, figures } in RUNS {
@@ -109,12 +133,14 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
         }
         for round in 0..options.rounds {
             eprintln!("round {} of {}: {}", round + 1, options.rounds, args.join(" "));
+            let mut rates = Vec::new();
             for kind in round_order(round) {
                 let cluster = match args.contains(&SECURE) {
                     true => Cluster::start(programs.of(kind), 3, &[QUOTA, AUTO_TLS, PEER_AUTO_TLS]).await?,
                     false => Cluster::start(programs.of(kind), 1, &[QUOTA]).await?,
                 };
                 let result = run(&cluster, &programs.decklog, args)?;
+                rates.extend(result["steady"]["operations_per_second"].as_f64().map(|rate| (kind, rate)));
                 for case in &mut found {
                     let figure = figures.iter().find(|(name, ..)| *name == case.name);
                     let (_, _, pointer, factor) = figure.ok_or("a case without a figure")?;
@@ -123,6 +149,15 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
                         number.ok_or_else(|| format!("the output of the load tool has no {pointer}"))?;
                     case.add(kind, json!({"once": number * factor}));
                 }
+            }
+            if let [(_, first), (_, second)] = rates[..]
+                && figures.iter().any(|(_, _, pointer, _)| pointer.starts_with("/steady"))
+                && (first / second - 1.0).abs() > RATE_TOLERANCE
+            {
+                return Err(format!(
+                    "{}: a server fell behind; requests a second: {rates:.0?}",
+                    args.join(" ")
+                ));
             }
         }
         cases.append(&mut found);

@@ -118,10 +118,16 @@ impl Load {
         let mut result: Value = serde_json::from_str(&text).map_err(|error| {
             format!("{}: {error}: {text}{}", self.args, String::from_utf8_lossy(&output.stderr))
         })?;
-        if result["errors"].as_object().is_some_and(|errors| !errors.is_empty()) {
-            return Err(format!("{}: requests failed: {}", self.args, result["errors"]));
+        if let Some(errors) = find_errors(&result) {
+            return Err(format!("{}: requests failed: {errors}", self.args));
         }
         result["start_ms"] = json!(self.start_ms);
         Ok(result)
     }
+}
+
+/// The first list of failed requests. `bench kube` has one for each phase and kind of request.
+fn find_errors(result: &Value) -> Option<&Value> {
+    let own = result.get("errors").filter(|errors| errors.as_object().is_some_and(|all| !all.is_empty()));
+    own.or_else(|| result.as_object()?.values().find_map(find_errors))
 }

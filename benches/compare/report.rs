@@ -14,7 +14,7 @@ pub const MEASURES: [(&str, &str); 4] =
 const RATE: &str = "/operations_per_second";
 pub const P99: &str = "/latency_us/p99";
 pub const CPU: &str = "/server_cpu_us_per_operation";
-/// The measure of a case that happens once. It has no throughput, and its samples form no pairs.
+/// The measure of a case that happens once. It has no throughput.
 pub const ONCE: &str = "/once";
 
 /// The group of cases that one run measures.
@@ -120,13 +120,9 @@ impl Case {
         (side(&self.etcd), side(&self.decklog))
     }
 
-    /// Decklog's cost divided by etcd's, by round. Samples that form no pairs are divided by etcd's median.
+    /// Decklog's cost divided by etcd's, sample by sample, so that the range shows the noise of both.
     pub fn ratios(&self, pointer: &str) -> Spread {
         let cost = |value| if pointer == RATE { number(value, RATE).recip() } else { number(value, pointer) };
-        if pointer == ONCE {
-            let (etcd, _) = self.sides(ONCE);
-            return Spread::of(self.decklog.iter().map(|decklog| cost(decklog) / etcd.median));
-        }
         Spread::of(self.etcd.iter().zip(&self.decklog).map(|(etcd, decklog)| cost(decklog) / cost(etcd)))
     }
 }

@@ -9,7 +9,18 @@ const P50: &str = "/latency_us/p50";
 const ROWS: &[(&str, Mode, &str, &str)] = &[
     ("Kubernetes, 5000 nodes, CPU", Mode::Kubernetes, "5000 nodes, CPU", ONCE),
     ("Kubernetes, 5000 nodes, memory", Mode::Kubernetes, "5000 nodes, resident", ONCE),
-    ("Kubernetes, 5000 nodes, p99 of writes", Mode::Kubernetes, "5000 nodes, p99", ONCE),
+    (
+        "Kubernetes, 5000 nodes, write p99 between compactions",
+        Mode::Kubernetes,
+        "5000 nodes, p99 of writes between",
+        ONCE,
+    ),
+    (
+        "Kubernetes, 5000 nodes, write p99 in compactions",
+        Mode::Kubernetes,
+        "5000 nodes, p99 of writes in",
+        ONCE,
+    ),
     ("put, 1000 clients, CPU", Mode::OneMember, "put, 1000 clients", CPU),
     ("put, one client, CPU", Mode::OneMember, "put, 1 client", CPU),
     ("txn-put, 1000 clients, CPU", Mode::OneMember, "txn-put, 1000 clients", CPU),
@@ -57,7 +68,7 @@ const ROWS: &[(&str, Mode, &str, &str)] = &[
 const HEADLINES: [&str; 7] = [
     "Kubernetes, 5000 nodes, CPU",
     "Kubernetes, 5000 nodes, memory",
-    "Kubernetes, 5000 nodes, p99 of writes",
+    "Kubernetes, 5000 nodes, write p99 between compactions",
     "put, 1000 clients, CPU",
     "linearizable get, 1000 clients, CPU",
     "put p99, 1000 clients",

@@ -45,8 +45,9 @@ pub fn of(report: &Report) -> String {
         }
         Mode::Kubernetes => {
             format!(
-                "Median of {} rounds (smallest to largest), each on fresh servers. {RATIOS}\n",
-                report.rounds
+                "Median of {} rounds (smallest to largest), each on fresh servers. {RATIOS}\n\n{}\n",
+                report.rounds,
+                crate::kubernetes::METHOD
             ) + &once(&rows)
         }
         Mode::OneMember | Mode::ThreeMembers => loads(report, &rows) + &once(&rows) + &starts(report),
