@@ -4,10 +4,10 @@
 #   benches/large_store.sh BINARY DIR PART...
 #
 #   one       one member with 8 GiB at profile 100000, then a start after kill -9; 35 minutes, 40 GB
-#   backup    the store of `one` with a continuous backup, and its restore; 25 minutes, 55 GB
+#   backup    the store of `one` during bases of the backup (BACKUP_ROUNDS), and its restore; 25 minutes, 70 GB
 #   files     that store through snapshot save, restore, export and import; 15 minutes, 40 GB
 #   three     three members with 8 GB of data (THREE_MB) and 1 GiB; one is away, and then wiped; 25 minutes, 45 GB
-#   bytes     the bytes on the disk for a start, and for random overwrites in 2 GB (BYTES_MB); 2 minutes
+#   bytes     the bytes on the disk for a start, and for random overwrites in 2 GB (BYTES_MB, BYTES_ROUNDS); 10 minutes
 #   etcd      etcd and Decklog in turn at profile 5000; 25 minutes
 #
 # DIR keeps data, logs and the load tool's results. PROFILE chooses another profile, and KUBE_FLAGS has more flags for
@@ -47,11 +47,17 @@ launch() { # launch MEMBER MIB PROGRAM DATA_DIR FLAGS...
     --listen-peer-urls "$(peer "$1")" --initial-advertise-peer-urls "$(peer "$1")" "${@:5}" >>"$4.log" 2>&1 &
   pids[$1]=$!
 }
+pause_while_alive() { # pause_while_alive MEMBER
+  kill -0 "${pids[$1]}" || { echo "large_store.sh: the server has ended; see its log in $PWD" >&2; exit 1; }
+  sleep 0.1
+}
 await_read() { # await_read MEMBER
   until ctl "$1" get probe --command-timeout 1s --dial-timeout 200ms >/dev/null 2>&1; do
-    kill -0 "${pids[$1]}" || { echo "large_store.sh: the server has ended; see its log in $PWD" >&2; exit 1; }
-    sleep 0.1
+    pause_while_alive "$1"
   done
+}
+await_log() { # await_log MEMBER FILE TEXT [TIMES]
+  until [[ $(grep --no-messages --count "$3" "$2") -ge ${4:-1} ]]; do pause_while_alive "$1"; done
 }
 stop() { # stop MEMBER [SIGNAL]
   kill "-${2:-TERM}" "${pids[$1]}"

@@ -1,11 +1,37 @@
 # shellcheck shell=bash disable=SC2154
 # The continuous backup of the store of `one`, under the same load. The restored store replaces it.
+await_base() { # await_base NUMBER: sets base_seconds and base_end
+  local line
+  await_log 1 one.log "wrote a base" "$1"
+  line=$(grep "wrote a base" one.log | sed -n "$1p")
+  base_seconds=$(jq '.took | (rtrimstr("s") | tonumber? | round) // 1' <<<"$line")
+  base_end=$(date --date "$(jq --raw-output .ts <<<"$line")" +%s)
+  echo "base $1: $(jq '.bytes / 1e8 | round / 10' <<<"$line") GB in $base_seconds s"
+}
+leases() { metric 1 etcd_debugging_lease_granted_total; }
+
 rm -rf backup one.log
 launch 1 8192 "$server" one --backup-to "$PWD/backup"
-await_read 1
-kube 100000 backup.json --endpoint "$(client 1)" --pid "${pids[1]}" --no-lists --seconds 330
-describe backup.json
-until grep "wrote a base" one.log; do sleep 1; done
+# The first base has no load. Later ones take longer, so a measurement of this length fits into them.
+await_base 1
+seconds=$base_seconds
+await_log 1 one.log "verified all data"
+for round in $(seq "${BACKUP_ROUNDS:-1}"); do
+  granted=$(leases)
+  kube 100000 backup.json --endpoint "$(client 1)" --pid "${pids[1]}" --no-lists --warm-up 11 --seconds "$seconds" &
+  loading=$!
+  # The warm-up begins with a lease for events. The member finds the request within 10 s.
+  while (($(leases) == granted)); do kill -0 "$loading"; sleep 0.2; done
+  "$decklog" backup request-base backup >/dev/null
+  wait "$loading"
+  load_end=$EPOCHSECONDS
+  load_began=$((load_end - $(jq '.steady.seconds | round' backup.json)))
+  await_base $((round + 1))
+  describe backup.json
+  before=$((load_began - (base_end - base_seconds))) after=$((base_end - load_end))
+  echo "the base began $before s before the measurement, and ended $after s after it"
+  ((before >= 0 && after >= 0)) || echo "INVALID: these latencies include time without a base; choose fewer --seconds"
+done
 echo "gaps: $(metric 1 decklog_backup_gaps_total); failures: $(metric 1 decklog_backup_failures_total)"
 
 # Events expire all the time, and a restored store has no history. This hash is that of the keys at one new write.
