@@ -82,12 +82,13 @@ impl Drop for Compaction {
 impl Compaction {
     /// Begins to remove the changes that the newest published compaction dropped.
     pub fn begin(reader: &Reader) -> Self {
-        Self {
-            snapshot: reader.snapshot(),
-            next: Some(FullRevision::default()),
-            removed: 0,
-            phase: Phase::NotBegun,
+        let mut snapshot = reader.snapshot();
+        // Every index since the compaction tells what it keeps. Under random writes, each one that is held soon becomes
+        // a whole copy, so the removal shares that of the hash.
+        if let Some(index) = snapshot.shared.hashes.index_at_compaction(&snapshot.view) {
+            snapshot.view = Arc::new(index);
         }
+        Self { snapshot, next: Some(FullRevision::default()), removed: 0, phase: Phase::NotBegun }
     }
 
     /// Begins to remove from `store` the changes that the compaction at `revision` dropped. Returns `None` when

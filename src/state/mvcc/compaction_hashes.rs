@@ -106,6 +106,12 @@ impl CompactionHashes {
         incomplete.collect()
     }
 
+    /// The index that the incomplete hash of the compaction of `view` keeps in memory, if there is one.
+    pub fn index_at_compaction(&self, view: &View) -> Option<View> {
+        let index = self.incomplete(view.compacted).last()?.index.clone();
+        (index.compacted == view.compacted && Arc::ptr_eq(&index.pairs, &view.pairs)).then_some(index)
+    }
+
     /// Completes all hashes up to `revision` and returns their meta row, or `None` without any.
     ///
     /// # Errors

@@ -7,6 +7,7 @@
 
 mod new;
 
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::history::History;
@@ -59,6 +60,7 @@ impl Census {
     /// `unpruned` is the index before this compaction pruned it, with the revision of the previous compaction. No
     /// compaction has touched the revisions of `new`, which is sorted by their starts.
     pub fn new(mut digests: Digests, new: Vec<Digest>, unpruned: Option<(Tree, Revision)>) -> Self {
+        digests.list.reserve_exact(new.len());
         for digest in new {
             if digests.list.last().is_none_or(|last| last.revisions.end <= digest.revisions.start) {
                 digests.list.push(digest);
@@ -142,9 +144,10 @@ fn lost_between(
 pub(super) struct Rewrite {
     /// The revisions that the compaction must read.
     pub to_read: Vec<Range<Revision>>,
-    /// The unchanged digests that the compaction has not passed yet.
-    unchanged: std::iter::Peekable<std::vec::IntoIter<Digest>>,
-    made: Vec<Digest>,
+    /// First the unchanged digests that the compaction has not passed yet, then those that it has passed or made. Two
+    /// lists would take twice the memory.
+    ring: VecDeque<Digest>,
+    unpassed: usize,
     open: OpenDigest,
     /// The first change that was not added yet. After a full disk, the store offers some changes again.
     next: FullRevision,
@@ -193,8 +196,8 @@ impl Rewrite {
         }
         Self {
             to_read,
-            made: Vec::with_capacity(unchanged.len()),
-            unchanged: unchanged.into_iter().peekable(),
+            unpassed: unchanged.len(),
+            ring: unchanged.into(),
             open: OpenDigest::default(),
             next: FullRevision::default(),
         }
@@ -202,11 +205,15 @@ impl Rewrite {
 
     /// Passes the unchanged digests that begin before `revision`. `passed` gets each of them.
     pub fn skip_to(&mut self, revision: Revision, mut passed: impl FnMut(&Digest)) {
-        while let Some(digest) = self.unchanged.next_if(|digest| digest.revisions.start < revision) {
+        while self.unpassed > 0
+            && self.ring[0].revisions.start < revision
+            && let Some(digest) = self.ring.pop_front()
+        {
+            self.unpassed -= 1;
             passed(&digest);
             self.close(digest.revisions.start);
             self.open.start = digest.revisions.end;
-            self.made.push(digest);
+            self.push(digest);
         }
     }
 
@@ -228,19 +235,32 @@ impl Rewrite {
             return;
         }
         let digest = self.open.close(end);
-        match self.made.last_mut() {
+        match self.ring.range_mut(self.unpassed..).next_back() {
             Some(last) if digest.changes == 0 => last.revisions.end = end,
-            _ => self.made.push(digest),
+            _ => self.push(digest),
         }
+    }
+
+    /// A ring touches all of its memory, so it grows in small steps.
+    fn push(&mut self, digest: Digest) {
+        if self.ring.len() == self.ring.capacity() {
+            self.ring.reserve_exact(self.ring.len() / 4 + 1);
+        }
+        self.ring.push_back(digest);
     }
 
     /// The digests that the compaction at `through` leaves. If it has not finished, it would have continued at `next`.
     pub fn finish(mut self, through: Revision, next: Option<FullRevision>) -> Digests {
         if let Some(next) = next {
-            self.made.retain(|digest| digest.revisions.end <= next.main);
+            let made =
+                self.ring.range(self.unpassed..).take_while(|digest| digest.revisions.end <= next.main);
+            self.ring.truncate(self.unpassed + made.count());
         }
-        self.made.extend(self.unchanged);
-        Digests { list: self.made, true_at: next.is_none().then_some(through) }
+        self.ring.rotate_left(self.unpassed);
+        if self.ring.len() < self.ring.capacity() / 2 {
+            self.ring.shrink_to_fit();
+        }
+        Digests { list: self.ring.into(), true_at: next.is_none().then_some(through) }
     }
 }
 
