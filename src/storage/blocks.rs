@@ -9,6 +9,7 @@ mod cache;
 mod compaction;
 mod files;
 pub mod fuzzing;
+mod index;
 mod loading;
 mod opening;
 mod outline;
@@ -33,11 +34,11 @@ use super::{Error, StoredChange, VisitChange, VisitRow};
 use crate::base::ids::FullRevision;
 use crate::base::yielding;
 pub use batch::{BlockChanges, NewBlock, OpenBlock, WrittenBlocks};
-pub use cache::BlockIndex;
 use cache::{BlockCache, IndexedBlock};
 pub use compaction::CompactedSlice;
 use files::BlockFiles;
 pub use files::Extent;
+pub use index::BlockIndex;
 pub use pair_outline::add_pair_outlines;
 use recent::RecentBlocks;
 
@@ -192,8 +193,7 @@ impl Blocks {
         let mut rest = Bound::Included(start);
         std::iter::from_fn(move || {
             let index = self.index.read();
-            let (first, indexed) =
-                index.range((rest, Bound::Unbounded)).next().filter(|(first, _)| **first < end)?;
+            let (first, indexed) = index.iter_from(rest).next().filter(|(first, _)| **first < end)?;
             rest = Bound::Excluded(*first);
             Some((*first, indexed.place))
         })
@@ -203,9 +203,9 @@ impl Blocks {
     /// of the next block.
     fn block_and_next(&self, at: FullRevision) -> Option<(IndexedBlock, Option<FullRevision>)> {
         let index = self.index.read();
-        let (first, indexed) = index.range(..=at).next_back().or_else(|| index.range(at..).next())?;
-        let behind = (Bound::Excluded(*first), Bound::Unbounded);
-        Some(((*first, indexed.place), index.range(behind).next().map(|(following, _)| *following)))
+        let (first, indexed) = index.at_or_before(at).or_else(|| index.iter_from(Bound::Unbounded).next())?;
+        let following = index.iter_from(Bound::Excluded(*first)).next().map(|(following, _)| *following);
+        Some(((*first, indexed.place), following))
     }
 
     fn missing(&self, at: FullRevision) -> Error {

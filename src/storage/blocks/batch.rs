@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use super::super::row_batch::RowBatch;
 use super::super::{Error, StoredChange, checksum};
 use super::block::{self, BlockEntry, MAX_PAIR_BYTES, MIN_BYTES_IN_FILE};
-use super::cache::{BlockIndex, IndexEntry};
+use super::cache::IndexEntry;
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
-use super::{Blocks, outline, pair_outline};
+use super::{BlockIndex, Blocks, outline, pair_outline};
 use crate::base::ids::FullRevision;
 
 /// The newest block until it is full. Each store batch writes it again.
@@ -184,7 +184,7 @@ impl Blocks {
         let replaced: Vec<_> = {
             let index = self.index.read();
             let firsts: BTreeSet<_> = added.iter().map(|(first, _)| first).chain(&removed).collect();
-            firsts.into_iter().filter_map(|first| Some((*first, index.get(first)?.place))).collect()
+            firsts.into_iter().filter_map(|first| Some((*first, index.get(*first)?.place))).collect()
         };
         new_extents.extend(in_files(&added));
         old_extents.extend(in_files(&replaced));
@@ -250,13 +250,15 @@ impl Blocks {
 
 fn remove_from_index<'a>(index: &mut BlockIndex, firsts: impl Iterator<Item = &'a FullRevision>) {
     for first in firsts {
-        index.remove(first);
+        index.remove(*first);
     }
 }
 
 /// Adds blocks without their cached contents, which may be outdated.
 fn add_to_index(index: &mut BlockIndex, blocks: &[(FullRevision, BlockLocation)]) {
-    index.extend(blocks.iter().map(|(first, place)| (*first, IndexEntry::at(*place))));
+    for (first, place) in blocks {
+        index.insert(*first, IndexEntry::at(*place));
+    }
 }
 
 fn in_files(blocks: &[(FullRevision, BlockLocation)]) -> impl Iterator<Item = Extent> {

@@ -3,9 +3,8 @@
 //! time within a short period. A scan of much of the store therefore does not evict blocks in regular use. Nor does it
 //! pay for blocks that are read once. Blocks are evicted when the cache is full, or after some time without a read.
 
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::ops::Deref;
+use std::ops::{Bound, Deref};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
@@ -13,6 +12,7 @@ use arc_swap::{ArcSwapOption, Guard};
 use parking_lot::{Mutex, RwLock};
 
 use super::block::{BLOCK_BYTES, Block, EvictionReason};
+use super::index::BlockIndex;
 use super::rows::BlockLocation;
 use crate::base::ids::FullRevision;
 
@@ -20,9 +20,6 @@ use crate::base::ids::FullRevision;
 const MAX_EXAMINED: usize = 512;
 /// Blocks to evict per call of `BlockCache::evict_unread`: about 8 MiB.
 const MAX_EVICTED: usize = 512;
-
-/// All blocks by first revision.
-pub type BlockIndex = BTreeMap<FullRevision, IndexEntry>;
 
 /// A block in the index: its first revision and its location.
 pub(super) type IndexedBlock = (FullRevision, BlockLocation);
@@ -146,7 +143,7 @@ impl BlockCache {
         let bytes = block.memory() as u64;
         self.charged.fetch_add(bytes, Ordering::Relaxed);
         let block = Arc::new(block.with_charge(MemoryCharge { bytes, all: self.charged.clone() }));
-        if let Some(indexed) = index.read().get(&first).filter(|indexed| indexed.place == place) {
+        if let Some(indexed) = index.read().get(first).filter(|indexed| indexed.place == place) {
             indexed.keep(block.clone());
         }
         self.evict_for_space(index);
@@ -203,7 +200,7 @@ fn evict_some(
     mut proceed: impl FnMut(bool) -> bool,
 ) -> Option<FullRevision> {
     let index = index.read();
-    let mut blocks = index.range(from..);
+    let mut blocks = index.iter_from(Bound::Included(from));
     for (_, indexed) in blocks.by_ref().take(MAX_EXAMINED) {
         if !proceed(indexed.evict_unread(reason)) {
             break;
@@ -250,9 +247,9 @@ mod tests {
     use super::*;
 
     fn index_of(firsts: std::ops::Range<i64>) -> RwLock<BlockIndex> {
-        RwLock::new(
-            firsts.map(|main| (FullRevision::new(main, 0), IndexEntry::at(BlockLocation::Row))).collect(),
-        )
+        let mut index = BlockIndex::default();
+        firsts.for_each(|main| index.insert(FullRevision::new(main, 0), IndexEntry::at(BlockLocation::Row)));
+        RwLock::new(index)
     }
 
     /// Caches a block with one pair.
@@ -264,13 +261,17 @@ mod tests {
 
     fn read(index: &RwLock<BlockIndex>, main: i64) -> bool {
         let at = FullRevision::new(main, 0);
-        let found = index.read()[&at].block(at);
+        let found = index.read().get(at).expect("indexed").block(at);
         found.as_ref().inspect(|(block, _)| block.mark_read()).is_some_and(|(block, _)| block.first() == at)
     }
 
     fn cached(index: &RwLock<BlockIndex>) -> Vec<i64> {
         let index = index.read();
-        index.iter().filter(|(_, indexed)| indexed.is_cached()).map(|(first, _)| first.main.0).collect()
+        index
+            .iter_from(Bound::Unbounded)
+            .filter(|(_, indexed)| indexed.is_cached())
+            .map(|(first, _)| first.main.0)
+            .collect()
     }
 
     /// A page of a full store reads hundreds of index entries, and few of them are in the processor's cache.

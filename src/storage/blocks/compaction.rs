@@ -39,6 +39,9 @@ impl Blocks {
         max_bytes: u64,
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<CompactedSlice, Error> {
+        if range.start == FullRevision::default() {
+            self.files.choose_files_to_empty();
+        }
         let mut slice = Slice { sparse: self.files.sparse(), ..Slice::default() };
         let mut next = None;
         let mut rest = Bound::Included(self.find_block(range.start).map_or(range.start, |(first, _)| first));
@@ -86,12 +89,12 @@ impl Blocks {
         sparse: &BTreeSet<u32>,
     ) -> Option<(IndexedBlock, bool)> {
         let index = self.index.read();
-        let mut blocks = index.range((from, Bound::Unbounded)).peekable();
+        let mut blocks = index.iter_from(from).peekable();
         let start = *blocks.peek()?.0;
         let in_range = first_reaching(within, start.main).map(|range| FullRevision::start_of(range.start));
         let wanted = in_range.into_iter().chain(self.files.next_pair(sparse, start)).min();
         if sparse.is_empty() {
-            let (first, indexed) = index.range(start..=wanted?.max(start)).next_back()?;
+            let (first, indexed) = index.at_or_before(wanted?.max(start))?;
             return (*first < end).then_some(((*first, indexed.place), *first == start));
         }
         // Only the blocks themselves tell in which file they are.

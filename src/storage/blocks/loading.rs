@@ -38,13 +38,13 @@ impl AdjacentBlocks {
 impl Blocks {
     /// The block that may hold `at`.
     pub(super) fn find_block(&self, at: FullRevision) -> Option<IndexedBlock> {
-        self.index.read().range(..=at).next_back().map(|(first, indexed)| (*first, indexed.place))
+        self.index.read().at_or_before(at).map(|(first, indexed)| (*first, indexed.place))
     }
 
     /// The same, with the cached block if there is one.
     pub(super) fn find_cached(&self, at: FullRevision) -> Option<(IndexedBlock, Option<BlockRef>)> {
         let index = self.index.read();
-        let (first, indexed) = index.range(..=at).next_back()?;
+        let (first, indexed) = index.at_or_before(at)?;
         let cached = indexed.block(at).map(|(block, _)| block);
         cached.iter().for_each(|block| block.mark_read());
         Some(((*first, indexed.place), cached))
@@ -105,7 +105,7 @@ impl Blocks {
     pub(super) fn neighbours(&self, first: FullRevision, extent: Extent, wanted: &[FullRevision]) -> Extent {
         let (mut all, mut rest) = (extent, wanted);
         let index = self.index.read();
-        let mut behind = index.range((Bound::Excluded(first), Bound::Unbounded)).peekable();
+        let mut behind = index.iter_from(Bound::Excluded(first)).peekable();
         while let Some((next, indexed)) = behind.next()
             && let BlockLocation::File(extent, _) = indexed.place
         {
@@ -150,7 +150,7 @@ impl Blocks {
         match loaded {
             Ok(block) => Ok(Some(block)),
             // The block was replaced, and its space was freed.
-            Err(_) if self.index.read().get(&first).is_none_or(|indexed| indexed.place != place) => Ok(None),
+            Err(_) if self.index.read().get(first).is_none_or(|indexed| indexed.place != place) => Ok(None),
             Err(fault) => {
                 self.note_failed_read(first, &fault);
                 Err(fault)
@@ -253,7 +253,7 @@ impl Blocks {
         let (index, mut rest) = (self.index.read(), wanted);
         while blocks.len() < MAX_UNCOUNTED_REFS
             && let Some(at) = rest.first()
-            && let Some((_, indexed)) = index.range(..=at).next_back()
+            && let Some((_, indexed)) = index.at_or_before(*at)
             && let Some((block, last)) = indexed.block(*at)
         {
             let (own, behind) = rest.split_at(rest.partition_point(|at| *at <= last));

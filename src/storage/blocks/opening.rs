@@ -5,10 +5,10 @@ use super::super::checksum::CHECKSUM_BYTES;
 use super::super::{Error, OutlinedChange, VisitChange, locate_damage};
 use super::batch::OpenBlock;
 use super::block::{Block, BlockEntry};
-use super::cache::{BlockIndex, IndexEntry};
+use super::cache::IndexEntry;
 use super::files::Extent;
 use super::rows::{self, BlockLocation};
-use super::{Blocks, outline};
+use super::{BlockIndex, Blocks, outline};
 use crate::base::ids::FullRevision;
 
 /// A start reads this many bytes of large pairs despite their outlines. That takes milliseconds, and a small store with
@@ -19,7 +19,7 @@ impl Blocks {
     /// Calls `visit` for every change, in order. Missing files and extents are found now. Damage is found only in the
     /// data that is read.
     pub(super) fn read_index(&self, visit: &mut VisitChange<'_>) -> Result<BlockIndex, Error> {
-        let (mut index, mut extents) = (Vec::new(), Vec::new());
+        let (mut index, mut extents) = (BlockIndex::default(), Vec::new());
         let mut budget = if self.files.was_suspect { u64::MAX } else { WHOLE_PAIRS_BYTES };
         self.rows.visit(rows::PREFIX, &mut |key, row| {
             let first = locate_damage(&self.directory, rows::first_revision(key))?;
@@ -54,11 +54,11 @@ impl Blocks {
                     self.visit_large_pair(entry, &mut budget, visit)?;
                 }
             }
-            index.push((first, IndexEntry::at(place)));
+            index.insert(first, IndexEntry::at(place));
             Ok(())
         })?;
         self.files.keep(extents)?;
-        Ok(index.into_iter().collect())
+        Ok(index)
     }
 
     /// Reads the whole pair while `budget` has bytes left.
@@ -101,7 +101,7 @@ impl Blocks {
     /// # Errors
     /// `Damaged` and I/O errors.
     pub fn open_block(&self) -> Result<OpenBlock, Error> {
-        let last = self.index.read().last_key_value().map(|(first, indexed)| (*first, indexed.place));
+        let last = self.index.read().last().map(|(first, indexed)| (*first, indexed.place));
         let block = last.map(|last| self.load(last, |_| true)).transpose()?.flatten();
         let open = block.filter(|block| !block.entry(block.len() - 1).ends_block(block.fill()));
         let open = open.map(|block| OpenBlock { entries: block.entries().collect(), fill: block.fill() });

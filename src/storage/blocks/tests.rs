@@ -105,7 +105,7 @@ fn all(blocks: &Blocks) -> Vec<(FullRevision, BlockLocation, Block)> {
             blocks.load((*first, indexed.place), |_| true).expect("loaded").expect("the block exists");
         (*first, indexed.place, block)
     };
-    index.iter().map(load).collect()
+    index.iter_from(Bound::Unbounded).map(load).collect()
 }
 
 /// Checks that the files have no data without a reference to it.
@@ -141,7 +141,7 @@ pub fn limit_files(blocks: &mut Blocks, bytes: u64) {
 }
 
 pub fn are_any_cached(blocks: &Blocks) -> bool {
-    blocks.index.read().values().any(cache::IndexEntry::is_cached)
+    blocks.index.read().iter_from(Bound::Unbounded).any(|(_, indexed)| indexed.is_cached())
 }
 
 /// Key and value of a random row with a correct checksum. Its content may be invalid.
@@ -188,7 +188,10 @@ fn blocks_that_are_read_again_are_cached_on_request() {
             let mut visit = |found: Option<PairSlice<'_>>| assert!(found.is_some());
             rig.blocks.visit_ascending(wanted, fills_cache, &mut visit).expect("read");
         }
-        assert_eq!(rig.blocks.index.read().values().any(in_files), fills_cache);
+        assert_eq!(
+            rig.blocks.index.read().iter_from(Bound::Unbounded).any(|(_, indexed)| in_files(indexed)),
+            fills_cache
+        );
     }
 }
 

@@ -1,0 +1,225 @@
+//! All blocks by their first revision, in pages of sorted arrays.
+//!
+//! A store of large values has a block for each of them, so this can be its largest structure in memory. A `BTreeMap`
+//! takes almost twice as much, because insertions in order leave its nodes half empty.
+
+use std::ops::Bound;
+
+use super::cache::IndexEntry;
+use crate::base::ids::FullRevision;
+
+/// The most blocks in a page.
+const PAGE_BLOCKS: usize = 128;
+/// A page is allocated with room for this many more blocks. With twice as much room, it is allocated anew.
+const SPARE_BLOCKS: usize = 8;
+
+/// See the module.
+#[derive(Default)]
+pub struct BlockIndex {
+    /// The first revision of each page, for the search.
+    starts: Vec<FullRevision>,
+    /// None is empty.
+    pages: Vec<Page>,
+}
+
+/// Revisions are apart from their entries, so that a search reads little memory.
+#[derive(Default)]
+struct Page {
+    firsts: Vec<FullRevision>,
+    entries: Vec<IndexEntry>,
+}
+
+impl Page {
+    fn len(&self) -> usize {
+        self.firsts.len()
+    }
+
+    /// Makes the capacity suit this number of blocks.
+    fn fit(&mut self, blocks: usize) {
+        if !(blocks..blocks + 2 * SPARE_BLOCKS).contains(&self.firsts.capacity()) {
+            // The allocator would ignore `shrink_to` until half of the memory is unused.
+            let capacity = (blocks + SPARE_BLOCKS).min(PAGE_BLOCKS);
+            let new = Self { firsts: Vec::with_capacity(capacity), entries: Vec::with_capacity(capacity) };
+            let old = std::mem::replace(self, new);
+            self.append(old);
+        }
+    }
+
+    fn append(&mut self, other: Self) {
+        self.firsts.extend(other.firsts);
+        self.entries.extend(other.entries);
+    }
+
+    fn split_off(&mut self, slot: usize) -> Self {
+        let rest = Self { firsts: self.firsts.split_off(slot), entries: self.entries.split_off(slot) };
+        self.fit(slot);
+        rest
+    }
+}
+
+impl BlockIndex {
+    /// The page that `at` belongs to, and its slot there, as by `binary_search`.
+    fn search(&self, at: FullRevision) -> (usize, Result<usize, usize>) {
+        let number = self.starts.partition_point(|start| *start <= at).saturating_sub(1);
+        (number, self.pages.get(number).map_or(Err(0), |page| page.firsts.binary_search(&at)))
+    }
+
+    pub(super) fn get(&self, first: FullRevision) -> Option<&IndexEntry> {
+        let (number, slot) = self.search(first);
+        slot.ok().map(|slot| &self.pages[number].entries[slot])
+    }
+
+    /// The block that may hold `at`.
+    pub(super) fn at_or_before(&self, at: FullRevision) -> Option<(&FullRevision, &IndexEntry)> {
+        let (number, slot) = self.search(at);
+        let slot = slot.map_or_else(|next| next.checked_sub(1), Some)?;
+        Some((&self.pages[number].firsts[slot], &self.pages[number].entries[slot]))
+    }
+
+    pub(super) fn last(&self) -> Option<(&FullRevision, &IndexEntry)> {
+        self.pages.last().and_then(|page| page.firsts.last().zip(page.entries.last()))
+    }
+
+    /// The blocks from `start` on, in order.
+    pub(super) fn iter_from(
+        &self,
+        start: Bound<FullRevision>,
+    ) -> impl Iterator<Item = (&FullRevision, &IndexEntry)> {
+        let (number, slot) = match start {
+            Bound::Included(at) | Bound::Excluded(at) => self.search(at),
+            Bound::Unbounded => (0, Err(0)),
+        };
+        let mut skipped = match slot {
+            Ok(slot) if matches!(start, Bound::Excluded(_)) => slot + 1,
+            Ok(slot) | Err(slot) => slot,
+        };
+        self.pages[number..].iter().flat_map(move |page| {
+            let slot = std::mem::take(&mut skipped);
+            page.firsts[slot..].iter().zip(&page.entries[slot..])
+        })
+    }
+
+    /// Adds a block, or replaces the one with the same first revision.
+    pub(super) fn insert(&mut self, first: FullRevision, entry: IndexEntry) {
+        let (mut number, mut slot) = match self.search(first) {
+            (number, Ok(slot)) => return self.pages[number].entries[slot] = entry,
+            (number, Err(slot)) => (number, slot),
+        };
+        if self.pages.is_empty() || (number + 1, slot) == (self.pages.len(), PAGE_BLOCKS) {
+            // New blocks come in order, so the last page stays full.
+            (number, slot) = (self.pages.len(), 0);
+            self.starts.push(first);
+            self.pages.push(Page::default());
+        } else if self.pages[number].len() == PAGE_BLOCKS {
+            let half = self.pages[number].split_off(PAGE_BLOCKS / 2);
+            self.starts.insert(number + 1, half.firsts[0]);
+            self.pages.insert(number + 1, half);
+            return self.insert(first, entry);
+        }
+        let page = &mut self.pages[number];
+        page.fit(page.len() + 1);
+        page.firsts.insert(slot, first);
+        page.entries.insert(slot, entry);
+        self.starts[number] = page.firsts[0];
+    }
+
+    pub(super) fn remove(&mut self, first: FullRevision) {
+        let (number, Ok(slot)) = self.search(first) else { return };
+        let page = &mut self.pages[number];
+        if page.len() == 1 {
+            self.take_page(number);
+        } else {
+            page.firsts.remove(slot);
+            page.entries.remove(slot);
+            page.fit(page.len());
+            self.starts[number] = page.firsts[0];
+        }
+        self.join_if_small(number);
+        self.join_if_small(number.saturating_sub(1));
+    }
+
+    /// Joins a page with the next one, if the result is not about to be split again.
+    fn join_if_small(&mut self, number: usize) {
+        let Some([left, right]) = self.pages.get(number..number + 2) else { return };
+        let blocks = left.len() + right.len();
+        if blocks <= PAGE_BLOCKS * 3 / 4 {
+            let right = self.take_page(number + 1);
+            self.pages[number].fit(blocks);
+            self.pages[number].append(right);
+        }
+    }
+
+    fn take_page(&mut self, number: usize) -> Page {
+        self.starts.remove(number);
+        self.pages.remove(number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::super::files::Extent;
+    use super::super::rows::BlockLocation;
+    use super::*;
+
+    fn at(main: i64) -> FullRevision {
+        FullRevision::new(main, 0)
+    }
+
+    fn placed((first, entry): (&FullRevision, &IndexEntry)) -> (FullRevision, BlockLocation) {
+        (*first, entry.place)
+    }
+
+    proptest! {
+        /// Each step inserts or removes a run of blocks.
+        #[test]
+        fn agrees_with_a_map(
+            steps in prop::collection::vec((any::<bool>(), 0..1000_i64, 1..400_usize, 1..4_usize), 1..30),
+        ) {
+            let (mut index, mut map) = (BlockIndex::default(), BTreeMap::new());
+            for (file, (inserts, start, count, stride)) in (0..).zip(steps) {
+                let entry = || IndexEntry::at(BlockLocation::File(Extent { file, ..Extent::default() }, None));
+                for first in (start..).step_by(stride).take(count).map(at) {
+                    if inserts {
+                        index.insert(first, entry());
+                        map.insert(first, entry());
+                    } else {
+                        index.remove(first);
+                        map.remove(&first);
+                    }
+                }
+                prop_assert!(index.iter_from(Bound::Unbounded).map(placed).eq(map.iter().map(placed)));
+                prop_assert_eq!(index.last().map(placed), map.last_key_value().map(placed));
+            }
+            for probe in (0..2200).map(at) {
+                prop_assert_eq!(index.get(probe).map(|it| it.place), map.get(&probe).map(|it| it.place));
+                prop_assert_eq!(index.at_or_before(probe).map(placed), map.range(..=probe).next_back().map(placed));
+                for from in [Bound::Included(probe), Bound::Excluded(probe)] {
+                    let expected = map.range((from, Bound::Unbounded)).map(placed).take(2);
+                    prop_assert!(index.iter_from(from).map(placed).take(2).eq(expected));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn memory_follows_the_number_of_blocks() {
+        const BLOCKS: i64 = 100_000;
+        let bytes_per_block = |index: &BlockIndex| {
+            let slot_bytes = size_of::<FullRevision>() + size_of::<IndexEntry>();
+            let pages =
+                index.pages.iter().map(|page| size_of::<Page>() + page.entries.capacity() * slot_bytes);
+            pages.sum::<usize>() / index.iter_from(Bound::Unbounded).count()
+        };
+        let mut index = BlockIndex::default();
+        (0..BLOCKS).for_each(|main| index.insert(at(main), IndexEntry::at(BlockLocation::Row)));
+        assert_eq!(bytes_per_block(&index), 64);
+        for kept_one_in in [2, 4, 20, 200] {
+            (0..BLOCKS).filter(|main| main % kept_one_in != 0).for_each(|main| index.remove(at(main)));
+            assert!(bytes_per_block(&index) <= 85, "{} of one in {kept_one_in}", bytes_per_block(&index));
+        }
+    }
+}
