@@ -152,10 +152,16 @@ impl Engine {
 
     /// Writes a batch. In a live database, the previous batch is flushed first, because sled then reuses the space of
     /// replaced rows. Without the flush, a power cut could lose both the old and the new rows.
+    /// `before_change` runs just before readers can see a difference. The old rows were read from the disk by then.
     ///
     /// # Errors
     /// `Full`: if `has_failed` is true afterwards, the batch may or may not have been written. I/O errors.
-    pub fn apply(&self, rows: &RowBatch, share: BallastShare) -> Result<(), Error> {
+    pub fn apply(
+        &self,
+        rows: &RowBatch,
+        share: BallastShare,
+        before_change: impl FnOnce(),
+    ) -> Result<(), Error> {
         let mut writing = self.writing.lock();
         assert!(!writing.reads_copy, "a write to a scratch copy would be lost");
         let live = self.live.load_full();
@@ -165,10 +171,11 @@ impl Engine {
         }
         self.allocate(live.number, disk_space::needed(rows.put_bytes, rows.removed_bytes), share)?;
         writing.is_unflushed = true;
-        writing.sum = live.write(&self.directory, |db| {
-            let sum = writing.sum.after(db, rows)?;
-            db.apply_batch(batch(rows, sum, |_| true)).map(|()| sum)
-        })?;
+        let sum = live.write(&self.directory, |db| writing.sum.after(db, rows))?;
+        let all_rows = batch(rows, sum, |_| true);
+        before_change();
+        live.write(&self.directory, |db| db.apply_batch(all_rows))?;
+        writing.sum = sum;
         if let Some(copying) = &writing.copying {
             let copied = batch(rows, writing.sum, |key| key < copying.next.as_slice());
             if let Err(error) = copying.db.write(|db| db.apply_batch(copied)) {

@@ -65,6 +65,9 @@ const MAX_TIGHT_SLICE_BYTES: u64 = 256 << 10;
 /// 512 MiB gains little.
 const CACHE_SHARE: u64 = 8;
 const CACHE_BYTES: RangeInclusive<u64> = 32 << 20..=512 << 20;
+/// The same for the pages of sled. It counts their bytes on the disk; in memory, small rows take three times as much.
+const ENGINE_CACHE_SHARE: u64 = 256;
+const ENGINE_CACHE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
 
 /// Memory for reads, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +82,7 @@ pub struct DiskStoreOptions {
 impl Default for DiskStoreOptions {
     /// The minimum for a store.
     fn default() -> Self {
-        Self { cache_bytes: *CACHE_BYTES.start(), engine_cache_bytes: 32 << 20 }
+        Self { cache_bytes: *CACHE_BYTES.start(), engine_cache_bytes: *ENGINE_CACHE_BYTES.start() }
     }
 }
 
@@ -87,8 +90,12 @@ impl DiskStoreOptions {
     /// Options that suit the memory available to this process.
     pub fn for_this_machine() -> Self {
         let memory = memory::limit().map_or_else(available_memory, |bytes| bytes as u64);
-        let cache_bytes = (memory / CACHE_SHARE).clamp(*CACHE_BYTES.start(), *CACHE_BYTES.end());
-        Self { cache_bytes, ..Self::default() }
+        let part =
+            |share: u64, bytes: RangeInclusive<u64>| (memory / share).clamp(*bytes.start(), *bytes.end());
+        Self {
+            cache_bytes: part(CACHE_SHARE, CACHE_BYTES),
+            engine_cache_bytes: part(ENGINE_CACHE_SHARE, ENGINE_CACHE_BYTES),
+        }
     }
 }
 

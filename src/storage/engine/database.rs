@@ -21,6 +21,8 @@ use super::scratch::ScratchCopy;
 /// Size of a segment of sled's file. A page above a quarter of this would go to a separate file, which sled never
 /// syncs. No page is that large: it has up to 17 rows of less than 50 KiB.
 pub(super) const SEGMENT_BYTES: u64 = 4 << 20;
+/// A scratch copy is read in order, and shares the memory with the database itself.
+const COPY_CACHE_BYTES: u64 = 1 << 20;
 /// Time between two checks for a failed write.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest wait of a reader for a database to be reopened.
@@ -190,13 +192,12 @@ pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<(Database, 
 /// `Damaged`.
 pub(super) fn open_copy(
     path: &Path,
-    cache_bytes: u64,
     from: ReadFrom,
     on_progress: &dyn Fn(),
 ) -> Result<Option<(Database, RowSum)>, Error> {
     check_present(path)?;
     let opened = ScratchCopy::of(path, from, on_progress).and_then(|copy| {
-        let database = Database::open_engine(path, Some(copy), cache_bytes)?;
+        let database = Database::open_engine(path, Some(copy), COPY_CACHE_BYTES)?;
         database.verified_sum().map(|sum| (database, sum))
     });
     match opened {

@@ -35,7 +35,7 @@ impl Engine {
         let Some(number) = read_manifest(directory)? else { return Self::open(directory, cache_bytes) };
         let path = database(directory, number);
         check_closed(&path)?;
-        let Some((copy, sum)) = open_copy(&path, cache_bytes, ReadFrom::Cache, &|| ())? else {
+        let Some((copy, sum)) = open_copy(&path, ReadFrom::Cache, &|| ())? else {
             return Self::open(directory, cache_bytes);
         };
         let mut engine = Self::of_live(directory, LiveDatabase::new(copy, number), sum, cache_bytes)?;

@@ -9,8 +9,6 @@ use super::Engine;
 use super::database::open_copy;
 use super::manifest::database;
 
-/// The copy is read once, in order.
-const CACHE_BYTES: u64 = 1 << 20;
 const SLICE_BYTES: u64 = 1 << 20;
 
 impl Engine {
@@ -42,7 +40,7 @@ impl Engine {
     fn verify_on_device(&self, on_progress: &dyn Fn()) -> Result<bool, Error> {
         let writing = self.writing.lock();
         let path = database(&self.directory, self.live.load().number);
-        match open_copy(&path, CACHE_BYTES, ReadFrom::Device, on_progress)? {
+        match open_copy(&path, ReadFrom::Device, on_progress)? {
             Some((_, sum)) if sum != writing.sum => Err(self.damaged("the device lacks its newest rows")),
             copy => Ok(copy.is_some()),
         }

@@ -89,7 +89,7 @@ fn write_rows(engine: &Engine) {
         rows.put(key.to_vec(), checksum::seal(value));
     }
     rows.remove(b"t3".to_vec(), 0);
-    engine.apply(&rows, BallastShare::StoreBatch).and_then(|()| engine.flush()).expect("written");
+    engine.apply(&rows, BallastShare::StoreBatch, || ()).and_then(|()| engine.flush()).expect("written");
 }
 
 /// Stores on disk have this form.

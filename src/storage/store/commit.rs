@@ -73,14 +73,13 @@ impl DiskStore {
         let blocks = self.blocks.add_rows(changes, extents, &mut rows);
         rows.put(AppliedRow::KEY.to_vec(), after.applied.encode());
         let batch = WrittenBatch { before: writer.state.clone(), after, blocks };
-        let written = if batch.blocks.removes_blocks() {
-            let mut index = self.blocks.lock_index();
-            let written = self.engine.apply(&rows, share);
-            written.map(|()| self.publish(writer, &batch, &mut index))
-        } else {
-            let written = self.engine.apply(&rows, share);
-            written.map(|()| self.publish(writer, &batch, &mut self.blocks.lock_index()))
-        };
+        let (mut index, lock_index) = (None, || self.blocks.lock_index());
+        let written =
+            self.engine.apply(&rows, share, || index = batch.blocks.removes_blocks().then(lock_index));
+        if written.is_ok() {
+            self.publish(writer, &batch, index.get_or_insert_with(lock_index));
+        }
+        drop(index);
         if self.engine.is_staged() {
             // Nothing relies on a staged store before it is complete. After an error it is discarded.
             return written.map(|()| self.blocks.free_old(&batch.blocks));

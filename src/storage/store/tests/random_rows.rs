@@ -28,7 +28,7 @@ fn put(store: &DiskStore, key: Vec<u8>, row: Option<Vec<u8>>) {
         Some(row) => rows.put(key, row),
         None => rows.remove(key, 0),
     }
-    store.engine.apply(&rows, BallastShare::StoreBatch).expect("applied");
+    store.engine.apply(&rows, BallastShare::StoreBatch, || ()).expect("applied");
 }
 
 /// Flips single bits of a block file, then shortens and removes it.
