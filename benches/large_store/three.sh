@@ -16,7 +16,7 @@ catch_up() { # catch_up CASE FLAGS...: ends when the member answers a linearizab
   before=$(snapshots)
   member 3 "${@:2}"
   await_read 3
-  echo "$1: in sync after $((SECONDS - began)) s, with $(($(snapshots) - before)) snapshots"
+  echo "$1: in sync after $((SECONDS - began)) s, with $(($(snapshots) - before)) snapshots and at most $(peak_mib 3) MiB"
 }
 
 rm -rf three-? three-?.log
@@ -49,6 +49,6 @@ touch three-done
 wait "$loading"
 rm three-done
 jq --raw-output '"\(.operations_per_second | round) puts a second, p99 \(.latency_us.p99 / 1000 | round) ms, errors: \(.errors)"' three.json
-echo "elections: $(($(status 1 RaftTerm) - term)); the leader's highest memory: $(peak_mib 1) MiB; its directory: $(gigabytes three-1)"
+echo "elections: $(($(status 1 RaftTerm) - term)); highest memory: $(peak_mib 1), $(peak_mib 2) and $(peak_mib 3) MiB; the leader's directory: $(gigabytes three-1)"
 for number in 1 2 3; do stop $number; done
 rm -rf three-?

@@ -129,3 +129,33 @@ async fn compactions_read_and_write_only_what_they_drop() {
     let [read, written] = values_moved_by_compaction(&server, revision).await;
     assert!(read < 300 && written < 300, "{read} values were read and {written} written, to drop 200");
 }
+
+/// Known bug: a start kept two full caches of sled, and each large value took several hundred bytes.
+#[tokio::test]
+async fn large_values_take_little_memory() {
+    const VALUES: u64 = 300_000;
+    const MAX_BYTES_PER_VALUE: u64 = 700;
+    let _turn = turns::quiet().await;
+    let peak_bytes = |server: &Server| -> u64 {
+        let text = std::fs::read_to_string(format!("/proc/{}/status", server.process.id())).expect("it runs");
+        let kibibytes = text.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
+        kibibytes.and_then(|number| number.parse::<u64>().ok()).expect("the kernel counts them") << 10
+    };
+    let flags = ["--memory-limit=1GiB", "--quota-backend-bytes=4000000000"];
+    let server = Server::start(decklog_program(), &flags).await;
+    let empty_bytes = peak_bytes(&server);
+    let clients = (0..50).map(async |first| {
+        let mut kv = KvClient::new(server.channel.clone());
+        for key in (first..VALUES).step_by(50) {
+            let (key, value) = (format!("{key:024}").into(), vec![7; 8 << 10].into());
+            kv.put(PutRequest { key, value, ..PutRequest::default() }).await.expect("it is written");
+        }
+    });
+    futures_util::future::join_all(clients).await;
+    let server = Server::launch(server.stop().await).await;
+    let compact = CompactionRequest { revision: VALUES as i64, physical: true };
+    KvClient::new(server.channel.clone()).compact(compact).await.expect("it is compacted");
+    let bytes_per_value = (peak_bytes(&server) - empty_bytes) / VALUES;
+    println!("a start and a compaction took {bytes_per_value} bytes for each value");
+    assert!(bytes_per_value < MAX_BYTES_PER_VALUE);
+}
