@@ -80,9 +80,9 @@ pub struct DiskStoreOptions {
 }
 
 impl Default for DiskStoreOptions {
-    /// The minimum for a store.
+    /// For tools, which rarely read a block twice.
     fn default() -> Self {
-        Self { cache_bytes: *CACHE_BYTES.start(), engine_cache_bytes: *ENGINE_CACHE_BYTES.start() }
+        Self { cache_bytes: *CACHE_BYTES.start(), engine_cache_bytes: *ENGINE_CACHE_BYTES.end() }
     }
 }
 

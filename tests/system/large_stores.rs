@@ -134,7 +134,7 @@ async fn compactions_read_and_write_only_what_they_drop() {
 #[tokio::test]
 async fn large_values_take_little_memory() {
     const VALUES: u64 = 300_000;
-    const MAX_BYTES_PER_VALUE: u64 = 700;
+    const MAX_BYTES_PER_VALUE: u64 = 650;
     let _turn = turns::quiet().await;
     let peak_bytes = |server: &Server| -> u64 {
         let text = std::fs::read_to_string(format!("/proc/{}/status", server.process.id())).expect("it runs");

@@ -35,7 +35,8 @@ const PARTS_WITHOUT_HOLES: u64 = 32;
 const MIN_FILE_BYTES: u64 = 4 << 20;
 /// File systems free space in whole pages of this size.
 const PAGE_BYTES: u64 = 4 << 10;
-/// The most small holes that one call makes. On a nearly full disk, a slice of a compaction has no more blocks.
+/// The most small holes that one call makes. On a nearly full disk, a slice of a compaction has no more blocks,
+/// and `punch_deferred` follows each slice.
 const SMALL_HOLES_AT_ONCE: usize = 32;
 /// Bytes to read at once. They limit the memory that a damaged length can allocate.
 const READ_BYTES: usize = 4 << 20;
@@ -289,7 +290,7 @@ impl BlockFiles {
         Ok(bytes)
     }
 
-    /// Frees the space of extents to which nothing on the disk refers. Of many small ranges, most are left for
+    /// Frees the space of extents to which nothing on the disk refers. Small ranges may be left for
     /// `punch_deferred`.
     pub fn free(&self, blocks: &[Extent]) {
         let mut blocks = blocks.to_vec();

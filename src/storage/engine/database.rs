@@ -21,7 +21,7 @@ use super::scratch::ScratchCopy;
 /// Size of a segment of sled's file. A page above a quarter of this would go to a separate file, which sled never
 /// syncs. No page is that large: it has up to 17 rows of less than 50 KiB.
 pub(super) const SEGMENT_BYTES: u64 = 4 << 20;
-/// A scratch copy is read in order, and shares the memory with the database itself.
+/// A scratch copy is mostly read in order, and shares the memory with the database itself.
 const COPY_CACHE_BYTES: u64 = 1 << 20;
 /// Time between two checks for a failed write.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -46,7 +46,9 @@ impl BlockFiles {
         let ledger = self.ledger.lock();
         let share = if ledger.lacks_holes { SPARSE_WITHOUT_HOLES } else { SPARSE };
         let sparse = ledger.full_files().filter(|(number, usage)| {
-            usage.used_bytes() * share < usage.end || ledger.chosen.contains(number)
+            // On a nearly full disk, the holes of a chosen file may catch up during the compaction.
+            usage.used_bytes() * share < usage.end
+                || ledger.chosen.contains(number) && usage.has_deferred_holes()
         });
         sparse.map(|(number, _)| *number).collect()
     }
