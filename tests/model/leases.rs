@@ -73,7 +73,8 @@ enum Entry {
     /// Clears the checkpoint of a renewed lease. The client gets its response afterwards.
     ClearCheckpoint {
         id: i64,
-        promised: Instant,
+        /// `None` once the lease is revoked. A new lease with its id does not inherit the promise.
+        promised: Option<Instant>,
     },
     Attach {
         key: Bytes,
@@ -209,6 +210,13 @@ impl Run {
                 let removed = self.naive.remove(&id).ok_or(Rejection::LeaseNotFound);
                 let expected = removed.map(|lease| lease.keys.into_iter().collect::<Vec<_>>());
                 assert_eq!(self.leases.revoke(LeaseId(id)), expected);
+                for entry in &mut self.log {
+                    if let Entry::ClearCheckpoint { id: renewed, promised } = entry
+                        && *renewed == id
+                    {
+                        *promised = None;
+                    }
+                }
             }
             Entry::Checkpoint(left) => {
                 for (id, remaining) in left {
@@ -220,8 +228,7 @@ impl Run {
                 self.leases.checkpoint(LeaseId(id), 0);
                 if let Some(lease) = self.naive.get_mut(&id) {
                     lease.remaining = 0;
-                    // The limit is necessary if another lease has this id now.
-                    lease.promised = lease.promised.max(Some(promised.min(lease.end())));
+                    lease.promised = lease.promised.max(promised);
                 }
             }
             Entry::Attach { key, id } if id == 0 || self.naive.contains_key(&id) => {
@@ -264,7 +271,7 @@ impl Run {
         self.counts.renewed += 1;
         if found.is_checkpointed {
             self.counts.cleared += 1;
-            self.log.push_back(Entry::ClearCheckpoint { id, promised });
+            self.log.push_back(Entry::ClearCheckpoint { id, promised: Some(promised) });
         } else {
             lease.promised = Some(promised);
         }
