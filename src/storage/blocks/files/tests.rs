@@ -132,7 +132,7 @@ fn deferred_holes_survive_a_restart_and_spare_their_neighbours() {
 }
 
 #[test]
-fn a_compaction_empties_only_as_many_files_as_the_space_demands() {
+fn only_the_necessary_files_are_emptied() {
     let folder = tempfile::tempdir().expect("a folder");
     let files = BlockFiles { file_bytes: 1 << 20, ..open(folder.path()) };
     let written: Vec<_> = (0..11).map(|_| files.write(&[&[7; 10_000][..]; 200]).expect("written")).collect();
