@@ -24,8 +24,6 @@ const MARGIN: u64 = 5;
 const NAMED_PREFIXES: usize = 5;
 /// The index has this many bytes for a key, and the key itself.
 const INDEX_BYTES_PER_KEY: u64 = 100;
-/// The locations and checksums of the values take one byte for this many bytes in the store.
-const STORE_BYTES_PER_INDEX_BYTE: u64 = 100;
 /// The part of a stored pair that counts as its key. That fits an event of Kubernetes, whose lease has the key, too.
 const MAX_KEY_BYTES: u64 = 150;
 /// The bytes in the store for each key of a large Kubernetes cluster. They stand in until the store has enough data.
@@ -118,11 +116,8 @@ impl QuotaMonitor {
 /// An estimate of the index of a store that has reached its quota. Without a reason for one, it is that of today's keys.
 fn full_index_bytes(quota_bytes: u64, bytes_in_use: u64, keys: u64) -> u64 {
     let stored_bytes = bytes_in_use.checked_div(keys).unwrap_or(USUAL_BYTES_PER_KEY).max(1);
-    let index_of = |keys: u64, bytes: u64| {
-        keys.saturating_mul(
-            INDEX_BYTES_PER_KEY + bytes.min(MAX_KEY_BYTES) + bytes / STORE_BYTES_PER_INDEX_BYTE,
-        )
-    };
+    let index_of =
+        |keys: u64, bytes: u64| keys.saturating_mul(INDEX_BYTES_PER_KEY + bytes.min(MAX_KEY_BYTES));
     let expected = |bytes| index_of(quota_bytes / bytes, bytes);
     if bytes_in_use >= quota_bytes / SAMPLE_SHARE {
         return expected(stored_bytes);
@@ -147,15 +142,10 @@ mod tests {
         assert_eq!(full_index_bytes(2 * GIB, 20_000_000, 400_000), 60_000_000, "the keys of today");
         assert_eq!(
             full_index_bytes(48 * GIB, 1000, 10) / GIB,
-            4,
+            3,
             "too little data, so the usual size counts"
         );
-        assert_eq!(full_index_bytes(2 * GIB, GIB / 4, GIB / 400), 2 * GIB / 100 * 201, "pairs of 100 bytes");
-        assert_eq!(
-            full_index_bytes(48 * GIB, 8 * GIB, 8 << 10),
-            (48 << 10) * (250 + 10_485),
-            "pairs of 1 MiB"
-        );
-        assert_eq!(full_index_bytes(8_000_000_000, 1_000_000_000, 100_000), 800_000 * 350, "pairs of 10 KB");
+        assert_eq!(full_index_bytes(2 * GIB, GIB / 4, GIB / 400), 2 * GIB / 100 * 200, "pairs of 100 bytes");
+        assert_eq!(full_index_bytes(48 * GIB, 8 * GIB, 8 << 10), (48 << 10) * 250, "pairs of 1 MiB");
     }
 }

@@ -39,9 +39,6 @@ impl Blocks {
         max_bytes: u64,
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<CompactedSlice, Error> {
-        if range.start == FullRevision::default() {
-            self.files.choose_files_to_empty();
-        }
         let mut slice = Slice { sparse: self.files.sparse(), ..Slice::default() };
         let mut next = None;
         let mut rest = Bound::Included(self.find_block(range.start).map_or(range.start, |(first, _)| first));

@@ -7,7 +7,6 @@
 //! 16 others. Each access would then read or write the whole page.
 
 mod damage;
-mod sparse;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,8 +28,11 @@ use usage::{FileUsage, lacks_holes};
 
 /// When a file has reached this size, another one is created. All files stay open, so there should be few.
 const FILE_BYTES: u64 = 256 << 20;
-/// Without holes, only the removal of a file frees space. So files are smaller: they take one part in
-/// `PARTS_WITHOUT_HOLES` of the store.
+/// A file is worth emptying when less than one byte in `SPARSE` is in use.
+const SPARSE: u64 = 4;
+/// Without holes, only the removal of a file frees space. So files are emptied sooner, and they are smaller: they take
+/// one part in `PARTS_WITHOUT_HOLES` of the store.
+const SPARSE_WITHOUT_HOLES: u64 = 2;
 const PARTS_WITHOUT_HOLES: u64 = 32;
 const MIN_FILE_BYTES: u64 = 4 << 20;
 /// File systems free space in whole pages of this size.
@@ -102,8 +104,6 @@ struct Ledger {
     leftovers: Option<BTreeSet<u32>>,
     /// The file system frees no space inside a file. Known from the first write on.
     lacks_holes: bool,
-    /// See `choose_files_to_empty`.
-    chosen: BTreeSet<u32>,
 }
 
 impl Ledger {
@@ -112,7 +112,7 @@ impl Ledger {
         if !self.lacks_holes {
             return at_most;
         }
-        let used: u64 = self.files.values().map(FileUsage::used_bytes).sum();
+        let used: u64 = self.files.values().map(|usage| usage.end - usage.unused_bytes).sum();
         (used / PARTS_WITHOUT_HOLES).max(MIN_FILE_BYTES).min(at_most)
     }
 
@@ -187,7 +187,7 @@ impl BlockFiles {
         }
         for (number, usage) in &mut ledger.files {
             let file = self.file(*number).expect("every file of the ledger is open");
-            if usage.on_disk > usage.used_bytes() + SLACK_BYTES {
+            if usage.on_disk > usage.end - usage.unused_bytes + SLACK_BYTES {
                 usage.free_all_unused(&file);
             }
         }
@@ -296,9 +296,9 @@ impl BlockFiles {
         let mut blocks = blocks.to_vec();
         blocks.sort_unstable();
         let mut ledger = self.ledger.lock();
-        // Once holes lag, a few more would only slow the compaction down.
-        let holes_lag = ledger.files.values().any(FileUsage::has_deferred_holes);
-        let mut small_holes = if holes_lag { 0 } else { SMALL_HOLES_AT_ONCE };
+        // While earlier holes wait, a few more would only slow the compaction down.
+        let holes_wait = ledger.files.values().any(FileUsage::has_deferred_holes);
+        let mut small_holes = if holes_wait { 0 } else { SMALL_HOLES_AT_ONCE };
         for of_file in blocks.chunk_by(|left, right| left.file == right.file) {
             let first = of_file[0];
             let (Some(usage), Some(file)) = (ledger.files.get_mut(&first.file), self.file(first.file)) else {
@@ -326,6 +326,20 @@ impl BlockFiles {
         let Some((number, usage)) = oldest else { return false };
         let file = self.file(*number).expect("every file of the ledger is open");
         usage.punch_deferred(&file, SMALL_HOLES_AT_ONCE) > 0
+    }
+
+    /// Block files that are mostly unused, except the one that is being written. A compaction should
+    /// move their remaining blocks. Otherwise a single old block could keep each file forever. The
+    /// outlines move with their blocks.
+    pub fn sparse(&self) -> BTreeSet<u32> {
+        let ledger = self.ledger.lock();
+        let full = ledger.files.range(BLOCKS).rev().skip(1);
+        let is_sparse = |usage: &FileUsage| {
+            let used = usage.end - usage.unused_bytes;
+            let holes_lag = usage.has_deferred_holes() && used * SPARSE_WITHOUT_HOLES < usage.on_disk;
+            used * if ledger.lacks_holes || holes_lag { SPARSE_WITHOUT_HOLES } else { SPARSE } < usage.end
+        };
+        full.filter(|(_, usage)| is_sparse(usage)).map(|(number, _)| *number).collect()
     }
 
     /// Notes whose large pair an extent is. Its block may be in any other file.
@@ -357,7 +371,7 @@ impl BlockFiles {
     /// Bytes of the extents in use.
     #[cfg(test)]
     pub fn used_bytes(&self) -> u64 {
-        self.ledger.lock().files.values().map(FileUsage::used_bytes).sum()
+        self.ledger.lock().files.values().map(|usage| usage.end - usage.unused_bytes).sum()
     }
 
     fn add_file(&self, ledger: &mut Ledger, number: u32) -> Result<u32, Error> {

@@ -6,11 +6,6 @@ fn open(folder: &Path) -> BlockFiles {
     BlockFiles::open(folder.join("blocks")).expect("opened")
 }
 
-fn to_empty(files: &BlockFiles) -> BTreeSet<u32> {
-    files.choose_files_to_empty();
-    files.sparse()
-}
-
 fn pages_on_disk(files: &BlockFiles) -> u64 {
     files.size_on_disk() / PAGE_BYTES
 }
@@ -76,7 +71,7 @@ fn an_unused_file_is_removed() {
     let large = vec![1; 3 << 20];
     let blocks: Vec<_> = (0..3).flat_map(|_| files.write(&[&large]).expect("written")).collect();
     assert_eq!(blocks.iter().map(|block| block.file).collect::<Vec<_>>(), [1, 1, 2]);
-    assert!(to_empty(&files).is_empty());
+    assert!(files.sparse().is_empty());
     files.free(&[blocks[0]]);
     files.free(&[blocks[2]]);
     assert_eq!(fs::read_dir(folder.path().join("blocks")).expect("listed").count(), 2);
@@ -94,7 +89,7 @@ fn an_unused_file_is_removed() {
     let next = files.write(&[small]).expect("written");
     assert_eq!((last[1].file, next[0].file), (3, 4));
     files.free(&[more[1], last[0]]);
-    assert_eq!(to_empty(&files).into_iter().collect::<Vec<_>>(), [3]);
+    assert_eq!(files.sparse().into_iter().collect::<Vec<_>>(), [3]);
     // The last file is removed as soon as there is another.
     let filling = files.write(&[&large, &large]).expect("written");
     files.free(&[&next[..], &filling].concat());
@@ -114,39 +109,21 @@ fn deferred_holes_survive_a_restart_and_spare_their_neighbours() {
         files.sync().expect("synced");
         let whole = files.size_on_disk();
         files.free(&third(1));
-        assert!(to_empty(&files).is_empty());
+        assert!(files.sparse().is_empty());
+        let before = files.size_on_disk();
         files.free(&third(2));
+        assert_eq!(files.size_on_disk(), before, "small holes wait for the earlier ones");
         if restarts {
             files = open(folder.path());
             files.keep(kept.clone()).expect("the extents exist");
             files.free_leftovers().expect("freed");
         }
         assert!(files.size_on_disk() > whole * 3 / 4);
-        assert_eq!(to_empty(&files), [1].into(), "the files take at most twice their contents");
+        assert_eq!(files.sparse(), [1].into(), "a file takes at most twice its contents");
         // Adjacent holes have become one.
         let steps = (0..).take_while(|_| files.punch_deferred()).count();
         assert!(steps <= kept.len().div_ceil(SMALL_HOLES_AT_ONCE), "{steps}");
-        assert!(files.size_on_disk() < whole / 2 && to_empty(&files).is_empty());
+        assert!(files.size_on_disk() < whole / 2 && files.sparse().is_empty());
         assert!(kept.iter().all(|block| files.read(*block).expect("read") == bytes));
     }
-}
-
-#[test]
-fn only_the_necessary_files_are_emptied() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let files = BlockFiles { file_bytes: 1 << 20, ..open(folder.path()) };
-    let written: Vec<_> = (0..11).map(|_| files.write(&[&[7; 10_000][..]; 200]).expect("written")).collect();
-    let free_of_each_ten = |number: usize, places: Range<usize>| {
-        let blocks = written[number - 1].chunks(10).flat_map(|ten| &ten[places.clone()]);
-        blocks.copied().collect::<Vec<_>>()
-    };
-    files.free(&(1..=8).flat_map(|number| free_of_each_ten(number, 0..6)).collect::<Vec<_>>());
-    assert!(to_empty(&files).is_empty(), "the store as a whole is small enough");
-    let on_disk = files.size_on_disk();
-    files.free(&[free_of_each_ten(9, 0..7), free_of_each_ten(5, 6..7)].concat());
-    assert_eq!(files.size_on_disk(), on_disk, "small holes wait for the earlier ones");
-    assert_eq!(to_empty(&files).len(), 1);
-    files.free(&free_of_each_ten(10, 0..3));
-    assert_eq!(files.sparse().len(), 1, "the choice holds for the whole compaction");
-    assert_eq!(to_empty(&files), [5, 9].into());
 }

@@ -35,10 +35,6 @@ pub(super) struct FileUsage {
 }
 
 impl FileUsage {
-    pub fn used_bytes(&self) -> u64 {
-        self.end - self.unused_bytes
-    }
-
     /// Marks a range as unused. Returns it together with adjacent unused ranges.
     pub fn mark_unused(&mut self, mut start: u64, mut end: u64) -> (u64, u64) {
         if start == end {
