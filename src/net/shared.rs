@@ -60,13 +60,13 @@ impl SharedStream {
     }
 
     /// Reads what has arrived, and returns the number of bytes: 0 at the end of the connection. Call it only on the
-    /// thread of the connection's runtime.
+    /// thread of the connection's runtime. The buffer grows only if it is full.
     ///
     /// # Errors
     /// `WouldBlock`, and I/O errors of the connection.
     pub fn try_read_buf(&self, buffer: &mut BytesMut) -> io::Result<usize> {
+        let room = buffer.capacity() - buffer.len();
         let Some(session) = &self.session else {
-            let room = buffer.capacity() - buffer.len();
             let read = self.socket.try_read_buf(buffer)?;
             if (1..room).contains(&read) {
                 self.socket.clear_readiness();
@@ -77,8 +77,8 @@ impl SharedStream {
         loop {
             match session.reader().fill_buf() {
                 Ok(read) => {
-                    let length = read.len();
-                    buffer.extend_from_slice(read);
+                    let length = if room == 0 { read.len() } else { read.len().min(room) };
+                    buffer.extend_from_slice(&read[..length]);
                     session.reader().consume(length);
                     return Ok(length);
                 }

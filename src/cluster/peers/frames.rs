@@ -80,9 +80,7 @@ impl FrameReader {
 
     /// Reads the bytes that have arrived, if any. `false` if the connection has ended.
     async fn read_more(&mut self, stream: &SharedStream) -> Result<bool> {
-        if self.read.capacity() - self.read.len() < MIN_FREE_BYTES {
-            self.read.reserve(READ_BYTES);
-        }
+        self.make_room();
         stream.readable().await?;
         match stream.try_read_buf(&mut self.read) {
             Ok(0) => return Ok(false),
@@ -93,11 +91,31 @@ impl FrameReader {
         Ok(true)
     }
 
+    /// A large message keeps its buffer, so the buffer does not grow beyond that message. Its length is only a claim,
+    /// and gets memory in proportion to the bytes that have arrived.
+    fn make_room(&mut self) {
+        let (filled, capacity) = (self.read.len(), self.read.capacity());
+        match self.next_length().map(|bytes| LENGTH_BYTES + bytes) {
+            Some(frame_bytes) if frame_bytes > filled.max(READ_BYTES) => {
+                if filled == capacity {
+                    let mut larger = BytesMut::with_capacity(frame_bytes.min(3 * filled + READ_BYTES));
+                    larger.extend_from_slice(&self.read);
+                    self.read = larger;
+                }
+            }
+            _ if capacity - filled < MIN_FREE_BYTES => self.read.reserve(READ_BYTES),
+            _ => {}
+        }
+    }
+
+    fn next_length(&self) -> Option<usize> {
+        self.read.first_chunk::<LENGTH_BYTES>().map(|length| u32::from_be_bytes(*length) as usize)
+    }
+
     fn take(&mut self) -> Result<Option<Bytes>> {
-        let Some(length) = self.read.first_chunk::<LENGTH_BYTES>() else {
+        let Some(bytes) = self.next_length() else {
             return Ok(None);
         };
-        let bytes = u32::from_be_bytes(*length) as usize;
         if bytes > self.max_bytes {
             let why = format!("a message of {bytes} bytes exceeds the limit of {}", self.max_bytes);
             return Err(Error::new(ErrorKind::InvalidData, why));
@@ -187,6 +205,19 @@ mod tests {
             }
             prop_assert_eq!(received, sent);
             prop_assert!(frames.read.is_empty());
+        }
+
+        #[test]
+        fn a_large_message_keeps_no_spare_memory(urls in 6000usize..60_000, piece in 1000usize..200_000) {
+            let (mut frames, mut bytes) = (FrameReader::new(1 << 20), Vec::new());
+            put_frame(&batch(urls), &mut bytes);
+            while frames.read.len() < bytes.len() {
+                frames.make_room();
+                let (filled, capacity) = (frames.read.len(), frames.read.capacity());
+                prop_assert!(filled < capacity && capacity <= bytes.len().min(3 * filled + READ_BYTES));
+                frames.read.extend_from_slice(&bytes[filled..capacity.min(filled + piece)]);
+            }
+            prop_assert_eq!(&frames.take().expect("not too long").expect("whole")[..], &bytes[LENGTH_BYTES..]);
         }
 
         /// A message that claims to be long uses no more memory than has arrived.

@@ -14,6 +14,9 @@ use crate::server::turn::Error;
 
 /// A turn takes further batches while it has fewer entries than this.
 const MAX_ENTRIES_PER_TURN: usize = 512;
+/// It takes none that would bring it above this size. The mailbox accepts a turn of any size, so the backlog of a member
+/// that catches up would otherwise be in memory once more for each later stage.
+const MAX_BYTES_PER_TURN: usize = 2 << 20;
 /// Pause between turns without entries, while the index is pruned for a compaction.
 const PRUNE_PAUSE: Duration = Duration::from_millis(1);
 
@@ -75,7 +78,8 @@ impl ApplyThread {
         while let Some(first) = batches.pop_front() {
             match first {
                 Committed::Entries(entries) => {
-                    stage.turn(fill_turn(entries, batches), !self.committed.is_empty())?;
+                    let entries = fill_turn(entries, batches);
+                    stage.turn(entries, !batches.is_empty() || !self.committed.is_empty())?;
                 }
                 Committed::Install(install) => stage.install(install),
                 Committed::TakeSnapshot(member) => {
@@ -104,11 +108,36 @@ impl SharedStage {
 
 /// Adds the entries of the following batches until the turn is full.
 fn fill_turn(mut entries: Vec<CommittedEntry>, batches: &mut VecDeque<Committed>) -> Vec<CommittedEntry> {
+    let bytes_of = |entries: &[CommittedEntry]| entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+    let mut bytes = bytes_of(&entries);
     while entries.len() < MAX_ENTRIES_PER_TURN
         && let Some(Committed::Entries(more)) = batches.front_mut()
     {
+        bytes += bytes_of(more);
+        if bytes > MAX_BYTES_PER_TURN {
+            break;
+        }
         entries.append(more);
         batches.pop_front();
     }
     entries
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::LogPosition;
+    use crate::pipeline::consensus::Replies;
+
+    #[test]
+    fn a_turn_is_limited_by_entries_and_bytes() {
+        for (bytes, taken) in
+            [(1, MAX_ENTRIES_PER_TURN), (MAX_BYTES_PER_TURN / 4, 4), (MAX_BYTES_PER_TURN + 1, 1)]
+        {
+            let (position, data) = (LogPosition::default(), bytes::Bytes::from(vec![0; bytes]));
+            let batch = || vec![CommittedEntry { position, data: data.clone(), replies: Replies::default() }];
+            let mut batches = (1..1000).map(|_| Committed::Entries(batch())).collect();
+            assert_eq!((fill_turn(batch(), &mut batches).len(), batches.len()), (taken, 1000 - taken));
+        }
+    }
 }

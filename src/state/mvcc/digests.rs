@@ -60,12 +60,14 @@ impl Census {
     /// `unpruned` is the index before this compaction pruned it, with the revision of the previous compaction. No
     /// compaction has touched the revisions of `new`, which is sorted by their starts.
     pub fn new(mut digests: Digests, new: Vec<Digest>, unpruned: Option<(Tree, Revision)>) -> Self {
-        digests.list.reserve_exact(new.len());
-        for digest in new {
-            if digests.list.last().is_none_or(|last| last.revisions.end <= digest.revisions.start) {
-                digests.list.push(digest);
-            }
+        if digests.list.is_empty() {
+            // After a start, these cover the whole store, so they are not copied.
+            digests.list = new;
+        } else {
+            digests.list.reserve_exact(new.len());
+            digests.list.extend(new);
         }
+        digests.list.dedup_by(|digest, last| digest.revisions.start < last.revisions.end);
         let unpruned = unpruned.filter(|(_, previous)| digests.true_at == Some(*previous));
         Self { found: vec![0; digests.list.len()], digests: digests.list, unpruned, next_key: Vec::new() }
     }

@@ -19,11 +19,13 @@ const EXTENT_BYTES: usize = 12;
 /// An outline may have at most one byte in `SHARE` of its block's length. A longer one would cost more
 /// than a start gains.
 const SHARE: usize = 2;
+/// Room for a change with a long key of Kubernetes. A batch holds all its outlines at once.
+const USUAL_CHANGE_BYTES: usize = 256;
 
 /// The outline of a block that has `block_bytes` bytes, or `None` if it would be too long. The caller
 /// must still call `set_block` for it.
 pub(super) fn encode(entries: &[BlockEntry], block_bytes: usize) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(block_bytes / SHARE);
+    let mut out = Vec::with_capacity((entries.len() * USUAL_CHANGE_BYTES).min(block_bytes / SHARE));
     out.put_bytes(0, EXTENT_BYTES);
     block::encode_into(&mut out, entries, |pair, out| {
         out.put_u32_le(u32::try_from(pair.len()).expect("a request is below 4 GiB"));

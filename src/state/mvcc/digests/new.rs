@@ -61,11 +61,10 @@ impl NewDigests {
         self.written.restart_after(through);
         self.verified.restart_after(through);
         self.uncompacted = FullRevision::start_of(Revision(through.0 + 1));
-        let mut taken: Vec<_> =
-            self.list.extract_if(.., |digest| digest.revisions.start <= through).collect();
-        self.list.shrink_to_fit();
-        taken.sort_unstable_by_key(|digest| digest.revisions.start);
-        taken
+        self.list.sort_unstable_by_key(|digest| digest.revisions.start);
+        let later =
+            self.list.split_off(self.list.partition_point(|digest| digest.revisions.start <= through));
+        std::mem::replace(&mut self.list, later)
     }
 }
 
