@@ -239,6 +239,23 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_small_buffer_gets_a_tls_record_in_parts() {
+        let (ours, theirs) = secured().await;
+        let (ours, theirs): (SharedStream, SharedStream) = (ours.into(), theirs.into());
+        write_all(&ours, b"one record").await;
+        for part in [b"one r", b"ecord"] {
+            let mut read = BytesMut::with_capacity(part.len());
+            while read.is_empty() {
+                theirs.readable().await.expect("the connection is open");
+                if let Err(error) = theirs.try_read_buf(&mut read) {
+                    assert_eq!(error.kind(), ErrorKind::WouldBlock, "{error}");
+                }
+            }
+            assert_eq!(&read[..], &part[..]);
+        }
+    }
+
     /// A member that receives messages sends signs of life from another thread than the one that reads.
     #[tokio::test]
     async fn another_thread_can_write() {

@@ -91,8 +91,8 @@ impl FrameReader {
         Ok(true)
     }
 
-    /// A large message keeps its buffer, so the buffer does not grow beyond that message. Its length is only a claim,
-    /// and gets memory in proportion to the bytes that have arrived.
+    /// A large message keeps its buffer. Above `READ_BYTES`, the buffer therefore grows only to the end of the message.
+    /// Its length is only a claim, and gets memory in proportion to the bytes that have arrived.
     fn make_room(&mut self) {
         let (filled, capacity) = (self.read.len(), self.read.capacity());
         match self.next_length().map(|bytes| LENGTH_BYTES + bytes) {

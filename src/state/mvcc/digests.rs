@@ -63,6 +63,7 @@ impl Census {
         if digests.list.is_empty() {
             // After a start, these cover the whole store, so they are not copied.
             digests.list = new;
+            digests.list.shrink_to_fit();
         } else {
             digests.list.reserve_exact(new.len());
             digests.list.extend(new);
