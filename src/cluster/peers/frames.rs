@@ -95,16 +95,14 @@ impl FrameReader {
     /// Its length is only a claim, and gets memory in proportion to the bytes that have arrived.
     fn make_room(&mut self) {
         let (filled, capacity) = (self.read.len(), self.read.capacity());
-        match self.next_length().map(|bytes| LENGTH_BYTES + bytes) {
-            Some(frame_bytes) if frame_bytes > filled.max(READ_BYTES) => {
-                if filled == capacity {
-                    let mut larger = BytesMut::with_capacity(frame_bytes.min(3 * filled + READ_BYTES));
-                    larger.extend_from_slice(&self.read);
-                    self.read = larger;
-                }
-            }
-            _ if capacity - filled < MIN_FREE_BYTES => self.read.reserve(READ_BYTES),
-            _ => {}
+        let frame_bytes = self.next_length().map_or(0, |bytes| LENGTH_BYTES + bytes);
+        let is_large = frame_bytes > filled.max(READ_BYTES);
+        if is_large && filled == capacity {
+            let mut larger = BytesMut::with_capacity(frame_bytes.min(3 * filled + READ_BYTES));
+            larger.extend_from_slice(&self.read);
+            self.read = larger;
+        } else if !is_large && capacity - filled < MIN_FREE_BYTES {
+            self.read.reserve(READ_BYTES);
         }
     }
 
