@@ -37,7 +37,7 @@ struct Release {
     has_backup: bool,
 }
 
-const RELEASES: [Release; 4] = [
+const RELEASES: [Release; 5] = [
     Release {
         commit: "f862fe8",
         hash_of_one: 3_824_729_120,
@@ -63,6 +63,13 @@ const RELEASES: [Release; 4] = [
         commit: "f7bf632",
         hash_of_one: 3_443_418_010,
         clusters: &[("three-stopped", 3_454_771_831), ("moved-stopped", 3_956_296_276)],
+        has_users: true,
+        has_backup: true,
+    },
+    Release {
+        commit: "f974248",
+        hash_of_one: 3_402_704_263,
+        clusters: &[("three-stopped", 4_190_616_604), ("moved-stopped", 1_676_076_745)],
         has_users: true,
         has_backup: true,
     },

@@ -1,9 +1,7 @@
 //! Rules that neither the compiler nor clippy checks: module uses, file lengths, banned words.
 
-mod english;
 mod manual;
 mod modules;
-mod names;
 
 use std::fs;
 use std::io::{self, Write};

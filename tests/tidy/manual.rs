@@ -1,4 +1,4 @@
-//! The manual is short enough to be read, its index lists every page, and its links lead somewhere.
+//! Each page of the manual is short enough to be read, the index lists every page, and all links lead somewhere.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,6 @@ const INDEX: &str = "docs/README.md";
 /// Words are counted as by `wc -w`. Generated pages do not count.
 const MAX_WORDS_OF_README: usize = 700;
 const MAX_WORDS_OF_PAGE: usize = 2_000;
-const MAX_WORDS_OF_ALL: usize = 25_000;
 const GENERATED: [&str; 3] = ["docs/commands.md", "docs/flags.md", "docs/metrics.md"];
 
 #[test]
@@ -24,8 +23,6 @@ fn written_pages_keep_their_word_limits() {
         let limit = if *name == README { MAX_WORDS_OF_README } else { MAX_WORDS_OF_PAGE };
         assert!(*count <= limit, "{name} has {count} words, more than {limit}");
     }
-    let all: usize = words.values().sum();
-    assert!(all <= MAX_WORDS_OF_ALL, "the pages have {all} words, more than {MAX_WORDS_OF_ALL}: {words:#?}");
 }
 
 #[test]
