@@ -6,6 +6,7 @@
 
 mod backup;
 mod faults;
+mod intruders;
 mod operator;
 mod process;
 mod promises;
@@ -45,6 +46,8 @@ enum Day {
     Strangers,
     /// All of these on all hosts, lost majorities, forces and restores.
     Disasters,
+    /// Another cluster or an old copy answers at addresses that production knows: see `intruders`.
+    Intruders,
 }
 
 #[derive(Clone, Default)]
@@ -62,6 +65,12 @@ struct Guest {
     uses_backup: bool,
 }
 
+/// Flags that were written for one host, and that do not follow the size of production.
+struct Setup {
+    founders: Vec<usize>,
+    token: &'static str,
+}
+
 #[derive(Default)]
 struct SimulatedHost {
     process: Option<Box<SimulatedProcess>>,
@@ -75,6 +84,7 @@ struct SimulatedHost {
     address: usize,
     clock_offset: u64,
     guest: Option<Guest>,
+    setup: Option<Setup>,
 }
 
 struct World {
@@ -90,6 +100,9 @@ struct World {
     /// `--initial-cluster` always names only the first host.
     has_lone_founder: bool,
     has_faults: bool,
+    intruder: Option<intruders::Intruder>,
+    /// The hosts that no intruder may stop.
+    production: Vec<usize>,
     cuts: BTreeSet<(usize, usize)>,
     /// `--continue-alone` of all hosts.
     code: Option<String>,
@@ -124,9 +137,11 @@ fn one_cluster_keeps_its_promises() {
 impl World {
     fn new(seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
-        let day = *[Day::Ordinary, Day::Strangers].get(random.random_range(0..6)).unwrap_or(&Day::Disasters);
+        let day = *[Day::Ordinary, Day::Strangers, Day::Intruders, Day::Intruders]
+            .get(random.random_range(0..8))
+            .unwrap_or(&Day::Disasters);
         let replicas = [1, 3, 3, 3, 5][random.random_range(usize::from(day == Day::Strangers)..5)];
-        let has_lone_founder = random.random_ratio(1, 4);
+        let has_lone_founder = random.random_ratio(1, 4) && day != Day::Intruders;
         // The clocks are up to a day apart.
         let host = |address| {
             let clock_offset = 1_800_000_000_000 + random.random_range(0..86_400_000);
@@ -134,7 +149,8 @@ impl World {
         };
         Self {
             hosts: std::array::from_fn(host),
-            has_service: (has_lone_founder && day != Day::Disasters) || random.random(),
+            has_service: (has_lone_founder && day != Day::Disasters)
+                || (day != Day::Intruders && random.random()),
             backup: (day == Day::Disasters && random.random()).then(Default::default),
             random,
             day,
@@ -143,6 +159,8 @@ impl World {
             target: replicas,
             has_lone_founder,
             has_faults: true,
+            intruder: None,
+            production: Vec::new(),
             cuts: BTreeSet::new(),
             code: None,
             old_copy: None,
@@ -153,8 +171,16 @@ impl World {
     }
 
     fn run(mut self) -> BTreeMap<&'static str, u64> {
-        if self.day == Day::Strangers || self.random.random_ratio(3, 4) {
+        if matches!(self.day, Day::Strangers | Day::Intruders) || self.random.random_ratio(3, 4) {
             assert!(self.becomes_complete(120 * SECOND), "promise 7: no founding: {}", self.describe());
+            if self.day != Day::Ordinary && self.random.random_ratio(1, 3) {
+                self.drop_lineages();
+                assert!(self.becomes_complete(120 * SECOND), "promise 7: no restart: {}", self.describe());
+            }
+        }
+        if self.day == Day::Intruders {
+            self.meet_an_intruder();
+            return self.coverage;
         }
         let (ticks_per_fault, end) = (self.random.random_range(10..90), self.now + TIME_WITH_FAULTS);
         while self.now < end {
@@ -234,7 +260,7 @@ impl World {
             format!("\n{number}: {:?} {state:?}", host.volume.data.as_ref().map(Replica::describe))
         };
         let hosts: String = self.hosts.iter().enumerate().map(line).collect();
-        let flags = (self.day, self.has_lone_founder, self.has_service);
+        let flags = (self.day, self.intruder, self.has_lone_founder, self.has_service);
         format!("at {}, {flags:?}, {} of {} hosts exist:{hosts}", self.now, self.replicas, self.target)
     }
 }

@@ -15,9 +15,11 @@ impl World {
         let [host, other] = [(); 2].map(|()| self.random.random_range(0..self.replicas));
         match (self.day, self.random.random_range(0..10)) {
             (Day::Strangers, 0..=2) => self.cut_or_heal(VICTIM, VICTIM),
-            (Day::Strangers, 3..=7) if self.run_a_drill(VICTIM) => {}
+            (Day::Strangers, 3..=7) if self.use_the_code_of(VICTIM, "for a drill, use --continue-alone=") => {
+                self.count("drills on a copy", VICTIM);
+            }
             (Day::Strangers, _) => self.mistake(VICTIM, other),
-            (Day::Ordinary, _) | (Day::Disasters, 0..=2) => self.failure(host, other),
+            (Day::Ordinary | Day::Intruders, _) | (Day::Disasters, 0..=2) => self.failure(host, other),
             (Day::Disasters, 3) => self.mistake(host, other),
             (Day::Disasters, 4..=6) if self.use_a_code() => {}
             (Day::Disasters, _) => self.disaster(host, other),
@@ -51,7 +53,7 @@ impl World {
     }
 
     /// A running member notes the damage, and stops. It may have lost votes, so it must never run again.
-    fn damage_log(&mut self, host: usize) {
+    pub fn damage_log(&mut self, host: usize) {
         self.count("damaged logs", host);
         self.data(host).has_damaged_log = true;
         let damage = Damage::new(DamagedPart::Log, "the log is damaged".to_owned());
@@ -59,7 +61,7 @@ impl World {
         self.stop(host);
     }
 
-    fn cut_or_heal(&mut self, host: usize, other: usize) {
+    pub fn cut_or_heal(&mut self, host: usize, other: usize) {
         self.facts.disturbed_at = self.now;
         if self.cuts.is_empty() || self.random.random_ratio(1, 4) {
             let others = (0..HOSTS).filter(|it| *it == other || host == other);
@@ -186,24 +188,30 @@ impl World {
         copy
     }
 
-    /// A directory from `snapshot restore`. That of an earlier release has no notes.
-    fn single_member(&mut self, address: usize, name: usize, writes: &[LoggedCommand]) -> Volume {
-        let [cluster, id, incarnation] = [(); 3].map(|()| self.new_id());
-        let remembered = vec![Seat { id, address, name: Some(name), is_learner: false }];
-        let truth = Truth { era: cluster, line: cluster, ..Truth::default() };
-        let mut data = Replica {
-            cluster,
-            id,
-            incarnation,
-            remembered,
-            truth,
-            written_at: self.now,
-            ..Replica::default()
+    pub fn single_member(&mut self, address: usize, name: usize, writes: &[LoggedCommand]) -> Volume {
+        let seat = Seat { id: self.new_id(), address, name: Some(name), is_learner: false };
+        self.restored_volumes(&[seat], writes).remove(0)
+    }
+
+    /// The directories that `snapshot restore` makes for these members. Those of an earlier release have no notes.
+    pub fn restored_volumes(&mut self, seats: &[Seat], writes: &[LoggedCommand]) -> Vec<Volume> {
+        let (cluster, has_notes) = (self.new_id(), self.random.random::<bool>());
+        let volume = |seat: &Seat| {
+            let mut data = Replica {
+                cluster,
+                id: seat.id,
+                incarnation: self.new_id(),
+                remembered: seats.to_vec(),
+                truth: Truth { era: cluster, line: cluster, ..Truth::default() },
+                written_at: self.now,
+                ..Replica::default()
+            };
+            data.found(writes);
+            let mut notes = StartNotes::default();
+            notes.note_restore(seat.id, data.closed_view().members, self.clock(0), self.new_id());
+            Volume { data: Some(data), notes: has_notes.then_some(notes), aside: Vec::new() }
         };
-        data.found(writes);
-        let mut notes = StartNotes::default();
-        notes.note_restore(id, data.closed_view().members, self.clock(name), self.new_id());
-        Volume { data: Some(data), notes: self.random.random::<bool>().then_some(notes), aside: Vec::new() }
+        seats.iter().map(volume).collect()
     }
 
     pub fn mount(&mut self, host: usize, volume: Volume) -> Volume {

@@ -56,13 +56,12 @@ impl World {
         true
     }
 
-    /// Uses the code for a drill, if this host shows one.
-    pub fn run_a_drill(&mut self, host: usize) -> bool {
+    /// Uses the code after these words, if this host shows one.
+    pub fn use_the_code_of(&mut self, host: usize, prefix: &str) -> bool {
         let reasons = self.reasons();
         let own = reasons.iter().filter(|(at, _)| *at == host);
-        let mut codes = own.flat_map(|(_, text)| words_after(text, "for a drill, use --continue-alone="));
+        let mut codes = own.flat_map(|(_, text)| words_after(text, prefix));
         let Some(code) = codes.next() else { return false };
-        self.count("drills on a copy", host);
         self.set_code(code);
         self.stop(host);
         true

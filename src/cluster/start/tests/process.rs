@@ -58,14 +58,19 @@ impl World {
         let seat =
             |host: usize, name| Seat { id: 0, address: self.hosts[host].address, name, is_learner: false };
         let (own, guest) = (seat(host, Some(self.name_of(host))).listed(), self.hosts[host].guest);
-        let founders =
-            (0..if self.has_lone_founder { 1 } else { self.replicas }).map(|it| seat(it, Some(it)).listed());
+        let (founders, token) = match (&self.hosts[host].setup, guest) {
+            (Some(setup), _) => (setup.founders.clone(), setup.token),
+            (None, Some(guest)) => (Vec::new(), if guest.has_same_token { "production" } else { "test" }),
+            (None, None) => {
+                ((0..if self.has_lone_founder { 1 } else { self.replicas }).collect(), "production")
+            }
+        };
+        let founders = founders.into_iter().map(|it| seat(it, Some(it)).listed());
         StartFlags {
             name: name(self.name_of(host)),
             urls: own.urls.clone(),
             founders: if guest.is_some() { vec![own] } else { founders.collect() },
-            token: if guest.is_some_and(|guest| !guest.has_same_token) { "test" } else { "production" }
-                .to_owned(),
+            token: token.to_owned(),
             service: (self.has_service && guest.is_none()).then(|| SERVICE.to_owned()),
             code: self.code.clone(),
             patience: Duration::from_secs(10),
@@ -102,7 +107,8 @@ impl World {
 
     pub fn step_process(&mut self, host: usize) {
         let Some(process) = &self.hosts[host].process else {
-            let exists = host < self.replicas || self.hosts[host].guest.is_some();
+            let exists =
+                host < self.replicas || self.hosts[host].guest.is_some() || self.hosts[host].setup.is_some();
             if exists && self.now >= self.hosts[host].down_until && self.random.random_ratio(1, 4) {
                 self.start(host);
             }

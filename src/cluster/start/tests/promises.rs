@@ -65,7 +65,15 @@ impl World {
         }
     }
 
+    pub fn acknowledged_writes(&self, host: usize) -> Vec<usize> {
+        let writes = self.hosts[host].volume.data.iter().flat_map(Replica::writes);
+        writes.filter(|write| self.facts.writes[*write].1).collect()
+    }
+
     pub fn check_one_history(&mut self) {
+        if self.day == Day::Intruders {
+            return;
+        }
         let serves = |host: &usize| self.hosts[*host].guest.is_none() && self.leader_of(*host).is_some();
         let serving: Vec<_> =
             (0..HOSTS).filter(serves).filter_map(|it| Some((it, self.running(it)?))).collect();
@@ -169,7 +177,9 @@ impl World {
         match (before, ids) {
             (None, Some(_)) => {
                 self.count("yields", host);
-                let is_healthy = self.day == Day::Ordinary || (self.day == Day::Strangers && host != VICTIM);
+                let is_healthy = self.day == Day::Ordinary
+                    || (self.day == Day::Strangers && host != VICTIM)
+                    || self.production.contains(&host);
                 assert!(!is_healthy, "promise 5: {host} yields {}", self.describe());
             }
             (Some((earlier, rivals, since)), None) if earlier == member && !is_forced => {

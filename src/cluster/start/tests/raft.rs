@@ -103,7 +103,7 @@ impl World {
             self.propose(leader, LoggedCommand::Announce(id, name));
         } else if seat.is_learner && self.data(leader).size.is_none_or(|size| name < size) {
             self.propose(leader, LoggedCommand::Promote(id));
-        } else if leader == host && self.hosts[host].guest.is_none() {
+        } else if leader == host && self.hosts[host].guest.is_none() && self.day != Day::Intruders {
             self.resize(host);
         }
     }
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    fn campaign(&mut self, host: usize) {
+    pub fn campaign(&mut self, host: usize) {
         let own = self.running(host).expect("the member runs");
         let voters: Vec<_> =
             self.linked(host).filter(|(_, other)| other.last_entry() <= own.last_entry()).collect();
