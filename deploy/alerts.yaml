@@ -42,6 +42,13 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has found a member with other data. Compare them, and replace it."
+      - alert: DecklogSplitBrain
+        expr: decklog_split_brain == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} reports a split brain: two clusters with different data are in one place."
+          description: "Its log line 'split brain' has the members, revision, keys and last write of both. Stop one side."
       - alert: DecklogDiskIsSlow
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.01
         for: 10m

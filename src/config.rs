@@ -37,7 +37,7 @@ mod values;
 
 use crate::base::ids::{ClusterId, MemberId};
 pub use auth::{AuthConfig, JwtConfig, TokenConfig};
-pub(crate) use auto::{AutoConfig, DRILL, MOVED};
+pub(crate) use auto::{AutoConfig, DRILL, MOVED, RESUME_PREFIX};
 pub(crate) use backup::{AwsVariables, BackupConfig, BackupLocation};
 use command_line::ParsedCommandLine;
 pub(crate) use commands::Tool;
@@ -102,6 +102,8 @@ pub struct MemberConfig {
     pub promote_when_ready: bool,
     /// Set with `--initial-cluster-state=auto`. Then `initial` need not have this member, and both ids are not used.
     pub(crate) auto: Option<AutoConfig>,
+    /// `--initial-cluster-token`.
+    pub(crate) token: String,
     pub(crate) mixes_with_untested_etcd: bool,
     pub(crate) features: FeatureConfig,
     /// Drop all other members from the cluster. Only for a data directory that already holds a member.

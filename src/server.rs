@@ -195,13 +195,13 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
     let observers = observers::open(&config)?;
     let listeners = open::listeners(&config.listen, &server_tls)?;
     let metrics = Metrics::new(config.extensive_metrics);
-    let mut startup = Startup::new(&config, &server_tls.peers);
+    let mut startup = Startup::new(&config, &server_tls.peers, metrics.clone());
     let early = EarlyAnswers::begin(&listeners, &metrics, &startup.status)?;
     if let Some(discovery) = &config.discovery {
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;
     }
-    let opened = startup.open(&config, &server_tls, metrics).await?;
+    let opened = startup.open(&config, &server_tls).await?;
     // After the first start, the flags do not say whether there are other members. So this is checked again here.
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;

@@ -11,7 +11,8 @@ set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 # Each example has fresh hosts. Its first page finds a new cluster, and each later one what the pages before it have left.
 examples=(cluster tls+users backup+disasters audit+maintenance migrating)
-limit=60
+# A survivor watches the backup for 70 seconds before it continues alone.
+limit=150
 die() { echo "recipes: $*" >&2; exit 1; }
 
 install_packages() {

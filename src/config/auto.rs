@@ -6,6 +6,9 @@ use super::{Error, ListenConfig, TlsConfig, Url};
 const STATE: &str = "initial-cluster-state";
 const SERVICE: &str = "initial-cluster-service";
 const ALONE: &str = "continue-alone";
+const RESUME: &str = "resume";
+/// Begins the code of `--resume`, so that YAML never reads it as a number.
+pub(crate) const RESUME_PREFIX: &str = "split-";
 /// A survivor that is not at its stored URLs needs one of these after its code.
 pub(crate) const MOVED: &str = "-moved";
 pub(crate) const DRILL: &str = "-drill";
@@ -16,10 +19,11 @@ pub(crate) struct AutoConfig {
     pub urls: Vec<String>,
     /// Set if `--initial-cluster` has other URLs for this member than it advertises. A member with data starts anyway.
     pub contradiction: Option<String>,
-    pub token: String,
     pub service: Option<Url>,
     /// The code of `--continue-alone`.
     pub recovery_code: Option<String>,
+    /// The number in the code of `--resume`.
+    pub resume: Option<u64>,
 }
 
 pub(super) fn is_chosen(values: &Values) -> bool {
@@ -34,7 +38,7 @@ pub(super) fn build(
 ) -> Result<Option<AutoConfig>, Error> {
     let needs = |flag, other: &str| values.wrong(flag, format!("it needs {other}"));
     if !is_chosen(values) {
-        return match [SERVICE, ALONE].into_iter().find(|flag| values.is_changed(flag)) {
+        return match [SERVICE, ALONE, RESUME].into_iter().find(|flag| values.is_changed(flag)) {
             Some(flag) => Err(needs(flag, &format!("{}=auto", values.setting(flag).sibling(STATE)))),
             None => Ok(None),
         };
@@ -51,7 +55,7 @@ pub(super) fn build(
     Ok(Some(AutoConfig {
         urls,
         contradiction,
-        token: values.text("initial-cluster-token").to_owned(),
+        resume: resume_code(values)?,
         service: service(values)?,
         recovery_code: recovery_code(values)?,
     }))
@@ -91,5 +95,15 @@ fn recovery_code(values: &Values) -> Result<Option<String>, Error> {
             Ok(Some(format!("{name}:{}{ending}", digits.to_ascii_lowercase())))
         }
         _ => Err(values.wrong(ALONE, "copy it from the log or from /readyz; it looks like a:0123abcd")),
+    }
+}
+
+fn resume_code(values: &Values) -> Result<Option<u64>, Error> {
+    let text = values.text(RESUME).trim().to_ascii_lowercase();
+    let digits = text.strip_prefix(RESUME_PREFIX).filter(|digits| digits.len() == 16);
+    match digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()) {
+        None if !text.is_empty() => Err(values
+            .wrong(RESUME, "copy it from the log or from /readyz; it looks like split-0123456789abcdef")),
+        number => Ok(number),
     }
 }

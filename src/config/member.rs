@@ -48,6 +48,7 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         features: features::build(values)?,
         promote_when_ready: values.bool("promote-when-ready") || auto.is_some(),
         auto,
+        token: token.to_owned(),
         force_new_cluster: values.bool("force-new-cluster"),
         max_learners: usize::try_from(values.unsigned("max-learners")).unwrap_or(usize::MAX),
         strict_reconfig_check: values.bool("strict-reconfig-check"),

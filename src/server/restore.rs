@@ -33,24 +33,21 @@ pub fn restore<E: From<Error>>(
     config: &Config,
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
 ) -> Result<(), E> {
-    restore_replacing(config, &[], |store, position, members| {
-        Ok((fill(store, position, members)?, Vec::new()))
-    })
+    restore_replacing(config, &[], fill)
 }
 
-/// The same for a cluster that takes the place of these timelines of a backup. `fill` also returns the ids for
-/// `Lineage::source`.
+/// The same for a cluster that takes the place of these timelines of a backup.
 pub(crate) fn restore_replacing<E: From<Error>>(
     config: &Config,
     replaces: &[TimelineEnd],
-    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<(ReceivedSnapshot, Vec<u64>), E>,
+    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
 ) -> Result<(), E> {
     let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
     let user = ServiceUser::of(&places.root);
     let new_folders = [&places.log, &places.home].map(|folder| missing_above(folder)).concat();
     let is_log_new = !places.log.exists();
     let mark = RestoreMark::set(&places).map_err(Error::DataDir)?;
-    if let Err(error) = make(config, &places, replaces, fill) {
+    if let Err(error) = make(config, &places, fill) {
         discard(&places, &mark, is_log_new, &new_folders);
         return Err(error);
     }
@@ -115,8 +112,7 @@ fn discard(places: &Places, mark: &RestoreMark, is_log_new: bool, new_folders: &
 fn make<E: From<Error>>(
     config: &Config,
     places: &Places,
-    replaces: &[TimelineEnd],
-    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<(ReceivedSnapshot, Vec<u64>), E>,
+    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
 ) -> Result<(), E> {
     let (member, cluster) = (config.member.id, config.member.cluster_id);
     let members = config.member.initial.clone();
@@ -126,7 +122,7 @@ fn make<E: From<Error>>(
     let (mut wal, mut content) = opened.map_err(Error::Log)?;
     let importer = importer_at(&places.store())?;
     let incoming = importer.begin().map_err(|error| Error::Restore(error.to_string()))?;
-    let (received, source) = fill(incoming, RESTORED, &membership_of(&members))?;
+    let received = fill(incoming, RESTORED, &membership_of(&members))?;
     consensus::restart_after(&mut wal, &mut content, RESTORED, || received.keep_files())
         .map_err(Error::Log)?;
     wal.close().map_err(Error::Log)?;
@@ -140,7 +136,7 @@ fn make<E: From<Error>>(
         has_log: true,
         incarnation: new_incarnation(),
     };
-    super::startup::note_restore(config, replaces, source)?;
+    super::startup::note_restore(config)?;
     datadir::complete_for(&places.home, &first, release).map_err(Error::DataDir)?;
     Ok(())
 }

@@ -285,7 +285,7 @@ impl Stages {
         self.become_ready(config).await?;
         let differs = self.begin_corruption_checks(config, &mut jobs).await?;
         drop(client_probes);
-        self.status.begin_to_serve();
+        self.status.begin_to_serve(self.reader.revision().0);
         accept(for_clients, client_workers);
         self.begin_jobs(&mut jobs, config, tell_leaderless);
         let front = FrontEnd { stop, in_flight, threads, addresses, jobs };

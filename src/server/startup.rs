@@ -18,8 +18,8 @@ use tokio::task::spawn_blocking;
 use super::open::{self, OpenedDataDir, OpenedLog, OpenedStore, ServerTls};
 use super::{Error, bootstrap, certificates, convert, new_cluster};
 use crate::cluster::start::{
-    self, Decider, Directory, DiskRoom, Force, NextStep, OwnMember, PeerAnswer, Questions, StartNotes,
-    StartRound, StartStatus, WaitLog, stored_view, unix_millis,
+    self, BackupEnd, Decider, Directory, DiskRoom, Force, NextStep, OwnMember, PeerAnswer, Questions,
+    StartNotes, StartRound, StartStatus, WaitLog, stored_view, unix_millis,
 };
 use crate::config::Config;
 use crate::net::Tls;
@@ -37,7 +37,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// The advice after a lost majority waits this long for the backup, and reads it again after the other time.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
-const BACKUP_END_AGE: Duration = Duration::from_secs(30);
+const BACKUP_END_AGE: Duration = Duration::from_secs(10);
+const SPLIT_BRAIN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// See the module.
 pub(super) struct Startup {
@@ -54,7 +55,10 @@ pub(super) struct Startup {
     examined: Option<OwnMember>,
     damage: Option<FoundDamage>,
     backup: BackupReader,
-    backup_end: Option<(i64, Instant)>,
+    backup_end: Option<(BackupEnd, Instant)>,
+    metrics: Metrics,
+    /// When the present split brain was last logged.
+    split_logged: Option<Instant>,
     log: WaitLog,
 }
 
@@ -68,7 +72,7 @@ enum Opening {
 }
 
 impl Startup {
-    pub fn new(config: &Config, tls: &Tls) -> Self {
+    pub fn new(config: &Config, tls: &Tls, metrics: Metrics) -> Self {
         let flags = flags::of(config);
         Self {
             status: StartStatus::new(&flags),
@@ -82,6 +86,8 @@ impl Startup {
             examined: None,
             damage: None,
             backup_end: None,
+            metrics,
+            split_logged: None,
             log: WaitLog::default(),
         }
     }
@@ -91,13 +97,9 @@ impl Startup {
     ///
     /// # Errors
     /// See `Error`.
-    pub async fn open(
-        &mut self,
-        config: &Config,
-        tls: &ServerTls,
-        metrics: Metrics,
-    ) -> Result<OpenedDataDir, Error> {
+    pub async fn open(&mut self, config: &Config, tls: &ServerTls) -> Result<OpenedDataDir, Error> {
         self.config = Arc::new(config.clone());
+        let metrics = self.metrics.clone();
         let opening = tokio::select! {
             biased;
             decided = self.until_decided() => decided?,
@@ -122,8 +124,8 @@ impl Startup {
             }
         };
         self.decider.begin_to_run(stored_view(log.data_dir.identity(), log.data_dir.known()));
+        self.decider.notes.own.note_last_write(directory::last_write(&log, &store, written_at));
         if self.status.is_auto() {
-            self.decider.notes.own.note_last_write(directory::last_write(&log, &store, written_at));
             self.begin_vote_file(&log.data_dir).await;
         }
         self.status.publish(self.decider.report());
@@ -150,8 +152,10 @@ impl Startup {
                 }
                 NextStep::RepairStore { cause, room } => self.repair_store(&cause, room).await?,
                 NextStep::Serve => return Ok(Opening::AsItIs),
-                NextStep::Refuse(reason) => return Err(Error::Stage { stage: "the start", reason }),
-                NextStep::Wait(reason) => self.wait(&reason).await,
+                NextStep::Refuse(why) => {
+                    return Err(Error::Stage { stage: "the start", reason: why.to_string() });
+                }
+                NextStep::Wait(reason) => self.wait(&reason.to_string()).await,
                 NextStep::Repeat | NextStep::Stop => tokio::time::sleep(MIN_PAUSE).await,
                 NextStep::Ask(questions) => answers = Some(self.ask(&questions).await),
                 NextStep::Examine => self.examine(directory).await?,
@@ -193,10 +197,10 @@ impl Startup {
         // Only a round with answers uses the backup, and a reading stays until one has.
         let backup = answers.as_ref().and_then(|_| self.backup.content());
         let backup_end = match self.config.member.features.backup {
-            Some(_) => self.backup_end.map(|(revision, _)| revision),
-            None => Some(0),
+            Some(_) => self.backup_end.map(|(end, _)| end),
+            None => Some(BackupEnd::default()),
         };
-        self.backup_end.take_if(|(_, read)| read.elapsed() > BACKUP_END_AGE);
+        self.backup_end.take_if(|(_, read)| answers.is_some() && read.elapsed() > BACKUP_END_AGE);
         let step = self.decider.decide(&StartRound {
             directory,
             notes: notes.as_ref(),
@@ -212,7 +216,19 @@ impl Startup {
         for remark in self.decider.remarks.drain(..) {
             tracing::warn!("{remark}");
         }
+        self.report_split_brain();
         step
+    }
+
+    fn report_split_brain(&mut self) {
+        let text = self.decider.memory.split_brain.as_deref();
+        let is_split = text.is_some() || self.decider.notes.own.yielded_to.is_some();
+        self.metrics.internal().split_brain.set(is_split.into());
+        self.split_logged.take_if(|time| text.is_none() || time.elapsed() > SPLIT_BRAIN_LOG_INTERVAL);
+        if let (Some(text), None) = (text, self.split_logged) {
+            tracing::error!("{text}");
+            self.split_logged = Some(Instant::now());
+        }
     }
 
     async fn ask(&self, questions: &Questions) -> Vec<PeerAnswer> {
@@ -230,17 +246,16 @@ impl Startup {
     /// A backup that is down must not keep a survivor from continuing.
     async fn read_backup_end(&mut self, cluster: u64) {
         let config = self.config.clone();
-        let reading =
-            spawn_blocking(move || backup::newest_revision(&config, cluster).map_err(|it| it.to_string()));
+        let reading = spawn_blocking(move || backup::end_of(&config, cluster).map_err(|it| it.to_string()));
         let read = match tokio::time::timeout(BACKUP_TIMEOUT, reading).await {
             Ok(ended) => ended.unwrap_or_else(|error| Err(error.to_string())),
             Err(elapsed) => Err(elapsed.to_string()),
         };
-        let revision = read.unwrap_or_else(|error| {
+        let end = read.unwrap_or_else(|error| {
             tracing::warn!(error, "cannot tell whether the backup is newer than the members that are left");
-            None
+            BackupEnd::default()
         });
-        self.backup_end = Some((revision.unwrap_or(0), Instant::now()));
+        self.backup_end = Some((end, Instant::now()));
     }
 }
 

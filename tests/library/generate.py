@@ -3,7 +3,7 @@
 The program is never run. As long as it compiles, programs that were written for that release compile, too. The input is
 the JSON of rustdoc, in the format of Rust 1.95:
 
-    RUSTC_BOOTSTRAP=1 cargo rustdoc --lib -- -Z unstable-options --output-format json
+    RUSTC_BOOTSTRAP=1 cargo rustdoc --lib -- -Z unstable-options --output-format json --document-hidden-items
     python3 tests/library/generate.py target/doc/decklog.json >tests/library/RELEASE.in
 """
 

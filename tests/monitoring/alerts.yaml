@@ -17,6 +17,7 @@ tests:
       - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}', values: 0+100x20 }
       - { series: etcd_mvcc_db_total_size_in_use_in_bytes, values: 81x20 }
       - { series: etcd_server_quota_backend_bytes, values: 100x20 }
+      - { series: decklog_split_brain, values: 1x20 }
       - { series: decklog_disk_full, values: 1x20 }
       - { series: decklog_unfit_to_lead, values: 1x20 }
       - { series: decklog_backup_unsaved_seconds, values: 61x20 }
@@ -31,7 +32,7 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 20m
-        exp_samples: [{ value: 19 }]
+        exp_samples: [{ value: 20 }]
   - name: a healthy member, one without a quota, and another program that is down
     interval: 1m
     input_series:
@@ -50,6 +51,7 @@ tests:
       - { series: 'etcd_server_quota_backend_bytes{instance="a"}', values: 100x20 }
       - { series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="b"}', values: 79x20 }
       - { series: 'etcd_server_quota_backend_bytes{instance="b"}', values: -1x20 }
+      - { series: decklog_split_brain, values: 0x20 }
       - { series: decklog_disk_full, values: 0x20 }
       - { series: decklog_unfit_to_lead, values: 0x20 }
       - { series: decklog_backup_unsaved_seconds, values: 3x20 }

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::notes::LastWrite;
 use super::report::{ClusterView, ListedMember};
 use crate::backup::{MAX_BUMP, REVISION_STEP};
 
@@ -18,15 +19,9 @@ const MAX_CLOCK_REVISIONS: u64 = 10_000_000_000_000;
 pub(crate) struct Lineage {
     /// The `--initial-cluster-token` of the founders. `None` if a command has made their directories.
     pub token: Option<String>,
-    /// When the cluster was founded, or 0.
+    /// When the cluster was founded, and by whom. Only 0.4.0 reads them. It would yield to a cluster of unknown age.
     pub began: u64,
     pub founders: Vec<ListedMember>,
-    /// It began from a backup or a snapshot, and not empty.
-    pub is_restored: bool,
-    /// The clusters that had written the backup that it continues.
-    pub replaces: Vec<u64>,
-    /// Where its restored data is from: the id of the cluster in a backup, or those of the members in a snapshot.
-    pub source: Vec<u64>,
     pub forces: Vec<Force>,
 }
 
@@ -42,8 +37,7 @@ pub(crate) struct Force {
     pub dropped: Vec<u64>,
     /// The first revision of the generation. 0 without `auto`, where revisions continue as in etcd.
     pub revision: i64,
-    /// When the operator was shown the loss, by the clock of the host that has this value. He has accepted no later
-    /// write as lost. `None` for `--force-new-cluster`, which shows nothing.
+    /// Set for a code, and `None` for `--force-new-cluster`. 0.4.0 reads a time here, and gives up all earlier writes.
     pub shown_at: Option<u64>,
     /// The survivor was not at its stored URLs.
     pub has_moved: bool,
@@ -55,21 +49,24 @@ pub(crate) struct Force {
 
 /// The history of another member, as seen from one's own.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Kinship<'a> {
+pub(super) enum Relation<'a> {
     Same,
-    /// It has left the own history by this force.
-    Successor(&'a Force),
-    /// The own history has left it by a force.
-    Predecessor,
-    /// Both were forced from one history.
-    Sibling {
-        is_later: bool,
-    },
-    /// The own directory is an old copy, and the other member has joined since.
-    Original,
-    /// Its directory is an old copy.
-    OldCopy,
+    /// A member of our history was forced to continue alone. The other member descends from it, and we do not.
+    ForcedFromOurs(&'a Force),
+    /// Both began as one cluster, and have parted in another way: our side was forced, or both were, or one is a copy.
+    Forked,
     Foreign,
+}
+
+impl Force {
+    pub fn is_by_code(&self) -> bool {
+        self.shown_at.is_some()
+    }
+
+    /// Whether the survivor had this write of its old history, provided that the write was acknowledged.
+    pub fn has_kept(&self, write: Option<LastWrite>) -> bool {
+        write.is_some_and(|write| write.entry.0 <= self.kept.0 && write.entry.1 <= self.kept.1)
+    }
 }
 
 /// The first revision of a generation. As after a restore, it is far above all `known` ones. It also grows with the
@@ -81,29 +78,34 @@ pub(crate) fn raised_above(known: i64, clock: u64) -> i64 {
 }
 
 /// Compares two members. Each must have existed before the view of the other was taken.
-pub(super) fn kinship<'a>(own: &ClusterView, other: &'a ClusterView) -> Kinship<'a> {
-    // A cluster that was restored with the same flags has the same ids.
-    if own.cluster != other.cluster || own.has_met_another(other) || other.has_met_another(own) {
-        return Kinship::Foreign;
+pub(super) fn relation<'a>(own: &ClusterView, other: &'a ClusterView) -> Relation<'a> {
+    if own.cluster != other.cluster || know_other_directories(own, other) {
+        return Relation::Foreign;
     }
-    let rank = |view: &ClusterView| view.forces().last().map(|force| (force.revision, force.id));
     match (missed_force(own, other), missed_force(other, own)) {
-        (Some(force), None) => return Kinship::Successor(force),
-        (None, Some(_)) => return Kinship::Predecessor,
-        (Some(_), Some(_)) => return Kinship::Sibling { is_later: rank(other) > rank(own) },
-        (None, None) => {}
+        (Some(force), None) => Relation::ForcedFromOurs(force),
+        (None, None) if !contradicts(own, other) && !contradicts(other, own) => Relation::Same,
+        _ => Relation::Forked,
     }
-    // An earlier release forces without a record. Such a survivor forgets members, too, but it has removed some.
-    let is_old_copy = |one: &ClusterView, later: &ClusterView| {
-        later.own != 0 && one.has_forgotten(later.own) && (one.lineage.is_some() || one.removed.is_empty())
-    };
-    match (is_old_copy(own, other), is_old_copy(other, own)) {
-        (false, false) => Kinship::Same,
-        _ if own.incarnation == 0 || other.incarnation == 0 => Kinship::Foreign,
-        (true, false) => Kinship::Original,
-        (false, true) => Kinship::OldCopy,
-        (true, true) => Kinship::Foreign,
-    }
+}
+
+/// Without `auto`, all ids follow from the flags, so unrelated clusters can share them. But each data directory draws a
+/// random incarnation. Views are of two clusters if they disagree about one of their own, or about all that both know.
+fn know_other_directories(own: &ClusterView, other: &ClusterView) -> bool {
+    let [ours, theirs] = [own, other].map(|it| it.met.iter().copied().chain([(it.own, it.incarnation)]));
+    let compare = |(id, number)| Some((id, theirs.clone().find(|it| it.0 == id)?.1 == number));
+    let (equal, different): (Vec<_>, Vec<_>) = ours.filter_map(compare).partition(|(_, is_equal)| *is_equal);
+    let counts = |id| equal.is_empty() || id == own.own || id == other.own;
+    own.incarnation != 0 && other.incarnation != 0 && different.iter().any(|(id, _)| counts(*id))
+}
+
+/// Finds copies and forces that have no record. Within one history, a current view has a trace of each member. And a
+/// removed member can neither have a leader, nor see a later removal before its own.
+fn contradicts(view: &ClusterView, other: &ClusterView) -> bool {
+    let has_missed_removal = view.removed.contains(&other.own) && !other.removed.contains(&other.own);
+    let has_removed_us = other.removed.contains(&view.own) && !view.removed.contains(&view.own);
+    (other.own != 0 && view.has_forgotten(other.own))
+        || (has_missed_removal && (other.is_confirmed() || has_removed_us))
 }
 
 /// The first force in the history of `forced` that is not in that of `view`.

@@ -17,12 +17,14 @@ pub(crate) struct StartFlags {
     /// `None` with `--initial-cluster-state=auto`.
     pub fixed: Option<FirstStart>,
     pub takes_over: bool,
-    /// `--expect-data`.
+    /// `--expect-data` or `--accept-restore`.
     pub expects_data: bool,
     /// `--force-new-cluster`.
     pub forces: bool,
     /// `--continue-alone`.
     pub code: Option<String>,
+    /// The `Rival::tag` in `--resume`.
+    pub resume: Option<u64>,
     /// Set if `--initial-cluster` has other URLs for this member than it advertises.
     pub contradiction: Option<String>,
     /// No peer listener takes plain text.
@@ -102,6 +104,16 @@ pub(crate) enum BackupContent {
     Obstacle(String),
 }
 
+/// What `--backup-to` has of this cluster. The numbers are 0 if there is no backup, or it cannot be read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BackupEnd {
+    pub revision: i64,
+    /// How many segments were ever written.
+    pub segments: u64,
+    /// By the clock of this host.
+    pub read_at: u64,
+}
+
 /// The input of one decision. The directory and its notes are read after the answers have arrived.
 pub(crate) struct StartRound<'a> {
     pub directory: &'a Directory,
@@ -113,8 +125,8 @@ pub(crate) struct StartRound<'a> {
     pub answers: Option<&'a [PeerAnswer]>,
     /// `None` if it has not been read lately.
     pub backup: Option<&'a BackupContent>,
-    /// The last revision of this cluster in the backup, or 0. `None` if it has not been read lately.
-    pub backup_end: Option<i64>,
+    /// `None` if it has not been read lately.
+    pub backup_end: Option<BackupEnd>,
     /// The time since the start of this process.
     pub uptime: Duration,
     /// Milliseconds since 1970.
@@ -136,10 +148,9 @@ impl StartFlags {
     pub fn founder_urls(&self) -> impl Iterator<Item = &String> {
         self.founders.iter().flat_map(|founder| &founder.urls)
     }
-}
 
-impl StartRound<'_> {
-    pub fn answers(&self) -> &[PeerAnswer] {
-        self.answers.unwrap_or_default()
+    /// Whether a member asks this URL. A report can stop it, so it needs a certificate wherever raft's messages do.
+    pub fn may_ask(&self, url: &String) -> bool {
+        !(self.urls.contains(url) || (self.needs_tls && url.starts_with("http://")))
     }
 }

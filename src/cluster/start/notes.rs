@@ -1,6 +1,8 @@
 //! The facts of the decision that must survive a restart: the file `member/auto.json`. They are lost together with the
 //! data directory. Earlier releases ignore the fields that they do not know. Times are milliseconds since 1970.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::history::{Force, Lineage, raised_above};
@@ -18,7 +20,7 @@ pub(crate) struct StartNotes {
     /// The cluster that was last seen.
     pub cluster: Option<u64>,
     /// The peer URLs of its members. Their silence forbids a founding, even if no flag names them.
-    pub seen: Vec<String>,
+    pub seen: BTreeSet<String>,
     pub founded: Option<FoundingPlan>,
     #[serde(default)]
     pub own: MemberRecord,
@@ -34,12 +36,11 @@ pub(crate) struct MemberRecord {
     pub member: u64,
     pub lineage: Option<Lineage>,
     pub last_write: Option<LastWrite>,
-    /// The end of the log when this member last ran without a leader. A stop touches the log later than that.
-    pub idle_end: Option<LastWrite>,
     /// This member serves no client while it is set.
     pub yielded_to: Option<Rival>,
-    /// Members of other histories that were running while this one had a leader: the history's tag, and the id.
-    pub overruled: Vec<(u64, u64)>,
+    /// The tags of the rivals that cannot stop this member, because an operator has used `--resume` for them.
+    pub resumed: BTreeSet<u64>,
+    pub quiet_backup: QuietBackup,
     pub offer: Offer,
     /// A value of `--continue-alone` that will never be valid again.
     pub spent_code: Option<String>,
@@ -82,13 +83,22 @@ pub(crate) struct LastWrite {
 /// Another history that has taken the place of this member's.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Rival {
+    /// The number in the code for `--resume`.
     pub tag: u64,
     pub members: Vec<ListedMember>,
-    pub revision: i64,
-    /// It shares no entry with this member's history.
-    pub is_foreign: bool,
-    /// An operator has chosen it. Its clients have seen higher revisions, so its loss does not end the wait.
+    /// An operator has chosen it by `--continue-alone`.
     pub is_chosen: bool,
+    /// No rule reads these two, but 0.4.0 cannot read a report or the notes without them.
+    pub revision: i64,
+    pub is_foreign: bool,
+}
+
+/// Since when the backup has had this many segments, and which process has last seen that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct QuietBackup {
+    pub segments: u64,
+    pub since: u64,
+    pub process: u64,
 }
 
 /// The state of this member's code for `--continue-alone`.
@@ -119,9 +129,20 @@ impl StartNotes {
     /// Notes that this founder has been restored, unless the decision has noted more. `id` is random.
     pub fn note_restore(&mut self, member: u64, founders: Vec<ListedMember>, clock: u64, id: u64) {
         if self.id != member {
-            let lineage = Lineage { began: clock, founders, is_restored: true, ..Lineage::default() };
+            let lineage = Lineage { began: clock, founders, ..Lineage::default() };
             *self = Self { id, own: MemberRecord::new(member, Some(lineage)), ..Self::default() };
         }
+    }
+
+    /// Records that the member with this view was removed. `id` is random.
+    pub fn note_removal(&mut self, view: &ClusterView, id: u64) {
+        (self.id, self.removed, self.cluster) = (id, Some(view.own), Some(view.cluster));
+        self.seen = view.members.iter().flat_map(|member| member.urls.clone()).collect();
+        (self.urls, self.own.yielded_to) = (Vec::new(), None);
+    }
+
+    pub fn has_begun_restore(&self) -> bool {
+        self.founded.as_ref().is_some_and(|plan| plan.point.is_some())
     }
 
     /// Whether storing these notes would add anything. An empty record does not.
@@ -141,14 +162,7 @@ impl MemberRecord {
 
     /// Keeps the earliest time that is known for an entry, because elections and restarts also touch the log.
     pub fn note_last_write(&mut self, write: LastWrite) {
-        if self.last_write.is_none_or(|known| known.entry != write.entry) {
-            let idle_end = self.idle_end.filter(|end| write.entry <= end.entry);
-            self.last_write = Some(LastWrite { time: idle_end.map_or(write.time, |end| end.time), ..write });
-        }
-    }
-
-    pub fn note_idle_end(&mut self, end: LastWrite) {
-        self.idle_end = self.idle_end.filter(|known| known.entry == end.entry).or(Some(end));
+        self.last_write = self.last_write.filter(|known| known.entry == write.entry).or(Some(write));
     }
 
     /// Begins a generation with the data of this view, unless it has begun. Returns its first revision.
@@ -164,28 +178,8 @@ impl MemberRecord {
         }
         let dropped = own.members.iter().map(|member| member.id).filter(|id| *id != own.own).collect();
         forces.push(Force { survivor: own.own, kept: own.last_entry, dropped, revision, ..force });
-        if let Some(rival) = self.yielded_to.take() {
-            self.overrule(rival.tag, &rival.members);
-        }
-        (self.unfinished, self.was_refused) = (Some(UnfinishedStep::Force), false);
+        (self.unfinished, self.was_refused, self.yielded_to) = (Some(UnfinishedStep::Force), false, None);
         revision
-    }
-
-    /// The times are from the clock of another host. From now on, they show no write to be given up.
-    pub fn distrust_times(&mut self) {
-        self.last_write.iter_mut().chain(&mut self.idle_end).for_each(|write| write.time = u64::MAX);
-        let forces = self.lineage.iter_mut().flat_map(|lineage| &mut lineage.forces);
-        forces.filter_map(|force| force.shown_at.as_mut()).for_each(|time| *time = 0);
-    }
-
-    pub fn overrule(&mut self, tag: u64, members: &[ListedMember]) {
-        const MAX_OVERRULED: usize = 64;
-        for entry in members.iter().map(|member| (tag, member.id)) {
-            if !self.overruled.contains(&entry) {
-                self.overruled.push(entry);
-            }
-        }
-        self.overruled.drain(..self.overruled.len().saturating_sub(MAX_OVERRULED));
     }
 
     /// The offer for this end of the log.

@@ -1,5 +1,7 @@
 //! The answer of a member to the question what it holds. It travels as JSON. Later releases may add optional fields.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -17,7 +19,7 @@ pub(crate) struct MemberReport {
     /// Random for each start, so that a member recognises its own answer. Earlier releases send no field from here on.
     #[serde(default)]
     pub process: u64,
-    /// Milliseconds since 1970, when it answered.
+    /// 0.4.0 subtracts this from `Force::shown_at`. The largest value keeps it from giving up writes by their time.
     #[serde(default)]
     pub clock: u64,
     /// Its `--initial-cluster-token`, which may have changed since the founding.
@@ -26,8 +28,9 @@ pub(crate) struct MemberReport {
     pub stored: Option<ClusterView>,
     #[serde(default)]
     pub standing: Standing,
-    /// Its `--initial-cluster`, if it holds a member and has `auto`.
-    #[serde(default)]
+    /// Its `--initial-cluster`, if it holds a member and has `auto`. 0.4.0 reads it under the name `founders`, and would
+    /// yield to an unrelated cluster with an equal list.
+    #[serde(default, rename = "initial_cluster", alias = "founders")]
     pub founders: Vec<ListedMember>,
     /// The URLs in its flags, if it runs and its cluster lists it under others.
     pub moved_to: Option<Vec<String>>,
@@ -98,6 +101,11 @@ pub(crate) struct ClusterView {
     /// Its whole log was read, and has no other voter. So the view is current without a leader.
     pub is_alone: bool,
     pub revision: i64,
+    pub keys: Option<u64>,
+    /// It has seen no write after this time, in milliseconds since 1970. Only operators read that, and no rule.
+    pub written_at: Option<u64>,
+    /// See `MemberRecord::resumed`.
+    pub resumed: BTreeSet<u64>,
     /// The size of its data.
     pub bytes: u64,
     /// Changes its code for `--continue-alone`, unless it is 0.
@@ -153,7 +161,8 @@ impl MemberReport {
             let unnamed = view.members.iter_mut().filter(|it| it.id == view.own && it.name.is_empty());
             unnamed.for_each(|own| own.name.clone_from(&self.name));
             view.code_salt = if view.last_entry == stored.last_entry { stored.code_salt } else { 0 };
-            (view.lineage, view.founded) = (stored.lineage, stored.founded);
+            (view.lineage, view.founded, view.resumed) = (stored.lineage, stored.founded, stored.resumed);
+            view.written_at = view.written_at.or(stored.written_at);
             match self.standing {
                 Standing::Yielded(_) => self.stored = Some(view),
                 _ => (self.holds, self.standing) = (Holding::Member(Box::new(view)), Standing::default()),
@@ -166,23 +175,14 @@ impl MemberReport {
         self
     }
 
-    /// Converts the times of its forces to the clock of the host that receives it, because hosts may disagree.
-    pub fn received_at(mut self, clock: u64) -> Self {
-        let view = match &mut self.holds {
-            Holding::Member(view) => Some(&mut **view),
-            _ => self.stored.as_mut(),
-        };
-        let forces = view.and_then(|view| view.lineage.as_mut()).into_iter().flat_map(|it| &mut it.forces);
-        for time in forces.filter_map(|force| force.shown_at.as_mut()) {
-            *time = time.saturating_add(clock).saturating_sub(self.clock);
-        }
-        self
+    /// The peer URLs in its flags.
+    pub fn advertised(&self) -> &[String] {
+        self.moved_to.as_ref().unwrap_or(&self.urls)
     }
 
-    /// The name and the URLs in its flags.
-    pub fn as_member(&self, id: u64) -> ListedMember {
-        let urls = self.moved_to.as_ref().unwrap_or(&self.urls).clone();
-        ListedMember { id, name: self.name.clone(), urls, is_learner: false }
+    /// Whether it holds the data of this member. etcd and earlier releases do not tell their id, so their URL counts.
+    pub fn is_of(&self, member: &ListedMember) -> bool {
+        self.data().is_some_and(|view| view.own == member.id || (view.own == 0 && member.has_any(&self.urls)))
     }
 
     /// The view of a member that runs.
@@ -247,7 +247,7 @@ impl ClusterView {
         self.lineage.as_ref().map_or(&[], |lineage| &lineage.forces)
     }
 
-    /// A drill has more than the cluster that it was copied from.
+    /// Counts the forces that an operator marked as a drill. A drill has a higher count than its source.
     pub fn drills(&self) -> usize {
         self.forces().iter().filter(|force| force.is_drill).count()
     }
@@ -263,12 +263,9 @@ impl ClusterView {
         of_lineage.or(self.founded.as_ref().map(|plan| &plan.token))
     }
 
-    /// Whether this member knows the id of the other one with another data directory.
-    pub fn has_met_another(&self, other: &Self) -> bool {
-        let mut known = self.met.iter().copied().chain([(self.own, self.incarnation)]);
-        self.incarnation != 0
-            && other.incarnation != 0
-            && known.any(|(id, incarnation)| id == other.own && incarnation != other.incarnation)
+    /// A view from the small files has no revision, but it has the first one of its generation.
+    pub fn highest_revision(&self) -> i64 {
+        self.forces().iter().map(|force| force.revision).fold(self.revision, i64::max)
     }
 
     pub fn is_confirmed(&self) -> bool {
@@ -321,17 +318,6 @@ impl PeerAnswer {
     pub fn data(&self) -> Option<(&MemberReport, &ClusterView)> {
         let report = self.report.as_ref().ok()?;
         Some((report, report.data()?))
-    }
-
-    /// Whether the process that has answered advertises a URL of this member.
-    pub fn is_at(&self, member: &ListedMember) -> bool {
-        self.report.as_ref().is_ok_and(|report| member.has_any(&report.urls))
-    }
-
-    /// Whether this member of the cluster has answered, and runs.
-    pub fn is_from(&self, cluster: u64, member: &ListedMember) -> bool {
-        let is_own = |view: &ClusterView| view.own == member.id || (view.own == 0 && self.is_at(member));
-        self.view().is_some_and(|view| view.cluster == cluster && is_own(view))
     }
 }
 

@@ -26,6 +26,8 @@ struct Shared {
     reason: Option<String>,
     serves_clients: bool,
     callers: BTreeSet<String>,
+    revision: i64,
+    written_at: Option<u64>,
 }
 
 /// Logs why a member waits, when the reason changes and each minute.
@@ -51,7 +53,7 @@ impl StartStatus {
     /// Answers a request with this query.
     pub fn report(&self, query: Option<&str>) -> MemberReport {
         self.note_caller(query.and_then(caller_in).into_iter().collect());
-        MemberReport { clock: unix_millis(), ..self.0.lock().report.clone() }
+        self.0.lock().report.clone()
     }
 
     pub fn publish(&self, report: MemberReport) {
@@ -72,9 +74,18 @@ impl StartStatus {
         self.0.lock().reason = None;
     }
 
-    pub fn begin_to_serve(&self) {
+    pub fn begin_to_serve(&self, revision: i64) {
         let mut shared = self.0.lock();
-        (shared.serves_clients, shared.reason) = (true, None);
+        (shared.serves_clients, shared.reason, shared.revision) = (true, None, revision);
+    }
+
+    /// Takes the present revision, and returns when it last rose. The replay of the log at the start does not count.
+    pub fn note_revision(&self, revision: i64) -> Option<u64> {
+        let mut shared = self.0.lock();
+        if shared.serves_clients && shared.revision < revision {
+            (shared.revision, shared.written_at) = (revision, Some(unix_millis()));
+        }
+        shared.written_at
     }
 
     /// Notes the peer URLs of a member that has tried to reach a member at this address.

@@ -11,7 +11,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::decision::{JoinRequest, Patience, Questions};
 use super::report::{ClusterView, Holding, Leadership, ListedMember, MemberReport, PeerAnswer};
-use super::status::unix_millis;
 use crate::base::ids::{ClusterId, MemberId};
 use crate::cluster::peers::{self, AskError, KnownCluster};
 use crate::config::Url;
@@ -77,7 +76,7 @@ pub(crate) async fn survey(questions: &Questions, service: Option<&Url>, tls: &T
         }
         let Ok(Some((number, report))) = timeout_at(deadline, open.next()).await else { return answers };
         let answer = &mut answers[number];
-        answer.report = report.map(|report| report.received_at(unix_millis()));
+        answer.report = report;
         if let Some(members) = &mut awaited {
             members.remove(&answer.place);
         }

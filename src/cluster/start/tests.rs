@@ -13,6 +13,7 @@ mod promises;
 mod raft;
 mod replica;
 mod rules;
+mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -31,7 +32,7 @@ const SPARE: usize = HOSTS - 1;
 const DEFAULT_RUNS: u64 = 100;
 /// With this many runs, each kind of event must have happened.
 const RUNS_FOR_COVERAGE: u64 = 2000;
-const KINDS_OF_EVENTS: usize = 29;
+const KINDS_OF_EVENTS: usize = 33;
 /// All times are milliseconds. An election timeout is a second.
 const TICK: u64 = 100;
 const SECOND: u64 = 1000;
@@ -85,6 +86,8 @@ struct SimulatedHost {
     clock_offset: u64,
     guest: Option<Guest>,
     setup: Option<Setup>,
+    /// Its `--resume`, which stays set.
+    resume: Option<u64>,
 }
 
 struct World {
@@ -172,10 +175,10 @@ impl World {
 
     fn run(mut self) -> BTreeMap<&'static str, u64> {
         if matches!(self.day, Day::Strangers | Day::Intruders) || self.random.random_ratio(3, 4) {
-            assert!(self.becomes_complete(120 * SECOND), "promise 7: no founding: {}", self.describe());
+            assert!(self.becomes_complete(120 * SECOND), "promise 10: no founding: {}", self.describe());
             if self.day != Day::Ordinary && self.random.random_ratio(1, 3) {
                 self.drop_lineages();
-                assert!(self.becomes_complete(120 * SECOND), "promise 7: no restart: {}", self.describe());
+                assert!(self.becomes_complete(120 * SECOND), "promise 10: no restart: {}", self.describe());
             }
         }
         if self.day == Day::Intruders {
@@ -193,7 +196,7 @@ impl World {
         if self.day == Day::Ordinary && self.majority_survives(None) {
             assert!(
                 self.becomes_complete(180 * SECOND),
-                "promise 7: an operator is needed: {}",
+                "promise 10: an operator is needed: {}",
                 self.describe()
             );
         } else {
@@ -211,7 +214,7 @@ impl World {
             self.step_raft(host);
         }
         if self.now.is_multiple_of(SECOND / 2) {
-            self.check_one_history();
+            self.check_reports();
         }
     }
 

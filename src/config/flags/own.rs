@@ -48,6 +48,12 @@ pub(super) const HEALING: &[Flag] = &[
         "",
         "With auto: the code from the log that lets one survivor continue after the majority is lost; may stay set",
     ),
+    honoured(
+        "resume",
+        Text,
+        "",
+        "With auto: the code from the log that lets members serve again after a split brain has stopped them; may stay set",
+    ),
 ];
 
 pub(super) const BACKUP: &[Flag] = &[

@@ -12,7 +12,7 @@ use crate::backup::{
     described, distance, records, shown_time,
 };
 use crate::base::hex::hex;
-use crate::cluster::start::BackupContent;
+use crate::cluster::start::{BackupContent, BackupEnd, unix_millis};
 use crate::config::{BackupLocation, Config, RestoreSource};
 use crate::server;
 use crate::state::etcd_files::{self, Restore};
@@ -117,13 +117,19 @@ impl BackupReader {
     }
 }
 
-/// The highest revision that `--backup-to` has of a cluster. Blocks.
+/// What `--backup-to` has of a cluster. Blocks.
 ///
 /// # Errors
 /// `Archive`.
-pub(in crate::server) fn newest_revision(config: &Config, cluster: u64) -> Result<Option<i64>, Error> {
-    let timelines = Listing::own(config)?.into_iter().flat_map(|own| own.summary.timelines);
-    Ok(timelines.filter(|it| it.cluster == Some(cluster)).filter_map(|it| Some(it.extent?.1.revision)).max())
+pub(in crate::server) fn end_of(config: &Config, cluster: u64) -> Result<BackupEnd, Error> {
+    let mut timelines = Listing::own(config)?.map(|own| own.summary.timelines).unwrap_or_default();
+    timelines.retain(|it| it.cluster == Some(cluster));
+    let revision = timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).max().unwrap_or(0);
+    Ok(BackupEnd {
+        revision,
+        segments: timelines.iter().map(|it| it.last_segment).sum(),
+        read_at: unix_millis(),
+    })
 }
 
 /// `None` if the founders begin empty. The error is the reason to wait, with its remedy.
@@ -166,8 +172,8 @@ fn examine(config: &Config) -> Result<Option<Beginning>, String> {
         RestoreChoice::Nothing => Ok(None),
         RestoreChoice::Point(point) if flags.takes_newest => Ok(Some(Beginning::Own(point))),
         RestoreChoice::Point(point) => Err(format!(
-            "the backup in {place} has data. To restore {}, start all founders with --restore-from-backup. To begin \
-             empty, choose another --backup-to",
+            "the backup in {place} has data. To restore {}, start all founders with --restore-from-backup \
+             --expect-data. To begin empty, choose another --backup-to",
             own.describe(point).map_err(unusable)?
         )),
         RestoreChoice::Doubt { .. } if own.timelines.is_empty() => Err(format!(
@@ -234,8 +240,7 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
                 tracing::warn!("keys of the snapshot name missing leases, which get the longest TTL");
             }
             server::restore_replacing(config, &replaces, |store, position, members| {
-                let source = state.member_ids();
-                Ok::<_, Error>((state.fill(store, position, members)?, source))
+                state.fill(store, position, members).map_err(Error::from)
             })?;
             raised
         }
@@ -249,7 +254,7 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
 /// Returns the raised revision.
 fn restore_point(
     config: &Config,
-    Listing { archive, summary, .. }: &Listing,
+    Listing { archive, .. }: &Listing,
     point: RestorePoint,
     replaces: &[TimelineEnd],
 ) -> Result<i64, Error> {
@@ -258,12 +263,7 @@ fn restore_point(
     tracing::warn!(%point, date, age, keys = replay.keys(), "restoring a point of the backup");
     server::restore_replacing(config, replaces, |store, position, members| {
         let state = (archive, &replay, point.raised);
-        let source =
-            summary.timelines.iter().filter(|it| it.number == point.timeline).filter_map(|it| it.cluster);
-        Ok::<_, Error>((
-            server::fill_from_backup(state, store, position, members, &|_| {})?,
-            source.collect(),
-        ))
+        server::fill_from_backup(state, store, position, members, &|_| {}).map_err(Error::from)
     })?;
     Ok(point.raised)
 }

@@ -59,7 +59,8 @@ impl Startup {
         let repair = async {
             let mut log = self.open_log()?;
             if let Some(reason) = reason_to_keep_store(&mut log, is_empty, &self.tls).await? {
-                self.decider.postpone_repair();
+                // An attempt that has found no source does not count as a repair.
+                self.decider.notes.repairs.pop();
                 self.wait(&format!("{cause}. This member keeps its data, because {reason}")).await;
                 return Ok(());
             }
@@ -88,7 +89,7 @@ impl Startup {
 
     pub(super) fn open_log(&self) -> Result<OpenedLog, Error> {
         let log = OpenedLog::open(&self.config, None)?;
-        log.check_votes(self.decider.witnessed_vote())?;
+        log.check_votes(self.decider.memory.witnessed_vote)?;
         Ok(log)
     }
 

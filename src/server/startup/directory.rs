@@ -6,7 +6,6 @@ use tokio::task::spawn_blocking;
 
 use super::notes_file::{read_notes, read_notes_of, write_notes};
 use super::{Startup, new_id};
-use crate::backup::TimelineEnd;
 use crate::cluster::start::{
     AsideFolder, ClusterView, DataState, Directory, DiskRoom, LastWrite, NextStep, OwnMember, stored_view,
     unix_millis,
@@ -125,21 +124,11 @@ pub fn note_removal(config: &Config) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Records the origin of a restored member, so that it can tell the cluster that it replaces from a stranger.
-pub(in crate::server) fn note_restore(
-    config: &Config,
-    replaces: &[TimelineEnd],
-    source: Vec<u64>,
-) -> Result<(), Error> {
+/// Gives a restored member a lineage.
+pub(in crate::server) fn note_restore(config: &Config) -> Result<(), Error> {
     let mut notes = read_notes(config)?.unwrap_or_default();
     let founders = config.member.initial.iter().cloned().map(Into::into).collect();
     notes.note_restore(config.member.id.0, founders, unix_millis(), new_id());
-    let lineage = notes.own.lineage.get_or_insert_default();
-    (lineage.replaces, lineage.source) = (replaces.iter().filter_map(|end| end.cluster).collect(), source);
-    // A command only reads the backup. Founders also continue it.
-    if lineage.token.is_none() {
-        lineage.source.append(&mut lineage.replaces);
-    }
     write_notes(config, &notes)
 }
 
@@ -179,6 +168,7 @@ pub(super) fn examined_view(log: &OpenedLog, store: &OpenedStore) -> Result<Clus
     let mut view = ClusterView {
         last_entry: last.max((applied.term.0, applied.index.0)),
         is_alone: committed == logged && logged.voters() == [closed.own],
+        keys: Some(store.state.keyspace.reader().live_keys()),
         revision: store.state.keyspace.revision().0,
         ..closed.clone().with_members(&committed)
     };

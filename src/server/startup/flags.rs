@@ -14,6 +14,7 @@ pub(super) fn of(config: &Config) -> StartFlags {
         name: config.name.clone(),
         urls: member.advertise_peer_urls.iter().map(Url::to_string).collect(),
         founders,
+        token: member.token.clone(),
         fixed: Some(match (member.rejoins, member.joins) {
             (true, _) => FirstStart::Rejoin,
             (false, true) => FirstStart::Existing,
@@ -29,10 +30,10 @@ pub(super) fn of(config: &Config) -> StartFlags {
     StartFlags {
         // The list may still have the old address of a member that has moved.
         urls: if auto.contradiction.is_some() { fixed.urls.clone() } else { auto.urls },
-        token: auto.token,
+        resume: auto.resume,
         service: auto.service.as_ref().map(Url::to_string),
         fixed: None,
-        expects_data: member.features.restore.expects_data,
+        expects_data: member.features.restore.expects_data || member.features.restore.code.is_some(),
         code: auto.recovery_code,
         contradiction: auto.contradiction,
         ..fixed

@@ -109,11 +109,6 @@ impl Restore {
         StoredCluster::read(&self.file, &self.file.buckets()?)
     }
 
-    /// The members of that cluster. A restore replaces their rows, so it does not fail if these cannot be read.
-    pub(crate) fn member_ids(&self) -> Vec<u64> {
-        self.cluster().iter().flat_map(|cluster| cluster.members.list()).map(|member| member.id).collect()
-    }
-
     pub(crate) fn revision(&self) -> Revision {
         self.revision
     }

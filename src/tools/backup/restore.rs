@@ -220,7 +220,7 @@ impl RestoreCommand {
     ) -> Result<PathBuf, Error> {
         let config = self.member_at(point)?;
         server::restore_replacing(&config, &summary.ends(), |store, position, members| {
-            scratch::fill(state, store, position, members).map(|received| (received, Vec::new()))
+            scratch::fill(state, store, position, members)
         })?;
         Ok(config.data_dir)
     }

@@ -116,7 +116,7 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
     }
     let config = options.member.config()?;
     // These checks read the whole file. They run after the directory is marked, so that an interruption leaves a trace.
-    server::restore_replacing(&config, &[], |store, position, members| {
+    server::restore(&config, |store, position, members| {
         let bump = options.mark_compacted.then_some(options.bump_revision.cast_signed());
         // Together, both read the disk once. A wrong digest explains any other error.
         let state = std::thread::scope(|threads| {
@@ -128,10 +128,9 @@ pub(crate) fn restore(options: &RestoreOptions) -> Result<String, Error> {
             warn(&format!("keys refer to the missing lease {:016x}; they stay until you revoke it", lease.0));
         }
         let (mut progress, total) = (ByteProgress::new("writing the store"), state.pair_bytes());
-        let source = state.member_ids();
         let received =
             state.fill_with_progress(store, (position, members), &mut |done| progress.set(done, total))?;
-        Ok::<_, Error>((received, source))
+        Ok::<_, Error>(received)
     })?;
     Ok(format!("restored {} to {}\n", file.display(), config.data_dir.display()))
 }

@@ -7,6 +7,7 @@ mod histories;
 mod joining;
 mod majority;
 mod restoring;
+mod split_brain;
 mod strangers;
 
 use std::fs;

@@ -30,6 +30,7 @@ const OUR_FLAGS: &[(&str, &str)] = &[
     ("restore-from", ""),
     ("restore-point", ""),
     ("continue-alone", ""),
+    ("resume", ""),
     ("backup-to", ""),
     ("backup-keep", "7d"),
     ("backup-key-file", ""),

@@ -1,178 +1,129 @@
-//! The rules for a directory that holds a member, in their order. The same rules run before it opens and while it serves.
-//! Silence never delays a start, because a whole cluster must be able to start at once.
+//! The rules for a directory that holds a member. The same rules run before it opens and while it serves. Silence never
+//! delays a start, because a whole cluster must be able to start at once.
 
-use std::collections::BTreeSet;
-
+use super::facts::MemberFacts;
 use super::joining::lacks_room;
-use super::{Decider, NextStep, Patience, Questions};
-use crate::cluster::start::history::{Kinship, kinship};
-use crate::cluster::start::inputs::{DataState, OwnMember, StartRound};
-use crate::cluster::start::notes::StartNotes;
-use crate::cluster::start::report::{ClusterView, MemberReport, PeerAnswer, Standing};
+use super::verdict::{Change, Verdict};
+use super::{NextStep, damage, placement, split, survivor};
+use crate::cluster::start::inputs::DataState;
+use crate::cluster::start::report::{ClusterView, ListedMember, Standing};
 
-/// The other processes that hold the history of a member.
-pub(super) struct OwnSide<'a> {
-    pub mates: Vec<(&'a MemberReport, &'a ClusterView)>,
-    /// A current view that lists the member. It may be its own.
-    pub led: Option<&'a ClusterView>,
-    /// It has a leader, or enough running voters to elect one.
-    pub serves: bool,
+type Rule = fn(&MemberFacts<'_>) -> Verdict;
+
+/// The first rule that names a step ends the round. If none does, the member serves.
+const RULES: &[Rule] = &[
+    choose_whom_to_ask,
+    split::report,
+    serve_without_auto,
+    learn_from_mates,
+    survivor::force_without_log,
+    leave_if_removed,
+    split::yield_on_proof,
+    split::wait_until_resumed,
+    damage::heal,
+    examine_if_in_doubt,
+    survivor::drop_outdated_code,
+    survivor::explain_or_force,
+    placement::wait_if_misplaced,
+];
+
+pub(super) fn decide(facts: &MemberFacts<'_>) -> Verdict {
+    let mut changes = Vec::new();
+    let step = RULES.iter().find_map(|rule| {
+        let verdict = rule(facts);
+        changes.extend(verdict.changes);
+        verdict.step
+    });
+    Verdict { changes, step }
 }
 
-impl Decider {
-    pub(super) fn questions_of_member(&mut self, own: &OwnMember) -> Questions {
-        self.memory.removed.clone_from(&own.view.removed);
-        let asks_itself = own.state != DataState::Running && self.has_moved(&own.view);
-        let members = own.view.members.iter().filter(|member| member.id != own.view.own || asks_itself);
-        let members: BTreeSet<String> = members.flat_map(|member| member.urls.clone()).collect();
-        let rivals =
-            self.notes.own.yielded_to.iter().flat_map(|rival| &rival.members).flat_map(|it| &it.urls);
-        let all = members.iter().chain(rivals).chain(self.flags.founder_urls()).chain(&self.memory.callers);
-        // A report can stop this member, so it needs a certificate wherever raft's messages do.
-        let is_safe = |url: &&String| !self.flags.needs_tls || !url.starts_with("http://");
-        let urls = all.filter(|url| !self.flags.urls.contains(url)).filter(is_safe).cloned().collect();
-        let patience = match own.state {
-            DataState::Closed => Patience::Restart(members),
-            DataState::Running if own.view.is_confirmed() => Patience::Serving,
-            _ => Patience::Full,
-        };
-        let expects_founders = own.state == DataState::Running
-            && !own.view.expected(&self.flags.name, &self.flags.founders).is_empty();
-        let caller = self.flags.urls.first().filter(|_| self.memory.has_rival || expects_founders).cloned();
-        Questions { urls, asks_service: patience == Patience::Full, patience, caller }
+/// Ends the membership. The data stays until a cluster wants this process, which then applies like an empty one. It
+/// will ask its old members and the `successors`.
+pub(super) fn leave(facts: &MemberFacts<'_>, successors: &[ListedMember]) -> Verdict {
+    let mut notes = facts.notes.clone();
+    notes.note_removal(facts.view, facts.round.random);
+    notes.seen.extend(successors.iter().flat_map(|member| member.urls.clone()));
+    notes.urls.clone_from(&facts.flags.urls);
+    if facts.misplacement.is_some() {
+        // The directory may come from any cluster, so only the flags say which one to join.
+        (notes.cluster, notes.seen) = Default::default();
     }
+    let remark = "this member was removed, and waits until a cluster wants it".to_owned();
+    NextStep::Stop.after([Change::BecomeApplicant(Box::new(notes)), Change::Remark(remark)])
+}
 
-    pub(super) fn as_member(&mut self, own: &OwnMember, round: &StartRound<'_>) -> NextStep {
-        let side = self.own_side(own, round.answers());
-        self.learn_from(&side, own, round.answers());
-        let misplacement = self.misplacement(own, &side, round.answers());
-        self.memory.is_misplaced = misplacement.is_some();
-        if own.state == DataState::WithoutLog {
-            return self.without_log(own, &side, round);
+/// Members and founders are always asked. The next round also asks callers that this one has missed, all members of
+/// rivals, and members that have joined while this one was away.
+fn choose_whom_to_ask(facts: &MemberFacts<'_>) -> Verdict {
+    let is_open =
+        |url: &&String| facts.flags.may_ask(url) && facts.answers.iter().all(|it| it.place != **url);
+    let mut members: Vec<_> = facts.rivals.iter().flat_map(|(_, rival)| &rival.members).collect();
+    for (report, mate) in &facts.mates {
+        if let Standing::Yielded(rival) = &report.standing {
+            members.extend(&rival.members);
         }
-        if let Some(step) = self.face_rivals(own, &side, round) {
-            return step;
-        }
-        let is_stuck = own.state == DataState::Running
-            && !own.view.has_data()
-            && side.led.is_some_and(|led| lacks_room(led, round.room));
-        if is_stuck || self.is_removed(own, &side) {
-            return self.leave(own, round);
-        }
-        // The small files of a lone voter cannot tell whether it has missed that member.
-        let may_be_old_copy = own.view.members.len() <= 2
-            && side.mates.iter().any(|(_, mate)| mate.own != 0 && own.view.member(mate.own).is_none());
-        let contender = side.mates.iter().find(|(report, _)| report.may_force).filter(|_| side.led.is_none());
-        let obstacle = self.after_yielding(own, round.answers()).or(misplacement);
-        if let Some(damage) = self.damage().cloned() {
-            return obstacle.map_or_else(|| self.as_damaged(damage, own, &side, round), NextStep::Wait);
-        }
-        let has_doubt = may_be_old_copy || contender.is_some() || obstacle.is_some();
-        if own.state == DataState::Closed && (has_doubt || self.fresh_code().is_some()) {
-            return NextStep::Examine;
-        }
-        if let Some(step) = self.as_survivor(own, obstacle, round) {
-            return step;
-        }
-        match contender.filter(|_| own.state != DataState::Running) {
-            Some((report, _)) => NextStep::Wait(format!(
-                "{} is deciding whether to continue alone. If that lasts, its log says why",
-                report.name
-            )),
-            None if self.listens_first(own, round) => NextStep::Repeat,
-            None => NextStep::Serve,
-        }
+        members.extend(mate.members.iter().filter(|it| facts.led.is_none() && !facts.view.lists(it)));
     }
+    let rivals = facts.rivals.iter().flat_map(|(report, _)| report.advertised());
+    let urls = facts.memory.callers.iter().filter(is_open).chain(rivals);
+    let urls = urls.chain(members.into_iter().flat_map(|member| &member.urls));
+    Verdict::pass().with([Change::Callers(urls.cloned().collect())])
+}
 
-    /// Ends the membership. The data stays until a cluster wants this process, which then applies like an empty one.
-    pub(super) fn leave(&mut self, own: &OwnMember, round: &StartRound<'_>) -> NextStep {
-        self.notes.note_removal(&own.view, round.random);
-        if self.memory.is_misplaced {
-            // The directory may come from any cluster.
-            (self.notes.cluster, self.notes.seen) = (None, Vec::new());
-        }
-        self.notes.urls.clone_from(&self.flags.urls);
-        if own.state == DataState::Running {
-            return NextStep::Stop;
-        }
-        self.remarks
-            .push("this member was removed while it was down, and waits until a cluster wants it".to_owned());
-        NextStep::Repeat
-    }
+/// Without `auto`, a member reports a split brain, but nothing that it hears changes what it does.
+fn serve_without_auto(facts: &MemberFacts<'_>) -> Verdict {
+    facts.flags.fixed.map_or_else(Verdict::pass, |_| NextStep::Serve.into())
+}
 
-    /// The answers of other processes, and the report of this one.
-    pub(super) fn with_own_report(&self, answers: &[PeerAnswer]) -> Vec<MemberReport> {
-        let reports = answers.iter().filter_map(|answer| answer.report.as_ref().ok());
-        reports.filter(|report| report.process != self.process).cloned().chain([self.report()]).collect()
-    }
+fn learn_from_mates(facts: &MemberFacts<'_>) -> Verdict {
+    let own = facts.view;
+    let accepting = || facts.mates.iter().map(|(_, mate)| mate).filter(|it| it.member(own.own).is_some());
+    let trusted = accepting().flat_map(|mate| &mate.members).map(|member| member.id).collect();
+    let votes = accepting().flat_map(|mate| &mate.votes).filter(|(id, _)| *id == own.own);
+    let witnessed_vote = votes.map(|(_, term)| *term).fold(facts.memory.witnessed_vote, u64::max);
+    // A member that has joined with an earlier release, or without `auto`, has no lineage yet.
+    let mut sources =
+        accepting().filter(|it| own.lineage.is_none() && own.is_confirmed() && it.leader == own.leader);
+    Verdict::pass()
+        .with([Change::Trusted(trusted), Change::WitnessedVote(witnessed_vote)])
+        .with([Change::Resumed(facts.resumed.clone()), Change::Misplaced(facts.misplacement.is_some())])
+        .with(sources.find_map(|mate| mate.lineage.clone()).map(Change::Lineage))
+}
 
-    fn own_side<'a>(&self, own: &'a OwnMember, answers: &'a [PeerAnswer]) -> OwnSide<'a> {
-        let others = answers.iter().filter_map(PeerAnswer::data).filter(|(it, _)| it.process != self.process);
-        let mates: Vec<_> = others.filter(|(_, view)| kinship(&own.view, view) == Kinship::Same).collect();
-        let id = own.view.own;
-        let running =
-            || mates.iter().filter(|(report, view)| report.view().is_some() && !view.has_dropped(id));
-        let led =
-            [&own.view].into_iter().chain(running().map(|(_, view)| *view)).find(|it| it.is_confirmed());
-        let others = own.view.voters().filter(|voter| {
-            voter.id != id
-                && running()
-                    .any(|(it, view)| view.own == voter.id || (view.own == 0 && voter.has_any(&it.urls)))
-        });
-        let (others, own_vote) = (others.count(), own.view.voters().filter(|voter| voter.id == id).count());
-        let serves = led.is_some() || (others > 0 && others + own_vote > own.view.voters().count() / 2);
-        OwnSide { mates, led, serves }
-    }
-
-    fn learn_from(&mut self, side: &OwnSide<'_>, own: &OwnMember, answers: &[PeerAnswer]) {
-        let accepting = || side.mates.iter().filter(|(_, view)| view.member(own.view.own).is_some());
-        self.memory.trusted =
-            accepting().flat_map(|(_, view)| &view.members).map(|member| member.id).collect();
-        let votes = accepting().flat_map(|(_, view)| &view.votes).filter(|(id, _)| *id == own.view.own);
-        self.memory.witnessed_vote = votes.map(|(_, term)| *term).fold(self.memory.witnessed_vote, u64::max);
-        // This member has joined by an earlier release, or by one that knew no lineage.
-        if self.notes.own.lineage.is_none() && own.view.is_confirmed() {
-            let mut current = accepting().filter(|(_, view)| view.leader == own.view.leader);
-            self.notes.own.lineage = current.find_map(|(_, view)| view.lineage.clone());
-        }
-        self.memory.callers.retain(|url| {
-            !(answers.iter().any(|answer| answer.place == *url)
-                || self.flags.urls.contains(url)
-                || (self.flags.needs_tls && url.starts_with("http://")))
-        });
-        // Members that have joined while this one was away have newer data.
-        let unknown = accepting().flat_map(|(_, view)| &view.members).filter(|it| !own.view.lists(it));
-        self.add_callers(unknown.filter(|_| side.led.is_none()).flat_map(|member| member.urls.clone()));
-        for (report, _) in &side.mates {
-            if let Standing::Yielded(rival) = &report.standing {
-                self.add_callers(rival.members.iter().flat_map(|member| member.urls.clone()));
-            }
-        }
-    }
-
-    /// A member that was forced without a record has removed all others, too. It must not end a majority.
-    fn is_removed(&mut self, own: &OwnMember, side: &OwnSide<'_>) -> bool {
-        let id = own.view.own;
-        // The voters may not know of a removal that only a learner has applied, and may need this member to learn it.
-        let counts = |view: &ClusterView| {
-            view.own == 0 || view.is_confirmed() || view.voters().any(|voter| voter.id == view.own)
-        };
-        let mut is_dropped = false;
-        for (_, view) in side.mates.iter().filter(|(_, view)| view.has_dropped(id) && counts(view)) {
-            self.overrule(own, view);
-            is_dropped |= !self.has_overruled(view);
-        }
-        // A running member stops by itself when it has told the others of its removal.
-        (own.state != DataState::Running && own.view.removed.contains(&id)) || (is_dropped && !side.serves)
+fn leave_if_removed(facts: &MemberFacts<'_>) -> Verdict {
+    let own = facts.view;
+    // A running member stops by itself, after it has told the others of its removal.
+    let is_in_own_log = !facts.is_running() && own.removed.contains(&own.own);
+    // The voters may not know of a removal that only a learner has applied, and may need this member to learn of it.
+    let has_removed = |mate: &ClusterView| {
+        mate.removed.contains(&own.own)
+            && (mate.own == 0 || mate.is_confirmed() || mate.voters().any(|voter| voter.id == mate.own))
+    };
+    // A forced member has removed all others, too. Only the lineages show that a mate was not forced. Without them,
+    // this member believes a removal that it has asked for, or that most voters confirm.
+    let is_credible = |mate: &ClusterView| {
+        facts.notes.own.has_resigned || (own.lineage.is_some() && mate.lineage.is_some())
+    };
+    let is_proven = facts.mates.iter().any(|(_, mate)| has_removed(mate) && is_credible(mate))
+        || facts.most_voters(|_, mate| has_removed(mate));
+    let has_majority =
+        facts.led.is_some() || facts.most_voters(|report, it| report.is_active() && !it.has_dropped(own.own));
+    // A learner that has no room for its first snapshot would keep all others from joining.
+    let is_stuck = facts.is_running()
+        && !own.has_data()
+        && facts.led.is_some_and(|led| lacks_room(led, facts.round.room));
+    if is_in_own_log || (is_proven && !has_majority) || is_stuck {
+        leave(facts, &[])
+    } else {
+        Verdict::pass()
     }
 }
 
-impl StartNotes {
-    /// Records that the member with this view was removed. `id` is random.
-    pub fn note_removal(&mut self, view: &ClusterView, id: u64) {
-        let rivals = self.own.yielded_to.take().into_iter().flat_map(|rival| rival.members);
-        let seen: BTreeSet<_> = view.members.iter().cloned().chain(rivals).flat_map(|it| it.urls).collect();
-        (self.id, self.removed, self.cluster) = (id, Some(view.own), Some(view.cluster));
-        (self.seen, self.urls) = (seen.into_iter().collect(), Vec::new());
-    }
+/// An ordinary restart decides by the small files alone. A code, and the advice that names one, need the end of the log.
+fn examine_if_in_doubt(facts: &MemberFacts<'_>) -> Verdict {
+    // A lone voter that does not know one of its mates may be an old copy. Its log tells.
+    let is_unknown = |mate: &ClusterView| mate.own != 0 && facts.view.member(mate.own).is_none();
+    let may_be_old_copy = facts.view.members.len() <= 2 && facts.mates.iter().any(|(_, it)| is_unknown(it));
+    let has_doubt = may_be_old_copy || facts.misplacement.is_some() || facts.code.is_some();
+    if facts.state == DataState::Closed && has_doubt { NextStep::Examine.into() } else { Verdict::pass() }
 }

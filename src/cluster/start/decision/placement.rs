@@ -1,83 +1,60 @@
 //! Whether a directory belongs on this host. A clone, a swapped volume and a changed address look alike: the cluster
 //! knows the member in the directory under other URLs than the flags have.
 
-use super::member::OwnSide;
-use super::rivals::EMPTY_IT;
-use super::{Decider, LISTENING_TIME};
-use crate::cluster::start::inputs::{DataState, OwnMember, StartRound};
+use super::facts::{Facts, MemberFacts};
+use super::verdict::Verdict;
+use super::{LISTENING_TIME, NextStep};
+use crate::cluster::start::inputs::{DataState, OwnMember, StartFlags};
 use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerAnswer};
+use crate::cluster::start::waits::Wait;
 
-impl Decider {
-    /// Whether the stored URLs differ from those of the flags, and that matters. As with etcd, it does not for a single
-    /// member whose flags name no other.
-    pub(super) fn has_moved(&self, own: &ClusterView) -> bool {
-        let is_single = own.members.len() == 1 && self.flags.founders.len() == 1 && self.flags.is_founder();
-        !is_single && self.stored_elsewhere(own).is_some()
+/// The stored name and URLs of a member that is about to start elsewhere. As with etcd, that does not matter for a
+/// single member whose flags name no other.
+pub(super) fn moved_from<'a>(flags: &StartFlags, own: &'a OwnMember) -> Option<&'a ListedMember> {
+    let is_single = own.view.members.len() == 1 && flags.founders.len() == 1 && flags.is_founder();
+    let stored = own.view.member(own.view.own).filter(|stored| !stored.has_any(&flags.urls));
+    stored.filter(|_| !is_single && own.state != DataState::Running)
+}
+
+pub(super) fn misplacement(
+    facts: &Facts<'_>,
+    own: &OwnMember,
+    mates: &[(&MemberReport, &ClusterView)],
+    led: Option<&ClusterView>,
+) -> Option<Wait> {
+    let (flags, id) = (facts.flags, own.view.own);
+    let stored = moved_from(flags, own)?;
+    // `member update` may have run while this member was down.
+    let lists_here = |view: &ClusterView| view.member(id).is_some_and(|it| it.has_any(&flags.urls));
+    let is_updated = led.map_or_else(|| mates.iter().any(|(_, view)| lists_here(view)), lists_here);
+    let leads_here = |answer: &PeerAnswer| {
+        stored.urls.contains(&answer.place)
+            && answer.report.as_ref().is_ok_and(|it| it.process == facts.report.process)
+    };
+    if is_updated || (stored.name == flags.name && facts.answers.iter().any(leads_here)) {
+        return None;
     }
+    let (old_urls, urls) = (stored.urls.join(","), flags.urls.join(","));
+    let found =
+        format!("{:?} at {old_urls}, but the flags are those of {:?} at {urls}", stored.name, flags.name);
+    Some(if mates.iter().any(|(report, view)| view.own == id && report.is_active()) {
+        Wait::ClonedVolume(found)
+    } else if stored.name == flags.name {
+        Wait::ChangedAddress { found, id, urls }
+    } else {
+        Wait::WrongVolume { found, id, urls }
+    })
+}
 
-    /// A single member under another name and URL may be a wrong volume, on a host whose cluster is about to call.
-    pub(super) fn listens_first(&self, own: &OwnMember, round: &StartRound<'_>) -> bool {
-        own.state != DataState::Running && round.uptime < LISTENING_TIME && self.is_of_other_host(&own.view)
-    }
-
-    /// Whether the process with the same member is at its stored URLs, while this one would serve elsewhere.
-    pub(super) fn is_clone_of(&self, own: &ClusterView, other: &MemberReport) -> bool {
-        !self.has_moved(own)
-            && other.moved_to.is_none()
-            && self.stored_elsewhere(own).is_some_and(|stored| stored.has_any(&other.urls))
-    }
-
-    pub(super) fn is_of_other_host(&self, own: &ClusterView) -> bool {
-        self.stored_elsewhere(own)
-            .is_some_and(|stored| stored.name != self.flags.name && !stored.name.is_empty())
-    }
-
-    /// Why the member in the directory must not start here, with the remedies.
-    pub(super) fn misplacement(
-        &self,
-        own: &OwnMember,
-        side: &OwnSide<'_>,
-        answers: &[PeerAnswer],
-    ) -> Option<String> {
-        if own.state == DataState::Running || !self.has_moved(&own.view) {
-            return None;
+pub(super) fn wait_if_misplaced(facts: &MemberFacts<'_>) -> Verdict {
+    // A single member under another name and URL may be a wrong volume, on a host whose cluster is about to call.
+    let stored = facts.view.member(facts.view.own).filter(|it| !it.has_any(&facts.flags.urls));
+    let is_renamed = stored.is_some_and(|it| it.name != facts.flags.name && !it.name.is_empty());
+    match facts.misplacement.clone() {
+        Some(wait) => wait.into(),
+        None if is_renamed && !facts.is_running() && facts.round.uptime < LISTENING_TIME => {
+            NextStep::Repeat.into()
         }
-        let (stored, id) = (self.stored_elsewhere(&own.view)?, own.view.own);
-        // `member update` may have run while this member was down.
-        let lists_here = |view: &ClusterView| view.member(id).is_some_and(|it| it.has_any(&self.flags.urls));
-        let is_updated =
-            side.led.map_or_else(|| side.mates.iter().any(|(_, view)| lists_here(view)), lists_here);
-        let leads_here = |answer: &PeerAnswer| {
-            stored.urls.contains(&answer.place)
-                && answer.report.as_ref().is_ok_and(|it| it.process == self.process)
-        };
-        if is_updated || (stored.name == self.flags.name && answers.iter().any(leads_here)) {
-            return None;
-        }
-        let (name, urls) = (&self.flags.name, self.flags.urls.join(","));
-        let found = format!(
-            "the data directory holds the member {:?} at {}, but the flags are those of {name:?} at {urls}",
-            stored.name,
-            stored.urls.join(",")
-        );
-        Some(if side.mates.iter().any(|(report, view)| view.own == id && report.is_active()) {
-            format!(
-                "{found}. That member runs, so this is a copy. Mount the volume of {name}. If there is none, {EMPTY_IT}"
-            )
-        } else if stored.name == self.flags.name {
-            format!(
-                "{found}. Start it at its old URL. If its address has changed, run etcdctl member update {id:x} \
-                 --peer-urls={urls} for its cluster. If this is the wrong volume, mount the right one, or {EMPTY_IT}"
-            )
-        } else {
-            format!(
-                "{found}. Give each member its own volume. If this one is only a copy, {EMPTY_IT}. If that member has \
-                 moved here, run etcdctl member update {id:x} --peer-urls={urls}"
-            )
-        })
-    }
-
-    fn stored_elsewhere<'a>(&self, own: &'a ClusterView) -> Option<&'a ListedMember> {
-        own.member(own.own).filter(|stored| !stored.has_any(&self.flags.urls))
+        None => Verdict::pass(),
     }
 }

@@ -1,204 +1,157 @@
 //! A member without a leader, and the two flags that let it continue alone. They may stay set, and all members may have
-//! them. So a flag acts only on the state that its operator was shown: newer data withdraws a code for good.
+//! them. So a code acts only on the state that its operator was shown, and a code that was refused never acts later.
 
+use super::facts::MemberFacts;
 use super::majority::{Majority, majority, recovery_code};
-use super::member::OwnSide;
-use super::rivals::{EMPTY_IT, highest_revision, two_histories};
-use super::{Decider, LISTENING_TIME, NextStep};
+use super::verdict::{Change, Verdict};
+use super::{LISTENING_TIME, NextStep, split};
 use crate::cluster::start::history::{Force, raised_above};
-use crate::cluster::start::inputs::{DataState, OwnMember, StartRound};
+use crate::cluster::start::inputs::{BackupEnd, DataState};
+use crate::cluster::start::notes::{Offer, QuietBackup};
 use crate::cluster::start::report::{ClusterView, MemberReport, Standing};
+use crate::cluster::start::waits::Wait;
 use crate::config::{DRILL, MOVED};
 
-pub(super) const ONLY_FOR_LOST_LOG: &str = "with --initial-cluster-state=auto, --force-new-cluster is only for a lost \
-     raft log: a flag that stays set would discard the other members at each start. Remove it. After the loss of a \
-     majority, the log names a code for --continue-alone";
+/// Even an idle cluster extends its backup each minute. In milliseconds.
+const QUIET_BACKUP_TIME: u64 = 70_000;
 
-impl Decider {
-    /// The code of `--continue-alone`, unless it is known to have no effect.
-    pub(super) fn fresh_code(&self) -> Option<&String> {
-        let is_own = |code: &&String| code.rsplit_once(':').is_some_and(|(name, _)| name == self.flags.name);
-        self.flags
-            .code
-            .as_ref()
-            .filter(is_own)
-            .filter(|code| self.notes.own.spent_code.as_ref() != Some(code))
+/// `--force-new-cluster` for a member that has lost its raft log. Any other member with data has more than this one.
+pub(super) fn force_without_log(facts: &MemberFacts<'_>) -> Verdict {
+    if facts.state != DataState::WithoutLog {
+        return Verdict::pass();
     }
-
-    /// Forces, or explains a wait. `obstacle` is the reason why this member must not serve as it is. `None` lets it.
-    pub(super) fn as_survivor(
-        &mut self,
-        own: &OwnMember,
-        obstacle: Option<String>,
-        round: &StartRound<'_>,
-    ) -> Option<NextStep> {
-        let view = self.with_notes(own.view.clone());
-        let endings: &[&str] = if self.memory.is_misplaced { &[MOVED, DRILL] } else { &[""] };
-        let code = recovery_code(&self.flags.name, &view);
-        let is_valid = |given: &String| given.strip_prefix(&code).is_some_and(|rest| endings.contains(&rest));
-        if !self.fresh_code().is_some_and(is_valid) {
-            self.drop_code(own, "its code is for another member, another address, or an earlier state");
-        }
-        // The log of an old copy has grown to a state whose code was tried too early.
-        if self.notes.own.spent_code.as_ref().is_some_and(is_valid) {
-            self.notes.own.offer = self.notes.own.offer_at(view.last_entry);
-            self.notes.own.offer.withdrawals += 1;
-        }
-        let is_running = own.state == DataState::Running;
-        if view.is_confirmed() || !(is_running || obstacle.is_some() || self.fresh_code().is_some()) {
-            return None;
-        }
-        if let Some(rival) = self.active_rival(own, round.answers()) {
-            self.withdraw_offer(own, "another cluster has the place of this one");
-            return obstacle.or_else(|| is_running.then(|| two_histories(rival))).map(NextStep::Wait);
-        }
-        let reports = self.with_own_report(round.answers());
-        let loss = match majority(&view, &reports) {
-            Majority::Missing(loss) => loss,
-            present => {
-                self.withdraw_offer(own, "a majority of the members is back");
-                return obstacle
-                    .or_else(|| is_running.then(|| self.no_leader(own, &present)))
-                    .map(NextStep::Wait);
-            }
-        };
-        let advice = match loss.advice(round) {
-            Ok(advice) => advice,
-            Err(read) => return Some(read),
-        };
-        match loss.survivor {
-            Some((report, _)) if report.process == self.process && loss.opening.is_none() => {
-                if self.fresh_code().is_some() {
-                    return Some(self.continue_alone(own, &reports, round));
-                }
-                self.notes.own.offer = self.notes.own.offer_at(view.last_entry);
-                self.notes.own.offer.since.get_or_insert(round.clock);
-            }
-            Some((report, newest)) if newest.last_entry > view.last_entry => {
-                self.withdraw_offer(own, &format!("{} has newer data", report.name));
-            }
-            _ => {}
-        }
-        match obstacle {
-            Some(obstacle) => Some(NextStep::Wait(format!("{obstacle}. As for the data here, {advice}"))),
-            None => (is_running || self.fresh_code().is_some()).then_some(NextStep::Wait(advice)),
-        }
+    let has_more = |it: &MemberReport| {
+        it.standing != Standing::WithoutData || (it.may_force && it.name < facts.flags.name)
+    };
+    if facts.notes.own.was_refused
+        || facts.notes.own.yielded_to.is_some()
+        || facts.mates.iter().any(|(report, _)| has_more(report))
+        || facts.rivals.iter().any(|(report, _)| report.is_active())
+    {
+        return NextStep::Refuse(Wait::ForceRefused).after([Change::RefuseForce]);
     }
-
-    /// `--force-new-cluster` for a member that has lost its raft log. Any other member with data has more than this one.
-    pub(super) fn without_log(
-        &mut self,
-        own: &OwnMember,
-        side: &OwnSide<'_>,
-        round: &StartRound<'_>,
-    ) -> NextStep {
-        let reports = self.with_own_report(round.answers());
-        let has_more = |report: &MemberReport| {
-            report.standing != Standing::WithoutData || (report.may_force && report.name < self.flags.name)
-        };
-        self.notes.own.was_refused |= side.mates.iter().any(|(report, _)| has_more(report))
-            || self.active_rival(own, round.answers()).is_some()
-            || self.notes.own.yielded_to.is_some();
-        if self.notes.own.was_refused {
-            return NextStep::Refuse(format!(
-                "--force-new-cluster is refused, because another member has answered with the cluster's data. Remove \
-                 the flag, {EMPTY_IT}. If all others have been lost since, start it once with \
-                 --initial-cluster-state=new instead"
-            ));
-        }
-        if let Some(MemberReport { name, .. }) =
-            reports.iter().find(|it| it.is_opening() && it.data().is_none())
-        {
-            return NextStep::Wait(format!(
-                "--force-new-cluster does not act yet. Wait until {name} has opened its data. If it cannot, stop {name}"
-            ));
-        }
-        match round.backup_end {
-            _ if own.view.members.len() > 1 && round.uptime < LISTENING_TIME => NextStep::Repeat,
-            None => NextStep::ReadBackupEnd(own.view.cluster),
-            Some(_) => NextStep::Force(self.new_force(&own.view, &reports, round)),
-        }
+    let opening = facts.reports().into_iter().find(|it| it.is_opening() && it.data().is_none());
+    match (opening, facts.round.backup_end) {
+        (Some(opening), _) => Wait::ForceDeferred(opening.name.clone()).into(),
+        _ if facts.view.members.len() > 1 && facts.round.uptime < LISTENING_TIME => NextStep::Repeat.into(),
+        (_, None) => NextStep::ReadBackupEnd(facts.view.cluster).into(),
+        (_, Some(backup)) => NextStep::Force(new_force(facts, backup)).into(),
     }
+}
 
-    fn continue_alone(&self, own: &OwnMember, reports: &[MemberReport], round: &StartRound<'_>) -> NextStep {
+pub(super) fn drop_outdated_code(facts: &MemberFacts<'_>) -> Verdict {
+    // The log of an old copy can grow to a state whose code was tried too early. That state needs another code.
+    if facts.notes.own.spent_code.as_ref().is_some_and(|spent| fits(facts, spent)) {
+        return NextStep::Repeat.after([next_offer(facts)]);
+    }
+    let why = || {
+        Change::DropCode("its code is for another member, another address, or an earlier state".to_owned())
+    };
+    match facts.code {
+        Some(code) if fits(facts, code) => Verdict::pass(),
+        Some(_) => NextStep::Repeat.after([why()]),
+        None => Verdict::pass().with([why()]),
+    }
+}
+
+pub(super) fn explain_or_force(facts: &MemberFacts<'_>) -> Verdict {
+    let (own, reports) = (facts.view, facts.reports());
+    if own.is_confirmed() || !(facts.is_running() || facts.misplacement.is_some() || facts.code.is_some()) {
+        return Verdict::pass();
+    }
+    // Only a running member explains why it has no leader. One that is starting continues, because its vote may be needed.
+    let refuse = |wait, why| Verdict {
+        changes: withdrawal(facts, why),
+        step: facts.is_running().then_some(NextStep::Wait(wait)),
+    };
+    let back = "a majority of the members is back";
+    let loss = match (majority(own, &reports), split::left_out(facts)) {
+        (Majority::Led(led), _) if facts.led.is_some() => return refuse(out_of_sync(facts, led), back),
+        (_, Some(wait)) => return refuse(wait, "a cluster with a leader answers in the place of this one"),
+        (Majority::Missing(loss), None) => loss,
+        _ => return refuse(Wait::Electing, back),
+    };
+    let Some(backup) = facts.round.backup_end else { return NextStep::ReadBackupEnd(own.cluster).into() };
+    let advice = NextStep::Wait(match facts.misplacement.clone() {
+        Some(misplacement) => Wait::Both(Box::new(misplacement), Box::new(loss.advice(backup))),
+        None => loss.advice(backup),
+    });
+    match (loss.survivor, facts.code) {
+        (Some((it, _)), code) if it.process == facts.report.process && loss.undecided.is_none() => {
+            let offer = facts.notes.own.offer_at(own.last_entry);
+            let shown = Offer { since: offer.since.or(Some(facts.round.clock)), ..offer };
+            let verdict = match code {
+                Some(code) => continue_alone(facts, code, backup),
+                None => advice.after([Change::Offer(shown)]),
+            };
+            verdict.with(quiet_backup(facts, backup).map(Change::QuietBackup))
+        }
+        (Some((it, newest)), _) if newest.last_entry > own.last_entry => {
+            advice.after(withdrawal(facts, &format!("{} has newer data", it.name)))
+        }
+        _ => advice.into(),
+    }
+}
+
+/// A member that is only cut off from the others looks like a survivor. But the others then keep writing the shared
+/// backup, so a code acts only after the backup has been quiet. A drill ends nothing, and need not wait.
+fn continue_alone(facts: &MemberFacts<'_>, code: &str, backup: BackupEnd) -> Verdict {
+    let (is_drill, earlier) = (code.ends_with(DRILL), facts.notes.own.quiet_backup);
+    match quiet_backup(facts, backup).filter(|_| !is_drill) {
+        // This process has not opened the backup for writing, so it cannot have added the segments itself.
+        Some(now) if earlier.process == now.process && earlier.segments < now.segments => {
+            let why = "other members still write the backup, so they run. Repair the network, or stop them";
+            NextStep::Repeat.after(withdrawal(facts, why))
+        }
+        Some(now) if backup.read_at - now.since < QUIET_BACKUP_TIME => Wait::WatchingBackup.into(),
         // Members that were started together with this one are not listening yet.
-        if round.uptime < LISTENING_TIME {
-            return NextStep::Repeat;
-        }
-        // An earlier release has not noted when it showed the code. That was after the last write, at any rate.
-        let written_at = self.notes.own.last_write.map_or(0, |write| write.time);
-        let shown_at = self.notes.own.offer_at(own.view.last_entry).since.unwrap_or(written_at);
-        // A directory that may be a copy accepts no loss for the others, and neither does a time from another clock.
-        let shown_at = if self.memory.is_misplaced || shown_at > round.clock { 0 } else { shown_at };
-        NextStep::Force(Force { shown_at: Some(shown_at), ..self.new_force(&own.view, reports, round) })
+        _ if facts.round.uptime < LISTENING_TIME => NextStep::Repeat.into(),
+        _ => NextStep::Force(Force { shown_at: Some(0), is_drill, ..new_force(facts, backup) }).into(),
     }
+}
 
-    /// Finishes a force that a crash has interrupted. A clone would begin the same generation a second time.
-    pub(super) fn resume_force(&mut self, force: Force) -> NextStep {
-        self.memory.is_misplaced = !self.flags.own().has_any(&force.urls);
-        if !self.memory.is_misplaced {
-            return NextStep::Force(force);
-        }
-        NextStep::Wait(format!(
-            "the data directory holds the member that has begun to continue alone at {}. Start it once with that \
-             value in --initial-advertise-peer-urls. If this is only a copy, {EMPTY_IT}",
-            force.urls.join(",")
-        ))
-    }
+/// `None` if there is no backup, or it cannot be read.
+fn quiet_backup(
+    facts: &MemberFacts<'_>,
+    BackupEnd { segments, read_at, .. }: BackupEnd,
+) -> Option<QuietBackup> {
+    let earlier = facts.notes.own.quiet_backup;
+    let since = if earlier.segments == segments { earlier.since.min(read_at) } else { read_at };
+    (segments > 0).then_some(QuietBackup { segments, since, process: facts.report.process })
+}
 
-    /// `begin_force` adds the rest, when the data is open.
-    fn new_force(&self, own: &ClusterView, reports: &[MemberReport], round: &StartRound<'_>) -> Force {
-        let of_report = |report: &MemberReport| match (&report.standing, report.data()) {
-            (Standing::Yielded(rival), Some(view)) => rival.revision.max(highest_revision(view)),
-            (_, Some(view)) if view.cluster == own.cluster => highest_revision(view),
-            _ => 0,
-        };
-        let known = reports.iter().map(of_report).fold(round.backup_end.unwrap_or(0), i64::max);
-        Force {
-            id: round.random,
-            revision: raised_above(known, round.clock),
-            has_moved: self.memory.is_misplaced,
-            is_drill: self.fresh_code().is_some_and(|code| code.ends_with(DRILL)),
-            urls: self.flags.urls.clone(),
-            ..Force::default()
-        }
+/// `begin_force` adds the rest, when the data is open.
+fn new_force(facts: &MemberFacts<'_>, backup: BackupEnd) -> Force {
+    let views = facts.reports().into_iter().filter_map(MemberReport::data);
+    let known = views.filter(|it| it.cluster == facts.view.cluster).map(ClusterView::highest_revision);
+    Force {
+        id: facts.round.random,
+        revision: raised_above(known.fold(backup.revision, i64::max), facts.round.clock),
+        has_moved: facts.misplacement.is_some(),
+        urls: facts.flags.urls.clone(),
+        ..Force::default()
     }
+}
 
-    fn withdraw_offer(&mut self, own: &OwnMember, why: &str) {
-        let mut offer = self.notes.own.offer_at(own.view.last_entry);
-        if offer.since.take().is_some() || self.fresh_code().is_some() {
-            offer.withdrawals += 1;
-            self.notes.own.offer = offer;
-        }
-        self.drop_code(own, why);
-    }
+/// Whether a code is for the present state of this member. At another address, it must say why the member is there.
+fn fits(facts: &MemberFacts<'_>, code: &str) -> bool {
+    let ending = code.strip_prefix(&recovery_code(&facts.flags.name, facts.view));
+    ending == Some(DRILL) || ending == Some(if facts.misplacement.is_some() { MOVED } else { "" })
+}
 
-    fn drop_code(&mut self, own: &OwnMember, why: &str) {
-        // Later starts need not examine the data for it.
-        if own.view.has_data() && self.fresh_code().is_some() {
-            self.notes.own.spent_code.clone_from(&self.flags.code);
-        }
-        if self.flags.code.take().is_some() {
-            self.remarks.push(format!("--continue-alone has no effect: {why}"));
-        }
-    }
+/// Makes the present code useless, if an operator may have seen it.
+fn withdrawal(facts: &MemberFacts<'_>, why: &str) -> Vec<Change> {
+    let is_known = facts.code.is_some() || facts.notes.own.offer_at(facts.view.last_entry).since.is_some();
+    if is_known { vec![next_offer(facts), Change::DropCode(why.to_owned())] } else { Vec::new() }
+}
 
-    fn no_leader(&self, own: &OwnMember, majority: &Majority<'_>) -> String {
-        let Majority::Led(led) = majority else {
-            return "enough members answer, but this one has no leader yet. If that lasts, check that all members \
-                    reach each other's peer URLs, and restart this member if its address has changed"
-                .to_owned();
-        };
-        match led.member(own.view.own) {
-            None => two_histories(led),
-            Some(_) if !own.view.has_data() => "this member waits for the data of the leader".to_owned(),
-            Some(listed) => format!(
-                "the others have a leader, but this member is not in sync with it. If that lasts, check that they \
-                 reach it at {}. If its address has changed, run etcdctl member update {:x} --peer-urls={}",
-                listed.urls.join(","),
-                listed.id,
-                self.flags.urls.join(",")
-            ),
-        }
-    }
+fn next_offer(facts: &MemberFacts<'_>) -> Change {
+    let offer = facts.notes.own.offer_at(facts.view.last_entry);
+    Change::Offer(Offer { since: None, withdrawals: offer.withdrawals + 1, ..offer })
+}
+
+fn out_of_sync(facts: &MemberFacts<'_>, led: &ClusterView) -> Wait {
+    let (id, urls) = (facts.view.own, facts.flags.urls.join(","));
+    let listed = led.member(id).filter(|_| facts.view.has_data());
+    listed.map_or(Wait::FirstSnapshot, |it| Wait::OutOfSync { listed: it.urls.join(","), id, urls })
 }

@@ -7,7 +7,7 @@ use super::replica::{LoggedCommand, Truth};
 use crate::backup::{
     BackupSummary, Moment, RestoreChoice, RestorePoint, TimelineEnd, TimelineOrigin, TimelineSummary,
 };
-use crate::cluster::start::inputs::BackupContent;
+use crate::cluster::start::inputs::{BackupContent, BackupEnd};
 
 #[derive(Default)]
 pub(super) struct SimulatedBackup {
@@ -61,14 +61,15 @@ impl World {
         own_end.chain(own.truth.replaces.iter().copied()).collect()
     }
 
-    pub fn backup_end(&self, host: usize) -> i64 {
+    pub fn backup_end(&self, host: usize) -> BackupEnd {
         let cluster = self.hosts[host].volume.data.as_ref().map(|own| own.cluster);
         let timelines = self.backup_of(host).into_iter().flat_map(|backup| &backup.summary.timelines);
-        timelines
-            .filter(|it| it.cluster == cluster)
-            .filter_map(|it| Some(it.extent?.1.revision))
-            .max()
-            .unwrap_or(0)
+        let own = timelines.filter(|it| it.cluster == cluster);
+        BackupEnd {
+            revision: own.clone().filter_map(|it| Some(it.extent?.1.revision)).max().unwrap_or(0),
+            segments: own.map(|it| it.last_segment).sum(),
+            read_at: self.clock(host),
+        }
     }
 
     pub fn read_backup(&self, host: usize) -> BackupContent {
@@ -81,7 +82,7 @@ impl World {
                 let is_of_guest = backup.contents[point.timeline as usize - 1].0.is_of_guest;
                 let has_own = backup.contents.iter().any(|(truth, _)| !truth.is_of_guest);
                 let is_unasked = !is_guest && backup.summary.accepted(code).is_none();
-                assert!(!(is_unasked && is_of_guest && has_own), "promise 5: production restores a drill");
+                assert!(!(is_unasked && is_of_guest && has_own), "production restores a drill");
                 BackupContent::Point(point.to_string())
             }
             RestoreChoice::Doubt { candidates, .. } => {

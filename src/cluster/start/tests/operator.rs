@@ -24,6 +24,11 @@ impl World {
             if self.becomes_complete(PAUSE) {
                 return;
             }
+            if self.reasons().iter().any(|(_, text)| text.contains("for 70 seconds"))
+                && self.becomes_complete(80 * SECOND)
+            {
+                return;
+            }
             let mut reasons = self.reasons();
             reasons.shuffle(&mut self.random);
             let mut remedies = [Self::repair, Self::accept_loss, Self::give_up_data];
@@ -31,11 +36,11 @@ impl World {
             remedies.rotate_left(if step > MAX_STEPS / 2 { step % 3 } else { 0 });
             let has_acted =
                 remedies.iter().any(|remedy| reasons.iter().any(|(host, text)| remedy(self, *host, text)));
-            if !has_acted {
+            if !has_acted && !self.end_a_split_brain() && !self.reclaim_a_host() {
                 self.print(0, format_args!("no message has a remedy"));
             }
         }
-        panic!("promise 6: the advice does not help {}", self.describe());
+        panic!("promise 9: the advice does not help {}", self.describe());
     }
 
     /// Sets any code on all hosts, without a look at the missing members. It may be long outdated when it is used.
@@ -75,7 +80,6 @@ impl World {
     fn set_code(&mut self, code: &str) -> usize {
         self.print(0, format_args!("the code is {code}"));
         self.code = Some(code.to_owned());
-        self.facts.codes.insert(code.to_owned(), self.now);
         number_in(code).expect("a code has a name") % 100
     }
 
@@ -143,9 +147,40 @@ impl World {
             for other in others.collect::<Vec<_>>() {
                 self.mount(other, Volume::default());
             }
+            if let Some(code) = words_after(text, "--resume=split-").first() {
+                self.count("sides resumed", host);
+                self.hosts[host].resume = u64::from_str_radix(code, 16).ok();
+                self.stop(host);
+            }
         } else {
             return false;
         }
+        true
+    }
+
+    /// Keeps the side of a member that reports a split brain, and empties the host that its log line names.
+    fn end_a_split_brain(&mut self) -> bool {
+        let mut processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
+        let Some(rival) = processes.find_map(|it| number_in(it.decider.memory.split_brain.as_deref()?))
+        else {
+            return false;
+        };
+        self.count("split brains ended", rival);
+        self.mount(rival % HOSTS, Volume::default());
+        true
+    }
+
+    /// Clusters without a common member are not in conflict, so no message names them. The operator only sees that a host
+    /// serves, although the member list lacks it.
+    fn reclaim_a_host(&mut self) -> bool {
+        let (Some(leader), Some(own)) = (self.leader_of(0), self.running(0)) else { return false };
+        let is_apart = |host: &usize| {
+            self.leader_of(*host).is_some_and(|it| it != leader)
+                && own.seats.iter().all(|seat| seat.address != self.hosts[*host].address)
+        };
+        let Some(host) = (0..self.replicas).find(is_apart) else { return false };
+        self.count("hosts of unrelated clusters emptied", host);
+        self.mount(host, Volume::default());
         true
     }
 

@@ -12,7 +12,6 @@ use crate::cluster::start::history::Force;
 use crate::cluster::start::inputs::{
     AsideFolder, BackupContent, DataState, Directory, DiskRoom, OwnMember, StartFlags, StartRound,
 };
-use crate::cluster::start::notes::LastWrite;
 use crate::cluster::start::report::{ClusterView, ListedMember, MemberReport, PeerAnswer};
 
 pub(super) const SERVICE: &str = "http://service:1";
@@ -73,6 +72,7 @@ impl World {
             token: token.to_owned(),
             service: (self.has_service && guest.is_none()).then(|| SERVICE.to_owned()),
             code: self.code.clone(),
+            resume: self.hosts[host].resume,
             patience: Duration::from_secs(10),
             ..StartFlags::default()
         }
@@ -161,13 +161,6 @@ impl World {
 
     fn decide(&mut self, host: usize, answers: Option<&[PeerAnswer]>) {
         let (directory, random, clock) = (self.directory(host), self.new_id(), self.clock(host));
-        if let Some(own) =
-            self.running(host).filter(|_| answers.is_some() && self.confirmed_leader(host).is_none())
-        {
-            let end =
-                LastWrite { entry: own.last_entry(), time: own.written_at + self.hosts[host].clock_offset };
-            self.hosts[host].volume.notes.iter_mut().for_each(|notes| notes.own.note_idle_end(end));
-        }
         let (backup_end, now, is_full) =
             (Some(self.backup_end(host)), self.now, self.random.random_ratio(1, 6));
         let SimulatedHost { process: Some(process), volume, .. } = &mut self.hosts[host] else { return };
@@ -211,13 +204,14 @@ impl World {
                 (self.process(host).open, self.process(host).asked_at) = (open, now);
                 0
             }
-            NextStep::Wait(reason) => {
-                if self.process(host).reason.replace(reason.clone()).is_none_or(|it| it != *reason) {
+            NextStep::Wait(wait) => {
+                let reason = wait.to_string();
+                if self.process(host).reason.replace(reason.clone()).is_none_or(|it| it != reason) {
                     self.print(host, format_args!("{reason}"));
                 }
                 SECOND
             }
-            NextStep::Stop => return self.stop(host),
+            NextStep::Stop if is_running => return self.stop(host),
             NextStep::Serve | NextStep::Repeat if is_running => SECOND,
             NextStep::Serve | NextStep::Examine | NextStep::Force(_) | NextStep::Found(_) => opening,
             _ => 2 * TICK,
@@ -241,7 +235,7 @@ impl World {
         }
         let reached = reached.filter(|host| self.reaches(from, *host) && self.hosts[*host].process.is_some());
         let report = reached.ok_or_else(String::new).map(|host| {
-            let mut report = MemberReport { clock: self.clock(host), ..self.process(host).report.clone() };
+            let mut report = self.process(host).report.clone();
             if let Some(view) = self.running_view(host) {
                 report = report.running(view);
             }
@@ -249,7 +243,7 @@ impl World {
                 let caller = caller.clone();
                 self.process(host).callers.insert(caller);
             }
-            report.received_at(self.clock(from))
+            report
         });
         self.process(from).answers.push(PeerAnswer { place: url(address), is_of_service, report });
     }
@@ -281,7 +275,7 @@ impl World {
                 volume.aside.push((AsideFolder { member: data.id, covered_by }, data));
             }
             NextStep::Delete(member) => self.hosts[host].volume.aside.retain(|(it, _)| it.member != member),
-            NextStep::Serve | NextStep::Ask(_) | NextStep::Wait(_) | NextStep::Repeat => {}
+            NextStep::Serve | NextStep::Ask(_) | NextStep::Wait(_) | NextStep::Repeat | NextStep::Stop => {}
             other => panic!("these flags and directories do not lead to {other:?}"),
         }
     }

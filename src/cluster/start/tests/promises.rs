@@ -1,12 +1,5 @@
 //! The checks of the simulation. They judge by what really happened, and not by what the members report.
-//!
-//! 1. Members that reach each other serve one history, within ten election timeouts.
-//! 2. Only an operator gives up acknowledged writes, and only those that he was shown.
-//! 3. Data with writes that the cluster lacks is never deleted automatically.
-//! 4. No revision repeats after a force, or after a restore from the backup.
-//! 5. A stranger neither joins, nor replaces a member, nor stops a healthy cluster.
-//! 6. Every wait names a way out: see `operator`.
-//! 7. An ordinary day needs no operator, and no wait before a restart.
+//! The numbers are those of the promises in `docs/start.md`.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +7,7 @@ use super::faults::VICTIM;
 use super::replica::{LoggedCommand, Replica};
 use super::{Day, HOSTS, SECOND, SimulatedHost, World, url};
 use crate::cluster::start::decision::NextStep;
+use crate::cluster::start::history::Force;
 use crate::cluster::start::report::FoundingPlan;
 
 #[derive(Default)]
@@ -22,16 +16,18 @@ pub(super) struct Facts {
     writes: Vec<(u64, bool)>,
     /// The write at each revision of an era.
     revisions: BTreeMap<(u64, i64), usize>,
-    /// When the operator read each code.
-    pub codes: BTreeMap<String, u64>,
-    /// He has accepted the loss of the writes until this time.
-    accepted_until: u64,
-    /// Since when two hosts serve different histories.
+    /// The members whose removal a leader has committed.
+    removed: Vec<u64>,
+    /// The forces by a code without `-drill`, each with the writes that it has kept.
+    forces: Vec<(u64, Vec<usize>)>,
+    /// Since when two hosts serve different histories without reporting it.
     forks: BTreeMap<(usize, usize), u64>,
     /// When the network last lost or misled a question.
     pub disturbed_at: u64,
-    /// For each host: the id of its member, the ids that it has given way to, and when.
-    gave_way: [Option<(u64, Vec<u64>, u64)>; HOSTS],
+    /// For each host: the tag of the rival that it has yielded to, and when that was last checked.
+    yields: [Option<(u64, u64)>; HOSTS],
+    /// The tags that any process has had in `--resume`.
+    resumed: Vec<u64>,
 }
 
 impl Facts {
@@ -48,13 +44,17 @@ impl World {
         for place in open.clone() {
             let own = self.data(host);
             own.commit_through(place + 1);
+            if let LoggedCommand::Remove(id) = own.log[place].1 {
+                self.facts.removed.push(id);
+            }
+            let own = self.data(host);
             if let (LoggedCommand::Write(write), key) = (own.log[place].1, (own.truth.era, own.revision)) {
                 self.facts.writes[write].1 = true;
                 let earlier = self.facts.revisions.insert(key, write).unwrap_or(write);
                 assert_eq!(
                     earlier,
                     write,
-                    "promise 4: {host} repeats revision {} {}",
+                    "promise 6: {host} repeats revision {} {}",
                     key.1,
                     self.describe()
                 );
@@ -70,10 +70,12 @@ impl World {
         writes.filter(|write| self.facts.writes[*write].1).collect()
     }
 
-    pub fn check_one_history(&mut self) {
-        if self.day == Day::Intruders {
-            return;
-        }
+    pub fn check_reports(&mut self) {
+        let reports = |host: usize| {
+            self.hosts[host].process.as_ref().is_some_and(|it| it.decider.memory.split_brain.is_some())
+        };
+        let is_false_alarm = self.day == Day::Ordinary && (0..HOSTS).any(reports);
+        assert!(!is_false_alarm, "promise 10: a split brain is reported {}", self.describe());
         let serves = |host: &usize| self.hosts[*host].guest.is_none() && self.leader_of(*host).is_some();
         let serving: Vec<_> =
             (0..HOSTS).filter(serves).filter_map(|it| Some((it, self.running(it)?))).collect();
@@ -84,10 +86,12 @@ impl World {
             if own.truth.line == other.truth.line || own.has_same_history(other) || !self.reaches(host, at) {
                 continue;
             }
-            if self.expects(host, at) {
+            let is_listed =
+                own.seats.iter().any(|seat| seat.address == self.hosts[at].address && seat.id != own.id);
+            if is_listed && !(reports(host) && reports(at)) {
                 let since = self.facts.forks.get(&(host, at)).copied().unwrap_or(self.now);
                 let is_recent = self.now - since.max(self.facts.disturbed_at) <= 10 * SECOND;
-                assert!(is_recent, "promise 1: {host} and {at} serve two histories {}", self.describe());
+                assert!(is_recent, "promise 2: {host} and {at} hide a split brain {}", self.describe());
                 forks.insert((host, at), since);
             }
         }
@@ -97,21 +101,9 @@ impl World {
         self.facts.forks = forks;
     }
 
-    /// Whether a running member must take another host for a part of its cluster. A list of founders may be outdated, so
-    /// it does not bind another cluster that has a list of its own.
-    fn expects(&self, host: usize, at: usize) -> bool {
-        let [own, other] = [host, at].map(|it| self.running(it).expect("both run"));
-        let flags = |host: usize| &self.hosts[host].process.as_ref().expect("it runs").flags;
-        let names =
-            |host, named: usize| flags(host).founder_urls().any(|it| *it == url(self.hosts[named].address));
-        let is_bound =
-            own.cluster == other.cluster || names(at, host) || flags(host).founders == flags(at).founders;
-        own.seats.iter().any(|seat| seat.address == self.hosts[at].address) || (names(host, at) && is_bound)
-    }
-
     pub fn check_same_owner(&self, host: usize, leader: usize) {
         let is_same = self.hosts[host].guest.is_some() == self.hosts[leader].guest.is_some();
-        assert!(is_same, "promise 5: {host} changes the cluster of {leader} {}", self.describe());
+        assert!(is_same, "promise 7: {host} changes the cluster of {leader} {}", self.describe());
     }
 
     pub fn check_step(&mut self, host: usize, step: &NextStep) {
@@ -120,24 +112,19 @@ impl World {
         let is_member = self.hosts[host].volume.data.as_ref().is_some_and(|own| Some(own.id) != notes);
         match step {
             NextStep::Wait(_) if is_member && !is_running => {
-                assert_ne!(self.day, Day::Ordinary, "promise 7: {host} waits {step:?} {}", self.describe());
+                assert_ne!(self.day, Day::Ordinary, "promise 10: {host} waits {step:?} {}", self.describe());
             }
             NextStep::Serve if !is_running => self.check_place(host),
             NextStep::Found(plan) => self.check_founding(host, plan),
-            NextStep::Force(_) => self.check_force(host),
+            NextStep::Force(force) => self.check_force(host, force),
             NextStep::SetAside { .. } => {
                 self.count("directories set aside", host);
                 let own = self.hosts[host].volume.data.as_ref().expect("the host has data");
-                let is_accepted =
-                    self.newest_lost_write(host, own).is_none_or(|it| it <= self.facts.accepted_until);
-                // A member that was removed long ago may return to a cluster that has begun anew. It keeps its folder.
-                let notes = self.hosts[host].volume.notes.as_ref();
-                let is_other_cluster = notes.is_some_and(|notes| notes.cluster != Some(own.cluster));
-                assert!(
-                    is_accepted || is_other_cluster,
-                    "promise 2: {host} gives up writes {}",
-                    self.describe()
-                );
+                let writes = self.acknowledged_writes(host);
+                let is_kept =
+                    self.facts.forces.iter().any(|(_, kept)| writes.iter().all(|it| kept.contains(it)));
+                let has_proof = is_kept || writes.is_empty() || self.facts.removed.contains(&own.id);
+                assert!(has_proof, "promise 3: {host} sets data aside {}", self.describe());
             }
             NextStep::Delete(member) => {
                 self.count("folders deleted", host);
@@ -147,7 +134,7 @@ impl World {
                     .iter()
                     .find(|it| it.0.member == *member)
                     .expect("it exists");
-                assert_eq!(self.newest_lost_write(host, data), None, "promise 3: {host} {}", self.describe());
+                assert_eq!(self.newest_lost_write(host, data), None, "promise 5: {host} {}", self.describe());
             }
             _ => {}
         }
@@ -166,43 +153,32 @@ impl World {
         joined.map(lost_in).min().flatten()
     }
 
-    /// Silence does not end a yield: the rival must have lost its data, or have yielded, too.
+    /// A member yields only in the two exceptions, and only an operator lets it serve again.
     fn check_yield(&mut self, host: usize) {
-        let (now, record) = (self.now, &self.process(host).decider.notes.own);
-        let ids =
-            record.yielded_to.as_ref().map(|rival| rival.members.iter().map(|it| it.id).collect::<Vec<_>>());
-        let (member, is_forced) = (record.member, record.unfinished.is_some());
-        let before =
-            std::mem::replace(&mut self.facts.gave_way[host], ids.clone().map(|ids| (member, ids, now)));
-        match (before, ids) {
-            (None, Some(_)) => {
-                self.count("yields", host);
+        let SimulatedHost { volume, mounted_at, resume, .. } = &self.hosts[host];
+        self.facts.resumed.extend(resume.filter(|tag| !self.facts.resumed.contains(tag)));
+        let (Some(own), Some(notes)) = (&volume.data, &volume.notes) else { return };
+        let tag = notes.own.yielded_to.as_ref().map(|rival| rival.tag);
+        let before = std::mem::replace(&mut self.facts.yields[host], tag.map(|tag| (tag, self.now)));
+        match (before.filter(|(_, time)| mounted_at < time), tag) {
+            (None, Some(tag)) => {
+                let is_given_up = self.facts.forces.iter().any(|(force, _)| own.cluster ^ force == tag);
+                let was_always_alone = own.seats.len() <= 1 && own.removed.is_empty();
                 let is_healthy = self.day == Day::Ordinary
                     || (self.day == Day::Strangers && host != VICTIM)
                     || self.production.contains(&host);
-                assert!(!is_healthy, "promise 5: {host} yields {}", self.describe());
+                let may_yield = (is_given_up || was_always_alone) && !is_healthy;
+                assert!(may_yield, "promise 1: {host} yields {}", self.describe());
+                self.count("yields", host);
             }
-            (Some((earlier, rivals, since)), None) if earlier == member && !is_forced => {
-                let (is_removed, asked_at) =
-                    (self.process(host).decider.notes.removed.is_some(), self.process(host).asked_at);
-                let line = self.hosts[host].volume.data.as_ref().map(|own| own.truth.line);
-                let is_silent_rival = |other: &SimulatedHost| {
-                    let is_at_home =
-                        |it: &Replica| it.seat(it.id).is_some_and(|seat| seat.address == other.address);
-                    other.volume.data.as_ref().is_some_and(|it| {
-                        Some(it.truth.line) != line && rivals.contains(&it.id) && is_at_home(it)
-                    }) && other
-                        .volume
-                        .notes
-                        .as_ref()
-                        .is_none_or(|it| it.own.yielded_to.is_none() && it.removed.is_none())
-                        && other.mounted_at < asked_at
-                        && other.process.is_none()
-                };
-                let is_wrong = !is_removed
-                    && self.hosts[host].mounted_at < since
-                    && self.hosts.iter().any(is_silent_rival);
-                assert!(!is_wrong, "promise 1: {host} serves again after silence {}", self.describe());
+            (Some((tag, _)), None) if notes.removed.is_none() => {
+                assert!(
+                    self.facts.resumed.contains(&tag),
+                    "promise 9: {host} resumes unasked {}",
+                    self.describe()
+                );
+                // The resumed side does not know which revisions its rival has used.
+                self.facts.revisions.clear();
             }
             _ => {}
         }
@@ -218,7 +194,7 @@ impl World {
             .iter()
             .chain(&own.remembered)
             .any(|it| it.id == own.id && it.address % HOSTS == address % HOSTS);
-        assert!(is_at_home || is_single, "promise 5: {host} serves another's directory {}", self.describe());
+        assert!(is_at_home || is_single, "{host} serves another's directory {}", self.describe());
     }
 
     fn check_founding(&mut self, host: usize, plan: &FoundingPlan) {
@@ -234,22 +210,22 @@ impl World {
         let is_late = self.hosts.iter().any(|it| it.mounted_at + 3 * SECOND >= self.now);
         assert!(
             !is_first || is_late || !hides_data,
-            "promise 2: {host} founds over data {}",
+            "promise 4: {host} founds over data {}",
             self.describe()
         );
     }
 
     /// No member of the same history that could be asked has a newer log.
-    fn check_force(&mut self, host: usize) {
+    fn check_force(&mut self, host: usize, force: &Force) {
         self.count("forces", host);
-        self.facts.gave_way[host] = None;
+        let kept = self.data(host).writes().collect();
         let process = self.hosts[host].process.as_ref().expect("it has decided");
-        let Some(code) =
-            process.flags.code.as_ref().filter(|_| process.decider.notes.own.unfinished.is_none())
-        else {
+        if process.decider.notes.own.unfinished.is_some() {
             return;
-        };
-        self.facts.accepted_until = self.facts.accepted_until.max(self.facts.codes[code]);
+        }
+        if !process.flags.code.as_ref().expect("only a code forces").ends_with("-drill") {
+            self.facts.forces.push((force.id, kept));
+        }
         let own = self.hosts[host].volume.data.as_ref().expect("the host has data");
         for seat in own.seats.iter().filter(|_| self.facts.disturbed_at < process.asked_at) {
             let Some(other) =
@@ -270,7 +246,7 @@ impl World {
             });
             assert!(
                 !(was_there && is_newer),
-                "promise 2: {host} is forced past newer data {}",
+                "promise 4: {host} is forced past newer data {}",
                 self.describe()
             );
         }

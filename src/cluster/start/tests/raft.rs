@@ -34,7 +34,7 @@ impl World {
         let (other, process) = (self.running(to)?, self.hosts[to].process.as_ref()?);
         let can_answer = match other.seat(own.id) {
             Some(known) => known.address == self.hosts[host].address,
-            None => other.commit == 0 || process.decider.trusted().contains(&own.id),
+            None => other.commit == 0 || process.decider.memory.trusted.contains(&own.id),
         };
         let knows_another =
             |one: &Replica, two: &Replica| one.met.iter().any(|it| it.0 == two.id && it.1 != two.incarnation);
@@ -185,7 +185,7 @@ impl World {
             return;
         }
         let fits = source.log.starts_with(&own.log[..own.commit]);
-        assert!(fits, "promise 2: {leader} overwrites the history of {host} {}", self.describe());
+        assert!(fits, "promise 4: {leader} overwrites the history of {host} {}", self.describe());
         // A follower learns of a commit after the entry.
         let commit = if own.commit == 0 { source.commit } else { source.commit.min(own.log.len()) };
         let (term, log, truth, now) = (source.term, source.log.clone(), source.truth.clone(), self.now);

@@ -11,11 +11,11 @@ use crate::cluster::start::{
     NextStep, OwnMember, PeerAnswer, StartFlags, StartNotes, StartRound,
 };
 
-fn founder(host: usize) -> ListedMember {
+pub(super) fn founder(host: usize) -> ListedMember {
     ListedMember { name: name(host), urls: vec![url(host)], ..ListedMember::default() }
 }
 
-fn settings(host: usize, founders: usize) -> StartFlags {
+pub(super) fn settings(host: usize, founders: usize) -> StartFlags {
     let founders = (0..founders).map(founder).collect();
     StartFlags { name: name(host), urls: vec![url(host)], founders, ..StartFlags::default() }
 }
@@ -26,7 +26,7 @@ fn empty(id: u64, flags: StartFlags) -> Decider {
     decider
 }
 
-fn answer(report: MemberReport) -> PeerAnswer {
+pub(super) fn answer(report: MemberReport) -> PeerAnswer {
     PeerAnswer { place: report.urls[0].clone(), is_of_service: report.service.is_some(), report: Ok(report) }
 }
 
@@ -34,7 +34,7 @@ fn decide(decider: &mut Decider, answers: &[PeerAnswer], backup: &BackupContent)
     decide_in(&Directory::Empty, decider, answers, backup)
 }
 
-fn decide_in(
+pub(super) fn decide_in(
     directory: &Directory,
     decider: &mut Decider,
     answers: &[PeerAnswer],
@@ -47,7 +47,7 @@ fn decide_in(
         damage: None,
         answers: Some(answers),
         backup: Some(backup),
-        backup_end: Some(0),
+        backup_end: Some(Default::default()),
         uptime: Duration::from_secs(60),
         clock: 0,
         random: 99,
@@ -69,7 +69,7 @@ fn settle(mut members: Vec<(Decider, BackupContent)>) -> NextStep {
 }
 
 fn assert_waits(step: &NextStep, text: &str) {
-    assert!(matches!(step, NextStep::Wait(reason) if reason.contains(text)), "{step:?}");
+    assert!(matches!(step, NextStep::Wait(reason) if reason.to_string().contains(text)), "{step:?}");
 }
 
 /// The answer of a member that has founded a cluster alone.
@@ -78,7 +78,7 @@ fn lone_cluster(host: usize, id: u64) -> PeerAnswer {
     let mut data = Replica { cluster: id, id, remembered, ..Replica::default() };
     data.found(&[]);
     let view = ClusterView { leader: Leadership::Confirmed(id), ..data.open_view() };
-    answer(MemberReport { name: name(host), ..MemberReport::default() }.running(view))
+    answer(MemberReport { name: name(host), urls: vec![url(host)], ..MemberReport::default() }.running(view))
 }
 
 #[test]
@@ -132,7 +132,9 @@ fn no_code_is_offered_next_to_another_cluster() {
         |answers: &[PeerAnswer]| decide_in(&directory, &mut decider, answers, &BackupContent::Nothing);
     assert!(matches!(step(&[]), NextStep::Ask(_)));
     assert_waits(&step(&[]), "--continue-alone=m-1:");
-    assert!(matches!(step(&[new]), NextStep::Wait(reason) if !reason.contains("--continue-alone")));
+    assert!(
+        matches!(step(&[new]), NextStep::Wait(reason) if !reason.to_string().contains("--continue-alone"))
+    );
 }
 
 #[test]

@@ -120,6 +120,10 @@ async fn two_damaged_logs_wait_for_an_operator() {
     assert!(fs::read(hosts.file(1, SEGMENT)).is_ok_and(|now| now == before));
     hosts.add_flag(&code);
     hosts.start(&[0]);
+    // Nothing proves that the survivor has all the writes of a log that cannot be read.
+    hosts.until_waiting(1, super::split_brain::STOPPED).await;
+    hosts.lose_data(&[1, 2]);
+    hosts.start(&[1, 2]);
     hosts.until_ready(&[0, 1, 2]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
 }

@@ -1,4 +1,4 @@
-//! Forced and restored members meet the data that they have left behind. One side serves, and no write vanishes unasked.
+//! Forced members meet the data that they have left behind. No write vanishes unasked.
 
 use std::fs;
 use std::path::Path;
@@ -7,23 +7,24 @@ use std::process::Command;
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 
+use super::split_brain::STOPPED;
 use super::{FAST, Hosts};
 use crate::cluster::members::channel;
 use crate::cluster::releases::released_program;
 use crate::support::server::decklog_program;
-use crate::support::until::until;
+use crate::support::until::{LIMIT, until, until_within};
 
 impl Hosts {
     /// The first member has continued alone with the key `second`, and is stopped. All have its code.
-    async fn forced() -> (Self, i64) {
+    async fn forced() -> Self {
         let mut hosts = Self::founded(3, &[FAST]).await;
         hosts.kill(&[1, 2]);
         let code = hosts.code(0, "m-2 does not answer").await;
         hosts.add_flag(&code);
         hosts.start_until_ready(&[0]).await;
-        let revision = hosts.put(0, "second").await;
+        hosts.put(0, "second").await;
         hosts.kill(&[0]);
-        (hosts, revision)
+        hosts
     }
 
     /// An old member is ready until it meets the other side, so only the survivor's list shows its return.
@@ -37,7 +38,7 @@ impl Hosts {
     }
 }
 
-fn has_saved(backup: &Path, revision: i64) -> bool {
+pub(super) fn has_saved(backup: &Path, revision: i64) -> bool {
     let mut restore = Command::new(decklog_program());
     restore.args(["restore", "--dry-run", "--revision", &revision.to_string(), "--from"]).arg(backup);
     restore.output().expect("it runs").status.success()
@@ -57,7 +58,7 @@ async fn a_joint_start_with_a_code_keeps_one_cluster() {
 
 #[tokio::test]
 async fn an_old_majority_without_new_writes_joins() {
-    let (mut hosts, _) = Hosts::forced().await;
+    let mut hosts = Hosts::forced().await;
     hosts.start_until_ready(&[1, 2]).await;
     hosts.start(&[0]);
     hosts.until_joined(0).await;
@@ -66,26 +67,31 @@ async fn an_old_majority_without_new_writes_joins() {
 
 #[tokio::test]
 async fn an_old_majority_with_new_writes_needs_an_operator() {
-    let (mut hosts, forced_revision) = Hosts::forced().await;
+    let mut hosts = Hosts::forced().await;
     hosts.start_until_ready(&[1, 2]).await;
     hosts.put(1, "later").await;
     hosts.start_until_ready(&[0]).await;
     for host in [1, 2] {
-        hosts.until_waiting(host, "there are two histories").await;
+        hosts.until_waiting(host, STOPPED).await;
     }
     hosts.check(&[0], &["first", "second"]).await;
 
     hosts.kill(&[0]);
     hosts.start(&[1, 2]);
-    hosts.until_waiting(2, "has given way to the cluster of m-0").await;
+    hosts.until_waiting(2, STOPPED).await;
+    hosts.resume(1).await;
+    hosts.until_ready(&[1, 2]).await;
+
+    // The survivor cannot stop them again, not even the member that never had the flag.
+    hosts.kill(&[1, 2]);
+    hosts.start_until_ready(&[0]).await;
+    hosts.start(&[2]);
+    hosts.until_waiting(2, "split brain: this member has no leader").await;
+    hosts.start(&[1]);
+    hosts.until_reported(&[0, 1, 2]).await;
     hosts.lose_data(&[0]);
-    hosts.start(&[0]);
-    let code = hosts.code(1, "m-0 has lost its data").await;
-    let survivor = if code.contains("=m-1:") { 1 } else { 2 };
-    hosts.add_flag(&code);
-    hosts.start(&[survivor]);
-    hosts.until_joined(survivor).await;
-    assert!(hosts.put(0, "third").await > forced_revision);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "third").await;
     hosts.check(&[0, 1, 2], &["first", "later", "third"]).await;
 }
 
@@ -102,6 +108,9 @@ async fn a_survivor_raises_its_revision_above_the_backup() {
     let code = hosts.code(0, "The backup is newer than m-0").await;
     hosts.add_flag(&code);
     hosts.start(&[0]);
+    hosts.until_waiting(0, "for 70 seconds").await;
+    let is_ready = async || hosts.probe(0, "/readyz").is_some_and(|answer| answer.status == 200);
+    until_within(3 * LIMIT, "the backup has been quiet", is_ready).await;
     hosts.until_joined(0).await;
     let raised = hosts.put(1, "second").await;
     assert!(raised > lost + 1_000_000_000);
@@ -145,105 +154,6 @@ async fn newer_data_withdraws_a_code_for_good() {
 }
 
 #[tokio::test]
-async fn old_members_stay_out_while_their_rival_restarts() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
-    hosts.kill(&[1, 2]);
-    hosts.lose_data(&[0]);
-    let only_founder = format!("--initial-cluster=m-0={}", hosts.launches[0].peer_url());
-    hosts.launches[0].more_flags.push(only_founder);
-    hosts.start_until_ready(&[0]).await;
-    hosts.put(0, "new").await;
-    for host in [1, 2] {
-        hosts.start(&[host]);
-        hosts.until_waiting(host, "there are two histories").await;
-    }
-    hosts.kill(&[0]);
-    hosts.start(&[1]);
-    for host in [1, 2] {
-        hosts.until_waiting(host, "has given way to the cluster of m-0").await;
-    }
-    hosts.start_until_ready(&[0]).await;
-    hosts.lose_data(&[1, 2]);
-    hosts.start_until_ready(&[1, 2]).await;
-    hosts.check(&[0, 1, 2], &["new"]).await;
-}
-
-/// Three stopped members, whose backup in this folder has the key `first`.
-async fn saved_in(backup: &Path) -> Hosts {
-    let mut hosts = Hosts::founded(3, &[FAST, &format!("--backup-to={}", backup.display())]).await;
-    let revision = hosts.put(0, "first").await;
-    until("the write is saved", async || has_saved(backup, revision)).await;
-    hosts.kill(&[0, 1, 2]);
-    hosts
-}
-
-/// A cluster with the names of the `old` one, on its first host and two new ones.
-async fn on_first_host_of(old: &Hosts, flags: &[&str]) -> Hosts {
-    let mut new = Hosts::new(3, 3, flags);
-    new.launches[0].peer_port = old.launches[0].peer_port;
-    new.list_founders(3);
-    new.start_until_ready(&[0, 1, 2]).await;
-    new
-}
-
-/// The majority of the `old` cluster serves when it meets the one that these flags restore.
-async fn meet_restored(old: &mut Hosts, flags: &[&str]) -> Hosts {
-    let mut new = on_first_host_of(old, flags).await;
-    new.kill(&[0]);
-    old.start_until_ready(&[1, 2]).await;
-    new.start(&[0]);
-    new
-}
-
-async fn until_yielded(hosts: &mut Hosts) {
-    for host in [1, 2] {
-        hosts.until_waiting(host, "there are two histories").await;
-    }
-}
-
-#[tokio::test]
-async fn a_restored_cluster_ends_the_one_it_replaces() {
-    let backup = tempfile::tempdir().expect("a temporary folder");
-    let target = format!("--backup-to={}", backup.path().display());
-    let flags = [&target, "--restore-from-backup", "--initial-cluster-token=second"];
-    let mut old = saved_in(backup.path()).await;
-    let new = meet_restored(&mut old, &flags).await;
-    until_yielded(&mut old).await;
-    new.check(&[0, 1, 2], &["first"]).await;
-}
-
-#[tokio::test]
-async fn a_restored_copy_yields_only_to_its_source() {
-    let backup = tempfile::tempdir().expect("a temporary folder");
-    let source = format!("--restore-from={}", backup.path().display());
-    let (mut old, mut unrelated) = (saved_in(backup.path()).await, Hosts::founded(3, &[FAST]).await);
-    unrelated.kill(&[0, 1, 2]);
-    let new = on_first_host_of(&unrelated, &[&source]).await;
-    unrelated.start_until_ready(&[1, 2]).await;
-    assert!(unrelated.put(1, "second").await < new.put(0, "other").await);
-    let mut new = meet_restored(&mut old, &[&source, "--initial-cluster-token=second"]).await;
-    until_yielded(&mut new).await;
-    old.put(1, "second").await;
-    old.lose_data(&[1, 2]);
-    old.start(&[1, 2]);
-    new.until_ready(&[0, 1, 2]).await;
-    new.check(&[0, 1, 2], &["first"]).await;
-}
-
-#[tokio::test]
-async fn a_restored_snapshot_yields_to_its_source() {
-    let mut old = Hosts::founded(3, &[FAST]).await;
-    let file = old.launches[0].folder.path().join("saved.db");
-    let mut save = Command::new(decklog_program());
-    save.args(["ctl", "--endpoints", &old.launches[0].client_url(), "snapshot", "save"]).arg(&file);
-    assert!(save.output().expect("it runs").status.success());
-    old.kill(&[0, 1, 2]);
-    let mut new = meet_restored(&mut old, &[&format!("--restore-from={}", file.display())]).await;
-    until_yielded(&mut new).await;
-    assert_eq!(old.put(1, "second").await, 3);
-}
-
-#[tokio::test]
 async fn a_lost_log_is_not_forced_past_the_others() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     hosts.kill(&[2]);
@@ -260,24 +170,20 @@ async fn a_lost_log_is_not_forced_past_the_others() {
 }
 
 #[tokio::test]
-async fn a_majority_overrules_a_forced_member_across_restarts() {
+async fn a_majority_outlasts_a_forced_member_across_restarts() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     let with_auto = hosts.launches[2].clone();
     hosts.launches[2]
         .more_flags
         .extend(["--initial-cluster-state=new", "--force-new-cluster"].map(String::from));
     hosts.start_until_ready(&[2]).await;
-    for host in [0, 1] {
-        let notes = hosts.launches[host].data_dir().join("member/auto.json");
-        let has_noted = || fs::read_to_string(&notes).expect("it has notes").contains(r#""overruled":[["#);
-        until("the forced member is overruled", async || has_noted()).await;
-    }
+    hosts.until_reported(&[0, 1]).await;
     hosts.kill(&[0, 1]);
     hosts.start_until_ready(&[0, 1]).await;
     hosts.put(0, "second").await;
     hosts.launches[2] = with_auto;
     hosts.start(&[2]);
-    hosts.until_waiting(2, "there are two histories").await;
+    hosts.until_reported(&[2]).await;
     hosts.lose_data(&[2]);
     hosts.start_until_ready(&[2]).await;
     hosts.check(&[0, 1, 2], &["first", "second"]).await;

@@ -1,5 +1,6 @@
 //! A lost majority: the members wait, and the code in their logs works once.
 
+use super::split_brain::STOPPED;
 use super::{FAST, Hosts};
 
 /// The flag in the advice of a member.
@@ -51,28 +52,6 @@ async fn members_that_were_given_up_return() {
 }
 
 #[tokio::test]
-async fn an_old_majority_waits_beside_a_new_cluster() {
-    let mut hosts = Hosts::founded(3, &[FAST]).await;
-    hosts.kill(&[1, 2]);
-    hosts.lose_data(&[0]);
-    let all_founders = hosts.launches[0].clone();
-    let only_founder = format!("--initial-cluster=m-0={}", all_founders.peer_url());
-    hosts.launches[0].more_flags.push(only_founder);
-    hosts.start_until_ready(&[0]).await;
-    hosts.put(0, "discarded").await;
-
-    hosts.start(&[1, 2]);
-    for host in [1, 2] {
-        hosts.until_waiting(host, "serves another cluster").await;
-    }
-    hosts.lose_data(&[0]);
-    hosts.launches[0] = all_founders;
-    hosts.start(&[0]);
-    hosts.until_ready(&[0, 1, 2]).await;
-    hosts.check(&[0, 1, 2], &["first"]).await;
-}
-
-#[tokio::test]
 async fn a_code_is_ignored_when_the_majority_is_back() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     let before = hosts.members(0).await;
@@ -106,6 +85,10 @@ async fn members_that_the_survivor_never_knew_return() {
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;
     // The survivor could not remove their new ids. Together they are a majority of the old cluster.
+    hosts.start(&[1, 2, 3]);
+    // The survivor lacks a write that this member has acknowledged, so only an operator gives its data up.
+    hosts.until_waiting(1, STOPPED).await;
+    hosts.lose_data(&[1, 2, 3]);
     hosts.start_until_ready(&[1, 2, 3]).await;
     hosts.check(&[0, 1, 2, 3], &["first", "second"]).await;
 }

@@ -92,3 +92,39 @@ async fn three_founders_begin_from_one_snapshot() {
     hosts.start_until_ready(&[0, 1, 2]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
 }
+
+#[tokio::test]
+async fn an_interrupted_restore_never_ends_in_an_empty_cluster() {
+    let mut hosts = Hosts::new(1, 1, &[]);
+    hosts.start_until_ready(&[0]).await;
+    hosts.put(0, "first").await;
+    let file = hosts.launches[0].folder.path().join("a.db").display().to_string();
+    let endpoint = format!("--endpoints={}", hosts.launches[0].client_url());
+    assert_eq!(output(&["ctl", &endpoint, "snapshot", "save", &file]).0, Some(0));
+    hosts.lose_data(&[0]);
+    hosts.add_flag(&format!("--restore-from={file}"));
+    hosts.start_until_ready(&[0]).await;
+
+    // When a start has discarded an unfinished restore, only the notes are left.
+    let (restored, home) = (hosts.unmount(0), hosts.launches[0].data_dir().join("member"));
+    fs::create_dir_all(&home).expect("the folder is created");
+    fs::copy(restored.join("member/auto.json"), home.join("auto.json")).expect("it has notes");
+    let flag = hosts.launches[0].more_flags.pop().expect("it has the flag");
+    hosts.start(&[0]);
+    hosts.until_waiting(0, "a restore into this data directory was interrupted").await;
+    hosts.add_flag(&flag);
+    hosts.start_until_ready(&[0]).await;
+    hosts.check(&[0], &["first"]).await;
+}
+
+#[tokio::test]
+async fn a_restore_that_finds_no_backup_waits() {
+    let backup = tempfile::tempdir().expect("a temporary folder");
+    let target = format!("--backup-to={}", backup.path().display());
+    for flag in ["--expect-data", "--accept-restore=source:0123abcd"] {
+        let mut hosts = Hosts::new(1, 1, &[&target, "--restore-from-backup", flag]);
+        hosts.start(&[0]);
+        hosts.until_waiting(0, "find nothing to restore").await;
+        assert!(!hosts.has_member(0));
+    }
+}

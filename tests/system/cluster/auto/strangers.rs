@@ -7,6 +7,7 @@ use std::process::Command;
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 
+use super::split_brain::STOPPED;
 use super::{FAST, Hosts};
 use crate::cluster::members::{channel, retry_until_answered};
 use crate::support::ports::free_port;
@@ -31,7 +32,7 @@ impl Hosts {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs").success());
 }
 
@@ -100,7 +101,7 @@ async fn clones_and_old_copies_do_not_serve() {
     let own = hosts.unmount(0);
     hosts.mount(0, &clone);
     hosts.start(&[0]);
-    hosts.until_waiting(0, "there are two histories").await;
+    hosts.until_waiting(0, STOPPED).await;
     hosts.put(1, "third").await;
     hosts.mount(0, &own);
     hosts.until_ready(&[0]).await;
@@ -128,7 +129,6 @@ async fn a_drill_on_a_copy_never_takes_over() {
     hosts.start(&[0]);
     hosts.until_waiting(0, "no cluster answers").await;
     hosts.start_until_ready(&[1, 2]).await;
-    hosts.until_waiting(3, "there are two histories").await;
     hosts.until_ready(&[0]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
 }
@@ -228,7 +228,7 @@ async fn a_founder_that_missed_its_cluster_yields() {
     hosts.lose_data(&[0]);
     hosts.start_until_ready(&[0]).await;
     hosts.start_until_ready(&[1, 2]).await;
-    hosts.until_waiting(0, "there are two histories").await;
+    hosts.until_waiting(0, STOPPED).await;
     hosts.lose_data(&[0]);
     hosts.start_until_ready(&[0]).await;
     hosts.check(&[0, 1, 2], &["first", "second"]).await;
