@@ -301,7 +301,8 @@ impl Decider {
             founded: self.notes.founded.as_ref().filter(is_of_member).cloned(),
             code_salt: record.offer_at(view.last_entry).withdrawals,
             resumed: record.resumed.clone(),
-            written_at: view.written_at.or(record.last_write.map(|write| write.time)),
+            written_at: view.written_at.or(record.yielded_to.as_ref().and_then(|it| it.own_written_at)),
+            written_before: record.last_write.map(|write| write.time),
             ..view
         }
     }

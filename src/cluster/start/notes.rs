@@ -88,6 +88,8 @@ pub(crate) struct Rival {
     pub members: Vec<ListedMember>,
     /// An operator has chosen it by `--continue-alone`.
     pub is_chosen: bool,
+    /// `ClusterView::written_at` of this member when it yielded.
+    pub own_written_at: Option<u64>,
     /// No rule reads these two, but 0.4.0 cannot read a report or the notes without them.
     pub revision: i64,
     pub is_foreign: bool,

@@ -102,8 +102,9 @@ pub(crate) struct ClusterView {
     pub is_alone: bool,
     pub revision: i64,
     pub keys: Option<u64>,
-    /// It has seen no write after this time, in milliseconds since 1970. Only operators read that, and no rule.
+    /// When it last saw a write, and when its log was last touched before this start. Only operators read these times.
     pub written_at: Option<u64>,
+    pub written_before: Option<u64>,
     /// See `MemberRecord::resumed`.
     pub resumed: BTreeSet<u64>,
     /// The size of its data.
@@ -162,7 +163,7 @@ impl MemberReport {
             unnamed.for_each(|own| own.name.clone_from(&self.name));
             view.code_salt = if view.last_entry == stored.last_entry { stored.code_salt } else { 0 };
             (view.lineage, view.founded, view.resumed) = (stored.lineage, stored.founded, stored.resumed);
-            view.written_at = view.written_at.or(stored.written_at);
+            view.written_before = stored.written_before;
             match self.standing {
                 Standing::Yielded(_) => self.stored = Some(view),
                 _ => (self.holds, self.standing) = (Holding::Member(Box::new(view)), Standing::default()),

@@ -53,7 +53,7 @@ impl Reporter {
             last_entry: self.consensus.progress().last_entry(),
             votes: self.consensus.progress().witnessed_votes(),
             revision: self.reader.revision().0,
-            keys: Some(self.reader.live_keys()),
+            keys: Some(self.reader.client_keys()),
             written_at: self.status.note_revision(self.reader.revision().0),
             bytes: self.reader.sizes().in_use,
             ..stored.with_members(&members)

@@ -17,9 +17,10 @@ pub(crate) enum Wait {
     // Split brain
     #[error(
         "split brain: this member has stopped serving, because the cluster of {others} {deed}. Its own data is \
-        untouched: {own}. Choose one side. To keep this side, stop the members of the other side (of {others}), and \
-        restart this member with --resume={RESUME_PREFIX}{code:016x}; this side then serves again with all its \
-        writes. To keep the other side, {EMPTY_IT} and the flags of that cluster"
+        untouched: {own}. It may have writes that the other side lacks. To keep the other side, as is usual, \
+        {EMPTY_IT} and the flags of that cluster. To keep this side instead, you need a majority of its members with \
+        their old data. Then stop all members of the other side (of {others}, and any that have joined it), and \
+        restart this member with --resume={RESUME_PREFIX}{code:016x}"
     )]
     Yielded { others: String, deed: &'static str, own: String, code: u64 },
     #[error(
@@ -54,7 +55,7 @@ pub(crate) enum Wait {
     MateYielded { missing: String, name: String },
     #[error(
         "{NO_MAJORITY}: {0}. No member that answers has the data of the cluster. Bring one back. If all are lost \
-        for good, empty this member's data directory"
+        for good, {EMPTY_IT}"
     )]
     NoSurvivor(String),
     #[error(
@@ -148,7 +149,7 @@ pub(crate) enum Wait {
     Contradiction(String),
     #[error(
         "this member was removed, and keeps its data until a cluster wants it; no cluster answers: {0}. Start the \
-        other members. If their data is lost for good, empty this member's data directory"
+        other members. If their data is lost for good, {EMPTY_IT}"
     )]
     Removed(String),
     #[error(
@@ -244,16 +245,20 @@ pub(super) fn split_brain(rival: &MemberReport, own: &str, other: &str) -> Strin
 
 /// The facts by which an operator chooses a side. A member that was down has missed writes, so its mates count, too.
 pub(super) fn side<'a>(view: &'a ClusterView, mates: impl IntoIterator<Item = &'a ClusterView>) -> String {
-    let times = mates.into_iter().chain([view]).filter_map(|it| it.written_at);
-    let time = times.filter_map(|time| i64::try_from(time).ok()?.checked_mul(1000)).max().map(shown_time);
-    let [revision, keys, time] =
-        [view.has_data().then(|| view.revision.to_string()), view.keys.map(|keys| keys.to_string()), time]
-            .map(|fact| fact.unwrap_or_else(|| "unknown".to_owned()));
-    format!("members {}; revision {revision}; keys {keys}; no write after {time}", labels(&view.members))
+    let all: Vec<_> = mates.into_iter().chain([view]).collect();
+    let latest = |time: fn(&ClusterView) -> Option<u64>| {
+        all.iter().filter_map(|it| i64::try_from(time(it)?).ok()?.checked_mul(1000)).max().map(shown_time)
+    };
+    let bound = latest(|it| it.written_before).map(|time| format!(" before {time}")).unwrap_or_default();
+    let time = latest(|it| it.written_at).unwrap_or(format!("an unknown time{bound}"));
+    // A member without a leader may not have applied the end of its log.
+    let revision = format!("{}{}", view.revision, if view.is_confirmed() { "" } else { " or later" });
+    let keys = view.keys.map_or("unknown".to_owned(), |keys| keys.to_string());
+    format!("members {}; revision {revision}; keys {keys}; last write at {time}", labels(&view.members))
 }
 
-pub(super) fn labels(members: &[ListedMember]) -> String {
-    let mut labels: Vec<_> = members.iter().map(ListedMember::label).collect();
+pub(super) fn labels<'a>(members: impl IntoIterator<Item = &'a ListedMember>) -> String {
+    let mut labels: Vec<_> = members.into_iter().map(ListedMember::label).collect();
     labels.sort_unstable();
     labels.join(", ")
 }

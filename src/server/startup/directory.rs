@@ -168,7 +168,7 @@ pub(super) fn examined_view(log: &OpenedLog, store: &OpenedStore) -> Result<Clus
     let mut view = ClusterView {
         last_entry: last.max((applied.term.0, applied.index.0)),
         is_alone: committed == logged && logged.voters() == [closed.own],
-        keys: Some(store.state.keyspace.reader().live_keys()),
+        keys: Some(store.state.keyspace.reader().client_keys()),
         revision: store.state.keyspace.revision().0,
         ..closed.clone().with_members(&committed)
     };

@@ -250,6 +250,12 @@ impl Reader {
     pub fn live_keys(&self) -> u64 {
         self.shared.view.load().tree.live()
     }
+
+    /// The same as a client would count them. A raised revision leaves a mark at the empty key, which no client sees.
+    pub(crate) fn client_keys(&self) -> u64 {
+        let tree = &self.shared.view.load().tree;
+        tree.live().saturating_sub(tree.get(&[]).is_some().into())
+    }
 }
 
 /// A consistent view of the key space at one revision.

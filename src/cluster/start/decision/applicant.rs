@@ -10,6 +10,8 @@ use crate::cluster::start::history::{Relation, relation};
 use crate::cluster::start::report::{ClusterView, MemberReport, PeerAnswer};
 use crate::cluster::start::waits::{Wait, labels};
 
+const DEFAULT_TOKEN: &str = "etcd-cluster";
+
 /// Whether a cluster is the one that the flags mean.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Meaning {
@@ -78,9 +80,10 @@ pub(super) fn meaning(
     let is_named = listed().any(|founder| founder.has_any(&report.urls))
         || facts.notes.cluster == Some(view.cluster)
         || (report.service.is_some() && report.service == flags.service);
-    // The token of a cluster from etcd is unknown, and its flag may have any value. That flag then only keeps
-    // callers out.
-    let token = view.token().or(report.token.as_ref().filter(|_| !is_named));
+    // Without a lineage, only a member's flag tells its token. etcd ignores that flag after the founding, so later members
+    // often lack it. The default therefore says nothing against a cluster that the other flags name.
+    let is_telling = |token: &&String| !is_named || (*token != DEFAULT_TOKEN && flags.token != DEFAULT_TOKEN);
+    let token = view.token().or(report.token.as_ref().filter(is_telling));
     let has_all = flags.founders.iter().all(|founder| {
         let of_flags = if view.lists(founder) {
             &report.founders

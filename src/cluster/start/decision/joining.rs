@@ -82,14 +82,14 @@ fn why_unwelcome(facts: &Facts<'_>, view: &ClusterView, earlier: Option<&ListedM
 }
 
 /// Moves the data of the removed member into a folder, which may be deleted later only if the cluster has all its writes.
-/// The cluster's word of a removal does not show that, because this may be a copy that has taken writes of its own.
+/// The cluster's word of a removal does not show that, because this may be a copy that has taken writes of its own. Nor
+/// does a force, because a copy of the whole cluster can reach the same terms and indexes with other writes.
 fn set_aside(facts: &Facts<'_>, own: &OwnMember, view: &ClusterView) -> Verdict {
     let (record, id) = (&facts.notes.own, own.view.own);
     let is_covered = match relation(&own.view, view) {
         Relation::Same if record.has_resigned || own.view.removed.contains(&id) => view.removed.contains(&id),
         _ if own.state == DataState::Closed => return NextStep::Examine.into(),
         _ if own.state == DataState::WithoutLog => false,
-        Relation::ForcedFromOurs(force) => force.has_kept(record.last_write),
         _ => record.last_write.is_some_and(|write| write.entry == (0, 0)),
     };
     let covered_by = is_covered.then(|| view.tag());

@@ -14,7 +14,11 @@ use crate::cluster::start::waits::{self, Wait, labels};
 pub(super) fn report(facts: &MemberFacts<'_>) -> Verdict {
     // A rival that is still starting may be about to join this cluster.
     let lasts = |it: &MemberReport| it.view().is_some() || matches!(it.standing, Standing::Yielded(_));
-    let rival = facts.rivals.iter().filter(|(report, _)| lasts(report)).max_by_key(|(_, it)| it.leader);
+    let rival = facts
+        .rivals
+        .iter()
+        .filter(|(it, view)| lasts(it) && (view.own == 0 || view.has_data()))
+        .max_by_key(|(_, it)| it.leader);
     Verdict::pass().with([Change::Conflict(rival.map(|(report, view)| compare(facts, report, view)))])
 }
 
@@ -38,13 +42,14 @@ pub(super) fn yield_on_proof(facts: &MemberFacts<'_>) -> Verdict {
         return Verdict::pass();
     }
     let (members, revision, is_chosen) = (view.members.clone(), view.highest_revision(), force.is_some());
-    let rival = Rival { tag, members, revision, is_chosen, is_foreign: !is_chosen };
+    let own_written_at = facts.view.written_at;
+    let rival = Rival { own_written_at, tag, members, revision, is_chosen, is_foreign: !is_chosen };
     NextStep::Stop.after([Change::Yielded(Some(rival)), Change::Remark(compare(facts, report, view))])
 }
 
 pub(super) fn wait_until_resumed(facts: &MemberFacts<'_>) -> Verdict {
     let Some(rival) = &facts.notes.own.yielded_to else { return Verdict::pass() };
-    let others = labels(&rival.members);
+    let others = on_other_hosts(facts, &rival.members);
     if facts.resumed.contains(&rival.tag) {
         let remark = format!("this side was resumed, and the cluster of {others} cannot stop it again");
         return NextStep::Repeat.after([Change::Yielded(None), Change::Remark(remark)]);
@@ -65,7 +70,7 @@ pub(super) fn left_out(facts: &MemberFacts<'_>) -> Option<Wait> {
     let leads = |view: &ClusterView| view.leader != Leadership::Absent;
     let remover = facts.mates.iter().find(|(_, it)| leads(it) && it.has_dropped(facts.view.own));
     match facts.rivals.iter().find(|(_, view)| leads(view)) {
-        Some((_, rival)) => Some(Wait::RivalLeads(labels(&rival.members))),
+        Some((_, rival)) => Some(Wait::RivalLeads(on_other_hosts(facts, &rival.members))),
         None => remover.map(|(_, view)| Wait::UnprovenRemoval(labels(&view.members))),
     }
 }
@@ -97,6 +102,11 @@ fn reason_to_yield<'a>(
     let may_share_token =
         tokens.is_empty() || tokens.iter().any(|it| **it == facts.flags.token || own.token() == Some(it));
     (was_always_alone && is_listed && may_share_token).then_some((rival.cluster ^ own.incarnation, None))
+}
+
+/// A rival may list the seat of this very member, which the operator must not take for the other side.
+fn on_other_hosts(facts: &MemberFacts<'_>, members: &[ListedMember]) -> String {
+    labels(members.iter().filter(|it| members.len() == 1 || !it.has_any(&facts.flags.urls)))
 }
 
 fn compare(facts: &MemberFacts<'_>, report: &MemberReport, rival: &ClusterView) -> String {

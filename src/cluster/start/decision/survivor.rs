@@ -100,7 +100,8 @@ fn continue_alone(facts: &MemberFacts<'_>, code: &str, backup: BackupEnd) -> Ver
     match quiet_backup(facts, backup).filter(|_| !is_drill) {
         // This process has not opened the backup for writing, so it cannot have added the segments itself.
         Some(now) if earlier.process == now.process && earlier.segments < now.segments => {
-            let why = "other members still write the backup, so they run. Repair the network, or stop them";
+            let why =
+                "other members still write the backup, so they are not lost. Repair the network instead";
             NextStep::Repeat.after(withdrawal(facts, why))
         }
         Some(now) if backup.read_at - now.since < QUIET_BACKUP_TIME => Wait::WatchingBackup.into(),

@@ -195,7 +195,7 @@ impl World {
     }
 
     fn give_up_data(&mut self, host: usize, text: &str) -> bool {
-        let says_so = ["move its data away", "empty this member's data", "this member with an empty data"];
+        let says_so = ["move its data away", "this member with an empty data"];
         let emptied = match words_after(text, " at http://").choose(&mut self.random) {
             _ if says_so.iter().any(|words| text.contains(words)) => host,
             _ if text.contains("its own volume, or an empty one") => number_in(text).expect("a name"),

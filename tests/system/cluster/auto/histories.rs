@@ -74,6 +74,7 @@ async fn an_old_majority_with_new_writes_needs_an_operator() {
     for host in [1, 2] {
         hosts.until_waiting(host, STOPPED).await;
     }
+    hosts.until_waiting(1, "keys 2; last write at 20").await;
     hosts.check(&[0], &["first", "second"]).await;
 
     hosts.kill(&[0]);

@@ -107,7 +107,9 @@ async fn a_running_member_learns_that_it_was_forgotten() {
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;
     hosts.signal(&[3], "CONT");
-    hosts.until_logged(3, "set the data of the removed member aside").await;
-    hosts.until_ready(&[3]).await;
+    // Its data came in a snapshot of entries that the survivor lacks, and any of those could be a write.
+    hosts.until_waiting(3, STOPPED).await;
+    hosts.lose_data(&[3]);
+    hosts.start_until_ready(&[3]).await;
     hosts.check(&[0, 3], &["first", "second"]).await;
 }

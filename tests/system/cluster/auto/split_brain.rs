@@ -24,6 +24,7 @@ impl Hosts {
     async fn founded_without_auto(count: usize) -> Self {
         let mut hosts = Self::new(count, 3, &[FAST]);
         hosts.add_flag(NEW);
+        hosts.add_flag("--initial-cluster-token=production");
         hosts.start_until_ready(&[0, 1, 2]).await;
         hosts.put(0, "first").await;
         hosts
@@ -130,11 +131,9 @@ async fn a_restore_on_one_of_the_hosts_is_reported_with_and_without_auto() {
     production.start(&[1, 2]);
     production.until_reported(&[1, 2]).await;
     restored.until_reported(&[0]).await;
+    production.until_logged(2, "This side: members m-0, m-1, m-2; revision 3; keys 2; last write at ").await;
     production
-        .until_logged(2, "This side: members m-0, m-1, m-2; revision 3; keys 2; no write after 20")
-        .await;
-    production
-        .until_logged(2, "other side: members m-0, m-1; revision 2000000000; keys 1; no write after 20")
+        .until_logged(2, "other side: members m-0, m-1; revision 2000000000; keys 1; last write at ")
         .await;
     restored.check(&[0, 1], &["first"]).await;
 
@@ -249,7 +248,11 @@ async fn the_token_protects_a_cluster_without_auto() {
     let mut hosts = Hosts::founded_without_auto(3).await;
     let before = hosts.members(0).await;
     hosts.lose_data(&[2]);
-    hosts.found_alone(2, &[AUTO, "--initial-cluster-token=test"]);
+    hosts.launches[2].more_flags.extend([AUTO, "--initial-cluster-token=test"].map(String::from));
+    hosts.start(&[2]);
+    hosts.until_waiting(2, "with another token").await;
+    hosts.kill(&[2]);
+    hosts.found_alone(2, &[]);
     hosts.until_reported(&[2, 0]).await;
     hosts.check(&[2], &[]).await;
     assert_eq!(hosts.members(0).await, before);
