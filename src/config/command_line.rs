@@ -99,7 +99,7 @@ fn not_a_flag(word: String, switch: Option<Setting>) -> Error {
     Error::NotAFlag { word, hint }
 }
 
-/// Reads the variables of the flags with a wanted name.
+/// Reads the variables of the flags with a wanted name. The others lose to a configuration file, and get a warning.
 fn add_variables(
     values: &mut Values,
     env: &[(OsString, OsString)],
@@ -107,21 +107,29 @@ fn add_variables(
 ) -> Result<(), Error> {
     for (key, value) in env {
         let key = key.to_string_lossy();
+        let flag_name = |rest: &str| rest.to_ascii_lowercase().replace('_', "-");
         let Some(rest) = key.strip_prefix("ETCD_") else {
+            if let Some(rest) = key.strip_prefix("DECKLOG_")
+                && (flags::find(&flag_name(rest)).is_some() || rest == "CONFIG_FILE")
+            {
+                values.warnings.push(format!("{key} has no effect: the variable is named ETCD_{rest}"));
+            }
             continue;
         };
         if NOT_FLAGS.contains(&key.as_ref()) || value.is_empty() {
             continue;
         }
-        let name = rest.to_ascii_lowercase().replace('_', "-");
-        if !is_wanted(&name) {
-            continue;
-        }
-        let Some(flag) = flags::find(&name) else {
+        let Some(flag) = flags::find(&flag_name(rest)) else {
             // Its value may be a secret.
             values.warnings.push(format!("unrecognized environment variable {key}"));
             continue;
         };
+        if !is_wanted(flag.name) {
+            values
+                .warnings
+                .push(format!("{key} is ignored next to a configuration file, as in etcd: set it there"));
+            continue;
+        }
         if values.is_given(flag.name) {
             return Err(Error::Shadowed { variable: key.into_owned(), flag: flag.name });
         }

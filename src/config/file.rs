@@ -47,10 +47,11 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
         values.warnings.push(format!("--config-file {path} has no settings, so the defaults are used"));
     }
     values.take_from(&mut others_given, flags::overrides_file);
-    if !others_given.is_empty() {
-        let warning = format!(
-            "--config-file {path} is given: all other flags and variables are ignored, except those for the move from etcd"
-        );
+    values.warnings.append(&mut others_given.warnings);
+    let ignored = others_given.settings().join(", ");
+    if !ignored.is_empty() {
+        let warning =
+            format!("--config-file {path} is given, so all other flags of etcd are ignored: {ignored}");
         values.warnings.insert(0, warning);
     }
     values.settle()?;

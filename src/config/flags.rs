@@ -82,9 +82,11 @@ pub fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|group| group.flags)
 }
 
-/// Whether a flag counts next to `--config-file`. Installers such as RKE2 write that file themselves, for etcd.
+/// Whether a flag or its variable counts next to `--config-file`. etcd ignores all of them, and setups may rely on that.
+/// But no such setup has the flags that only Decklog knows. etcd had `--enable-v2` before 3.6.
 pub(super) fn overrides_file(name: &str) -> bool {
-    own::MOVING.iter().any(|flag| flag.name == name)
+    let ours = GROUPS.iter().filter(|group| group.name.ends_with("(not in etcd)"));
+    name != "enable-v2" && ours.flat_map(|group| group.flags).any(|flag| flag.name == name)
 }
 
 const fn honoured(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {

@@ -71,6 +71,8 @@ pub fn shell_syntax(value: &str) -> Option<&'static str> {
         Some("a comment")
     } else if inner.contains("${") || inner.contains("$(") {
         Some("an unresolved variable")
+    } else if inner == "~" || inner.starts_with("~/") {
+        Some("a ~ that no shell has replaced by the home directory")
     } else {
         (inner != value).then_some("a space or a line break at its end")
     }

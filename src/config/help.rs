@@ -21,7 +21,7 @@ pub fn version() -> String {
 pub fn text() -> String {
     let mut text = Tool::overview();
     text += "\nEach flag can be set by an environment variable: --data-dir by ETCD_DATA_DIR.\n\
-             With --config-file FILE, all flags come from a YAML or JSON file.\n\
+             With --config-file FILE, the settings come from a YAML or JSON file, and only flags that etcd lacks override it.\n\
              docs/flags.md also lists the flags of etcd that have no effect in Decklog.\n";
     for group in GROUPS {
         let honoured = group.flags.iter().filter_map(|flag| match flag.action {
@@ -47,7 +47,10 @@ mod tests {
     fn markdown() -> String {
         let mut text = String::from(
             "# Flags\n\nMade from `src/config/flags.rs` (`DECKLOG_WRITE_DOCS=1 cargo test --lib flags_document`). Every flag of etcd 3.3 to 3.7 parses, \
-             as `--flag=value`, `--flag value`, `-flag`, as a variable `ETCD_FLAG`, or in a file.\n",
+             as `--flag=value`, `--flag value`, `-flag`, as a variable `ETCD_FLAG`, or in a file.\n\n\
+             With `--config-file FILE` or `ETCD_CONFIG_FILE`, the settings come from that YAML or JSON file. As in etcd, \
+             etcd's flags and variables are then ignored, and a warning names them. Those that only Decklog has still \
+             count, and override the file. If a flag is repeated, its last value counts, but `--feature-gates` add up.\n",
         );
         type Note = fn(&Flag) -> Option<&'static str>;
         let sections: [(&str, Note); 3] = [

@@ -37,7 +37,7 @@ impl Values {
         Self { from_file: true, ..Self::default() }
     }
 
-    /// Sets the value of a flag. A later value replaces an earlier one.
+    /// Sets the value of a flag. A later value replaces an earlier one, except that feature gates add up, as in etcd.
     ///
     /// # Errors
     /// `UnknownFlag`, `Value`.
@@ -49,8 +49,21 @@ impl Values {
         if let Err(what) = form::check(flag, &value) {
             return Err(wrong(&setting, &value, what));
         }
-        self.given.insert(flag.name, Given { value, setting });
+        match self.given.get_mut(flag.name) {
+            Some(earlier) if flag.name == "feature-gates" => {
+                earlier.value = format!("{},{value}", earlier.value)
+            }
+            _ => self.overwrite(flag.name, Given { value, setting }),
+        }
         Ok(())
+    }
+
+    /// The warning leaves the values out, because they may be secrets.
+    fn overwrite(&mut self, name: &'static str, later: Given) {
+        if let Some(earlier) = self.given.get(name).filter(|earlier| earlier.value != later.value) {
+            self.warnings.push(format!("{} replaces an earlier value of {}", later.setting, earlier.setting));
+        }
+        self.given.insert(name, later);
     }
 
     /// Sets a value that follows from the value of another flag, `origin`.
@@ -131,11 +144,14 @@ impl Values {
         let (wanted, rest) =
             std::mem::take(&mut other.given).into_iter().partition(|(name, _)| is_wanted(name));
         other.given = rest;
-        self.given.extend::<BTreeMap<_, _>>(wanted);
+        for (name, given) in wanted {
+            self.overwrite(name, given);
+        }
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.given.is_empty()
+    /// The settings that were given, as the user wrote them.
+    pub fn settings(&self) -> Vec<String> {
+        self.given.values().map(|given| given.setting.to_string()).collect()
     }
 
     pub fn is_given(&self, name: &str) -> bool {

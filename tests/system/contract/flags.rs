@@ -136,6 +136,20 @@ fn all_forms_of_a_flag_are_equivalent() {
         let variable = variable(flag);
         let by_variable = outcome(&sample.with_companions(&[]), &[(&variable, &sample.value)]);
         assert_eq!(plain(by_variable), expected, "{variable}={}", sample.value);
+        // Next to a file, a setting is obeyed, or a warning names it.
+        let other_file = folder.path().join("other");
+        std::fs::write(&other_file, "name: default").expect("the file can be written");
+        let file_flag = format!("--config-file={}", other_file.display());
+        let (only_file, both) = ([file_flag.clone()], [&usual[..], &[file_flag]].concat());
+        let without = outcome(&only_file, &[]);
+        assert_ne!(outcome(&both, &[]), without, "{usual:?} is dropped in silence");
+        assert_ne!(
+            outcome(&only_file, &[(&variable, &sample.value)]),
+            without,
+            "{variable} is dropped in silence"
+        );
+        let guessed = variable.replacen("ETCD_", "DECKLOG_", 1);
+        assert!(outcome(&[], &[(&guessed, &sample.value)]).contains(&variable), "{guessed}");
         for (number, file) in sample.files().iter().enumerate() {
             let path = folder.path().join(format!("{}-{number}", flag.name));
             std::fs::write(&path, file).expect("the file can be written");
@@ -283,4 +297,17 @@ fn outcome(args: &[String], env: &[(&str, &str)]) -> String {
 fn with_warning(config: &str, flag: &Flag, why: &str) -> String {
     let warning = format!("{:?}", format!("--{} has no effect: {why}", flag.name));
     config.replacen("warnings: [", &format!("warnings: [{warning}, "), 1)
+}
+
+#[test]
+fn repeated_gates_add_up_and_other_repeats_warn() {
+    let of = |args: &[&str]| outcome(&args.iter().map(ToString::to_string).collect::<Vec<_>>(), &[]);
+    let repeated = [
+        "--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true",
+        "--feature-gates=CompactHashCheck=false",
+    ];
+    assert_eq!(of(&repeated), of(&["--feature-gates=InitialCorruptCheck=true,CompactHashCheck=false"]));
+    assert_ne!(of(&repeated), of(&repeated[1..]));
+    assert!(of(&["--name=a", "--name=b"]).contains("--name replaces an earlier value"));
+    assert!(of(&["--data-dir=~/d"]).contains("a ~ that no shell has replaced"));
 }

@@ -169,3 +169,25 @@ fn a_missing_file_is_reported() {
     assert_refused(&output, line);
     assert_eq!(names_in(folder.path()), Vec::<String>::new());
 }
+
+#[tokio::test]
+async fn the_password_and_the_backup_count_next_to_a_file() {
+    let mut launch = Launch::new(decklog_program(), &[]);
+    let path = |name: &str| launch.folder.path().join(name);
+    let keys: Vec<_> = launch.args().iter().map(|flag| flag[2..].replacen('=', ": ", 1)).collect();
+    std::fs::write(path("c.yml"), keys.join("\n")).expect("the file can be written");
+    std::fs::write(path("pw"), "secret").expect("the file can be written");
+    let variables = [
+        ("ETCD_CONFIG_FILE", "c.yml"),
+        ("ETCD_BACKUP_TO", "bk"),
+        ("ETCD_INITIAL_ROOT_PASSWORD_FILE", "pw"),
+        ("ETCD_WAL_DIR", "wal"),
+    ];
+    launch.variables = variables.map(|(name, file)| (name.into(), path(file).into())).into();
+    let _process = launch.spawn();
+    crate::support::until::until("the server is ready", async || launch.log().contains("ready to serve"))
+        .await;
+    for expected in [r#""users":true,"auto_compaction":false,"backup":true"#, "ETCD_WAL_DIR is ignored"] {
+        assert!(launch.log().contains(expected), "{expected}: {}", launch.log());
+    }
+}
