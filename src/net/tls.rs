@@ -34,7 +34,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
 use super::socket::Socket;
 use super::stream::Stream;
-use crate::config::{CertificateSource, KeyPair, NamedFile, Protocol, TlsConfig};
+use crate::config::{AllowedNames, CertificateSource, KeyPair, NamedFile, Protocol, TlsConfig};
 pub use accept::HandshakeError;
 use accept::Handshakes;
 pub use arguments::TlsArguments;
@@ -122,6 +122,19 @@ impl Tls {
         *seen = now;
         self.0.current.store(Arc::new(Credentials::load(&self.0.config)?));
         Ok(true)
+    }
+
+    /// Whether this port trusts a CA of the other port, and accepts any name from it.
+    pub(crate) fn accepts_callers_of(&self, other: &Self) -> bool {
+        let own = &self.0.config;
+        let (AllowedNames::All, Some(ours), Some(theirs)) =
+            (&own.allowed, &own.trusted_ca, &other.0.config.trusted_ca)
+        else {
+            return false;
+        };
+        // `load` and `reload` report a file that cannot be read.
+        let [ours, theirs] = [ours, theirs].map(|file| files::certificates(file).unwrap_or_default());
+        ours.iter().any(|authority| theirs.contains(authority))
     }
 
     /// Whether there are files to reload, or a certificate that expires.

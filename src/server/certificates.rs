@@ -8,6 +8,7 @@ use tokio::task::spawn_blocking;
 use super::open::ServerTls;
 use crate::base::ticks;
 use crate::net::Tls;
+use crate::state::auth::Auth;
 use crate::telemetry::metrics::Metrics;
 
 /// How often the files are checked.
@@ -46,6 +47,21 @@ pub async fn run(server_tls: ServerTls, metrics: Metrics) {
             check_expiry(tls, &metrics, &mut warned);
         }
     }
+}
+
+/// Users do not protect the peer port. Warns once, as soon as authentication is on, if clients can get in there.
+pub async fn warn_about_shared_ca(ServerTls { clients, peers }: ServerTls, auth: Auth) {
+    if !spawn_blocking(move || peers.accepts_callers_of(&clients)).await.unwrap_or(false) {
+        return;
+    }
+    let mut ticks = ticks::every(CHECK_INTERVAL);
+    while !auth.is_enabled() {
+        ticks.tick().await;
+    }
+    tracing::warn!(
+        "the peer port trusts the CA of the clients, so a client can join as a member and read all data without a \
+         password; give the members a CA of their own, or set --peer-cert-allowed-cn"
+    );
 }
 
 fn check_expiry(tls: &Tls, metrics: &Metrics, warned: &mut BTreeMap<String, u64>) {

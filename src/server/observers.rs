@@ -32,6 +32,19 @@ pub(super) fn log_start(Config { name, member, .. }: &Config) {
     tracing::info!(version = DECKLOG_VERSION, name, peer_urls, client_urls, "starting Decklog");
 }
 
+/// Lets an operator see at a glance whether the settings that matter most have taken effect.
+pub(super) fn log_protections(config: &Config, users: bool) {
+    let is_secure = |urls: &[Url]| urls.iter().all(Url::is_secure);
+    tracing::info!(
+        client_tls = is_secure(&config.listen.client) && is_secure(&config.listen.client_http),
+        peer_tls = is_secure(&config.listen.peer),
+        users,
+        auto_compaction = config.auto_compaction.is_some(),
+        backup = config.member.features.backup.is_some(),
+        "protections"
+    );
+}
+
 /// Writes the last audit lines and sends the last spans. `revision` is that of the stopped server.
 pub(super) async fn finish(Observers { audit, traces, .. }: Observers, revision: Revision) {
     let finished = tokio::task::spawn_blocking(move || {

@@ -63,7 +63,7 @@ impl Guard {
         };
         let found = |user: &str| Identity { user: user.to_owned(), revision: self.auth.now().revision() };
         let identity = match (&context.token, &self.tokens) {
-            (None, _) => Some(self.certificate_user(&context.caller).map_or_else(Identity::default, found)),
+            (None, _) => Some(self.certificate_name(&context.caller).map_or_else(Identity::default, found)),
             (Some(token), Tokens::Jwt(jwt)) => jwt.check(token),
             (Some(token), Tokens::Simple { ttl }) => self.session_user(token, *ttl).await,
         };
@@ -76,11 +76,17 @@ impl Guard {
 
     /// The user that a client's certificate names.
     pub fn certificate_user<'a>(&self, caller: &'a Caller) -> Option<&'a str> {
+        self.certificate_name(caller).filter(|name| !name.is_empty())
+    }
+
+    /// As in etcd, a verified certificate identifies its caller even if the name is empty. No user can have that name,
+    /// so the caller gets no keys. But it may list the members and renew leases, which Patroni does without a token.
+    fn certificate_name<'a>(&self, caller: &'a Caller) -> Option<&'a str> {
         let certificate = caller
             .certificate
             .as_ref()
             .filter(|_| self.accepts_certificate_names && self.auth.is_enabled())?;
-        Some(certificate.common_name.as_str()).filter(|name| !name.is_empty())
+        Some(certificate.common_name.as_str())
     }
 
     async fn session_user(&self, token: &str, ttl: Duration) -> Option<Identity> {

@@ -7,9 +7,10 @@ use decklog::net::WireProtocol;
 
 use super::{authority, client_tls, exchange, with_tls};
 use crate::support::captured::CapturedProcess;
+use crate::support::certificates::CertificateOptions;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
-use crate::support::until::LIMIT;
+use crate::support::until::{LIMIT, until};
 
 /// Without a certificate, before authentication is enabled.
 const PREPARATIONS: [&str; 7] = [
@@ -24,6 +25,18 @@ const PREPARATIONS: [&str; 7] = [
 /// With the certificate of `client`.
 const CALLS: [&str; 5] =
     ["put own 1", "get own", "get other", "--user=root:secret put other 1", "--user=client:any get own"];
+/// With a certificate that names no user.
+const CALLS_WITHOUT_RIGHTS: [&str; 9] = [
+    "get own",
+    "put own 2",
+    "del own",
+    "user list",
+    "user add eve:x",
+    "auth disable",
+    "member remove 1",
+    "alarm list",
+    "lease timetolive 1",
+];
 
 /// The output of etcdctl for each call, and the gateway's status.
 async fn run_calls(program: &Path, etcdctl: &Path) -> Vec<String> {
@@ -44,6 +57,18 @@ async fn run_calls(program: &Path, etcdctl: &Path) -> Vec<String> {
     secure.push(format!("--endpoints={url}"));
     let mut results: Vec<_> = PREPARATIONS.iter().map(|args| run(&plain, args)).collect();
     results.extend(CALLS.iter().map(|args| run(&secure, args)));
+    for name in ["", "unknown"] {
+        authority.sign(name, &CertificateOptions::default());
+        secure[1] = format!("--cert={}", authority.file(&format!("{name}.crt")));
+        secure[2] = format!("--key={}", authority.file(&format!("{name}.key")));
+        results.extend(CALLS_WITHOUT_RIGHTS.iter().map(|args| run(&secure, args)));
+        assert!(run(&secure, "member list").contains("started"), "{program:?}, {name:?}");
+        assert!(run(&secure, "lease grant 60").contains("granted"), "{program:?}, {name:?}");
+    }
+    // Patroni sends this request without a token.
+    let list = b"POST /v3/cluster/member/list HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}";
+    let status = exchange(&url, &client_tls(&authority, ""), (WireProtocol::Http1, list)).await;
+    assert_eq!(status, Ok(*b"HTTP/1.1 200"), "{program:?}");
     let request =
         b"POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 15\r\n\r\n{\"key\":\"b3du\"}\n";
     let status = exchange(&url, &client_tls(&authority, "client"), (WireProtocol::Http1, request)).await;
@@ -62,4 +87,19 @@ async fn certificate_name_is_the_user() {
     let found = found[PREPARATIONS.len()..].join("\n");
     assert!(found.starts_with("put own 1: OK\n\nget own: own\n1\n\nget other: Error: "), "{found}");
     assert!(found.ends_with("HTTP/1.1 400"), "{found}");
+}
+
+#[tokio::test]
+async fn a_member_with_users_warns_if_both_ports_trust_one_ca() {
+    let (folder, authority) = authority();
+    let (password, ca) = (folder.path().join("password"), authority.file("ca.crt"));
+    std::fs::write(&password, "secret").expect("the file can be written");
+    let flags = [
+        format!("--trusted-ca-file={ca}"),
+        format!("--peer-trusted-ca-file={ca}"),
+        format!("--initial-root-password-file={}", password.display()),
+    ];
+    let (launch, _) = with_tls(decklog_program(), &authority, &flags.each_ref().map(String::as_str));
+    let _process = launch.spawn();
+    until("it warns", async || launch.log().contains("the peer port trusts the CA of the clients")).await;
 }
