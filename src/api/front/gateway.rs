@@ -161,6 +161,8 @@ impl Gateway {
             let mut lines = JsonLines::new(first, answers, client_of_waiting(method, head).cloned());
             ResponseBody::Stream(stream::poll_fn(move |context| lines.poll_line(context)).boxed())
         } else {
+            // A call that is dropped before its trailers are read counts as cancelled.
+            drop(answers.next().await);
             ResponseBody::Http(Full::new(first.into()))
         };
         Ok(succeeded(body))

@@ -43,3 +43,13 @@ async fn metrics_are_compressed_on_request() {
     GzDecoder::new(&answer[end + 4..]).read_to_string(&mut text).expect("valid gzip");
     assert!(text.contains("\netcd_server_has_leader 1\n"), "{text}");
 }
+
+#[tokio::test]
+async fn a_successful_json_call_counts_as_ok() {
+    let server = Server::start(decklog_program(), &[]).await;
+    assert_eq!(http_client::post(server.launch.client_port, "/v3/kv/put", r#"{"key":"YQ=="}"#).status, 200);
+    let text = http_client::get(server.launch.client_port, "/metrics").body;
+    let is_count =
+        |line: &&str| line.starts_with(r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Put""#);
+    assert!(text.lines().find(is_count).is_some_and(|line| line.ends_with(" 1")), "{text}");
+}
