@@ -31,8 +31,9 @@ const FILES_OF_MEMBER: [&str; 9] = [
 pub(super) const ETCD_FOLDER: &str = "snap";
 pub(super) const ETCD_DATABASE: &str = "db";
 /// The text in place of etcd's database. etcd refuses to start on it. Without it, etcd could serve an empty store.
-const NOTE: &str = "This directory holds data of Decklog. etcd cannot read it, and this file keeps etcd from starting \
-                    here.\nTo move to etcd, stop Decklog and run: decklog export DATA-DIR";
+const NOTE: &str = "This directory holds data of Decklog. This file only keeps etcd out. It is NOT a backup: use \
+                    etcdctl snapshot save FILE.\nTo move to etcd, run: decklog export DATA-DIR";
+const _: () = assert!(NOTE.len() == 166, "a damaged note of any release is recognized by its length");
 /// Every wording of the note begins with this.
 const NOTE_START: &[u8] = b"This directory holds data of Decklog.";
 
