@@ -116,7 +116,8 @@ fn name_of_auth(change: &AuthChange) -> &'static str {
     }
 }
 
-/// Whether a command is accepted on a full disk. It must only free space, or be needed by an operator who frees some.
+/// Whether a command is accepted on a full disk. It must only free space, keep a lease alive, or be needed by an
+/// operator who frees space.
 pub fn allowed_when_full(command: &Command) -> bool {
     match &command.kind {
         Some(
@@ -130,8 +131,9 @@ pub fn allowed_when_full(command: &Command) -> bool {
             | Kind::Auth(_),
         ) => true,
         Some(Kind::Txn(txn)) => txn_allowed_when_full(txn),
-        Some(Kind::Put(_) | Kind::LeaseGrant(_) | Kind::LeaseCheckpoint(_) | Kind::ClusterVersion(_))
-        | None => false,
+        // A renewal clears the checkpoint of its lease. That happens once, because new checkpoints are refused.
+        Some(Kind::LeaseCheckpoint(request)) => request.checkpoints.iter().all(|one| one.remaining_ttl == 0),
+        Some(Kind::Put(_) | Kind::LeaseGrant(_) | Kind::ClusterVersion(_)) | None => false,
     }
 }
 

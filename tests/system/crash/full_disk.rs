@@ -4,6 +4,7 @@
 
 mod kinds;
 mod operator;
+mod renewals;
 mod under_load;
 
 use std::collections::BTreeMap;
