@@ -1,6 +1,7 @@
 //! The renewals that members of etcd forward. They send those of a stream one at a time, so a barrier for each would
 //! limit the stream to one renewal per flush, and its leases would expire. Instead, one barrier serves for a short time.
 //! No lease ends early by that: a later leader is elected after the barrier began, and then extends all leases.
+//! But during that time, a deposed leader may still renew a lease that its successor has revoked, as in etcd.
 
 use std::time::{Duration, Instant};
 
