@@ -36,6 +36,7 @@ mod queue;
 mod quota;
 mod range_stream;
 mod reads;
+pub(crate) mod sick_member;
 mod size;
 mod snapshot;
 mod usage;

@@ -327,8 +327,10 @@ impl EtcdClient {
                         self.drop_token();
                     }
                     Fate::NotSent => {}
-                    Fate::NoLeader | Fate::Learner if self.has_choice() && failed < MAX_ATTEMPTS => {}
-                    Fate::Lost | Fate::Unavailable if is_repeatable && failed < MAX_ATTEMPTS => {}
+                    Fate::NoLeader | Fate::Learner | Fate::SickMember
+                        if self.has_choice() && failed < MAX_ATTEMPTS => {}
+                    Fate::Lost | Fate::Unavailable | Fate::SickMember
+                        if is_repeatable && failed < MAX_ATTEMPTS => {}
                     Fate::Lost if !is_repeatable => {
                         self.move_on();
                         return Err(Error::Lost { endpoint: self.name(place), cause: cause(&status) });

@@ -17,6 +17,7 @@ mod read_index;
 mod read_queue;
 mod recovery;
 mod revocations;
+mod sickness;
 mod stall_detector;
 mod timer;
 
@@ -46,6 +47,7 @@ pub use recovery::{
     NeededSnapshot, changes_after, force_new_cluster, needed_snapshot, removed_after, restart_after,
 };
 pub(crate) use recovery::{begin_after, continue_alone, last_client_write, logged_members};
+pub(crate) use sickness::SicknessCheck;
 
 /// Entries that may be committed but not yet applied. Above this number, proposals are refused, as in etcd.
 pub const MAX_APPLY_BACKLOG: u64 = 5000;

@@ -9,6 +9,7 @@ pub mod limited;
 pub mod peers;
 pub mod ports;
 pub mod programs;
+pub mod roaming;
 pub mod scrape;
 pub mod server;
 pub mod small_disk;

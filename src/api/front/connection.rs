@@ -1,5 +1,6 @@
 //! Serves one connection, from its first byte to its last. A client may be silent before its first request, and between
-//! requests. It is closed by its client, at the server's stop, or when others need its slot or memory.
+//! requests. It is closed by its client, at the server's stop, when others need its slot or memory, or when it is used
+//! while this member is sick.
 
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
@@ -8,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use http::header::{CONNECTION, HOST, HeaderValue};
@@ -59,6 +60,9 @@ const MAX_PENDING_CANCELLED_CALLS: usize = 16 << 10;
 const MAX_LATE_FRAMES: usize = 1 << 20;
 /// The same minimum as in Go's gRPC.
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// A client behind a load balancer reaches another member only by a new connection, so a sick member closes those that
+/// are used. Other clients come back at once, and this minimum age limits their handshakes.
+const MIN_AGE_WHEN_SICK: Duration = Duration::from_secs(5);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -129,11 +133,21 @@ pub async fn serve(
     // A connection between members must not make its thread sleep. A snapshot to one member would then delay messages
     // to others.
     let stream = batch_writes(stream, serves.grpc);
-    let account = match serves.grpc || serves.http == HttpScope::All {
+    let (is_client, opened) = (serves.grpc || serves.http == HttpScope::All, Instant::now());
+    let account = match is_client {
         true => Account::open(&dispatcher.budget, caller.to_string()),
         false => Account::internal().clone(),
     };
-    let answer = move |request| dispatcher.clone().call(request, serves, &caller);
+    let answer = move |request| {
+        if dispatcher.consensus.is_sick()
+            && is_client
+            && !serves.peer
+            && opened.elapsed() >= MIN_AGE_WHEN_SICK
+        {
+            slot.ask_to_close();
+        }
+        dispatcher.clone().call(request, serves, &caller)
+    };
     let answer = (answer, &account);
     if protocol == DetectedProtocol::Http2 {
         return serve_http2(stream, answer, options, close_signal).await;

@@ -226,6 +226,12 @@ impl ConnectionSlot {
         self.state.must_close.load(Ordering::Acquire)
     }
 
+    /// Makes the connection take no more calls, and close when the open ones have ended.
+    pub(crate) fn ask_to_close(&self) {
+        self.state.must_close.store(true, Ordering::Release);
+        self.state.task.wake();
+    }
+
     /// Notes that the client has sent an HTTP/1 request.
     pub fn set_http1(&self) {
         self.state.phase.store(Phase::Http1 as u8, Ordering::Relaxed);

@@ -30,7 +30,7 @@ use super::http::{HttpEndpoints, allow_origin, path, plain};
 use super::in_flight::InFlight;
 use super::peer_http::{self, PeerEndpoints};
 use super::startup_probes::{not_ready, report_answer};
-use crate::api::rpc::Caller;
+use crate::api::rpc::{Caller, sick_member};
 use crate::api::ui;
 use crate::api::v2::{V2Api, V2Body};
 use crate::base::budget::{Account, Budget};
@@ -264,7 +264,10 @@ impl Dispatcher {
         let origin = self.http.access.origin(request.headers());
         let client = request.extensions().get::<ClientInput>().cloned();
         let length = admission::body_length(&request, api.max_body_bytes());
-        let admitted = admission::admit_body(Account::of(request.extensions()), length).await;
+        let admitted = match self.consensus.is_sick() && request.uri().path().starts_with("/v2/keys") {
+            true => Err(sick_member::refusal(&self.consensus)),
+            false => admission::admit_body(Account::of(request.extensions()), length).await,
+        };
         let mut response = match (path(&request), &admitted) {
             (Err(answer), _) => ResponseBody::of_http(*answer),
             (_, Err(status)) => ResponseBody::of_http(plain(
@@ -275,9 +278,11 @@ impl Dispatcher {
                 V2Body::Whole(text) => ResponseBody::Http(Full::new(text)),
                 V2Body::Events(events) => {
                     let mut stop = EndSignal::new(self.stopping.clone());
+                    let mut sickness = EndSignal::new(self.consensus.progress().sickness.subscribe());
                     // Over HTTP/2, hyper drops the body of a client that has gone.
                     let end = poll_fn(move |context| match &client {
                         Some(client) if client.poll_hang_up(context).is_ready() => std::task::Poll::Ready(()),
+                        _ if sickness.poll(context).is_ready() => std::task::Poll::Ready(()),
                         _ => stop.poll(context),
                     });
                     ResponseBody::Stream(events.take_until(end).boxed())

@@ -2,6 +2,7 @@
 //! oldest key is first. The keys have the format of etcd's clients, which can join the same queues.
 
 use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use http::Extensions;
@@ -12,6 +13,7 @@ use tonic::{Request, Status};
 use super::guard::Rule;
 use super::kv::KvService;
 use super::lease::LeaseService;
+use super::sick_member;
 use crate::base::ids::Revision;
 use crate::client_error::ClientError;
 use crate::pipeline::watch::{
@@ -50,13 +52,13 @@ pub struct Ticket {
     pub value: Bytes,
     pub header: Option<pb::ResponseHeader>,
     /// The key stays when this is dropped.
-    is_kept: bool,
+    is_kept: AtomicBool,
 }
 
 impl Ticket {
     /// Leaves the place to the client, which later deletes the key or lets the lease expire.
     pub fn keep(mut self) -> Bytes {
-        self.is_kept = true;
+        *self.is_kept.get_mut() = true;
         self.key.clone()
     }
 }
@@ -64,7 +66,7 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         // The runtime is gone when the server stops. The place then ends with its lease.
-        if !self.is_kept
+        if !*self.is_kept.get_mut()
             && let Ok(runtime) = Handle::try_current()
         {
             let (queue, key, create_revision) = (self.queue.clone(), self.key.clone(), self.create_revision);
@@ -130,7 +132,7 @@ impl WaitQueues {
         let is_kept = !response.succeeded;
         let ticket = |create_revision, value| {
             let queue = self.clone();
-            Ticket { queue, key: key.clone(), lease, create_revision, value, header, is_kept }
+            Ticket { queue, key: key.clone(), lease, create_revision, value, header, is_kept: is_kept.into() }
         };
         if response.succeeded {
             return Ok(ticket(header.unwrap_or_default().revision, put.value));
@@ -143,8 +145,22 @@ impl WaitQueues {
     /// Waits until no older key is in the queue.
     ///
     /// # Errors
-    /// When the server stops, or the lease of the place has expired.
+    /// When the server stops or becomes sick, or the lease of the place has expired.
     pub async fn wait(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
+        let mut sickness = self.kv.consensus.progress().sickness.subscribe();
+        tokio::select! {
+            first = self.wait_until_first(name, ticket) => if first.is_ok() || !self.kv.consensus.is_sick() {
+                return first;
+            },
+            _ = sickness.wait_for(|is_sick| *is_sick) => {}
+        }
+        // The client may repeat its call at another member, and get the lock with this key. A deletion from here could
+        // arrive after that, and give the lock to a second client.
+        ticket.is_kept.store(true, Ordering::Relaxed);
+        Err(sick_member::interruption())
+    }
+
+    async fn wait_until_first(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
         loop {
             let newest_before = pb::RangeRequest {
                 max_create_revision: ticket.create_revision - 1,

@@ -8,6 +8,7 @@ mod fitness;
 mod handover;
 mod intake;
 mod kept_log;
+mod leader_report;
 mod slow_disk;
 mod ticks;
 
@@ -34,6 +35,7 @@ use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
 use fitness::{OwnFitness, ReportingNetwork};
 use intake::Intake;
+use leader_report::{HeardReport, OwnReport};
 use slow_disk::FlushComparison;
 
 pub(crate) use handover::DirectApply;
@@ -144,6 +146,8 @@ pub struct Loop {
     stalled: Option<Duration>,
     flushes: FlushComparison,
     fitness: OwnFitness,
+    own_report: OwnReport,
+    heard_report: HeardReport,
     refusals: RefusalLog,
 }
 
@@ -209,6 +213,8 @@ impl Loop {
             stalled: None,
             flushes: FlushComparison::default(),
             fitness: OwnFitness::default(),
+            own_report: OwnReport::default(),
+            heard_report: HeardReport::default(),
             refusals: RefusalLog::default(),
         };
         this.members_changed();
@@ -329,6 +335,7 @@ impl Loop {
             let step = self.node.step(&mut ReportingNetwork {
                 transport: &mut *self.transport,
                 fitness: &self.fitness,
+                report: &self.own_report,
                 refusals: &mut self.refusals,
                 flush_micros: self.flushes.micros,
             })?;
@@ -421,9 +428,10 @@ impl Loop {
                 LoopEvent::Stop => keeps_running = false,
             }
         }
-        if self.lacks_space() {
+        // A follower forwards all proposals, because only the leader knows whether a majority has space.
+        if self.node.is_leader() && self.lacks_space() {
             let refused = proposals.extract_if(.., |proposal| !proposal.allowed_when_full);
-            refused.for_each(|proposal| proposal.fail(&ConsensusError::NoSpace));
+            refused.for_each(|proposal| proposal.fail(&self.node.error_for_space()));
         }
         self.node.propose(proposals);
         Ok(keeps_running)

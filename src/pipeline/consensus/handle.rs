@@ -37,6 +37,10 @@ const RESERVED_REQUESTS: usize = 1024;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A read that takes longer counts as slow. etcd repeats its ReadIndex request after this time.
 const SLOW_READ: Duration = Duration::from_millis(500);
+/// How long a read waits at a sick member.
+const SICK_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a longer wait looks whether the member has become sick. A subscription would cost every read.
+const SICKNESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The entry point to consensus. Cheap to clone. All clones share one reference count, so a thread with many callers
 /// has a handle of its own.
@@ -107,9 +111,12 @@ impl Handle {
         result
     }
 
-    /// Whether a request has found a queue full, and has time left. Clients would not retry it.
+    /// Whether a request has found a queue full, and has time left. Clients would not retry it. At a sick member
+    /// the queue would stay full, so the client is sent to another member instead.
     fn must_retry<T>(&self, result: &Result<T, ConsensusError>, began: Instant) -> bool {
-        matches!(result, Err(ConsensusError::TooManyRequests)) && began.elapsed() < self.request_timeout
+        matches!(result, Err(ConsensusError::TooManyRequests))
+            && began.elapsed() < self.request_timeout
+            && !self.is_sick()
     }
 
     /// Queues a command for the log without waiting. It comes after all commands that were queued earlier.
@@ -196,18 +203,22 @@ impl Handle {
     }
 
     async fn wait_for_round(&self) -> Result<(), ConsensusError> {
-        let (reply, granted) = oneshot::channel();
+        let (reply, mut granted) = oneshot::channel();
         let reader = ReadReply { reply, reply_queue: ReplyQueue::current() };
         // If the inbox is full, the loop is awake and checks the queue of readers anyway.
         if self.read_sender.push(reader)? && self.events.try_send(LoopEvent::Readers) == Err(Refused::Closed)
         {
             return Err(ConsensusError::Stopped);
         }
-        match tokio::time::timeout(self.request_timeout, granted).await {
-            Ok(Ok(granted)) => granted,
-            Ok(Err(_closed)) => Err(ConsensusError::Stopped),
-            // As in etcd, only writes get a more precise error.
-            Err(_elapsed) => Err(ConsensusError::Timeout),
+        // A sick member gives up early, so that the client has time left to repeat the read at another member.
+        let (mut left, mut wait) = (self.request_timeout, SICK_READ_TIMEOUT);
+        loop {
+            match tokio::time::timeout(wait.min(left), &mut granted).await {
+                Ok(granted) => return granted.unwrap_or(Err(ConsensusError::Stopped)),
+                // As in etcd, only writes get a more precise error.
+                Err(_elapsed) if left <= wait || self.is_sick() => return Err(ConsensusError::Timeout),
+                Err(_elapsed) => (left, wait) = (left - wait, SICKNESS_POLL_INTERVAL),
+            }
         }
     }
 
@@ -318,6 +329,11 @@ impl Handle {
 
     pub fn status(&self) -> Status {
         self.progress.status()
+    }
+
+    /// See `sickness`.
+    pub(crate) fn is_sick(&self) -> bool {
+        self.progress.sickness.is_sick()
     }
 
     pub fn progress(&self) -> &Arc<Progress> {

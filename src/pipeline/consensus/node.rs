@@ -165,6 +165,8 @@ pub struct Node {
     dispute: Option<Dispute>,
     /// The last report of each follower, with its tick.
     fitness: BTreeMap<MemberId, (Fitness, u64)>,
+    /// The last tick at which this member did not lead.
+    followed_until: u64,
 }
 
 impl Node {
@@ -185,8 +187,7 @@ impl Node {
             read_only_option: raft::ReadOnlyOption::Safe,
             ..raft::Config::default()
         };
-        let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&config, log, &logger)?;
+        let raw = RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!()))?;
         // As etcd's request ids do, the numbers begin with 16 bits of the member's id.
         let first_sequence = options.id.0 << 48 | options.seed >> 17;
         let mut node = Self {
@@ -215,6 +216,7 @@ impl Node {
             received: None,
             dispute: None,
             fitness: BTreeMap::new(),
+            followed_until: 0,
         };
         node.after_raft_call();
         Ok(node)

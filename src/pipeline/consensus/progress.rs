@@ -14,6 +14,7 @@ use super::disk_fault::{DiskFault, MIN_HANG_TIME};
 use super::node::{Fitness, ProposalOrigin};
 use super::read_index::GrantedReads;
 use super::revocations::Revocations;
+use super::sickness::Sickness;
 use super::stall_detector::StallDetector;
 use crate::base::ids::{LeaseId, LogIndex, LogPosition, MemberId, Term};
 use crate::base::reply_queue::Outbox;
@@ -60,6 +61,7 @@ pub struct Progress {
     pub(super) queued_messages: QueuedBytes,
     pub connections: Connections,
     pub stall_detector: StallDetector,
+    pub(crate) sickness: Sickness,
     pub(crate) store_thread: WatchedThread,
     pub(crate) apply_thread: WatchedThread,
     /// The fault at the last tick. Behind a lock, which is taken once per tick and once per probe.

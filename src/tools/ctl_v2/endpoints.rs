@@ -153,10 +153,12 @@ impl V2Endpoints {
     /// `limit` is for the answer of each endpoint.
     async fn send(&self, call: &KeyCall, limit: Duration) -> Result<Response<Bytes>, V2Failure> {
         let (mut errors, is_read) = (Vec::new(), call.method == Method::GET);
+        let had_no_effect =
+            |answer: &Response<Bytes>| answer.body().starts_with(b"decklog: request refused: ");
         for url in &self.urls {
             let mut is_sent = false;
             match self.send_to(url, call, limit, &mut is_sent).await {
-                Ok(answer) if is_read && answer.status().is_server_error() => {
+                Ok(answer) if answer.status().is_server_error() && (is_read || had_no_effect(&answer)) => {
                     errors.push(format!("{url}: {}", String::from_utf8_lossy(answer.body()).trim_end()));
                 }
                 Ok(answer) => return Ok(answer),

@@ -1,7 +1,7 @@
-//! A member whose disk is full. The others continue. The member refuses writes until there is space again.
+//! A member whose disk is full. The others continue. The member refuses its clients until there is space again.
 
+use decklog::wire::etcdserverpb::PutRequest;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
-use decklog::wire::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::{Code, Status};
 
 use crate::cluster::members::{Cluster, Options, channel};
@@ -12,7 +12,6 @@ const OTHER_MEMBER: usize = 1;
 const VALUE_BYTES: usize = 1 << 20;
 /// More than the small disk holds.
 const MAX_WRITES: usize = 400;
-const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 async fn put_large(cluster: &Cluster, member: usize) -> Result<(), Status> {
     let value = vec![7; VALUE_BYTES].into();
@@ -28,29 +27,19 @@ async fn fill(cluster: &Cluster, member: usize) {
             return;
         }
         if let Err(status) = put_large(cluster, member).await {
-            assert_eq!((status.code(), status.message()), (Code::ResourceExhausted, NO_SPACE));
+            assert_eq!(status.code(), Code::Unavailable, "{status}");
         }
     }
     panic!("{MAX_WRITES} writes did not fill the small disk");
 }
 
-/// Returns the error of a write for which the member has no space. A write may succeed only after the member reported
-/// free space. Such space can appear for a moment, when the log drops entries that the store has.
-async fn refused_write(cluster: &Cluster, member: usize) -> Status {
-    for _ in 0..MAX_WRITES {
-        let space_reports = cluster.space_reports(member);
-        if !cluster.is_disk_full(member) {
-            fill(cluster, member).await;
-        } else if let Err(status) = put_large(cluster, member).await {
-            return status;
-        } else {
-            assert!(
-                cluster.space_reports(member) > space_reports,
-                "the member accepted a write on a full disk"
-            );
-        }
-    }
-    panic!("the disk had space again {MAX_WRITES} times");
+async fn wait_for_refusal(cluster: &Cluster) {
+    let names_disk =
+        |status: Status| status.code() == Code::Unavailable && status.message().ends_with("has no space");
+    until("the member sends its clients away", async || {
+        put_large(cluster, FULL_MEMBER).await.is_err_and(names_disk)
+    })
+    .await;
 }
 
 async fn put_small(cluster: &Cluster, member: usize) -> Result<(), Status> {
@@ -73,12 +62,6 @@ async fn make_room(cluster: &Cluster) {
     until("the member accepts a write", async || put_small(cluster, FULL_MEMBER).await.is_ok()).await;
 }
 
-async fn can_read(cluster: &Cluster, member: usize) -> bool {
-    let request = RangeRequest { key: "large".into(), serializable: true, ..RangeRequest::default() };
-    let mut kv = KvClient::new(channel(&cluster.urls()[member])).max_decoding_message_size(usize::MAX);
-    kv.range(request).await.is_ok_and(|answer| answer.into_inner().count == 1)
-}
-
 #[tokio::test]
 async fn a_member_recovers_from_a_full_disk() {
     let options = Options { small_disk: Some(FULL_MEMBER), ..Options::with_flags(&[]) };
@@ -92,14 +75,12 @@ async fn a_member_recovers_from_a_full_disk() {
     for _ in 0..10 {
         put_through_other_leader(&cluster).await;
     }
-    assert!(can_read(&cluster, FULL_MEMBER).await, "a member on a full disk answers no reads");
+    wait_for_refusal(&cluster).await;
     make_room(&cluster).await;
-    // The member with the full disk leads. It hands over, and refuses the writes of its own clients.
+    // The member with the full disk leads. It hands over, and then refuses its own clients.
     cluster.transfer_leadership_to(FULL_MEMBER).await;
     fill(&cluster, FULL_MEMBER).await;
-    let refused = refused_write(&cluster, FULL_MEMBER).await;
-    assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, NO_SPACE));
-    assert!(can_read(&cluster, FULL_MEMBER).await, "a member on a full disk answers no reads");
+    wait_for_refusal(&cluster).await;
     put_through_other_leader(&cluster).await;
     make_room(&cluster).await;
     assert!(!cluster.has_ended(FULL_MEMBER), "the member ended: {}", cluster.log(FULL_MEMBER));

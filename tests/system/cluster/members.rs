@@ -243,11 +243,6 @@ impl Cluster {
         newest("the disk is full") > newest(SPACE_AGAIN)
     }
 
-    /// How often a member has reported space on its full disk.
-    pub fn space_reports(&self, member: usize) -> usize {
-        self.log(member).matches(SPACE_AGAIN).count()
-    }
-
     /// Deletes the data of a stopped member, which then joins as a new one.
     pub fn prepare_replacement(&mut self, member: usize) {
         fs::remove_dir_all(self.data_dir(member)).expect("the data directory exists");

@@ -1,5 +1,7 @@
 //! A member whose disk is full or hangs does not lead while another one can.
 
+mod clients;
+
 use std::fs;
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;

@@ -1,7 +1,7 @@
 //! The matrix of disk faults: each fault, in each kind of file, at a leader, a follower and a single member.
 //!
 //! Among three members, no acknowledged write is lost, no answer is wrong, and the healthy members accept writes. A
-//! single member is right, or stops with cause and remedy. `cell` has the steps.
+//! client with all endpoints continues. A single member is right, or stops with cause and remedy. `cell` has the steps.
 //!
 //! `DECKLOG_CELLS` is the size of a random sample, `all`, or parts of names with commas between them, such as
 //! `hanging/segment/leader,/blocks/`. `DECKLOG_CELLS_AT_ONCE` of them run at the same time.

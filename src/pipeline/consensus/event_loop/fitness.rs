@@ -9,6 +9,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::super::disk_fault::{DiskFault, MIN_HANG_TIME};
 use super::super::node::{Fitness, Network, RefusalLog};
+use super::leader_report::OwnReport;
 use super::{Loop, Transport};
 use crate::base::ids::MemberId;
 use crate::storage::HangDetector;
@@ -36,11 +37,12 @@ pub(super) struct OwnFitness {
     lets_others_campaign: bool,
 }
 
-/// Adds this member's fitness and flush time to its responses, counts refusals, and holds back the campaign of an unfit
-/// member.
+/// Adds this member's fitness and flush time to its responses, and its report to its heartbeats. It also counts
+/// refusals, and holds back the campaign of an unfit member.
 pub(super) struct ReportingNetwork<'a> {
     pub transport: &'a mut dyn Transport,
     pub fitness: &'a OwnFitness,
+    pub report: &'a OwnReport,
     pub refusals: &'a mut RefusalLog,
     pub flush_micros: u64,
 }
@@ -54,6 +56,7 @@ impl Network for ReportingNetwork<'_> {
                 // For an earlier release, a time means that this member is fit.
                 message.reject_hint = if self.fitness.level == Fitness::Fit { self.flush_micros } else { 0 };
             }
+            MessageType::MsgHeartbeat => self.report.add_to(&mut message),
             // Raft still gives up its leader, so that it votes for the others at once.
             MessageType::MsgRequestPreVote if self.fitness.lets_others_campaign => return,
             _ => {}

@@ -82,6 +82,7 @@ impl Loop {
 
     pub(super) fn take_messages(&mut self, messages: Vec<Message>) -> Result<(), Error> {
         for message in messages {
+            self.hear_report(&message);
             match message.get_msg_type() {
                 MessageType::MsgPropose => self.take_proposal(message)?,
                 // The leader sends them again.

@@ -63,6 +63,7 @@ impl Loop {
         self.compare_flushes(now);
         *self.progress.lags.lock() = self.node.lags();
         self.check_fitness(now);
+        self.update_reports();
         let dropped = std::mem::take(&mut *self.progress.dropped_proposals.lock());
         dropped.into_iter().for_each(|origin| self.node.refuse_dropped(origin));
         self.refusals.tick(now);

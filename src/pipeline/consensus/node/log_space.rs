@@ -3,7 +3,6 @@
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
 
-use super::super::ConsensusError;
 use super::super::proposal::ProposalBatch;
 use super::Node;
 use crate::state::command;
@@ -58,16 +57,16 @@ impl Node {
     /// Reserves space for proposals in this leader's log. On a full disk it fails those that free no space, and returns
     /// the others.
     pub(super) fn reserve_for_batch(&mut self, batch: ProposalBatch) -> ProposalBatch {
-        let log = self.raw.mut_store();
-        let Err(fault) = log.reserve(batch.bytes()) else {
+        let Err(fault) = self.raw.mut_store().reserve(batch.bytes()) else {
             return batch;
         };
         tracing::debug!(%fault, "the log cannot take a proposal");
-        let batch = batch.keep_allowed_when_full(&ConsensusError::NoSpace);
-        if log.reserve_with_spares(batch.bytes()).is_ok() {
+        let error = self.error_for_space();
+        let batch = batch.keep_allowed_when_full(&error);
+        if self.raw.mut_store().reserve_with_spares(batch.bytes()).is_ok() {
             return batch;
         }
-        batch.fail(&ConsensusError::NoSpace);
+        batch.fail(&error);
         ProposalBatch::default()
     }
 }

@@ -67,10 +67,16 @@ impl Node {
         self.ask_to_try_again(ProposalOrigin::of(proposal));
     }
 
-    /// Refuses a proposal for lack of space. Its callers get that error only if another leader would not help.
-    pub(crate) fn refuse_for_space(&mut self, proposal: &Message) {
+    /// The error for a proposal that finds no space. If another leader would help, its callers try again.
+    pub(crate) fn error_for_space(&self) -> ConsensusError {
         let is_final = self.is_leader()
             && (self.needs_full_follower() || self.ready_successors(Fitness::Unknown).is_empty());
+        if is_final { ConsensusError::NoSpace } else { ConsensusError::TooManyRequests }
+    }
+
+    /// Refuses a proposal for lack of space.
+    pub(crate) fn refuse_for_space(&mut self, proposal: &Message) {
+        let is_final = self.error_for_space() == ConsensusError::NoSpace;
         self.refuse(ProposalOrigin::of(proposal), if is_final { NO_SPACE } else { TRY_AGAIN });
     }
 

@@ -90,9 +90,26 @@ impl Node {
         if self.fitness.values().all(|(fitness, _)| *fitness != Fitness::Full) {
             return false;
         }
-        let has_space = |id: &&u64| !matches!(self.fitness.get(&MemberId(**id)), Some((Fitness::Full, _)));
+        // A silent member is of no help. But the first reports to a new leader may still be on their way.
+        let is_new = self.ticks <= self.followed_until + self.election_ticks as u64;
+        let has_space = |id: &&u64| match self.fitness.get(&MemberId(**id)) {
+            Some((fitness, _)) => *fitness != Fitness::Full,
+            None => **id == self.id.0 || is_new,
+        };
         let voters = self.members.voters();
         voters.iter().filter(has_space).count() <= voters.len() / 2
+    }
+
+    /// The followers without which this leader still has a majority of voters that respond and are not unfit.
+    pub(crate) fn spared_members(&self) -> Vec<MemberId> {
+        let voters = self.members.voters();
+        let is_healthy =
+            |(id, fitness): &(MemberId, Fitness)| *fitness < Fitness::Unfit && voters.contains(&id.0);
+        let is_spared = |member: &MemberId| {
+            let others = self.reported_fitness().filter(is_healthy).filter(|(id, _)| id != member);
+            1 + others.count() > voters.len() / 2
+        };
+        self.fitness.keys().copied().filter(is_spared).collect()
     }
 
     /// Takes the report from a response to a heartbeat.
@@ -106,5 +123,8 @@ impl Node {
     pub(super) fn forget_old_fitness(&mut self) {
         let (is_leader, oldest) = (self.is_leader(), self.ticks.saturating_sub(self.election_ticks as u64));
         self.fitness.retain(|_, (_, heard)| is_leader && *heard >= oldest);
+        if !is_leader {
+            self.followed_until = self.ticks;
+        }
     }
 }

@@ -13,6 +13,7 @@ use rand::seq::IndexedRandom;
 use super::contents::{self, Write};
 use super::files::{self, Damage};
 use super::site::{PATIENCE, PREPARED_ROUNDS, Site};
+use crate::support::roaming::{self, RoamingClient};
 use crate::support::until::{until, wait_for_within};
 
 /// One run may find damage, and leave the repair to the next one.
@@ -94,9 +95,13 @@ impl Cell {
     pub async fn run(self, prepared: &Site, library: &Path) -> &'static str {
         let mut run = CellRun::begin(self, prepared.copy(), library).await;
         let victim = run.victim;
+        let client = run.connect_client().await;
         let has_changed_files = run.inject(&prepared.data(victim)).await;
         if self.fault != Fault::OlderCopy {
             run.use_all_members().await;
+        }
+        if let Some(mut client) = client {
+            client.check().await;
         }
         let had_met_fault = fs::remove_dir(run.site.file("met", victim)).is_ok();
         run.restart();
@@ -166,6 +171,16 @@ impl CellRun {
             .await;
         run.defragment_if_needed().await;
         run
+    }
+
+    /// A client with all endpoints, whose watch and calls begin at the victim.
+    async fn connect_client(&mut self) -> Option<RoamingClient> {
+        if self.cell.role == Role::Single {
+            return None;
+        }
+        self.site.expected.allow(contents::put(roaming::KEY, "empty", 0));
+        let endpoints = self.site.members().map(|turn| self.site.channel((self.victim + turn) % 3));
+        Some(RoamingClient::connect(endpoints.collect()).await)
     }
 
     fn next_round(&mut self) -> Vec<Write> {

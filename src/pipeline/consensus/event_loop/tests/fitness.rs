@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 
 use super::*;
-use crate::pipeline::consensus::{from_wire, to_wire};
+use crate::pipeline::consensus::{SicknessCheck, from_wire, to_wire};
 use crate::state::command::Outcome;
 
 #[derive(Clone, Default)]
@@ -72,6 +72,19 @@ impl Three {
         }
         leaders.dedup();
         leaders
+    }
+
+    /// The members that are sick when the present state has lasted for a while.
+    fn sick_members(&mut self) -> Vec<u64> {
+        self.leaders_during(30);
+        let is_sick = |id: &u64| {
+            let (progress, mut check) =
+                (&self.member(*id).progress, SicknessCheck::new(Duration::from_secs(1)));
+            (0..10).for_each(|_| check.measure(progress));
+            check.publish(progress);
+            progress.sickness.is_sick()
+        };
+        (1..=3).filter(is_sick).collect()
     }
 
     fn fill(&mut self, ids: &[u64]) {
@@ -154,4 +167,33 @@ fn a_proposal_that_a_full_queue_drops_is_refused() {
         assert_eq!(three.leaders_during(1), [1]);
         assert_eq!(answer.try_recv(), Ok(Err(ConsensusError::TooManyRequests)));
     }
+}
+
+#[test]
+fn a_full_member_is_sick_only_beside_a_healthy_majority() {
+    let mut three = Three::new();
+    for (full, sick) in [(&[][..], &[][..]), (&[1], &[1]), (&[1, 3], &[]), (&[1, 2, 3], &[])] {
+        three.fill(full);
+        assert_eq!(three.sick_members(), sick, "{full:?} are full");
+    }
+    for cut_off in [2, 3] {
+        let mut three = Three::new();
+        three.fill(&[2]);
+        assert_eq!(three.sick_members(), [2]);
+        three.cut_off = cut_off;
+        assert!(three.sick_members().is_empty(), "{cut_off} is cut off");
+    }
+}
+
+#[test]
+fn a_silent_member_counts_as_having_space_only_for_a_new_leader() {
+    let mut three = Three::new();
+    three.fill(&[3]);
+    three.member(1).node.transfer_leadership(MemberId(2));
+    three.deliver();
+    three.cut_off = 1;
+    assert_eq!(three.leaders_during(3), [2]);
+    assert!(!three.member(2).lacks_space());
+    assert_eq!(three.leaders_during(30), [2]);
+    assert!(three.member(2).lacks_space());
 }

@@ -1,0 +1,164 @@
+//! The clients of a sick member continue at the others, and its operator still reaches it. Member 0 is the sick one.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::wire::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest};
+use decklog::wire::v3lockpb::lock_client::LockClient;
+use decklog::wire::v3lockpb::{LockRequest, UnlockRequest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::{STORE_FULL, TightCluster, get, put, stallable_cluster};
+use crate::cluster::members::{Cluster, channel, retry_until_answered};
+use crate::cluster::releases::released_program;
+use crate::support::peers::peer_or_skip;
+use crate::support::roaming::{self, RoamingClient};
+use crate::support::scrape::Scrape;
+use crate::support::server::{Process, decklog_program};
+use crate::support::turns;
+use crate::support::until::{LIMIT, until};
+
+const SICK: &str = "sends its clients to the other members";
+const HEALED: &str = "accepts clients again";
+
+async fn connect(cluster: &Cluster) -> RoamingClient {
+    RoamingClient::connect(cluster.urls().iter().map(|url| channel(url)).collect()).await
+}
+
+fn command(program: &Path, endpoints: &[String], words: &str) -> Command {
+    let mut command = Command::new(program);
+    command.args(words.split(' ')).args(["--command-timeout=60s", "--endpoints", &endpoints.join(",")]);
+    command
+}
+
+/// The members' links run on the test's thread, so the command must not block it.
+async fn run(mut command: Command) -> String {
+    let output = spawn_blocking(move || command.output()).await.expect("no panic").expect("the program runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+fn lock(cluster: &Cluster, member: usize, lease: i64) -> JoinHandle<Result<(), Status>> {
+    let mut locks = LockClient::new(channel(&cluster.urls()[member]));
+    tokio::spawn(async move { locks.lock(LockRequest { name: "lock".into(), lease }).await.map(drop) })
+}
+
+/// Lease 1 holds a lock, and lease 2 waits for it at member 0.
+async fn wait_for_lock(cluster: &Cluster) -> JoinHandle<Result<(), Status>> {
+    for id in [1, 2] {
+        let mut leases = LeaseClient::new(channel(&cluster.urls()[1]));
+        leases.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.expect("the lease is granted");
+    }
+    lock(cluster, 1, 1).await.expect("no panic").expect("the lock is free");
+    let waiter = lock(cluster, 0, 2);
+    until("the waiter has a place", async || cluster.count_at(0, "lock/2").await == 1).await;
+    waiter
+}
+
+#[tokio::test]
+async fn no_write_fails_while_one_member_fills_up() {
+    let _turn = turns::quiet().await;
+    let Some(etcdctl) = peer_or_skip("no_write_fails_while_one_member_fills_up", "etcdctl") else { return };
+    let Some(tight) = TightCluster::start("--data-dir", 1).await else { return };
+    let (cluster, urls) = (&tight.cluster, tight.cluster.urls());
+    cluster.transfer_leadership_to(1).await;
+    let mut client = connect(cluster).await;
+    let events = tight.folder.path().join("events");
+    let mut watch = command(&etcdctl, &urls[..1], &format!("watch --rev=1 {}", roaming::KEY));
+    let _watch = Process(watch.stdout(File::create(&events).expect("a file")).spawn().expect("it starts"));
+
+    tight.disks[0].fill();
+    until("the member is sick", async || {
+        client.put("large", 256 << 10).await.expect("no write fails");
+        cluster.log(0).contains(SICK)
+    })
+    .await;
+    client.check().await;
+    for (program, prefix) in [(etcdctl.as_path(), ""), (decklog_program(), "ctl ")] {
+        for words in ["put key value", "get key"].repeat(4) {
+            run(command(program, urls, &format!("{prefix}{words}"))).await;
+        }
+    }
+    assert!(run(command(&etcdctl, &urls[..1], "endpoint status")).await.contains(STORE_FULL));
+    assert_eq!(get(cluster, 0, "/livez").status, 200);
+    assert_eq!(Scrape::parse(&get(cluster, 0, "/metrics").body).value("decklog_refuses_clients", &[]), 1.0);
+
+    tight.disks[0].make_room();
+    cluster.put_at(0, roaming::KEY, "healed").await;
+    let has_resumed = async || fs::read_to_string(&events).is_ok_and(|text| text.contains("healed"));
+    until("a watch with only this endpoint resumes", has_resumed).await;
+}
+
+#[tokio::test]
+async fn clients_leave_a_member_whose_log_hangs() {
+    let Some(cluster) = stallable_cluster(3, "wal").await else { return };
+    let address = cluster.urls()[0].trim_start_matches("http://");
+    let mut connection = TcpStream::connect(address).await.expect("the member listens");
+    let mut is_closed = async || {
+        let sent = connection.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
+        sent.is_err() || !matches!(connection.read(&mut [0; 4096]).await, Ok(1..))
+    };
+    assert!(!is_closed().await);
+    let (mut client, waiter) = (connect(&cluster).await, wait_for_lock(&cluster).await);
+    let stall = cluster.folder(0).join("stall");
+    fs::write(&stall, "").expect("the file is written");
+    client.check().await;
+    let ended = timeout(LIMIT, waiter).await.expect("the wait ends").expect("no panic");
+    assert_eq!(ended.map_err(|status| status.code()), Err(Code::Unavailable));
+    let mut locks = LockClient::new(channel(&cluster.urls()[1]));
+    retry_until_answered(async || locks.unlock(UnlockRequest { key: "lock/1".into() }).await).await;
+    retry_until_answered(async || lock(&cluster, 1, 2).await.expect("no panic")).await;
+    until("a load balancer gets to choose again", is_closed).await;
+
+    fs::remove_file(stall).expect("the file exists");
+    cluster.wait_for_log(0, HEALED).await;
+    cluster.put_at(0, "after", "value").await;
+    assert_eq!(cluster.count_at(0, "lock/2").await, 1, "the healed member has deleted the holder's key");
+}
+
+/// Such a leader reports nothing, so the member is sick only because it falls behind.
+#[tokio::test]
+async fn clients_leave_a_member_that_falls_behind_an_earlier_release() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let Some(released) = released_program("f7bf632", folder.path()) else { return };
+    let Some(mut cluster) = stallable_cluster(3, "store").await else { return };
+    cluster.replace_program(1, &released).await;
+    cluster.transfer_leadership_to(1).await;
+    let mut client = connect(&cluster).await;
+    let stall = cluster.folder(0).join("stall");
+    fs::write(&stall, "").expect("the file is written");
+    // This is more than the member's queues hold.
+    for _ in 0..24 {
+        cluster.put_at(1, "large", vec![7; 1 << 20]).await;
+    }
+    client.check().await;
+    cluster.wait_for_log(0, SICK).await;
+    fs::remove_file(stall).expect("the file exists");
+    cluster.wait_for_log(0, HEALED).await;
+}
+
+#[tokio::test]
+async fn with_one_member_down_and_one_full_deletions_still_work() {
+    let Some(mut tight) = TightCluster::start("--data-dir", 1).await else { return };
+    tight.cluster.transfer_leadership_to(1).await;
+    tight.cluster.kill(2);
+    tight.disks[0].fill();
+    let cluster = &tight.cluster;
+    for member in [1, 0] {
+        let lacks_space = |status: Status| status.code() == Code::ResourceExhausted;
+        until("puts are refused", async || {
+            put(cluster, member, "key", 128 << 10).await.is_err_and(lacks_space)
+        })
+        .await;
+        let mut kv = KvClient::new(channel(&cluster.urls()[member]));
+        let request = DeleteRangeRequest { key: "key".into(), ..DeleteRangeRequest::default() };
+        retry_until_answered(async || kv.delete_range(request.clone()).await).await;
+    }
+}

@@ -1,0 +1,123 @@
+//! A client with all endpoints, which continues at the next member only where etcd's Go client does. Each of its calls
+//! begins at the first endpoint, so a test puts the member with the fault there.
+
+use std::error::Error;
+use std::time::Duration;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::wire::etcdserverpb::watch_client::WatchClient;
+use decklog::wire::etcdserverpb::watch_request::RequestUnion;
+use tokio::time::timeout;
+use tokio_stream::{StreamExt, once, pending};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status, Streaming};
+
+use crate::support::until::{LIMIT, wait_for};
+
+/// The key that the client writes and watches. Its value is empty.
+pub const KEY: &str = "roaming";
+/// After this time, the calls are made again.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+pub struct RoamingClient {
+    endpoints: Vec<Channel>,
+    watch: Streaming<pb::WatchResponse>,
+    /// The watch has delivered everything through this revision.
+    seen: i64,
+}
+
+impl RoamingClient {
+    /// Opens the watch.
+    pub async fn connect(endpoints: Vec<Channel>) -> Self {
+        let mut watch = watch(&endpoints, 0).await;
+        let created = watch.message().await.expect("the watch is created").expect("the stream is open");
+        Self { endpoints, watch, seen: created.header.expect("a header").revision }
+    }
+
+    /// Waits until a write, a read and a renewal succeed, and until the watch has delivered that write.
+    pub async fn check(&mut self) {
+        let mut failure = None;
+        let revision = wait_for(async || {
+            timeout(PATIENCE, self.call_all()).await.ok()?.map_err(|status| failure = Some(status)).ok()
+        })
+        .await;
+        let revision = revision.unwrap_or_else(|| panic!("a client with all endpoints fails: {failure:?}"));
+        while self.seen < revision {
+            match timeout(LIMIT, self.watch.message()).await.expect("no watch stays open and silent") {
+                Ok(Some(response)) if response.events.is_empty() => {}
+                Ok(Some(response)) => self.seen = response.header.expect("a header").revision,
+                Err(status) if repeats_read(&status) => {
+                    self.watch = watch(&self.endpoints[1..], self.seen + 1).await
+                }
+                ended => panic!("etcd's client would give up this watch: {ended:?}"),
+            }
+        }
+    }
+
+    /// Returns the revision.
+    pub async fn put(&self, key: &'static str, bytes: usize) -> Result<i64, Status> {
+        let put = pb::PutRequest { key: key.into(), value: vec![7; bytes].into(), ..Default::default() };
+        let call = async |channel| KvClient::new(channel).put(request(put.clone())).await;
+        Ok(in_turn(&self.endpoints, repeats_write, call)
+            .await?
+            .into_inner()
+            .header
+            .expect("a header")
+            .revision)
+    }
+
+    async fn call_all(&self) -> Result<i64, Status> {
+        let revision = self.put(KEY, 0).await?;
+        let range = pb::RangeRequest { key: KEY.into(), ..Default::default() };
+        let read = async |channel| KvClient::new(channel).range(request(range.clone())).await;
+        let found = in_turn(&self.endpoints, repeats_read, read).await?.into_inner();
+        assert!(found.header.expect("a header").revision >= revision, "the read is stale");
+        // The answer for an unknown lease takes the same way through the leader.
+        let renew = async |channel| {
+            let renewals = request(once(pb::LeaseKeepAliveRequest { id: i64::MAX }));
+            LeaseClient::new(channel).lease_keep_alive(renewals).await?.into_inner().message().await
+        };
+        in_turn(&self.endpoints, repeats_read, renew).await?;
+        Ok(revision)
+    }
+}
+
+async fn watch(endpoints: &[Channel], start_revision: i64) -> Streaming<pb::WatchResponse> {
+    let create = pb::WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let open =
+        async |channel| WatchClient::new(channel).watch(request(once(create.clone()).chain(pending()))).await;
+    in_turn(endpoints, repeats_read, open).await.expect("a member accepts the watch").into_inner()
+}
+
+async fn in_turn<T>(
+    endpoints: &[Channel],
+    repeats: fn(&Status) -> bool,
+    call: impl AsyncFn(Channel) -> Result<T, Status>,
+) -> Result<T, Status> {
+    for endpoint in endpoints {
+        match call(endpoint.clone()).await {
+            Err(status) if repeats(&status) => {}
+            result => return result,
+        }
+    }
+    Err(Status::unavailable("all endpoints have refused the call"))
+}
+
+fn request<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("client-api-version", "3.6".parse().expect("it is text"));
+    request
+}
+
+/// Only the errors of a connection have a source. The Go client leaves out an endpoint to which it has none.
+fn repeats_read(status: &Status) -> bool {
+    status.source().is_some() || status.code() == Code::Unavailable
+}
+
+fn repeats_write(status: &Status) -> bool {
+    status.source().is_some()
+        || (status.code(), status.message()) == (Code::Unavailable, "there is no connection available")
+}
