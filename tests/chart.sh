@@ -34,8 +34,11 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml")
 
 gives '{}' "decklog:$version" 'store-2=https://store-2.store-headless.apps.svc.cluster.local:2380' --peer-client-cert-auth \
   --initial-root-password-file 'kind: NetworkPolicy' 'kind: PodDisruptionBudget' '!  command:' '!EXPECT_DATA' '!monitoring.coreos.com'
+gives '{}' 'terminationGracePeriodSeconds: 60' 'preStop: {sleep: {seconds: 5}}' '!command:' 'unhealthyPodEvictionPolicy: AlwaysAllow'
+gives '{terminationGracePeriodSeconds: 15}' 'terminationGracePeriodSeconds: 15'
 # The image has no shell, so the only command is the program itself.
-[[ $("$helm" template store "$chart" 2>/dev/null | grep -o 'command: [^,]*') == 'command: [decklog' ]] || die "the chart runs another command"
+kubernetes=1.29.0 gives '{}' 'command: [decklog, resize, --chart-pre-stop=/data/data]' '!sleep:'
+kubernetes=1.26.0 gives '{image: {tag: 0.3.0}}' '!preStop' '!unhealthyPodEvictionPolicy'
 gives '{restore: {from: "s3://a/b"}, backup: {to: "s3://a/c"}}' confirm.backupTarget=s3://a/c '!confirm.source'
 gives '{}' confirm.source=_none
 gives '{extraArgs: [--take-over]}' 'ETCD_EXPECT_DATA: "true"'
@@ -93,6 +96,7 @@ render() { "$helm" template store "$1" --values - <<<"{$own}" 2>/dev/null; }
 diff <(render "$chart") <(render "$work/reused") || die "the values of 0.3.0 give other objects"
 
 for size in 0 2 4 -1 3.5 '"3"' null; do refuses "size: $size" size; done
+for seconds in 0 9 60s; do refuses "terminationGracePeriodSeconds: $seconds" terminationGracePeriodSeconds; done
 refuses 'replicaCount: 3' replicaCount
 for group in image volume resources tls auth backup compaction monitoring networkPolicy restore hook service serviceAccount \
   confirm readinessProbe; do refuses "$group: {typo: 1}" typo; done

@@ -150,7 +150,10 @@ hook:
   podAnnotations: {}
   podLabels: {}
 
-# Lets a drain evict only one member at a time.
+# How long a deleted pod may take to stop, before Kubernetes kills its containers. It is at least 10, because a member
+# keeps serving for the first 5 s. A sidecar that ignores SIGTERM makes each restart take this long.
+terminationGracePeriodSeconds: 60
+# Lets a drain evict only one ready member at a time.
 podDisruptionBudget: true
 # Leaves the user and group ids out of podSecurityContext, because OpenShift assigns them.
 openShift: false

@@ -118,11 +118,15 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
-        if self.pre_stop.stop_anyway {
-            return pre_stop::allow_stop();
+        let no_effect = |flag| format!("{flag} has no effect: pods stop without waiting for the quorum.\n");
+        if self.pre_stop.chart_own_probe.is_some() {
+            terminal::print(&no_effect("--chart-own-probe"));
         }
-        if let Some(data_dir) = &self.pre_stop.chart_pre_stop {
-            return pre_stop::run(data_dir, &self.pre_stop.chart_own_probe, &self.ready_pods).await;
+        if self.pre_stop.stop_anyway {
+            return Ok(no_effect("--stop-anyway"));
+        }
+        if self.pre_stop.chart_pre_stop.is_some() {
+            return Ok(pre_stop::run().await);
         }
         match ChartHook::of(self) {
             Some(hook) => hook.run().await,

@@ -52,7 +52,6 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/telemetry/logging/output/",
             "src/tools/inspect.rs",
             "src/tools/rescue.rs",
-            "src/tools/resize/pre_stop.rs",
             "src/tools/snapshot/",
             "src/tools/backup/",
             "src/tools/utl/",

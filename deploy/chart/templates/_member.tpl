@@ -14,10 +14,7 @@ spec:
   {{- with include "decklog.serviceAccount" . }}
   serviceAccountName: {{ quote . }}
   {{- end }}
-  {{- if not (include "decklog.hasOldImage" .) }}
-  # The longest wait of preStop. The member itself stops within seconds.
-  terminationGracePeriodSeconds: 3600
-  {{- end }}
+  terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | default 60 | int }}
   topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
   {{- if .Values.affinity }}
   affinity: {{ toJson .Values.affinity }}
@@ -127,12 +124,12 @@ spec:
       {{- end }}
       readinessProbe: {{ mergeOverwrite $ready (.Values.readinessProbe | default dict) | toJson }}
       livenessProbe: {{ mergeOverwrite $alive (.Values.livenessProbe | default dict) | toJson }}
-      {{- if not (include "decklog.hasOldImage" .) }}
-      # Waits until the Service sends no more clients, and while the quorum needs this member.
-      lifecycle: {preStop: {exec: {command: [decklog, resize, --chart-pre-stop=/data/data, {{ print "--chart-ready-host=" (include "decklog.readyHost" .) | quote }}]}}}
-      {{- else if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
       # The Service needs a moment until it sends no more clients to a pod that stops.
-      lifecycle: {preStop: {sleep: {seconds: 3}}}
+      {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
+      lifecycle: {preStop: {sleep: {seconds: 5}}}
+      {{- else if not (include "decklog.hasOldImage" .) }}
+      {{- /* These versions have no sleep action, so the program sleeps. */}}
+      lifecycle: {preStop: {exec: {command: [decklog, resize, --chart-pre-stop=/data/data]}}}
       {{- end }}
       resources: {{ toJson .Values.resources }}
       volumeMounts:

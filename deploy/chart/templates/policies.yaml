@@ -7,6 +7,10 @@ metadata:
   {{- include "decklog.metadata" . | nindent 2 }}
 spec:
   maxUnavailable: 1
+  {{- if semverCompare ">=1.27-0" .Capabilities.KubeVersion.Version }}
+  # A member that is not ready gets no clients from the Service, so it must not block a drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  {{- end }}
   selector:
     matchLabels: {{- include "decklog.labels" . | nindent 6 }}
 {{- end }}

@@ -32,7 +32,7 @@ spec:
     - {name: peer, port: 2380, targetPort: peer}
     - {name: metrics, port: 2381, targetPort: metrics}
 ---
-# Its name has an address only while a member is ready. The hook and preStop have no other view of Kubernetes.
+# Its name has an address only while a member is ready. The hook has no other view of Kubernetes.
 apiVersion: v1
 kind: Service
 metadata:

@@ -11,7 +11,7 @@ use crate::config::{Url, UrlError};
 use crate::net::{HttpConnection, Target, Tls};
 
 /// As for the pod's own probe.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PROBE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl ReadyPods {
 
 /// `None` unless DNS has answered. One of its servers may be on the node that has failed. The name must end with
 /// a dot, because a timeout within the search list would count as an answer.
-pub(super) async fn has_address(host: &str) -> Option<bool> {
+async fn has_address(host: &str) -> Option<bool> {
     let host = host.to_owned();
     let found = spawn_blocking(move || getaddrinfo(Some(&host), None, None).map(drop)).await.ok()?;
     match found.map_err(|error| error.kind()) {

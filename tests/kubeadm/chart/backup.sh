@@ -52,9 +52,6 @@ manual Restore 1
 check 3 "the loss of all volumes"
 has_value store-0 colour green
 
-# With a member down, the other two would wait for it, and then give it their data.
-run "kubectl set image pod/store-0 decklog=$name/kubernetes
-  kubectl wait --for condition=Ready=false pod/store-0 --timeout 5m"
 manual Restore 2
 wait_for 300 all_wait
 forgive_since "$moment"
