@@ -66,6 +66,9 @@ gives '{global: {imageRegistry: mirror.example, imagePullSecrets: [pull]}, image
 gives '{hook: {resources: {limits: {cpu: 7}}, podAnnotations: {mesh: "off"}}, service: {type: NodePort, annotations: {a: b}},
   serviceAccount: {create: true}, sidecars: [{name: side}], initContainers: [{name: first}], livenessProbe: {periodSeconds: 77}}' \
   '{"cpu":7}' '{"mesh":"off"}' '"NodePort"' '{"a":"b"}' 'serviceAccountName: "store"' '"side"' '"first"' '"periodSeconds":77'
+gives '{}' 'activeDeadlineSeconds: 300'
+# The hook gets only this part of the members' affinity.
+gives '{affinity: {nodeAffinity: {a: b}, podAntiAffinity: {c: d}}}' 'affinity: {nodeAffinity: {"a":"b"}}'
 kubernetes=1.33.0 gives '{}' '"initialDelaySeconds":30'
 kubernetes=1.33.0 gives '{size: 1}' '!initialDelaySeconds'
 gives '{}' 'A rollback can reset ca.crt'
@@ -81,7 +84,7 @@ all=$("$helm" template on "$chart" --namespace 100 --values - 2>/dev/null <<<'{v
 if grep -E ': (on|100)([,}]|$)' <<<"$all" | grep -v weight; then die "these values are no longer text"; fi
 
 own='tls: {existingSecret: a}, auth: {existingSecret: b}'
-gives "{deployedBy: kubectl, size: 1, pods: 3, $own}" 'replicas: 3' 'DECKLOG_SIZE: "1"' '!helm.sh/hook' '!kind: Secret'
+gives "{deployedBy: kubectl, size: 1, pods: 3, $own}" 'replicas: 3' 'DECKLOG_SIZE: "1"' '!helm.sh/hook' '!activeDeadline' '!kind: Secret'
 gives "{deployedBy: argocd, $own}" pre-upgrade '!kind: Secret'
 
 work=$(mktemp -d)

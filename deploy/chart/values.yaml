@@ -144,7 +144,11 @@ serviceAccount:
   annotations: {}
 
 # The Job that checks upgrades and rollbacks, and changes the size. It must reach the members' ports 2379 and 2381.
+# It has the members' nodeSelector, tolerations and affinity.nodeAffinity.
 hook:
+  # Kubernetes ends the Job after this time, even if its pod has not started. The default equals Helm's --timeout.
+  # With deployedBy: kubectl, the Job has no deadline, because it reads the current size whenever it starts.
+  activeDeadlineSeconds: 300
   resources: {} # by default 128Mi, and 100m if the members have a CPU limit
   # A mesh's sidecar can keep the Job from ending. Turn it off, as with {linkerd.io/inject: disabled}.
   podAnnotations: {}

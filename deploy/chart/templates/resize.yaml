@@ -34,6 +34,10 @@ metadata:
   {{- end }}
 spec:
   backoffLimit: {{ ternary 0 6 $isHook }}
+  {{- if $isHook }}
+  # Helm leaves this Job when it gives up. If its pod could start much later, it would resize for a failed upgrade.
+  activeDeadlineSeconds: {{ $hook.activeDeadlineSeconds | default 300 | int }}
+  {{- end }}
   # A finished Job that kubectl finds would not run again when its size returns.
   ttlSecondsAfterFinished: {{ ternary 86400 0 $isHook }}
   template:
@@ -47,6 +51,10 @@ spec:
       {{- /* An account that the chart creates may not exist yet. */}}
       {{- if and .Values.serviceAccountName (not (.Values.serviceAccount).create) }}
       serviceAccountName: {{ quote .Values.serviceAccountName }}
+      {{- end }}
+      {{- /* The rest of the affinity spreads the members, and could leave no node for this pod. */}}
+      {{- with (.Values.affinity).nodeAffinity }}
+      affinity: {nodeAffinity: {{ toJson . }}}
       {{- end }}
       restartPolicy: Never
       containers:
