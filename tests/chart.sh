@@ -40,7 +40,10 @@ gives '{terminationGracePeriodSeconds: 15}' 'terminationGracePeriodSeconds: 15'
 kubernetes=1.29.0 gives '{}' 'command: [decklog, resize, --chart-pre-stop=/data/data]' '!sleep:'
 kubernetes=1.26.0 gives '{image: {tag: 0.3.0}}' '!preStop' '!unhealthyPodEvictionPolicy'
 gives '{restore: {from: "s3://a/b"}, backup: {to: "s3://a/c"}}' confirm.backupTarget=s3://a/c '!confirm.source'
-gives '{}' confirm.source=_none
+gives '{}' confirm.source=_none '!confirm.keySecret' '!confirm.s3'
+gives '{backup: {to: "s3://a/b"}}' confirm.{keySecret,s3Secret,s3CaConfigMap}=none
+gives '{backup: {to: "s3://a/b", keySecret: a, s3Secret: b, s3CaConfigMap: c}}' '!confirm.keySecret' '!confirm.s3'
+gives '{backup: {existingClaim: a}}' confirm.keySecret=none '!confirm.s3'
 gives '{extraArgs: [--take-over]}' 'ETCD_EXPECT_DATA: "true"'
 gives '{tls: {clients: false, peers: false}, auth: {enabled: false}, networkPolicy: {enabled: false}}' \
   '!https:' '!kind: Secret' '!password' '!NetworkPolicy'

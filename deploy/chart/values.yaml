@@ -20,9 +20,9 @@ pods: 0
 manualRestarts: false
 
 # Upgrades and rollbacks refuse to change name, clusterDomain, volumeSize, storageClass, peerScheme, tlsSecret or
-# issuer, and to end clientCertificates or backup. The refusal names the steps to take first, and an entry such as
-# {volumeSize: 16Gi}. An entry allows only that value, and no rollback. While no member is ready, backupTarget and source
-# (restore.from) must stay, too.
+# issuer, to end clientCertificates or backup, and to drop the backup's keySecret, s3Secret or s3CaConfigMap.
+# The refusal names the steps to take first, and an entry such as {volumeSize: 16Gi}. An entry allows only that value,
+# and no rollback. While no member is ready, backupTarget and source (restore.from) must stay, too.
 confirm: {}
 
 # Converts the volumes of etcd, as docs/helm-move.md describes. The install is refused if it does not find them.

@@ -15,6 +15,9 @@ An upgrade does so in changes.yaml. A rollback renders nothing, and Argo CD look
 {{- $_ := set $settings "issuer" (and .Values.tls.peers (.Values.tls.issuerRef).name | default "_none") }}
 {{- $_ := set $settings "source" ((.Values.restore).from | default "_none") }}
 {{- $_ := set $settings "backupTarget" (coalesce .Values.backup.to .Values.backup.existingClaim "_none") }}
+{{- if .Values.auth.enabled }}
+{{- $_ := set $settings "rootSecret" (printf "%s (entry %s)" (include "decklog.rootSecret" .) .Values.auth.secretKey) }}
+{{- end }}
 {{- /* Without a digest, no pod restarts. */}}
 {{- $pods := ternary (toJson $pod | sha256sum) "" (not .Values.manualRestarts) }}
 {{- dict "settings" $settings "pods" $pods "revision" .Release.Revision | toJson }}
@@ -38,6 +41,14 @@ clientScheme: {{ ternary "https" "http" (contains "https:" (get $flags "--listen
 {{- $isPlain := contains "http:" (get $flags "--listen-client-urls") }}
 clientCertificates: {{ if and (get $flags "--trusted-ca-file") (not $isPlain) }}required{{ else }}optional{{ end }}
 backup: {{ ternary "saved" "none" (hasKey $flags "--backup-to") }}
+{{- /* A setting that one side lacks is not compared, so these may go together with the backup that needed them. */}}
+{{- if hasKey $flags "--backup-to" }}
+keySecret: {{ ternary "set" "none" (hasKey $flags "--backup-key-file") }}
+{{- end }}
+{{- if hasPrefix "s3:" (get $flags "--backup-to" | toString) }}
+s3Secret: {{ ternary "set" "none" (contains "secretRef" (toJson $member.envFrom)) }}
+s3CaConfigMap: {{ ternary "set" "none" (hasKey $flags "aws-ca-bundle") }}
+{{- end }}
 login: {{ ternary "required" "optional" (hasKey $flags "--initial-root-password-file") }}
 {{- range .spec.volumes }}
 {{- if and (eq .name "files") (eq (get $flags "--peer-cert-file" | toString) "/etc/decklog/tls.crt") .projected.sources }}
@@ -46,20 +57,20 @@ tlsSecret: {{ (first .projected.sources).secret.name | quote }}
 {{- end }}
 {{- end }}
 
-{{- /* The installed record, or else what the StatefulSet tells. It is empty if the chart is only rendered. */}}
+{{- /*
+The installed record. The StatefulSet tells the settings that an earlier chart has not recorded.
+There are no settings if the chart is only rendered.
+*/}}
 {{- define "decklog.installed" }}
 {{- $record := lookup "v1" "ConfigMap" .Release.Namespace (include "decklog.recordName" .) }}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "decklog.name" .) }}
 {{- $settings := dict }}
-{{- if $record }}
-{{- $record.data.record }}
-{{- else }}
 {{- if eq (dig "metadata" "labels" "app.kubernetes.io/name" "" $set) "decklog" }}
 {{- $settings = include "decklog.settingsOfPod" $set.spec.template | fromYaml }}
 {{- if dig "data" "ca.key" "" (lookup "v1" "Secret" .Release.Namespace (include "decklog.tlsSecret" .)) }}
 {{- $_ := set $settings "issuer" "_none" }}
 {{- end }}
-{{- else if .Release.IsUpgrade }}
+{{- else if and .Release.IsUpgrade (not $record) }}
 {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
 {{- $notes := .metadata.annotations | default dict }}
 {{- $isDecklog := eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "decklog" }}
@@ -68,14 +79,14 @@ tlsSecret: {{ (first .projected.sources).secret.name | quote }}
 {{- end }}
 {{- end }}
 {{- end }}
-{{- dict "settings" $settings | toJson }}
-{{- end }}
+{{- merge (dig "data" "record" "{}" $record | fromJson) (dict "settings" $settings) | toJson }}
 {{- end }}
 
 {{- /* The settings that must equal the installed ones, each with the text of its refusal. */}}
 {{- define "decklog.refusals" }}
 {{- $wanted := (include "decklog.record" . | fromJson).settings }}
 {{- $harmless := dict "clientCertificates" "required" "peerScheme" "both" "backup" "saved" "source" (.Values.restore).from }}
+{{- $harmless = merge $harmless (dict "keySecret" "set" "s3Secret" "set" "s3CaConfigMap" "set") }}
 {{- $refusals := dict }}
 {{- range $setting, $steps := include "decklog.steps" . | fromYaml }}
 {{- $value := get $wanted $setting }}
@@ -117,7 +128,17 @@ tlsSecret: >-
 issuer: >-
   With another CA, members and clients refuse each other until all have it. If the CA stays, or you accept that outage,
 backup: >-
-  The backup would end, and members without data would start empty instead of waiting for it. To end it,
+  The backup would end, and members without data would start empty instead of waiting for it. Keep all values below
+  backup, for example with --reset-then-reuse-values. To end it,
+keySecret: >-
+  Without its key, the members cannot continue an encrypted backup, so nothing would be saved. Keep backup.keySecret.
+  For a backup without encryption, choose an empty target, and
+s3Secret: >-
+  The members would lose their variables for S3, so the backup could end. Keep backup.s3Secret. If they have access
+  in another way, such as a role,
+s3CaConfigMap: >-
+  The members may no longer trust the S3 server, so the backup could end. Keep backup.s3CaConfigMap. If that server
+  has a certificate of a public CA,
 source: &source >-
   No member is ready. If they wait for data from the old place, they could start empty or outdated. Let them
   restore first. If they have their data, or should begin with what the new place has,

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::pods::{PodState, probe, probe_url};
 use super::{CHECK_INTERVAL, Error, Resize, passing_reason};
+use crate::client_error::ClientError;
 use crate::net::client::{self, EtcdClient};
 use crate::net::tls::{self, TlsArguments};
 use crate::state::auth::UserDirectory;
@@ -70,6 +71,12 @@ pub(super) enum HookRefusal {
          and try again. Or set auth.enabled=false"
     )]
     Open,
+    #[error(
+        "the store rejects root's password from the Secret {0}, and a Secret does not change the password in the store. \
+         Put the present password into that Secret, or give root the new one with `etcdctl user passwd root`. Then \
+         try again"
+    )]
+    Password(String),
     #[error("cannot tell whether auth.enabled would take effect: {0}. Set it when the cluster answers")]
     UnknownLogin(String),
     #[error(
@@ -123,6 +130,13 @@ impl<'a> ChartHook<'a> {
         let is_resize = self.size != self.probes.len();
         let limit = if is_resize { self.resize.timeout } else { self.patience };
         let connected = self.connect(limit).await;
+        // An outdated password in the same Secret must not block a change that needs no login, which may be a repair.
+        if let Some(secret) = self.wanted.setting("rootSecret")
+            && connected.as_ref().is_err_and(is_wrong_password)
+            && (is_resize || self.installed.setting("rootSecret") != Some(secret))
+        {
+            return Err(HookRefusal::Password(secret.to_owned()).into());
+        }
         // Members that serve have their data. Others may be waiting for it.
         if connected.is_err() && self.resize.ready_pods.exist().await != Some(true) {
             let had_place = |setting: &str| self.installed.setting(setting) != Some(NO_SOURCE);
@@ -245,6 +259,10 @@ impl ReleaseRecord {
     fn setting(&self, name: &str) -> Option<&str> {
         self.settings.get(name).map(String::as_str)
     }
+}
+
+fn is_wrong_password(error: &Error) -> bool {
+    matches!(error, Error::Client(client::Error::Refused(status)) if status.message() == ClientError::AuthFailed.text())
 }
 
 fn unchanged_size(error: &Error) -> String {

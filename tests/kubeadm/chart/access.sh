@@ -22,3 +22,9 @@ run 'for file in ca.crt tls.crt tls.key; do
 ask='curl --fail --cacert ca.crt https://store.$namespace.svc.cluster.local:2379/version'
 run "$ask --cert tls.crt --key tls.key"
 refused curl: "$ask"
+
+run 'kubectl create secret generic other --from-literal password=another'
+refused "rejects root's password" 'helm upgrade store $chart --reuse-values --set auth.existingSecret=other'
+run 'kubectl exec -i store-0 -- etcdctl user passwd root --interactive=false <<<another'
+upgrade --set auth.existingSecret=other
+wait_for 120 members

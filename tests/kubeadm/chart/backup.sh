@@ -34,6 +34,11 @@ wait_for 120 is_saved colour
 
 # Helm reuses the installed values only if an upgrade sets none.
 refused 'backup would end' 'helm upgrade store $chart --set image.repository=$image'
+for value in keySecret s3Secret s3CaConfigMap; do
+  refused "Keep backup.$value" "helm upgrade store \$chart --reuse-values --set backup.$value="
+  run "helm upgrade store \$chart --reuse-values --dry-run=server --set backup.$value=,confirm.$value=none"
+done
+refused 'Keep backup.keySecret' 'helm upgrade store $chart --set image.repository=$image,backup.to=s3://backups/store'
 refused 'already saves' 'helm install drill $chart --set backup.to=s3://backups/store/,backup.restore=true'
 manual 'Drills and snapshots' 1
 has_value drill-0 colour blue

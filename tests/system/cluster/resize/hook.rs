@@ -67,6 +67,30 @@ async fn a_login_that_would_not_take_effect_is_refused() {
 }
 
 #[tokio::test]
+async fn another_secret_must_have_the_password_of_the_store() {
+    let mut launch = named(decklog_program(), "m0");
+    launch.more_flags.push("--bcrypt-cost=4".to_owned());
+    let server = Server::launch(launch).await;
+    let url = server.launch.client_url();
+    for step in ["user add root:right", "auth enable"] {
+        expect(&format!("ctl --endpoints={url} {step}"), 0, "").await;
+    }
+    let record = |secret| json!({"settings": {"login": "required", "rootSecret": secret}, "pods": ""});
+    // The records of the chart 0.4.0 name no Secret.
+    let (old, new, unknown) = (record("old"), record("new"), pods(""));
+    for (size, records, password, code, text) in [
+        (1, [&old, &new], "wrong", 1, "rejects root's password from the Secret new"),
+        (1, [&unknown, &new], "wrong", 1, "rejects root's password"),
+        (3, [&old, &old], "wrong", 1, "rejects root's password"),
+        (1, [&old, &old], "wrong", 0, "The size stays"),
+        (1, [&unknown, &unknown], "wrong", 0, "The size stays"),
+        (1, [&old, &new], "right", 0, "Voters: m0"),
+    ] {
+        expect(&format!("{} --user=root:{password}", hook(size, records, &[&url])), code, text).await;
+    }
+}
+
+#[tokio::test]
 async fn a_confirmation_does_not_hold_for_a_rollback() {
     let installed = json!({"settings": {"name": "a"}, "pods": "", "revision": 5});
     for (revision, code, text) in
