@@ -44,6 +44,7 @@ gives '{}' confirm.source=_none '!confirm.keySecret' '!confirm.s3'
 gives '{backup: {to: "s3://a/b"}}' confirm.{keySecret,s3Secret,s3CaConfigMap}=none
 gives '{backup: {to: "s3://a/b", keySecret: a, s3Secret: b, s3CaConfigMap: c}}' '!confirm.keySecret' '!confirm.s3'
 gives '{backup: {existingClaim: a}}' confirm.keySecret=none '!confirm.s3'
+gives '{expectData: true}' 'ETCD_EXPECT_DATA: "true"'
 gives '{extraArgs: [--take-over]}' 'ETCD_EXPECT_DATA: "true"'
 gives '{tls: {clients: false, peers: false}, auth: {enabled: false}, networkPolicy: {enabled: false}}' \
   '!https:' '!kind: Secret' '!password' '!NetworkPolicy'
@@ -134,6 +135,7 @@ refuses "{takeOver: true, deployedBy: argocd, $own}" 'move with helm install'
 refuses 'confirm: {peerScheme: http}' outdated
 refuses '{image: {tag: 0.3.0}, restore: {from: /tmp/a}}' 'clear image.tag'
 refuses "{image: {tag: 0.3.0}, deployedBy: argocd, $own}" 'clear image.tag'
+refuses '{image: {tag: 0.3.0}, expectData: true}' 'clear image.tag'
 refuses 'deployedBy: argocd' 'another password'
 refuses '{deployedBy: argocd, auth: {enabled: false}}' 'another CA'
 refuses "{deployedBy: kubectl, $own}" 'set pods to 3'

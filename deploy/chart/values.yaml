@@ -28,6 +28,10 @@ confirm: {}
 # Converts the volumes of etcd, as docs/helm-move.md describes. The install is refused if it does not find them.
 # While this is set, members whose volumes are all empty wait.
 takeOver: false
+# If all members are empty and find nothing to restore, they wait instead of starting an empty store (--expect-data).
+# Set it for every restore, so that a mistyped backup.to cannot look like a success. It may stay set.
+# Members read it when they start, so delete pods that already wait after you have changed it.
+expectData: false
 
 # The name of the StatefulSet and of the clients' Service; by default that of the release. It cannot change later.
 # Set it if this is a subchart, because the parent's objects may have the name of the release.
@@ -91,7 +95,7 @@ backup:
   s3Secret: ""
   # A ConfigMap whose entry `ca.crt` has the CAs of the S3 server, if they are not public ones.
   s3CaConfigMap: ""
-  # Restores the newest moment if all members have lost their data.
+  # Restores the newest moment if all members have lost their data. If the backup is empty, see expectData.
   restore: false
 
 # Other data to begin with. These act only while all members are empty; pods that already wait must be deleted.

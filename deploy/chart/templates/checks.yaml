@@ -38,8 +38,8 @@
 {{- fail "the chart cannot add tls.extraNames to tls.existingSecret: put the names into your certificate instead" }}
 {{- end }}
 {{- $tool := include "decklog.deployedBy" . }}
-{{- if and (include "decklog.hasOldImage" .) (or (eq $tool "argocd") (.Values.restore).from (.Values.restore).code) }}
-{{- fail "the image of 0.3 ignores the values below restore, and has no hook for Argo CD: clear image.tag, or raise it" }}
+{{- if and (include "decklog.hasOldImage" .) (or (eq $tool "argocd") .Values.expectData (.Values.restore).from (.Values.restore).code) }}
+{{- fail "the image of 0.3 ignores expectData and the values below restore, and has no hook for Argo CD: clear image.tag, or raise it" }}
 {{- end }}
 {{- if ne $tool "helm" }}
 {{- if .Values.takeOver }}

@@ -18,7 +18,7 @@ data:
   ETCD_INITIAL_CLUSTER_TOKEN: {{ quote . }}
   {{- end }}
   ETCD_RESTORE_FROM_BACKUP: {{ quote .Values.backup.restore }}
-  {{- if or .Values.takeOver (has "--take-over" (.Values.extraArgs | default list)) }}
+  {{- if or .Values.expectData .Values.takeOver (has "--take-over" (.Values.extraArgs | default list)) }}
   ETCD_EXPECT_DATA: "true"
   {{- end }}
   {{- with (.Values.restore).from }}

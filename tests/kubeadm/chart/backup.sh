@@ -63,3 +63,8 @@ forgive_since "$moment"
 manual Restore 3 "revision=$revision" timeline=1
 check 3 "the return to revision $revision"
 has_value store-0 colour blue
+
+run 'helm install typo $chart --set image.repository=$image,size=1,backup.restore=true,expectData=true \
+  --set backup.to=s3://backups/stoer,backup.keySecret=backup-key,backup.s3Secret=s3,backup.s3CaConfigMap=s3-ca'
+wait_for 300 waits_for typo-0 --expect-data
+say "a restore from a mistyped target waits"
