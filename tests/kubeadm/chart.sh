@@ -40,6 +40,15 @@ add_image() { # add_image NAME BINARY [PROGRAM...]
   docker save "$name/$1" | docker exec --interactive "$name-1" ctr --namespace k8s.io images import - >/dev/null
 }
 
+add_release() { # add_release COMMIT TAG: adds the image of that release, and sets $released to the path of its chart
+  mkdir "$work/shared/$1"
+  git -C "$root" archive "$1" deploy | tar --extract --directory "$work/shared/$1"
+  xz --decompress <"${DECKLOG_RELEASED:-$peers/released}/$1/decklog.xz" >"$work/$1"
+  chmod +x "$work/$1"
+  add_image "decklog:$2" "$work/$1"
+  released=/shared/$1/deploy/chart
+}
+
 tell() { # tell STORY: in a subshell
   story=$1 namespace=$1-$BASHPID set=store
   log=$work/$namespace.out writer=/run/$namespace kubeconfig=/root/$namespace/kubeconfig
@@ -62,18 +71,19 @@ end_story() {
 $(tail -n 15 "$log"; on 1 kubectl get pods; on 1 bash -c "tail -n 6 /var/log/pods/${namespace}_*/*/*.log" | cut -c -600)" >&2
     [[ -z ${DECKLOG_KEEP:-} ]] || return
   fi
-  run 'kubectl delete namespace $namespace --wait=false'
+  run 'kubectl delete namespace $namespace --wait=false --ignore-not-found'
 }
 
 "$root/deploy/image.sh" "$binary" "$name/etcd" >/dev/null
 tags+=("$name/etcd=$etcd")
 prepare "$name/etcd"
 init "$etcd"
-add_image "decklog:$(sed -n 's/^appVersion: //p' "$root/deploy/chart/Chart.yaml")" "$binary"
+tag=$(sed -n 's/^appVersion: //p' "$root/deploy/chart/Chart.yaml")
+add_image "decklog:$tag" "$binary"
 cp --recursive --dereference "$root/deploy/chart" "$root"/tests/kubeadm/{writer.sh,bitnami} "$work/shared"
 start_dns 30
 add_volumes own $((8 + 6 * ${#chart_stories[@]}))
-add_volumes shared 1 ReadWriteMany
+add_volumes shared 2 ReadWriteMany
 wait_for 300 all_ready 1
 # shellcheck source=/dev/null
 . "$root/tests/kubeadm/releases.sh"

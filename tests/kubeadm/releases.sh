@@ -11,6 +11,14 @@ extraEnv:
   - {name: ETCD_HEARTBEAT_INTERVAL, value: "500"}
   - {name: ETCD_ELECTION_TIMEOUT, value: "3000"}
 END
+# As the first process of its container, this sidecar ignores SIGTERM.
+cat >"$work/shared/sidecar.yaml" <<END
+sidecars:
+  - name: tail
+    image: $name/kubernetes
+    imagePullPolicy: Never
+    securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+END
 patient_helm='helm() {
   [[ $1 != install ]] || set -- "$@" --values /shared/patience.yaml
   [[ $1 == get ]] || set -- "$1" --timeout 15m "${@:2}"
@@ -79,11 +87,19 @@ longest_pause() { # since the last check
   acknowledged | awk -v since="${checked:-0}" 'last && $2 > since && $2 - last > most {most = $2 - last} {last = $2} END {print most + 0}'
 }
 of_pods() { on 1 kubectl get pods --selector statefulset.kubernetes.io/pod-name --output "jsonpath={.items[*]$1}"; }
+all_run() { [[ $(of_pods '.spec.containers[0].image' | xargs -n 1 | sort -u) == "$name/decklog:$1" ]] || fail "not all run $1"; }
+container_of() { # container_of POD: the id of its member's container
+  on 1 kubectl get pod "$1" --output 'jsonpath={.status.containerStatuses[0].containerID}' | sed 's|.*/||'
+}
 fail() { echo "kubeadm: $story: $*" >&2; exit 1; }
 
 # The writer gets no answer meanwhile, so it adds no line.
 forgive_since() { # forgive_since TIME: later writes may be lost
   run "awk '\$2 < $1' $writer/acknowledged >$writer/kept && mv $writer/kept $writer/acknowledged"
+}
+add_backup_claim() {
+  run 'kubectl create --filename - <<<"{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backup},
+    spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 8Gi}}}}"'
 }
 lose_volumes() { # lose_volumes NUMBER...
   run "kubectl delete --wait=false persistentvolumeclaims ${*/#/data-$set-}"

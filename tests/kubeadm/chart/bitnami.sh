@@ -24,9 +24,8 @@ check 3 "the switch to peer TLS"
 # The cluster is now like any other. This also tries the values that no other story has.
 lose_volumes 0
 check 3 "the loss of a volume of etcd"
-run 'kubectl create --filename - <<<"{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backup},
-    spec: {accessModes: [ReadWriteMany], resources: {requests: {storage: 8Gi}}}}"
-  helm upgrade shop-etcd $chart --reuse-values --wait --set size=1,backup.existingClaim=backup,console=true \
+add_backup_claim
+run 'helm upgrade shop-etcd $chart --reuse-values --wait --set size=1,backup.existingClaim=backup,console=true \
     --set serviceAccount.create=true,service.type=NodePort,commonLabels.team=shop'
 check 1 "size 1"
 wait_for 120 on 1 kubectl exec shop-etcd-0 -- decklog backup verify /backup/shop-etcd

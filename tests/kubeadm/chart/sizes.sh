@@ -15,6 +15,12 @@ refused 'another CA' "$shrink,tls.issuerRef.name=internal"
 refused 'Peer TLS' "$shrink,tls.peers=false"
 check 3 "the refusals"
 
+# The hook gets no pod until Helm has given up.
+run 'kubectl create quota full --hard pods=3; kubectl wait quota/full --for jsonpath={.status.used.pods}=3 --timeout 5m'
+refused 'UPGRADE FAILED' "$shrink,hook.activeDeadlineSeconds=20 --timeout 10s"
+run 'kubectl wait job/store-resize --for condition=Failed --timeout 5m; kubectl delete quota full'
+check 3 "a hook that could not start"
+
 for size in 5 3 1; do
   manual Scale 1 "size=$size"
   check "$size" "size $size"
