@@ -31,16 +31,19 @@ say "the deletion of all claims and pods has emptied the store"
 run 'helm upgrade store $chart --reuse-values --set resources.requests.cpu=4096'
 wait_for 300 is_pending store-2
 refused 'disruption budget' "$(evict store-1)"
+# This lets the next pods start, and leaves store-2 as it is.
+run 'helm upgrade store $chart --reuse-values --set resources.requests.cpu=10m,manualRestarts=true'
 container=$(container_of store-1)
 run 'kubectl delete pod store-1 --wait=false; kubectl delete pod store-1 --force --grace-period 0 --ignore-not-found'
 wait_for 30 has_ended "$container"
-run 'kubectl wait --for condition=Ready pod/store-{0,1} --timeout 5m'
-say "a forced deletion has ended a member, and its successor is ready"
+wait_for 300 run 'kubectl exec store-1 -- etcdctl put colour green'
+say "a forced deletion has ended a member, and its successor takes writes"
 
 run 'helm install empty $chart --set image.repository=$image,size=1,expectData=true'
 wait_for 300 waits_for empty-0 --expect-data
 run "kubectl wait --for jsonpath={.status.phase}=Running pod/empty-0 --timeout 5m; $(evict empty-0)"
 say "a member that waits for its data does not block a drain"
 
+is_pending store-2 || fail "store-2 is no longer down"
 run 'kubectl delete namespace $namespace --timeout 2m'
 say "the namespace is gone, although a member was down"
