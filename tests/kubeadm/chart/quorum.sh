@@ -8,7 +8,8 @@ start_writer
 # The last member cannot start with this flag.
 run 'helm upgrade store $chart --reuse-values --set extraArgs={--log-level=loud}'
 wait_for 300 waits_for store-2 loud
-run 'helm rollback store --wait'
+# With --wait, Helm 4 fails if it sees the crashing pod before Kubernetes has replaced it.
+run 'helm rollback store'
 check 3 "the rollback of a bad upgrade"
 
 # This image has no server.

@@ -45,5 +45,7 @@ run "kubectl wait --for jsonpath={.status.phase}=Running pod/empty-0 --timeout 5
 say "a member that waits for its data does not block a drain"
 
 is_pending store-2 || fail "store-2 is no longer down"
-run 'kubectl delete namespace $namespace --timeout 2m'
+run 'kubectl delete namespace $namespace --wait=false
+  kubectl wait --for delete pod/store-{0,1,2} pod/empty-0 --timeout 60s
+  kubectl wait --for delete namespace/$namespace --timeout 5m'
 say "the namespace is gone, although a member was down"
