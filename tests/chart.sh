@@ -34,10 +34,17 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml")
 
 gives '{}' "decklog:$version" 'store-2=https://store-2.store-headless.apps.svc.cluster.local:2380' --peer-client-cert-auth \
   --initial-root-password-file 'kind: NetworkPolicy' 'kind: PodDisruptionBudget' '!  command:' '!EXPECT_DATA' '!monitoring.coreos.com'
+gives '{}' 'terminationGracePeriodSeconds: 60' 'preStop: {sleep: {seconds: 5}}' '!command:' 'unhealthyPodEvictionPolicy: AlwaysAllow'
+gives '{terminationGracePeriodSeconds: 15}' 'terminationGracePeriodSeconds: 15'
 # The image has no shell, so the only command is the program itself.
-[[ $("$helm" template store "$chart" 2>/dev/null | grep -o 'command: [^,]*') == 'command: [decklog' ]] || die "the chart runs another command"
+kubernetes=1.29.0 gives '{}' 'command: [decklog, resize, --chart-pre-stop=/data/data]' '!sleep:'
+kubernetes=1.26.0 gives '{image: {tag: 0.3.0}}' '!preStop' '!unhealthyPodEvictionPolicy'
 gives '{restore: {from: "s3://a/b"}, backup: {to: "s3://a/c"}}' confirm.backupTarget=s3://a/c '!confirm.source'
-gives '{}' confirm.source=_none
+gives '{}' confirm.source=_none '!confirm.keySecret' '!confirm.s3'
+gives '{backup: {to: "s3://a/b"}}' confirm.{keySecret,s3Secret,s3CaConfigMap}=none
+gives '{backup: {to: "s3://a/b", keySecret: a, s3Secret: b, s3CaConfigMap: c}}' '!confirm.keySecret' '!confirm.s3'
+gives '{backup: {existingClaim: a}}' confirm.keySecret=none '!confirm.s3'
+gives '{expectData: true}' 'ETCD_EXPECT_DATA: "true"'
 gives '{extraArgs: [--take-over]}' 'ETCD_EXPECT_DATA: "true"'
 gives '{tls: {clients: false, peers: false}, auth: {enabled: false}, networkPolicy: {enabled: false}}' \
   '!https:' '!kind: Secret' '!password' '!NetworkPolicy'
@@ -63,6 +70,9 @@ gives '{global: {imageRegistry: mirror.example, imagePullSecrets: [pull]}, image
 gives '{hook: {resources: {limits: {cpu: 7}}, podAnnotations: {mesh: "off"}}, service: {type: NodePort, annotations: {a: b}},
   serviceAccount: {create: true}, sidecars: [{name: side}], initContainers: [{name: first}], livenessProbe: {periodSeconds: 77}}' \
   '{"cpu":7}' '{"mesh":"off"}' '"NodePort"' '{"a":"b"}' 'serviceAccountName: "store"' '"side"' '"first"' '"periodSeconds":77'
+gives '{}' 'activeDeadlineSeconds: 300'
+# The hook gets only this part of the members' affinity.
+gives '{affinity: {nodeAffinity: {a: b}, podAntiAffinity: {c: d}}}' 'affinity: {nodeAffinity: {"a":"b"}}'
 kubernetes=1.33.0 gives '{}' '"initialDelaySeconds":30'
 kubernetes=1.33.0 gives '{size: 1}' '!initialDelaySeconds'
 gives '{}' 'A rollback can reset ca.crt'
@@ -78,7 +88,7 @@ all=$("$helm" template on "$chart" --namespace 100 --values - 2>/dev/null <<<'{v
 if grep -E ': (on|100)([,}]|$)' <<<"$all" | grep -v weight; then die "these values are no longer text"; fi
 
 own='tls: {existingSecret: a}, auth: {existingSecret: b}'
-gives "{deployedBy: kubectl, size: 1, pods: 3, $own}" 'replicas: 3' 'DECKLOG_SIZE: "1"' '!helm.sh/hook' '!kind: Secret'
+gives "{deployedBy: kubectl, size: 1, pods: 3, $own}" 'replicas: 3' 'DECKLOG_SIZE: "1"' '!helm.sh/hook' '!activeDeadline' '!kind: Secret'
 gives "{deployedBy: argocd, $own}" pre-upgrade '!kind: Secret'
 
 work=$(mktemp -d)
@@ -93,6 +103,7 @@ render() { "$helm" template store "$1" --values - <<<"{$own}" 2>/dev/null; }
 diff <(render "$chart") <(render "$work/reused") || die "the values of 0.3.0 give other objects"
 
 for size in 0 2 4 -1 3.5 '"3"' null; do refuses "size: $size" size; done
+for seconds in 0 9 60s; do refuses "terminationGracePeriodSeconds: $seconds" terminationGracePeriodSeconds; done
 refuses 'replicaCount: 3' replicaCount
 for group in image volume resources tls auth backup compaction monitoring networkPolicy restore hook service serviceAccount \
   confirm readinessProbe; do refuses "$group: {typo: 1}" typo; done
@@ -124,6 +135,7 @@ refuses "{takeOver: true, deployedBy: argocd, $own}" 'move with helm install'
 refuses 'confirm: {peerScheme: http}' outdated
 refuses '{image: {tag: 0.3.0}, restore: {from: /tmp/a}}' 'clear image.tag'
 refuses "{image: {tag: 0.3.0}, deployedBy: argocd, $own}" 'clear image.tag'
+refuses '{image: {tag: 0.3.0}, expectData: true}' 'clear image.tag'
 refuses 'deployedBy: argocd' 'another password'
 refuses '{deployedBy: argocd, auth: {enabled: false}}' 'another CA'
 refuses "{deployedBy: kubectl, $own}" 'set pods to 3'

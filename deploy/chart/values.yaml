@@ -20,14 +20,18 @@ pods: 0
 manualRestarts: false
 
 # Upgrades and rollbacks refuse to change name, clusterDomain, volumeSize, storageClass, peerScheme, tlsSecret or
-# issuer, and to end clientCertificates or backup. The refusal names the steps to take first, and an entry such as
-# {volumeSize: 16Gi}. An entry allows only that value, and no rollback. While no member is ready, backupTarget and source
-# (restore.from) must stay, too.
+# issuer, to end clientCertificates or backup, and to drop the backup's keySecret, s3Secret or s3CaConfigMap.
+# The refusal names the steps to take first, and an entry such as {volumeSize: 16Gi}. An entry allows only that value,
+# and no rollback. While no member is ready, backupTarget and source (restore.from) must stay, too.
 confirm: {}
 
 # Converts the volumes of etcd, as docs/helm-move.md describes. The install is refused if it does not find them.
 # While this is set, members whose volumes are all empty wait.
 takeOver: false
+# If all members are empty and find nothing to restore, they wait instead of starting an empty store (--expect-data).
+# Set it for every restore, so that a mistyped backup.to cannot look like a success. It may stay set.
+# Members read it when they start, so delete pods that already wait after you have changed it.
+expectData: false
 
 # The name of the StatefulSet and of the clients' Service; by default that of the release. It cannot change later.
 # Set it if this is a subchart, because the parent's objects may have the name of the release.
@@ -91,7 +95,7 @@ backup:
   s3Secret: ""
   # A ConfigMap whose entry `ca.crt` has the CAs of the S3 server, if they are not public ones.
   s3CaConfigMap: ""
-  # Restores the newest moment if all members have lost their data.
+  # Restores the newest moment if all members have lost their data. If the backup is empty, see expectData.
   restore: false
 
 # Other data to begin with. These act only while all members are empty; pods that already wait must be deleted.
@@ -144,13 +148,20 @@ serviceAccount:
   annotations: {}
 
 # The Job that checks upgrades and rollbacks, and changes the size. It must reach the members' ports 2379 and 2381.
+# It has the members' nodeSelector, tolerations and affinity.nodeAffinity.
 hook:
+  # Kubernetes ends the Job after this time, even if its pod has not started. The default equals Helm's --timeout.
+  # With deployedBy: kubectl, the Job has no deadline, because it reads the current size whenever it starts.
+  activeDeadlineSeconds: 300
   resources: {} # by default 128Mi, and 100m if the members have a CPU limit
   # A mesh's sidecar can keep the Job from ending. Turn it off, as with {linkerd.io/inject: disabled}.
   podAnnotations: {}
   podLabels: {}
 
-# Lets a drain evict only one member at a time.
+# How long a deleted pod may take to stop, before Kubernetes kills its containers. It is at least 10, because a member
+# keeps serving for the first 5 s. A sidecar that ignores SIGTERM makes each restart take this long.
+terminationGracePeriodSeconds: 60
+# Lets a drain evict only one ready member at a time.
 podDisruptionBudget: true
 # Leaves the user and group ids out of podSecurityContext, because OpenShift assigns them.
 openShift: false

@@ -34,6 +34,11 @@ wait_for 120 is_saved colour
 
 # Helm reuses the installed values only if an upgrade sets none.
 refused 'backup would end' 'helm upgrade store $chart --set image.repository=$image'
+for value in keySecret s3Secret s3CaConfigMap; do
+  refused "Keep backup.$value" "helm upgrade store \$chart --reuse-values --set backup.$value="
+  run "helm upgrade store \$chart --reuse-values --dry-run=server --set backup.$value=,confirm.$value=none"
+done
+refused 'Keep backup.keySecret' 'helm upgrade store $chart --set image.repository=$image,backup.to=s3://backups/store'
 refused 'already saves' 'helm install drill $chart --set backup.to=s3://backups/store/,backup.restore=true'
 manual 'Drills and snapshots' 1
 has_value drill-0 colour blue
@@ -52,12 +57,14 @@ manual Restore 1
 check 3 "the loss of all volumes"
 has_value store-0 colour green
 
-# With a member down, the other two would wait for it, and then give it their data.
-run "kubectl set image pod/store-0 decklog=$name/kubernetes
-  kubectl wait --for condition=Ready=false pod/store-0 --timeout 5m"
 manual Restore 2
 wait_for 300 all_wait
 forgive_since "$moment"
 manual Restore 3 "revision=$revision" timeline=1
 check 3 "the return to revision $revision"
 has_value store-0 colour blue
+
+run 'helm install typo $chart --set image.repository=$image,size=1,backup.restore=true,expectData=true \
+  --set backup.to=s3://backups/stoer,backup.keySecret=backup-key,backup.s3Secret=s3,backup.s3CaConfigMap=s3-ca'
+wait_for 300 waits_for typo-0 --expect-data
+say "a restore from a mistyped target waits"
