@@ -2,6 +2,7 @@
 //! `server` opens the sockets and starts the threads.
 
 mod admission;
+pub(crate) mod blocked_thread;
 mod body;
 mod connection;
 pub mod connection_limits;

@@ -267,10 +267,12 @@ impl Stages {
         // Probes have a thread of their own, so that no load from clients delays them.
         let (probe_workers, probe_queues) = Workers::new(usize::from(!for_probes.is_empty()));
         queues.extend(probe_queues);
+        let mut jobs = self.begin_early_jobs(config, startup);
         let threads = front_threads::begin(queues, &stopping, |queue| {
             let own = self.for_one_thread();
             in_flight.push(own.in_flight.clone());
             let dispatcher = Arc::new(self.dispatcher(config, own, ends.clone()));
+            jobs.spawn(dispatcher.connections.clone().cut_when_blocked(self.consensus.sickness()));
             listener::serve(queue, dispatcher, options, stopping.clone())
         })?;
         let accept = |listeners: Vec<ServiceListener>, workers: Workers| {
@@ -281,7 +283,6 @@ impl Stages {
         };
         // As in etcd, probes and scrapers are served while the member waits for the others. Clients are not.
         accept(for_probes, probe_workers);
-        let mut jobs = self.begin_early_jobs(config, startup);
         self.become_ready(config).await?;
         let differs = self.begin_corruption_checks(config, &mut jobs).await?;
         drop(client_probes);

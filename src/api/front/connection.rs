@@ -133,6 +133,7 @@ pub async fn serve(
     // A connection between members must not make its thread sleep. A snapshot to one member would then delay messages
     // to others.
     let stream = batch_writes(stream, serves.grpc);
+    let _listed = dispatcher.connections.add(stream.1.cutter());
     let (is_client, opened) = (serves.grpc || serves.http == HttpScope::All, Instant::now());
     let account = match is_client {
         true => Account::open(&dispatcher.budget, caller.to_string()),

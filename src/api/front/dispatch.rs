@@ -21,6 +21,7 @@ use tonic::Status;
 use tower_service::Service;
 
 use super::admission;
+use super::blocked_thread::ThreadConnections;
 use super::body::{RequestSource, ResponseBody};
 use super::end_signal::EndSignal;
 use super::gateway::{self, Gateway};
@@ -101,6 +102,7 @@ pub struct Dispatcher {
     /// Serves members: `peer` their gRPC calls, and `members` their streams of raft messages.
     pub peer: PeerServer<PeerService>,
     pub members: PeerService,
+    pub(crate) connections: Arc<ThreadConnections>,
     pub in_flight: InFlight,
     pub max_request_bytes: usize,
     /// Becomes true when the server stops.
@@ -278,7 +280,7 @@ impl Dispatcher {
                 V2Body::Whole(text) => ResponseBody::Http(Full::new(text)),
                 V2Body::Events(events) => {
                     let mut stop = EndSignal::new(self.stopping.clone());
-                    let mut sickness = EndSignal::new(self.consensus.progress().sickness.subscribe());
+                    let mut sickness = EndSignal::new(self.consensus.sickness());
                     // Over HTTP/2, hyper drops the body of a client that has gone.
                     let end = poll_fn(move |context| match &client {
                         Some(client) if client.poll_hang_up(context).is_ready() => std::task::Poll::Ready(()),

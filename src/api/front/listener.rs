@@ -132,6 +132,7 @@ pub async fn serve(
     let mut told = stopping.clone();
     let mut ticks = ticks::every(TICK);
     loop {
+        dispatcher.connections.note_running();
         let accepted = tokio::select! {
             accepted = connections.recv() => accepted,
             // Keeps a timer that is due earlier than the timers of requests. When a new timer is the earliest, tokio

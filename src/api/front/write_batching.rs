@@ -146,6 +146,20 @@ impl<S: AsyncWrite + Cork + Unpin> FlushHandle<S> {
         Ok(poll_fn(|context| self.0.lock().poll_write_rest(context)).await?)
     }
 
+    /// A function with which another thread ends the output, if that is possible without a wait.
+    pub(super) fn cutter(&self) -> Box<dyn Fn() + Send>
+    where
+        S: Send + 'static,
+    {
+        let shared = self.0.clone();
+        Box::new(move || {
+            if let Some(mut shared) = shared.try_lock() {
+                // After an error the connection is gone anyway.
+                drop(Pin::new(&mut shared.stream).poll_shutdown(&mut Context::from_waker(Waker::noop())));
+            }
+        })
+    }
+
     /// Writes a last frame, if that is possible without a wait.
     pub(super) fn try_last_frame(&self, frame: &[u8]) {
         let mut shared = self.0.lock();

@@ -147,7 +147,7 @@ impl WaitQueues {
     /// # Errors
     /// When the server stops or becomes sick, or the lease of the place has expired.
     pub async fn wait(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
-        let mut sickness = self.kv.consensus.progress().sickness.subscribe();
+        let mut sickness = self.kv.consensus.sickness();
         tokio::select! {
             first = self.wait_until_first(name, ticket) => if first.is_ok() || !self.kv.consensus.is_sick() {
                 return first;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prometheus::{Histogram, HistogramVec};
 use prost::Message as _;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::event_loop::{LoopEvent, MAX_QUEUED_REQUESTS};
 use super::node::ProposalOrigin;
@@ -331,9 +331,14 @@ impl Handle {
         self.progress.status()
     }
 
-    /// See `sickness`.
+    /// See the module `sickness`.
     pub(crate) fn is_sick(&self) -> bool {
         self.progress.sickness.is_sick()
+    }
+
+    /// Its value is `is_sick`.
+    pub(crate) fn sickness(&self) -> watch::Receiver<bool> {
+        self.progress.sickness.subscribe()
     }
 
     pub fn progress(&self) -> &Arc<Progress> {

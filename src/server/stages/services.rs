@@ -64,6 +64,7 @@ impl Stages {
             metrics: own.metrics,
             observers: self.observers.clone(),
             consensus: own.consensus,
+            connections: Arc::default(),
             in_flight: own.in_flight,
             max_request_bytes: config.limits.max_request_bytes,
             stopping: ends.stopping,

@@ -9,6 +9,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 use decklog::wire::etcdserverpb::watch_client::WatchClient;
 use decklog::wire::etcdserverpb::watch_request::RequestUnion;
+use futures_util::FutureExt;
 use tokio::time::timeout;
 use tokio_stream::{StreamExt, once, pending};
 use tonic::transport::Channel;
@@ -40,19 +41,30 @@ impl RoamingClient {
     pub async fn check(&mut self) {
         let mut failure = None;
         let revision = wait_for(async || {
+            while let Some(message) = self.watch.message().now_or_never() {
+                self.take(message).await;
+            }
             timeout(PATIENCE, self.call_all()).await.ok()?.map_err(|status| failure = Some(status)).ok()
         })
         .await;
         let revision = revision.unwrap_or_else(|| panic!("a client with all endpoints fails: {failure:?}"));
         while self.seen < revision {
-            match timeout(LIMIT, self.watch.message()).await.expect("no watch stays open and silent") {
-                Ok(Some(response)) if response.events.is_empty() => {}
-                Ok(Some(response)) => self.seen = response.header.expect("a header").revision,
-                Err(status) if repeats_read(&status) => {
-                    self.watch = watch(&self.endpoints[1..], self.seen + 1).await
+            let message = timeout(LIMIT, self.watch.message()).await.expect("no watch stays open and silent");
+            self.take(message).await;
+        }
+    }
+
+    async fn take(&mut self, message: Result<Option<pb::WatchResponse>, Status>) {
+        match message {
+            Ok(Some(response)) if response.events.is_empty() => {}
+            Ok(Some(response)) => self.seen = response.header.expect("a header").revision,
+            Err(status) if repeats_read(&status) => {
+                self.watch = watch(&self.endpoints[1..], self.seen + 1).await;
+                if is_disconnected(&status) {
+                    self.endpoints.remove(0);
                 }
-                ended => panic!("etcd's client would give up this watch: {ended:?}"),
             }
+            ended => panic!("etcd's client would give up this watch: {ended:?}"),
         }
     }
 
@@ -113,11 +125,15 @@ fn request<T>(message: T) -> Request<T> {
 }
 
 /// Only the errors of a connection have a source. The Go client leaves out an endpoint to which it has none.
+fn is_disconnected(status: &Status) -> bool {
+    status.source().is_some()
+}
+
 fn repeats_read(status: &Status) -> bool {
-    status.source().is_some() || status.code() == Code::Unavailable
+    is_disconnected(status) || status.code() == Code::Unavailable
 }
 
 fn repeats_write(status: &Status) -> bool {
-    status.source().is_some()
+    is_disconnected(status)
         || (status.code(), status.message()) == (Code::Unavailable, "there is no connection available")
 }

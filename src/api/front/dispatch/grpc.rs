@@ -148,7 +148,7 @@ impl Dispatcher {
         let stream_cancellation = || this.stream_cancellation(deadline, wants_leader);
         let mut cancellation = if has_no_end { stream_cancellation() } else { Cancellation::at(deadline) };
         if ends_when_sick {
-            cancellation.add_sickness(EndSignal::new(this.consensus.progress().sickness.subscribe()));
+            cancellation.add_sickness(EndSignal::new(this.consensus.sickness()));
         }
         let token = observation.token.as_ref().and_then(token_text);
         request.extensions_mut().insert(CallContext { caller, token, deadline });
