@@ -45,6 +45,7 @@ gives '{backup: {to: "s3://a/b"}}' confirm.{keySecret,s3Secret,s3CaConfigMap}=no
 gives '{backup: {to: "s3://a/b", keySecret: a, s3Secret: b, s3CaConfigMap: c}}' '!confirm.keySecret' '!confirm.s3'
 gives '{backup: {existingClaim: a}}' confirm.keySecret=none '!confirm.s3'
 gives '{expectData: true}' 'ETCD_EXPECT_DATA: "true"'
+gives '{resume: split-0123456789abcdef}' 'ETCD_RESUME: "split-0123456789abcdef"'
 gives '{extraArgs: [--take-over]}' 'ETCD_EXPECT_DATA: "true"'
 gives '{tls: {clients: false, peers: false}, auth: {enabled: false}, networkPolicy: {enabled: false}}' \
   '!https:' '!kind: Secret' '!password' '!NetworkPolicy'

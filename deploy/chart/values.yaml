@@ -114,6 +114,8 @@ restore:
 
 # After the loss of a majority: the code from the members' log.
 continueAlone: ""
+# The code from the log of a member that a split brain has stopped, if its side should serve again. It may stay set.
+resume: ""
 
 # How much history is kept: a time such as 30m or 48h in the mode `periodic`, or a number in the mode `revision`.
 # 0 keeps all of it.

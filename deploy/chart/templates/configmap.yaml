@@ -30,6 +30,9 @@ data:
   {{- with (.Values.restore).code }}
   ETCD_ACCEPT_RESTORE: {{ quote . }}
   {{- end }}
+  {{- with .Values.resume }}
+  ETCD_RESUME: {{ quote . }}
+  {{- end }}
   {{- with .Values.continueAlone }}
   ETCD_CONTINUE_ALONE: {{ quote . }}
   {{- end }}

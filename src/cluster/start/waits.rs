@@ -164,7 +164,8 @@ pub(crate) enum Wait {
     MayHaveData(String),
     #[error(
         "all founders are empty and find nothing to restore, but --expect-data is set, or --accept-restore is. \
-        Mount their volumes or the backup. To start empty, unset these flags, or the chart's values for them"
+        Mount their volumes or the backup. To start empty, unset these flags. In the chart, unset expectData, \
+        takeOver and restore.code, and delete the pods"
     )]
     ExpectsData,
     #[error(

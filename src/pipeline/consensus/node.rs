@@ -84,9 +84,8 @@ pub enum Error {
     #[error(
         "entry {index} differs from the one of the leader, member {leader:x}. A member was started with an old copy of \
          its data, so acknowledged writes are lost. To keep the leader's data, empty this member's data directory and \
-         start it with --rejoin. To keep this member's data, stop the other members, and empty their data \
-         directories. With --initial-cluster-state=auto, then start all, and use the --continue-alone code in the \
-         log. Without it, start this one with --force-new-cluster, and then the others with --rejoin"
+         start it with --rejoin. To keep this member's data, stop and empty the others. With auto, then start all, and \
+         use the code in the log. Otherwise start this one with --force-new-cluster, and the others with --rejoin"
     )]
     OtherHistory { index: u64, leader: u64 },
     #[error("member {:x} has no data to recover, or was removed from the cluster", .0.0)]

@@ -65,10 +65,11 @@ async fn run_calls(program: &Path, etcdctl: &Path) -> Vec<String> {
         assert!(run(&secure, "member list").contains("started"), "{program:?}, {name:?}");
         assert!(run(&secure, "lease grant 60").contains("granted"), "{program:?}, {name:?}");
     }
-    // Patroni sends this request without a token.
+    // Patroni sends this request without a token. etcd answers it only if it has no plain URL, unlike here, because its
+    // gateway then calls the server with a certificate.
     let list = b"POST /v3/cluster/member/list HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}";
     let status = exchange(&url, &client_tls(&authority, ""), (WireProtocol::Http1, list)).await;
-    assert_eq!(status, Ok(*b"HTTP/1.1 200"), "{program:?}");
+    assert!(program != decklog_program() || status == Ok(*b"HTTP/1.1 200"), "{status:?}");
     let request =
         b"POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 15\r\n\r\n{\"key\":\"b3du\"}\n";
     let status = exchange(&url, &client_tls(&authority, "client"), (WireProtocol::Http1, request)).await;
