@@ -95,8 +95,9 @@ async fn check_isolated_leader(blocked: Blocked) {
     let after = put(&cluster, follower, "after").await.expect("the write succeeds");
     assert!(after > before);
     assert_eq!(count(&cluster, other, "after", false).await.expect("the read succeeds"), 1);
-    assert_eq!(count(&cluster, leader, "before", true).await.expect("the read succeeds"), 1);
+    // A member that still hears the new leader learns that it is behind, and sends its clients away.
     if !matches!(blocked, Blocked::Outgoing) {
+        assert_eq!(count(&cluster, leader, "before", true).await.expect("the read succeeds"), 1);
         assert_eq!(count(&cluster, leader, "after", true).await.expect("the read succeeds"), 0);
     }
     cluster.network.heal();

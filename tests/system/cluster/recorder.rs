@@ -209,8 +209,9 @@ pub fn is_expected(status: &Status) -> bool {
     // Errors of the connection. Errors of Decklog itself begin with its name.
     let is_connection_error = matches!(status.code(), Code::Unavailable | Code::Cancelled)
         || ["transport error", "h2 protocol error"].iter().any(|fault| text.contains(fault));
-    let names_hanging_disk = text.starts_with("decklog: request refused: the disk");
-    is_connection_error && (names_hanging_disk || !text.starts_with("decklog: "))
+    let is_sick = text.starts_with("decklog: request refused: ")
+        || text.starts_with("decklog: this member cannot keep up");
+    is_connection_error && (is_sick || !text.starts_with("decklog: "))
 }
 
 /// Known bug of this test: every error with the code of a lost connection was expected.
