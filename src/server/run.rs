@@ -66,7 +66,7 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
                 match config.member.auto {
                     None => tracing::error!("this member has been removed from the cluster; stopping"),
                     Some(_) => tracing::error!(
-                        "this member has been removed from the cluster, or is on the losing side of a split brain; stopping"
+                        "this member has been removed from the cluster, or must not serve for the reason above; stopping"
                     ),
                 }
                 true

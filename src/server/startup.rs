@@ -253,7 +253,7 @@ impl Startup {
         };
         let end = read.unwrap_or_else(|error| {
             tracing::warn!(error, "cannot tell whether the backup is newer than the members that are left");
-            BackupEnd::default()
+            BackupEnd { read_at: unix_millis(), ..BackupEnd::default() }
         });
         self.backup_end = Some((end, Instant::now()));
     }

@@ -101,6 +101,8 @@ pub(crate) struct QuietBackup {
     pub segments: u64,
     pub since: u64,
     pub process: u64,
+    /// That process has seen another one extend the backup.
+    pub has_other_writer: bool,
 }
 
 /// The state of this member's code for `--continue-alone`.

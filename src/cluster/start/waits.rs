@@ -69,6 +69,10 @@ pub(crate) enum Wait {
     )]
     WatchingBackup,
     #[error(
+        "the other members do not answer, but still write the backup. Repair the network or the certificates"
+    )]
+    BackupGrows,
+    #[error(
         "with --initial-cluster-state=auto, --force-new-cluster is only for a lost raft log: a flag that stays \
         set would discard the other members at each start. Remove it. After the loss of a majority, the log names a \
         code for --continue-alone"

@@ -125,6 +125,7 @@ fn describe(facts: &Facts<'_>, answer: &PeerAnswer) -> String {
             format!("leads to {} with the URL {}", report.name, report.urls.join(","))
         }
         (Holding::Removed, _) => "has the data of a removed member".to_owned(),
+        _ if report.may_force => "has the data and is about to continue alone, so wait for it".to_owned(),
         _ if waits => "has data and waits for an operator, as its log says".to_owned(),
         (_, Some((cluster, Meaning::OtherToken(token)))) => format!(
             "belongs to cluster {cluster:x} with another token (to join that cluster, set \

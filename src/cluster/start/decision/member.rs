@@ -49,7 +49,11 @@ pub(super) fn leave(facts: &MemberFacts<'_>, successors: &[ListedMember]) -> Ver
         (notes.cluster, notes.seen) = Default::default();
     }
     let remark = "this member was removed, and waits until a cluster wants it".to_owned();
-    NextStep::Stop.after([Change::BecomeApplicant(Box::new(notes)), Change::Remark(remark)])
+    NextStep::Stop.after([
+        Change::BecomeApplicant(Box::new(notes)),
+        Change::Remark(remark),
+        Change::Conflict(None),
+    ])
 }
 
 /// Members and founders are always asked. The next round also asks callers that this one has missed, all members of

@@ -80,11 +80,15 @@ pub(super) fn explain_or_force(facts: &MemberFacts<'_>) -> Verdict {
         (Some((it, _)), code) if it.process == facts.report.process && loss.undecided.is_none() => {
             let offer = facts.notes.own.offer_at(own.last_entry);
             let shown = Offer { since: offer.since.or(Some(facts.round.clock)), ..offer };
+            let quiet = quiet_backup(facts, backup);
+            let recent = quiet.filter(|it| backup.read_at - it.since < QUIET_BACKUP_TIME);
+            let is_cut_off = facts.is_running() && recent.is_some_and(|it| it.has_other_writer);
             let verdict = match code {
-                Some(code) => continue_alone(facts, code, backup),
+                Some(code) => continue_alone(facts, code, backup, recent),
+                None if is_cut_off => Wait::BackupGrows.into(),
                 None => advice.after([Change::Offer(shown)]),
             };
-            verdict.with(quiet_backup(facts, backup).map(Change::QuietBackup))
+            verdict.with(quiet.map(Change::QuietBackup))
         }
         (Some((it, newest)), _) if newest.last_entry > own.last_entry => {
             advice.after(withdrawal(facts, &format!("{} has newer data", it.name)))
@@ -95,30 +99,28 @@ pub(super) fn explain_or_force(facts: &MemberFacts<'_>) -> Verdict {
 
 /// A member that is only cut off from the others looks like a survivor. But the others then keep writing the shared
 /// backup, so a code acts only after the backup has been quiet. A drill ends nothing, and need not wait.
-fn continue_alone(facts: &MemberFacts<'_>, code: &str, backup: BackupEnd) -> Verdict {
-    let (is_drill, earlier) = (code.ends_with(DRILL), facts.notes.own.quiet_backup);
-    match quiet_backup(facts, backup).filter(|_| !is_drill) {
-        // This process has not opened the backup for writing, so it cannot have added the segments itself.
-        Some(now) if earlier.process == now.process && earlier.segments < now.segments => {
-            let why =
-                "other members still write the backup, so they are not lost. Repair the network instead";
-            NextStep::Repeat.after(withdrawal(facts, why))
-        }
-        Some(now) if backup.read_at - now.since < QUIET_BACKUP_TIME => Wait::WatchingBackup.into(),
+/// `seen` is the last change of the backup, if that was recent.
+fn continue_alone(facts: &MemberFacts<'_>, code: &str, end: BackupEnd, seen: Option<QuietBackup>) -> Verdict {
+    let is_drill = code.ends_with(DRILL);
+    match seen.filter(|_| !is_drill).map(|it| it.has_other_writer) {
+        Some(true) => NextStep::Repeat.after(withdrawal(facts, "other members still write the backup")),
+        Some(false) => Wait::WatchingBackup.into(),
         // Members that were started together with this one are not listening yet.
         _ if facts.round.uptime < LISTENING_TIME => NextStep::Repeat.into(),
-        _ => NextStep::Force(Force { shown_at: Some(0), is_drill, ..new_force(facts, backup) }).into(),
+        _ => NextStep::Force(Force { shown_at: Some(0), is_drill, ..new_force(facts, end) }).into(),
     }
 }
 
-/// `None` if there is no backup, or it cannot be read.
-fn quiet_backup(
-    facts: &MemberFacts<'_>,
-    BackupEnd { segments, read_at, .. }: BackupEnd,
-) -> Option<QuietBackup> {
-    let earlier = facts.notes.own.quiet_backup;
-    let since = if earlier.segments == segments { earlier.since.min(read_at) } else { read_at };
-    (segments > 0).then_some(QuietBackup { segments, since, process: facts.report.process })
+/// `None` if this process has never read a backup. A reading that fails later counts as one without a change.
+fn quiet_backup(facts: &MemberFacts<'_>, end: BackupEnd) -> Option<QuietBackup> {
+    let (earlier, process) = (facts.notes.own.quiet_backup, facts.report.process);
+    let has_read = earlier.process == process;
+    let segments = if has_read { end.segments.max(earlier.segments) } else { end.segments };
+    let since = if earlier.segments == segments { earlier.since.min(end.read_at) } else { end.read_at };
+    // A member that does not run cannot have added the segments itself.
+    let is_by_other = earlier.has_other_writer || (earlier.segments < segments && !facts.is_running());
+    let has_other_writer = has_read && is_by_other;
+    (segments > 0).then_some(QuietBackup { segments, since, process, has_other_writer })
 }
 
 /// `begin_force` adds the rest, when the data is open.

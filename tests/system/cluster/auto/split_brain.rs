@@ -172,7 +172,7 @@ async fn a_code_is_refused_while_the_backup_grows() {
     hosts.until_waiting(0, "no member has written to the backup for 70 seconds").await;
     hosts.put(3, "third").await;
     hosts.until_logged(0, "has no effect: other members still write the backup").await;
-    assert_ne!(hosts.code(0, "m-2 does not answer").await, code);
+    assert!(!hosts.until_waiting(0, "Repair the network").await.contains("--continue-alone"));
     hosts.check(&[3], &["first", "second", "third"]).await;
 }
 
