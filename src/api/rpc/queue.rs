@@ -71,7 +71,7 @@ impl Drop for Ticket {
         {
             let (queue, key, create_revision) = (self.queue.clone(), self.key.clone(), self.create_revision);
             runtime.spawn(async move {
-                if let Err(status) = queue.leave(key, create_revision).await {
+                if let Err(status) = queue.abandon(key, create_revision).await {
                     tracing::debug!(%status, "cannot delete the key of a lock or election; it expires with its lease");
                 }
             });
@@ -154,8 +154,7 @@ impl WaitQueues {
             },
             _ = sickness.wait_for(|is_sick| *is_sick) => {}
         }
-        // The client may repeat its call at another member, and get the lock with this key. A deletion from here could
-        // arrive after that, and give the lock to a second client.
+        // The client keeps its place, for its next call at another member.
         ticket.is_kept.store(true, Ordering::Relaxed);
         Err(sick_member::interruption())
     }
@@ -179,10 +178,27 @@ impl WaitQueues {
         }
         let own = pb::RangeRequest { key: ticket.key.clone(), ..pb::RangeRequest::default() };
         let found = self.find(own).await?;
-        if pair(&found)?.is_none_or(|own| own.create_revision != ticket.create_revision) {
-            return Err(Status::unknown("the session has expired"));
+        let expired = || Status::unknown("the session has expired");
+        let own =
+            pair(&found)?.filter(|own| own.create_revision == ticket.create_revision).ok_or_else(expired)?;
+        // An earlier call has created this key. If its client gave up, a slow member may still be about to delete the
+        // key, which would give the lock to a second client. Writing the key again disarms that deletion.
+        if ticket.is_kept.load(Ordering::Relaxed) && own.version == 1 {
+            let written = self.set((own.key, own.create_revision, ticket.lease), own.value).await?;
+            return written.header.filter(|_| written.succeeded).ok_or_else(expired);
         }
         Ok(self.kv.headers.at(found.revision))
+    }
+
+    /// Deletes the key of a call that was given up, unless a later call has written it since.
+    async fn abandon(&self, key: Bytes, create_revision: i64) -> Result<pb::TxnResponse, Status> {
+        let is_unchanged = pb::Compare {
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(create_revision)),
+            ..has_create_revision(&key, create_revision)
+        };
+        let delete = pb::DeleteRangeRequest { key, ..pb::DeleteRangeRequest::default() };
+        self.change(is_unchanged, Operation::RequestDeleteRange(delete)).await
     }
 
     /// Deletes the key of a place, unless the key has been recreated.

@@ -16,8 +16,6 @@ pub(crate) fn refuses(path: &str) -> bool {
         // The leader renews leases, so this works without a disk. The Go client waits half a second after each refusal,
         // and may then come back to this member, which could cost it a short lease.
         (_, "LeaseKeepAlive") => false,
-        // An operator may have to log in first.
-        (_, "Authenticate") => false,
         (_, "Alarm") => true,
         (service, _) => matches!(
             service,

@@ -1,10 +1,11 @@
 //! Decides whether this member is *sick*: it cannot keep up with its cluster, so its clients are better off at another
 //! member. `api/rpc/sick_member` then sends them away. Raft is not affected.
 //!
-//! A member is sick if it has not applied what the leader had applied a few seconds ago, whatever the cause. A load or
-//! a fault that holds up the leader as well therefore makes nobody sick. Two cases cannot wait for that comparison:
+//! A member is sick if it has not applied what the leader had applied a few seconds ago, whatever the cause. A load
+//! that holds up the leader as well therefore makes nobody sick. Two cases cannot wait for that comparison:
 //!
-//! - While the loop waits for the disk of the log, it does not hear the leader. It applies nothing either.
+//! - While the loop waits for the disk of the log, it does not hear the leader. It applies nothing either, so it is
+//!   sick, even if the logs of the others hang, too.
 //! - An unfit member will soon stop applying entries, and the writes that wait for it then would time out. So it is sick
 //!   as soon as the leader says that the other members are a healthy majority.
 //!
@@ -114,7 +115,7 @@ impl SicknessCheck {
 
     fn compare(&mut self, applied: LogIndex, leader_applied: LogIndex) {
         // A member that is behind must come close before it returns. Otherwise it would come and go at the limit.
-        let is_still_behind = self.is_behind && applied < self.leader_applied[0];
+        let is_still_behind = self.is_behind && applied < self.leader_applied[0].min(leader_applied);
         self.leader_applied.pop_back();
         self.leader_applied.push_front(leader_applied);
         // A stall has lasted for one interval when it is first seen, so it needs one check less.
@@ -152,5 +153,6 @@ mod tests {
         let stall = UNHEARD.0;
         assert_eq!(verdicts([5, 5, 5, 9, 9, 9], [stall, stall, 9, 9, 9, 9]), "......");
         assert_eq!(verdicts([5, 5, 5, 6, 7, 9], [stall, stall, stall, 9, 9, 9]), "..BBB.");
+        assert_eq!(verdicts([5, 5, 5, 5], [stall, stall, stall, 5]), "..B.");
     }
 }

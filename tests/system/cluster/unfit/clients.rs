@@ -123,6 +123,41 @@ async fn clients_leave_a_member_whose_log_hangs() {
     assert_eq!(cluster.count_at(0, "lock/2").await, 1, "the healed member has deleted the holder's key");
 }
 
+#[tokio::test]
+async fn a_wait_that_was_given_up_at_a_stalled_member_frees_no_lock() {
+    let Some(cluster) = stallable_cluster(3, "wal").await else { return };
+    cluster.transfer_leadership_to(1).await;
+    let waiter = wait_for_lock(&cluster).await;
+    let stall = cluster.folder(0).join("stall");
+    fs::write(&stall, "").expect("the file is written");
+    for key in ["the member", "stalls"] {
+        cluster.put_at(1, key, "value").await;
+    }
+    waiter.abort();
+    let mut locks = LockClient::new(channel(&cluster.urls()[1]));
+    retry_until_answered(async || locks.unlock(UnlockRequest { key: "lock/1".into() }).await).await;
+    until("the repeated call gets the lock", async || lock(&cluster, 1, 2).await.expect("no panic").is_ok())
+        .await;
+    fs::remove_file(stall).expect("the file exists");
+    cluster.put_at(0, "after", "value").await;
+    assert_eq!(cluster.count_at(1, "lock/2").await, 1, "the stalled member has deleted the holder's key");
+}
+
+#[tokio::test]
+async fn clients_with_a_password_log_in_at_a_healthy_member() {
+    let Some(etcdctl) = peer_or_skip("logins next to a sick member", "etcdctl") else { return };
+    let Some(cluster) = stallable_cluster(3, "wal").await else { return };
+    cluster.transfer_leadership_to(1).await;
+    fs::write(cluster.folder(0).join("stall"), "").expect("the file is written");
+    for words in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        run(command(&etcdctl, &cluster.urls()[1..2], words)).await;
+    }
+    cluster.wait_for_log(0, SICK).await;
+    for _ in 0..9 {
+        run(command(&etcdctl, cluster.urls(), "--user=root:secret --dial-timeout=60s put key value")).await;
+    }
+}
+
 /// Such a leader reports nothing, so the member is sick only because it falls behind.
 #[tokio::test]
 async fn clients_leave_a_member_that_falls_behind_an_earlier_release() {
