@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use http::header::{CONNECTION, HOST, HeaderValue};
@@ -60,9 +60,11 @@ const MAX_PENDING_CANCELLED_CALLS: usize = 16 << 10;
 const MAX_LATE_FRAMES: usize = 1 << 20;
 /// The same minimum as in Go's gRPC.
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// A client behind a load balancer reaches another member only by a new connection, so a sick member closes those that
-/// are used. Other clients come back at once, and this minimum age limits their handshakes.
-const MIN_AGE_WHEN_SICK: Duration = Duration::from_secs(5);
+/// A sick member closes each connection that is used, so that a load balancer can choose another member. It greets a new
+/// HTTP/2 connection only after this time, and gRPC clients leave it out of their rotation until then. Otherwise a client
+/// that logs in before each stream could forever send the login to a healthy member, and the stream to this one. The
+/// time is below the second that probes usually allow.
+const GREETING_DELAY_WHEN_SICK: Duration = Duration::from_millis(750);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -134,17 +136,17 @@ pub async fn serve(
     // to others.
     let stream = batch_writes(stream, serves.grpc);
     let _listed = dispatcher.connections.add(stream.1.cutter());
-    let (is_client, opened) = (serves.grpc || serves.http == HttpScope::All, Instant::now());
+    let is_client = serves.grpc || serves.http == HttpScope::All;
+    let may_send_away = is_client && !serves.peer;
+    if may_send_away && protocol == DetectedProtocol::Http2 && dispatcher.consensus.is_sick() {
+        tokio::time::sleep(GREETING_DELAY_WHEN_SICK).await;
+    }
     let account = match is_client {
         true => Account::open(&dispatcher.budget, caller.to_string()),
         false => Account::internal().clone(),
     };
     let answer = move |request| {
-        if dispatcher.consensus.is_sick()
-            && is_client
-            && !serves.peer
-            && opened.elapsed() >= MIN_AGE_WHEN_SICK
-        {
+        if may_send_away && dispatcher.consensus.is_sick() {
             slot.ask_to_close();
         }
         dispatcher.clone().call(request, serves, &caller)

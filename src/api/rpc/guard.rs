@@ -92,8 +92,6 @@ impl Guard {
     async fn session_user(&self, token: &str, ttl: Duration) -> Option<Identity> {
         let find = || self.auth.use_session(token, ttl, Instant::now());
         let found = match find() {
-            // A sick member would wait in vain for the latest tokens.
-            None if self.consensus.is_sick() => None,
             // Another member may have issued the token a moment ago.
             None if self.consensus.read_barrier().await.is_ok() => find(),
             found => found,

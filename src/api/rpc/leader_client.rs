@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use tonic::Status;
 
-use super::sick_member;
 use crate::base::ids::{LeaseId, MemberId};
 use crate::client_error::{ClientError, has_etcd_text};
 use crate::cluster::leader::{Leader, is_not_leader};
@@ -46,9 +45,6 @@ impl LeaderClient {
         loop {
             if let Some(leader) = self.leader() {
                 return Ok(leader);
-            }
-            if self.own.consensus.is_sick() {
-                return Err(sick_member::refusal(&self.own.consensus));
             }
             if Instant::now() >= deadline {
                 return Err(ClientError::NoLeader.into());

@@ -104,12 +104,7 @@ impl LeaseService {
             let subject = || CallSubject::default().with_id("lease", id);
             audited.record(AuditLevel::Refusals, CallEnding::of_error(status), subject);
         }
-        match allowed {
-            Ok(()) => Ok(LeaseId(id)),
-            // A sick member may have missed the caller's login, so another member should judge.
-            Err(_) if self.consensus.is_sick() => Err(super::sick_member::refusal(&self.consensus)),
-            Err(status) => Err(status),
-        }
+        allowed.map(|()| LeaseId(id))
     }
 }
 

@@ -13,9 +13,6 @@ const NOT_BEGUN: &str = "there is no connection available";
 /// removes it.
 pub(crate) fn refuses(path: &str) -> bool {
     match path.rsplit_once('/').unwrap_or_default() {
-        // The leader renews leases, so this works without a disk. The Go client waits half a second after each refusal,
-        // and may then come back to this member, which could cost it a short lease.
-        (_, "LeaseKeepAlive") => false,
         (_, "Alarm") => true,
         (service, _) => matches!(
             service,

@@ -19,8 +19,8 @@ use crate::support::until::{LIMIT, wait_for};
 
 /// The key that the client writes and watches. Its value is empty.
 pub const KEY: &str = "roaming";
-/// After this time, the calls are made again.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// After this time, the calls are made again. Each of them may have to wait for a new connection to a sick member.
+const PATIENCE: Duration = Duration::from_secs(8);
 
 pub struct RoamingClient {
     endpoints: Vec<Channel>,

@@ -156,6 +156,21 @@ async fn clients_with_a_password_log_in_at_a_healthy_member() {
     for _ in 0..9 {
         run(command(&etcdctl, cluster.urls(), "--user=root:secret --dial-timeout=60s put key value")).await;
     }
+    // With two endpoints, the login and the stream after it take turns at the healthy member and the sick one.
+    for number in 0..4 {
+        let events = cluster.folder(1).join(format!("events-{number}"));
+        let mut watch = command(
+            &etcdctl,
+            &cluster.urls()[..2],
+            "--user=root:secret --dial-timeout=60s watch --rev=1 key",
+        );
+        let _watch =
+            Process(watch.stdout(File::create(&events).expect("a file")).spawn().expect("it starts"));
+        until("the watch delivers", async || {
+            fs::read_to_string(&events).is_ok_and(|it| it.contains("value"))
+        })
+        .await;
+    }
 }
 
 /// Such a leader reports nothing, so the member is sick only because it falls behind.
