@@ -139,9 +139,9 @@ pub(crate) struct Memory {
     is_misplaced: bool,
     /// Since this process started, another one has answered at its peer URL.
     has_twin: bool,
-    /// The last round has found a rival.
-    has_conflict: bool,
-    /// The log line about a conflict that two rounds in a row have found. A single round can mistake a member that was
+    /// The ids of the rivals that the last round has found.
+    rivals: Vec<u64>,
+    /// The log line about a rival that two rounds in a row have found. A single round can mistake a member that was
     /// removed just after its answer for a rival.
     pub split_brain: Option<String>,
     /// The last term in which another member has seen a vote of this one. A log without that vote is outdated.
@@ -330,7 +330,7 @@ impl Decider {
         };
         let expects_founders =
             *state == DataState::Running && !view.expected(&flags.name, &facts.report.founders).is_empty();
-        let caller = flags.urls.first().filter(|_| memory.has_conflict || expects_founders).cloned();
+        let caller = flags.urls.first().filter(|_| !memory.rivals.is_empty() || expects_founders).cloned();
         Questions { urls, asks_service: patience == Patience::Full, patience, caller }
     }
 }

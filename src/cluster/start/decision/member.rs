@@ -52,7 +52,7 @@ pub(super) fn leave(facts: &MemberFacts<'_>, successors: &[ListedMember]) -> Ver
     NextStep::Stop.after([
         Change::BecomeApplicant(Box::new(notes)),
         Change::Remark(remark),
-        Change::Conflict(None),
+        Change::SplitBrain(None),
     ])
 }
 

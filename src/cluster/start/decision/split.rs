@@ -14,12 +14,10 @@ use crate::cluster::start::waits::{self, Wait, labels};
 pub(super) fn report(facts: &MemberFacts<'_>) -> Verdict {
     // A rival that is still starting may be about to join this cluster.
     let lasts = |it: &MemberReport| it.view().is_some() || matches!(it.standing, Standing::Yielded(_));
-    let rival = facts
-        .rivals
-        .iter()
-        .filter(|(it, view)| lasts(it) && (view.own == 0 || view.has_data()))
-        .max_by_key(|(_, it)| it.leader);
-    Verdict::pass().with([Change::Conflict(rival.map(|(report, view)| compare(facts, report, view)))])
+    let rivals = facts.rivals.iter().filter(|(it, view)| lasts(it) && (view.own == 0 || view.has_data()));
+    let known = rivals.clone().filter(|(_, view)| facts.memory.rivals.contains(&view.own));
+    let text = known.max_by_key(|(_, view)| view.leader).map(|(report, view)| compare(facts, report, view));
+    Verdict::pass().with([Change::Rivals(rivals.map(|(_, it)| it.own).collect()), Change::SplitBrain(text)])
 }
 
 pub(super) fn yield_on_proof(facts: &MemberFacts<'_>) -> Verdict {

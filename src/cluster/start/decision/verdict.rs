@@ -39,7 +39,8 @@ pub(super) enum Change {
     Callers(Vec<String>),
     SilentSince(BTreeMap<u64, Duration>),
     Misplaced(bool),
-    Conflict(Option<String>),
+    Rivals(Vec<u64>),
+    SplitBrain(Option<String>),
     Trusted(BTreeSet<u64>),
     WitnessedVote(u64),
     Remark(String),
@@ -103,10 +104,8 @@ impl Decider {
             }
             Change::SilentSince(times) => memory.silent_since = times,
             Change::Misplaced(is_misplaced) => memory.is_misplaced = is_misplaced,
-            Change::Conflict(text) => {
-                memory.split_brain = text.clone().filter(|_| memory.has_conflict);
-                memory.has_conflict = text.is_some();
-            }
+            Change::Rivals(ids) => memory.rivals = ids,
+            Change::SplitBrain(text) => memory.split_brain = text,
             Change::Trusted(members) => memory.trusted = members,
             Change::WitnessedVote(term) => memory.witnessed_vote = term,
             Change::Remark(text) => self.remarks.push(text),
