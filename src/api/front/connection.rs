@@ -145,8 +145,10 @@ pub async fn serve(
         true => Account::open(&dispatcher.budget, caller.to_string()),
         false => Account::internal().clone(),
     };
-    let answer = move |request| {
-        if may_send_away && dispatcher.consensus.is_sick() {
+    let answer = move |request: Request<Incoming>| {
+        // An operator means this very member, and closing the connection could cut off the end of a snapshot.
+        let is_maintenance = || request.uri().path().starts_with("/etcdserverpb.Maintenance/");
+        if may_send_away && dispatcher.consensus.is_sick() && !is_maintenance() {
             slot.ask_to_close();
         }
         dispatcher.clone().call(request, serves, &caller)
