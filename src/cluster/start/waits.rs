@@ -69,7 +69,8 @@ pub(crate) enum Wait {
     )]
     WatchingBackup,
     #[error(
-        "the other members do not answer, but still write the backup. Repair the network or the certificates"
+        "the other members do not answer, but still write the backup. Repair the network or the certificates. \
+        If a copy of this cluster writes there, stop that copy"
     )]
     BackupGrows,
     #[error(

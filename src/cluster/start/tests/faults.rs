@@ -169,9 +169,11 @@ impl World {
 
     /// Copies a volume, or puts the copy back. Raft survives that only while all others have the whole log.
     fn roll_back(&mut self, host: usize) {
+        // A shelved volume may be outdated, too, and can return at any time.
+        let are_current = self.is_complete() && self.hosts.iter().all(|it| it.shelved.is_none());
         match self.old_copy.take() {
             None => self.old_copy = Some((host, self.copy_of(host))).filter(|it| it.1.data.is_some()),
-            Some((host, copy)) if self.is_complete() && self.replicas > 1 => {
+            Some((host, copy)) if are_current && self.replicas > 1 => {
                 self.count("volumes rolled back", host);
                 self.mount(host, copy);
             }

@@ -83,7 +83,7 @@ impl World {
         number_in(code).expect("a code has a name") % 100
     }
 
-    /// The remedies that lose nothing.
+    /// The remedies that lose none of the data that should be kept.
     fn repair(&mut self, host: usize, text: &str) -> bool {
         let leader = (0..HOSTS).find_map(|it| self.leader_of(it));
         let id = |command| words_after(text, command).first().and_then(|id| u64::from_str_radix(id, 16).ok());
@@ -120,6 +120,8 @@ impl World {
             && holder.is_some_and(|it| it.address != self.hosts[host].address)
         {
             self.stop(host);
+        } else if text.contains("stop that copy") {
+            self.end_serving_clusters();
         } else if text.contains("has another --initial-cluster;") {
             (0..HOSTS).for_each(|host| self.stop(host));
         } else {
@@ -135,6 +137,8 @@ impl World {
         } else if let Some(code) = words_after(text, "--accept-restore=").choose(&mut self.random) {
             self.count("points accepted", host);
             self.backup.as_mut().expect("a point is in a backup").code = Some((*code).to_owned());
+            // The real message says to stop any cluster that writes to the backup first.
+            self.end_serving_clusters();
         } else if text.contains("To keep this side") && self.random.random() {
             self.count("waiting sides kept", host);
             let line = |host: usize| self.hosts[host].volume.data.as_ref().map(|it| it.truth.line);
@@ -158,7 +162,14 @@ impl World {
         true
     }
 
-    /// Keeps the side of a member that reports a split brain, and empties the host that its log line names.
+    /// The simulation restarts every stopped host, so these members lose their volumes.
+    fn end_serving_clusters(&mut self) {
+        for host in (0..HOSTS).filter(|it| self.leader_of(*it).is_some()).collect::<Vec<_>>() {
+            self.mount(host, Volume::default());
+        }
+    }
+
+    /// Keeps the side of a member that reports a split brain, and empties all members of the other side.
     fn end_a_split_brain(&mut self) -> bool {
         let mut processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
         let Some(rival) = processes.find_map(|it| number_in(it.decider.memory.split_brain.as_deref()?))
@@ -166,7 +177,10 @@ impl World {
             return false;
         };
         self.count("split brains ended", rival);
-        self.mount(rival % HOSTS, Volume::default());
+        let line = |host: usize| self.hosts[host].volume.data.as_ref().map(|it| it.truth.line);
+        for host in (0..HOSTS).filter(|it| line(*it) == line(rival % HOSTS)).collect::<Vec<_>>() {
+            self.mount(host, Volume::default());
+        }
         true
     }
 

@@ -186,8 +186,11 @@ impl World {
         }
         let fits = source.log.starts_with(&own.log[..own.commit]);
         assert!(fits, "promise 4: {leader} overwrites the history of {host} {}", self.describe());
-        // A follower learns of a commit after the entry.
-        let commit = if own.commit == 0 { source.commit } else { source.commit.min(own.log.len()) };
+        // A follower learns of a commit after the entry. But as in raft, a change of members arrives with the commit of
+        // the change before it. Otherwise a follower could be two changes behind, and elect a second leader.
+        let last_change = source.log.iter().rposition(|(_, entry)| !matches!(entry, LoggedCommand::Write(_)));
+        let known = own.log.len().max(last_change.unwrap_or(0));
+        let commit = if own.commit == 0 { source.commit } else { source.commit.min(known) };
         let (term, log, truth, now) = (source.term, source.log.clone(), source.truth.clone(), self.now);
         let own = self.data(host);
         (own.term, own.log, own.truth, own.written_at) = (term, log, truth, now);
