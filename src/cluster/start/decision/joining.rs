@@ -113,7 +113,8 @@ fn enter(facts: &Facts<'_>, view: &ClusterView, plan: Option<&FoundingPlan>) -> 
 fn add_learner(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     let request = |change| NextStep::Request(Box::new(view.clone()), change);
     if view.takes_learner {
-        return request(JoinRequest::Add(facts.notes.id)).into();
+        // Each request has a new id, so that a cluster and its copy never both list this directory.
+        return request(JoinRequest::Add(facts.round.random)).after([Change::Id(facts.round.random)]);
     }
     let learners: Vec<_> = view.members.iter().filter(|member| member.is_learner).collect();
     let is_starting = |learner: &ListedMember| {

@@ -192,10 +192,12 @@ impl World {
             self.leader_of(*host).is_some_and(|it| it != leader)
                 && own.seats.iter().all(|seat| seat.address != self.hosts[*host].address)
         };
-        let Some(host) = (0..self.replicas).find(is_apart) else { return false };
-        self.count("hosts of unrelated clusters emptied", host);
-        self.mount(host, Volume::default());
-        true
+        let apart: Vec<_> = (0..self.replicas).filter(is_apart).collect();
+        for host in &apart {
+            self.count("hosts of unrelated clusters emptied", *host);
+            self.mount(*host, Volume::default());
+        }
+        !apart.is_empty()
     }
 
     fn empty_one_cluster(&mut self, text: &str) -> bool {
