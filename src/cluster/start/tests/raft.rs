@@ -178,6 +178,17 @@ impl World {
     }
 
     fn follow(&mut self, host: usize, leader: usize) {
+        // The old copy of a lone voter elects itself, and may still know a learner that has long been a voter. The start
+        // only reports that. Real members compare checksums of their entries: the follower ignores the copy, and the
+        // copy exits when the true leader reaches it, with the advice to empty it.
+        let [own, source] = [host, leader].map(|host| self.running(host).expect("both run"));
+        if source.truth.era != own.truth.era && !own.has_same_history(source) {
+            match [source, own].map(|it| it.voters().count()) {
+                [1, _] => return,
+                [_, 1] => return drop(self.mount(host, Default::default())),
+                _ => {}
+            }
+        }
         self.meet(host, leader);
         self.process(host).leader = Some(leader);
         let [own, source] = [host, leader].map(|host| self.running(host).expect("both run"));
