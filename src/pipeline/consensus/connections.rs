@@ -1,5 +1,5 @@
-//! Records since when each member has been reachable without a break. The links write it. The error of a write that has
-//! timed out depends on it.
+//! Records since when each member has been reachable without a break. The links write it. When a write times out,
+//! `Handle` looks here to tell the client whether a lost connection may be the cause, as etcd does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
-//! The event loop around the node: it takes events, steps the node, and passes on the results. Only it uses a clock.
-//! Group commit: while one flush runs, the next batch gathers in the inbox and in the connections. No batch is delayed
-//! for more proposals, because 1 ms of delay saves no CPU.
+//! The event loop around the node: it takes events, steps the node, and passes on the results. The node has no clock,
+//! so all timing is here. While one flush runs, the next batch gathers in the inbox and in the connections (group
+//! commit). No batch is delayed for more proposals, because 1 ms of delay saves no CPU.
 //!
-//! The loop is a task. Other tasks of its thread read the messages of other members, which need wake no other thread.
+//! The loop is a task, and shares its thread with the tasks that read from other members. So a message reaches raft
+//! without waking another thread, but it is only read while the loop awaits.
 
 mod fitness;
 mod handover;
@@ -261,17 +262,15 @@ impl Loop {
         }
     }
 
-    /// Waits for events, unless the last iteration left some. Then it takes no new requests, which bounds the memory
-    /// for events. It still takes the messages of other members, and they go first. Without them nothing is committed,
-    /// and a leader steps down.
-    /// Under load the thread yields its core once. Threads that wait for the core add their requests, and all share one
-    /// flush. At other times a yield is too expensive: the thread may wait milliseconds for its core.
+    /// Waits until `taken` has events, or until the given time.
     async fn wait_for_events(&mut self, until: Instant, timer: &mut Timer) -> WaitResult {
         if !self.taken.is_empty() || !self.events.is_empty() {
             // The tasks that read the messages of other members run now.
             yield_now().await;
         }
         if !self.taken.is_empty() {
+            // The last iteration reached its byte limit. New requests stay in the inbox, whose bound limits the memory.
+            // Messages of other members pass them, because without those nothing is committed and a leader steps down.
             let is_message = |event: &LoopEvent| matches!(event, LoopEvent::Messages(..));
             self.events.take_matching(&mut self.taken, is_message);
             let left = std::mem::take(&mut self.taken);
@@ -287,7 +286,7 @@ impl Loop {
         };
         self.events.take_now(&mut self.taken);
         if timed_out && self.taken.is_empty() {
-            // Events that have arrived by now are handled before the timeout.
+            // A heartbeat may lie unread in a socket. It is read before the tick, which might start an election.
             yield_now().await;
             self.events.take_now(&mut self.taken);
         }
@@ -295,6 +294,8 @@ impl Loop {
             return if timed_out { WaitResult::TimedOut } else { WaitResult::Closed };
         }
         let count = u32::try_from(self.taken.len()).unwrap_or(u32::MAX);
+        // In a burst, threads that wait for this core probably have more requests. A yield lets those share the next
+        // flush. At other times it is too expensive, because the core may not come back for milliseconds.
         if self.taken.len() >= BURST_EVENTS && self.emptied_at.elapsed() / count < BURST_INTERVAL {
             crate::base::yielding::yield_without_sleep();
             self.events.take_now(&mut self.taken);
@@ -329,6 +330,7 @@ impl Loop {
         self.finish_log_read();
         self.start_queued();
         while self.node.has_ready() {
+            // Before the step, whose messages let another member acknowledge the revocation.
             for (lease, index) in self.node.new_revocations() {
                 self.progress.revocations.note(lease, index);
             }
@@ -437,9 +439,10 @@ impl Loop {
         Ok(keeps_running)
     }
 
-    /// Reads need no round if the leader is the only voter and has applied an entry of its term. Then it has applied
-    /// everything of older terms. It must also have applied everything through the last membership change. Removed
-    /// members may have acknowledged that.
+    /// Lets reads skip the ReadIndex round while this leader is the only voter. Nobody can replace it, and it applies
+    /// each write before it acknowledges it. But it must first apply what was acknowledged before its restart, or by
+    /// members that have since been removed. An applied entry of its own term proves the first, and
+    /// `members_changed_at` the second.
     fn check_reads(&self) {
         let alone = self.node.is_only_voter() && self.node.is_leader();
         let applied = self.progress.applied();

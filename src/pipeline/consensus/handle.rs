@@ -111,8 +111,9 @@ impl Handle {
         result
     }
 
-    /// Whether a request has found a queue full, and has time left. Clients would not retry it. At a sick member
-    /// the queue would stay full, so the client is sent to another member instead.
+    /// Whether a request has found a queue full, and has time left. Clients treat "too many requests" as final, so the
+    /// server retries for them. That is safe, because a refused command is in no log. At a sick member the queue would
+    /// stay full, so the client is sent to another member instead.
     fn must_retry<T>(&self, result: &Result<T, ConsensusError>, began: Instant) -> bool {
         matches!(result, Err(ConsensusError::TooManyRequests))
             && began.elapsed() < self.request_timeout
@@ -257,7 +258,8 @@ impl Handle {
         self.refuse_dropped(messages.into_iter().filter_map(origin).collect());
     }
 
-    /// The next tick refuses them. Beyond the limit, their callers time out.
+    /// Notes forwarded proposals that a full queue has dropped. The loop's inbox may be that queue, so they go into a
+    /// list that the next tick reads. If the list is full, too, their callers time out.
     fn refuse_dropped(&self, proposals: Vec<ProposalOrigin>) {
         let mut dropped = self.progress.dropped_proposals.lock();
         dropped.extend(proposals);
@@ -331,7 +333,7 @@ impl Handle {
         self.progress.status()
     }
 
-    /// See the module `sickness`.
+    /// Whether this member cannot keep up with its cluster, and sends its clients away. `sickness` has the rules.
     pub(crate) fn is_sick(&self) -> bool {
         self.progress.sickness.is_sick()
     }
@@ -351,6 +353,7 @@ impl Handle {
 }
 
 /// Whether a command must pass full queues: the leader's work for leases, a compaction, or a change of an alarm.
+/// Otherwise a flood of writes would keep expired leases alive, and hold up the commands that free space.
 fn is_essential(command: &Command) -> bool {
     match &command.kind {
         Some(Kind::Compact(_) | Kind::LeaseCheckpoint(_)) => true,

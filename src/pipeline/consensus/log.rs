@@ -76,6 +76,7 @@ impl RaftLog {
         let kept = content.entries.into_iter().filter(|entry| entry.index > base.index.0);
         let entries = kept.map(to_raft).collect::<Result<VecDeque<_>, _>>()?;
         let last = entries.back().map_or(applied.index.0, |entry: &Entry| entry.index);
+        // A new commit index is only written with the next record, so the stored one may be behind the store.
         hard_state.commit = content.hard_state.commit.clamp(applied.index.0, last);
         let bytes = entries.iter().map(size_of).sum();
         Ok(Self {
@@ -102,7 +103,8 @@ impl RaftLog {
         wal.flush()
     }
 
-    /// Reserves space for an entry of `bytes`. So a full disk is noticed before raft takes the entry.
+    /// Reserves space for an entry of `bytes`. Raft cannot take an entry back, so a write that fails later stops the
+    /// process. A full disk that is noticed here only refuses the proposal.
     ///
     /// # Errors
     /// `Full`, which changes nothing. A fault of the disk.
@@ -139,6 +141,7 @@ impl RaftLog {
         self.wal.append(Some(wal::HardState { term, vote, commit }), &records)?;
         timer.observe_duration();
         if let Some(first) = entries.first() {
+            // A new leader may overwrite the uncommitted end of the log.
             let keep = usize::try_from(first.index - self.base.index.0 - 1).expect("indexes in memory fit");
             self.bytes -= self.entries.range(keep.min(self.entries.len())..).map(size_of).sum::<usize>();
             self.entries.truncate(keep);
@@ -209,7 +212,8 @@ impl RaftLog {
         (self.timers.flush.get_sample_count(), self.timers.flush.get_sample_sum())
     }
 
-    /// Whether the term or the vote is new. Then messages must wait for the flush.
+    /// Whether the term or the vote is new. Then messages must wait for the flush, because a member that forgets its
+    /// vote in a crash could vote twice in one term.
     pub fn has_new_term_or_vote(&self, new: &HardState) -> bool {
         new.term != self.hard_state.term || new.vote != self.hard_state.vote
     }

@@ -320,7 +320,7 @@ impl Node {
         }
         let (brings_only_commit, index) = (self.brings_only_commit(&message), message.index);
         let (proposer, given_up) = (ProposalOrigin::of(&message), message.commit_term);
-        // Raft would pass it on, but no member accepts a message in the name of a third.
+        // Raft would forward the proposal under its first sender's id, and the leader would refuse that message.
         if proposer.is_some() && !self.is_leader() && !self.is_mixed() {
             self.ask_to_try_again(proposer);
             return Ok(());

@@ -61,6 +61,7 @@ impl PendingProposals {
     pub fn committed(&mut self, at: LogPosition, data: &Bytes) -> Replies {
         let sequence = sequence_of(self.member, data);
         let mut found = sequence.and_then(|sequence| self.forwarded.remove(&sequence)).map(|it| it.replies);
+        // Entries are committed in order. So an own entry up to this index is either this one, or was overwritten.
         while let Some(first) = self.appended.first_entry()
             && *first.key() <= at.index.0
         {

@@ -158,6 +158,8 @@ impl Progress {
     /// once.
     pub(super) fn grant(&self, granted: GrantedReads, outbox: &mut Outbox) {
         let mut waiting = self.granted.lock();
+        // Compared under the lock. Otherwise `apply` could pass this index and find the list empty just before the
+        // readers are added, and they would wait for the next write.
         if granted.index > self.applied().index {
             waiting.push(granted);
             return;

@@ -1,9 +1,11 @@
-//! Linearizable reads. A reader waits for a ReadIndex round that begins after its request. Then it waits until this
-//! member has applied the index of that round.
-//! One round at a time serves all waiting readers. On the leader it also serves the requests of other members. Each
-//! request would otherwise cost a heartbeat to all members.
-//! A leader's round that is late does not delay the next one. Among distant members, readers would wait twice as long.
-//! No round is delayed to collect more readers, because the cores would idle and throughput would fall.
+//! Linearizable reads. A reader waits for a ReadIndex round that begins after its request, because an earlier round may
+//! have missed a write that was acknowledged since. Then it waits until this member has applied the round's index.
+//!
+//! One round at a time serves all waiting readers. On the leader it also serves the requests of other members, each of
+//! which would otherwise cost a heartbeat to all. If members are far apart, a reader would wait for the running round
+//! and then for its own. So the next round may begin as soon as the leader's running one is late. No round is delayed
+//! to collect more readers, because the cores would idle and throughput would fall.
+//!
 //! Owns the numbers of the rounds. Each is used once, and becomes invalid when the leader or the term changes.
 
 use bytes::{Buf, BufMut};
@@ -74,6 +76,7 @@ struct Round {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RoundState {
+    /// Nobody is left to ask.
     Complete,
     /// The leader has not asked all members yet.
     Partial,

@@ -165,6 +165,8 @@ fn append_removals(
     }
     let (last, newest) =
         tail.last().or(content.entries.last()).map_or((applied.index.0, 0), |last| (last.index, last.term));
+    // The dropped members may have other entries at these indexes. A term above all that this member knows keeps the
+    // new entries apart from those of its last leader.
     let term = 1 + content.hard_state.term.max(applied.term.0).max(newest);
     let entry = |(index, kind): (u64, Change)| WalEntry {
         index,

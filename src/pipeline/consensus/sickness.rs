@@ -114,7 +114,8 @@ impl SicknessCheck {
     }
 
     fn compare(&mut self, applied: LogIndex, leader_applied: LogIndex) {
-        // A member that is behind must come close before it returns. Otherwise it would come and go at the limit.
+        // A member that is behind recovers only when it has what the leader had at the last check. With one threshold
+        // for both directions, it would send its clients away and take them back again and again.
         let is_still_behind = self.is_behind && applied < self.leader_applied[0].min(leader_applied);
         self.leader_applied.pop_back();
         self.leader_applied.push_front(leader_applied);

@@ -17,8 +17,8 @@ impl Loop {
         self.direct_apply = Some(apply);
     }
 
-    /// Only a single voter applies entries itself. A turn may read the disk, and late heartbeats would cost others an
-    /// election.
+    /// Applying a lone small entry here saves waking the apply thread. Only a single voter does so: `apply` may wait
+    /// for the disk, and other voters would start an election when the heartbeats stop meanwhile.
     pub(super) fn hand_over(&mut self, entries: Vec<CommittedEntry>) {
         let is_small = matches!(&entries[..], [entry] if entry.data.len() <= MAX_DIRECT_BYTES);
         let is_quiet =

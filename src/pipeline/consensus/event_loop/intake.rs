@@ -85,7 +85,7 @@ impl Loop {
             self.hear_report(&message);
             match message.get_msg_type() {
                 MessageType::MsgPropose => self.take_proposal(message)?,
-                // The leader sends them again.
+                // The entries would pile up in memory. To raft this is a lost message, which the leader repeats.
                 MessageType::MsgAppend if !message.entries.is_empty() && !self.takes_entries() => {}
                 MessageType::MsgHeartbeatResponse => {
                     self.disks.note(&message);
@@ -101,7 +101,8 @@ impl Loop {
         Ok(())
     }
 
-    /// A member that starts from an old copy of its directory learns from the others that it has voted since.
+    /// Remembers the last term in which the sender voted. If it later starts from an old copy of its directory, it
+    /// could vote in that term again. This member's report then tells it that its log is outdated.
     fn witness(&self, vote: &Message) {
         let mut votes = self.progress.votes.lock();
         votes.entry(vote.from).and_modify(|term| *term = vote.term.max(*term)).or_insert(vote.term);
@@ -129,12 +130,14 @@ impl Loop {
         Ok(())
     }
 
-    /// Proposals wait only at a member that is likely to take them.
+    /// Whether forwarded proposals may wait here for `apply`. A follower cannot take them, and an unfit leader is about
+    /// to hand over. Both refuse at once, so that the proposer can try the next leader.
     fn may_defer(&self) -> bool {
         self.node.is_leader() && !self.fitness.is_unfit()
     }
 
-    /// With a full disk, a follower accepts a leader's entries as long as they fit into memory.
+    /// Whether this follower accepts more entries. A full store is no reason to stop, because the deletion that frees
+    /// space comes through the log, too. But the log is not cut while the store cannot write, so memory sets a limit.
     fn takes_entries(&self) -> bool {
         let fits = || self.node.log().bytes() < memory::part(8, MAX_BYTES_WHEN_FULL);
         !self.intake.is_behind() && (!self.progress.disk_full() || fits())

@@ -32,7 +32,8 @@ impl OwnReport {
 }
 
 impl Loop {
-    /// Called for each message, also for the appends that this member drops. Only those have the whole commit index.
+    /// Called for each message, also for the appends that this member drops. Raft caps the commit index in a heartbeat
+    /// at what the follower has, so only an append shows how far behind this member is.
     pub(super) fn hear_report(&mut self, message: &Message) {
         if message.from != self.node.leader().0 {
             return;

@@ -47,7 +47,8 @@ pub(crate) fn check_fit(content: &WalContent, applied: LogPosition) -> Result<()
 }
 
 /// The entry before the first one in memory. Lagging members can use entries before `applied`, so these are loaded,
-/// too. The term of the result must be known.
+/// too. Raft needs the term of the result. If the term before the log's first entry is unknown, that first entry
+/// becomes the base.
 pub(crate) fn base_of(content: &WalContent, applied: LogPosition) -> LogPosition {
     let Some(first) = content.entries.first().filter(|first| first.index <= applied.index.0) else {
         return applied;

@@ -104,8 +104,8 @@ impl Node {
         }
     }
 
-    /// Applies a committed membership change, unless the rules refuse it. All members decide the same. Returns whether
-    /// the membership has changed.
+    /// Applies a committed membership change, unless the rules refuse it. They depend only on the log, so all members
+    /// decide the same. Returns whether the membership has changed.
     pub(super) fn change_members(&mut self, at: LogPosition, data: &Bytes) -> Result<bool, Error> {
         let wrong = |detail: String| Error::Change { index: at.index.0, detail };
         let batch = command::decode(at.index.0, data).map_err(|error| wrong(error.to_string()))?;
@@ -232,8 +232,9 @@ impl Node {
         self.raw.report_snapshot(to.0, status);
     }
 
-    /// Forgets the members that have caught up with `cut` after their snapshot. So it does with those that make no
-    /// progress, or that need another snapshot because the log begins at `available`.
+    /// Ends the special care for members that were sent a snapshot. It ends once a member has reached `cut`, because
+    /// the entries in memory then suffice. It is also useless if the member makes no progress, or if it needs entries
+    /// before `available`, where the log begins.
     pub(super) fn forget_caught_up(&mut self, cut: LogIndex, available: LogIndex) {
         let (is_leader, progress, now) = (self.is_leader(), self.raw.raft.prs(), self.ticks);
         self.catching_up.retain(|member, catching_up| {
@@ -284,6 +285,8 @@ impl Node {
             let detail = "raft installs a snapshot that was not received".to_owned();
             return Err(Error::Change { index: position.index.0, detail });
         };
+        // Once the log begins after the snapshot, the old store no longer fits to it. So the received files must
+        // survive a stop from here on. The snapshot does not tell which pending proposals it contains, so all fail.
         received.snapshot.keep_files();
         self.raw.mut_store().begin_after(position, &received.members)?;
         self.pending.fail_all(&ConsensusError::LeaderChanged);

@@ -25,6 +25,7 @@ impl Node {
         let last = self.raw.raft.raft_log.last_index();
         let is_current = message.term >= self.raw.raft.term;
         match message.get_msg_type() {
+            // A heartbeat commits only what this member has acknowledged. So its log was once longer than it is now.
             MessageType::MsgHeartbeat if is_current && message.commit > last => {
                 Err(Error::LostEntries { announced: message.commit, last })
             }
@@ -52,9 +53,12 @@ impl Node {
         // The term of a cut entry is unknown.
         let has_other_term = |index, term| log.term(index).is_ok_and(|known| known != 0 && known != term);
         let is_committed = |index| index <= log.committed;
+        // First, the entry that the append follows.
         if is_committed(message.index) && has_other_term(message.index, message.log_term) {
             return Some(message.index);
         }
+        // Then the checksum in a probe. An uncommitted entry may differ, because the leader will overwrite it. But if
+        // index and term match, raft takes both logs for equal up to there, and would leave the difference in place.
         if let Some(checksum) = EntryChecksum::from_bytes(&message.context)
             && (is_committed(checksum.index.0) || log.match_term(message.index, message.log_term))
             && self
@@ -64,6 +68,7 @@ impl Node {
         {
             return Some(checksum.index.0);
         }
+        // Last, the entries of the append that overlap this member's log.
         let announced = message.entries.iter().take_while(|entry| entry.index <= last);
         let differs = |entry: &&raft::eraftpb::Entry| match self.log().entry(LogIndex(entry.index)) {
             Some(own) if own.term == entry.term => (&own.data, &own.context) != (&entry.data, &entry.context),

@@ -38,7 +38,8 @@ impl Node {
         }
     }
 
-    /// Whether a message is from the disputed leadership, or asks to renew it. The sender may follow in a later term.
+    /// Whether a message must be ignored: the disputed leader has sent it in the disputed term or before, or campaigns
+    /// again. Its other messages of later terms count, because it may by then follow a new leader.
     pub(super) fn is_disputed(&self, message: &Message) -> bool {
         let campaigns =
             matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);

@@ -51,7 +51,8 @@ impl Node {
     /// A peer is reachable again. If there is no leader, the voters campaign one tick after the other, which avoids
     /// split votes.
     pub fn reachable(&mut self, peer: MemberId) {
-        // It may have restarted with more space.
+        // A snapshot for this peer may have failed for lack of space. It may have restarted with more, so its pause
+        // ends.
         self.snapshot_pauses.failed.remove(&peer);
         let mut voters = self.members.voters();
         voters.sort_unstable();

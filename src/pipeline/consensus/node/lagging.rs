@@ -135,7 +135,8 @@ impl Node {
         Ok(())
     }
 
-    /// The members that lack entries before `available`. Of one that has not answered, the previous leader knew that.
+    /// The members that need a snapshot, because they lack entries before `available`. A new leader knows nothing of a
+    /// member that has not answered it yet (`matched` is 0), so it keeps the previous leader's verdict.
     fn given_up(&self, available: LogIndex) -> Vec<MemberId> {
         let given_up = self.others().filter(|(id, progress)| match progress.matched {
             0 => self.kept.given_up.contains(id),
@@ -144,7 +145,8 @@ impl Node {
         given_up.map(|(id, _)| id).collect()
     }
 
-    /// The members with their bits in a heartbeat. A wrong bit during a change of the membership costs at most a snapshot.
+    /// The members with their bits in a heartbeat. During a membership change, leader and follower may number them
+    /// differently. The bits only decide what is kept on disk, so a wrong one costs at most a snapshot.
     fn member_bits(&self) -> impl Iterator<Item = (MemberId, u64)> + use<> {
         let mut ids: Vec<_> = self.raw.raft.prs().iter().map(|(id, _)| MemberId(*id)).collect();
         ids.sort_unstable();

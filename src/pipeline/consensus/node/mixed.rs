@@ -16,8 +16,8 @@ impl Node {
         self.members.mixed().is_some()
     }
 
-    /// The data of an entry in the form of this cluster, and the replies to its callers. The end of mixing has no form
-    /// in etcd.
+    /// The data of an entry in the form of this cluster, and the replies to its callers. etcd has no command that ends
+    /// a mixed cluster, so that one keeps Decklog's form.
     pub(super) fn entry_of(&self, batch: ProposalBatch, sequence: u64) -> (Bytes, Replies) {
         let as_etcd = self.only_command(&batch).and_then(|command| etcd::entry_of(command, sequence));
         let (native, replies) = batch.finish(self.id, sequence);

@@ -56,6 +56,8 @@ impl Node {
     /// Starts a round for the waiting readers, if there is a leader that can answer it.
     pub(super) fn begin_round(&mut self) {
         let raft = &self.raw.raft;
+        // Until a new leader has committed an entry of its term, its commit index may be below its predecessor's (raft
+        // thesis, 6.4). Raft would drop the request, and the readers would wait for the retry.
         let can_ask = self.leader_lost_since.is_none()
             && raft.leader_id != INVALID_ID
             && (!self.is_leader() || raft.commit_to_current_term());
@@ -65,7 +67,8 @@ impl Node {
             if self.is_leader() {
                 self.ask_quorum(&context);
             }
-            // The term of the request, for the leader. Raft neither sets `term` nor uses `log_term` in this message.
+            // The leader needs this member's term for `is_quorum_with_sender`. Raft leaves `term` empty in this
+            // message, so the unused `log_term` carries it.
             let term = self.raw.raft.term;
             if let Some(asked) = self.raw.raft.msgs.last_mut()
                 && asked.get_msg_type() == MessageType::MsgReadIndex
@@ -94,6 +97,7 @@ impl Node {
         asked.insert(self.id.0);
         let mut recent_voters = self.recent_voters.iter().rev();
         while !raft.prs().has_quorum(&asked) {
+            // If too few voters have been heard yet, all heartbeats stay.
             let Some(member) = recent_voters.next() else { return };
             asked.insert(*member);
         }

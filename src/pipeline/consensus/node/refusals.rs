@@ -67,7 +67,8 @@ impl Node {
         self.ask_to_try_again(ProposalOrigin::of(proposal));
     }
 
-    /// The error for a proposal that finds no space. If another leader would help, its callers try again.
+    /// The error for a proposal that finds no space. A full leader hands over if it can, and the next one may have
+    /// space. So the callers get `TooManyRequests`, which `Handle` retries, unless no other leader would help.
     pub(crate) fn error_for_space(&self) -> ConsensusError {
         let is_final = self.is_leader()
             && (self.needs_full_follower() || self.ready_successors(Fitness::Unknown).is_empty());

@@ -9,7 +9,8 @@ use super::Node;
 use crate::base::ids::LogIndex;
 
 impl Node {
-    /// Whether a message only raises the commit index. A leader that removes itself waits for responses to that.
+    /// Whether a message only raises the commit index, so that the leader needs no response. The commit of a membership
+    /// change does not count: a leader that removes itself stays until the responses show that the others know it.
     pub(super) fn brings_only_commit(&self, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgAppend
             && message.entries.is_empty()

@@ -18,20 +18,23 @@ impl Node {
     /// Flushes what raft wants durable, then hands out the committed entries. A leader's messages leave before its own
     /// flush, unless its term or vote is new. All other messages leave after the flush.
     ///
-    /// A membership change is durably committed before any message announces that. The removed member may stop then,
-    /// and a member that forgot the removal would wait for its vote. Raft hands out committed entries in pages, but its
-    /// messages announce all of them at once.
+    /// Normally the commit index needs no flush, because a leader tells it again. The commit of a membership change is
+    /// flushed before any message announces it. The removed member may stop then, and a member that forgot the removal
+    /// in a crash would wait for its vote.
     ///
     /// # Errors
     /// See `Error`. Nothing may be acknowledged after it.
     pub fn step(&mut self, network: &mut dyn Network) -> Result<Step, Error> {
         let mut step = Step::default();
         let mut ready = self.raw.ready();
+        // Not the committed entries of `ready`: raft hands those out in pages, but its messages announce all at once.
         let commit = LogIndex(self.raw.raft.raft_log.committed);
         let changes_members = self.raw.store().commits_change(commit, ready.entries());
         let has_new_term_or_vote = ready.hs().is_some_and(|new| self.raw.store().has_new_term_or_vote(new));
         let mut messages = self.with_additions(join_appends(ready.take_messages()));
         messages.append(&mut self.responses);
+        // Followers flush while the leader does (raft thesis, 10.2.1). That is safe, because raft counts the leader's
+        // own copy only after `advance_append`.
         if !changes_members && !has_new_term_or_vote {
             messages.drain(..).for_each(|message| network.send(message));
             network.send_buffered();
@@ -56,6 +59,7 @@ impl Node {
             // The log begins after the snapshot. When raft campaigns, it reads the log from its applied index on.
             self.applied(install.position.index);
         }
+        // The leader's own flush may have completed a majority.
         if let Some(commit) = light.commit_index().map(LogIndex) {
             let changes_members = self.raw.store().commits_change(commit, &[]);
             self.raw.mut_store().set_commit(commit);

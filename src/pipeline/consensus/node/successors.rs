@@ -90,7 +90,8 @@ impl Node {
         if self.fitness.values().all(|(fitness, _)| *fitness != Fitness::Full) {
             return false;
         }
-        // A silent member is of no help. But the first reports to a new leader may still be on their way.
+        // A member that has not reported cannot be counted on for a majority. But a new leader has no reports yet, so
+        // for one election timeout it assumes that such a member has space.
         let is_new = self.ticks <= self.followed_until + self.election_ticks as u64;
         let has_space = |id: &&u64| match self.fitness.get(&MemberId(**id)) {
             Some((fitness, _)) => *fitness != Fitness::Full,
