@@ -3,10 +3,7 @@
 //! bounded queue for each stream, and never waits for a client. A watcher whose queue is full, or whose events find no
 //! memory, reads the changes from the store later.
 //!
-//! A watcher in sync gets one response per revision. One that catches up gets several revisions in a response, up to
-//! 2 MiB, and equal watchers share that response. A stream with 1024 unread responses counts as slow, because joined
-//! revisions cost both sides much less. The hub collects 32 Ki to 256 Ki events at a time, depending on the memory.
-//! Reads of the store alternate between the newest lagging watcher and the streams in turn.
+//! `docs/internals-watches.md` defines the words, and lists the invariants.
 
 mod collected;
 mod hub;

@@ -10,7 +10,8 @@ const MAX_JOINED_BYTES: usize = 2 << 20;
 /// The revisions that share a response, as in etcd.
 #[derive(Clone, Copy)]
 pub(super) enum Grouping {
-    /// None, for watchers in sync. Some programs take a response for one transaction.
+    /// Each revision gets its own response, because some programs take a response for one transaction. For watchers in
+    /// sync.
     ByRevision,
     /// As many as fit, for watchers that catch up. All responses name this current revision.
     BySize(Revision),
@@ -19,7 +20,7 @@ pub(super) enum Grouping {
 /// Events by revision, in order.
 #[derive(Default)]
 pub(super) struct CollectedEvents {
-    /// The newest revision is kept apart, because it is mostly the only one.
+    /// Mostly there is only one revision. Keeping the newest outside the vector then saves an allocation.
     newest: Option<(Revision, Events)>,
     older: Vec<(Revision, Events)>,
 }

@@ -69,9 +69,10 @@ pub struct Hub {
     index: WatcherIndex,
     /// Streams with watchers that read the store.
     lagging: BTreeSet<StreamId>,
-    /// Whether the last slice was for the newest watcher, and the stream that had the last of the others.
+    /// Whether the last slice went to the watcher closest to the present, and the stream that last had its turn.
     last_slices: (bool, StreamId),
-    /// Watchers of closed streams. They get no events, and are removed a few at a time.
+    /// Watchers of closed streams. They get no events. Removing a great many at once would delay the events of all
+    /// other streams, so each tick removes some.
     closing: Vec<WatcherId>,
     /// Streams with responses that found no room.
     waiting: BTreeSet<StreamId>,
@@ -146,6 +147,7 @@ impl Hub {
     /// # Errors
     /// A disk error.
     pub fn batch(&mut self, batch: &WatchBatch) -> Result<(), mvcc::Error> {
+        // After missed changes, the hub has jumped to the store's revision. Batches from before that are still queued.
         if batch.revision <= self.revision {
             return Ok(());
         }
@@ -156,6 +158,7 @@ impl Hub {
         let mut changes = batch.changes.as_slice();
         self.last_batch_watchers = 0;
         while !changes.is_empty() {
+            // `collect_events` borrows the whole hub, and a slice passes it an index of its own.
             let mut index = std::mem::take(&mut self.index);
             let round = self.collect_events(&mut index, &mut changes);
             self.index = index;
@@ -200,7 +203,8 @@ impl Hub {
     pub fn request(&mut self, request: Request) {
         let Request { stream, command, slot, _inbox_permit } = request;
         if self.watchers.len() == self.free.len() + self.closing.len() {
-            // Without watchers, the hub may have missed changes.
+            // `apply` sends no batches while there is no stream, so the hub's revision may be old. Without watchers,
+            // this call only brings it up to date.
             self.handle_missed_changes();
         }
         match command {
@@ -226,6 +230,8 @@ impl Hub {
                 }
             }
             StreamCommand::Progress => {
+                // The client may have read a revision whose batch is still on its way here. The response waits for that
+                // batch, so that it is not older than what the client knows.
                 let revision = self.reader.revision().max(self.revision);
                 let asked = Request { stream, command: StreamCommand::Progress, slot, _inbox_permit: None };
                 self.progress_requests.entry(revision).or_default().push(asked);
@@ -269,14 +275,16 @@ impl Hub {
         // One send per stream, because a stream may have more watchers than its queue has room for sends.
         for (stream, answers) in told {
             if let Some(stream) = self.streams.get_mut(&stream) {
-                // A stream without room has unread responses anyway.
+                // If the stream has no room, the notification is dropped. Its client has responses to read, and the
+                // next interval brings another.
                 drop(stream.try_send(answers, 0, &mut self.outbox));
             }
         }
     }
 
-    /// Responds to requests for progress whose revision has been delivered. A stream gets a response only if it has
-    /// room and all its watchers are up to date.
+    /// Responds to requests for progress whose revision has been delivered. The response speaks for all watchers of the
+    /// stream, and a client resumes them after its revision. So the request is dropped if one of them is not up to
+    /// date, as in etcd, or if the stream has no room.
     fn answer_progress(&mut self) {
         while let Some(entry) = self.progress_requests.first_entry()
             && *entry.key() <= self.revision
@@ -285,6 +293,7 @@ impl Hub {
                 let Some(owner) = self.streams.get(&stream) else {
                     continue;
                 };
+                // `latest_start` mostly spares a visit to each watcher of the stream.
                 let have_started = owner.latest_start <= self.revision
                     || owner.watchers.values().all(|id| self.is_up_to_date(*id));
                 let complete = owner.behind.is_empty() && have_started;

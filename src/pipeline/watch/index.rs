@@ -14,12 +14,14 @@ type Span = (Bytes, Option<Bytes>);
 #[derive(Default)]
 pub(super) struct WatcherIndex {
     keys: HashMap<Bytes, BTreeSet<WatcherId>>,
-    /// Each span is in `new` or in one tree. It stays there without watchers, until most spans have none.
+    /// Each span is in `new` or in one tree. A tree cannot be changed, so a span stays there after its last watcher.
+    /// All trees are rebuilt when most spans are unused.
     spans: BTreeMap<Span, BTreeSet<WatcherId>>,
     unused_spans: usize,
     /// The next lookup makes a tree of these.
     new: Vec<Span>,
-    /// Each tree is less than half as large as the one before it.
+    /// Each tree is less than half as large as the one before it. So a lookup visits few trees, and a new span mostly
+    /// rebuilds only small ones.
     trees: Vec<IntervalTree>,
 }
 

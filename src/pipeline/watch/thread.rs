@@ -50,7 +50,8 @@ pub(super) enum HubEvent {
     Request(Request),
     /// A received snapshot has replaced the state. The changes in between were never published.
     SnapshotInstalled,
-    /// `apply` has delivered a batch, but some clients had no room for it. Or the inbox had none.
+    /// Only wakes the thread. Either `apply` has delivered a batch itself and left watchers behind, or it has dropped a
+    /// batch because the inbox was full.
     WorkLeft,
     /// `apply` has ended, so no more changes will come.
     End,
@@ -100,6 +101,7 @@ impl HubInput {
             self.backlog.bytes.fetch_add(bytes, Ordering::Relaxed) < memory::part(128, MAX_QUEUED_BYTES);
         let batch = HubEvent::Batch(WatchBatch { after, revision, changes });
         let is_sent = has_room && self.events.try_send_quietly_below(self.queued_batches, batch).is_ok();
+        // The next batch would reveal the gap, but there may never be one. So the hub is told, once for each turn.
         if !is_sent && !self.backlog.has_gap.swap(true, Ordering::AcqRel) {
             self.events.send_unbounded(HubEvent::WorkLeft);
         }
@@ -121,6 +123,7 @@ impl HubInput {
         revision: Revision,
         changes: Vec<Change>,
     ) -> Result<(), mvcc::Error> {
+        // `apply` must not wait for the lock, and these changes must not overtake batches in the inbox.
         if self.stats.streams.load(Ordering::Relaxed) > 0
             && let Some(mut hub) = self.hub.try_lock()
             && self.events.is_empty()

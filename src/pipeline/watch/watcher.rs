@@ -18,7 +18,8 @@ use crate::wire::EncodedEvent;
 
 /// Limit for the events in the queue of one stream, in bytes.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
-/// With more unread responses, the watchers of a stream fall behind. They then get several revisions in one response.
+/// With more unread responses, the watchers of a stream fall behind. They then get several revisions in one response,
+/// which costs both server and client much less.
 const MAX_QUEUED_RESPONSES: usize = 1024;
 /// A stream with at most this many bytes of events is light.
 const LIGHT_BYTES: usize = 64 << 10;
@@ -101,7 +102,8 @@ pub(super) struct StreamState {
     /// No watcher has requested a later start.
     pub latest_start: Revision,
     pub account: Account,
-    /// Its last events were small, and were sent. It does not wait for the streams that fill the memory.
+    /// Whether its last events were small, and were sent. Such a stream may catch up even while others have filled the
+    /// memory for events, so that clients that read nothing do not hold up one that reads.
     pub is_light: bool,
     sender: Sender<Delivery>,
     /// Responses to requests that found no room in the queue. Their number is limited by the request permits and by the
@@ -177,7 +179,8 @@ impl StreamState {
         }
     }
 
-    /// Whether the queue has room for events.
+    /// Whether the queue has room for events. It has none while responses are pending, because a watcher's events must
+    /// not overtake its `Created`.
     pub fn has_room(&self) -> bool {
         let max_bytes = MAX_QUEUED_BYTES.min(self.account.share_bytes(Lane::Events));
         self.pending.is_empty()

@@ -1,6 +1,8 @@
-//! Watchers that are behind. They read the store in slices. Watchers near the same revision share a slice.
-//! Every second slice is for the watcher that is closest to the present, preferably on a light stream.
-//! The streams take turns for the other slices.
+//! Watchers that are behind. They read the store in slices, and watchers near the same revision share a slice.
+//!
+//! Every second slice is for the watcher that is closest to the present, preferably on a light stream. So a watcher
+//! that has missed a moment does not wait for those that read hours of history. The streams take turns for the other
+//! slices, so that none starves.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -25,6 +27,7 @@ impl Hub {
             return Ok(());
         };
         let (limits, mut changes, mut bytes) = (self.options.limits, Vec::new(), 0);
+        // The store may be ahead of the hub. The slice ends at the hub's revision, because batches bring the rest.
         let read = self.reader.snapshot().changes(from, self.revision, &mut |change| {
             bytes += change.pair.as_bytes().len();
             changes.push(change);
@@ -51,10 +54,12 @@ impl Hub {
         for cohort in cohorts.iter().filter(|cohort| cohort.len() > 1) {
             self.share_events(&mut round, grouping, cohort[0], &cohort[1..]);
         }
+        // The round may have filled up before the end of the slice. The rest is read again later.
         let end = rest.first().map_or(Revision(through.0 + 1), |next| next.at.main);
         let mut refused = self.send_round(round, grouping, stream);
         refused.sort_unstable();
         for (next, id) in group {
+            // A watcher whose events were not sent continues with the first of them.
             let undelivered = refused.binary_search(&id).is_ok().then(|| self.watcher_mut(id).first);
             self.advance(id, next, undelivered.unwrap_or(end));
         }
@@ -106,7 +111,9 @@ impl Hub {
         cohorts.into_values().collect()
     }
 
+    /// Moves a watcher that is behind to its next revision. Beyond the hub's revision, it is in sync again.
     fn advance(&mut self, id: WatcherId, from: Revision, to: Revision) {
+        // A watcher may start after the point where the round has ended.
         let to = to.max(from);
         let (revision, stream) = (self.revision, self.watcher_mut(id).stream);
         self.set_behind(stream, (from, id), false);

@@ -20,8 +20,9 @@ use crate::state::mvcc::{self, Change};
 /// rounds put more revisions into each response of a lagging watcher, which saves CPU.
 const EVENTS: RangeInclusive<usize> = 32 << 10..=256 << 10;
 const MEMORY_PER_EVENT: usize = 16 << 10;
-/// A response has whole revisions. So above this multiple, only `UNLIMITED_WATCHERS` get more than one event. The others
-/// get the revision in a later round.
+/// A revision is never split, so a huge one can exceed the limit of a round. At this multiple of the limit, only
+/// `UNLIMITED_WATCHERS` keep collecting, so that each round still makes progress. Any other watcher that wants a
+/// further event drops its events, and catches up later.
 const REVISION_FACTOR: usize = 4;
 const UNLIMITED_WATCHERS: usize = 4;
 
@@ -30,8 +31,9 @@ const UNLIMITED_WATCHERS: usize = 4;
 pub(super) struct Round {
     /// The watchers that got events.
     fed: Vec<WatcherId>,
-    /// Those of them that have lost their events again, and those that never do.
+    /// Those of them that had to drop their events, because the round grew too large.
     deferred: Vec<WatcherId>,
+    /// Those that keep collecting, however large the round grows.
     unlimited: Vec<WatcherId>,
     /// The responses of watchers that have no events of their own.
     shared: BTreeMap<WatcherId, Vec<(Revision, Arc<SharedEvents>)>>,
@@ -87,6 +89,7 @@ impl Hub {
                     }
                 }
             });
+            // A deferred watcher has no events, so the next change would admit it again, in the middle of a revision.
             for id in &round.deferred[deferred..] {
                 index.remove(&self.watcher_mut(*id).range, *id);
             }
@@ -110,6 +113,7 @@ impl Hub {
         let (watcher, mut responses) = (self.watcher_mut(first), Vec::new());
         let from = watcher.first;
         if watcher.events.is_empty() {
+            // Either nothing has matched, or `first` has dropped its events. Then the others must read them again, too.
             if round.deferred.contains(&first) {
                 round.deferred.extend(others);
             }
@@ -132,6 +136,7 @@ impl Hub {
         }
         let stream_of =
             |hub: &Self, id: WatcherId| hub.watchers[id.0].as_ref().map_or(first, |watcher| watcher.stream);
+        // Groups the watchers by stream. The wrapping difference puts `first` at the front.
         if fed.len() > 1 {
             fed.sort_by_key(|id| stream_of(self, *id).0.wrapping_sub(first.0));
         }

@@ -44,6 +44,7 @@ impl Hub {
             return refuse(WatchRefusal::NotAllowed { code: tonic::Code::ResourceExhausted, text: TOO_MANY });
         };
         owner.latest_start = owner.latest_start.max(Revision(create.start_revision));
+        // "From now on" counts from the store's revision. The hub may still have older batches to deliver.
         let next = if create.start_revision == 0 { revision.0 + 1 } else { create.start_revision };
         let watcher = Watcher {
             stream,
@@ -104,7 +105,8 @@ impl Hub {
         self.free.push(slot);
         self.stats.watchers.fetch_sub(1, Ordering::Relaxed);
         if self.free.len() == self.watchers.len() {
-            // The memory of a past flood is not in the budget.
+            // The tables keep the capacity of their largest size, and no permit covers it any more. So the last watcher
+            // frees them.
             (self.watchers, self.free, self.index) = Default::default();
         }
     }
@@ -121,6 +123,7 @@ impl Hub {
             if is_small {
                 self.free_slot(slot);
             } else {
+                // It stays in the index until a tick removes it, but wants no revision any more.
                 self.watcher_mut(slot).next = Revision(i64::MAX);
                 self.closing.push(slot);
             }
