@@ -184,6 +184,7 @@ impl Engine {
         live.write(&self.directory, |db| db.apply_batch(all_rows))?;
         writing.sum = sum;
         if let Some(copying) = &writing.copying {
+            // A defragmentation copies the rows in key order. It would miss changes of those that it has passed.
             let copied = batch(rows, writing.sum, |key| key < copying.next.as_slice());
             if let Err(error) = copying.db.write(|db| db.apply_batch(copied)) {
                 tracing::warn!(%error, "cannot write to the copy for a defragmentation, which starts again");

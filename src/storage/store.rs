@@ -150,7 +150,7 @@ impl Store for DiskStore {
         // A batch without new revisions may use more of the ballast: it is small, or completes a compaction.
         let share =
             if round.changes.is_empty() { BallastShare::Compaction } else { BallastShare::StoreBatch };
-        // Any other must not take the last room of the cleaner, because nothing could free space then.
+        // The cleaner must copy before it can free. If new revisions took its last room, the disk would stay full.
         if share == BallastShare::StoreBatch
             && self.file_to_empty(&writer, Goal::Room).is_some()
             && self.engine.spare_bytes() == 0
@@ -223,6 +223,8 @@ impl Store for DiskStore {
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<Option<FullRevision>, Error> {
         let mut writer = self.writer.lock();
+        // A slice writes new blocks and frees nothing. So a cleaner that is behind gets this turn, and the caller
+        // repeats the slice.
         match self.clean_for(&mut writer, Goal::before(removal)) {
             Ok(true) => return Ok(Some(removal.from)),
             // Without room for a copy, the slice may still leave files that need none.
@@ -239,6 +241,7 @@ impl Store for DiskStore {
         let slice = self.blocks.compact(removal, max_bytes, keep)?;
         let next = slice.next;
         self.write_slice(&mut writer, slice)?;
+        // After the last slice, the compaction stays open until the cleaner has brought the files within their limit.
         let at_end = Removal { from: removal.end(), ..*removal };
         Ok(next.or_else(|| self.file_to_empty(&writer, Goal::before(&at_end)).map(|_| at_end.from)))
     }

@@ -132,7 +132,8 @@ impl Mailbox {
         told
     }
 
-    /// On a nearly full disk, lower limits apply. Few accepted changes then wait for the store.
+    /// On a nearly full disk, lower limits apply. The waiting changes are already committed, so they must fit into the
+    /// store's reserve if the disk fills up.
     pub(super) fn set_nearly_full(&self, is_nearly_full: bool) {
         self.waiting.lock().is_nearly_full = is_nearly_full;
     }

@@ -82,7 +82,7 @@ enum Phase {
     Removing(Rewrite),
 }
 
-/// Also a compaction that a newer one replaces leaves its digests, so that frequent compactions make progress.
+/// Gives the digests back, also if the compaction is abandoned. Without them, the next one would read everything again.
 impl Drop for Compaction {
     fn drop(&mut self) {
         *self.snapshot.view.pairs.digests.lock() = match std::mem::replace(&mut self.phase, Phase::NotBegun) {
@@ -99,8 +99,8 @@ impl Compaction {
     /// Begins to remove the changes that the newest published compaction dropped.
     pub fn begin(reader: &Reader) -> Self {
         let mut snapshot = reader.snapshot();
-        // Every index since the compaction tells what it keeps. Under random writes, each one that is held soon becomes
-        // a whole copy, so the removal shares that of the hash.
+        // Any index from the compaction on can tell which versions stay. But under random writes, an index that is held
+        // soon shares no node with the newest one, and doubles the memory. The hash holds one already, so that is used.
         if let Some(index) = snapshot.shared.hashes.index_at_compaction(&snapshot.view) {
             snapshot.view = Arc::new(index);
         }
@@ -168,6 +168,8 @@ impl Compaction {
         let to_read = std::mem::take(&mut rewrite.to_read);
         let removal =
             Removal { ranges: &to_read, from, through, limit, avoids_copies: second_pass_from.is_some() };
+        // HashKV covers changes that are about to go, so one pass both hashes and removes. Revisions with nothing to
+        // remove are not read, and their digests stand in for them.
         let next = view.pairs.store.remove(&removal, &mut |stored| match decode(stored) {
             Ok(pair) => {
                 rewrite.skip_to(stored.at, |digest| hashing.iter_mut().for_each(|hash| hash.skip(digest)));
@@ -176,6 +178,7 @@ impl Compaction {
                     rewrite.add(stored);
                 }
                 for hash in &mut hashing {
+                    // The hash of an earlier compaction may still be incomplete, and follows its own index.
                     hash.add(stored, |index| match index.compacted == through {
                         true => kept,
                         false => index.keeps(stored.at, &pair.key),

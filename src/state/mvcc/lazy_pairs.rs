@@ -89,6 +89,7 @@ impl LazyPairs {
     ) -> Result<Self, Error> {
         let pin = Some(pin(Instant::now() + PIN_TIME)?);
         let ends = Instant::now() + pin_time(bytes_of(&locations));
+        // The locations suffice from here on. A slow client would otherwise keep an old index in memory.
         let view = View { tree: Tree::default(), ..View::clone(&snapshot.view) };
         let snapshot = Snapshot { view: Arc::new(view), shared: snapshot.shared.clone() };
         let needed_memory = needed_memory(&locations[longest]);

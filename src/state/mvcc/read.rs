@@ -62,7 +62,7 @@ impl Pairs {
     ) -> Result<(), Error> {
         let mut next = from;
         while next < end {
-            // Each turn asks the write buffer first. Changes that have left it by then are in the store.
+            // Changes move from the buffer to the store at any time. Asking the store first could miss one in both.
             match self.write_buffer.piece(next, end) {
                 Piece::InStore(begin) => {
                     let mut flow = ControlFlow::Continue(());
@@ -117,10 +117,9 @@ impl Deref for SharedOwner {
     }
 }
 
-/// The write buffer: the changes that the store has not written yet, in order. It needs a lock, because the
-/// writer, the store's thread and readers use it. The lock is held for one search or one append. Reads of
-/// changes that were written long ago do not take it. A thread with long work could be suspended while it
-/// holds the lock, and `apply` would wait.
+/// The write buffer: the changes that the store has not written yet, in order. It needs a lock, because the writer, the
+/// store's thread and readers use it. The lock is held for one search or one append. If a reader is suspended while it
+/// holds the lock, `apply` waits. So lookups of older changes avoid it, by `first_unwritten`.
 #[derive(Clone, Default)]
 pub struct WriteBuffer(Arc<Unwritten>);
 
@@ -208,9 +207,9 @@ impl Reader {
         self.shared.snapshot(self.shared.view.load_full())
     }
 
-    /// Runs `read` on `snapshot`. If a newer compaction has removed what it needs, runs it again on a new
-    /// snapshot. Such a read succeeds in etcd, too, because it uses a database transaction. A request for a
-    /// revision below the compacted one fails, as in etcd.
+    /// Runs `read` on `snapshot`. A snapshot holds the index, but not the pairs, so a newer compaction may remove what
+    /// it needs. In etcd, a database transaction prevents that, and clients expect no error. So the read runs again on
+    /// a new snapshot. A request for a revision below the compacted one still fails.
     ///
     /// # Errors
     /// Those of `read`.
@@ -346,6 +345,8 @@ impl Walk<'_> {
         }
         match Change::of(stored) {
             Ok(change) => {
+                // The store may still have changes that the compaction has dropped. They are left out, so that all
+                // members give the same events, however far their removal has come.
                 if self.view.keeps(stored.at, &change.key) && (self.visit)(change).is_break() {
                     self.stop_after = Some(stored.at.main);
                 }

@@ -39,7 +39,8 @@ pub struct RecoveredKeyspace {
     pub compaction_is_open: bool,
 }
 
-/// The same as the server takes it. A list of millions of attachments would delay its start.
+/// Like `RecoveredKeyspace`, but with the keys grouped by lease, as the server needs them. Building a list of millions
+/// of attachments would delay its start.
 pub(crate) struct RecoveredIndex {
     pub keyspace: Keyspace,
     pub leased_keys: LeasedKeys,
@@ -137,6 +138,7 @@ impl Recovery {
         let view = View { revision, compacted, tree: self.tree.finish(), pairs };
         let hashes = CompactionHashes::of_row(meta.get(compaction_hashes::ROW), compacted)?;
         let shared = SharedKeyspace { view: ArcSwap::from_pointee(view.clone()), hashes };
+        // The store may have had changes that a compaction has dropped, so the index is pruned once more.
         let keyspace = Keyspace {
             prune_from: scheduled.map(|_| Vec::new()),
             view,

@@ -95,8 +95,9 @@ impl Keyspace {
 
     /// Publishes everything since the last call to all readers at once.
     pub fn publish(&mut self) -> Publication {
+        // The pairs come first, because a reader of the new view may ask for them at once.
         self.view.pairs.write_buffer.append(&self.pending);
-        // The hashes must be there before a reader sees the compaction.
+        // Whoever sees the compaction may ask for its hash, or begin to remove the changes that the hash needs.
         self.hashes.drain(..).for_each(|hash| self.shared.hashes.begin(hash));
         self.shared.view.store(Arc::new(self.view.clone()));
         let mut tables = std::mem::take(&mut self.tables);

@@ -230,7 +230,7 @@ impl Blocks {
         WrittenBlocks { added, removed, replaced, new_extents, old_extents }
     }
 
-    /// If the write fails, there are no extents, and the blocks have no outlines.
+    /// A start can do without outlines, so a failed write does not fail the batch. It returns no extents.
     fn write_outlines(&self, outlines: &[&[u8]]) -> Vec<Extent> {
         if outlines.is_empty() {
             return Vec::new();

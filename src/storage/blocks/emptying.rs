@@ -83,7 +83,7 @@ impl Blocks {
         let mut changes = BlockChanges::default();
         for (first, place) in blocks {
             match place {
-                // A start verifies outlines, and does without damaged ones.
+                // Only the outline moves. It is copied unchecked, because a start reads the block if it is damaged.
                 BlockLocation::File(block, Some(outline)) if moves(outline) => {
                     changes.outlines.push((first, block, outlines.remove(&outline)));
                 }
@@ -125,7 +125,8 @@ impl Blocks {
             let change = self.change(entry.clone())?.ok_or_else(|| self.missing(entry.at))?;
             *entry = BlockEntry::of(&change, None);
         }
-        // A block in a file stays readable until the index names its copy. For one in a row, readers must wait.
+        // A block in a file stays readable until the index names its copy. One in a row is overwritten, so it counts as
+        // removed, which locks readers out during the write.
         changes.removed.extend((found.1 == BlockLocation::Row).then_some(found.0));
         changes.added.extend(NewBlock::pack(&entries));
         Ok(())

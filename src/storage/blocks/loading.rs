@@ -175,6 +175,8 @@ impl Blocks {
             Ok(change) => return Ok(Some(change)),
             Err(fault) => fault,
         };
+        // The read of a large pair has failed. The cleaner may have moved it, or a compaction removed it, since its
+        // block was loaded. It is damage only if the present block still names the same extent.
         let now = loop {
             let found = self.find_block(at);
             let block = found.map(|found| self.load(found, |_| true)).transpose()?.flatten();

@@ -119,9 +119,10 @@ impl DiskStore {
                 self.engine.with_ballast(SHARE, || self.blocks.begin_emptying(file))?
             }
         };
-        // What needs no copy comes first.
+        // Cutting off a dead end needs no copy, and makes room for the copies that follow.
         let has_cut = self.engine.with_ballast(SHARE, || self.blocks.cut_end(&mut emptying))?;
-        // The rest may have no dead bytes, and would then stay for ever. Tiny files must not pile up in that way.
+        // After the cut, the file may have no dead bytes, and would never be chosen again. A tiny rest is copied now,
+        // so that such files do not pile up.
         let is_tiny =
             self.blocks.usage().get(&file).is_some_and(|it| it.extents > 0 && it.end < TIGHT_STEP_BYTES);
         if !has_cut || (is_tiny && !self.engine.is_nearly_full()) {

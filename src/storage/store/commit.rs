@@ -73,11 +73,14 @@ impl DiskStore {
         changes: BlockChanges,
         share: BallastShare,
     ) -> Result<(), Error> {
+        // Blocks are durable before a row names them. A crash in between leaves only dead bytes.
         let written = self.write_blocks(&changes.added, share);
         let extents = written.inspect_err(|_| self.blocks.free(&changes.pairs))?;
         let blocks = self.blocks.add_rows(changes, extents, &mut rows);
         rows.put(AppliedRow::KEY.to_vec(), after.applied.encode());
         let batch = WrittenBatch { before: writer.state.clone(), after, blocks };
+        // Readers must not find a block in the index whose row is gone. They are locked out as late as possible,
+        // because the engine may first wait for the disk.
         let (mut index, lock_index) = (None, || self.blocks.lock_index());
         let written =
             self.engine.apply(&rows, share, || index = batch.blocks.removes_blocks().then(lock_index));
@@ -124,13 +127,15 @@ impl DiskStore {
     pub(super) fn flush_batch(&self, writer: &mut StoreWriter) -> Result<(), Error> {
         self.blocks.sync()?;
         self.engine.flush().map_err(|fault| self.recover_from(writer, fault))?;
+        // Until this flush, a crash could bring back the old rows, which name the old extents.
         if let Some(durable) = writer.unflushed.take() {
             self.blocks.free_old(&durable.blocks);
         }
         Ok(())
     }
 
-    /// Must be called before anything is written. Only now is the store known to fit the log.
+    /// Must be called before anything is written. A start that is refused must change nothing, and the first write
+    /// shows that it was accepted. So the cleanup after the opening happens here.
     ///
     /// # Errors
     /// See `reopen_if_failed`.
@@ -166,10 +171,11 @@ impl DiskStore {
             let detail = format!("after it was reopened, it has an unexpected applied entry: {found:?}");
             Err(Error::Damaged { place, detail })
         };
+        // The reopened database has all of the last batch or nothing. Its applied entry tells which.
         match (self.engine.applied()?, &writer.unflushed) {
             (Some(applied), Some(batch)) => {
                 let was_written = match (applied == batch.before.applied, applied == batch.after.applied) {
-                    // The batch has left the applied entry as it was.
+                    // A batch that only moves blocks, as the cleaner's do, leaves the applied entry as it was.
                     (true, true) => self.blocks.has_rows_of(&batch.blocks)?,
                     (false, false) => return unexpected(Some(applied)),
                     (_, is_after) => is_after,
