@@ -3,6 +3,7 @@
 //!
 //! A timeline is the history of one cluster. Its log is a chain of numbered segments with the effects of entries. A base
 //! is the whole state at the end of one segment. Objects never change, and only one writer can create each.
+//! `docs/internals-backup.md` defines the other words, and lists the invariants.
 
 mod base;
 mod catalog;

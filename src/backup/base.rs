@@ -148,6 +148,7 @@ fn encode(
         // The mark of a raised revision is no key.
         let keys = slice.changes.iter().filter(|change| !etcd_pair(change).is_empty());
         keys.for_each(|change| records::put_change(&mut part, change));
+        // The pin holds up compactions. It is renewed one part at a time, so that it ends if the target hangs.
         state.hold_until(Instant::now() + PART_LIMIT);
         let limit = pass_on(&mut part, PART_BYTES)?;
         state.hold_until(limit.min(Instant::now() + PART_LIMIT));
@@ -162,7 +163,7 @@ fn encode(
     Ok(hex(hash.finish().as_ref()))
 }
 
-/// A full folder needs pruning, and no patience.
+/// Whether another attempt may succeed. A full folder stays full until it is pruned, and that follows the failed base.
 fn may_pass(error: &Error) -> bool {
     match error {
         Error::Io { source, .. } => {

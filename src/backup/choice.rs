@@ -80,7 +80,8 @@ impl BackupSummary {
             return RestoreChoice::Point(point);
         }
         let (mut reasons, mut candidates) = (self.doubts(founders), self.candidates());
-        // Until a timeline has come of it, a code still says that the operator does not want the newest point.
+        // The code no longer fits the backup. If a timeline has reached its raised revision, it was used, and is just
+        // left in the flags. Otherwise the operator still wants that point, and must not get the newest one instead.
         let saved = self.timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).max().unwrap_or(0);
         if let Some(wanted) = code.and_then(point_in).filter(|point| point.raised > saved) {
             reasons.push("the code in --accept-restore is of another state of the backup".to_owned());
@@ -189,7 +190,8 @@ impl BackupSummary {
         let Some((newest, earlier)) = self.timelines.split_last() else { return Vec::new() };
         let founders_of = |it: &TimelineSummary| it.origin.as_ref().map(|origin| origin.founders);
         let reasons = earlier.iter().filter_map(|old| {
-            // Production may have been lost before it could show that it ran next to a drill.
+            // A drill restores from production, and so claims to replace it. Normally production's next segment
+            // disproves that. If production was lost before it wrote one, only the founders tell the two apart.
             let is_stranger =
                 founders_of(newest).is_some_and(|it| it != founders && Some(it) != founders_of(old));
             let why = newest.doubt_about(old).or(is_stranger.then_some("may be of other founders than"))?;
@@ -218,7 +220,7 @@ impl TimelineSummary {
     fn doubt_about(&self, old: &Self) -> Option<&'static str> {
         let has_continued = match (&self.origin, self.extent, old.extent) {
             (Some(_), ..) => self.replaced_end(old).map(|segment| segment != old.last_segment),
-            // Only a restore makes the revision jump.
+            // Timelines of earlier releases have no origin. A jump of the revision then shows that a restore began it.
             (None, Some((first, _)), Some((_, end))) => (first.revision.saturating_sub(end.revision)
                 >= REVISION_STEP / 2)
                 .then_some(end.time > first.time),

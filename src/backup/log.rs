@@ -116,7 +116,7 @@ impl Archive {
         let (object, digest) =
             object::seal(&name, &header, &pieces.iter().map(Bytes::as_ref).collect::<Vec<_>>(), &self.keys);
         let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
-        // The target may be slow.
+        // While a slow target holds this call, the pieces would keep entries in memory that the buffer has dropped.
         drop(pieces);
         self.target.create(&name, object)?;
         Ok(Segment { timeline, number, digest, key: self.key_id().map(str::to_owned), bytes, header })

@@ -203,6 +203,8 @@ impl Archive {
                 };
                 let is_linked =
                     segment.header.previous.as_ref() == Some(&previous) && segment.header.run == run;
+                // After a hole, the digest of the previous segment is unknown. But `log_bytes` counts all entries so
+                // far, and so shows whether the lost segments had any.
                 match hole {
                     Some(flaw) if !segment.has_next_entries(run, log_bytes) => return Some(Err(flaw)),
                     None if !is_linked => return Some(Err(ObjectFlaw::OutOfChain.at(&segment.name()))),
@@ -214,7 +216,8 @@ impl Archive {
         })
     }
 
-    /// A base from another backup could have the same name. A restore does not need the segment itself.
+    /// Checks that a base was taken at its segment, because one from another backup could have the same name. A lost
+    /// segment is no error, because the base has all its effects.
     fn check_segment_of(&self, base: &Base) -> Result<(), Error> {
         match self.segment(base.timeline, base.number) {
             Ok(segment) if segment.digest != base.header.segment => {
@@ -277,7 +280,8 @@ impl Replay {
             while !effects.is_empty() {
                 let effect = records::take_effect(&mut effects)?;
                 if let Effect::Change(change) = &effect {
-                    // A command changes its keys before its rows, so no part of it is taken.
+                    // An entry may have several commands, and the bound may lie between them. A command's keys come
+                    // before its rows, so stopping at its first key takes no part of it.
                     if change.at.main.0 > bounds.revision {
                         return Ok(false);
                     }

@@ -97,6 +97,7 @@ impl EntryBuffer {
                 state.restart_at(after);
                 continue;
             }
+            // A large entry gets a chunk of its own, which `shrink_to` can exempt from the limit.
             if bytes >= CHUNK_BYTES {
                 state.seal();
             }
@@ -118,7 +119,7 @@ impl EntryBuffer {
     /// Puts entries of the last run before the start of a new buffer. Returns `false` unless they lead to that start.
     pub fn resume(&self, start: Moment, mut entries: Bytes, unsure: &[(u64, u64)]) -> bool {
         let mut state = self.state.lock();
-        // The raft log has the later ones.
+        // The store is not beyond the kept entries' start, so `apply` replays all of them from the raft log.
         if state.start.index <= start.index {
             return true;
         }
@@ -247,6 +248,7 @@ impl State {
             _ => self.unsure.push((index, index)),
         }
         if self.unsure.len() > MAX_UNSURE {
+            // Joining makes the entries in between unsure, too. That can refuse a restore to a time, but not spoil one.
             let (first, _) = self.unsure.remove(0);
             self.unsure[0].0 = first;
         }

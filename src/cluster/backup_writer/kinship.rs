@@ -111,19 +111,23 @@ impl KinshipCheck<'_> {
     /// # Errors
     /// `MissingKey` if a segment of this member would hide an encrypted backup, or reveal its data.
     pub fn find(&self, known: Option<&Segment>) -> Result<Continuation, Error> {
+        // Usually another member has just added a few segments to the known timeline, and no listing is needed.
         if let Some(known) = known
             && let Some(number) = self.newest_after(known)?
             && let Some((head, Kinship::Proven)) = self.judge(known.timeline, number)?
         {
             return Ok(Continuation::Unbroken(head));
         }
+        // From the newest timeline to the oldest. A proven one ends the search; otherwise the newest possible one is
+        // taken. `free` is the number that a new timeline would get.
         let (mut free, mut candidate, mut ancestor, mut any_key) = (1, None, None, None);
         for (age, timeline) in self.archive.timelines()?.into_iter().rev().enumerate() {
             let newest = self.archive.last_segment(timeline).map_err(Error::from);
             let judged = match newest.and_then(|newest| newest.map(|it| self.judge(timeline, it)).transpose())
             {
                 Ok(Some(judged)) => judged,
-                // A folder without segments or bases may be that of a member that is writing its first one.
+                // Another member may be writing the first segment of this folder. Unless it has bases, its number
+                // counts as free, so that both compete for one segment instead of beginning two timelines.
                 Ok(None) => {
                     free = free.max(timeline + u64::from(!self.archive.bases(timeline)?.is_empty()));
                     continue;
@@ -149,7 +153,8 @@ impl KinshipCheck<'_> {
                 return Err(Error::MissingKey(key));
             }
             (Some((head, _)), _) => Continuation::AfterGap(head),
-            // This cluster may have been restored from that timeline.
+            // Another timeline is encrypted, and this cluster may have been restored from it. Without a key, this
+            // member would save the same data in plain text.
             (None, Some(key)) if self.archive.key_id().is_none() => return Err(Error::MissingKey(key)),
             (None, _) => Continuation::First(free, ancestor),
         };
@@ -158,7 +163,8 @@ impl KinshipCheck<'_> {
         Ok(place)
     }
 
-    /// Whether an unreadable timeline must be waited for. `age` is the number of newer ones.
+    /// Whether an unreadable timeline may be this cluster's. Then the member waits, because a new one would split its
+    /// history. Without a note, only the newest is suspected. `age` is the number of newer ones.
     fn may_be_own(&self, timeline: u64, age: usize) -> bool {
         let is_replaced = self.lineage.replaces.iter().any(|end| end.timeline == timeline);
         self.noted.map_or(age == 0 && !is_replaced, |noted| noted == timeline)
@@ -211,6 +217,7 @@ impl KinshipCheck<'_> {
             && self.noted < Some(head.timeline);
         match kinship {
             Kinship::Locked | Kinship::Ancestor | Kinship::Foreign => kinship,
+            // This member is the original, and a copy of it has begun that timeline.
             _ if !self.lineage.is_copy && is_of_copy && self.noted.is_some() => Kinship::Foreign,
             _ if !self.lineage.is_copy => kinship,
             // Another member of a cluster that was copied as a whole has begun it.
@@ -230,9 +237,11 @@ impl KinshipCheck<'_> {
             return Ok(Kinship::Foreign);
         }
         let (is_own_author, buffer, end) = (is_own_author.is_some(), &self.recorder.buffer, head.header.end);
-        // The segment was read before, so afterwards this member has all entries that its own cluster put there.
+        // A segment beyond this member's log may only mean that the member lags. The barrier begins after the segment
+        // was read, so it brings every entry that this cluster can have saved there. What is still ahead is foreign.
         let is_ahead = end.index > buffer.end().index && end.index > self.recorder.catch_up()?;
-        // Only a forced start makes the revision of a cluster jump.
+        // This member is further above the segment than writes can explain, so a forced start has raised its revision.
+        // The members that it left behind may still write to that timeline.
         if buffer.end().revision.saturating_sub(end.revision) >= REVISION_STEP / 2 {
             return Ok(Kinship::Ancestor);
         }
@@ -267,6 +276,7 @@ impl KinshipCheck<'_> {
         })
     }
 
+    /// Walks back from a segment until it finds effects that this member has, too: in its buffer, or else in its store.
     fn compare(&self, fetched: FetchedSegment) -> Result<Effects, Error> {
         let head = fetched.segment.clone();
         let archive = if head.key.is_some() { self.archive.clone() } else { self.archive.without_keys() };
@@ -294,7 +304,8 @@ impl KinshipCheck<'_> {
         Ok(Effects::Unknown)
     }
 
-    /// Clusters that one script has filled may differ only in their values.
+    /// Compares the whole pair. Clusters that one script has filled have the same keys at the same revisions, and may
+    /// differ only in their values.
     fn compare_with_store(&self, put: StoredChange) -> Result<Effects, Error> {
         let (mut is_own, pair) = (false, EncodedKeyValue::from_encoded(put.pair));
         let snapshot = self.reader.snapshot();
@@ -315,7 +326,7 @@ impl KinshipCheck<'_> {
     }
 }
 
-/// Equal entries without any effect prove nothing.
+/// Entries without effects prove nothing, because any two young clusters have the same ones, such as a leader's first.
 fn compare_with_buffer(entries: &[(Moment, Bytes)], held: &HeldEntries) -> Effects {
     let Some((first, _)) = entries.first() else { return Effects::Unknown };
     let mut own = held.from(first.index);

@@ -65,6 +65,7 @@ impl Recorder {
 
     pub fn record(&self, effects: &AppliedEffects, stamp: TurnStamp) {
         self.buffer.push(effects, stamp.clock.time, |entry| {
+            // A leader applies the entries of its own term as soon as they are committed, so it needs no barrier.
             let is_fresh = stamp.is_in_contact || stamp.led_term == Some(entry.term);
             stamp.clock.is_sure && is_fresh && entry.index > self.replayed_through
         });
@@ -90,7 +91,7 @@ impl Recorder {
     pub(super) fn catch_up(&self) -> Result<u64, Error> {
         let began = self.host.uptime();
         let applied = self.host.catch_up()?;
-        // `apply` fills the buffer just after its answers.
+        // `apply` answers the barrier before it fills the buffer, so the last entries may still be on their way.
         while self.buffer.end().index < applied {
             if !self.buffer.wait(Duration::from_millis(1)) {
                 return Err(ConsensusError::Stopped.into());

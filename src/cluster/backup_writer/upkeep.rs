@@ -148,7 +148,8 @@ impl Upkeep {
         let (now, job) = (self.host.uptime(), self.running.take().expect("the result is that of a job"));
         match result {
             Ok(base) => {
-                // Damage must be found again by each inspection, until a new base is written.
+                // An inspection only lists objects, and would take a damaged base for good. So after damage the audit
+                // stays due, until a new base is written.
                 if job.checks_base && base.is_some() {
                     self.next_audit = now + AUDIT_INTERVAL;
                 }
@@ -221,7 +222,8 @@ impl Job {
             Task::Audit => current().map(|base| base.filter(|base| self.is_intact(base))),
             Task::WriteBase(state) => self.write_base(state).and_then(|()| current()),
         };
-        // A missing base is more urgent, unless the target may be full.
+        // Pruning may take long, and only one job runs at a time. While the present has no base, it is skipped so that
+        // the base begins at once, unless the target may be too full for one.
         let lacks_base = base.as_ref().is_ok_and(|base| !base.iter().any(|base| protects(base, &self.head)));
         if needs_room || !lacks_base {
             self.prune();
@@ -252,7 +254,7 @@ impl Job {
         !error.is_flaw()
     }
 
-    /// A target that forbids removals can still take a backup.
+    /// A failure is only reported, because a target that forbids removals can still take a backup.
     fn prune(&self) {
         // A base after `head` is another member's, whose running time this one has not seen.
         let is_old = |base: &Base| base.number <= self.head.number && base.running_time() <= self.old_through;

@@ -130,7 +130,8 @@ impl SegmentWriter {
 
     /// Saves the entries that are left at a stop.
     pub fn finish(&mut self) {
-        // Members that stop together may each be first with a part of the rest.
+        // If members stop together, another one may win the next segment with fewer entries than this one has. This one
+        // then looks again, and saves what is left.
         for _ in 0..4 {
             if self.recorder.buffer.has_unsaved() {
                 self.change_phase(Self::save_rest);
@@ -144,6 +145,7 @@ impl SegmentWriter {
     }
 
     fn change_phase(&mut self, work: impl FnOnce(&mut Self, Phase) -> Result<Phase, Error>) {
+        // After a failure, the segment may exist or not, and others may have continued. So the member looks again.
         let after_failure = match self.phase {
             Phase::Untested => Phase::Untested,
             _ => Phase::Watching(None),
@@ -171,7 +173,8 @@ impl SegmentWriter {
         Ok(Phase::Watching(None))
     }
 
-    /// Objects below a mount point would fill the wrong disk, and be hidden by the next mount.
+    /// Refuses a folder that has lost this member's backup, because its volume is probably not mounted. Objects there
+    /// would fill the wrong disk, and be hidden by the next mount.
     fn check_mounted(&self) -> Result<(), Error> {
         match &self.note {
             Some(note) if self.archive.has_vanished(note.timeline)? => {
@@ -181,7 +184,8 @@ impl SegmentWriter {
         }
     }
 
-    /// The target may be empty, or a member of an earlier release may have written without encryption.
+    /// Refuses to write without a key if the backup once had one. Only the note can tell: the target may have been
+    /// emptied, or a member of an earlier release may have written its newest segments without encryption.
     fn check_key(&self) -> Result<(), Error> {
         match self.note.as_ref().and_then(|note| note.key.clone()) {
             Some(key) if self.archive.key_id().is_none() => Err(Error::MissingKey(key)),
@@ -211,7 +215,8 @@ impl SegmentWriter {
     }
 
     fn take_over(&mut self, place: Continuation) -> Result<Phase, Error> {
-        // The entries of a member without a leader are committed, too. Only a claim about the present needs one.
+        // Buffered entries are committed, so even a member without a leader may save them. An empty segment or a new
+        // run says "this is the state now", which a leader must confirm.
         let has_entries = place.head().is_some() && self.recorder.buffer.has_unsaved();
         let goal = if has_entries { self.newest_entry() } else { self.present()? };
         let saved_at = self.uptime();
@@ -232,6 +237,8 @@ impl SegmentWriter {
         }
         let running_time = self.running_time(&head);
         if self.upkeep.needs_base(&head, running_time)? {
+            // A base is the state at the end of a segment. So the state is captured first, and a segment is cut to end
+            // there. Winning that segment also makes this member the only one that writes its base.
             let (present, state) = (self.present()?, self.recorder.host.capture()?);
             let moment = Moment::new(state.position(), state.revisions().0, present.moment.time);
             head = self.save(Continuation::Unbroken(head), Goal { moment, ..present })?;
@@ -318,6 +325,7 @@ impl SegmentWriter {
                 return self.check_mounted().and(Err(Error::Lost(timeline)));
             }
             let (began, held) = (self.uptime(), self.recorder.buffer.held());
+            // The run continues only if the buffer begins where the log ends. Otherwise entries were lost in between.
             let run = place.head().filter(|head| head.header.end.index == held.start.index);
             let run = run.map_or(number, |head| head.header.run);
             let entries = held.first(self.segment_bytes, goal.moment);
@@ -392,7 +400,8 @@ impl SegmentWriter {
             SegmentTimes { is_end_unsure: !is_end_sure, running_time: Some(running_time), ..own.clone() };
         let sure = entries.moments().filter(|after| own.is_sure(after.index));
         times.follow(previous, sure.chain(is_end_sure.then_some(entries.end)));
-        // A setback is listed until it is pruned. It is listed longer, because a clock that is behind stays wrong.
+        // A setback leaves the list once its segment is pruned, and twice the kept time has passed. It outlasts its
+        // segment, because a clock that was set back also gives wrong times to the later ones.
         if let (Some(previous), Some(oldest)) = (previous, times.setbacks.first())
             && running_time.saturating_sub(oldest.running_time) / 2 > micros(self.keep)
             && !self.archive.has_segment(previous.timeline, oldest.segment)?
