@@ -136,7 +136,7 @@ impl Error {
     }
 }
 
-/// See the module. Clones are cheap.
+/// A target with its keys, through which all objects are read and written. Clones are cheap.
 #[derive(Clone)]
 pub(crate) struct Archive {
     target: Arc<dyn ObjectTarget>,

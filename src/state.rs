@@ -45,7 +45,7 @@ pub struct Tables {
     pub auth: Auth,
 }
 
-/// See the module.
+/// The data that is equal on all members after the same entry.
 pub struct ReplicatedState {
     pub keyspace: Keyspace,
     pub tables: Tables,

@@ -37,7 +37,7 @@ pub use request::is_valid as is_valid_v2_request;
 /// A form may escape each byte as three.
 const FORM_BYTES_PER_BYTE: usize = 3;
 
-/// See the module. There is one for each front-end thread.
+/// There is one for each front-end thread.
 pub(crate) struct V2Api {
     pub kv: KvService,
     pub lease: LeaseService,

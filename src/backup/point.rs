@@ -13,7 +13,7 @@ const MAX_REVISION: i64 = 1 << 61;
 /// The limit of the highest saved revision, and of a bump. Together they stay below `MAX_REVISION`.
 pub(crate) const MAX_BUMP: i64 = MAX_REVISION / 4;
 
-/// See the module. It stays the same while the backup grows.
+/// Names the state that a restored cluster begins with. It stays the same while the backup grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RestorePoint {
     pub timeline: u64,

@@ -145,7 +145,6 @@ pub(crate) struct PoolUsage {
     pub used: usize,
 }
 
-/// See the module.
 pub(crate) struct Budget {
     limit: usize,
     pools: [Pool; PoolKind::ALL.len()],

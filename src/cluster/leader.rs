@@ -33,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The most leases that are renewed together.
 pub(crate) const MAX_RENEWALS: usize = 4096;
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct Leader {
     /// This member.

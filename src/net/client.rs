@@ -45,7 +45,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 100;
 const MAX_LOGINS: usize = 3;
 
-/// See the module. Clones share the connection.
+/// Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct EtcdClient {
     settings: Arc<ClientSettings>,

@@ -75,7 +75,7 @@ pub enum WireProtocol {
     Members,
 }
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct Tls(Arc<Shared>);
 

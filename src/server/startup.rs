@@ -40,7 +40,6 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKUP_END_AGE: Duration = Duration::from_secs(10);
 const SPLIT_BRAIN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// See the module.
 pub(super) struct Startup {
     config: Arc<Config>,
     tls: Tls,

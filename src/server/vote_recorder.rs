@@ -9,7 +9,6 @@ use crate::pipeline::consensus::{Message, Network, Transport, is_vote};
 use crate::state::members::Membership;
 use crate::storage::datadir::VoteFile;
 
-/// See the module.
 pub(super) struct VoteRecorder {
     /// Each term comes with the way back for its confirmation. While the queue is full, votes are not recorded.
     terms: SyncSender<(u64, SyncSender<()>)>,

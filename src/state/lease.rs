@@ -33,7 +33,7 @@ pub struct Leases(Arc<Mutex<Inner>>);
 struct Inner {
     leases: HashMap<LeaseId, Lease>,
     keys: LeasedKeys,
-    /// See the module `sum`. They are valid from `begin_sums` on.
+    /// The checksums that the module `sum` maintains. They are valid from `begin_sums` on.
     sum: u64,
     sums: RecentSums,
     /// Changed rows that `take_rows` has not returned yet.

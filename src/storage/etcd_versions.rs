@@ -9,7 +9,6 @@ use super::disk::{make_directory, private_file, sync_name};
 
 const FOLDER: &str = "etcd-versions";
 
-/// See the module.
 #[derive(Clone, Debug)]
 pub(crate) struct EtcdVersions {
     folder: PathBuf,

@@ -48,7 +48,6 @@ impl WatchedThread {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct HangDetector {
     piece: Option<u64>,

@@ -29,7 +29,6 @@ struct State {
     failed_call: Option<&'static str>,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct MemoryStore(Mutex<State>);
 

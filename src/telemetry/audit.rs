@@ -46,7 +46,7 @@ pub(crate) fn is_failing() -> bool {
     QUEUE.lock().upgrade().is_some_and(|queue| queue.is_failing())
 }
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AuditLog(Arc<Inner>);
 

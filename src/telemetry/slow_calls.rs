@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 const WINDOW: Duration = Duration::from_secs(10);
 const MAX_LINES: u32 = 20;
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct SlowCalls {
     /// A call that takes longer is slow.

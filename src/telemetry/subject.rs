@@ -25,7 +25,7 @@ const MAX_KEY_BYTES: usize = 256 << 10;
 const BRIEF_KEYS: usize = 4;
 const BRIEF_KEY_BYTES: usize = 256;
 
-/// See the module. It is serialized as the fields of a JSON object.
+/// What a call is about. It is serialized as the fields of a JSON object.
 #[derive(Clone, Default)]
 pub(crate) struct CallSubject {
     keys: Vec<KeyUse>,

@@ -26,7 +26,7 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server that stops waits for the collector.
 const LAST_SPANS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Traces {
     provider: SdkTracerProvider,

@@ -37,7 +37,7 @@ const GOAWAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// all the time.
 const MIN_CLIENT_IDLE: Duration = Duration::from_secs(60);
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct ConnectionLimits {
     clients: Arc<Group>,

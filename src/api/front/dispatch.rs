@@ -84,7 +84,7 @@ pub struct ListenerServices {
 /// The future of a response.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<ResponseBody>> + Send>>;
 
-/// See the module. There is one for each front-end thread, and one for connections from members.
+/// There is one for each front-end thread, and one for connections from members.
 pub struct Dispatcher {
     pub services: Services,
     pub http: HttpEndpoints,

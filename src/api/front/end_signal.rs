@@ -9,7 +9,6 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 
 use tokio::sync::watch;
 
-/// See the module.
 pub struct EndSignal {
     stopping: watch::Receiver<bool>,
     /// `None` after the event.

@@ -14,7 +14,6 @@ const NESTED_TXN: u32 = 4;
 /// prost refuses deeper messages.
 const MAX_DEPTH: usize = 50;
 
-/// See the module.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TxnSize {
     /// The length of the longest list of the outermost transaction.

@@ -15,7 +15,6 @@ const FRAME_BYTES: usize = 1 << 10;
 /// Larger pieces are sent in slices, so that the progress of a slow client is seen.
 const MAX_SLICE_BYTES: usize = 256 << 10;
 
-/// See the module.
 pub struct ChargedBody {
     inner: ResponseBody,
     account: Account,

@@ -37,7 +37,7 @@ pub enum Rule {
     ByRequest,
 }
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct Guard {
     pub auth: Auth,

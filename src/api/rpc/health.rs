@@ -11,7 +11,6 @@ use crate::wire::health as pb;
 use crate::wire::health::health_check_response::ServingStatus;
 use crate::wire::health::health_server::Health;
 
-/// See the module.
 #[derive(Clone, Copy)]
 pub struct HealthService;
 

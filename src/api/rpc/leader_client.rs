@@ -16,7 +16,7 @@ use crate::wire::log::member_change::Kind as Change;
 /// Pause before the next attempt to reach a leader.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct LeaderClient {
     /// Serves the requests when this member is the leader.

@@ -17,7 +17,6 @@ const MAX_PART_BYTES: usize = 1 << 10;
 const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: usize = 1000;
 
-/// See the module.
 pub(crate) struct NameSearch {
     part: String,
     /// The buffer for the name that is compared.

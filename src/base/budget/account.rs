@@ -26,7 +26,7 @@ thread_local! {
     static IS_REQUIRED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// See the module. Cheap to clone. Each request of the connection has it among its extensions.
+/// Cheap to clone. Each request of the connection has it among its extensions.
 #[derive(Clone)]
 pub(crate) struct Account(pub(super) Arc<Ledger>);
 

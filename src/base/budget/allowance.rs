@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-/// See the module.
 pub(super) struct Allowance {
     pub capacity: usize,
     used: AtomicUsize,

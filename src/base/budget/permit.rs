@@ -11,7 +11,7 @@ const GUARANTEED_BYTES: usize = 32 << 10;
 /// The time for which a cancelled write keeps its permit.
 const CANCELLED_WRITE_TIME: Duration = Duration::from_millis(250);
 
-/// See the module. The memory returns when this is dropped.
+/// The memory returns when this is dropped.
 pub(crate) struct Permit {
     account: Account,
     lane: Lane,

@@ -21,8 +21,8 @@ const MAX_ENTRY_BYTES: usize = MAX_OBJECT_BYTES / 8 * 7;
 /// The buffer knows at most this many series of entries with unsure times. Older ones are joined.
 const MAX_UNSURE: usize = 32;
 
-/// See the module. It needs a lock, because `apply` adds entries and the writer takes them. The writer holds it
-/// only to share or drop chunks.
+/// The entries between `apply` and the writer. It needs a lock, because `apply` adds entries and the writer takes
+/// them. The writer holds it only to share or drop chunks.
 pub(super) struct EntryBuffer {
     state: Mutex<State>,
     /// Tells of each full chunk, and of the end.

@@ -17,7 +17,7 @@ pub(super) struct ClockReading {
     pub is_sure: bool,
 }
 
-/// See the module. An offset is the time of day minus the uptime, and changes only when the clock is set.
+/// An offset is the time of day minus the uptime, and changes only when the clock is set.
 pub(super) struct SteadyClock {
     offset: i64,
     /// The offset after a jump, and the uptime at which it was first seen.

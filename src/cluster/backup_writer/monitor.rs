@@ -15,7 +15,7 @@ const LATE_SECONDS: i64 = 10;
 /// A lasting fault is logged this often.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// See the module. Clones share their state.
+/// Clones share their state.
 #[derive(Clone)]
 pub(super) struct BackupMonitor {
     recorder: Arc<Recorder>,

@@ -17,7 +17,6 @@ use crate::pipeline::consensus::ConsensusError;
 /// A follower's times are sure if it had all committed entries within this time. So they are at most this late.
 const CONTACT_LIMIT: Duration = Duration::from_secs(3);
 
-/// See the module.
 pub(crate) struct Recorder {
     pub(super) host: Arc<dyn BackupHost>,
     pub(super) buffer: EntryBuffer,

@@ -18,7 +18,6 @@ use crate::storage::disk::{private_file, sync_name};
 
 const FILE: &str = "backup.unsaved";
 
-/// See the module.
 pub(crate) struct UnsavedFile {
     path: PathBuf,
     /// That of the data directory. Another cluster may reach the same position with other entries.

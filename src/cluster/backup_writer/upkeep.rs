@@ -24,7 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// The pause doubles with each base that fails, because Object Lock keeps the parts of every attempt.
 const MAX_BASE_PAUSE: Duration = Duration::from_secs(900);
 
-/// See the module. Its points in time are readings of the uptime.
+/// The schedule of the jobs, and the one that runs. Its points in time are readings of the uptime.
 pub(super) struct Upkeep {
     archive: Archive,
     keep: Duration,

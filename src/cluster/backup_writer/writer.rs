@@ -30,7 +30,7 @@ const STALLS_FOR_COPY: u32 = 3;
 const MAX_SEGMENT_BYTES: usize = 8 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// See the module. All durations in it are readings of the uptime.
+/// One member's part in writing the log. All durations in it are readings of the uptime.
 pub(crate) struct SegmentWriter {
     archive: Archive,
     recorder: Arc<Recorder>,

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use super::Peers;
 use crate::base::ids::MemberId;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct JudgedCallers {
     trusted: BTreeSet<u64>,

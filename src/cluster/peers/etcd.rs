@@ -118,7 +118,7 @@ impl Peers {
         Some(session.push(messages).and(is_complete.then_some(()).ok_or_else(Vec::new)))
     }
 
-    /// See the module.
+    /// Whether this member must not vote, lead or forward requests among members that run etcd.
     fn only_follows_etcd(&self) -> bool {
         self.0.tables.auth.is_enabled()
     }

@@ -14,7 +14,6 @@ use crate::wire::peer as pb;
 /// How long a member keeps running after its removal. The others may still need its last messages.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
-/// See the module.
 pub struct Outbound {
     peers: Peers,
     consensus: Handle,

@@ -37,7 +37,7 @@ pub(super) const NOT_A_MEMBER: &str = "the caller is not a known member";
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
 const OTHER_MEMBER: &str = "member ID mismatch";
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct PeerService {
     pub peers: Peers,

@@ -17,7 +17,6 @@ use crate::wire::etcdserverpb::Member;
 /// How long a report waits for the confirmation of the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// See the module.
 pub(crate) struct Reporter {
     pub identity: MemberIdentity,
     pub known: Arc<KnownMembers>,

@@ -15,7 +15,7 @@ const STARTING: &str = "this member is opening its data, or waits for a leader a
 /// An unchanged reason is logged again after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
-/// See the module. Cheap to clone. A lock, because the threads that answer differ from the one that decides.
+/// Cheap to clone. A lock, because the threads that answer differ from the one that decides.
 #[derive(Clone)]
 pub(crate) struct StartStatus(Arc<Mutex<Shared>>);
 

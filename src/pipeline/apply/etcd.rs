@@ -28,7 +28,6 @@ pub(crate) struct EtcdSettings {
     pub max_learners: usize,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct EtcdRules {
     settings: EtcdSettings,

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::base::ids::MemberId;
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Connections(Arc<Mutex<Reachability>>);
 

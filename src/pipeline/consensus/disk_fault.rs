@@ -6,7 +6,6 @@ use std::time::Duration;
 /// A disk hangs if it holds up one piece of work for at least this time.
 pub(super) const MIN_HANG_TIME: Duration = Duration::from_secs(5);
 
-/// See the module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DiskFault {
     #[error("the disk of the store has no space")]

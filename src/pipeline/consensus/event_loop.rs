@@ -118,7 +118,7 @@ pub struct LoopOptions {
     pub skip_first_timeout: bool,
 }
 
-/// See the module.
+/// Drives a `Node` with events and ticks, and passes its committed entries to `apply`.
 pub struct Loop {
     node: Node,
     transport: Box<dyn Transport>,

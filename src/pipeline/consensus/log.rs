@@ -37,7 +37,7 @@ pub struct LogTimers {
     pub flush: prometheus::Histogram,
 }
 
-/// See the module.
+/// The storage that raft reads its entries, its hard state and its snapshots from.
 pub struct RaftLog {
     wal: Wal,
     timers: LogTimers,

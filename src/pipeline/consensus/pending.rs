@@ -11,7 +11,7 @@ use super::proposal::Replies;
 use crate::base::ids::{LogPosition, MemberId};
 use crate::state::command::etcd;
 
-/// The waiting callers. See the module.
+/// The waiting callers.
 #[derive(Debug)]
 pub(super) struct PendingProposals {
     member: MemberId,

@@ -53,7 +53,7 @@ pub struct GrantedReads {
     pub readers: Vec<ReadReply>,
 }
 
-/// The waiting readers and the rounds. See the module.
+/// The waiting readers and the rounds.
 #[derive(Debug)]
 pub(super) struct ReadRounds {
     member: MemberId,

@@ -23,7 +23,7 @@ const REDUCED_LIMIT_BYTES: usize = 512 << 10;
 
 pub(super) type DefragmentReply = oneshot::Sender<Result<(), String>>;
 
-/// See the module.
+/// The work that waits for the store's thread.
 #[derive(Default)]
 pub struct Mailbox {
     waiting: Mutex<Queued>,

@@ -21,7 +21,6 @@ const STEP_BYTES: u64 = 1 << 20;
 /// A store may grow quickly, so the pause is computed again after this time.
 const MAX_PAUSE: Duration = Duration::from_secs(5 * 60);
 
-/// See the module.
 pub(crate) struct Scrub {
     next_value: FullRevision,
     /// Whether the previous step could not read its values.

@@ -54,7 +54,7 @@ impl HubLimits {
     };
 }
 
-/// See the module.
+/// All streams and watchers of a member.
 pub struct Hub {
     reader: Reader,
     options: HubOptions,

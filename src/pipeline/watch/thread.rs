@@ -158,7 +158,7 @@ impl Drop for HubInput {
     }
 }
 
-/// See the module.
+/// Runs the `Hub`, one turn at a time.
 pub struct HubThread {
     hub: Arc<Mutex<Hub>>,
     events: Receiver<HubEvent>,

@@ -12,7 +12,6 @@ use crate::pipeline::apply::{Applier, CommandObserver};
 use crate::state::command::{self, Command, CommandResult};
 use crate::telemetry::audit::AppliedChanges;
 
-/// See the module.
 pub struct StageObserver {
     pub(super) backup: Option<BackupWriter>,
     pub(super) audit: Option<Box<AppliedChanges>>,

@@ -20,7 +20,6 @@ const MAX_BYTES_PER_TURN: usize = 2 << 20;
 /// Pause between turns without entries, while the index is pruned for a compaction.
 const PRUNE_PAUSE: Duration = Duration::from_millis(1);
 
-/// See the module.
 pub struct ApplyThread {
     committed: Receiver<Committed>,
     shared: Arc<Mutex<SharedStage>>,

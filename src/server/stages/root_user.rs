@@ -26,7 +26,6 @@ use crate::wire::log::auth_change::Kind as Change;
 const RELEASES_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// See the module.
 pub(super) struct RootSetup {
     file: NamedFile,
     consensus: Handle,

@@ -10,7 +10,6 @@ use crate::server::stop::StageEnd;
 use crate::server::{CHECK_DISK, Error, turn};
 use crate::state::mvcc;
 
-/// See the module.
 pub(super) struct StageThreads {
     pub ends: mpsc::Sender<StageEnd>,
     /// Damage keeps its type then, because the next start heals it. Other errors are text, with the name of their stage.

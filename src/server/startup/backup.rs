@@ -43,7 +43,6 @@ pub(in crate::server) enum Error {
     Doubt(String),
 }
 
-/// See the module.
 pub(in crate::server) struct BackupReader {
     config: Config,
     /// With the time until which it counts.

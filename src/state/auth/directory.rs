@@ -18,7 +18,6 @@ const SWITCH: u8 = b's';
 const USER: u8 = b'u';
 const ROLE: u8 = b'r';
 
-/// See the module.
 #[derive(Clone, Debug, PartialEq)]
 pub struct UserDirectory {
     is_enabled: bool,

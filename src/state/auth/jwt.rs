@@ -59,7 +59,6 @@ struct Keys {
     verifier: Verifier,
 }
 
-/// See the module.
 pub struct Jwt {
     config: JwtConfig,
     method: SigningMethod,

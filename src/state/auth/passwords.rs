@@ -27,7 +27,7 @@ pub enum PasswordError {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct Passwords {
     cost: u32,

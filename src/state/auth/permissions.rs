@@ -17,7 +17,6 @@ pub enum Access {
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Spans(Vec<KeySpan>);
 
-/// See the module.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Permissions {
     read: Spans,

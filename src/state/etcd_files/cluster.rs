@@ -13,7 +13,6 @@ use crate::state::command::etcd::EtcdMember;
 use crate::state::members::Membership;
 use crate::wire::etcdserverpb::Member;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct StoredCluster {
     /// The last entry whose effect is in the database. etcd 3.4 stores no term, so that is 0.

@@ -54,7 +54,6 @@ pub(super) struct Lease {
     pub remaining: i64,
 }
 
-/// See the module.
 pub struct Export {
     state: SnapshotSource,
     cluster_version: Option<String>,

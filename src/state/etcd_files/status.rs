@@ -17,7 +17,6 @@ const DIGEST_BYTES: u64 = 32;
 const SECTOR_BYTES: u64 = 512;
 const READ_BYTES: usize = 1 << 20;
 
-/// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotStatus {
     /// CRC-32C of all buckets.

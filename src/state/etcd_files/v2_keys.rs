@@ -12,7 +12,7 @@ const KEYS: &str = "/1";
 /// The expiry of a key that may have no TTL.
 const NEVER: i64 = i64::MAX;
 
-/// See the module. The paths are those of the store.
+/// The paths are those of the store.
 pub(super) struct V2Keys(BTreeMap<String, PossibleKey>);
 
 struct PossibleKey {

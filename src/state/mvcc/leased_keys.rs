@@ -15,7 +15,6 @@ const TABLES: usize = 256;
 /// A record of a list is the length of its key in this many bytes, then the key.
 const LENGTH_BYTES: usize = size_of::<u32>();
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct LeasedKeys {
     /// Empty before the first key.

@@ -13,7 +13,6 @@ const PAGE_BLOCKS: usize = 128;
 /// A page is allocated with room for this many more blocks. With twice as much room, it is allocated anew.
 const SPARE_BLOCKS: usize = 8;
 
-/// See the module.
 #[derive(Default)]
 pub struct BlockIndex {
     /// The first revision of each page, for the search.

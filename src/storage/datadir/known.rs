@@ -19,7 +19,6 @@ use crate::storage::checksum;
 pub(super) const FILE: &str = "members.json";
 const FILE_NEW: &str = "members.json.new";
 
-/// See the module.
 #[derive(Debug)]
 pub struct KnownMembers {
     root: PathBuf,

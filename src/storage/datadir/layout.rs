@@ -37,7 +37,6 @@ const _: () = assert!(NOTE.len() == 166, "a damaged note of any release is recog
 /// Every wording of the note begins with this.
 const NOTE_START: &[u8] = b"This directory holds data of Decklog.";
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Places {
     /// The data directory.

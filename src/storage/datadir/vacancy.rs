@@ -17,7 +17,7 @@ const ASIDE: &str = "removed-";
 /// The file in such a folder that names the history with all its writes. Without it, only an operator deletes the folder.
 const COVERED_BY: &str = "covered-by";
 
-/// See the module. The directory stays locked until this is dropped.
+/// The directory stays locked until this is dropped.
 pub(crate) struct VacantDirectory {
     places: Places,
     lock: DirectoryLock,

@@ -10,7 +10,6 @@ use crate::storage::checksum;
 
 pub(super) const FILE: &str = "auto.vote";
 
-/// See the module.
 pub(crate) struct VoteFile {
     folder: PathBuf,
     /// The member's id and incarnation. The file of an earlier member does not count.

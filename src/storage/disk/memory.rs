@@ -91,7 +91,7 @@ impl State {
     }
 }
 
-/// See the module. Clones are cheap and share one disk.
+/// Clones are cheap and share one disk.
 #[derive(Clone, Default)]
 pub struct MemoryDisk(Arc<Mutex<State>>);
 

@@ -22,7 +22,7 @@ const MARK: &str = "candidate.generating";
 /// The space that a candidate leaves free, for the recovery of sled and a segment of the log.
 const SPARE_BYTES: u64 = 32 << 20;
 
-/// See the module. Dropping it removes the files, unless it was made live.
+/// Dropping it removes the files, unless it was made live.
 pub(super) struct Candidate {
     directory: PathBuf,
     pub number: u64,

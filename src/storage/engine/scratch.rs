@@ -23,7 +23,7 @@ use crate::base::memory;
 const MEMORY_SHARE: u64 = 8;
 pub(super) const PIECE_BYTES: usize = 1 << 20;
 
-/// See the module. Dropping it frees the copy.
+/// Dropping it frees the copy.
 pub(super) struct ScratchCopy {
     pub folder: PathBuf,
     file: File,

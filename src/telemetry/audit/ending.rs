@@ -11,7 +11,6 @@ use crate::telemetry::subject::shortened;
 const REFUSALS: [ClientError; 3] =
     [ClientError::UserEmpty, ClientError::AuthFailed, ClientError::AuthOldRevision];
 
-/// See the module.
 #[derive(Clone, Copy, Serialize)]
 pub(crate) struct CallEnding<'a> {
     pub(super) result: AuditResult,

@@ -12,7 +12,6 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The calls of further hosts are only in the sum.
 const MAX_HOSTS: usize = 8;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct RefusalLimit {
     /// The time at which the whole burst is available again.

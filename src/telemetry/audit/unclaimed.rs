@@ -9,7 +9,6 @@ use crate::base::ids::Revision;
 /// a large write would always get two, and the second could overflow the queue.
 const MAX_HELD_BYTES: usize = 4 << 20;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Unclaimed {
     next_ticket: u64,

@@ -26,7 +26,6 @@ const WRITES_PER_MEMBER: u64 = 5;
 /// The first id of the clients that read all keys at the end.
 const FIRST_FINAL_READER: u64 = 1000;
 
-/// See the module.
 pub struct Load {
     pub recorder: Arc<Recorder>,
     clients: JoinSet<()>,

@@ -48,7 +48,6 @@ struct Direction {
     epoch: u64,
 }
 
-/// See the module.
 pub struct Network {
     shared: Arc<Shared>,
     ports: JoinSet<()>,

@@ -30,7 +30,6 @@ const EFFECT_UNKNOWN: [&str; 5] = [
     "etcdserver: request timed out, possibly due to connection lost",
 ];
 
-/// See the module.
 pub struct Recorder {
     began: Instant,
     history: Mutex<History>,

@@ -13,7 +13,6 @@ use crate::api::front::end_signal::EndSignal;
 use crate::api::rpc::sick_member;
 use crate::client_error::ClientError;
 
-/// See the module.
 #[derive(Default)]
 pub struct Cancellation {
     events: Vec<(EndSignal, EndReason)>,

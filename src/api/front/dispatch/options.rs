@@ -10,7 +10,6 @@ use crate::api::front::body::{ENCODING, deadline_exceeded};
 /// A shorter timeout is over when the server reads it. Clients send one if their deadline has passed before the call.
 const SHORTEST_TIMEOUT: Duration = Duration::from_micros(1);
 
-/// See the module.
 #[derive(Default)]
 pub struct CallOptions<'a> {
     /// How long the client waits for the end of the call.

@@ -21,7 +21,6 @@ use crate::wire::PREFIX_BYTES;
 /// Longer requests are converted on a thread for long work, and longer answers piece by piece.
 pub(super) const SHORT_BYTES: usize = 64 << 10;
 
-/// See the module.
 pub struct JsonAnswers {
     body: ResponseBody,
     buffer: BytesMut,

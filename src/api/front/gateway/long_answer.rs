@@ -9,7 +9,6 @@ use tonic::Status;
 
 use super::answers::{SHORT_BYTES, json};
 
-/// See the module.
 pub struct LongAnswer {
     /// The messages that have begun and not ended, the outermost first.
     open: Vec<OpenMessage>,

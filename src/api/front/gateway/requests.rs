@@ -17,7 +17,6 @@ use crate::wire::put_prefix;
 /// Bytes from the client, in a request or over a websocket.
 pub type Input = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 
-/// See the module.
 pub struct JsonRequests {
     input: Input,
     buffer: BytesMut,

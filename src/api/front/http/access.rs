@@ -12,7 +12,7 @@ use super::{HttpResponse, plain};
 
 const ANY: &str = "*";
 
-/// See the module. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct HttpAccess {
     origins: Arc<[String]>,

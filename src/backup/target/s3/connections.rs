@@ -35,7 +35,7 @@ const IDLE_LIMIT: Duration = Duration::from_secs(15);
 /// An upload shows its progress after each piece of this size.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// See the module. Clones share their connections, so all requests must run on one runtime.
+/// Clones share their connections, so all requests must run on one runtime.
 #[derive(Clone)]
 pub(super) struct S3Connections {
     tls: Tls,

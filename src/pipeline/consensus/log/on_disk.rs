@@ -11,7 +11,6 @@ use crate::base::ids::LogIndex;
 use crate::storage::Error;
 use crate::storage::wal::{Retention, SegmentRead, WalEntry};
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct EntriesOnDisk {
     /// The oldest entry that is offered, if it is older than the entries in memory. Raft gets only its term.

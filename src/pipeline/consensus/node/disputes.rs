@@ -10,7 +10,7 @@ use super::{Error, Node};
 /// The members have this many election timeouts to elect another leader.
 pub(super) const DISPUTE_TIMEOUTS: usize = 10;
 
-/// See the module.
+/// The leadership that this member ignores, and until when.
 #[derive(Clone, Copy)]
 pub(super) struct Dispute {
     leader: u64,

@@ -41,7 +41,7 @@ impl KeptLogLimit {
     }
 }
 
-/// See the module.
+/// What this member knows about the entries that lagging members need.
 #[derive(Default)]
 pub(super) struct KeptLog {
     limit: Option<KeptLogLimit>,

@@ -26,7 +26,6 @@ const MAX_HEADER_BYTES: u64 = 24;
 /// Leaves room for counting on.
 const MAX_NUMBER: u64 = i64::MAX as u64;
 
-/// See the module.
 pub(crate) struct EtcdLog {
     pub owner: Owner,
     pub hard_state: HardState,

@@ -10,7 +10,6 @@ use super::{Digest, OpenDigest};
 use crate::base::ids::{FullRevision, Revision};
 use crate::storage::{self, Store, StoredChange};
 
-/// See the module.
 #[derive(Default)]
 pub(in super::super) struct NewDigests {
     /// In any order.

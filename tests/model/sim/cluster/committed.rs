@@ -18,7 +18,6 @@ struct Entry {
     outcomes: Vec<CommandResult>,
 }
 
-/// See the module.
 pub struct CommittedLog {
     pub naive: NaiveModel,
     pub members: BTreeMap<u64, pb::Member>,

@@ -8,7 +8,7 @@ use decklog::storage::disk::MemoryDisk;
 use decklog::storage::{MemoryStore, Store};
 use parking_lot::Mutex;
 
-/// See the module. Clones are cheap and share the same disks.
+/// Clones are cheap and share the same disks.
 #[derive(Clone, Default)]
 pub struct Disks {
     pub log: MemoryDisk,

@@ -114,7 +114,6 @@ pub struct RunOutput {
     pub is_flushing: bool,
 }
 
-/// See the module.
 pub struct Process {
     pub node: Node,
     applier: Applier,

@@ -13,7 +13,7 @@ use super::process::{
     Answer, ELECTION_TICKS, InitialCluster, Outgoing, Process, RunOutput, SnapshotInTransit,
 };
 
-/// See the module. The ids of the members begin with 1.
+/// The ids of the members begin with 1.
 pub struct Script {
     members: Vec<pb::Member>,
     disks: Vec<Disks>,

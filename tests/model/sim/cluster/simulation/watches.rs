@@ -13,7 +13,6 @@ use crate::sim::subscriber::Subscriber;
 /// Reading old changes can take many rounds in which a watcher receives no event.
 const IDLE_ROUNDS: usize = 64;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct WatchClient {
     subscriber: Subscriber,
