@@ -42,7 +42,7 @@ chmod 0755 "$work/$name/decklog"
 for copy in etcd etcdctl etcdutl; do cp -p "$work/$name/decklog" "$work/$name/$copy"; done
 cp "$root"/{README.md,CHANGELOG.md,SECURITY.md,LICENSE} "$work/$name/"
 "$root/deploy/notices.sh" >"$work/$name/NOTICES"
-cp "$root"/docs/*.{md,png} "$work/$name/docs/"
+cp "$root"/docs/*.{md,png,svg} "$work/$name/docs/"
 cp "$root"/benches/results/*.{md,svg} "$work/$name/benches/results/"
 cp "$root"/deploy/{alerts.yaml,dashboard.json,compose.yaml,decklog.service,files.sh,image.sh,Dockerfile,etcd.Dockerfile} "$work/$name/deploy/"
 cp --recursive --dereference "$root/deploy/chart" "$work/$name/deploy/"

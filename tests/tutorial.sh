@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Runs every command of docs/tutorial.md in one shell. Each must succeed, and its output must match the page, where `...`
-# matches any text.
+# Runs the tutorials, each in one shell and an empty folder. recipes/pages.sh reads their commands, and checks the output.
 #
 #   tests/tutorial.sh BINARY      needs ip, python3 with venv, and root or user namespaces
 #
@@ -8,11 +7,10 @@
 # in them, so the client library is first fetched into $DECKLOG_PEERS, or else target/peers.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
-# shellcheck source=tests/recipes/output.sh
-. "$root/tests/recipes/output.sh"
+# shellcheck source=tests/recipes/pages.sh
+. "$root/tests/recipes/pages.sh"
 library=etcd3gw==2.8.0
-retry_seconds=60 total_seconds=600
-die() { echo "tutorial: $*" >&2; exit 1; }
+total_seconds=600
 
 if [[ ${1:-} != inside ]]; then
   binary=$(realpath "${1:?usage: tests/tutorial.sh BINARY}")
@@ -40,8 +38,8 @@ if [[ ${1:-} != inside ]]; then
 fi
 
 # A script is faster than a reader: it meets starts, elections, and events that are still on their way.
-may_repeat() { # may_repeat COMMAND STATUS
-  [[ $1 == 'cat events' ]] || [[ $2 != 0 && ($1 == *'endpoint health' || -v ETCDCTL_ENDPOINTS) ]]
+may_repeat() {
+  [[ $1 == 'cat events' || $1 == 'decklog backup '* ]] || [[ $status != 0 && ($1 == *'endpoint health' || -v ETCDCTL_ENDPOINTS) ]]
 }
 
 # A killed server keeps its ports and its lock until its last flush has ended.
@@ -53,39 +51,22 @@ kill() { # kill [-SIGNAL] PID...
   done
 }
 
-count=0
-carry_out() { # carry_out COMMAND EXPECTED
-  local status deadline=$((SECONDS + retry_seconds))
-  count=$((count + 1))
+execute() {
+  local status=0
   # Jobs in the background keep their output open, so each command has its own file.
-  local output=../output.$count
-  while :; do
-    status=0
-    eval "$1" >"$output" 2>&1 </dev/null || status=$?
-    # Otherwise bash would report a killed job in the output of a later command.
-    disown -a
-    if ((status == 0)) && fits "$2" "$(sed '/^{"level":"warn"/d' "$output")"; then return; fi
-    if ! may_repeat "$1" "$status" || ((SECONDS > deadline)); then
-      die "$(printf '$ %s\n--- expected by the page\n%s\n--- output, with exit code %d\n' "$1" "$2" "$status"
-        cat "$output"; tail --verbose --lines 6 ./*.log)"
-    fi
-    sleep 0.2
-  done
+  eval "$2" >"../output.$count" 2>&1 </dev/null || status=$?
+  # Otherwise bash would report a killed job in the output of a later command.
+  disown -a
+  output=$(<"../output.$count")
+  return "$status"
 }
 
+show_logs() { tail --verbose --lines 6 ./*.log; }
+
 ip link set lo up
-page=$root/docs/tutorial.md
-command='' expected=''
-while IFS= read -r line; do
-  case $line in
-    '> '*) command+=$'\n'${line#> } ;;
-    '$ '* | '```'*)
-      [[ -z $command ]] || carry_out "$command" "${expected%$'\n'}"
-      command='' expected=''
-      [[ $line == '```'* ]] || command=${line#$ }
-      ;;
-    *) expected+=$line$'\n' ;;
-  esac
-done < <(sed -n '/^```console$/,/^```$/p' "$page")
-((count > 0 && count == $(grep -c '^\$ ' "$page"))) || die "only $count commands of the page are in console blocks"
-echo "the tutorial: $count commands in $SECONDS s, all with the expected output"
+for page in tutorial backup-tutorial; do
+  mkdir "../$page"
+  cd "../$page"
+  run_blocks "$(<"$root/docs/$page.md")"
+done
+report 'the tutorials'

@@ -43,43 +43,57 @@ mod tests {
     use super::*;
     use crate::config::flags::{self, Flag, Successor};
 
+    const INTRODUCTION: &str = "\
+# Flags
+
+<!-- Made from src/config/flags.rs by: DECKLOG_WRITE_DOCS=1 cargo test --lib flags_document -->
+
+These are the flags of the server, which knows all those of etcd 3.3 to 3.7. Write `--flag=value` or `--flag value`.
+Each setting can also be a variable, such as `ETCD_DATA_DIR` for `--data-dir`, or a key in a file. [Configuration](configuration.md) has an example, and says which source wins.
+
+## General
+
+| flag | meaning |
+| --- | --- |
+| `--config-file` | YAML or JSON file with the settings; etcd's other flags and variables are then ignored |
+| `--version` | Print the versions of etcd's API and of Decklog |
+| `--help` | Print the commands and flags |
+";
+
     /// docs/flags.md.
     fn markdown() -> String {
-        let mut text = String::from(
-            "# Flags\n\nMade from `src/config/flags.rs` (`DECKLOG_WRITE_DOCS=1 cargo test --lib flags_document`). Every flag of etcd 3.3 to 3.7 parses, \
-             as `--flag=value`, `--flag value`, `-flag`, as a variable `ETCD_FLAG`, or in a file.\n\n\
-             With `--config-file FILE` or `ETCD_CONFIG_FILE`, the settings come from that YAML or JSON file. As in etcd, \
-             etcd's flags and variables are then ignored, and a warning names them. Those that only Decklog has still \
-             count, and override the file. If a flag is repeated, its last value counts, but `--feature-gates` add up.\n",
-        );
-        type Note = fn(&Flag) -> Option<&'static str>;
-        let sections: [(&str, Note); 3] = [
-            ("Honoured", |flag| match flag.action {
-                FlagEffect::Honoured(help) => Some(help),
+        let mut text = INTRODUCTION.to_owned();
+        for group in GROUPS {
+            let honoured = group.flags.iter().filter_map(|flag| match flag.action {
+                FlagEffect::Honoured(help) => Some(row(flag, help)),
                 _ => None,
-            }),
-            (
-                "Accepted, without effect, with a warning at start when set to anything but the default",
-                |flag| match flag.action {
-                    FlagEffect::Ignored(why) => Some(why),
-                    _ => None,
-                },
-            ),
-            ("Refused when set to anything but the default", |flag| match flag.action {
-                FlagEffect::Refused(why) => Some(why),
-                _ => None,
-            }),
-        ];
-        for (title, note) in sections {
-            text += &format!("\n## {title}\n\n| flag | default | |\n| --- | --- | --- |\n");
-            for flag in flags::all() {
-                if let Some(note) = note(flag) {
-                    text +=
-                        &format!("| `--{}` | `{}` | {note} |\n", flag.name, flag.default.replace('|', "\\|"));
-                }
-            }
+            });
+            text += &section(group.name, "meaning", honoured);
         }
+        let ignored = flags::all().filter_map(|flag| match flag.action {
+            FlagEffect::Ignored(why) => Some(row(flag, why)),
+            _ => None,
+        });
+        text += &section("Accepted without effect", "why another value only causes a warning", ignored);
+        let refused = flags::all().filter_map(|flag| match flag.action {
+            FlagEffect::Refused(why) => Some(row(flag, why)),
+            _ => None,
+        });
+        text += &section("Refused", "why another value stops the start", refused);
         text + &deprecated()
+    }
+
+    fn section(title: &str, last_column: &str, rows: impl Iterator<Item = String>) -> String {
+        let rows: String = rows.collect();
+        if rows.is_empty() {
+            return rows;
+        }
+        format!("\n## {title}\n\n| flag | default | {last_column} |\n| --- | --- | --- |\n{rows}")
+    }
+
+    fn row(flag: &Flag, note: &str) -> String {
+        let default = if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
+        format!("| `--{}` | {} | {note} |\n", flag.name, default.replace('|', "\\|"))
     }
 
     /// The table of deprecated flags; those with the same note share a row.

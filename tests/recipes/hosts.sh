@@ -47,16 +47,9 @@ make_files() { # make_files HOST
   printf '%s: files systemd\n' passwd group >"$top/etc/nsswitch.conf"
   echo '127.0.0.1 localhost' >"$top/etc/hosts"
   ln "$work"/bin/* "$top/local/bin/"
-  ln -s decklog "$top/local/bin/etcdutl"
-  # The unpacked archive. The manual installs it on a, b and c, unless they begin with etcd.
-  ln "$work/bin/decklog" "$top/root/"
+  # The members have only the unpacked archive, which the manual installs.
+  if [[ $1 == admin ]]; then ln -s decklog "$top/local/bin/etcdctl"; else mv "$top/local/bin/decklog" "$top/root/"; fi
   cp "$root/deploy/decklog.service" "$top/root/deploy"
-  if [[ $1 == [abc] && $example != migrating ]]; then
-    rm "$top/local/bin/decklog"
-  else
-    mkdir "$top/etc/decklog"
-    cp "$root/deploy/decklog.service" "$units/"
-  fi
   # systemd sees only these units, so none of this machine's services starts.
   for target in sysinit basic shutdown network-online; do printf '[Unit]\nDefaultDependencies=no\n' >"$units/$target.target"; done
   printf '[Unit]\nWants=systemd-journald.service\nAfter=systemd-journald.service\n' >"$units/multi-user.target"
@@ -85,7 +78,8 @@ start_hosts() {
   make_network
   mkdir -p "$hosts_folder/share"
   for host in admin "${members[@]}"; do make_files "$host"; done
-  switch_on admin "${members[@]}"
+  # Few scenarios need the spare host d, so these switch it on themselves.
+  switch_on admin a b c
 }
 
 switch_on() { # switch_on HOST...: waits until they have finished their boot
@@ -98,7 +92,7 @@ switch_on() { # switch_on HOST...: waits until they have finished their boot
     until init_ids[$host]=$(pgrep --parent "${nspawn_ids[$host]}" --exact systemd) &&
       [[ $(on "$host" 'systemctl is-active default.target') == active ]]; do
       kill -0 "${nspawn_ids[$host]}" && ((SECONDS < deadline)) || die "$host does not finish its boot: $(<"$hosts_folder/$host.log")"
-      sleep 0.1
+      sleep 0.3
     done
   done
 }
@@ -113,6 +107,13 @@ switch_off() { # switch_off HOST...
   done
 }
 
+replace_host() { # replace_host HOST: a new machine takes its name and address
+  switch_off "$1"
+  rm -r "${hosts_folder:?}/$1"
+  make_files "$1"
+  switch_on "$1"
+}
+
 stop_hosts() {
   local id
   for id in "${nspawn_ids[@]}"; do kill -KILL "$(pgrep --parent "$id" --newest || echo "$id")" 2>/dev/null || true; done
@@ -123,7 +124,7 @@ stop_hosts() {
 on() {
   timeout "$limit" nsenter --target "${init_ids[$1]}" --mount --uts --ipc --net --pid --root \
     env --ignore-environment HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin bash -c '
-      cd && touch .variables && . ./.variables
+      cd && : >>.variables && . ./.variables
       trap "export -p >~/.variables" EXIT
       eval "$0"' "$2" </dev/null 2>&1
 }

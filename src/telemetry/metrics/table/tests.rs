@@ -8,10 +8,10 @@ pub(super) type MetricRow = (&'static str, &'static str, &'static [&'static str]
 const INTRODUCTION: &str = "\
 # Metrics
 
-Made from `src/telemetry/metrics/table.rs` (`DECKLOG_WRITE_DOCS=1 cargo test --lib metrics_document`).
+<!-- Made from src/telemetry/metrics/table.rs by: DECKLOG_WRITE_DOCS=1 cargo test --lib metrics_document -->
 
 `/metrics` has etcd's metrics under etcd's names, so its dashboards and alerts keep working. This page lists the metrics that Decklog adds.
-[deploy/alerts.yaml](../deploy/alerts.yaml) has alert rules for both kinds.
+[deploy/alerts.yaml](../deploy/alerts.yaml) has alert rules for both kinds, and [Troubleshooting](troubleshooting.md#alerts) says what to do when one fires.
 
 `etcd_server_proposals_committed_total` and `etcd_server_proposals_applied_total` are raft indexes. Decklog puts concurrent writes into one entry, so they count batches, and their rates are lower than in etcd.
 For the rate of writes, use `etcd_mvcc_put_total` or `grpc_server_handled_total`. Never derive `--bump-revision` from an index, which can be far below the revision.
