@@ -168,8 +168,7 @@ pub fn headline(report: &Report) -> String {
         floods().filter(|case| rounds(case, kind).iter().any(|round| round["end"].is_string())).count()
     });
     format!(
-        "\nOf {} [floods](benches/results/floods.md) on a member with 512 MiB, {decklog} killed Decklog or failed its other clients, and {etcd} did so to etcd {}.\n",
-        floods().count(),
-        report.etcd_version
+        "\nWe also [overloaded a server](benches/results/floods.md) with 512 MiB in {} ways. etcd crashed or failed its other clients in {etcd} of these tests, and Decklog in {decklog}.\n",
+        floods().count()
     )
 }

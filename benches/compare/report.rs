@@ -11,7 +11,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// The compared measures: the name, and the JSON pointer in a result.
 pub const MEASURES: [(&str, &str); 4] =
     [("time per operation", RATE), ("p99", P99), ("CPU per operation", CPU), ("once", ONCE)];
-const RATE: &str = "/operations_per_second";
+pub const RATE: &str = "/operations_per_second";
 pub const P99: &str = "/latency_us/p99";
 pub const CPU: &str = "/server_cpu_us_per_operation";
 /// The measure of a case that happens once. It has no throughput.

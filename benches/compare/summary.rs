@@ -1,78 +1,56 @@
-//! The ratios that README.md and docs/performance.md show.
+//! The figures that README.md and docs/performance.md show.
 
-use crate::report::{CPU, Case, MEASURES, Mode, ONCE, P99, Report, ratio_text};
+use std::collections::BTreeSet;
 
-const HEAD: &str = "| | Decklog / etcd | etcd |\n| --- | --- | --- |\n";
+use crate::report::Mode::{BusyHost, Floods, Kubernetes, OneMember, Store, ThreeMembers};
+use crate::report::{CPU, Case, MEASURES, Mode, ONCE, P99, RATE, Report, ratio_text};
+use crate::table::figure;
+
 const P50: &str = "/latency_us/p50";
 
 /// The name of a row, its report, the beginning of its case's name, and the JSON pointer to its figure.
 const ROWS: &[(&str, Mode, &str, &str)] = &[
-    ("Kubernetes, 5000 nodes, CPU", Mode::Kubernetes, "5000 nodes, CPU", ONCE),
-    ("Kubernetes, 5000 nodes, memory", Mode::Kubernetes, "5000 nodes, resident", ONCE),
-    (
-        "Kubernetes, 5000 nodes, write p99 between compactions",
-        Mode::Kubernetes,
-        "5000 nodes, p99 of writes between",
-        ONCE,
-    ),
-    (
-        "Kubernetes, 5000 nodes, write p99 in compactions",
-        Mode::Kubernetes,
-        "5000 nodes, p99 of writes in",
-        ONCE,
-    ),
-    ("put, 1000 clients, CPU", Mode::OneMember, "put, 1000 clients", CPU),
-    ("put, one client, CPU", Mode::OneMember, "put, 1 client", CPU),
-    ("txn-put, 1000 clients, CPU", Mode::OneMember, "txn-put, 1000 clients", CPU),
-    ("linearizable get, 1000 clients, CPU", Mode::OneMember, "range, linearizable, 1000 clients", CPU),
-    ("serializable get, 1000 clients, CPU", Mode::OneMember, "range, serializable, 1000 clients", CPU),
-    ("lease keep-alive, 1000 clients, CPU", Mode::OneMember, "lease keep-alive, 1000", CPU),
-    ("range of 10 000 keys, CPU", Mode::OneMember, "range of 10 000 keys", CPU),
-    (
-        "watch fan-out, 1000 watchers on 10 streams, CPU per event",
-        Mode::OneMember,
-        "watch fan-out, 1000",
-        CPU,
-    ),
-    ("watch burst of tiny values, CPU per event", Mode::OneMember, "watch burst", CPU),
-    ("10 000 watchers on distinct keys, CPU per put", Mode::OneMember, "put to 10 000 watched keys", CPU),
-    ("put p99, 1000 clients", Mode::OneMember, "put, 1000 clients", P99),
-    ("put p50, one client", Mode::OneMember, "put, 1 client", P50),
-    ("three members, put, 1000 clients, CPU of all", Mode::ThreeMembers, "put, 1000 clients, to all", CPU),
-    ("three members, linearizable get, CPU of all", Mode::ThreeMembers, "range, linearizable", CPU),
-    ("leader killed, next accepted write", Mode::ThreeMembers, "leader killed", ONCE),
-    ("resident memory, full store", Mode::Store, "resident memory", ONCE),
-    (
-        "restart to the first linearizable read, CPU",
-        Mode::Store,
-        "restart to the first linearizable read, CPU",
-        ONCE,
-    ),
-    ("data folder on disk, full store", Mode::Store, "data folder", ONCE),
-    ("Kubernetes, 1000 nodes, CPU", Mode::Kubernetes, "1000 nodes in steady state, CPU", ONCE),
-    (
-        "Kubernetes, 1000 nodes, three members with TLS, CPU of all",
-        Mode::Kubernetes,
-        "1000 nodes on three",
-        ONCE,
-    ),
-    ("Kubernetes, 1000 nodes, memory", Mode::Kubernetes, "1000 nodes in steady state, resident", ONCE),
-    ("Kubernetes, 100 puts a second, bytes written", Mode::Kubernetes, "100 puts", ONCE),
-    ("Kubernetes, list of 200 000 pods, CPU", Mode::Kubernetes, "list of", ONCE),
-    ("Kubernetes, write to event, p99", Mode::Kubernetes, "write to event", ONCE),
-    ("Kubernetes, event for 1000 watchers, 64 puts in flight, CPU", Mode::Kubernetes, "event for 1000", ONCE),
-    ("new member in sync, time", Mode::ThreeMembers, "new member", ONCE),
+    ("puts, 1000 clients", OneMember, "put, 1000 clients", RATE),
+    ("put p99, 1000 clients", OneMember, "put, 1000 clients", P99),
+    ("CPU per put, 1000 clients", OneMember, "put, 1000 clients", CPU),
+    ("put p50, one client", OneMember, "put, 1 client", P50),
+    ("transactions, 1000 clients", OneMember, "txn-put, 1000 clients", RATE),
+    ("linearizable gets, 1000 clients", OneMember, "range, linearizable, 1000 clients", RATE),
+    ("linearizable get p99, 1000 clients", OneMember, "range, linearizable, 1000 clients", P99),
+    ("lists of 10 000 keys", OneMember, "range of 10 000 keys", RATE),
+    ("lease renewals, 1000 clients", OneMember, "lease keep-alive, 1000", RATE),
+    ("events for 1000 watchers", OneMember, "watch fan-out, 1000", RATE),
+    ("events in a burst of tiny values", OneMember, "watch burst", RATE),
+    ("three members: puts, 1000 clients", ThreeMembers, "put, 1000 clients, to all", RATE),
+    ("three members: put p99, 1000 clients", ThreeMembers, "put, 1000 clients, to all", P99),
+    ("three members: put p50, one client", ThreeMembers, "put, 1 client, to the leader", P50),
+    ("three members: linearizable gets, 100 clients", ThreeMembers, "range, linearizable", RATE),
+    ("three members: pause when the leader is killed", ThreeMembers, "leader killed", ONCE),
+    ("three members: a new one copies a million keys", ThreeMembers, "new member", ONCE),
+    ("three members: memory of an idle, empty one", ThreeMembers, "idle, empty member, memory", ONCE),
+    ("full store: memory", Store, "resident memory", ONCE),
+    ("full store: disk space", Store, "data folder", ONCE),
+    ("full store: restart", Store, "restart to the first linearizable read, time", ONCE),
+    ("Kubernetes, 1000 nodes: CPU in 30 s", Kubernetes, "1000 nodes in steady state, CPU", ONCE),
+    ("Kubernetes, 1000 nodes: memory", Kubernetes, "1000 nodes in steady state, resident", ONCE),
+    ("Kubernetes, 5000 nodes: CPU in 150 s", Kubernetes, "5000 nodes, CPU", ONCE),
+    ("Kubernetes, 5000 nodes: memory", Kubernetes, "5000 nodes, resident", ONCE),
+    ("Kubernetes, 5000 nodes: usual write p99", Kubernetes, "5000 nodes, p99 of writes between", ONCE),
+    ("Kubernetes, 5000 nodes: write p99 in compactions", Kubernetes, "5000 nodes, p99 of writes in", ONCE),
+    ("written to disk for a put of 1 KiB", Kubernetes, "100 puts", ONCE),
+    ("from a write to its event, p99", Kubernetes, "write to event", ONCE),
+    ("busy host: put p99 during a snapshot", BusyHost, "snapshot, put p99", ONCE),
+    ("busy host: login and get", BusyHost, "login and get", ONCE),
 ];
 
 /// The rows in the README.
-const HEADLINES: [&str; 7] = [
-    "Kubernetes, 5000 nodes, CPU",
-    "Kubernetes, 5000 nodes, memory",
-    "Kubernetes, 5000 nodes, write p99 between compactions",
-    "put, 1000 clients, CPU",
-    "linearizable get, 1000 clients, CPU",
-    "put p99, 1000 clients",
-    "leader killed, next accepted write",
+const HEADLINES: [&str; 6] = [
+    "three members: puts, 1000 clients",
+    "three members: put p99, 1000 clients",
+    "three members: linearizable gets, 100 clients",
+    "three members: pause when the leader is killed",
+    "Kubernetes, 5000 nodes: CPU in 150 s",
+    "Kubernetes, 5000 nodes: memory",
 ];
 
 /// The table for the README. Its last row is the highest ratio of all reports.
@@ -87,38 +65,48 @@ pub fn headlines(reports: &[Report]) -> String {
     let weakest = weakest.map_or(String::new(), |(_, report, case, (measure, pointer))| {
         let measure = if pointer == ONCE { String::new() } else { format!(", {measure}") };
         let (name, page) = (&case.name, report.mode.name());
-        let figure = figure(report, case, pointer);
-        format!("| the weakest of all: {name}{measure} ([{page}](benches/results/{page}.md)) | {figure} |\n")
+        let cells = cells(case, pointer);
+        format!("| our worst result: {name}{measure} ([{page}](benches/results/{page}.md)) | {cells} |\n")
     });
-    let floods = reports
-        .iter()
-        .find(|report| report.mode == Mode::Floods)
-        .map_or(String::new(), crate::floods::headline);
-    format!("{HEAD}{}{weakest}{floods}", rows(reports, |name| HEADLINES.contains(&name)))
+    let floods = reports.iter().find(|report| report.mode == Floods);
+    let floods = floods.map_or(String::new(), crate::floods::headline);
+    format!("{}{weakest}{floods}", table_of(reports, |name| HEADLINES.contains(&name)))
 }
 
-/// The table for docs/performance.md, below the dates and machines of its figures.
+/// The table for docs/performance.md.
 pub fn table(reports: &[Report]) -> String {
-    let used = reports.iter().filter(|report| ROWS.iter().any(|(_, mode, ..)| *mode == report.mode));
-    let sources: String =
-        used.map(|report| format!("- {}: {}.\n", report.title(), report.measured)).collect();
-    format!("{sources}\n{HEAD}{}", rows(reports, |_| true))
+    table_of(reports, |_| true)
 }
 
-fn rows(reports: &[Report], is_wanted: impl Fn(&str) -> bool) -> String {
-    let mut text = String::new();
+fn table_of(reports: &[Report], is_wanted: impl Fn(&str) -> bool) -> String {
+    let used = reports.iter().filter(|report| ROWS.iter().any(|(_, mode, ..)| *mode == report.mode));
+    let versions: BTreeSet<&str> = used.map(|report| report.etcd_version.as_str()).collect();
+    let versions = Vec::from_iter(versions).join(" or ");
+    let mut text = format!("| | Decklog | etcd {versions} | ratio |\n| --- | --- | --- | --- |\n");
     for (name, mode, case, pointer) in ROWS.iter().filter(|(name, ..)| is_wanted(name)) {
-        let figure = reports.iter().find(|report| report.mode == *mode).and_then(|report| {
-            Some(figure(report, report.cases.iter().find(|found| found.name.starts_with(case))?, pointer))
-        });
-        let figure = figure.unwrap_or_else(|| "not measured |".to_owned());
-        text += &format!("| {name} | {figure} |\n");
+        let report = reports.iter().find(|report| report.mode == *mode);
+        let case = report.and_then(|report| report.cases.iter().find(|found| found.name.starts_with(case)));
+        let cells = case.map_or("not measured | |".to_owned(), |case| cells(case, pointer));
+        text += &format!("| {name} | {cells} |\n");
     }
     text
 }
 
-/// The two cells with the ratio and the version of etcd.
-fn figure(report: &Report, case: &Case, pointer: &str) -> String {
+/// The three cells with Decklog's median, etcd's median and the ratio.
+fn cells(case: &Case, pointer: &str) -> String {
+    let unit = match pointer {
+        RATE => "per s",
+        ONCE => &case.unit,
+        _ => "us",
+    };
+    let (etcd, decklog) = case.sides(pointer);
+    // Both sides get the same unit, so that they compare at a glance.
+    let (divisor, unit) = match unit {
+        "us" if decklog.median >= 1000.0 => (1000.0, "ms"),
+        "us" => (1.0, "µs"),
+        other => (1.0, other),
+    };
+    let [decklog, etcd] = [decklog, etcd].map(|side| figure(side.median / divisor));
     let rounds = if case.decklog.len() == 1 { " (one round)" } else { "" };
-    format!("{}{rounds} | {}", case.ratios(pointer).text(ratio_text), report.etcd_version)
+    format!("{decklog} {unit} | {etcd} {unit} | {}{rounds}", case.ratios(pointer).text(ratio_text))
 }

@@ -129,6 +129,6 @@ fn starts(report: &Report) -> String {
     format!("\n{label}: etcd {etcd:.0} ms, Decklog {decklog:.0} ms (median).\n")
 }
 
-fn figure(number: f64) -> String {
+pub fn figure(number: f64) -> String {
     if number >= 100.0 { format!("{number:.0}") } else { format!("{number:.1}") }
 }
