@@ -9,7 +9,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-pub(crate) use super::blocks::salvage::{SalvagedBlocks, SalvagedChange};
+pub(crate) use super::blocks::salvage::{LoggedValues, SalvagedBlocks, SalvagedChange};
 pub(crate) use super::engine::salvage::{RowProof, SalvagedRows};
 pub(crate) use super::wal::salvage::SalvagedLog;
 

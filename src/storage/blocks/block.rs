@@ -31,7 +31,7 @@ pub(super) const MIN_BYTES_IN_FILE: usize = 8 << 10;
 /// pair into a block when it moves it.
 pub(super) const MAX_PAIR_BYTES: usize = 32 << 10;
 
-const CHANGE_BYTES: usize = 17;
+pub(super) const CHANGE_BYTES: usize = 17;
 const TOMBSTONE: u8 = 1;
 const EXTERNAL: u8 = 2;
 

@@ -1,6 +1,8 @@
 //! Reads the changes of a damaged store. An outline replaces a damaged block. If rows are lost, the block files
 //! are searched for data with a right checksum.
 
+mod repair;
+
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
@@ -18,6 +20,8 @@ use super::rows::{self, BlockLocation};
 use super::{outline, pair_outline};
 use crate::base::ids::FullRevision;
 use crate::wire::KeyValue;
+
+pub(crate) use repair::LoggedValues;
 
 /// A large pair does not tell its place within its revision. Without its block, it gets a number from here on.
 const FIRST_UNKNOWN_SUB: u32 = 1 << 30;
@@ -43,6 +47,7 @@ enum Source<'a> {
 /// The changes of a store, block by block.
 pub(crate) struct SalvagedBlocks<'a> {
     store: &'a SalvagedRows,
+    logged: &'a LoggedValues,
     /// With their first revisions. The oldest is the last.
     sources: Vec<(FullRevision, Source<'a>)>,
     /// One line for each damaged place that was read.
@@ -51,11 +56,11 @@ pub(crate) struct SalvagedBlocks<'a> {
 
 impl<'a> SalvagedBlocks<'a> {
     /// The blocks that the rows name.
-    pub fn of(store: &'a SalvagedRows) -> Self {
+    pub fn of(store: &'a SalvagedRows, logged: &'a LoggedValues) -> Self {
         let of_blocks = store.rows.iter().rev().filter(|(key, _)| key.starts_with(rows::PREFIX));
         let sources =
             of_blocks.filter_map(|(key, row)| Some((rows::first_revision(key).ok()?, Source::Row(row))));
-        Self { store, sources: sources.collect(), damage: Vec::new() }
+        Self { store, logged, sources: sources.collect(), damage: Vec::new() }
     }
 
     /// Adds all that the files have. Changes may then repeat, and some may be from before a compaction.
@@ -113,8 +118,11 @@ impl<'a> SalvagedBlocks<'a> {
             Pair::Inline(pair) => return SalvagedChange::Whole(StoredChange { at, tombstone, pair }),
             Pair::External(extent) => extent,
         };
-        let name = || format!("{}, the pair of revision {}.{}", self.store.files.display(), at.main, at.sub);
-        match self.read(extent).and_then(|bytes| checksum::check_owned(bytes.into(), name)) {
+        let files = &self.store.files;
+        let name = || format!("{}, the pair of revision {}.{}", files.display(), at.main, at.sub);
+        match self
+            .read_repaired(extent, LoggedValues::repair_pair, |bytes| checksum::check_owned(bytes, name))
+        {
             Ok(pair) => SalvagedChange::Whole(StoredChange { at, tombstone, pair }),
             Err(error) => {
                 self.damage.push(error.to_string());
@@ -127,8 +135,26 @@ impl<'a> SalvagedBlocks<'a> {
         }
     }
 
-    fn block(&self, first: FullRevision, extent: Extent) -> Result<Block, Error> {
-        locate_damage(&self.store.files, Block::decode_owned(first, self.read(extent)?))
+    fn block(&mut self, first: FullRevision, extent: Extent) -> Result<Block, Error> {
+        let files = &self.store.files;
+        self.read_repaired(extent, LoggedValues::repair_block, |bytes| {
+            locate_damage(files, Block::decode_owned(first, bytes))
+        })
+    }
+
+    /// Reads and decodes an extent. If that fails, it tries `repair`.
+    fn read_repaired<T>(
+        &mut self,
+        extent: Extent,
+        repair: fn(&LoggedValues, &Bytes) -> Option<Bytes>,
+        decode: impl Fn(Bytes) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let bytes = Bytes::from(self.read(extent)?);
+        decode(bytes.clone()).or_else(|error| {
+            let Some(repaired) = repair(self.logged, &bytes) else { return Err(error) };
+            self.damage.push(format!("{error}; repaired from the log"));
+            decode(repaired)
+        })
     }
 
     fn read(&self, extent: Extent) -> Result<Vec<u8>, Error> {

@@ -25,7 +25,7 @@ struct Newest {
     is_touched: bool,
 }
 
-/// See the module.
+/// What is known about each key, and what lost writes may have changed.
 #[derive(Default)]
 pub(super) struct KeyLedger {
     keys: BTreeMap<Bytes, Newest>,
@@ -170,7 +170,7 @@ impl KeyLedger {
 }
 
 /// The requests of both branches.
-fn requests(txn: &pb::TxnRequest) -> impl Iterator<Item = &Request> {
+pub(super) fn requests(txn: &pb::TxnRequest) -> impl Iterator<Item = &Request> {
     txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref())
 }
 

@@ -3,8 +3,9 @@
 //! A change whose value is lost is copied without it, so that later entries meet the right keys and revisions. No such
 //! pair reaches the snapshot: its key is deleted unless it has a newer value, and all history is compacted.
 //!
-//! Entries that the store had applied are used only if the log is complete. An entry tells neither its revisions nor
+//! Entries that the store had applied are replayed only if the log is complete. An entry tells neither its revisions nor
 //! whether its transactions succeeded, so a part of the log could supply the value of a transaction that failed.
+//! Its puts can still repair a value that has one wrong byte: see `LoggedValues`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 use prost::Message;
 
 use super::Error;
-use super::ledger::KeyLedger;
+use super::ledger::{KeyLedger, requests};
 use super::remains::{Remains, Remnant};
 use super::report::RescueReport;
 use crate::base::ids::{FullRevision, LeaseId, LogIndex, LogPosition, Revision, Term};
@@ -28,18 +29,19 @@ use crate::state::members::Membership;
 use crate::state::mvcc::{Keyspace, meta_rows};
 use crate::state::snapshot::SnapshotSource;
 use crate::storage::datadir::{self, MemberIdentity, Places};
-use crate::storage::salvage::{RowProof, SalvagedLog, SalvagedRows, names_in};
+use crate::storage::salvage::{LoggedValues, RowProof, SalvagedLog, SalvagedRows, names_in};
 use crate::storage::wal::{Owner, WalEntry};
 use crate::storage::{
     DiskStore, DiskStoreOptions, EtcdVersions, Store, StoreBatch, StoredChange, Table, TableWrite,
 };
 use crate::wire::KeyValue;
+use crate::wire::etcdserverpb::request_op::Request;
 
 const BATCH_BYTES: usize = 8 << 20;
 /// No compaction runs, so the time for reading the state is not limited.
 const READING_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// See the module.
+/// The temporary store, and what it lacks.
 pub(super) struct RebuiltState {
     store: Arc<DiskStore>,
     applied: LogPosition,
@@ -61,7 +63,8 @@ impl RebuiltState {
         let rows = SalvagedRows::read(&places.store(), log.begins_after, scratch)?;
         report.damage.extend(log.damage.iter().chain(&rows.damage).cloned());
         let mut state = Self::new(&scratch.join("store"), rows.applied, rows.tables())?;
-        let remains = state.find_remains(&rows, &log)?;
+        let logged = logged_values(&log);
+        let remains = state.find_remains(&rows, &logged, &log)?;
         report.damage.extend(state.copy_changes(&remains)?);
         let mut caveat = (rows.proof == RowProof::Unsummed && rows.applied.index.0 > 0)
             .then_some("an earlier release wrote this store, so no checksum proves that it has all rows");
@@ -129,8 +132,13 @@ impl RebuiltState {
         Ok(Self { store, applied, revision, ledger: KeyLedger::default(), losses: Vec::new() })
     }
 
-    fn find_remains<'a>(&mut self, rows: &'a SalvagedRows, log: &SalvagedLog) -> Result<Remains<'a>, Error> {
-        let mut remains = Remains::of(rows, self.revision)?;
+    fn find_remains<'a>(
+        &mut self,
+        rows: &'a SalvagedRows,
+        logged: &'a LoggedValues,
+        log: &SalvagedLog,
+    ) -> Result<Remains<'a>, Error> {
+        let mut remains = Remains::of(rows, logged, self.revision)?;
         let reaches_log =
             self.applied.index.0 >= last_index(log) || log.entries.contains_key(&(self.applied.index.0 + 1));
         if rows.proof == RowProof::Unproven || !reaches_log {
@@ -277,6 +285,26 @@ fn founders_of_complete_log(
         && !all.is_empty()
         && log.entries.keys().copied().eq(all);
     identity.filter(|own| is_complete && !own.joins).map(|own| membership_of(&own.members))
+}
+
+/// The values of all puts in the log, whether they took effect or not.
+fn logged_values(log: &SalvagedLog) -> LoggedValues {
+    fn add(request: &Request, logged: &mut LoggedValues) {
+        match request {
+            Request::RequestPut(put) => logged.add(put.key.clone(), put.value.clone()),
+            Request::RequestTxn(txn) => requests(txn).for_each(|inner| add(inner, logged)),
+            Request::RequestRange(_) | Request::RequestDeleteRange(_) => {}
+        }
+    }
+    let mut logged = LoggedValues::default();
+    for command in log.entries.values().filter_map(commands).flatten() {
+        match command {
+            Kind::Put(put) => logged.add(put.key, put.value),
+            Kind::Txn(txn) => requests(&txn).for_each(|request| add(request, &mut logged)),
+            _ => {}
+        }
+    }
+    logged
 }
 
 fn last_index(log: &SalvagedLog) -> u64 {

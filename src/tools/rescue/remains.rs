@@ -11,7 +11,7 @@ use super::Error;
 use crate::base::ids::{FullRevision, Revision};
 use crate::state::mvcc;
 use crate::storage::StoredChange;
-use crate::storage::salvage::{SalvagedBlocks, SalvagedChange, SalvagedRows};
+use crate::storage::salvage::{LoggedValues, SalvagedBlocks, SalvagedChange, SalvagedRows};
 use crate::wire::KeyValue;
 
 /// What is left of one or more changes.
@@ -24,9 +24,10 @@ pub(super) enum Remnant {
     Gap(Range<FullRevision>),
 }
 
-/// See the module.
+/// The changes of a damaged store, with the copies that can replace missing ones.
 pub(super) struct Remains<'a> {
     rows: &'a SalvagedRows,
+    logged: &'a LoggedValues,
     /// Whether the rows may lack blocks, so that all data in the files counts.
     pub takes_all_files: bool,
     /// The beginning and the end of each gap.
@@ -37,9 +38,9 @@ pub(super) struct Remains<'a> {
 
 impl<'a> Remains<'a> {
     /// `revision` is that of the rows.
-    pub fn of(rows: &'a SalvagedRows, revision: Revision) -> Result<Self, Error> {
+    pub fn of(rows: &'a SalvagedRows, logged: &'a LoggedValues, revision: Revision) -> Result<Self, Error> {
         let (mut gaps, mut valueless, mut blocks) =
-            (BTreeMap::new(), BTreeSet::new(), SalvagedBlocks::of(rows));
+            (BTreeMap::new(), BTreeSet::new(), SalvagedBlocks::of(rows, logged));
         let mut named = changes_in(&mut blocks).peekable();
         while let Some(next) = named.next() {
             match next {
@@ -51,7 +52,7 @@ impl<'a> Remains<'a> {
                 }
             }
         }
-        let mut remains = Self { rows, takes_all_files: false, gaps, found: BTreeMap::new() };
+        let mut remains = Self { rows, logged, takes_all_files: false, gaps, found: BTreeMap::new() };
         if !remains.gaps.is_empty() || !valueless.is_empty() {
             remains.search(&valueless)?;
         }
@@ -60,7 +61,7 @@ impl<'a> Remains<'a> {
 
     /// Visits all in order. With `takes_all_files`, changes may repeat. Returns the damaged places.
     pub fn visit(&self, mut visit: impl FnMut(Remnant) -> Result<(), Error>) -> Result<Vec<String>, Error> {
-        let mut blocks = SalvagedBlocks::of(self.rows);
+        let mut blocks = SalvagedBlocks::of(self.rows, self.logged);
         if self.takes_all_files {
             blocks.search_files();
         }
@@ -71,7 +72,7 @@ impl<'a> Remains<'a> {
     }
 
     fn search(&mut self, valueless: &BTreeSet<(Revision, Bytes)>) -> Result<(), Error> {
-        let mut blocks = SalvagedBlocks::of(self.rows);
+        let mut blocks = SalvagedBlocks::of(self.rows, self.logged);
         blocks.search_files();
         for next in changes_in(&mut blocks) {
             let SalvagedChange::Whole(change) = next else { continue };

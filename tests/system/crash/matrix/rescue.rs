@@ -90,12 +90,16 @@ fn key(name: &str) -> Item {
     Item::Key(name.to_owned())
 }
 
-/// Flips a bit where a file first has this text.
+/// Changes two bytes where a file first has this text. That is more than the log can repair.
 fn damage(site: &Site, pattern: &str, text: &str) {
+    flip_bytes(site, pattern, text, 2);
+}
+
+fn flip_bytes(site: &Site, pattern: &str, text: &str, count: usize) {
     let path = files::matching(&site.data(0), &[pattern]).pop().expect("the file exists");
     let mut bytes = fs::read(&path).expect("the file can be read");
     let at = bytes.windows(text.len()).position(|found| found == text.as_bytes()).expect("it has the text");
-    bytes[at] ^= 1;
+    bytes[at..at + count].iter_mut().for_each(|byte| *byte ^= 1);
     fs::write(path, bytes).expect("the file can be written");
 }
 
@@ -114,6 +118,25 @@ async fn with_two_versions(mut site: Site) -> Site {
     }
     site.stop_all().await;
     site
+}
+
+#[tokio::test]
+async fn the_log_repairs_a_flipped_bit() {
+    let mut site = Site::prepared(1).await;
+    site.start_all().await;
+    // Blocks of such small values have no outlines, so a lost one would put all older keys in doubt.
+    for number in 0..700 {
+        site.write(0, vec![put(&format!("tiny {number}"), &format!("<tiny {number}>"), 20)]).await;
+    }
+    site.write(0, vec![put("outside of a block", "<outside>", 40_000)]).await;
+    site.stop_all().await;
+    let site = with_two_versions(site).await;
+    for text in ["<tiny 350>", "<outside>", "<new>"] {
+        flip_bytes(&site, BLOCKS, text, 1);
+    }
+    let (report, _) = checked_rescue(&site, &[]).await;
+    let repairs = report["damage"].to_string().matches("repaired from the log").count();
+    assert!(report["whole"] == true && repairs == 3, "{report}");
 }
 
 /// Older rows name the places from which the values have moved.
