@@ -3,6 +3,7 @@
 # restarts. It counts system calls on files and their bytes, so the figures depend little on the machine or the build.
 # SPACE_MEMORY_MIB is the memory of the member, which decides the size of its caches.
 io() { awk -v name="$1:" '$1 == name { print $2 }' "/proc/${pids[1]}/io"; }
+cpu_seconds() { awk -v ticks="$(getconf CLK_TCK)" '{ print ($14 + $15) / ticks }' "/proc/${pids[1]}/stat"; }
 load() { "$decklog" bench "$@" --endpoint "$(client 1)" --keys "$keys" --value-size "$size" --warm-up 0 --seconds 3600 >/dev/null; }
 compact() { ctl 1 compaction --physical "$(status 1 Revision)" >/dev/null; }
 # The cleaner may remove a file meanwhile.
@@ -45,7 +46,7 @@ for size in ${SPACE_VALUES:-10000 500}; do
   : >space.log
   launch 1 "${SPACE_MEMORY_MIB:-1024}" "$server" space
   await_log 1 space.log 'ready to serve'
-  echo "  a start: $(io syscr) read calls, $(peak_mib 1) MiB"
+  echo "  a start: $(io syscr) read calls, $(cpu_seconds) s of CPU, $(peak_mib 1) MiB"
   stop 1
 done
 rm -rf space
