@@ -73,8 +73,8 @@ pub enum Error {
     )]
     StoreBehind { path: String, applied: LogIndex, first: LogIndex },
     #[error(
-        "{0}; no other member can provide a copy: restore a snapshot (decklog snapshot restore), or save what is left \
-         with decklog rescue DIR FILE"
+        "{0}; no other member can provide a copy: if the next start fails, too, restore a snapshot (decklog snapshot \
+         restore), or save what is left with decklog rescue DIR FILE"
     )]
     LostAlone(Box<Error>),
     #[error("cannot use the log: {0}")]

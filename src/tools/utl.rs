@@ -132,6 +132,10 @@ pub(crate) enum Error {
     Defragment(PathBuf, Box<Error>),
     #[error("{0} is a bbolt directory of etcd; only etcd's own etcdutl can change it")]
     Bbolt(PathBuf),
+    #[error(
+        "the store lacks writes that the raft log no longer has; check the disk, and start the member to see the remedy"
+    )]
+    StoreBehind,
     #[error("the store belongs to user {0}, who could not open the new files; run this command as that user")]
     OtherOwner(u32),
     #[error("wrong target version format, expected \"X.Y\", got {0:?}")]

@@ -8,8 +8,11 @@ use std::fs::{File, TryLockError};
 use std::path::Path;
 use std::sync::Arc;
 
+use rustix::fs::{SeekFrom, seek};
+
 use super::super::device::ReadFrom;
 use super::super::disk::{io_error, make_directory};
+use super::super::salvage::names_in;
 use super::super::{Error, VisitRow};
 use super::candidate::Candidate;
 use super::database::{
@@ -17,7 +20,7 @@ use super::database::{
 };
 use super::disk_space::{Ballast, BallastShare, with_ballast};
 use super::manifest::{database, read_manifest, refuse_foreign, remove_others, write_manifest};
-use super::row_sum::RowSum;
+use super::row_sum::{MARK, RowSum};
 use super::scratch::ScratchCopy;
 use super::{AppliedRow, Engine, create_database};
 
@@ -70,7 +73,25 @@ impl Engine {
         let mut engine = Self::from_parts(directory, live, sum.unwrap_or_default(), cache_bytes);
         *engine.unverified.get_mut() = sum.is_none().then(|| path.clone());
         engine.writing.get_mut().open_copy = Some(copy);
+        if sum.is_none() && (!path.join(MARK).exists() || has_holes(&engine.files_directory())) {
+            engine.confirm_candidate(&path)?;
+        }
         engine.into_live(&path)
+    }
+
+    /// After a failed read, a candidate has older rows, or lacks some. The start usually notices that by their sum, or by
+    /// a block file that is too short. But earlier releases kept no sum, or freed blocks by holes, which leave a file's
+    /// length as it is. For their stores, a second recovery must give the same rows.
+    fn confirm_candidate(&self, original: &Path) -> Result<(), Error> {
+        self.verify_candidate(&[], &mut |_, _| Ok(()))?;
+        let copy = ScratchCopy::of(original, ReadFrom::Cache, &|| ());
+        match only_damage(copy.and_then(|copy| open_copy(original, copy)))? {
+            Some((_, sum)) if sum != self.writing.lock().sum => {
+                let cause = "two reads of this database gave different rows; check the disk, and start again";
+                Err(io_error(original, std::io::Error::other(cause)))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Verifies the rows of a candidate, and visits those with `prefix` on the way. Returns `false`, and visits nothing,
@@ -135,6 +156,16 @@ impl Engine {
             tracing::warn!(%error, "too little disk space for the store to grow");
         }
     }
+}
+
+/// Whether a file in this folder may have a hole. The system counts the end of a file as one, unless the file is empty.
+fn has_holes(folder: &Path) -> bool {
+    let has_hole = |name: &String| -> std::io::Result<bool> {
+        let file = File::open(folder.join(name))?;
+        let length = file.metadata()?.len();
+        Ok(length > 0 && seek(&file, SeekFrom::Hole(0))? < length)
+    };
+    names_in(folder).iter().any(|name| has_hole(name).unwrap_or(true))
 }
 
 /// Checks that a database exists, and that sled does not have it open.

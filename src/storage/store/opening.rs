@@ -24,12 +24,6 @@ impl DiskStore {
         Self::from_engine(directory, engine, options, &mut |_| {})
     }
 
-    /// Like `open`, but sled recovers a copy, which replaces the original at the first write.
-    pub(crate) fn open_as_copy(directory: &Path, options: &DiskStoreOptions) -> Result<Self, Error> {
-        let engine = Engine::open_unchanged(directory, options.engine_cache_bytes)?;
-        Self::from_engine(directory, engine, options, &mut |_| {})
-    }
-
     /// Creates an empty staged store in the directory of a live one. An earlier staged store is removed. Until
     /// `activate`, the two are independent, and the live one can be in use.
     ///

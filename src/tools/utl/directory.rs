@@ -2,12 +2,17 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 
-use super::{Error, api_version, wait_until_free};
+use super::{Error, api_version, wait_until_free, warn};
+use crate::pipeline::consensus::needed_snapshot;
 use crate::storage::datadir::{self, Places};
+use crate::storage::disk::RealDisk;
+use crate::storage::salvage::names_in;
+use crate::storage::wal::{Owner, Wal, WalOptions};
 use crate::storage::{DiskStore, DiskStoreOptions, Store};
 
 /// Bytes that a defragmentation copies between two flushes.
@@ -45,10 +50,36 @@ fn defragment_store(root: &Path, timeout: Duration) -> Result<(), Error> {
         Err(datadir::Error::Locked { .. }) => Err(Error::InUse(root.to_owned())),
         locked => Ok(locked?),
     })?;
-    let store = DiskStore::open_as_copy(&places.store(), &DiskStoreOptions::default())?;
+    if !names_in(&places.log).iter().any(|name| name.ends_with(".wal")) {
+        warn(
+            "nothing was defragmented: the raft log is not in this directory, and only the log can prove that the \
+             store is complete; start the member, and run etcdctl defrag",
+        );
+        return Ok(());
+    }
+    let store = open_complete_store(&places)?;
     while store.defragment(SLICE_BYTES)? {}
     store.flush()?;
     Ok(())
+}
+
+/// After damage or a failed read, sled may open older rows. All newer values then look dead, and a defragmentation would
+/// erase them. So the store must reach the beginning of the log, as at a start.
+fn open_complete_store(places: &Places) -> Result<DiskStore, Error> {
+    let own = datadir::identity(&places.root)?;
+    let owner = Owner { member: own.member, cluster: own.cluster };
+    let (_, log) =
+        Wal::open_unchanged(Arc::new(RealDisk::existing(&places.log)), owner, WalOptions::default())?;
+    let store = DiskStore::open_unchanged(
+        &places.store(),
+        &DiskStoreOptions::default(),
+        log.begins_after,
+        &mut |_| {},
+    )?;
+    if needed_snapshot(&log).is_some_and(|needed| store.applied().index < needed.at_least) {
+        return Err(Error::StoreBehind);
+    }
+    Ok(store)
 }
 
 /// A directory of Decklog has one storage version in etcd's sense. Returns a message if that is the target.

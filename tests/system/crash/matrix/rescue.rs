@@ -286,6 +286,25 @@ async fn an_older_log_does_not_replace_the_store() {
     site.expected.check(&found);
 }
 
+/// Known bug: with older rows, all newer values counted as dead, and nothing was left to rescue.
+#[tokio::test]
+async fn an_offline_defrag_erases_nothing_that_older_rows_lack() {
+    let (site, mut older) = (Site::prepared(1).await, Site::empty(1));
+    older.start_all().await;
+    older.stop_all().await;
+    files::put_back(&older.data(0), &site.data(0), &["member/store/CURRENT", "member/store/db-*/*"]);
+    let blocks = || fs::read(site.data(0).join(BLOCKS)).expect("the file exists");
+    let before = blocks();
+    for (code, text) in [(1, "the store lacks writes"), (0, "nothing was defragmented")] {
+        let mut command = Command::new(decklog_program());
+        command.args(["utl", "defrag", "--data-dir"]).arg(site.data(0));
+        let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the command ends");
+        assert!(output.code == Some(code) && output.stderr_text().contains(text), "{}", output.stderr_text());
+        assert!(blocks() == before);
+        remove(&site, SEGMENTS);
+    }
+}
+
 #[tokio::test]
 async fn mistakes_are_refused() {
     let mut site = Site::empty(1);

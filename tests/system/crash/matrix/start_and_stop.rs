@@ -32,6 +32,28 @@ async fn a_failed_read_during_a_start_erases_nothing() {
     }
 }
 
+/// Stores of earlier releases have no sum that would reveal the rows that a failed read has cost.
+#[tokio::test]
+async fn a_store_without_a_sum_is_recovered_twice() {
+    let prepared = Site::prepared(1).await;
+    let Some(library) = library_or_skip("a failed read", "bad_disk", prepared.folder()) else { return };
+    for number in 1.. {
+        let mut site = prepared.copy();
+        for mark in super::files::matching(&site.data(0), &["member/store/db-*/rows-are-summed*"]) {
+            fs::remove_file(mark).expect("removed");
+        }
+        site.library = Some(library.clone());
+        begin_fault(&site, &format!("large-read-error {number}"), "member/store/db-*/db");
+        site.start(0);
+        let is_noticed = site.check(0).await.is_err_and(|reason| reason.contains("gave different rows"));
+        assert!(site.file("met", 0).exists(), "no failed read was noticed by the second recovery");
+        if is_noticed {
+            fs::remove_file(site.file("fault", 0)).expect("the fault ends");
+            return site.start_all().await;
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_member_stops_although_its_store_waits_for_space() {
     let mut site = Site::empty(1);
