@@ -8,7 +8,9 @@ scenario_routine() {
   client "$as_shop etcdctl put /shop/size large" OK
   client "! $as_shop etcdctl get /other" '...permission denied...'
   check_reboot
-  follow tls 'Renew certificates' 'Check both ports'
+  follow tls 'Renew certificates'
+  check_new_cas
+  check_new_backup_key
   follow upgrades 'Rolling upgrade' 'Roll back'
   follow maintenance Compaction
   follow audit 'The audit log'
@@ -30,6 +32,30 @@ check_reboot() {
   check_colour blue
   paint blue
   wait_for_backup
+}
+
+# No member restarts here. The restarts that follow show that they also accept each other on new connections.
+check_new_cas() {
+  run '' 'mkdir old && mv {ca,peer-ca}.{crt,key} old && cp client/client.* old'
+  follow production '1. Create the certificate authorities'
+  follow tls 'Replace a CA' 'Check both ports'
+  run '' 'curl -sS --cacert ca.crt --cert old/client.crt --key old/client.key https://10.0.0.1:2379/health || true' '... alert ...'
+  check_colour blue
+}
+
+# The steps of "Change the encryption key" in backup.md. The new key alone restores new writes, but `verify` must still
+# ask for the old one.
+check_new_backup_key() {
+  local keys with_key='--backup-key-file /root/new.key'
+  run '' 'cp backup.key old.key && openssl rand -hex 32 >new.key && scp new.key a:/root'
+  for keys in 'old.key new.key' 'new.key old.key'; do
+    run '' "cat $keys >backup.key && for host in a b c; do scp backup.key \$host:/etc/decklog; done"
+    run abc 'systemctl restart decklog'
+  done
+  paint blue
+  wait_for_backup
+  follow backup 'Check a backup'
+  run a "! decklog backup verify $backup $with_key" '...which is not in the key file...'
 }
 
 scenario_members() {
