@@ -43,7 +43,8 @@ impl Peers {
         tracing::error!(
             peer = %format!("{:x}", from.0),
             "a member has removed this one, but the majority has not. If it was started with --force-new-cluster, its \
-             clients now use other data: stop it, empty its data directory, and start it with --rejoin"
+             clients now use other data: save a snapshot of each side, and choose one. To keep this side, stop that \
+             member, move its data away, and start it with --rejoin instead of that flag"
         );
         false
     }
