@@ -11,7 +11,10 @@ scenario_routine() {
   follow tls 'Renew certificates'
   check_new_cas
   check_new_backup_key
-  follow upgrades 'Rolling upgrade' 'Roll back'
+  # The new program differs by one byte. A repeated upgrade must not overwrite the copy of the old one.
+  run b 'mv decklog old && cp old decklog && echo >>decklog'
+  follow upgrades 'Rolling upgrade' 'Rolling upgrade' 'Roll back'
+  run b 'cmp old /usr/local/bin/decklog'
   follow maintenance Compaction
   follow audit 'The audit log'
   client 'ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl put audited 1' OK
