@@ -8,8 +8,7 @@
 //! 2. `src/storage.rs`: a variant of `Table`. It gets the next number in `src/storage/store/tables.rs` and the last place
 //!    in `TABLES` of `src/state/snapshot/format.rs`. `src/tools/inspect.rs` prints it. To be backed up, it joins `TABLES`
 //!    of `src/backup/records.rs`.
-//! 3. `src/state/NAME.rs`: the table with `recover`, `rows` and `replace`. Add the module to this file, and to
-//!    `tests/tidy/module_uses.md`.
+//! 3. `src/state/NAME.rs`: the table with `recover`, `rows` and `replace`. Add the module to this file.
 //! 4. This file: a field of `Tables`. `needed_release` returns the release that the data requires.
 //! 5. `src/state/command.rs`: name, `allowed_when_full`, `Outcome`. `src/pipeline/apply.rs`: the command.
 //! 6. `tests/model`: the command in `programs.rs` and `naive.rs`, a comparison in `state_machine.rs`.

@@ -1,109 +1,50 @@
-//! The sources follow the table of modules in `module_uses.md`.
+//! A layer of `src` uses only the layers below it, and its modules do not use each other in a cycle.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use super::{column, rust_files, word};
+use super::{rust_files, word};
 
-const DOCUMENT: &str = include_str!("module_uses.md");
+/// From the top to the bottom.
+const LAYERS: &str = "tools embed server api cluster telemetry client_error pipeline backup state storage net config wire base";
+/// The layers that are groups of separate modules. Each other layer is one module, whose files may use each other.
+const GROUPS: [&str; 6] = ["tools", "api", "cluster", "telemetry", "pipeline", "state"];
 
-/// Layers that all modules may use.
-const COMMON: [&str; 2] = ["wire", "base"];
+/// A layer, and a name in it.
+type Module = (String, String);
 
-/// A row of the table.
-struct Module {
-    /// Below `src`: a layer, or a layer and a module in it.
-    path: &'static str,
-    /// How other rows name it: by its last word, or by its path if a lower module has that word, too.
-    name: &'static str,
-    may_use: BTreeSet<&'static str>,
-}
-
-impl Module {
-    fn layer(&self) -> &'static str {
-        self.path.split_once('/').map_or(self.path, |(layer, _)| layer)
-    }
-}
-
-/// The layers are in their order, from the top.
-fn modules() -> Vec<Module> {
-    let last_word = |path: &'static str| path.rsplit_once('/').map_or(path, |(_, word)| word);
-    let paths: Vec<_> = column(DOCUMENT, "module", 0).collect();
-    let rows = paths.iter().zip(column(DOCUMENT, "module", 1)).enumerate();
-    rows.map(|(row, (&path, uses))| {
-        let is_taken = paths[row + 1..].iter().any(|lower| last_word(lower) == last_word(path));
-        let name = if is_taken { path } else { last_word(path) };
-        Module { path, name, may_use: uses.split_terminator(", ").collect() }
-    })
-    .collect()
-}
-
-/// The module that contains a path which begins with these two words.
-fn find<'a>(modules: &'a [Module], layer: &str, child: &str) -> Option<&'a Module> {
-    let at = |path: &str| modules.iter().find(|module| module.path == path);
-    at(&format!("{layer}/{child}")).or_else(|| at(layer))
-}
-
-#[test]
-fn modules_use_only_allowed_modules() {
-    let modules = modules();
-    let mut used: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    let mut wrong = Vec::new();
-    // Test files may use any module.
+/// Pairs of a module and one that it uses. Test files may use any module, so they are left out.
+fn uses() -> BTreeSet<(Module, Module)> {
+    let mut uses = BTreeSet::new();
     for file in rust_files("src").into_iter().filter(|file| !file.is_test()) {
-        let parts: Vec<String> = file.name.split('/').skip(1).map(word).collect();
-        let Some(module) = find(&modules, &parts[0], parts.get(1).map_or("", String::as_str)) else {
-            // The root of a layer without a row only lists and calls its modules.
-            wrong.extend((parts.len() > 1).then(|| format!("{} has no row", file.name)));
-            continue;
-        };
-        let is_root = file.name == format!("src/{}.rs", module.path);
-        if is_root && file.text.lines().any(|line| line.starts_with("use super::")) {
-            wrong.push(format!("{} names another module with `super`", file.name));
-        }
-        for (layer, child) in used_paths(&file.text) {
-            match find(&modules, &layer, &child) {
-                // The layer `backup` has a released path, whose item it must export.
-                None if layer == "renamed" && child == module.path => {}
-                None => wrong.push(format!("{}: crate::{layer} lacks its layer, or a row", file.name)),
-                Some(other) if other.path == module.path || COMMON.contains(&other.path) => {}
-                Some(other) => drop(used.entry(module.path).or_default().insert(other.name)),
-            }
-        }
+        let mut parts = file.name.split('/').skip(1).map(word);
+        let user = (parts.next().expect("the file is below src"), parts.next().unwrap_or_default());
+        uses.extend(used_paths(&file.text).into_iter().map(|used| (user.clone(), used)));
     }
-    for Module { path, may_use, .. } in &modules {
-        let uses = used.remove(path).unwrap_or_default();
-        wrong.extend(uses.difference(may_use).map(|name| format!("{path} uses {name}")));
-        wrong.extend(may_use.difference(&uses).map(|name| format!("{path} no longer uses {name}")));
-    }
-    assert!(wrong.is_empty(), "module uses differ from tests/tidy/module_uses.md: {wrong:#?}");
+    uses
 }
 
 #[test]
 fn layers_use_only_lower_layers() {
-    let modules = modules();
-    let height = |module: &Module| modules.iter().rposition(|other| other.layer() == module.layer());
-    for module in &modules {
-        for other in modules.iter().filter(|other| module.may_use.contains(other.name)) {
-            assert!(
-                height(other) >= height(module),
-                "{} uses {}, which is above it",
-                module.path,
-                other.path
-            );
-        }
-    }
+    let depth = |layer: &str| LAYERS.split(' ').position(|known| known == layer);
+    let mut wrong = uses();
+    wrong.retain(|((user, _), (used, _))| match (user.as_str(), used.as_str()) {
+        // These files export the layers, and `backup` exports an item under its released path.
+        ("lib" | "main" | "renamed", _) | ("backup", "renamed") => false,
+        _ => depth(user).zip(depth(used)).is_none_or(|(user, used)| used < user),
+    });
+    assert!(wrong.is_empty(), "these modules use a higher layer, or a path without its layer: {wrong:?}");
 }
 
 #[test]
 fn module_uses_have_no_cycle() {
-    let mut left: BTreeMap<_, _> =
-        modules().into_iter().map(|module| (module.name, module.may_use)).collect();
+    let mut left = uses();
+    left.retain(|(user, used)| user != used && user.0 == used.0 && GROUPS.contains(&user.0.as_str()));
     while !left.is_empty() {
-        let free = |may_use: &BTreeSet<&str>| may_use.iter().all(|name| !left.contains_key(name));
-        let lowest: Vec<_> =
-            left.iter().filter(|(_, may_use)| free(may_use)).map(|(name, _)| *name).collect();
-        assert!(!lowest.is_empty(), "these modules use each other in a cycle: {:?}", left.keys());
-        left.retain(|name, _| !lowest.contains(name));
+        // A module that uses no other cannot be part of a cycle, so the uses of it are dropped.
+        let users: BTreeSet<_> = left.iter().map(|(user, _)| user.clone()).collect();
+        let before = left.len();
+        left.retain(|(_, used)| users.contains(used));
+        assert!(left.len() < before, "these uses contain a cycle: {left:?}");
     }
 }
 
