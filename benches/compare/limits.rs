@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use crate::activity::{Activity, compute};
 use crate::client;
 use crate::disk::{self, DiskProbe};
-use crate::empty_server::EmptyServer;
 use crate::load::{Load, cpu_per_operation};
 use crate::options::Options;
 use crate::report::{Case, Mode, Spread};
@@ -367,12 +366,6 @@ impl Limits<'_> {
             self.add("flushes of log and store per put, 1000 clients", "", syncs);
             self.add("context switches per put, 1000 clients", "", switches);
             self.add("put, 1000 clients, CPU", "us", cpu_per_operation(&result)?);
-            drop(cluster);
-            let server = EmptyServer::start()?;
-            let load = Load::of(self.tool, &PUTS, std::slice::from_ref(&server.endpoint), &[server.pid()]);
-            let result = load.seconds(self.options.seconds).run()?;
-            let name = "the same put with an empty response of tonic alone, CPU";
-            self.add(name, "us", cpu_per_operation(&result)?);
         }
         Ok(())
     }

@@ -21,7 +21,6 @@ mod busy_host;
 mod chart;
 mod client;
 mod disk;
-mod empty_server;
 mod floods;
 mod idle;
 mod kubernetes;
@@ -45,16 +44,10 @@ use report::{Mode, Report};
 use servers::Programs;
 
 fn main() -> ExitCode {
-    if std::env::args().nth(1).is_some_and(|arg| arg == empty_server::FLAG) {
-        return exit_code(empty_server::serve());
-    }
-    exit_code(Options::parse().and_then(|options| {
+    let result = Options::parse().and_then(|options| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| error.to_string())?.block_on(run(options))
-    }))
-}
-
-fn exit_code(result: Result<(), String>) -> ExitCode {
+    });
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
