@@ -21,6 +21,7 @@ use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::Message;
 
+use crate::support::bad_disk;
 use crate::support::http_client;
 use crate::support::libraries::library_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -210,15 +211,11 @@ async fn a_write_without_its_client_gets_its_revision() {
     let mut launch = Launch::new(decklog_program(), &[FLAG]);
     let folder = launch.folder.path().to_owned();
     let test = "a_write_without_its_client_gets_its_revision";
-    let Some(library) = library_or_skip(test, "faults", &folder) else { return };
-    launch.variables = vec![
-        ("LD_PRELOAD".into(), library.into()),
-        ("DECKLOG_STALL_FLAG".into(), folder.join("stall").into()),
-        ("DECKLOG_FAULT_IN".into(), launch.data_dir().into()),
-    ];
+    let Some(library) = library_or_skip(test, "bad_disk", &folder) else { return };
+    launch.variables = bad_disk::variables(&library, &folder);
     let server = Server::launch(launch).await;
     write(&server, "first").await;
-    fs::write(folder.join("stall"), "").expect("the folder exists");
+    bad_disk::begin(&folder, "hanging-sync", "data");
     let mut kv = KvClient::new(server.channel.clone());
     let call = tokio::spawn(async move { kv.put(put("late")).await });
     until("the write is proposed", async || server.metric("etcd_server_proposals_pending") > 0.0).await;
@@ -228,7 +225,7 @@ async fn a_write_without_its_client_gets_its_revision() {
         json!({"event": "call", "keys": [{"key": "late"}], "result": "unknown", "revision": null}),
     )
     .await;
-    fs::remove_file(folder.join("stall")).expect("the file exists");
+    bad_disk::end(&folder);
     expect(&folder, json!({"event": "applied", "call": "Put", "keys": [{"key": "late"}], "revision": 3}))
         .await;
 }

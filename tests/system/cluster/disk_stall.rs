@@ -1,6 +1,5 @@
-//! Disks that stall: `faults.c` delays the syncs of one member. A leader with such a disk must not block the cluster.
+//! Disks that stall: `bad_disk.c` delays the syncs of one member. A leader with such a disk must not block the cluster.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use tonic::Request;
 
 use crate::cluster::members::{Cluster, Options, channel};
+use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::until::{until, wait_for_within};
 
@@ -18,22 +18,17 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A cluster in which the syncs of any member can be delayed.
 async fn start_cluster(library: &Path) -> Cluster {
     Cluster::start_customized(3, Options::default(), |_, launch| {
-        let directory = launch.folder.path();
-        launch.variables = vec![
-            ("LD_PRELOAD".into(), library.into()),
-            ("DECKLOG_STALL_FLAG".into(), directory.join("stall").into()),
-            ("DECKLOG_FAULT_IN".into(), directory.join("data").into()),
-        ];
+        launch.variables = bad_disk::variables(library, launch.folder.path());
     })
     .await
 }
 
 fn stall(cluster: &Cluster, member: usize) {
-    fs::write(cluster.folder(member).join("stall"), "").expect("the stall file is written");
+    bad_disk::begin(cluster.folder(member), "hanging-sync", "data");
 }
 
 fn end_stall(cluster: &Cluster, member: usize) {
-    fs::remove_file(cluster.folder(member).join("stall")).expect("the stall file exists");
+    bad_disk::end(cluster.folder(member));
 }
 
 /// Sends a write without waiting for the answer. It makes the member flush.
@@ -47,7 +42,7 @@ fn send_write(cluster: &Cluster, member: usize) {
 async fn a_leader_with_a_stalled_disk_is_replaced() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let test = "a_leader_with_a_stalled_disk_is_replaced";
-    let Some(library) = library_or_skip(test, "faults", directory.path()) else { return };
+    let Some(library) = library_or_skip(test, "bad_disk", directory.path()) else { return };
     let mut cluster = start_cluster(&library).await;
     let leader = cluster.leader().await;
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);

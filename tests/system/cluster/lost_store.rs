@@ -10,6 +10,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::cluster::members::{Acknowledged, Cluster, Options};
 use crate::cluster::number_from_env;
+use crate::support::bad_disk;
 use crate::support::folders::copy_tree;
 use crate::support::libraries::library_or_skip;
 use crate::support::small_disk::SmallDisk;
@@ -223,15 +224,15 @@ async fn an_interrupted_restore_starts_again() {
 #[tokio::test]
 async fn an_unreadable_store_is_replaced() {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(library) = library_or_skip("an unreadable store", "faults", folder.path()) else { return };
+    let Some(library) = library_or_skip("an unreadable store", "bad_disk", folder.path()) else { return };
     let (mut cluster, mut acknowledged) = (Cluster::start(3).await, Acknowledged::new());
     put(&cluster, 2, "large".to_owned(), vec![VALUE_BYTE; VALUE_BYTES], &mut acknowledged).await;
     cluster.stop(2).await;
     for file in block_files(&cluster.data_dir(2).join("member/store")) {
         fs::set_permissions(file, fs::Permissions::from_mode(0o1600)).expect("the file is marked");
     }
-    cluster.launch_of_stopped(2).variables =
-        vec![("LD_PRELOAD".into(), library.into()), ("DECKLOG_FAULT_KIND".into(), "unreadable".into())];
+    bad_disk::begin(cluster.folder(2), "unreadable-if-sticky", "data");
+    cluster.launch_of_stopped(2).variables = bad_disk::variables(&library, cluster.folder(2));
     cluster.launch(2).await;
     cluster.wait_for_log(2, "it cannot be read").await;
     cluster.check(&acknowledged).await;

@@ -1,11 +1,11 @@
-//! A disk that is slow but does not stall: `faults.c` delays each sync of one member.
+//! A disk that is slow but does not stall: `bad_disk.c` delays each sync of one member.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::cluster::members::{Cluster, Options};
 use crate::cluster::releases::released_program;
+use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::until::until;
 
@@ -15,18 +15,13 @@ const PATIENCE: Duration = Duration::from_secs(6);
 
 async fn start_cluster(library: &Path) -> Cluster {
     Cluster::start_customized(3, Options::with_flags(&["--election-timeout=600"]), |_, launch| {
-        let directory = launch.folder.path();
-        launch.variables = vec![
-            ("LD_PRELOAD".into(), library.into()),
-            ("DECKLOG_SLOW_FLAG".into(), directory.join("slow").into()),
-            ("DECKLOG_FAULT_IN".into(), directory.join("data").into()),
-        ];
+        launch.variables = bad_disk::variables(library, launch.folder.path());
     })
     .await
 }
 
 fn slow_down(cluster: &Cluster, member: usize) {
-    fs::write(cluster.folder(member).join("slow"), "").expect("the file is written");
+    bad_disk::begin(cluster.folder(member), "slow-sync", "data");
 }
 
 /// Writes while member 0 leads, until it hands over. Returns the log line. A busy machine may elect another member.
@@ -44,7 +39,7 @@ async fn write_until_handover(cluster: &Cluster) -> String {
 async fn a_slow_leader_hands_over_to_the_fast_follower() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let test = "a_slow_leader_hands_over_to_the_fast_follower";
-    let Some(library) = library_or_skip(test, "faults", directory.path()) else { return };
+    let Some(library) = library_or_skip(test, "bad_disk", directory.path()) else { return };
     let cluster = start_cluster(&library).await;
     cluster.transfer_leadership_to(0).await;
     (0..2).for_each(|member| slow_down(&cluster, member));
@@ -65,7 +60,7 @@ async fn a_slow_leader_hands_over_to_the_fast_follower() {
 async fn a_slow_leader_hands_over_beside_an_earlier_release() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let test = "a_slow_leader_hands_over_beside_an_earlier_release";
-    let Some(library) = library_or_skip(test, "faults", directory.path()) else { return };
+    let Some(library) = library_or_skip(test, "bad_disk", directory.path()) else { return };
     let Some(old_program) = released_program("db0c534", directory.path()) else { return };
     let mut cluster = start_cluster(&library).await;
     cluster.replace_program(2, &old_program).await;

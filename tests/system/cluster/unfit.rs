@@ -2,8 +2,6 @@
 
 mod clients;
 
-use std::fs;
-
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use tempfile::TempDir;
@@ -11,6 +9,7 @@ use tonic::{Code, Status};
 
 use crate::cluster::members::{Acknowledged, Cluster, Options, channel, retry_until_answered};
 use crate::cluster::releases::released_program;
+use crate::support::bad_disk;
 use crate::support::http_client::{self, Answer};
 use crate::support::libraries::library_or_skip;
 use crate::support::scrape::Scrape;
@@ -157,27 +156,26 @@ async fn a_full_majority_refuses_writes_but_not_deletions() {
     }
 }
 
-/// A member's syncs in the folder `place` hang while it has the file `stall`.
-async fn stallable_cluster(size: usize, place: &str) -> Option<Cluster> {
+/// Lets a member's syncs in the folder `place` hang, until `bad_disk::end`.
+fn stall(cluster: &Cluster, member: usize, place: &str) {
+    bad_disk::begin(cluster.folder(member), "hanging-sync", &format!("data/member/{place}"));
+}
+
+async fn stallable_cluster(size: usize) -> Option<Cluster> {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let library = library_or_skip("hanging disks", "faults", folder.path())?;
+    let library = library_or_skip("hanging disks", "bad_disk", folder.path())?;
     let options = Options::with_flags(&["--memory-limit=256MiB"]);
     let cluster = Cluster::start_customized(size, options, |_, launch| {
-        launch.variables = vec![
-            ("LD_PRELOAD".into(), library.clone().into()),
-            ("DECKLOG_STALL_FLAG".into(), launch.folder.path().join("stall").into()),
-            ("DECKLOG_FAULT_IN".into(), launch.data_dir().join("member").join(place).into()),
-        ];
+        launch.variables = bad_disk::variables(&library, launch.folder.path());
     });
     Some(cluster.await)
 }
 
 /// Lets that disk hang on all members, until each names it everywhere. `disk` is its name in messages.
 async fn check_hang_of_all(size: usize, place: &str, disk: &str) {
-    let Some(cluster) = stallable_cluster(size, place).await else { return };
+    let Some(cluster) = stallable_cluster(size).await else { return };
     let cause = format!("the disk of the {disk} hangs");
-    let stalls: Vec<_> = (0..size).map(|member| cluster.folder(member).join("stall")).collect();
-    stalls.iter().for_each(|stall| fs::write(stall, "").expect("the file is written"));
+    (0..size).for_each(|member| stall(&cluster, member, place));
     for member in 0..size {
         let has_cause =
             |status: Status| status.code() == Code::Unavailable && status.message().ends_with(&cause);
@@ -190,7 +188,7 @@ async fn check_hang_of_all(size: usize, place: &str, disk: &str) {
         let metrics = Scrape::parse(&get(&cluster, member, "/metrics").body);
         assert_eq!(metrics.value("decklog_unfit_to_lead", &[("disk", disk), ("cause", "hanging")]), 1.0);
     }
-    stalls.iter().for_each(|stall| fs::remove_file(stall).expect("the file exists"));
+    (0..size).for_each(|member| bad_disk::end(cluster.folder(member)));
     cluster.wait_for_log(0, "fit to lead again").await;
     cluster.put_at(0, "after", "value").await;
     cluster.wait_until_equal().await;
@@ -208,17 +206,16 @@ async fn a_single_member_names_its_hanging_log() {
 
 #[tokio::test]
 async fn a_leader_whose_store_hangs_hands_over() {
-    let Some(cluster) = stallable_cluster(3, "store").await else { return };
+    let Some(cluster) = stallable_cluster(3).await else { return };
     cluster.transfer_leadership_to(0).await;
-    let stall = cluster.folder(0).join("stall");
-    fs::write(&stall, "").expect("the file is written");
+    stall(&cluster, 0, "store");
     let mut acknowledged = Acknowledged::new();
     // This is more than the leader's queues hold.
     for key in (0..24).map(|number| format!("key {number}")) {
         acknowledged.insert(key.clone(), cluster.put_at(2, key, vec![7; 1 << 20]).await);
     }
     assert_replaced(&cluster, "the disk of the store hangs", ["store", "hanging"]).await;
-    fs::remove_file(stall).expect("the file exists");
+    bad_disk::end(cluster.folder(0));
     cluster.wait_for_log(0, "fit to lead again").await;
     cluster.check(&acknowledged).await;
 }

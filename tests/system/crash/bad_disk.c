@@ -2,7 +2,7 @@
  * Loaded before the server's libraries (LD_PRELOAD). Gives chosen files the faults of a bad disk.
  *
  * DECKLOG_BAD_DISK names a symbolic link. While it exists, its target has lines: the name of a fault, and then patterns
- * of paths. When a call meets the fault, the directory DECKLOG_BAD_DISK_MET is created.
+ * of paths. When a call meets the fault, the directory DECKLOG_BAD_DISK_MET is created, if that is set.
  * If a number N follows the name, the fault passes: only the N-th such call of the process meets it.
  */
 #define _GNU_SOURCE
@@ -21,12 +21,16 @@
 
 /* CHANGE needs no space: opening for writes, truncating, renaming, removing. */
 enum { READ = 1, WRITE = 2, SYNC = 4, CREATE = 8, CHANGE = 16, LARGE_READ = 32 };
+/* A write at an offset, and such a write to a file that was opened before the fault began. */
+enum { WRITE_AT = 64, OLD_FILE_WRITE_AT = 128 };
 
 static const struct fault {
     const char *name;
     int calls;
-    /* Without an error, the calls wait. */
-    int error;
+    /* Without an error or a delay, the calls wait until the fault ends. */
+    int error, delay_ms;
+    /* Only files with these bits in their mode have the fault. A new file at the same path does not. */
+    mode_t mark;
 } faults[] = {
     {"full", WRITE, ENOSPC},
     {"no-inodes", CREATE, ENOSPC},
@@ -37,7 +41,17 @@ static const struct fault {
     {"large-read-error", LARGE_READ, EIO},
     {"write-error", WRITE, EIO},
     {"sync-error", SYNC, EIO},
+    {"hanging-sync", SYNC, 0},
+    {"slow-sync", SYNC, .delay_ms = 100},
+    {"slow-read", READ, .delay_ms = 10},
+    {"unreadable-if-sticky", READ, EIO, .mark = S_ISVTX},
+    /* These two write half of the data before they fail. With the second, the disk still has space, but the open files
+     * seem to have outgrown what was allocated for them. */
+    {"full-midway", WRITE_AT, ENOSPC},
+    {"outgrown", OLD_FILE_WRITE_AT, ENOSPC},
 };
+
+static unsigned char opened_during_fault[65536];
 
 /* The fault of a call on `path`, or without a path on the open file `fd`. */
 static const struct fault *fault_of(int call, int fd, const char *path) {
@@ -53,6 +67,8 @@ static const struct fault *fault_of(int call, int fd, const char *path) {
     while (strcmp(fault->name, name) != 0)
         if (++fault == faults + sizeof faults / sizeof *faults) abort();
     if (!(fault->calls & call)) return NULL;
+    struct stat file;
+    if (fault->mark && (fstat(fd, &file) != 0 || !(file.st_mode & fault->mark))) return NULL;
     if (!path) {
         snprintf(fd_link, sizeof fd_link, "/proc/self/fd/%d", fd);
         if ((length = readlink(fd_link, fd_path, sizeof fd_path - 1)) < 0) return NULL;
@@ -65,17 +81,22 @@ static const struct fault *fault_of(int call, int fd, const char *path) {
 }
 
 static int fails(int call, int fd, const char *path) {
-    for (const struct fault *fault; (fault = fault_of(call, fd, path)); usleep(50000)) {
-        mkdirat(AT_FDCWD, getenv("DECKLOG_BAD_DISK_MET"), 0700);
+    for (const struct fault *fault; (fault = fault_of(call, fd, path)); usleep(5000)) {
+        const char *met = getenv("DECKLOG_BAD_DISK_MET");
+        if (met) mkdirat(AT_FDCWD, met, 0700);
         if ((errno = fault->error)) return 1;
+        if (fault->delay_ms) {
+            usleep(1000 * fault->delay_ms);
+            break;
+        }
     }
     return 0;
 }
 
-#define FORWARD(name, has_failed, ...) \
+#define FIND_REAL(name) \
     static __typeof__(name) *real; \
-    if (!real) real = dlsym(RTLD_NEXT, #name); \
-    return (has_failed) ? -1 : real(__VA_ARGS__);
+    if (!real) real = dlsym(RTLD_NEXT, #name);
+#define FORWARD(name, has_failed, ...) FIND_REAL(name) return (has_failed) ? -1 : real(__VA_ARGS__);
 #define ON_FILE(name, call, ...) FORWARD(name, fails(call, fd, NULL), fd, ##__VA_ARGS__)
 #define ON_PATH(name, call, ...) FORWARD(name, fails(call, -1, path), path, ##__VA_ARGS__)
 
@@ -84,8 +105,6 @@ ssize_t pread64(int fd, void *data, size_t bytes, off64_t at) {
     ON_FILE(pread64, bytes >> 20 ? READ | LARGE_READ : READ, data, bytes, at)
 }
 ssize_t write(int fd, const void *data, size_t bytes) { ON_FILE(write, WRITE, data, bytes) }
-ssize_t pwrite64(int fd, const void *data, size_t bytes, off64_t at) { ON_FILE(pwrite64, WRITE, data, bytes, at) }
-ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t at) { ON_FILE(pwritev64, WRITE, parts, count, at) }
 int ftruncate64(int fd, off64_t bytes) { ON_FILE(ftruncate64, CHANGE, bytes) }
 int fsync(int fd) { ON_FILE(fsync, SYNC) }
 int fdatasync(int fd) { ON_FILE(fdatasync, SYNC) }
@@ -93,6 +112,20 @@ int sync_file_range(int fd, off64_t at, off64_t bytes, unsigned flags) { ON_FILE
 int unlink(const char *path) { ON_PATH(unlink, CHANGE) }
 int mkdir(const char *path, mode_t mode) { ON_PATH(mkdir, access(path, F_OK) ? CREATE : 0, mode) }
 int rename(const char *from, const char *to) { FORWARD(rename, fails(CHANGE, -1, from) || fails(CHANGE, -1, to), from, to) }
+
+ssize_t pwrite64(int fd, const void *data, size_t bytes, off64_t at) {
+    FIND_REAL(pwrite64)
+    int is_new = (size_t)fd < sizeof opened_during_fault && opened_during_fault[fd];
+    if (fails(WRITE, fd, NULL)) return -1;
+    if (!fails(is_new ? WRITE_AT : WRITE_AT | OLD_FILE_WRITE_AT, fd, NULL)) return real(fd, data, bytes, at);
+    if (real(fd, data, bytes / 2, at) >= 0) errno = ENOSPC;
+    return -1;
+}
+
+/* Writes only the first part, as the kernel may. Callers repeat the call for the rest. */
+ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t at) {
+    return count > 0 ? pwrite64(fd, parts[0].iov_base, parts[0].iov_len, at) : 0;
+}
 
 int fallocate64(int fd, int mode, off64_t at, off64_t bytes) {
     ON_FILE(fallocate64, mode & FALLOC_FL_PUNCH_HOLE ? CHANGE : WRITE, mode, at, bytes)
@@ -104,5 +137,8 @@ int open64(const char *path, int flags, ...) {
     mode_t mode = flags & (O_CREAT | __O_TMPFILE) ? va_arg(more, mode_t) : 0;
     va_end(more);
     int call = flags & O_CREAT && access(path, F_OK) ? CREATE : (flags & O_ACCMODE) == O_RDONLY ? 0 : CHANGE;
-    ON_PATH(open64, call, flags, mode)
+    FIND_REAL(open64)
+    int fd = fails(call, -1, path) ? -1 : real(path, flags, mode);
+    if ((size_t)fd < sizeof opened_during_fault) opened_during_fault[fd] = fault_of(OLD_FILE_WRITE_AT, fd, NULL) != NULL;
+    return fd;
 }

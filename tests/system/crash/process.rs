@@ -12,6 +12,7 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::watch_client::WatchClient;
 use tonic::transport::Channel;
 
+use crate::support::bad_disk;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
@@ -74,6 +75,13 @@ impl Member {
     pub fn with_variable(&self, name: &str, value: impl Into<OsString>) -> Self {
         let mut member = self.clone();
         member.launch.variables.push((name.into(), value.into()));
+        member
+    }
+
+    /// The same member with the faults that `bad_disk::begin` gives to `folder`.
+    pub fn with_bad_disk(&self, library: &Path, folder: &Path) -> Self {
+        let mut member = self.clone();
+        member.launch.variables.extend(bad_disk::variables(library, folder));
         member
     }
 

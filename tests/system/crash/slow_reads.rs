@@ -3,13 +3,14 @@
 use decklog::wire::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest};
 
 use crate::crash::process::Member;
+use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::until::until;
 
 #[tokio::test]
 async fn a_hash_ends_among_frequent_compactions() {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(library) = library_or_skip("slow reads", "faults", folder.path()) else { return };
+    let Some(library) = library_or_skip("slow reads", "bad_disk", folder.path()) else { return };
     let member = Member::new(&folder.path().join("data"));
     let put = |key: u8| PutRequest {
         key: vec![key].into(),
@@ -21,9 +22,8 @@ async fn a_hash_ends_among_frequent_compactions() {
         process.kv().put(put(key)).await.expect("written");
     }
     process.stop().await;
-    let slow = member.with_variable("LD_PRELOAD", library).with_variable("DECKLOG_FAULT_KIND", "slow-reads");
-    let process =
-        slow.with_variable("DECKLOG_FAULT_IN", member.data.join("member/store/blocks-0")).start().await;
+    bad_disk::begin(folder.path(), "slow-read", "data/member/store/blocks-0");
+    let process = member.with_bad_disk(&library, folder.path()).start().await;
     let mut maintenance = process.maintenance();
     let hashing = tokio::spawn(async move { maintenance.hash_kv(HashKvRequest { revision: 0 }).await });
     until("the hash ends", async || {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::etcdctl::own;
+use crate::support::bad_disk;
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::libraries::library_or_skip;
 use crate::support::peers::skip_on_this_machine;
@@ -56,11 +57,10 @@ async fn an_interrupted_restore_is_refused_and_repeatable() {
     let mut launch = with_snapshot().await;
     launch.more_flags = vec!["--wal-dir=log-disk".to_owned()];
     let (folder, places) = (launch.folder.path(), "--data-dir=data --wal-dir=log-disk");
-    let Some(library) = library_or_skip("an interrupted restore", "faults", folder) else { return };
-    fs::write(folder.join("stall"), "").expect("the file is written");
+    let Some(library) = library_or_skip("an interrupted restore", "bad_disk", folder) else { return };
+    bad_disk::begin(folder, "hanging-sync", "data/member/store");
     let mut hanging = restore(&launch, &format!("saved {places}"));
-    hanging.env("LD_PRELOAD", library).env("DECKLOG_STALL_FLAG", folder.join("stall"));
-    let first = CapturedProcess::spawn(hanging.env("DECKLOG_FAULT_IN", folder.join("data/member/store")));
+    let first = CapturedProcess::spawn(hanging.envs(bad_disk::variables(&library, folder)));
     until("the restore has begun", async || folder.join("data/member/store").exists()).await;
     let second = run(&mut restore(&launch, &format!("saved {places}")));
     assert!(second.stderr_text().contains("is in use by another process"), "{second:?}");

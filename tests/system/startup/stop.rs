@@ -20,6 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
+use crate::support::bad_disk;
 use crate::support::http_client;
 use crate::support::libraries::library_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
@@ -85,20 +86,15 @@ async fn stop_signals_flush_the_store() {
 async fn a_signal_ends_a_blocked_start() {
     let mut launch = Launch::new(decklog_program(), &[]);
     let folder = launch.folder.path();
-    let Some(library) = library_or_skip("a_signal_ends_a_blocked_start", "faults", folder) else { return };
-    let stall = folder.join("stall");
-    std::fs::write(&stall, "").expect("the stall file is written");
-    launch.variables = vec![
-        ("LD_PRELOAD".into(), library.into()),
-        ("DECKLOG_STALL_FLAG".into(), stall.clone().into()),
-        ("DECKLOG_FAULT_IN".into(), launch.data_dir().into()),
-    ];
+    let Some(library) = library_or_skip("a_signal_ends_a_blocked_start", "bad_disk", folder) else { return };
+    bad_disk::begin(folder, "hanging-sync", "data");
+    launch.variables = bad_disk::variables(&library, folder);
     let server = Server::begin(launch);
     until("the member opens its data", async || server.launch.data_dir().exists()).await;
     let launch = server.stop().await;
     let log = launch.log();
     assert!(log.contains("stopping before the server is ready") && log.contains("startup probe"), "{log}");
-    std::fs::remove_file(stall).expect("the stall file exists");
+    bad_disk::end(launch.folder.path());
     Server::launch(launch).await.stop().await;
 }
 

@@ -10,6 +10,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 
 use super::{FAST, Hosts};
 use crate::cluster::members::{channel, retry_until_answered};
+use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 use crate::support::small_disk::SmallDisk;
 
@@ -188,10 +189,11 @@ async fn an_old_directory_that_lacks_entries_heals() {
 #[tokio::test]
 async fn unreadable_files_heal() {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(library) = library_or_skip("unreadable_files_heal", "faults", folder.path()) else { return };
+    let Some(library) = library_or_skip("unreadable_files_heal", "bad_disk", folder.path()) else { return };
     let mut hosts = Hosts::founded(3, &[FAST]).await;
-    hosts.launches[2].variables =
-        vec![("LD_PRELOAD".into(), library.into()), ("DECKLOG_FAULT_KIND".into(), "unreadable".into())];
+    let home = hosts.launches[2].folder.path();
+    bad_disk::begin(home, "unreadable-if-sticky", "data");
+    hosts.launches[2].variables = bad_disk::variables(&library, home);
     for (name, repair) in [(DATABASE, "restored the lost store"), (SEGMENT, "gives up its id")] {
         hosts.stop_in_order(2).await;
         fs::set_permissions(hosts.file(2, name), Permissions::from_mode(0o1600)).expect("the file exists");

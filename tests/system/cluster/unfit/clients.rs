@@ -15,9 +15,10 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::{STORE_FULL, TightCluster, get, put, stallable_cluster};
+use super::{STORE_FULL, TightCluster, get, put, stall, stallable_cluster};
 use crate::cluster::members::{Cluster, channel, retry_until_answered};
 use crate::cluster::releases::released_program;
+use crate::support::bad_disk;
 use crate::support::peers::peer_or_skip;
 use crate::support::roaming::{self, RoamingClient};
 use crate::support::scrape::Scrape;
@@ -98,7 +99,7 @@ async fn no_write_fails_while_one_member_fills_up() {
 
 #[tokio::test]
 async fn clients_leave_a_member_whose_log_hangs() {
-    let Some(cluster) = stallable_cluster(3, "wal").await else { return };
+    let Some(cluster) = stallable_cluster(3).await else { return };
     let address = cluster.urls()[0].trim_start_matches("http://");
     let mut connection = TcpStream::connect(address).await.expect("the member listens");
     let mut is_closed = async || {
@@ -107,8 +108,7 @@ async fn clients_leave_a_member_whose_log_hangs() {
     };
     assert!(!is_closed().await);
     let (mut client, waiter) = (connect(&cluster).await, wait_for_lock(&cluster).await);
-    let stall = cluster.folder(0).join("stall");
-    fs::write(&stall, "").expect("the file is written");
+    stall(&cluster, 0, "wal");
     client.check().await;
     let ended = timeout(LIMIT, waiter).await.expect("the wait ends").expect("no panic");
     assert_eq!(ended.map_err(|status| status.code()), Err(Code::Unavailable));
@@ -117,7 +117,7 @@ async fn clients_leave_a_member_whose_log_hangs() {
     retry_until_answered(async || lock(&cluster, 1, 2).await.expect("no panic")).await;
     until("a load balancer gets to choose again", is_closed).await;
 
-    fs::remove_file(stall).expect("the file exists");
+    bad_disk::end(cluster.folder(0));
     cluster.wait_for_log(0, HEALED).await;
     cluster.put_at(0, "after", "value").await;
     assert_eq!(cluster.count_at(0, "lock/2").await, 1, "the healed member has deleted the holder's key");
@@ -125,11 +125,10 @@ async fn clients_leave_a_member_whose_log_hangs() {
 
 #[tokio::test]
 async fn a_wait_that_was_given_up_at_a_stalled_member_frees_no_lock() {
-    let Some(cluster) = stallable_cluster(3, "wal").await else { return };
+    let Some(cluster) = stallable_cluster(3).await else { return };
     cluster.transfer_leadership_to(1).await;
     let waiter = wait_for_lock(&cluster).await;
-    let stall = cluster.folder(0).join("stall");
-    fs::write(&stall, "").expect("the file is written");
+    stall(&cluster, 0, "wal");
     for key in ["the member", "stalls"] {
         cluster.put_at(1, key, "value").await;
     }
@@ -138,7 +137,7 @@ async fn a_wait_that_was_given_up_at_a_stalled_member_frees_no_lock() {
     retry_until_answered(async || locks.unlock(UnlockRequest { key: "lock/1".into() }).await).await;
     until("the repeated call gets the lock", async || lock(&cluster, 1, 2).await.expect("no panic").is_ok())
         .await;
-    fs::remove_file(stall).expect("the file exists");
+    bad_disk::end(cluster.folder(0));
     cluster.put_at(0, "after", "value").await;
     assert_eq!(cluster.count_at(1, "lock/2").await, 1, "the stalled member has deleted the holder's key");
 }
@@ -146,9 +145,9 @@ async fn a_wait_that_was_given_up_at_a_stalled_member_frees_no_lock() {
 #[tokio::test]
 async fn clients_with_a_password_log_in_at_a_healthy_member() {
     let Some(etcdctl) = peer_or_skip("logins next to a sick member", "etcdctl") else { return };
-    let Some(cluster) = stallable_cluster(3, "wal").await else { return };
+    let Some(cluster) = stallable_cluster(3).await else { return };
     cluster.transfer_leadership_to(1).await;
-    fs::write(cluster.folder(0).join("stall"), "").expect("the file is written");
+    stall(&cluster, 0, "wal");
     for words in ["user add root:secret", "user grant-role root root", "auth enable"] {
         run(command(&etcdctl, &cluster.urls()[1..2], words)).await;
     }
@@ -178,19 +177,18 @@ async fn clients_with_a_password_log_in_at_a_healthy_member() {
 async fn clients_leave_a_member_that_falls_behind_an_earlier_release() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let Some(released) = released_program("f7bf632", folder.path()) else { return };
-    let Some(mut cluster) = stallable_cluster(3, "store").await else { return };
+    let Some(mut cluster) = stallable_cluster(3).await else { return };
     cluster.replace_program(1, &released).await;
     cluster.transfer_leadership_to(1).await;
     let mut client = connect(&cluster).await;
-    let stall = cluster.folder(0).join("stall");
-    fs::write(&stall, "").expect("the file is written");
+    stall(&cluster, 0, "store");
     // This is more than the member's queues hold.
     for _ in 0..24 {
         cluster.put_at(1, "large", vec![7; 1 << 20]).await;
     }
     client.check().await;
     cluster.wait_for_log(0, SICK).await;
-    fs::remove_file(stall).expect("the file exists");
+    bad_disk::end(cluster.folder(0));
     cluster.wait_for_log(0, HEALED).await;
 }
 

@@ -1,7 +1,7 @@
 //! A disk that is full repeatedly, at random moments under load. The server is killed and started on the full disk.
 //! Writes of the store also fail in the middle.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use crate::crash::history::{LARGE_VALUE_INTERVAL, value_of};
 use crate::crash::process::{Member, Process};
 use crate::crash::seed;
 use crate::crash::workload::Workload;
+use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
 
 const WRITERS: usize = 4;
@@ -137,22 +138,16 @@ async fn repeatedly_full_disk_loses_nothing() {
     println!("{}", workload.summary());
 }
 
-/// Makes the store's writes fail in the middle, by `faults.c`. In every other run, only those of its engine fail, which
+/// Makes the store's writes fail in the middle, by `bad_disk.c`. In every other run, only those of its engine fail, which
 /// is then reopened. A store batch without space for its blocks never reaches the engine.
-async fn fail_writes_of_the_store(test: &str, kind: &str, read_meanwhile: impl AsyncFn(&Process)) {
+async fn fail_writes_of_the_store(test: &str, fault: &str, read_meanwhile: impl AsyncFn(&Process)) {
     let seed = seed(test);
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let Some(library) = library_or_skip(test, "faults", folder.path()) else { return };
-    let (data, flag) = (folder.path().join("data"), folder.path().join("full"));
-    let all = Member::new(&data)
-        .with_variable("LD_PRELOAD", &library)
-        .with_variable("DECKLOG_FAULT_KIND", kind)
-        .with_variable("DECKLOG_FAULT_FLAG", &flag)
-        .with_variable("DECKLOG_FAULT_IN", data.join("member/store"));
-    let engine = all.with_variable("DECKLOG_FAULT_NAME", "db");
+    let Some(library) = library_or_skip(test, "bad_disk", folder.path()) else { return };
+    let member = Member::new(&folder.path().join("data")).with_bad_disk(&library, folder.path());
     let mut workload = Workload::new(WRITERS, seed);
     let mut reopened = 0;
-    for member in [&engine, &all].into_iter().cycle().take(ROUNDS) {
+    for place in ["data/member/store/*/db", "data/member/store"].into_iter().cycle().take(ROUNDS) {
         let process = member.start().await;
         workload.check(&process).await;
         let (load, full) =
@@ -161,10 +156,10 @@ async fn fail_writes_of_the_store(test: &str, kind: &str, read_meanwhile: impl A
         tokio::time::sleep(Duration::from_millis(load)).await; // the duration of the load, not a wait for a condition
         workload = running
             .finish(async || {
-                File::create(&flag).expect("the flag file can be created");
+                bad_disk::begin(folder.path(), fault, place);
                 let full_period = async {
                     tokio::time::sleep(Duration::from_millis(full)).await; // the duration of the full disk
-                    fs::remove_file(&flag).expect("the flag file can be removed");
+                    bad_disk::end(folder.path());
                     put_until_accepted(&process).await;
                 };
                 let reads = async {
@@ -182,7 +177,7 @@ async fn fail_writes_of_the_store(test: &str, kind: &str, read_meanwhile: impl A
             })
             .await;
     }
-    workload.check(&all.start().await).await;
+    workload.check(&member.start().await).await;
     assert!(reopened > 0, "the store was never reopened");
     println!("reopened {reopened} times; {}", workload.summary());
 }
@@ -203,5 +198,5 @@ async fn store_that_cannot_reopen_loses_nothing() {
             assert!(is_out_of_space, "a read failed: {status}; the log:\n{}", process.log());
         }
     };
-    fail_writes_of_the_store("store_that_cannot_reopen_loses_nothing", "full", read).await;
+    fail_writes_of_the_store("store_that_cannot_reopen_loses_nothing", "full-midway", read).await;
 }

@@ -1,0 +1,24 @@
+//! Controls `crash/bad_disk.c`, which lists the faults. Test and server communicate through files in a `folder`, so each
+//! server that is to have its own faults needs its own folder.
+
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+const LINK: &str = "fault";
+
+/// The variables for a server that loads the compiled `library`. Its disk works until `begin`.
+pub fn variables(library: &Path, folder: &Path) -> Vec<(OsString, OsString)> {
+    vec![("LD_PRELOAD".into(), library.into()), ("DECKLOG_BAD_DISK".into(), folder.join(LINK).into())]
+}
+
+/// Gives the fault to `place` and all files below it. `place` is relative to `folder`, and may contain `*`.
+pub fn begin(folder: &Path, fault: &str, place: &str) {
+    let lines = format!("{fault}\n{0}\n{0}/*", folder.join(place).display());
+    symlink(lines, folder.join(LINK)).expect("the disk has no other fault");
+}
+
+pub fn end(folder: &Path) {
+    fs::remove_file(folder.join(LINK)).expect("the disk has a fault");
+}
