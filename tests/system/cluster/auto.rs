@@ -23,7 +23,7 @@ use crate::cluster::members::{channel, retry_until_answered};
 use crate::support::http_client::{self, Answer};
 use crate::support::ports::free_port;
 use crate::support::server::{Launch, Process, decklog_program};
-use crate::support::until::wait_for_sync;
+use crate::support::until::{until, wait_for_sync};
 
 /// Otherwise most changes of members would wait five seconds for the connections to count.
 const FAST: &str = "--strict-reconfig-check=false";
@@ -58,7 +58,19 @@ impl Hosts {
         let mut hosts = Self::new(count, 3, flags);
         hosts.start_until_ready(&[0, 1, 2]).await;
         hosts.put(0, "first").await;
+        hosts.until_names_are_saved(3).await;
         hosts
+    }
+
+    /// A member learns the names of the others from the log, and saves them once a second. If its cluster is killed
+    /// before that, its messages have URLs where the tests expect names.
+    async fn until_names_are_saved(&self, founders: usize) {
+        let has_all = |launch: &Launch| {
+            let saved = fs::read_to_string(launch.data_dir().join("member/members.json")).unwrap_or_default();
+            (0..founders).all(|host| saved.contains(&format!(r#""m-{host}""#)))
+        };
+        until("the founders have saved all names", async || self.launches[..founders].iter().all(has_all))
+            .await;
     }
 
     fn add_flag(&mut self, flag: &str) {

@@ -134,6 +134,7 @@ async fn newer_data_withdraws_a_code_for_good() {
     let mut hosts = Hosts::new(5, 5, &[FAST]);
     hosts.start_until_ready(&[0, 1, 2, 3, 4]).await;
     hosts.put(0, "first").await;
+    hosts.until_names_are_saved(5).await;
     hosts.kill(&[0]);
     hosts.put(1, "newer").await;
     hosts.kill(&[1, 2, 3, 4]);

@@ -72,6 +72,7 @@ async fn members_that_the_survivor_never_knew_return() {
     let mut hosts = Hosts::new(5, 5, &[FAST]);
     hosts.start_until_ready(&[0, 1, 2, 3, 4]).await;
     hosts.put(0, "first").await;
+    hosts.until_names_are_saved(5).await;
     hosts.kill(&[0]);
     for host in [1, 2, 3] {
         hosts.lose_data(&[host]);

@@ -126,6 +126,7 @@ async fn a_restore_on_one_of_the_hosts_is_reported_with_and_without_auto() {
     restored.launches[0].peer_port = production.launches[0].peer_port;
     restored.list_founders(2);
     restored.start_until_ready(&[0, 1]).await;
+    restored.until_names_are_saved(2).await;
 
     production.launches[2].more_flags.push(NEW.to_owned());
     production.start(&[1, 2]);

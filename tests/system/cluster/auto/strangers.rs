@@ -211,7 +211,6 @@ async fn changed_addresses_have_a_remedy() {
     hosts.launches.iter_mut().for_each(|launch| launch.peer_port = free_port());
     hosts.list_founders(3);
     hosts.start(&[0, 1, 2]);
-    // The cluster was killed so early that it may not have stored every name. The new URLs identify the members.
     let [second, third] = [1, 2].map(|host| format!("has its data at {}", hosts.launches[host].peer_url()));
     hosts.until_waiting(0, &second).await;
     let code = hosts.code(0, &third).await;
