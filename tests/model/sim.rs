@@ -6,6 +6,8 @@
 //! - No lease ends before the time promised to its client.
 //! - Watchers continue without a gap or a repeat, and have seen no event that was lost.
 //!
+//! `cluster` also runs single members, but with a few kinds of commands, and with no failing store and no full disk.
+//!
 //! `DECKLOG_SIM_RUNS` and `DECKLOG_SIM_SEED` choose the number of runs and the first seed.
 
 mod cluster;
@@ -25,6 +27,34 @@ const DEFAULT_RUNS: u64 = 100;
 /// From this number on, the runs cover every event that the simulation knows.
 const MANY_RUNS: u64 = 300;
 const STARTS: usize = 6;
+/// What must happen in many runs. This includes a fault in every kind of call that writes.
+const EVENTS: &[&str] = &[
+    "unanswered kept",
+    "unanswered lost",
+    "refused for space",
+    "clean stop",
+    "restart",
+    "compaction",
+    "lease renewed",
+    "checkpoint cleared",
+    "lease expired",
+    "event",
+    "watcher compacted",
+    "progress",
+    "log: create .spare",
+    "log: write .spare",
+    "log: sync .spare",
+    "log: rename .spare",
+    "log: write .wal",
+    "log: sync .wal",
+    "log: sync the directory",
+    "log: rename .wal",
+    "log: remove .wal",
+    "store: write",
+    "store: flush",
+    "store: retain",
+    "store: defragment",
+];
 
 #[test]
 fn a_member_that_crashes_keeps_its_promises() {
@@ -45,7 +75,8 @@ fn a_member_that_crashes_keeps_its_promises() {
     }
     println!("{coverage:#?}");
     if runs >= MANY_RUNS {
-        coverage.check_complete();
+        let missing: Vec<_> = EVENTS.iter().filter(|event| coverage.count_of(event) == 0).collect();
+        assert!(missing.is_empty(), "this never happened: {missing:?}");
     }
 }
 

@@ -5,7 +5,6 @@
 //! `DECKLOG_SIM_CLUSTERS` and `DECKLOG_SIM_SEED` choose the number of clusters and the first seed.
 
 mod committed;
-mod coverage;
 mod disks;
 pub mod process;
 pub mod script;
@@ -13,8 +12,8 @@ mod simulation;
 
 use std::time::Instant;
 
+use super::coverage::Coverage;
 use crate::support::setting;
-use coverage::Coverage;
 use simulation::Simulation;
 
 const DEFAULT_CLUSTERS: u64 = 60;

@@ -100,7 +100,7 @@ impl Simulation {
                 let worked = self.work(&mut member);
                 let is_clean = self.programs.random.random_ratio(1, 3);
                 if worked.is_ok() && is_clean && member.stop().is_ok() {
-                    self.coverage.clean_stops += 1;
+                    self.coverage.count("clean stop");
                 }
                 member.run_hub(self.now);
             }
@@ -121,13 +121,13 @@ impl Simulation {
 
     /// Simulates a power cut and a restart. The log may have kept any prefix of the unanswered commands.
     fn crash(&mut self) {
-        self.coverage.crash(self.failed_call());
+        self.coverage.count(self.failed_call().as_deref().unwrap_or("crash"));
         let random = &mut self.programs.random;
         let is_process_restart = matches!(self.disks.log.failed_call(), Some(("sync", _))) && random.random();
         if is_process_restart {
             // Only the process restarts. The machine still shows the writes that a failed sync has lost.
             self.disks.log.restart();
-            self.coverage.restarts += 1;
+            self.coverage.count("restart");
         } else {
             self.disks.log.crash(random.random());
         }
@@ -140,8 +140,8 @@ impl Simulation {
         let unanswered: Vec<_> = self.pending.drain(..).collect();
         for kept in 0..=unanswered.len() {
             if member.matches(&candidate, self.now) {
-                self.coverage.unanswered_kept += kept as u64;
-                self.coverage.unanswered_lost += (unanswered.len() - kept) as u64;
+                self.coverage.count_many("unanswered kept", kept as u64);
+                self.coverage.count_many("unanswered lost", (unanswered.len() - kept) as u64);
                 self.naive = candidate;
                 for pending in &unanswered[..kept] {
                     if let Kind::LeaseRevoke(request) = &pending.command {
@@ -195,7 +195,7 @@ impl Simulation {
                 9 => self.renew_random_lease(member),
                 10 => {
                     let due = self.promises.due(&member.leases, self.now);
-                    self.coverage.expired += due.len() as u64;
+                    self.coverage.count_many("lease expired", due.len() as u64);
                     due.into_iter().for_each(|revoke| self.propose(member, revoke, None));
                 }
                 11 => {
@@ -243,7 +243,7 @@ impl Simulation {
                 command => commands.push(command),
             }
         }
-        self.coverage.commands += commands.len() as u64;
+        self.coverage.count_many("command", commands.len() as u64);
         member.propose(&commands);
         self.pending.extend(commands.into_iter().map(|command| PendingCommand { command, promise: None }));
     }
@@ -256,7 +256,7 @@ impl Simulation {
     fn renew_lease(&mut self, member: &mut Member, id: i64) {
         match self.promises.renew(&member.leases, id, self.now) {
             RenewalResult::Ended => {}
-            RenewalResult::Promised => self.coverage.renewed += 1,
+            RenewalResult::Promised => self.coverage.count("lease renewed"),
             RenewalResult::ClearCheckpoint(command, promise) => self.propose(member, command, Some(promise)),
         }
     }
@@ -277,7 +277,7 @@ impl Simulation {
             // The log had no room, so the command had no effect.
             Err(ConsensusError::NoSpace) => {
                 assert!(self.failed_call().is_some(), "no space, but no fault was injected");
-                self.coverage.refused_for_space += 1;
+                self.coverage.count("refused for space");
                 return;
             }
             Err(error) => panic!("unexpected error {error} for {:?}", pending.command),
@@ -286,10 +286,10 @@ impl Simulation {
         assert_eq!(found, expected, "{:?}", pending.command);
         if let Some(promise) = pending.promise.filter(|promise| promise.has_lease(&member.leases)) {
             self.promises.insert(promise);
-            self.coverage.checkpoints_cleared += 1;
+            self.coverage.count("checkpoint cleared");
         }
         match &found {
-            Ok(Outcome::Compact(_)) => self.coverage.compactions += 1,
+            Ok(Outcome::Compact(_)) => self.coverage.count("compaction"),
             Ok(Outcome::LeaseGrant(granted)) => self.renew_lease(member, granted.id),
             Ok(Outcome::LeaseRevoke(_)) => {
                 if let Kind::LeaseRevoke(request) = &pending.command {
@@ -302,11 +302,11 @@ impl Simulation {
 
     /// Adds the counts of this machine to a total.
     pub fn add_to(mut self, total: &mut Coverage) {
-        self.coverage.events = self.subscriber.counts.events;
-        self.coverage.with_previous = self.subscriber.counts.with_previous;
-        self.coverage.without_previous = self.subscriber.counts.without_previous;
-        self.coverage.watchers_compacted = self.subscriber.compacted;
-        self.coverage.progress = self.subscriber.progress;
+        self.coverage.count_many("event", self.subscriber.counts.events);
+        self.coverage.count_many("with previous", self.subscriber.counts.with_previous);
+        self.coverage.count_many("without previous", self.subscriber.counts.without_previous);
+        self.coverage.count_many("watcher compacted", self.subscriber.compacted);
+        self.coverage.count_many("progress", self.subscriber.progress);
         total.add(&self.coverage);
     }
 }

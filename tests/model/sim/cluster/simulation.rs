@@ -32,9 +32,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::committed::CommittedLog;
-use super::coverage::Coverage;
 use super::disks::Disks;
 use super::process::{ELECTION_TICKS, Process, SnapshotInTransit};
+use crate::sim::coverage::Coverage;
 use clients::PendingRequest;
 use leases::LeaseClients;
 use tokens::TokenClients;
