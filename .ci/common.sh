@@ -115,4 +115,4 @@ set_seeds() { # set_seeds NUMBER
   done
 }
 
-long_tests() { grep '^[^#]' .ci/long-tests; }
+listed_tests() { grep '^[^#]' ".ci/$1-tests"; } # listed_tests long|quiet|busy

@@ -16,6 +16,10 @@ concurrency:
 jobs:
   # The gate needs Debian. Mounts and namespaces need the privileges. Tests with released programs run nightly.
   gate:
+    strategy:
+      fail-fast: false
+      matrix:
+        job: [test, system, rest]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -24,9 +28,32 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/prepare
-      - run: .ci/run
+      - id: rust
+        run: |
+          echo "version=$RUST_VERSION" >>"$GITHUB_OUTPUT"
+          echo "home=$CARGO_HOME" >>"$GITHUB_OUTPUT"
+      - name: Cache the compiled dependencies
+        uses: actions/cache@v4
+        with:
+          key: cargo-${{ matrix.job }}-${{ steps.rust.outputs.version }}-${{ hashFiles('Cargo.*', '.cargo/*', '.ci/common.sh') }}
+          path: |
+            ${{ steps.rust.outputs.home }}/registry
+            target/debug
+      - name: Cache the fetched programs
+        if: matrix.job != 'test'
+        uses: actions/cache@v4
+        with:
+          key: programs-${{ matrix.job }}-${{ hashFiles('.ci/run', 'tests/peers.sh', 'tests/kubernetes.sh', 'tests/old_clients.sh', 'tests/s3.sh', 'tests/console/install.sh') }}
+          path: |
+            target/actionlint
+            target/linters
+            target/peers
+      - run: .ci/run --job ${{ matrix.job }}
       # A part that is named fails if it has to skip.
-      - run: .ci/run chart
+      - if: matrix.job == 'rest'
+        run: .ci/run chart
+      # Each run compiles Decklog itself again, so it would only fill the cache.
+      - run: cargo clean --package decklog
 
   oldest-rust:
     runs-on: ubuntu-24.04

@@ -4,7 +4,8 @@
 //!
 //! The tests run concurrently in one process. So they take free ports from `support`, and change no environment
 //! variables. A test that fails when delayed begins with `turns::quiet().await`. One that keeps the processors busy for
-//! seconds begins with `turns::busy().await`.
+//! seconds begins with `turns::busy().await`. Also name them in `.ci/quiet-tests` or `.ci/busy-tests`, because those
+//! locks do not hold back the other tests.
 
 mod support;
 
