@@ -45,7 +45,7 @@ pub(crate) use commands::Tool;
 pub use corruption::CorruptionConfig;
 pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
 pub(crate) use duration::{parse as parse_duration, parse_command_time};
-pub(crate) use features::FeatureConfig;
+pub(crate) use features::{CopyAccess, FeatureConfig};
 pub use ids::new_member as new_member_id;
 pub(crate) use password_file::read as read_password_file;
 pub(crate) use restore::{RestoreConfig, RestoreSource};

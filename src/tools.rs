@@ -59,6 +59,7 @@ fn run(tool: Tool, args: Vec<OsString>) -> ExitCode {
         Tool::Import => convert::import(args),
         Tool::Inspect => inspect::run(args),
         Tool::Move => moving::run(args),
+        Tool::Open => backup::open(args),
         Tool::Rescue => rescue::run(args),
         Tool::Resize => resize::run(args),
         Tool::Restore => backup::restore(args),

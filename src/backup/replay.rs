@@ -55,8 +55,8 @@ pub(crate) struct Replay {
     /// After a rescue: the segments that were applied.
     rescued: Option<Vec<u64>>,
     rows: BTreeMap<(Table, Bytes), Bytes>,
-    /// The newest change of each key that exists.
-    live: HashMap<Box<[u8]>, FullRevision>,
+    /// The newest change of each key that exists, and the size of its pair.
+    live: HashMap<Box<[u8]>, (FullRevision, u64)>,
 }
 
 impl Archive {
@@ -96,7 +96,7 @@ impl Archive {
         take: &mut dyn FnMut(StoredChange) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut wanted: Vec<_> =
-            replay.live.iter().filter(|(key, _)| is_wanted(key)).map(|(_, at)| *at).collect();
+            replay.live.iter().filter(|(key, _)| is_wanted(key)).map(|(_, (at, _))| *at).collect();
         wanted.sort_unstable();
         let mut wanted = wanted.into_iter().peekable();
         let mut offer = |_name: &str, effect: Effect| match effect {
@@ -235,6 +235,11 @@ impl Replay {
         self.live.len()
     }
 
+    /// The size of their encoded pairs.
+    pub fn pair_bytes(&self) -> u64 {
+        self.live.values().map(|(_, bytes)| bytes).sum()
+    }
+
     /// The rows of leases, users and roles.
     pub fn rows(&self) -> impl Iterator<Item = TableWrite> {
         let rows = self.rows.clone().into_iter();
@@ -318,10 +323,11 @@ impl Replay {
     fn apply(&mut self, effect: Effect) -> Result<(), &'static str> {
         match effect {
             Effect::Change(StoredChange { at, tombstone, pair }) => {
+                let bytes = pair.len() as u64;
                 let key = KeyValue::decode(pair).or(Err("a pair is invalid"))?.key;
                 match tombstone {
                     true => self.live.remove(&*key),
-                    false => self.live.insert(Box::from(&*key), at),
+                    false => self.live.insert(Box::from(&*key), (at, bytes)),
                 };
             }
             Effect::Row(TableWrite { table, key, value: None }) => drop(self.rows.remove(&(table, key))),

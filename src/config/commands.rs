@@ -25,6 +25,8 @@ pub(crate) enum Tool {
     Inspect,
     /// move a running cluster from etcd, or back
     Move,
+    /// look into a snapshot, or into a moment of a continuous backup
+    Open,
     /// save what a damaged data directory still has
     Rescue,
     /// grow or shrink a cluster

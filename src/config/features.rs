@@ -17,6 +17,15 @@ pub(crate) struct FeatureConfig {
     pub metrics_prefix: Option<String>,
     pub clears_nospace_alarm: bool,
     pub root_password_file: Option<NamedFile>,
+    /// Set for the temporary copy of `decklog open`. It has no flag.
+    pub copy: Option<CopyAccess>,
+}
+
+/// Whether clients may change the keys and leases of a temporary copy.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CopyAccess {
+    ReadOnly,
+    Writable,
 }
 
 pub(super) fn build(values: &Values) -> Result<FeatureConfig, Error> {
@@ -29,6 +38,7 @@ pub(super) fn build(values: &Values) -> Result<FeatureConfig, Error> {
         metrics_prefix: Some(values.text("metrics-prefix").to_owned()).filter(|prefix| !prefix.is_empty()),
         clears_nospace_alarm: values.bool("clear-nospace-alarm"),
         root_password_file: super::auth::root_password_file(values),
+        copy: None,
     })
 }
 

@@ -1,13 +1,16 @@
-//! `decklog backup` and `decklog restore`: the commands that read a continuous backup. None of them changes its data.
+//! `decklog backup`, `restore` and `open`: the commands that read a continuous backup. None of them changes its data.
+//! The last two also read snapshot files.
 
 mod changes;
 mod choice;
 mod findings;
 mod list;
+mod open;
 mod rescue;
 mod restore;
 mod restore_report;
 mod scratch;
+mod snapshot_file;
 #[cfg(test)]
 mod tests;
 mod times;
@@ -96,9 +99,27 @@ enum Error {
     #[error(transparent)]
     Client(#[from] client::Error),
     #[error(
-        "{0} is a file, but a backup is a directory; for a snapshot, use decklog snapshot restore or status"
+        "{0} is a file, but a backup is a directory; for a snapshot, use decklog snapshot restore, open, or \
+         restore --into"
     )]
     NoDirectory(PathBuf),
+    #[error("{0} is a data directory of Decklog; make a snapshot of it with decklog rescue DIR FILE")]
+    DataDirectory(PathBuf),
+    #[error("{0} is damaged: its content does not match its digest; copy it again, or use another snapshot")]
+    WrongDigest(PathBuf),
+    #[error("only a continuous backup has moments and timelines, and this is a snapshot; {0}")]
+    NoMoments(&'static str),
+    #[error("the snapshot has only the revisions {0} to {1}")]
+    NotInSnapshot(i64, i64),
+    #[error(
+        "the snapshot has no key with such a prefix at revision {0}. A prefix has no wildcards, such as *. If the keys \
+         were deleted before, give an earlier --revision, or an older snapshot"
+    )]
+    NoKeysInSnapshot(i64),
+    #[error("cannot keep the copy in {0}: {1}; set TMPDIR to another folder")]
+    Temporary(PathBuf, String),
+    #[error("cannot run {0}: {1}")]
+    Command(PathBuf, io::Error),
     #[error("there is no backup in {0}")]
     Empty(BackupLocation),
     #[error("the backup has no timeline {0}; decklog backup list shows its timelines")]
@@ -188,6 +209,12 @@ pub(crate) fn restore(args: Vec<OsString>) -> ExitCode {
         Err(error) => terminal::print_error(&format!("decklog restore: {error}")),
         Ok(()) => ExitCode::SUCCESS,
     }
+}
+
+/// Runs `decklog open` with the arguments after its name.
+pub(crate) fn open(args: Vec<OsString>) -> ExitCode {
+    let done = open::OpenCommand::parse_from(std::iter::once("decklog open".into()).chain(args)).run();
+    done.unwrap_or_else(|error| terminal::print_error(&format!("decklog open: {error}")))
 }
 
 fn request_base(backup: &OpenBackup) -> Result<(), Error> {

@@ -74,7 +74,11 @@ enum Error {
     Listen(u16, io::Error),
 }
 
-struct Site {
+/// The console for one cluster.
+pub(super) struct Site {
+    listener: TcpListener,
+    /// What the head of the page calls the cluster.
+    names: Vec<String>,
     secret: String,
     read_only: bool,
     client: EtcdClient,
@@ -96,40 +100,60 @@ async fn serve(Arguments { port, cluster, read_only, connection }: Arguments) ->
     let listener = listener.map_err(|error| Error::Listen(port, error))?;
     let client = connection.client(terminal::ask_password).await?;
     client.within_limit(client.connect()).await?;
-    let secret = Alphanumeric.sample_string(&mut rand::rng(), SECRET_LETTERS);
-    let link = format!("http://{}/ui/#secret={secret}", listener.local_addr()?);
-    if terminal::print(&format!("Open {link}\nKeep the link private: it has your rights.\n"))
-        != ExitCode::SUCCESS
-    {
-        return Ok(ExitCode::FAILURE);
-    }
     let trusted = match (cluster, connection.access.tls.insecure_skip_tls_verify) {
         (true, _) => Trusted::AllMembers,
         (false, false) => Trusted::VerifiedServers,
         (false, true) => Trusted::Endpoints,
     };
-    let site = Rc::new(Site { secret, read_only, client, members: MemberClients::new(trusted) });
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    loop {
-        let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let Ok((socket, _)) = listener.accept().await else {
-            // The client has gone, or file descriptors are short.
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-            continue;
-        };
-        let site = site.clone();
-        spawn_local(async move {
-            let service = service_fn(|request| async { Ok::<_, Infallible>(site.answer(request).await) });
-            // With a timer, hyper closes connections that send no request.
-            let mut server = http1::Builder::new();
-            let served = server.timer(TokioTimer::new()).serve_connection(TokioIo::new(socket), service);
-            // Browsers hang up at any time.
-            drop((served.await, place));
-        });
+    let (names, members) = (client.endpoints(), MemberClients::new(trusted));
+    let site = Site { listener, names, secret: new_secret(), read_only, client, members };
+    let text = format!("Open {}\nKeep the link private: it has your rights.\n", site.link()?);
+    if terminal::print(&text) != ExitCode::SUCCESS {
+        return Ok(ExitCode::FAILURE);
     }
+    match site.serve().await {}
+}
+
+fn new_secret() -> String {
+    Alphanumeric.sample_string(&mut rand::rng(), SECRET_LETTERS)
 }
 
 impl Site {
+    /// The console of `decklog open`. It names the source, so that nobody takes the copy for a cluster.
+    pub(super) async fn of_copy(client: EtcdClient, source: &str, read_only: bool) -> io::Result<Self> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let (names, members) =
+            (vec![format!("Temporary copy of {source}")], MemberClients::new(Trusted::Endpoints));
+        Ok(Self { listener, names, secret: new_secret(), read_only, client, members })
+    }
+
+    pub(super) fn link(&self) -> io::Result<String> {
+        Ok(format!("http://{}/ui/#secret={}", self.listener.local_addr()?, self.secret))
+    }
+
+    /// Needs a `LocalSet`.
+    pub(super) async fn serve(self) -> Infallible {
+        let site = Rc::new(self);
+        let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        loop {
+            let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");
+            let Ok((socket, _)) = site.listener.accept().await else {
+                // The client has gone, or file descriptors are short.
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            };
+            let site = site.clone();
+            spawn_local(async move {
+                let service = service_fn(|request| async { Ok::<_, Infallible>(site.answer(request).await) });
+                // With a timer, hyper closes connections that send no request.
+                let mut server = http1::Builder::new();
+                let served = server.timer(TokioTimer::new()).serve_connection(TokioIo::new(socket), service);
+                // Browsers hang up at any time.
+                drop((served.await, place));
+            });
+        }
+    }
+
     async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
         if let Some(file) = ui::file(&request) {
             return file.map(Body::new);
@@ -141,7 +165,7 @@ impl Site {
             (&Method::GET, "/metrics") => self.metrics().await,
             (&Method::GET, "/ui/members.json") => relay::response(self.members.survey(&self.client).await),
             (&Method::GET, ui::SESSION) => {
-                let (endpoints, user) = (self.client.endpoints(), self.client.user());
+                let (endpoints, user) = (&self.names, self.client.user());
                 let session = json!({ "endpoints": endpoints, "user": user, "read_only": self.read_only });
                 ui::response(StatusCode::OK, JSON, session.to_string())
             }

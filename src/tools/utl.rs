@@ -20,7 +20,8 @@ use crate::storage::{self, datadir};
 use crate::tools::{pflag, terminal};
 use crate::{config, server};
 
-pub(crate) use file::status;
+pub(crate) use directory::is_of_decklog;
+pub(crate) use file::{lock, status};
 pub(crate) use restore::{MemberArguments, RestoreOptions, check_file, restore, warn_about_connection_flags};
 
 /// Exit codes of etcdutl, other than 1.

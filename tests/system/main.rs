@@ -38,6 +38,7 @@ mod large_stores;
 mod locks;
 mod logging;
 mod manifests;
+mod open;
 mod operating;
 mod peer_calls;
 mod quiet_member;

@@ -2,6 +2,7 @@
 //! JSON gateway, the v2 API or the HTTP endpoints.
 
 mod audited_http;
+mod copy;
 mod grpc;
 mod observation;
 mod options;
@@ -37,6 +38,7 @@ use crate::api::v2::{V2Api, V2Body};
 use crate::base::budget::{Account, Budget};
 use crate::cluster::peers::{PeerService, STATUS_PATH, is_etcd_route};
 use crate::cluster::start::{REPORT_PATH, Reporter};
+use crate::config::CopyAccess;
 use crate::pipeline::consensus::Handle;
 use crate::telemetry::audit::CallEnding;
 use crate::telemetry::metrics::Metrics;
@@ -93,6 +95,7 @@ pub struct Dispatcher {
     /// `None` without `--enable-v2`.
     pub(crate) v2: Option<Arc<V2Api>>,
     pub(crate) serves_ui: bool,
+    pub(crate) copy: Option<CopyAccess>,
     pub peer_http: PeerEndpoints,
     pub(crate) reporter: Reporter,
     pub(crate) budget: Arc<Budget>,

@@ -22,7 +22,7 @@ export class ApiError extends Error {
 }
 
 export const session = {
-  /** The endpoints of `decklog ui`. Empty if a member serves the page. */
+  /** The endpoints of `decklog ui`, or the source of `decklog open`. Empty if a member serves the page. */
   endpoints: /** @type {string[]} */ ([]),
   user: "",
   /** `decklog ui --read-only` refuses all writes, so the page offers none. */

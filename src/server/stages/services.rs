@@ -56,6 +56,7 @@ impl Stages {
             http,
             reporter: self.reporter(config, &own.consensus),
             serves_ui: config.member.features.serves_ui,
+            copy: config.member.features.copy,
             takes_json: config.listen.json,
             peer_http: PeerEndpoints {
                 cluster: self.data_dir.cluster(),

@@ -114,6 +114,11 @@ impl UserDirectory {
         roles.chain([self.switch_row()]).chain(users).collect()
     }
 
+    /// Whether this is the row without which authentication is off.
+    pub(crate) fn is_switch(row: &TableWrite) -> bool {
+        row.table == Table::Auth && row.key.first() == Some(&SWITCH)
+    }
+
     fn switch_row(&self) -> TableWrite {
         let mut value = BytesMut::with_capacity(9);
         value.put_u8(self.is_enabled.into());

@@ -1,6 +1,6 @@
 //! Restores the state in a snapshot for a new cluster. Only the members are new.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use bytes::{Buf, Bytes};
@@ -28,7 +28,8 @@ pub(super) const REVISION_BYTES: usize = 17;
 pub struct Restore {
     file: File,
     keys: BucketRoot,
-    rows: Vec<TableWrite>,
+    /// All tables except the keys and the members.
+    pub(crate) rows: Vec<TableWrite>,
     revision: Revision,
     compacted: Revision,
     is_bumped: bool,
@@ -112,6 +113,41 @@ impl Restore {
 
     pub(crate) fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// The first revision that no compaction has touched.
+    pub(crate) fn oldest_revision(&self) -> Revision {
+        self.compacted.max(Revision(1))
+    }
+
+    /// The wanted pairs that existed at a revision. After each pair, `read` gets the part of `pair_bytes` that is done.
+    ///
+    /// # Errors
+    /// `Io`, `Damaged`.
+    pub(crate) fn pairs_at(
+        &self,
+        revision: Revision,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+        read: &mut dyn FnMut(u64),
+    ) -> Result<Vec<KeyValue>, Error> {
+        let (mut pairs, mut bytes) = (BTreeMap::new(), 0);
+        self.file.visit(&self.keys, &mut |key, pair| {
+            bytes += (key.len() + pair.len()) as u64;
+            read(bytes);
+            let (at, is_deletion) = revision_of(&self.file, &key)?;
+            // Copied, because a slice would keep its whole page in memory.
+            let pair = KeyValue::decode(&*pair).map_err(|error| self.file.damaged(error.to_string()))?;
+            // The pair without a key is the mark of a raised revision.
+            if at.main <= revision && !pair.key.is_empty() && is_wanted(&pair.key) {
+                if is_deletion {
+                    pairs.remove(&pair.key)
+                } else {
+                    pairs.insert(pair.key.clone(), pair)
+                };
+            }
+            Ok(())
+        })?;
+        Ok(pairs.into_values().collect())
     }
 
     /// Whether authentication is on.

@@ -12,6 +12,7 @@ use sha2::{Digest, Sha256};
 use super::choice::WantedMoment;
 use super::restore_report::RestoreReport;
 use super::scratch::{self, RaisedState, Unfinished};
+use super::snapshot_file::SnapshotFile;
 use super::{Error, OpenBackup, Reading, rescue, times, undo};
 use crate::backup::{BackupSummary, MAX_BUMP, Replay, RestorePoint, Timeline};
 use crate::config::{BackupLocation, Config};
@@ -46,7 +47,7 @@ const UNDO_FLAGS: [&str; 4] = ["endpoints", "discovery_srv", "prefix", "overwrit
 }))]
 #[command(mut_arg("discovery_srv", |domain| domain.env(None).hide(true).requires("endpoints")))]
 pub(super) struct RestoreCommand {
-    /// Directory of the backup, or s3://BUCKET/PREFIX.
+    /// Directory of the backup, or s3://BUCKET/PREFIX. With --into, also a snapshot file.
     #[arg(long, value_name = "URL")]
     from: BackupLocation,
     #[command(flatten)]
@@ -90,6 +91,12 @@ pub(super) struct RestoreCommand {
 impl RestoreCommand {
     pub fn run(&self) -> Result<(), Error> {
         let is_undo = !self.connection.access.endpoints.is_empty();
+        if is_undo && let Some(path) = SnapshotFile::path_in(&self.from)? {
+            if self.time.is_some() || self.point.is_some() || self.reading.timeline.is_some() || self.rescue {
+                return Err(Error::NoMoments("give --revision, or nothing for its newest state"));
+            }
+            return self.undo().with_file(&path, self.revision);
+        }
         // Mistakes are found before the long work.
         match &self.to_snapshot {
             Some(file) if file.symlink_metadata().is_ok() => return Err(Error::FileExists(file.clone())),
@@ -116,14 +123,8 @@ impl RestoreCommand {
             json!({ "timeline": timeline, "revision": revision, "time": time, "keys": keys }),
         );
         if is_undo {
-            let undo = undo::Undo {
-                report: self.report,
-                prefixes: &self.prefix,
-                overwrites: self.overwrite,
-                is_dry_run: self.dry_run,
-                is_moment_named: wanted.is_some(),
-            };
-            return undo.run(&backup.archive, &replay, &self.connection);
+            let unnamed_end = wanted.is_none().then_some(revision);
+            return undo::Undo { unnamed_end, ..self.undo() }.with_moment(&backup.archive, &replay);
         }
         if let Some(timeline) = backup.summary.unknown_timeline()
             && self.point.is_none()
@@ -151,6 +152,17 @@ impl RestoreCommand {
         let result = json!({ "revision": point.raised, "dry_run": self.dry_run });
         self.report.line("result", &format!("{made} at revision {}.", point.raised), result);
         Ok(())
+    }
+
+    fn undo(&self) -> undo::Undo<'_> {
+        undo::Undo {
+            connection: &self.connection,
+            report: self.report,
+            prefixes: &self.prefix,
+            overwrites: self.overwrite,
+            is_dry_run: self.dry_run,
+            unnamed_end: None,
+        }
     }
 
     fn show_point(&self, point: RestorePoint, replay: &Replay, summary: &BackupSummary) {

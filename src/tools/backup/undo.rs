@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::path::Path;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -12,14 +13,16 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::restore_report::RestoreReport;
+use super::snapshot_file::SnapshotFile;
 use super::{Error, has_prefix, shown};
 use crate::backup::{self, Archive, Replay, block_on};
+use crate::base::ids::Revision;
 use crate::client_error::ClientError;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
-use crate::state::lease::StoredLease;
-use crate::storage::Table;
+use crate::state::lease::{MAX_TTL, StoredLease};
+use crate::storage::{Table, TableWrite};
 use crate::tools::ctl::prefix_range;
-use crate::tools::terminal;
+use crate::tools::terminal::{self, ByteProgress};
 use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::{self as pb, compare, request_op};
 
@@ -31,12 +34,13 @@ const TOO_LARGE_HINT: &str = "The condition of a write makes it larger than the 
                               the members and of this command, and repeat the command.";
 
 pub(super) struct Undo<'a> {
+    pub connection: &'a ConnectionArguments,
     pub prefixes: &'a [OsString],
     pub report: RestoreReport,
     pub overwrites: bool,
     pub is_dry_run: bool,
-    /// Otherwise the moment is the end of the backup, which may have stopped long ago.
-    pub is_moment_named: bool,
+    /// The last revision of the backup, if the user has named no moment. The backup may have stopped long ago.
+    pub unnamed_end: Option<i64>,
 }
 
 /// The pairs of the moment, compared with those of the cluster.
@@ -50,38 +54,60 @@ struct Difference {
 }
 
 impl Undo<'_> {
-    pub fn run(
-        &self,
-        archive: &Archive,
-        replay: &Replay,
-        connection: &ConnectionArguments,
-    ) -> Result<(), Error> {
-        let mut difference = Difference::default();
+    pub fn with_file(&self, path: &Path, revision: Option<i64>) -> Result<(), Error> {
+        let file = SnapshotFile::open(path)?;
+        let (oldest, newest) = (file.state.oldest_revision().0, file.state.revision().0);
+        let revision = revision.unwrap_or(newest);
+        if !(oldest..=newest).contains(&revision) {
+            return Err(Error::NotInSnapshot(oldest, newest));
+        }
+        let found = format!("Found:  revision {revision} in {}", path.display());
+        self.report.line("found", &found, json!({ "revision": revision }));
+        let (mut progress, total) = (ByteProgress::new("reading the keys"), file.state.pair_bytes());
+        let is_wanted = |key: &[u8]| has_prefix(self.prefixes, key);
+        let pairs =
+            file.state.pairs_at(Revision(revision), &is_wanted, &mut |done| progress.set(done, total))?;
+        drop(progress);
+        if pairs.is_empty() {
+            return Err(Error::NoKeysInSnapshot(revision));
+        }
+        self.run(pairs, &lease_ttls(file.state.rows.into_iter()))
+    }
+
+    pub fn with_moment(&self, archive: &Archive, replay: &Replay) -> Result<(), Error> {
+        let mut pairs = Vec::new();
         archive.pairs(replay, &|key| has_prefix(self.prefixes, key), &mut |change| {
             // Copied, because a slice would keep its whole object in memory.
             let pair = KeyValue::decode(&*change.pair);
             let pair = pair.map_err(|error| backup::Error::damaged(&replay.base.name(), error))?;
-            difference.lost.insert(pair.key.clone(), (pair, 0));
+            pairs.push(pair);
             Ok(())
         })?;
-        if difference.lost.is_empty() {
+        if pairs.is_empty() {
             let deletion = archive.last_deletion(replay, &|key| has_prefix(self.prefixes, key))?;
             return Err(deletion.map_or(Error::NoKeys, |revision| Error::DeletedEarlier(revision - 1)));
         }
+        self.run(pairs, &lease_ttls(replay.rows()))
+    }
+
+    fn run(&self, pairs: Vec<KeyValue>, ttls: &BTreeMap<i64, i64>) -> Result<(), Error> {
+        let lost = pairs.into_iter().map(|pair| (pair.key.clone(), (pair, 0))).collect();
+        let mut difference = Difference { lost, ..Difference::default() };
         for prefix in self.prefixes.iter().map(|prefix| prefix.as_encoded_bytes()) {
             if !difference.lost.keys().any(|key| key.starts_with(prefix)) {
                 self.report.note(&format!("That moment has no key with the prefix {}.", shown(prefix)));
             }
         }
         let work = async {
-            let client = connection.client(terminal::ask_password).await?;
+            let client = self.connection.client(terminal::ask_password).await?;
             for prefix in self.prefixes {
                 difference.compare(&client, Bytes::copy_from_slice(prefix.as_encoded_bytes())).await?;
             }
             self.show(&difference);
             difference.lost.retain(|_, (_, revision)| self.overwrites || *revision == 0);
-            let end = replay.moment.revision;
-            if !self.is_moment_named && difference.lost.values().any(|(_, revision)| *revision > end) {
+            if let Some(end) = self.unnamed_end
+                && difference.lost.values().any(|(_, revision)| *revision > end)
+            {
                 return Err(Error::NewerThanBackup(end));
             }
             if self.is_dry_run {
@@ -90,7 +116,7 @@ impl Undo<'_> {
                 self.report.line("result", &text, json!({ "keys": keys, "dry_run": true }));
                 return Ok(());
             }
-            put_back(self.report, &client, replay, difference.lost.into_values().collect()).await
+            put_back(self.report, &client, ttls, difference.lost.into_values().collect()).await
         };
         block_on(work).map_err(Error::Runtime)?
     }
@@ -145,16 +171,20 @@ impl Difference {
     }
 }
 
+/// The TTL of each lease, by its id. A lease that etcd had lost has one above the longest that a client may ask for.
+fn lease_ttls(rows: impl Iterator<Item = TableWrite>) -> BTreeMap<i64, i64> {
+    let rows = rows.filter(|row| row.table == Table::Lease);
+    let leases = rows.filter_map(|row| StoredLease::of_row(&row.key, row.value.as_ref()?));
+    leases.map(|lease| (lease.id.0, lease.ttl.min(MAX_TTL))).collect()
+}
+
 /// A key that the cluster refuses does not keep the others from coming back.
 async fn put_back(
     report: RestoreReport,
     client: &EtcdClient,
-    replay: &Replay,
+    ttls: &BTreeMap<i64, i64>,
     mut pairs: Vec<(KeyValue, i64)>,
 ) -> Result<(), Error> {
-    let rows = replay.rows().filter(|row| row.table == Table::Lease);
-    let leases = rows.filter_map(|row| StoredLease::of_row(&row.key, row.value.as_ref()?));
-    let ttls: BTreeMap<i64, i64> = leases.map(|lease| (lease.id.0, lease.ttl)).collect();
     // The keys of a lease come together, and the shortest leases last, so that few end while the command runs.
     pairs.sort_by_key(|(pair, _)| (ttls.get(&pair.lease).copied().map(Reverse), pair.lease));
     let bar = terminal::progress(pairs.len() as u64, "writing key {pos}/{len}");

@@ -72,7 +72,7 @@ pub(super) fn migrate(options: MigrateOptions) -> Result<String, Error> {
     Ok(format!("storage version up-to-date: {target}"))
 }
 
-pub(super) fn is_of_decklog(root: &Path) -> bool {
+pub(crate) fn is_of_decklog(root: &Path) -> bool {
     Places::of(root, None).identity().exists()
 }
 

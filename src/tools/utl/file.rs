@@ -60,7 +60,7 @@ pub(super) fn check(path: &Path, call: &'static str) -> Result<(), Error> {
 }
 
 /// Takes bbolt's lock for readers, so that no running etcd changes the file. Returns `None` if there is no such lock.
-pub(super) fn lock(path: &Path, timeout: Duration) -> Result<Option<File>, Error> {
+pub(crate) fn lock(path: &Path, timeout: Duration) -> Result<Option<File>, Error> {
     check(path, "stat")?;
     if !path.is_file() {
         return Ok(None);

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::observation::{Observation, UnaryRequest};
 use super::options::{CallOptions, CallRefusal};
-use super::{Dispatcher, ResponseFuture};
+use super::{Dispatcher, ResponseFuture, copy};
 use crate::api::front::admission::{self, AdmittedRequest, RequestKind, TINY_BYTES};
 use crate::api::front::body::{
     Call, Cancellation, Compressed, ENCODING, MessageStart, RequestBody, RequestMessages, RequestSource,
@@ -190,6 +190,9 @@ impl Dispatcher {
         };
         drop(receiving);
         observed.message = Some(message.clone());
+        if let Some(access) = self.copy {
+            copy::check(access, path, message.clone())?;
+        }
         let reply = handler(&self.services, Message::new(message, extensions)).await;
         admitted.into_iter().for_each(AdmittedRequest::finish);
         reply
@@ -211,6 +214,9 @@ impl Dispatcher {
         &self,
         mut request: Request<RequestBody>,
     ) -> Result<Response<tonic::body::Body>, Status> {
+        if let Some(access) = self.copy {
+            copy::check(access, request.uri().path(), Bytes::new())?;
+        }
         let rule = handlers::rule_of_stream(request.uri().path());
         self.services.auth.guard.allow(rule, request.extensions()).await?;
         // The messages are decompressed already.

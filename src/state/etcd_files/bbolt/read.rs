@@ -15,14 +15,15 @@ use super::{BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META_BYTES
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 10..=16;
 /// No valid tree is deeper, because a branch has at least two elements.
 const MAX_DEPTH: usize = 64;
-/// Archives in which people keep snapshots: the name, and the offset and bytes of the signature.
-const ARCHIVES: [(&str, usize, &[u8]); 6] = [
-    ("gzip", 0, b"\x1f\x8b"),
-    ("zip", 0, b"PK\x03\x04"),
-    ("xz", 0, b"\xfd7zXZ"),
-    ("zstd", 0, b"\x28\xb5\x2f\xfd"),
-    ("bzip2", 0, b"BZh"),
-    ("tar", 257, b"ustar"),
+/// Archives in which people keep snapshots: the name, the command that unpacks it, and the offset and bytes of
+/// the signature.
+const ARCHIVES: [(&str, &str, usize, &[u8]); 6] = [
+    ("gzip", "gunzip", 0, b"\x1f\x8b"),
+    ("zip", "unzip", 0, b"PK\x03\x04"),
+    ("xz", "unxz", 0, b"\xfd7zXZ"),
+    ("zstd", "unzstd", 0, b"\x28\xb5\x2f\xfd"),
+    ("bzip2", "bunzip2", 0, b"BZh"),
+    ("tar", "tar -xf", 257, b"ustar"),
 ];
 
 /// A file that is open for reading.
@@ -239,8 +240,8 @@ fn why_no_header(file: &fs::File) -> io::Result<String> {
     file.take(512).read_to_end(&mut start)?;
     let has =
         |offset: usize, signature: &[u8]| start.get(offset..).is_some_and(|rest| rest.starts_with(signature));
-    Ok(match ARCHIVES.iter().find(|(_, offset, signature)| has(*offset, signature)) {
-        Some((name, ..)) => format!("it is packed with {name}; unpack it first"),
+    Ok(match ARCHIVES.iter().find(|(_, _, offset, signature)| has(*offset, signature)) {
+        Some((name, command, ..)) => format!("it is packed with {name}; unpack it first with {command}"),
         None if start.is_empty() => "the file is empty".to_owned(),
         None => "it has no valid bbolt header".to_owned(),
     })

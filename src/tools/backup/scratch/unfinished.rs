@@ -3,20 +3,25 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
 use std::task::Poll;
 
 use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::tools::terminal;
 
-const SIGNALS: [SignalKind; 3] = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()];
+const SIGNALS: [SignalKind; 4] =
+    [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
 /// The command still writes while its directory is removed, so a removal can find new files.
 const REMOVAL_ATTEMPTS: usize = 100;
 
 /// `None` until a thread waits for the signals. That thread holds the lock from a signal to the end of the process, so
 /// the command can report neither a success nor the errors that the removal causes.
 static PATHS: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
+/// The child process that uses the files, while it runs.
+static COMMAND: Mutex<Option<Pid>> = Mutex::new(None);
 
 /// A file or directory that a signal removes, until this is dropped.
 pub(crate) struct Unfinished(PathBuf);
@@ -30,6 +35,29 @@ impl Unfinished {
         }
         paths.get_or_insert_default().push(path.to_owned());
         Ok(Self(path.to_owned()))
+    }
+
+    /// Removes the path now. A failure is printed.
+    pub fn remove(&self) {
+        remove_or_report(&self.0);
+    }
+
+    /// Starts a child process that a signal ends, too. The returned function waits for it.
+    pub fn start_command(
+        command: &mut Command,
+    ) -> io::Result<impl FnOnce() -> io::Result<ExitStatus> + use<>> {
+        let _no_signal_meanwhile = PATHS.lock();
+        let mut child = command.spawn()?;
+        *COMMAND.lock() = Some(Pid::from_child(&child));
+        Ok(move || child.wait().inspect(|_| *COMMAND.lock() = None))
+    }
+
+    /// Asks that process to end, if it still runs. A client would otherwise wait forever for its server.
+    pub fn end_command() {
+        if let Some(child) = COMMAND.lock().take() {
+            // It may have ended just now.
+            kill_process(child, Signal::TERM).unwrap_or_default();
+        }
     }
 }
 
@@ -68,16 +96,16 @@ fn is_ignored(kind: SignalKind) -> bool {
 
 fn end(kind: SignalKind) {
     let paths = PATHS.lock();
-    for path in paths.iter().flatten() {
-        if let Err(error) = remove(path) {
-            terminal::print_error(&format!(
-                "decklog: cannot remove the unfinished {}: {error}",
-                path.display()
-            ));
-        }
-    }
+    Unfinished::end_command();
+    paths.iter().flatten().for_each(|path| remove_or_report(path));
     // Shells give this code to a process that the signal has ended.
     std::process::exit(128 + kind.as_raw_value());
+}
+
+fn remove_or_report(path: &Path) {
+    if let Err(error) = remove(path) {
+        terminal::print_error(&format!("decklog: cannot remove the unfinished {}: {error}", path.display()));
+    }
 }
 
 fn remove(path: &Path) -> io::Result<()> {

@@ -1,0 +1,173 @@
+//! `decklog open`: serves a snapshot file or a moment of a backup as a temporary copy. The copy is an ordinary single
+//! member within this process, restored into a private folder. It listens only on a socket in that folder.
+
+mod folder;
+mod restore;
+
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use clap::Parser;
+use tokio::task::{LocalSet, spawn_blocking};
+
+use super::choice::WantedMoment;
+use super::snapshot_file::SnapshotFile;
+use super::{Error, Reading, Unfinished, print, times};
+use crate::config::{self, BackupLocation, Config, CopyAccess, Invocation};
+use crate::net::client::{ChannelOptions, ClientIdentity, ClientSettings, EtcdClient};
+use crate::net::tls::TlsArguments;
+use crate::server::{self, process};
+use crate::tools::ctl::prefix_range;
+use crate::tools::ui_server::Site;
+use crate::tools::{terminal, utl};
+use crate::wire::etcdserverpb::RangeRequest;
+use folder::CopyFolder;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The `ETCDCTL_` variables that suit the copy. Others could lead a command to production, or make it insist on TLS.
+const KEPT_VARIABLES: [&str; 4] = ["ENDPOINTS", "COMMAND_TIMEOUT", "HEX", "WRITE_OUT"];
+
+/// Serve a snapshot, or a moment of a continuous backup, as a temporary copy for etcdctl and the console. The source is
+/// only read. The copy is below $TMPDIR, and is deleted at the end.
+#[derive(Parser)]
+#[command(name = "decklog open", bin_name = "decklog open")]
+pub(super) struct OpenCommand {
+    /// Snapshot file, data directory of a stopped etcd, directory of a backup, or s3://BUCKET/PREFIX.
+    source: BackupLocation,
+    /// Open the backup's last moment with this revision, instead of its newest.
+    #[arg(long, value_parser = clap::value_parser!(i64).range(1..), conflicts_with = "time")]
+    revision: Option<i64>,
+    /// Open the backup at this time: 2026-12-25T14:30:00Z, "yesterday 14:30" in the zone of this machine, or "10m ago".
+    #[arg(long, value_parser = times::parse)]
+    time: Option<i64>,
+    #[command(flatten)]
+    reading: Reading,
+    /// Allow changes to the keys and leases of the copy. They are lost at the end.
+    #[arg(long)]
+    writable: bool,
+    /// Run this command with ETCDCTL_ENDPOINTS set to the copy, and end with its exit code.
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+impl OpenCommand {
+    pub fn run(&self) -> Result<ExitCode, Error> {
+        let folder = CopyFolder::create()?;
+        let config = self.configure(&folder).map_err(utl::Error::from)?;
+        let name = self.restore(&config, &folder)?;
+        let max_open_files = process::use_all_files().map_err(Error::Runtime)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        LocalSet::new().block_on(&runtime.map_err(Error::Runtime)?, async {
+            let spinner = terminal::spinner("starting the copy".to_owned());
+            let mut running = server::start(config, max_open_files).await?;
+            spinner.finish_and_clear();
+            let result = tokio::select! {
+                result = self.serve(&name, folder.endpoint()) => result,
+                failure = running.failed() => Err(failure.into()),
+            };
+            Unfinished::end_command();
+            // The data is deleted next, so a failure to save it does not matter.
+            drop(running.stop().await);
+            result
+        })
+    }
+
+    /// Reads no variable. An operator's shell may have those of a member, which would make the copy write to its backup.
+    fn configure(&self, folder: &CopyFolder) -> Result<Config, config::Error> {
+        let endpoint = folder.endpoint();
+        let flags = [
+            "--name=copy".to_owned(),
+            format!("--data-dir={}", folder.data_dir().display()),
+            format!("--listen-client-urls={endpoint}"),
+            format!("--advertise-client-urls={endpoint}"),
+            // Nothing listens there. The default URL could be that of a real member on this machine.
+            format!("--initial-advertise-peer-urls={endpoint}-unused"),
+            format!("--initial-cluster=copy={endpoint}-unused"),
+        ];
+        let Invocation::Serve(mut config) = config::load(flags.map(OsString::from).into(), &[], &|_| false)?
+        else {
+            unreachable!("none of these flags prints a text");
+        };
+        config.listen.peer.clear();
+        config.limits.quota_bytes = None;
+        config.member.features.copy =
+            Some(if self.writable { CopyAccess::Writable } else { CopyAccess::ReadOnly });
+        Ok(*config)
+    }
+
+    /// Writes the data directory, and returns a name for what it holds.
+    fn restore(&self, config: &Config, folder: &CopyFolder) -> Result<String, Error> {
+        let wanted = self.revision.map(WantedMoment::Revision).or(self.time.map(WantedMoment::Time));
+        if let Some(path) = SnapshotFile::path_in(&self.source)? {
+            if wanted.is_some() || self.reading.timeline.is_some() {
+                return Err(Error::NoMoments(
+                    "open it as it is, and read its history with etcdctl get --rev",
+                ));
+            }
+            let file = SnapshotFile::open(&path)?;
+            folder.check_space(file.state.pair_bytes())?;
+            restore::from_file(config, file)?;
+            return Ok(path.display().to_string());
+        }
+        let backup = self.reading.open(&self.source)?;
+        let (replay, _) = wanted.unwrap_or(WantedMoment::Newest).find(&backup)?;
+        folder.check_space(replay.pair_bytes())?;
+        restore::from_moment(config, &backup.archive, &replay)?;
+        Ok(format!(
+            "{}, timeline {}, at {}",
+            self.source,
+            replay.base.timeline,
+            times::shown(replay.moment.time)
+        ))
+    }
+
+    /// Runs the command. Without one, it serves the console until a signal ends the process.
+    async fn serve(&self, name: &str, endpoint: String) -> Result<ExitCode, Error> {
+        let channel = ChannelOptions::of_flags(&TlsArguments::default())?;
+        let settings = ClientSettings::new(channel, ClientIdentity::Anonymous);
+        let client =
+            EtcdClient::new(settings, std::slice::from_ref(&endpoint))?.with_limit(Some(CALL_TIMEOUT));
+        let (key, range_end) = prefix_range("".into());
+        let all =
+            client.call(RangeRequest { key, range_end, count_only: true, ..Default::default() }).await?;
+        let summary = format!(
+            "Opened {name}: revision {}, keys: {}. This is a temporary, {} copy.",
+            all.header.unwrap_or_default().revision,
+            all.count,
+            if self.writable { "writable" } else { "read-only" }
+        );
+        if let Some((program, args)) = self.command.split_first() {
+            // Standard output belongs to the command.
+            terminal::print_error(&summary);
+            return run_command(Command::new(program).args(args).env("ETCDCTL_ENDPOINTS", endpoint)).await;
+        }
+        let console = Site::of_copy(client, name, !self.writable).await.map_err(Error::Runtime)?;
+        let unset: String = unsuitable_variables().map(|name| format!("unset {name}\n")).collect();
+        print(&format!(
+            "{summary}\nAuthentication is off, and its leases do not expire. Ctrl-C deletes it.\nConsole: {}\n\
+             {unset}export ETCDCTL_ENDPOINTS={endpoint}\n",
+            console.link().map_err(Error::Runtime)?
+        ))?;
+        match console.serve().await {}
+    }
+}
+
+fn unsuitable_variables() -> impl Iterator<Item = String> {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    names.filter(|name| name.strip_prefix("ETCDCTL_").is_some_and(|rest| !KEPT_VARIABLES.contains(&rest)))
+}
+
+async fn run_command(command: &mut Command) -> Result<ExitCode, Error> {
+    for name in unsuitable_variables() {
+        command.env_remove(name);
+    }
+    let program = command.get_program().to_owned();
+    let failed = |error| Error::Command(program.clone().into(), error);
+    let wait = Unfinished::start_command(command).map_err(failed)?;
+    let status = spawn_blocking(wait).await.expect("waiting does not panic").map_err(failed)?;
+    // As in shells, a signal gives 128 plus its number.
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+}

@@ -1,0 +1,54 @@
+//! Writes the data directory of a copy. Keys and revisions are those of the source. The other tables are changed, so
+//! that nothing hides or removes a key: see `adapt`.
+
+use super::super::Error;
+use super::super::snapshot_file::SnapshotFile;
+use crate::backup::{Archive, Replay};
+use crate::base::ids::Revision;
+use crate::config::Config;
+use crate::server;
+use crate::state::auth::UserDirectory;
+use crate::state::lease::{MISSING_TTL, StoredLease};
+use crate::state::mvcc::meta_rows;
+use crate::storage::{Table, TableWrite};
+use crate::tools::terminal::ByteProgress;
+
+const WORK: &str = "writing the copy";
+
+pub(super) fn from_file(config: &Config, mut file: SnapshotFile) -> Result<(), Error> {
+    adapt(&mut file.state.rows);
+    let (mut progress, total) = (ByteProgress::new(WORK), file.state.pair_bytes());
+    server::restore(config, |store, position, members| {
+        Ok(file
+            .state
+            .fill_with_progress(store, (position, members), &mut |done| progress.set(done, total))?)
+    })
+}
+
+/// Unlike the restore of a cluster, this keeps the moment's revision. All earlier ones count as compacted.
+pub(super) fn from_moment(config: &Config, archive: &Archive, replay: &Replay) -> Result<(), Error> {
+    let revision = Revision(replay.moment.revision);
+    let mut rows = replay.rows().chain(meta_rows(revision, Some(revision), Some(revision))).collect();
+    adapt(&mut rows);
+    let (mut progress, mut done, total) = (ByteProgress::new(WORK), 0, replay.pair_bytes());
+    server::restore(config, |mut store, position, members| {
+        rows.extend(members.rows());
+        store.begin_local(position, (revision, revision), rows)?;
+        archive.pairs(replay, &|_| true, &mut |change| {
+            done += change.pair.len() as u64;
+            progress.set(done, total);
+            Ok(store.add(change)?)
+        })?;
+        Ok(store.finish_local()?)
+    })
+}
+
+/// Drops the alarms, turns authentication off, and makes the leases last for centuries. Users and roles stay readable.
+fn adapt(rows: &mut Vec<TableWrite>) {
+    rows.retain(|row| row.table != Table::Alarm && !UserDirectory::is_switch(row));
+    for row in rows.iter_mut().filter(|row| row.table == Table::Lease) {
+        if let Some(lease) = row.value.as_ref().and_then(|value| StoredLease::of_row(&row.key, value)) {
+            *row = StoredLease { id: lease.id, ttl: MISSING_TTL, remaining: 0 }.row();
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! `decklog open`, and `decklog restore --into` from a snapshot file.
+
+mod access;
+mod ending;
+mod sources;
+mod undo;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use decklog::wire::etcdserverpb::LeaseGrantRequest;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use tempfile::TempDir;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::support::captured::{CapturedProcess, Output};
+use crate::support::server::{Server, decklog_program};
+use crate::support::until::LIMIT;
+
+/// The working directory of a test's commands, which is also their `$TMPDIR`.
+struct Desk(TempDir);
+
+/// A running `decklog open`.
+struct OpenCopy {
+    process: CapturedProcess,
+    greeting: String,
+    endpoint: String,
+}
+
+impl Desk {
+    fn new() -> Self {
+        Self(tempfile::tempdir().expect("a temporary folder"))
+    }
+
+    /// With the snapshot `saved`, in which the key `a` has the value `1`.
+    async fn with_snapshot() -> Self {
+        let (desk, server) = (Self::new(), Server::start(decklog_program(), &[]).await);
+        desk.ctl(&server.launch.client_url(), "put a 1; snapshot save saved");
+        desk
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    /// Decklog with these arguments. The word `decklog` among them means the same program.
+    fn command(&self, words: &str) -> Command {
+        let mut command = Command::new(decklog_program());
+        let words =
+            words.split(' ').map(|word| if word == "decklog" { decklog_program() } else { Path::new(word) });
+        command.args(words).current_dir(&self.0).env("TMPDIR", self.0.path());
+        command
+    }
+
+    fn run(&self, words: &str) -> String {
+        succeeds(&mut self.command(words)).stdout_text()
+    }
+
+    /// Runs commands of etcdctl, which semicolons separate.
+    fn ctl(&self, endpoint: &str, commands: &str) -> String {
+        let run = |words| self.run(&format!("ctl --endpoints={endpoint} --command-timeout=60s {words}"));
+        commands.split("; ").map(run).collect()
+    }
+
+    fn open(&self, words: &str) -> OpenCopy {
+        let process = CapturedProcess::spawn(&mut self.command(&format!("open {words}")));
+        let greeting = String::from_utf8(process.wait_for_lines(4, LIMIT).expect("it serves")).expect("text");
+        let (_, endpoint) = greeting.trim().split_once("export ETCDCTL_ENDPOINTS=").expect("an endpoint");
+        OpenCopy { process, endpoint: endpoint.to_owned(), greeting }
+    }
+
+    fn copies(&self) -> Vec<PathBuf> {
+        let paths = fs::read_dir(&self.0).expect("listed").map(|entry| entry.expect("listed").path());
+        paths.filter(|path| path.to_string_lossy().contains("decklog-open-")).collect()
+    }
+}
+
+impl OpenCopy {
+    fn channel(&self) -> Channel {
+        Endpoint::from_shared(self.endpoint.clone()).expect("a valid address").connect_lazy()
+    }
+}
+
+fn output(command: &mut Command) -> Output {
+    CapturedProcess::run(command, "", LIMIT).expect("the command ends")
+}
+
+fn succeeds(command: &mut Command) -> Output {
+    let output = output(command);
+    assert_eq!(output.code, Some(0), "{command:?}: {}", output.stderr_text());
+    output
+}
+
+/// The command must fail with one line, which has this text.
+fn is_refused(command: &mut Command, reason: &str) {
+    let output = output(command);
+    let said = output.stderr_text();
+    assert!(
+        output.code == Some(1) && said.lines().count() == 1 && said.contains(reason),
+        "{command:?}: {said}"
+    );
+}
+
+async fn grant(channel: &Channel, id: i64, ttl: i64) {
+    LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id, ttl }).await.expect("granted");
+}

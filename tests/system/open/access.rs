@@ -1,0 +1,131 @@
+//! Who can reach a copy, and what they can change.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use bytes::Bytes;
+use decklog::wire::{RPCS, RawCodec};
+use serde_json::{Value, json};
+use tonic::Request;
+use tonic::client::Grpc;
+
+use super::{Desk, OpenCopy, output, succeeds};
+use crate::support::http_client;
+use crate::support::peers::{peer_or_skip, skip_on_this_machine};
+use crate::support::programs::copy_program;
+
+const NOBODY: u32 = 65534;
+/// An empty request of `Alarm` or `Txn` only reads.
+const READS: &str = "Alarm AuthStatus Authenticate Check GetSize Hash HashKV Leader LeaseLeases LeaseTimeToLive List Load \
+                     MemberList MemberStatuses MoveStatus Observe Range RangeStream RoleGet RoleList Search Space \
+                     Status Txn UserGet UserList Watch";
+const WRITES: &str =
+    "Campaign Compact DeleteRange LeaseGrant LeaseKeepAlive LeaseRevoke Lock Proclaim Put Resign Unlock";
+
+/// Sends an empty request to each RPC. The copy must refuse all but the allowed ones.
+async fn check_calls(copy: &OpenCopy, allowed: &str) {
+    let mut client = Grpc::new(copy.channel());
+    for (service, method, ..) in RPCS {
+        client.ready().await.expect("connected");
+        let path = format!("/{service}/{method}").parse().expect("a path");
+        let refusal = client.server_streaming(Request::new(Bytes::new()), path, RawCodec).await.err();
+        let is_refused = refusal.as_ref().is_some_and(|status| status.message().contains(" copy"));
+        assert_eq!(is_refused, !allowed.split(' ').any(|name| name == *method), "{method}: {refusal:?}");
+    }
+}
+
+fn post(copy: &OpenCopy, path: &str, body: &Value) -> String {
+    let mut socket = UnixStream::connect(copy.endpoint.trim_start_matches("unix://")).expect("connected");
+    let (body, mut answer) = (body.to_string(), String::new());
+    let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close");
+    let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    socket.write_all(request.as_bytes()).expect("sent");
+    socket.read_to_string(&mut answer).expect("answered");
+    answer
+}
+
+#[tokio::test]
+async fn every_change_is_refused_by_grpc_and_json() {
+    let desk = Desk::with_snapshot().await;
+    let copy = desk.open("saved");
+    check_calls(&copy, READS).await;
+    let key = json!({ "key": "YQ==" });
+    let nested =
+        |operation: &str| json!({ "success": [{ "request_txn": { "success": [{ operation: key }] } }] });
+    for (path, request, answer) in [
+        ("kv/put", key.clone(), "--writable"),
+        ("kv/deleterange", key.clone(), "--writable"),
+        ("kv/compaction", json!({ "revision": 2 }), "--writable"),
+        ("kv/txn", json!({ "failure": [{ "request_put": key }] }), "--writable"),
+        ("kv/txn", nested("request_delete_range"), "--writable"),
+        ("lease/grant", json!({ "TTL": 5 }), "--writable"),
+        ("auth/role/add", json!({ "name": "a" }), "cannot be administered"),
+        ("maintenance/alarm", json!({ "action": "ACTIVATE", "alarm": "CORRUPT" }), "cannot be administered"),
+        ("maintenance/snapshot", json!({}), "would lack authentication"),
+        ("kv/txn", nested("request_range"), r#""value":"MQ==""#),
+        ("kv/range", key.clone(), r#""revision":"2""#),
+    ] {
+        let said = post(&copy, path, &request);
+        assert!(said.contains(answer), "{path} {request}: {said}");
+    }
+}
+
+#[tokio::test]
+async fn a_writable_copy_takes_keys_and_leases_but_no_members() {
+    let desk = Desk::with_snapshot().await;
+    let copy = desk.open("saved --writable");
+    assert_eq!(desk.ctl(&copy.endpoint, "put a 2; get a"), "OK\na\n2\n");
+    check_calls(&copy, &format!("{READS} {WRITES}")).await;
+}
+
+#[tokio::test]
+async fn the_console_needs_its_secret_and_names_the_file() {
+    let desk = Desk::with_snapshot().await;
+    let copy = desk.open("saved");
+    let link = copy.greeting.lines().find_map(|line| line.strip_prefix("Console: http://127.0.0.1:"));
+    let (port, secret) = link.and_then(|link| link.split_once("/ui/#secret=")).expect("a link");
+    let ask = |line: &str, secret: &str| {
+        let head = format!("{line} HTTP/1.1\r\nConnection: close\r\ndecklog-secret: {secret}");
+        let request = format!("{head}\r\nContent-Length: 14\r\n\r\n{}", json!({ "key": "YQ==" }));
+        http_client::raw(port.parse().expect("a port"), request.as_bytes()).expect("answered")
+    };
+    assert_eq!(ask("POST /v3/kv/range", "wrong").status, 403);
+    assert!(ask("POST /v3/kv/range", secret).body.contains("MQ=="));
+    let session: Value = serde_json::from_str(&ask("GET /ui/session.json", secret).body).expect("JSON");
+    assert_eq!(session, json!({ "endpoints": ["Temporary copy of saved"], "user": null, "read_only": true }));
+}
+
+#[tokio::test]
+async fn the_copy_has_no_port() {
+    let desk = Desk::with_snapshot().await;
+    let script = "readlink /proc/$PPID/fd/*; cat /proc/net/tcp* >&2";
+    let seen = succeeds(desk.command("open saved -- sh -c").arg(script));
+    let (descriptors, tcp) = (seen.stdout_text(), seen.stderr_text());
+    assert!(descriptors.contains("socket:["), "{descriptors}");
+    for inode in tcp.lines().filter_map(|line| line.split_whitespace().nth(9)) {
+        assert!(!descriptors.contains(&format!("socket:[{inode}]")), "{descriptors}");
+    }
+}
+
+#[tokio::test]
+async fn another_user_cannot_connect() {
+    const TEST: &str = "another_user_cannot_connect";
+    if !rustix::process::geteuid().is_root() {
+        return skip_on_this_machine(TEST, "another user needs root");
+    }
+    let Some(etcdctl) = peer_or_skip(TEST, "etcdctl") else { return };
+    let desk = Desk::with_snapshot().await;
+    let copy = desk.open("saved");
+    // The private folder alone must suffice, whatever the umask is.
+    for path in [desk.path(""), desk.copies()[0].join("socket")] {
+        fs::set_permissions(path, PermissionsExt::from_mode(0o777)).expect("changed");
+    }
+    copy_program(&etcdctl, &desk.path("etcdctl"));
+    let mut get = Command::new(desk.path("etcdctl"));
+    let said = output(get.args(["get", "a", "--endpoints", &copy.endpoint]).uid(NOBODY).gid(NOBODY));
+    assert!(said.stdout.is_empty() && said.stderr_text().contains("permission denied"), "{said:?}");
+}
