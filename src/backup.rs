@@ -51,7 +51,7 @@ pub(crate) use target::block_on;
 pub(crate) use times::{CLOCK_TOLERANCE, SegmentTimes, Setback};
 
 /// The object that shows whether the target lets only one writer create an object.
-const PROBE: &str = "decklog-backup";
+pub(crate) const PROBE: &str = "decklog-backup";
 
 /// Objects are named by their path within the backup.
 #[derive(Debug, thiserror::Error)]

@@ -45,9 +45,9 @@ use apply_stage::CheckedBackup;
 pub use configure::configure;
 use open::ServerTls;
 pub use open::bootstrap;
-pub(crate) use open::membership_of;
+pub(crate) use open::{OpenedStore, membership_of};
 pub use restore::restore;
-pub(crate) use restore::{fill_from_backup, restore_replacing};
+pub(crate) use restore::{fill_from_backup, restore_replacing, restore_temporary};
 #[doc(hidden)]
 pub use run::run;
 #[doc(hidden)]
@@ -180,7 +180,16 @@ impl Error {
 ///
 /// # Errors
 /// See `Error`. Listeners are opened before the data directory, so a port in use leaves the data untouched.
-pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningServer, Error> {
+pub async fn start(config: Config, max_open_files: usize) -> Result<RunningServer, Error> {
+    start_with(config, max_open_files, None).await
+}
+
+/// The same. `restored` is the store of the data directory, if `restore_temporary` has left it open.
+pub(crate) async fn start_with(
+    mut config: Config,
+    max_open_files: usize,
+    restored: Option<OpenedStore>,
+) -> Result<RunningServer, Error> {
     let memory_limit = tuning::set_memory_limit(&config);
     let server_tls = ServerTls {
         clients: Tls::load(config.client_tls.clone())?,
@@ -201,7 +210,7 @@ pub async fn start(mut config: Config, max_open_files: usize) -> Result<RunningS
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;
     }
-    let opened = startup.open(&config, &server_tls).await?;
+    let opened = startup.open(&config, &server_tls, restored).await?;
     // After the first start, the flags do not say whether there are other members. So this is checked again here.
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;

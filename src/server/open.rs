@@ -135,7 +135,7 @@ pub struct OpenedLog {
 pub struct OpenedStore {
     pub store: Arc<dyn Store>,
     pub state: ReplicatedState,
-    compaction_is_open: bool,
+    pub(super) compaction_is_open: bool,
 }
 
 impl OpenedLog {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::Error;
 use super::bootstrap::new_incarnation;
-use super::open::{importer_at, membership_of};
+use super::open::{OpenedStore, importer_at, membership_of};
 use crate::backup::{self, Archive, Replay, TimelineEnd};
 use crate::base::ids::{FullRevision, LogIndex, LogPosition, Revision};
 use crate::cluster::backup_writer::BackupNoteFile;
@@ -67,6 +67,19 @@ pub(crate) fn restore_replacing<E: From<Error>>(
     Ok(())
 }
 
+/// Creates a temporary data directory, which the caller removes, also after an error. Its store stays open for
+/// `start_with`, because reading all keys again would add a fifth to the time of the restore.
+pub(crate) fn restore_temporary<E: From<Error>>(
+    config: &Config,
+    fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
+) -> Result<OpenedStore, E> {
+    let places = Places::of(&config.data_dir, None);
+    let mark = RestoreMark::set(&places).map_err(Error::DataDir)?;
+    let store = make(config, &places, fill)?;
+    mark.remove().map_err(Error::DataDir)?;
+    Ok(store)
+}
+
 /// Fills a store with a state in a backup, at a raised revision. All earlier revisions count as compacted, so clients
 /// must list again. `show` gets the number of keys so far.
 pub(crate) fn fill_from_backup(
@@ -113,7 +126,7 @@ fn make<E: From<Error>>(
     config: &Config,
     places: &Places,
     fill: impl FnOnce(IncomingSnapshot, LogPosition, &Membership) -> Result<ReceivedSnapshot, E>,
-) -> Result<(), E> {
+) -> Result<OpenedStore, E> {
     let (member, cluster) = (config.member.id, config.member.cluster_id);
     let members = config.member.initial.clone();
     places.keep_etcd_out().map_err(Error::DataDir)?;
@@ -138,5 +151,10 @@ fn make<E: From<Error>>(
     };
     super::startup::note_restore(config)?;
     datadir::complete_for(&places.home, &first, release).map_err(Error::DataDir)?;
-    Ok(())
+    let ReceivedSnapshot { state, store_swap } = received;
+    Ok(OpenedStore {
+        store: store_swap.staged_store.store.clone(),
+        state,
+        compaction_is_open: store_swap.compaction_is_open,
+    })
 }

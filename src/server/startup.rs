@@ -96,7 +96,12 @@ impl Startup {
     ///
     /// # Errors
     /// See `Error`.
-    pub async fn open(&mut self, config: &Config, tls: &ServerTls) -> Result<OpenedDataDir, Error> {
+    pub async fn open(
+        &mut self,
+        config: &Config,
+        tls: &ServerTls,
+        restored: Option<OpenedStore>,
+    ) -> Result<OpenedDataDir, Error> {
         self.config = Arc::new(config.clone());
         let metrics = self.metrics.clone();
         let opening = tokio::select! {
@@ -112,7 +117,10 @@ impl Startup {
         };
         let (log, store) = match opening {
             Opening::Opened(opened, _) => *opened,
-            Opening::AsItIs => open::open(config, None, &self.tls).await?,
+            Opening::AsItIs => match restored {
+                Some(store) => (OpenedLog::open(config, None)?, store),
+                None => open::open(config, None, &self.tls).await?,
+            },
             Opening::Forced(force) => self.force(force).await?,
             Opening::New(first) => {
                 let opened = open::open(config, Some(first.clone()), &self.tls).await?;

@@ -18,7 +18,7 @@ use super::{Error, Reading, Unfinished, print, times};
 use crate::config::{self, BackupLocation, Config, CopyAccess, Invocation};
 use crate::net::client::{ChannelOptions, ClientIdentity, ClientSettings, EtcdClient};
 use crate::net::tls::TlsArguments;
-use crate::server::{self, process};
+use crate::server::{self, OpenedStore, process};
 use crate::tools::ctl::prefix_range;
 use crate::tools::ui_server::Site;
 use crate::tools::{terminal, utl};
@@ -56,13 +56,11 @@ impl OpenCommand {
     pub fn run(&self) -> Result<ExitCode, Error> {
         let folder = CopyFolder::create()?;
         let config = self.configure(&folder).map_err(utl::Error::from)?;
-        let name = self.restore(&config, &folder)?;
+        let (store, name) = self.restore(&config, &folder)?;
         let max_open_files = process::use_all_files().map_err(Error::Runtime)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         LocalSet::new().block_on(&runtime.map_err(Error::Runtime)?, async {
-            let spinner = terminal::spinner("starting the copy".to_owned());
-            let mut running = server::start(config, max_open_files).await?;
-            spinner.finish_and_clear();
+            let mut running = server::start_with(config, max_open_files, Some(store)).await?;
             let result = tokio::select! {
                 result = self.serve(&name, folder.endpoint()) => result,
                 failure = running.failed() => Err(failure.into()),
@@ -97,8 +95,8 @@ impl OpenCommand {
         Ok(*config)
     }
 
-    /// Writes the data directory, and returns a name for what it holds.
-    fn restore(&self, config: &Config, folder: &CopyFolder) -> Result<String, Error> {
+    /// Writes the data directory, and returns its store, with a name for what that holds.
+    fn restore(&self, config: &Config, folder: &CopyFolder) -> Result<(OpenedStore, String), Error> {
         let wanted = self.revision.map(WantedMoment::Revision).or(self.time.map(WantedMoment::Time));
         if let Some(path) = SnapshotFile::path_in(&self.source)? {
             if wanted.is_some() || self.reading.timeline.is_some() {
@@ -108,19 +106,14 @@ impl OpenCommand {
             }
             let file = SnapshotFile::open(&path)?;
             folder.check_space(file.state.pair_bytes())?;
-            restore::from_file(config, file)?;
-            return Ok(path.display().to_string());
+            return Ok((restore::from_file(config, file)?, path.display().to_string()));
         }
         let backup = self.reading.open(&self.source)?;
         let (replay, _) = wanted.unwrap_or(WantedMoment::Newest).find(&backup)?;
         folder.check_space(replay.pair_bytes())?;
-        restore::from_moment(config, &backup.archive, &replay)?;
-        Ok(format!(
-            "{}, timeline {}, at {}",
-            self.source,
-            replay.base.timeline,
-            times::shown(replay.moment.time)
-        ))
+        let (timeline, time) = (replay.base.timeline, times::shown(replay.moment.time));
+        let name = format!("{}, timeline {timeline}, at {time}", self.source);
+        Ok((restore::from_moment(config, &backup.archive, &replay)?, name))
     }
 
     /// Runs the command. Without one, it serves the console until a signal ends the process.

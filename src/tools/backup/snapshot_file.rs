@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Error;
+use crate::backup::PROBE;
 use crate::config::BackupLocation;
 use crate::state::etcd_files::{self, Restore};
 use crate::tools::{terminal, utl};
@@ -24,6 +25,10 @@ impl SnapshotFile {
         let BackupLocation::Folder(path) = location else { return Ok(None) };
         if !path.metadata().map_err(|error| Error::Io(path.clone(), error))?.is_dir() {
             return Ok(Some(path.clone()));
+        }
+        // A member may keep its backup in its data directory.
+        if path.join(PROBE).exists() {
+            return Ok(None);
         }
         if utl::is_of_decklog(path) {
             return Err(Error::DataDirectory(path.clone()));

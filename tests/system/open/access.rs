@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::time::Duration;
 
 use bytes::Bytes;
 use decklog::wire::{RPCS, RawCodec};
@@ -32,9 +33,15 @@ async fn check_calls(copy: &OpenCopy, allowed: &str) {
     for (service, method, ..) in RPCS {
         client.ready().await.expect("connected");
         let path = format!("/{service}/{method}").parse().expect("a path");
-        let refusal = client.server_streaming(Request::new(Bytes::new()), path, RawCodec).await.err();
+        let (mut request, is_allowed) =
+            (Request::new(Bytes::new()), allowed.split(' ').any(|name| name == *method));
+        if is_allowed {
+            // A lock would wait for the campaign with the same empty name.
+            request.set_timeout(Duration::from_secs(1));
+        }
+        let refusal = client.server_streaming(request, path, RawCodec).await.err();
         let is_refused = refusal.as_ref().is_some_and(|status| status.message().contains(" copy"));
-        assert_eq!(is_refused, !allowed.split(' ').any(|name| name == *method), "{method}: {refusal:?}");
+        assert_eq!(is_refused, !is_allowed, "{method}: {refusal:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use super::super::snapshot_file::SnapshotFile;
 use crate::backup::{Archive, Replay};
 use crate::base::ids::Revision;
 use crate::config::Config;
-use crate::server;
+use crate::server::{self, OpenedStore};
 use crate::state::auth::UserDirectory;
 use crate::state::lease::{MISSING_TTL, StoredLease};
 use crate::state::mvcc::meta_rows;
@@ -15,10 +15,10 @@ use crate::tools::terminal::ByteProgress;
 
 const WORK: &str = "writing the copy";
 
-pub(super) fn from_file(config: &Config, mut file: SnapshotFile) -> Result<(), Error> {
+pub(super) fn from_file(config: &Config, mut file: SnapshotFile) -> Result<OpenedStore, Error> {
     adapt(&mut file.state.rows);
     let (mut progress, total) = (ByteProgress::new(WORK), file.state.pair_bytes());
-    server::restore(config, |store, position, members| {
+    server::restore_temporary(config, |store, position, members| {
         Ok(file
             .state
             .fill_with_progress(store, (position, members), &mut |done| progress.set(done, total))?)
@@ -26,12 +26,12 @@ pub(super) fn from_file(config: &Config, mut file: SnapshotFile) -> Result<(), E
 }
 
 /// Unlike the restore of a cluster, this keeps the moment's revision. All earlier ones count as compacted.
-pub(super) fn from_moment(config: &Config, archive: &Archive, replay: &Replay) -> Result<(), Error> {
+pub(super) fn from_moment(config: &Config, archive: &Archive, replay: &Replay) -> Result<OpenedStore, Error> {
     let revision = Revision(replay.moment.revision);
     let mut rows = replay.rows().chain(meta_rows(revision, Some(revision), Some(revision))).collect();
     adapt(&mut rows);
     let (mut progress, mut done, total) = (ByteProgress::new(WORK), 0, replay.pair_bytes());
-    server::restore(config, |mut store, position, members| {
+    server::restore_temporary(config, |mut store, position, members| {
         rows.extend(members.rows());
         store.begin_local(position, (revision, revision), rows)?;
         archive.pairs(replay, &|_| true, &mut |change| {
