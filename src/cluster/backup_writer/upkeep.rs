@@ -53,11 +53,16 @@ enum Task {
 }
 
 struct RunningJob {
-    /// The base that protects the present.
-    result: Receiver<Result<Option<Base>, Error>>,
+    result: Receiver<Result<Finding, Error>>,
     writes_base: bool,
-    /// The job reads or writes the whole base.
-    checks_base: bool,
+}
+
+#[derive(Default)]
+struct Finding {
+    /// The base that protects the present.
+    base: Option<Base>,
+    /// The job has written or read all of it.
+    is_verified: bool,
 }
 
 struct Job {
@@ -144,13 +149,13 @@ impl Upkeep {
         self.running.is_none() && self.host.uptime() >= self.not_before
     }
 
-    fn end_job(&mut self, result: Result<Option<Base>, Error>) {
+    fn end_job(&mut self, result: Result<Finding, Error>) {
         let (now, job) = (self.host.uptime(), self.running.take().expect("the result is that of a job"));
         match result {
-            Ok(base) => {
+            Ok(Finding { base, is_verified }) => {
                 // An inspection only lists objects, and would take a damaged base for good. So after damage the audit
                 // stays due, until a new base is written.
-                if job.checks_base && base.is_some() {
+                if is_verified && base.is_some() {
                     self.next_audit = now + AUDIT_INTERVAL;
                 }
                 if job.writes_base && base.is_some() {
@@ -204,31 +209,33 @@ impl Upkeep {
             old_through: running_time.saturating_sub(micros(self.keep)),
         };
         let writes_base = matches!(task, Task::WriteBase(_));
-        let checks_base = writes_base || matches!(task, Task::Audit);
         let (sender, result) = sync_channel(1);
         // The receiver is gone after a stop.
         self.host.spawn(Box::new(move || drop(sender.send(job.run(task)))))?;
-        self.running = Some(RunningJob { result, writes_base, checks_base });
+        self.running = Some(RunningJob { result, writes_base });
         Ok(())
     }
 }
 
 impl Job {
-    fn run(&self, task: Task) -> Result<Option<Base>, Error> {
+    fn run(&self, task: Task) -> Result<Finding, Error> {
         let needs_room = matches!(task, Task::MakeRoom);
         let current = || self.archive.current_base(self.head.timeline);
-        let base = match task {
-            Task::Inspect | Task::MakeRoom => current(),
-            Task::Audit => current().map(|base| base.filter(|base| self.is_intact(base))),
-            Task::WriteBase(state) => self.write_base(state).and_then(|()| current()),
+        let found = match task {
+            Task::Inspect | Task::MakeRoom => current().map(|base| Finding { base, is_verified: false }),
+            Task::Audit => current().map(|base| self.audit(base)),
+            Task::WriteBase(state) => {
+                self.write_base(state).and_then(|()| Ok(Finding { base: current()?, is_verified: true }))
+            }
         };
         // Pruning may take long, and only one job runs at a time. While the present has no base, it is skipped so that
         // the base begins at once, unless the target may be too full for one.
-        let lacks_base = base.as_ref().is_ok_and(|base| !base.iter().any(|base| protects(base, &self.head)));
+        let lacks_base =
+            found.as_ref().is_ok_and(|found| !found.base.iter().any(|base| protects(base, &self.head)));
         if needs_room || !lacks_base {
             self.prune();
         }
-        base
+        found
     }
 
     fn write_base(&self, state: SnapshotSource) -> Result<(), Error> {
@@ -238,20 +245,22 @@ impl Job {
         Ok(())
     }
 
-    /// Reads all that a restore of the present needs. A target that fails proves nothing against its objects.
-    fn is_intact(&self, base: &Base) -> bool {
-        if !protects(base, &self.head) {
-            return false;
+    /// Reads all that a restore of the present needs.
+    fn audit(&self, base: Option<Base>) -> Finding {
+        let Some(base) = base.filter(|base| protects(base, &self.head)) else { return Finding::default() };
+        match self.archive.check_base(&base).and_then(|()| self.archive.check_log(&base, self.head.number)) {
+            Ok(()) => Finding { base: Some(base), is_verified: true },
+            Err(flaw) if flaw.is_flaw() => {
+                self.monitor.failed("the backup cannot restore the present; writing a new base", &flaw);
+                Finding::default()
+            }
+            // A target that fails proves nothing about its objects, so the next inspection repeats the audit. Failing
+            // the job would read the whole base again every few seconds, and hold up the next base.
+            Err(error) => {
+                self.monitor.failed("cannot check the objects of the backup", &error);
+                Finding { base: Some(base), is_verified: false }
+            }
         }
-        let checked =
-            self.archive.check_base(base).and_then(|()| self.archive.check_log(base, self.head.number));
-        let Err(error) = checked else { return true };
-        let what = match error.is_flaw() {
-            true => "the backup cannot restore the present; writing a new base",
-            false => "cannot check the objects of the backup",
-        };
-        self.monitor.failed(what, &error);
-        !error.is_flaw()
     }
 
     /// A failure is only reported, because a target that forbids removals can still take a backup.
@@ -273,3 +282,6 @@ impl Job {
 fn protects(base: &Base, head: &Segment) -> bool {
     (base.timeline, base.header.run) == (head.timeline, head.header.run)
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,150 @@
+//! The schedule of audits. It spans hours, so the test turns the clock of an idle single member.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::*;
+use crate::backup::{EachObject, ObjectTarget, SegmentAuthor};
+use crate::base::ids::{ClusterId, LogPosition, Term};
+use crate::cluster::backup_writer::{
+    BackupNote, BackupWriterParts, Error as WriterError, MemberLineage, RecorderStart, SegmentWriter,
+};
+use crate::pipeline::apply::Applier;
+use crate::state::ReplicatedState;
+use crate::storage::MemoryStore;
+use crate::telemetry::metrics::Metrics;
+
+/// Only audits download many objects at once, so only those downloads fail, and are counted.
+#[derive(Default)]
+struct FlakyTarget {
+    objects: Mutex<BTreeMap<String, Bytes>>,
+    fails: Mutex<bool>,
+    downloads: Mutex<usize>,
+}
+
+impl ObjectTarget for FlakyTarget {
+    fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        if self.exists(name)? {
+            return Err(Error::Exists(name.to_owned()));
+        }
+        self.objects.lock().insert(name.to_owned(), content);
+        Ok(())
+    }
+
+    fn get(&self, name: &str) -> Result<Bytes, Error> {
+        Ok(self.objects.lock()[name].clone())
+    }
+
+    fn get_each<'a>(&'a self, names: Box<dyn Iterator<Item = String> + 'a>) -> EachObject<'a> {
+        *self.downloads.lock() += 1;
+        let fails = *self.fails.lock();
+        Box::new(
+            names.map(move |name| if fails { Err(Error::S3("503".to_owned())) } else { self.get(&name) }),
+        )
+    }
+
+    fn exists(&self, name: &str) -> Result<bool, Error> {
+        Ok(self.objects.lock().contains_key(name))
+    }
+
+    fn children(&self, name: &str) -> Result<Vec<String>, Error> {
+        let child =
+            |path: &String| Some(path.strip_prefix(name)?.split('/').find(|it| !it.is_empty())?.to_owned());
+        let children: BTreeSet<String> = self.objects.lock().keys().filter_map(child).collect();
+        Ok(children.into_iter().collect())
+    }
+
+    fn remove(&self, name: &str, _children: &[String]) -> Result<(), Error> {
+        panic!("nothing in {name} is old enough to be removed")
+    }
+
+    fn is_folder(&self) -> bool {
+        false
+    }
+
+    fn pause(&self, _time: Duration) {}
+}
+
+struct IdleLeader {
+    applier: Mutex<Applier>,
+    uptime: Mutex<Duration>,
+}
+
+impl BackupHost for IdleLeader {
+    fn time_of_day(&self) -> i64 {
+        micros(self.uptime())
+    }
+
+    fn uptime(&self) -> Duration {
+        *self.uptime.lock()
+    }
+
+    fn led_term(&self) -> Option<Term> {
+        Some(Term(1))
+    }
+
+    fn catch_up(&self) -> Result<u64, WriterError> {
+        Ok(0)
+    }
+
+    fn capture(&self) -> Result<SnapshotSource, WriterError> {
+        Ok(self.applier.lock().capture(Instant::now() + Duration::from_secs(3600)))
+    }
+
+    fn author(&self) -> Option<SegmentAuthor> {
+        None
+    }
+
+    fn knows(&self, _author: SegmentAuthor) -> Option<bool> {
+        None
+    }
+
+    fn read_note(&self) -> Option<BackupNote> {
+        None
+    }
+
+    fn write_note(&self, _note: &BackupNote) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        work();
+        Ok(())
+    }
+}
+
+#[test]
+fn an_audit_that_the_target_interrupts_is_repeated_at_the_next_inspection() {
+    let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
+    let applier = Applier::new(state, LogPosition::default());
+    let (position, revision, reader) = (applier.position(), applier.revision(), applier.reader());
+    let host = Arc::new(IdleLeader { applier: Mutex::new(applier), uptime: Mutex::default() });
+    let target = Arc::new(FlakyTarget::default());
+    let archive = Archive::on(target.clone(), None).expect("no key is read");
+    let mut writer = SegmentWriter::new(BackupWriterParts {
+        archive: archive.clone(),
+        keep: BASE_INTERVAL,
+        cluster: ClusterId(1),
+        lineage: MemberLineage::default(),
+        host: host.clone(),
+        reader,
+        metrics: Metrics::new(false),
+        start: RecorderStart { position, revision, replayed_through: position.index },
+        memory: 1 << 20,
+    });
+    let mut audits_after = |time: Duration| {
+        *host.uptime.lock() += time;
+        (0..8).for_each(|_| writer.step());
+        std::mem::take(&mut *target.downloads.lock()) > 0
+    };
+    assert!(!audits_after(Duration::ZERO), "a new base needs no audit");
+    *target.fails.lock() = true;
+    assert!(audits_after(AUDIT_INTERVAL));
+    assert!(!audits_after(RETRY_PAUSE), "a whole base is not read every few seconds");
+    *target.fails.lock() = false;
+    assert!(audits_after(INSPECTION_INTERVAL), "the failed audit counts as done");
+    assert!(!audits_after(INSPECTION_INTERVAL), "the finished audit is repeated");
+    assert_eq!(archive.bases(1).expect("listed").len(), 1, "an outage is no reason for a new base");
+}
