@@ -289,10 +289,16 @@ impl Hub {
         while let Some(entry) = self.progress_requests.first_entry()
             && *entry.key() <= self.revision
         {
-            for Request { stream, slot, .. } in entry.remove() {
-                let Some(owner) = self.streams.get(&stream) else {
+            for asked in entry.remove() {
+                let Some(owner) = self.streams.get(&asked.stream) else {
                     continue;
                 };
+                // A watcher was created while the request waited, and the response would set it back.
+                if owner.latest_created > self.revision {
+                    self.progress_requests.entry(owner.latest_created).or_default().push(asked);
+                    continue;
+                }
+                let Request { stream, slot, .. } = asked;
                 // `latest_start` mostly spares a visit to each watcher of the stream.
                 let have_started = owner.latest_start <= self.revision
                     || owner.watchers.values().all(|id| self.is_up_to_date(*id));

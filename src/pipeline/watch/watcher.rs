@@ -40,7 +40,7 @@ pub(super) struct Watcher {
     pub id: i64,
     pub range: KeyRange,
     pub wants: WatchOptions,
-    /// The requested start revision; 0 for the next change.
+    /// The requested start revision, or else the revision of `Created`. No progress notification names a lower one.
     pub start: Revision,
     /// Changes below this revision are delivered or not wanted. For a watcher in sync this is only a lower bound: it
     /// has got everything up to the hub's revision.
@@ -101,6 +101,8 @@ pub(super) struct StreamState {
     pub behind: BTreeSet<(Revision, WatcherId)>,
     /// No watcher has requested a later start.
     pub latest_start: Revision,
+    /// The revision of the last `Created` for a watcher without a start revision. The hub may not have reached it yet.
+    pub latest_created: Revision,
     pub account: Account,
     /// Whether its last events were small, and were sent. Such a stream may catch up even while others have filled the
     /// memory for events, so that clients that read nothing do not hold up one that reads.
@@ -127,6 +129,7 @@ impl StreamState {
             next_id: 0,
             behind: BTreeSet::new(),
             latest_start: Revision(0),
+            latest_created: Revision(0),
             account,
             is_light: true,
             sender,

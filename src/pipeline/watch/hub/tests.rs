@@ -201,3 +201,31 @@ fn a_large_stream_closes_over_several_ticks() {
     let counts = [&hub.stats.watchers, &hub.stats.slow_watchers].map(|count| count.load(Ordering::Relaxed));
     assert_eq!(counts, [1, 0]);
 }
+
+/// A client resumes after the revision of a notification, and would get events from before its watch.
+#[test]
+fn progress_is_never_below_the_revision_of_created() {
+    let (mut keyspace, mut hub, mut answers) = watched();
+    let first = batch(put(&mut keyspace));
+    request(&mut hub, StreamCommand::Progress);
+    let second = batch(put(&mut keyspace));
+    let wants = WatchOptions { progress: true, ..WatchOptions::default() };
+    let create = WatchCreate { key: "key".into(), range_end: Bytes::new(), start_revision: 0, id: 5, wants };
+    request(&mut hub, StreamCommand::Create(create));
+    let mut now = Instant::now();
+    hub.tick(now);
+    for late in [first, second] {
+        hub.batch(&late).expect("delivered");
+        now += 2 * OPTIONS.progress_interval;
+        hub.tick(now);
+    }
+    hub.send();
+    let responses = std::iter::from_fn(|| answers.try_recv().ok()).flat_map(|sent| sent.responses);
+    let told = responses.filter_map(|queued| match queued.answer {
+        HubResponse::Created { id: 5, revision } => Some(("created", revision.0)),
+        HubResponse::Progress { id: 5, revision } => Some(("periodic", revision.0)),
+        HubResponse::Progress { revision, .. } => Some(("requested", revision.0)),
+        _ => None,
+    });
+    assert_eq!(told.collect::<Vec<_>>(), [("created", 3), ("requested", 3), ("periodic", 3)]);
+}

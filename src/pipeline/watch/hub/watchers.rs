@@ -45,13 +45,18 @@ impl Hub {
         };
         owner.latest_start = owner.latest_start.max(Revision(create.start_revision));
         // "From now on" counts from the store's revision. The hub may still have older batches to deliver.
-        let next = if create.start_revision == 0 { revision.0 + 1 } else { create.start_revision };
+        let (start, next) = if create.start_revision == 0 {
+            owner.latest_created = revision;
+            (revision, revision.0 + 1)
+        } else {
+            (Revision(create.start_revision), create.start_revision)
+        };
         let watcher = Watcher {
             stream,
             id,
             range,
             wants: create.wants,
-            start: Revision(create.start_revision),
+            start,
             next: Revision(next),
             in_sync: next > self.revision.0,
             fed: false,
