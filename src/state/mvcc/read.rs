@@ -294,6 +294,8 @@ impl Snapshot {
             Ok(pair) => Ok(Some(EncodedKeyValue::from_encoded(pair))),
             // A compaction after this snapshot has removed the pair.
             Err(Error::Compacted) => Ok(None),
+            // The snapshot's own compaction has removed it, and the index is not pruned yet.
+            Err(Error::MissingPair { at }) if !self.view.keeps(at, key) => Ok(None),
             Err(error) => Err(error),
         }
     }

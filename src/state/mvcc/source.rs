@@ -163,9 +163,15 @@ impl Source<'_> {
         Ok(())
     }
 
-    /// The reason why a change of the index is not in the store.
+    /// The reason why a change that the view keeps is not in the store. Only a compaction after the view can have
+    /// removed it. A low revision alone explains nothing, because a key may not have changed for many compactions.
     pub fn missing(&self, at: FullRevision) -> Error {
-        if at.main < self.shared.view.load().compacted { Error::Compacted } else { Error::MissingPair { at } }
+        let newest = self.shared.view.load().compacted;
+        if newest > self.view.compacted && at.main < newest {
+            Error::Compacted
+        } else {
+            Error::MissingPair { at }
+        }
     }
 
     /// The revision that a request means. 0 and below mean the current one.

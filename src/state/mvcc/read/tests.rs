@@ -238,3 +238,30 @@ fn changes_removed_by_a_compaction_are_not_visited() {
     keyspace.reader().snapshot().changes(compacted, Revision(i64::MAX), &mut visit).expect("read");
     assert_eq!(seen, [("gone".into(), ChangeKind::Delete)]);
 }
+
+/// `apply` takes `Compacted` for a refusal that all members share, and would skip a write that the others make.
+#[test]
+fn a_lost_pair_below_the_compaction_is_damage() {
+    let (store, mut keyspace) = key_space();
+    put(&mut keyspace, 3);
+    keyspace.compact(4).expect("compacted");
+    let mut batch = keyspace.publish();
+    batch.stored.remove(0);
+    persist(&*store, &keyspace.write_buffer(), &batch);
+    assert!(matches!(keyspace.write().get(b"key-00000"), Err(Error::MissingPair { .. })));
+    let snapshot = keyspace.reader().snapshot();
+    assert!(matches!(snapshot.range(&all()), Err(Error::MissingPair { .. })));
+    assert!(matches!(snapshot.previous(b"key-00000", Revision(5)), Err(Error::MissingPair { .. })));
+}
+
+/// The store may remove a version before the index is pruned.
+#[test]
+fn a_compacted_previous_pair_is_no_damage() {
+    let (store, mut keyspace) = key_space();
+    (0..2).for_each(|_| put(&mut keyspace, 1));
+    keyspace.compact(3).expect("compacted");
+    persist(&*store, &keyspace.write_buffer(), &keyspace.publish());
+    let mut compaction = Compaction::begin(&keyspace.reader());
+    while compaction.step(100).expect("removed") {}
+    assert!(matches!(keyspace.reader().snapshot().previous(b"key-00000", Revision(3)), Ok(None)));
+}
