@@ -50,7 +50,10 @@ impl PendingProposals {
     }
 
     pub fn appended(&mut self, index: u64, term: u64, sequence: u64, replies: Replies) {
-        self.appended.insert(index, Appended { term, sequence, replies });
+        // This member may have used the index in an earlier term, before another leader shortened its log.
+        if let Some(replaced) = self.appended.insert(index, Appended { term, sequence, replies }) {
+            replaced.replies.fail(&ConsensusError::LeaderChanged);
+        }
     }
 
     pub fn forwarded(&mut self, term: u64, sequence: u64, replies: Replies) {
@@ -185,5 +188,17 @@ mod tests {
         pending.appended(7, 2, sequence, replies);
         pending.committed(at(7, 2), &Bytes::new());
         assert_eq!(appended.try_recv(), Ok(Err(ConsensusError::LeaderChanged)));
+    }
+
+    #[test]
+    fn a_proposal_whose_index_is_used_again_fails() {
+        let mut pending = PendingProposals::new(MemberId(5), 300);
+        let (sequence, _, replies, mut old) = entry(&mut pending);
+        pending.appended(7, 2, sequence, replies);
+        let (sequence, data, replies, mut new) = entry(&mut pending);
+        pending.appended(7, 4, sequence, replies);
+        pending.committed(at(7, 4), &data).answer(done(), &mut Outbox::default());
+        assert_eq!(old.try_recv(), Ok(Err(ConsensusError::LeaderChanged)));
+        assert_eq!(new.try_recv(), Ok(Ok(Outcome::LeaseCheckpoint)));
     }
 }
