@@ -126,7 +126,6 @@ impl WalContent {
     }
 }
 
-/// See the module.
 pub struct Wal {
     disk: Arc<dyn Disk>,
     owner: Owner,

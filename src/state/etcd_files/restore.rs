@@ -24,7 +24,6 @@ use crate::wire::authpb::User;
 /// The length of a revision, without the mark of a deletion.
 pub(super) const REVISION_BYTES: usize = 17;
 
-/// See the module.
 pub struct Restore {
     file: File,
     keys: BucketRoot,

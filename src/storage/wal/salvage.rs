@@ -10,7 +10,6 @@ use super::record::{self, DecodedRecord, HEAD_BYTES, RecordPosition};
 use super::recovery::{number, used_bytes, was_flushed};
 use super::{HardState, Owner, WalEntry, segment_name};
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct SalvagedLog {
     /// By their indexes, which may have gaps.

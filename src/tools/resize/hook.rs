@@ -88,7 +88,6 @@ pub(super) enum HookRefusal {
     Tls(#[from] tls::Error),
 }
 
-/// See the module.
 pub(super) struct ChartHook<'a> {
     resize: &'a Resize,
     wanted: &'a ReleaseRecord,

@@ -25,7 +25,6 @@ const RETRY_TIMEOUTS: u32 = 2;
 /// An unfit member campaigns after this time without a leader. It may be the only one that has all entries.
 const RESTRAINT_TIMEOUTS: u32 = 2;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct OwnFitness {
     level: Fitness,

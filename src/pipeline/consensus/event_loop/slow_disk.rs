@@ -37,7 +37,6 @@ const PAUSE_PERIODS: u32 = 600;
 /// The same after a transfer that has failed. Writes wait during each attempt.
 const RETRY_PERIODS: u32 = 30;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct DiskComparison {
     /// When the period began, with the number of flushes and their seconds until then.

@@ -11,7 +11,6 @@ const INLINE_VERSIONS: usize = if cfg!(test) { 50 } else { 1 << 16 };
 const BATCH_BYTES: usize = if cfg!(test) { 100 } else { 256 << 10 };
 const QUEUED_BATCHES: usize = 16;
 
-/// See the module.
 #[derive(Default)]
 pub struct TreeBuilder {
     /// The versions from before the thread began. It works on a clone.

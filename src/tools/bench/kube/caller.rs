@@ -20,7 +20,6 @@ const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 /// An API server limits its requests in flight, too. The wait for a place counts as latency.
 const MAX_IN_FLIGHT: usize = 500;
 
-/// See the module.
 #[derive(Clone)]
 pub struct KubeCaller {
     pub client: Client,

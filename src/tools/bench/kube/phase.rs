@@ -30,7 +30,6 @@ const WRITES: [&str; 4] = ["create", "update", "renew", "delete"];
 const USUAL_WRITES: &str = "usual writes";
 const WRITES_IN_COMPACTION: &str = "in compaction";
 
-/// See the module.
 pub struct Phase {
     pub name: &'static str,
     took: Duration,
