@@ -62,6 +62,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota. Run decklog du."
+      - alert: DecklogPrefixIsFull
+        expr: increase(decklog_prefix_quota_refusals_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes to a prefix that has reached its quota. Run decklog du."
       - alert: DecklogDiskIsFull
         expr: decklog_disk_full == 1
         labels: { severity: critical }

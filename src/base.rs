@@ -9,6 +9,7 @@ pub mod inbox;
 pub(crate) mod long_work;
 pub(crate) mod memory;
 pub(crate) mod prefix;
+pub(crate) mod prefix_quota;
 pub(crate) mod recent_sums;
 pub mod reply_queue;
 pub(crate) mod ticks;

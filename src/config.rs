@@ -27,6 +27,7 @@ mod member;
 mod needs;
 mod number;
 mod password_file;
+mod quotas;
 mod restore;
 mod setting;
 mod signing;

@@ -355,9 +355,12 @@ pub(crate) fn scan_part(
     Ok(next)
 }
 
-/// The share of a change in `Sizes::in_use`: its key in etcd's storage form, and its pair.
+/// The key of a change in etcd's storage form.
+pub(crate) const CHANGE_KEY_BYTES: u64 = 17;
+
+/// The share of a change in `Sizes::in_use`.
 fn change_size(change: &StoredChange) -> u64 {
-    17 + change.pair.len() as u64
+    CHANGE_KEY_BYTES + change.pair.len() as u64
 }
 
 /// The share of a table row in `Sizes::in_use`.

@@ -55,6 +55,9 @@ gives '{monitoring: {serviceMonitor: true, alerts: true, labels: {release: ours}
   'kind: ServiceMonitor' 'alert: DecklogHasNoLeader' 'release: ours'
 # Helm reads numbers as floats, and would print this one with an exponent.
 gives '{compaction: {mode: revision, retention: 10000000}}' --auto-compaction-retention=10000000
+gives '{}' '!--prefix-quota' '!--compact-when-full'
+gives '{prefixQuotas: ["/a/*/=1.5GiB", "b%2C:=10keys"], compaction: {whenFull: 1m}}' '"--prefix-quota=/a/*/=1.5GiB"' \
+  '"--prefix-quota=b%2C:=10keys"' --compact-when-full=1m
 gives '{networkPolicy: {clientsFrom: [{podSelector: {matchLabels: {app: shop}}}]}}' 'app: shop' '{decklog/resize: "store"}'
 gives '{size: 7, clusterDomain: example, fullnameOverride: etcd}' 'etcd-6=https://etcd-6.etcd-headless.apps.svc.example:2380' '!store-headless'
 gives '{nodeSelector: {disk: ssd}, podLabels: {team: a}, extraEnv: [{name: A, value: b}], volume: {storageClass: fast}}' \
@@ -143,6 +146,8 @@ refuses 'extraArgs: ["--log-level debug"]' extraArgs
 refuses 'extraArgs: [--force-new-cluster]' 'the members decide'
 refuses 'fullnameOverride: my.store' 'cannot name'
 refuses 'compaction: {retention: 1d}' retention
+for time in true 60 0s; do refuses "compaction: {whenFull: $time}" whenFull; done
+for rule in /a/ /a/=5 /a/=0keys '/a/*=1MB' '/a/*/b/=1MB'; do refuses "prefixQuotas: ['$rule']" prefixQuotas; done
 for keep in 0s week '"7"' '"7d\n- --flag"'; do refuses "backup: {keep: $keep}" keep; done
 refuses '{restore: {from: "s3://a/b/"}, backup: {to: "s3://a/b"}}' 'would write into'
 refuses '{restore: {from: /restore/store, existingClaim: a}, backup: {existingClaim: a}}' 'would write into'

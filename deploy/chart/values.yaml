@@ -125,6 +125,11 @@ resume: ""
 compaction:
   mode: periodic
   retention: 1h
+  # A time such as 1m. When the store is nearly full, only this much history is kept.
+  whenFull: ""
+
+# Limits for key prefixes, such as ["/registry/*/=500MiB", "/locks/=10000keys"]. See docs/prefix-quotas.md.
+prefixQuotas: []
 
 # Serves the web console at /ui on the client port.
 console: false

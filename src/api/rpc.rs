@@ -32,6 +32,7 @@ mod lock;
 mod maintenance;
 mod move_leader;
 mod moving;
+mod prefix_quota;
 mod queue;
 mod quota;
 mod range_stream;

@@ -1,7 +1,11 @@
 //! The settings of features that are not about the membership: backup, telemetry, console and limits.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use super::values::Values;
 use super::{BackupConfig, Error, NamedFile, RestoreConfig, TelemetryConfig};
+use crate::base::prefix_quota::PrefixQuotas;
 
 /// New settings belong here. Other programs build `Config` field by field, so it cannot get another one. That is why
 /// `MemberConfig` holds this.
@@ -16,6 +20,9 @@ pub(crate) struct FeatureConfig {
     /// The key prefix whose children appear in the metrics.
     pub metrics_prefix: Option<String>,
     pub clears_nospace_alarm: bool,
+    pub prefix_quotas: Option<Arc<PrefixQuotas>>,
+    /// The history that `--compact-when-full` keeps.
+    pub kept_when_full: Option<Duration>,
     pub root_password_file: Option<NamedFile>,
     /// Set for the temporary copy of `decklog open`. It has no flag.
     pub copy: Option<CopyAccess>,
@@ -37,6 +44,8 @@ pub(super) fn build(values: &Values) -> Result<FeatureConfig, Error> {
         serves_ui: serves_ui(values)?,
         metrics_prefix: Some(values.text("metrics-prefix").to_owned()).filter(|prefix| !prefix.is_empty()),
         clears_nospace_alarm: values.bool("clear-nospace-alarm"),
+        prefix_quotas: super::quotas::prefix_quotas(values)?,
+        kept_when_full: super::quotas::kept_when_full(values)?,
         root_password_file: super::auth::root_password_file(values),
         copy: None,
     })

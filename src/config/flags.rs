@@ -125,6 +125,7 @@ pub const GROUPS: &[Group] = &[
     Group { name: "Audit log (not in etcd)", flags: own::AUDIT },
     Group { name: "Memory (not in etcd)", flags: own::MEMORY },
     Group { name: "Console and usage (not in etcd)", flags: own::INSIGHT },
+    Group { name: "Quotas (not in etcd)", flags: own::QUOTAS },
     Group { name: "Moving from etcd (not in etcd)", flags: own::MOVING },
     Group { name: "v2 API (not in etcd)", flags: own::V2 },
 ];

@@ -35,6 +35,7 @@ pub(super) fn warnings(values: &Values, listen: &ListenConfig) -> Vec<String> {
     let retention = values.text("auto-compaction-retention").trim();
     let compacts = !retention.starts_with('-') && retention.contains(|digit| matches!(digit, '1'..='9'));
     need(&["auto-compaction-mode", "auto-compaction-retention"], compacts, "a retention above 0");
+    need(&["compact-when-full"], values.signed("quota-backend-bytes") >= 0, "a quota for the store");
 
     need(&["discovery-srv-name"], values.is_given("discovery-srv"), "--discovery-srv");
     let of_service = |name: &&str| name.starts_with("discovery-") && !name.starts_with("discovery-srv");

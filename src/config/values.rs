@@ -38,6 +38,7 @@ impl Values {
     }
 
     /// Sets the value of a flag. A later value replaces an earlier one, except that feature gates add up, as in etcd.
+    /// So do prefix quotas.
     ///
     /// # Errors
     /// `UnknownFlag`, `Value`.
@@ -50,7 +51,7 @@ impl Values {
             return Err(wrong(&setting, &value, what));
         }
         match self.given.get_mut(flag.name) {
-            Some(earlier) if flag.name == "feature-gates" => {
+            Some(earlier) if matches!(flag.name, "feature-gates" | "prefix-quota") => {
                 earlier.value = format!("{},{value}", earlier.value)
             }
             _ => self.overwrite(flag.name, Given { value, setting }),

@@ -352,6 +352,17 @@ impl Stages {
                 disarms: config.member.features.clears_nospace_alarm,
             };
             jobs.spawn(monitor.run());
+            if let Some(keep) = config.member.features.kept_when_full {
+                let (reader, consensus, removed) =
+                    (self.reader.clone(), self.consensus.clone(), self.removed_through.clone());
+                jobs.spawn(background::auto_compact::run_when_full(
+                    keep,
+                    quota_bytes,
+                    reader,
+                    consensus,
+                    removed,
+                ));
+            }
         }
         if config.listen.v2 {
             jobs.spawn(self.services(config, &self.for_one_thread()).v2_api().expire_directories());

@@ -13,6 +13,7 @@ mod history;
 mod keys;
 mod lazy_pairs;
 mod leased_keys;
+mod quotas;
 mod range;
 mod range_output;
 mod read;

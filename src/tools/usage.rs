@@ -16,6 +16,7 @@ use crate::net::client::{self, ConnectionArguments, EtcdClient};
 use crate::tools::output::OutputArguments;
 use crate::tools::table::size;
 use crate::tools::terminal;
+use crate::wire::console::{PrefixQuotasRequest, PrefixQuotasResponse};
 use crate::wire::usage::{LoadRequest, LoadResponse, Share, SpaceRequest, SpaceResponse, Traffic};
 
 /// Show keys, live bytes and history for the children of a prefix, the largest first.
@@ -114,7 +115,32 @@ impl Du {
         {
             space = client.call(SpaceRequest { prefix: only.prefix.clone(), limit, overview: false }).await?;
         }
-        Ok(terminal::print(&self.query.output.render(|| self.describe(&space), || space_json(&space))))
+        let quotas = match client.call(PrefixQuotasRequest { prefix: self.query.prefix(), limit }).await {
+            // Older releases have no prefix quotas.
+            Err(client::Error::Refused(status)) if status.code() == Code::Unimplemented => {
+                PrefixQuotasResponse::default()
+            }
+            quotas => quotas?,
+        };
+        let text = || self.describe(&space) + &self.describe_quotas(&quotas);
+        Ok(terminal::print(&self.query.output.render(text, || with_quotas(space_json(&space), &quotas))))
+    }
+
+    fn describe_quotas(&self, PrefixQuotasResponse { quotas, more }: &PrefixQuotasResponse) -> String {
+        if quotas.is_empty() {
+            return String::new();
+        }
+        let mut text = format!("\n{:>6} {:>13} {:>13}  PREFIX\n", "FULL", "USED", "QUOTA");
+        for quota in quotas {
+            let [used, limit] = [quota.used, quota.limit].map(|amount| match quota.counts_keys {
+                true => format!("{amount} keys"),
+                false if self.bytes => amount.to_string(),
+                false => size(amount),
+            });
+            let percent = quota.used.saturating_mul(100) / quota.limit.max(1);
+            text += &format!("{percent:>4} % {used:>13} {limit:>13}  {}\n", prefix::text(&quota.prefix));
+        }
+        if *more > 0 { format!("{text}{:36}({more} more)\n", "") } else { text }
     }
 
     fn describe(&self, space: &SpaceResponse) -> String {
@@ -171,6 +197,18 @@ fn space_json(space: &SpaceResponse) -> Value {
         "others": numbers(&space.others.clone().unwrap_or_default()),
         "total": numbers(&space.total.clone().unwrap_or_default()),
     })
+}
+
+fn with_quotas(mut space: Value, PrefixQuotasResponse { quotas, more }: &PrefixQuotasResponse) -> Value {
+    if !quotas.is_empty() {
+        let rows = quotas.iter().map(|quota| {
+            let unit = if quota.counts_keys { "keys" } else { "bytes" };
+            with_prefix(json!({ "used": quota.used, "limit": quota.limit, "unit": unit }), &quota.prefix)
+        });
+        space["quotas"] = rows.collect();
+        space["other_quotas"] = json!(more);
+    }
+    space
 }
 
 fn load_json(endpoint: &str, load: &LoadResponse) -> Value {

@@ -74,6 +74,16 @@ class ClusterPage(PageTest):
         self.click("session:", ".treemap a")
         self.see("second", "tbody tr:first-child")
 
+    def test_space_shows_how_full_quotas_are(self) -> None:
+        member = self.machine.member("--prefix-quota=/teams/*/=4keys,/files/=1MiB")
+        for key in ("/teams/<b>/1", "/teams/<b>/2", "/teams/c/1"):
+            member.put(key, "value")
+        for page in (member.page, self.machine.ui(member)):
+            self.driver.get(page)
+            self.click("Space")
+            self.see("/teams/<b>/ 50 % 2 keys 4 keys", "tbody tr:first-child")
+            self.see("/files/ 0 % 0 B 1 MiB", "tbody tr")
+
     def test_a_move_is_shown(self) -> None:
         member = self.machine.member()
         self.driver.get(member.page)

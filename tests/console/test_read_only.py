@@ -19,6 +19,7 @@ READS = {
     "MemberList",
     "MemberStatuses",
     "MoveStatus",
+    "PrefixQuotas",
     "Range",
     "RoleGet",
     "RoleList",

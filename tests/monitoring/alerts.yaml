@@ -18,6 +18,7 @@ tests:
       - { series: etcd_mvcc_db_total_size_in_use_in_bytes, values: 81x20 }
       - { series: etcd_server_quota_backend_bytes, values: 100x20 }
       - { series: decklog_split_brain, values: 1x20 }
+      - { series: decklog_prefix_quota_refusals_total, values: 0+1x20 }
       - { series: decklog_disk_full, values: 1x20 }
       - { series: decklog_unfit_to_lead, values: 1x20 }
       - { series: decklog_backup_unsaved_seconds, values: 61x20 }
@@ -32,7 +33,7 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 20m
-        exp_samples: [{ value: 20 }]
+        exp_samples: [{ value: 21 }]
   - name: a healthy member, one without a quota, and another program that is down
     interval: 1m
     input_series:
@@ -52,6 +53,7 @@ tests:
       - { series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="b"}', values: 79x20 }
       - { series: 'etcd_server_quota_backend_bytes{instance="b"}', values: -1x20 }
       - { series: decklog_split_brain, values: 0x20 }
+      - { series: decklog_prefix_quota_refusals_total, values: 7x20 }
       - { series: decklog_disk_full, values: 0x20 }
       - { series: decklog_unfit_to_lead, values: 0x20 }
       - { series: decklog_backup_unsaved_seconds, values: 3x20 }

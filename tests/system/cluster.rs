@@ -37,6 +37,7 @@ mod network;
 mod no_false_alarm;
 mod overload;
 mod peer_urls;
+mod prefix_quotas;
 mod recorder;
 mod recovery;
 pub mod releases;

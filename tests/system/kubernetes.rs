@@ -4,6 +4,7 @@
 mod control_plane;
 mod kubelets;
 mod lists;
+mod prefix_quotas;
 mod undo;
 
 use std::io;

@@ -41,6 +41,7 @@ mod manifests;
 mod open;
 mod operating;
 mod peer_calls;
+mod prefix_quotas;
 mod quiet_member;
 mod range_stream;
 mod released;

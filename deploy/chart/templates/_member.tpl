@@ -48,6 +48,12 @@ spec:
         - --listen-metrics-urls=http://0.0.0.0:2381
         - --auto-compaction-mode={{ .Values.compaction.mode }}
         - {{ print "--auto-compaction-retention=" (toJson .Values.compaction.retention | trimAll "\"") | quote }}
+        {{- with .Values.compaction.whenFull }}
+        - --compact-when-full={{ . }}
+        {{- end }}
+        {{- range .Values.prefixQuotas }}
+        - {{ print "--prefix-quota=" . | quote }}
+        {{- end }}
         {{- if .Values.tls.clients }}
         - --cert-file=/etc/decklog/tls.crt
         - --key-file=/etc/decklog/tls.key

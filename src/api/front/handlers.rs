@@ -14,6 +14,7 @@ use crate::api::v2::V2Api;
 use crate::wire::MessageDecoder;
 use crate::wire::console::names_server::Names;
 use crate::wire::console::overview_server::Overview;
+use crate::wire::console::quotas_server::Quotas;
 use crate::wire::etcdserverpb::auth_server::Auth;
 use crate::wire::etcdserverpb::cluster_server::Cluster;
 use crate::wire::etcdserverpb::kv_server::{Kv, KvServer};
@@ -118,6 +119,7 @@ const UNARY: &[UnaryRow] = &[
     ("/decklogusage.Usage/Space", Rule::User, by_service!(kv.space)),
     ("/decklogusage.Usage/Load", Rule::User, by_service!(kv.load)),
     ("/decklogconsole.Names/Search", Rule::User, by_service!(kv.search)),
+    ("/decklogconsole.Quotas/PrefixQuotas", Rule::User, by_service!(kv.prefix_quotas)),
     ("/decklogconsole.Overview/MemberStatuses", Rule::User, by_service!(maintenance.member_statuses)),
     ("/grpc.health.v1.Health/Check", Rule::Public, by_service!(health.check)),
     ("/grpc.health.v1.Health/List", Rule::Public, by_service!(health.list)),

@@ -52,6 +52,11 @@ impl KvService {
         if is_refused { Err(ClientError::NotSupportedForLearner.into()) } else { Ok(()) }
     }
 
+    /// etcd checks the store's quota before anything else. With prefix quotas, `check_all_quotas` does it later.
+    fn checks_store_first(&self) -> bool {
+        self.reader.prefix_quotas().is_none()
+    }
+
     pub(super) async fn barrier(&self, serializable: bool) -> Result<(), Status> {
         if serializable {
             return Ok(());
@@ -67,6 +72,9 @@ impl KvService {
         hanging_disk::check_write(&self.consensus)?;
         if let Some(kind) = &command.kind {
             self.count_write(extensions, kind).await;
+            if let Some(quotas) = self.reader.prefix_quotas() {
+                Box::pin(self.check_all_quotas(quotas, kind)).await?;
+            }
         }
         let account = Account::of(extensions);
         let bytes = match writes::admission(&command, &self.reader) {
@@ -167,7 +175,9 @@ impl KvService {
     /// See Txn.
     pub async fn answer_txn(&self, request: Request<pb::TxnRequest>) -> Result<Reply, Status> {
         let (_, extensions, request) = request.into_parts();
-        self.quota.check(validate::txn_cost(&request)).await?;
+        if self.checks_store_first() {
+            self.quota.check(validate::txn_cost(&request)).await?;
+        }
         validate::txn(&request, self.max_txn_ops)?;
         if is_read_only(&request) {
             return self.read_txn(&extensions, request).await;
@@ -229,7 +239,9 @@ impl Kv for KvService {
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        self.quota.check(validate::put_cost(&request)).await?;
+        if self.checks_store_first() {
+            self.quota.check(validate::put_cost(&request)).await?;
+        }
         validate::put(&request)?;
         let (Outcome::Put(mut response), _) = self.propose(&extensions, Kind::Put(request)).await? else {
             return Err(wrong_outcome("Put"));

@@ -12,6 +12,8 @@ use crate::client_error::ClientError;
 use crate::state::auth::Access;
 use crate::state::command::Kind;
 use crate::state::mvcc::MAX_NAME_BYTES;
+use crate::wire::console::quotas_server::Quotas;
+use crate::wire::console::{PrefixQuotasRequest, PrefixQuotasResponse};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::request_op::Request as Operation;
 use crate::wire::usage::usage_server::Usage;
@@ -65,6 +67,24 @@ impl Usage for KvService {
         };
         let _turn = Account::of(&extensions).turn_for_scan().await;
         long_work::read(report).await
+    }
+}
+
+#[tonic::async_trait]
+impl Quotas for KvService {
+    async fn prefix_quotas(
+        &self,
+        request: Request<PrefixQuotasRequest>,
+    ) -> Result<Response<PrefixQuotasResponse>, Status> {
+        let (_, extensions, PrefixQuotasRequest { prefix, limit }) = request.into_parts();
+        let (limit, account, reader) = (rows(limit, 100), Account::of(&extensions), self.reader.clone());
+        let identity = self.guard.identify(&extensions).await.map_err(ClientError::from)?;
+        let spans = self.guard.auth.now().readable(&identity).map_err(ClientError::from)?;
+        let _permit = account.take(Lane::Answers, limit * MAX_NAME_BYTES).await?;
+        let _turn = account.turn_for_scan().await;
+        let scan =
+            move || Some(reader.snapshot().fullest_quotas(reader.prefix_quotas()?, &prefix, &spans, limit));
+        Ok(Response::new(long_work::read(scan).await?.unwrap_or_default()))
     }
 }
 

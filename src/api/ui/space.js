@@ -15,6 +15,7 @@ const COLORS = 8;
 /** The shape of the treemap in pages.css. */
 const [WIDTH, HEIGHT] = [3, 1];
 const MAX_DESCENTS = 2;
+const QUOTA_ROWS = 10;
 
 /** @param {Part[]} parts @param {(part: Part) => number} of */
 const sum = (parts, of) => parts.reduce((total, part) => total + of(part), 0);
@@ -24,7 +25,8 @@ const weight = (part) => part.live + part.history || part.keys;
 /** @type {Page} */
 export function showSpace(params, signal) {
   const draw = async () => {
-    let space = await measure(unquote(params.get("prefix") ?? ""), signal);
+    const asked = unquote(params.get("prefix") ?? "");
+    let space = await measure(asked, signal);
     // The first view goes into a folder that has nearly everything, such as "/registry/".
     for (let depth = 0; !params.has("prefix") && depth < MAX_DESCENTS; depth++) {
       const [largest] = space.parts;
@@ -32,7 +34,9 @@ export function showSpace(params, signal) {
       if (weight(largest) < 0.9 * sum(space.parts, weight)) break;
       space = await measure(largest.path, signal);
     }
-    return [heading("Space", crumbs(space.prefix)), ...(space.parts.length ? figures(space) : [note("No keys.")])];
+    const limits = space.hasBytes ? await quotaCards(asked, signal) : [];
+    const contents = space.parts.length ? figures(space) : [note("No keys.")];
+    return [heading("Space", crumbs(space.prefix)), ...limits, ...contents];
   };
   return { view: load(h("div", "stack"), draw()) };
 }
@@ -54,6 +58,24 @@ async function measure(prefix, signal) {
   const parts = (usage.children ?? []).map((child) => ({ path: atob(child.prefix ?? ""), ...partOf(child) }));
   if (usage.other_children) parts.push(partOf(usage.others ?? {}));
   return { prefix, parts, hasBytes: true, isComplete: true };
+}
+
+/** One card, or none without quotas. @param {Bytes} prefix @param {AbortSignal} signal */
+async function quotaCards(prefix, signal) {
+  const request = { prefix: btoa(prefix), limit: QUOTA_ROWS };
+  const answer = await call("console/quotas", request, signal).catch(unless(UNIMPLEMENTED));
+  if (!answer?.quotas) return [];
+  const rows = answer.quotas.map((quota) => {
+    const [name, used, limit] = [quote(atob(quota.prefix)), number(quota.used), number(quota.limit)];
+    return [
+      h("a", { className: "mono", href: route("space", { prefix: name }) }, name),
+      meter(used / limit, used / limit >= 0.8 ? "warn" : ""),
+      percent(used / limit),
+      ...[used, limit].map((amount) => (quota.counts_keys ? plural(amount, "key") : size(amount))),
+    ];
+  });
+  const title = answer.more ? `The fullest of ${count(rows.length + number(answer.more))} quotas` : "Quotas";
+  return [card(title, table(["Prefix", "Full", ">", ">Used", ">Quota"], rows))];
 }
 
 /** @param {Bytes} prefix */

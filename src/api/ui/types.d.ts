@@ -49,6 +49,7 @@ type MemberStatus = {
 type MoveStatus = { decklog_version?: string; mixed?: string };
 type Permission = { permType?: "WRITE" | "READWRITE"; key?: string; range_end?: string };
 type Share = { prefix?: string; keys?: string; live_bytes?: string; history_bytes?: string };
+type QuotaUse = { prefix: string; used?: string; limit: string; counts_keys?: boolean };
 type Traffic = { reads?: string; writes?: string; read_bytes?: string; written_bytes?: string };
 
 /** The response of each path behind `/v3/`. */
@@ -61,6 +62,7 @@ type Responses = {
   "auth/user/list": { users?: string[] };
   "cluster/member/list": { members?: Member[] };
   "console/members": { members?: Survey };
+  "console/quotas": { quotas?: QuotaUse[]; more?: string };
   "console/search": { keys?: string[]; next?: string; examined?: string };
   "kv/range": { header: Header; kvs?: KeyValue[]; more?: boolean; count?: string };
   "kv/txn": { succeeded?: boolean; responses?: OperationResponse[] };

@@ -1,7 +1,10 @@
-//! Automatic compaction: keeps a number of revisions, or the revisions of a period.
+//! Automatic compaction: keeps a number of revisions, or the revisions of a period. `--compact-when-full` keeps a
+//! period, too, but compacts only while history crowds the store.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
 
 use crate::base::ids::Revision;
 use crate::config::AutoCompaction;
@@ -13,6 +16,10 @@ use crate::wire::etcdserverpb::CompactionRequest;
 /// How often the number of revisions is checked.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 const HOUR: Duration = Duration::from_secs(3600);
+/// In percent of the quota: a store is crowded above the first, if its history takes the second. A compaction of a store
+/// that is full of live keys would gain nothing, and make lagging watchers list again.
+const CROWDED_PERCENT: u64 = 80;
+const HISTORY_PERCENT: u64 = 10;
 
 /// Decides when to compact, and at which revision, from the revisions seen over time. The caller passes the time.
 struct Plan {
@@ -65,6 +72,24 @@ impl Plan {
     }
 }
 
+/// The bytes in the store, and how far its last compaction has come.
+struct StoreFill {
+    in_use: u64,
+    live: u64,
+    compacted: Revision,
+    removed_through: Revision,
+}
+
+impl StoreFill {
+    /// A snapshot or a backup can delay the removal of compacted history. Another compaction would not speed it up.
+    fn needs_compaction(&self, at: Revision, quota_bytes: u64) -> bool {
+        self.in_use > quota_bytes / 100 * CROWDED_PERCENT
+            && self.in_use.saturating_sub(self.live) >= quota_bytes / 100 * HISTORY_PERCENT
+            && self.removed_through >= self.compacted
+            && at > self.compacted
+    }
+}
+
 /// Runs until it is dropped. Only the leader compacts.
 pub async fn run(keep: AutoCompaction, reader: Reader, consensus: Handle) {
     let mut plan = Plan::new(keep, now());
@@ -75,21 +100,57 @@ pub async fn run(keep: AutoCompaction, reader: Reader, consensus: Handle) {
         let Some(revision) = plan.check(checked, reader.revision()) else {
             continue;
         };
-        if !consensus.status().is_leader {
-            continue;
+        if consensus.status().is_leader && compact(&consensus, revision).await {
+            plan.done(checked, revision);
         }
-        let request = CompactionRequest { revision: revision.0, physical: false };
-        let command: Command = Kind::Compact(request).into();
-        match consensus.propose(command).await {
-            Ok(_) => tracing::info!(%revision, "automatic compaction started"),
-            Err(ConsensusError::Rejected(Rejection::Compacted)) => {}
-            Err(error) => {
-                tracing::warn!(%revision, %error, "automatic compaction failed");
-                continue;
-            }
-        }
-        plan.done(checked, revision);
     }
+}
+
+/// Runs until it is dropped. Followers record revisions, too, so that a new leader can compact at once.
+pub(crate) async fn run_when_full(
+    keep: Duration,
+    quota_bytes: u64,
+    reader: Reader,
+    consensus: Handle,
+    removed_through: watch::Receiver<Revision>,
+) {
+    let mut plan = Plan::new(AutoCompaction::Periodic(keep), now());
+    let mut ticks = tokio::time::interval(plan.check_interval());
+    loop {
+        ticks.tick().await;
+        let current = reader.revision();
+        let Some(revision) = plan.check(now(), current) else { continue };
+        let store = StoreFill {
+            // Read before the size, which is too high until the removal has ended.
+            removed_through: *removed_through.borrow(),
+            in_use: reader.sizes().in_use,
+            live: reader.live_bytes_in_use(),
+            compacted: reader.compacted(),
+        };
+        if consensus.status().is_leader && store.needs_compaction(revision, quota_bytes) {
+            tracing::info!(
+                bytes_in_use = store.in_use,
+                quota_bytes,
+                "compacting early, because the store is nearly full"
+            );
+            compact(&consensus, revision).await;
+        }
+    }
+}
+
+/// Returns whether the revision is compacted now.
+async fn compact(consensus: &Handle, revision: Revision) -> bool {
+    let request = CompactionRequest { revision: revision.0, physical: false };
+    let command: Command = Kind::Compact(request).into();
+    match consensus.propose(command).await {
+        Ok(_) => tracing::info!(%revision, "automatic compaction started"),
+        Err(ConsensusError::Rejected(Rejection::Compacted)) => {}
+        Err(error) => {
+            tracing::warn!(%revision, %error, "automatic compaction failed");
+            return false;
+        }
+    }
+    true
 }
 
 /// tokio's clock, which tests can control.
@@ -100,6 +161,19 @@ fn now() -> Instant {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_store_crowded_with_history_is_compacted_early() {
+        let crowded =
+            StoreFill { in_use: 801, live: 701, compacted: Revision(5), removed_through: Revision(5) };
+        let is_due = |store: StoreFill| store.needs_compaction(Revision(9), 1000);
+        assert!(!is_due(StoreFill { in_use: 800, live: 0, ..crowded }), "it has room");
+        assert!(!is_due(StoreFill { in_use: 990, live: 891, ..crowded }), "it is full of live keys");
+        assert!(!is_due(StoreFill { live: 900, ..crowded }), "the store has not written the newest keys");
+        assert!(!is_due(StoreFill { removed_through: Revision(4), ..crowded }), "a compaction is unfinished");
+        assert!(!crowded.needs_compaction(Revision(5), 1000), "all history is too young");
+        assert!(is_due(crowded));
+    }
 
     #[test]
     fn a_period_is_kept_whole() {

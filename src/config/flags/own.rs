@@ -110,6 +110,21 @@ pub(super) const INSIGHT: &[Flag] = &[
     ),
 ];
 
+pub(super) const QUOTAS: &[Flag] = &[
+    honoured(
+        "prefix-quota",
+        Text,
+        "",
+        "Limits for key prefixes, such as /registry/*/=500MiB,/locks/=10000keys; the star gives each child its own limit",
+    ),
+    honoured(
+        "compact-when-full",
+        Text,
+        "",
+        "Compact when the store is above 80 % of its quota, but keep the history of this time, such as 1m",
+    ),
+];
+
 pub(super) const MOVING: &[Flag] = &[
     honoured(
         "mix-with-untested-etcd",

@@ -141,6 +141,12 @@ impl UnaryCall for console::MemberStatusesRequest {
     const IS_REPEATABLE: bool = READ;
 }
 
+impl UnaryCall for console::PrefixQuotasRequest {
+    type Response = console::PrefixQuotasResponse;
+    const PATH: &str = "/decklogconsole.Quotas/PrefixQuotas";
+    const IS_REPEATABLE: bool = READ;
+}
+
 impl UnaryCall for console::SearchRequest {
     type Response = console::SearchResponse;
     const PATH: &str = "/decklogconsole.Names/Search";

@@ -42,6 +42,7 @@ pub(super) fn is_local(path: &str, message: &[u8]) -> bool {
         | pb::SnapshotRequest::PATH
         | pb::LeaseLeasesRequest::PATH
         | console::MemberStatusesRequest::PATH
+        | console::PrefixQuotasRequest::PATH
         | console::SearchRequest::PATH
         | moving::MoveStatusRequest::PATH
         | usage::SpaceRequest::PATH

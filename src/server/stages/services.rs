@@ -152,7 +152,7 @@ impl Stages {
         let guard = self.guard(config, consensus);
         let kv = rpc::KvService {
             consensus: consensus.clone(),
-            reader: reader.clone(),
+            reader: reader.clone().with_prefix_quotas(config.member.features.prefix_quotas.clone()),
             headers: headers.clone(),
             quota: quota.clone(),
             removed_through: self.removed_through.clone(),

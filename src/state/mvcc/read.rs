@@ -16,6 +16,7 @@ use super::transfer::Pins;
 use super::tree::Tree;
 use super::{Change, Error};
 use crate::base::ids::{FullRevision, Revision};
+use crate::base::prefix_quota::PrefixQuotas;
 use crate::storage::{Sizes, Store, StoredChange};
 use crate::wire::EncodedKeyValue;
 
@@ -199,6 +200,9 @@ enum Piece {
 #[derive(Clone)]
 pub struct Reader {
     pub(super) shared: Arc<SharedOwner>,
+    /// Only the reader of the KV service has them. Other programs build that service field by field, so it cannot get
+    /// another field itself.
+    pub(super) prefix_quotas: Option<Arc<PrefixQuotas>>,
 }
 
 impl Reader {

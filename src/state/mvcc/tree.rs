@@ -1,6 +1,6 @@
 //! A persistent, order-statistic B-tree from keys to their versions. Owns the order of keys. For each subtree,
-//! it knows how many keys exist, and when one was last created or deleted. A clone costs one reference count,
-//! and is a snapshot that later writes never change. They copy the nodes on their path, if these are shared.
+//! it knows how many keys exist, their bytes, and when one was last created or deleted. A clone costs one reference
+//! count, and is a snapshot that later writes never change. They copy the nodes on their path, if these are shared.
 //!
 //! A node has its keys in one byte string, and the versions in one array. Copying a node thus copies two blocks
 //! of memory. A key takes its own bytes and about 40 more.
@@ -51,6 +51,8 @@ struct Inner {
 struct SubtreeStats {
     /// The number of keys whose newest version is not a deletion.
     live: u64,
+    /// The bytes of their newest pairs.
+    live_bytes: u64,
     /// No key was created or deleted after this revision.
     since: Revision,
 }
@@ -58,8 +60,9 @@ struct SubtreeStats {
 /// The effect of a put below a node.
 struct Pushed {
     version: Version,
-    /// The change in the number of live keys.
+    /// The change in the number of live keys, and in their bytes.
     live: i64,
+    live_bytes: i64,
     split: Option<Split>,
 }
 
@@ -265,10 +268,12 @@ impl Node {
         match self {
             Self::Leaf(leaf) => SubtreeStats {
                 live: leaf.live_in(0..leaf.newest.len()),
+                live_bytes: leaf.live_bytes_before(leaf.newest.len()),
                 since: leaf.newest.iter().map(Version::since).max().unwrap_or_default(),
             },
             Self::Inner(inner) => SubtreeStats {
                 live: inner.below.iter().map(|below| below.live).sum(),
+                live_bytes: inner.below.iter().map(|below| below.live_bytes).sum(),
                 since: inner.below.iter().map(|below| below.since).max().unwrap_or_default(),
             },
         }
@@ -382,6 +387,8 @@ fn push_below(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version
             let version = next(before);
             let is_live = |version: Version| i64::from(!version.is_tombstone());
             let live = is_live(version) - before.map_or(0, is_live);
+            let bytes = |version: Version| version.location.length() as i64;
+            let live_bytes = bytes(version) - before.map_or(0, bytes);
             let split = match found {
                 Ok(slot) => {
                     leaf.replace(slot, version);
@@ -392,7 +399,7 @@ fn push_below(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version
                     split_leaf(leaf, slot)
                 }
             };
-            Pushed { version, live, split }
+            Pushed { version, live, live_bytes, split }
         }
         Node::Inner(inner) => {
             let child = inner.child_for(key);
@@ -404,6 +411,7 @@ fn push_below(node: &mut Arc<Node>, key: &[u8], next: impl FnOnce(Option<Version
             } else {
                 let below = &mut inner.below[child];
                 below.live = below.live.wrapping_add_signed(pushed.live);
+                below.live_bytes = below.live_bytes.wrapping_add_signed(pushed.live_bytes);
                 below.since = below.since.max(pushed.version.since());
             }
             pushed

@@ -67,7 +67,7 @@ pub struct Publication {
 
 impl Keyspace {
     pub fn reader(&self) -> Reader {
-        Reader { shared: self.shared.clone() }
+        Reader { shared: self.shared.clone(), prefix_quotas: None }
     }
 
     pub fn write_buffer(&self) -> WriteBuffer {

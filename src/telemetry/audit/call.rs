@@ -40,6 +40,7 @@ const READS: &[&str] = &[
     "Space",
     "Load",
     "Search",
+    "PrefixQuotas",
     "MemberStatuses",
 ];
 /// The methods for health checks, and streams whose messages are recorded one by one.

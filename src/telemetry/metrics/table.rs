@@ -86,6 +86,7 @@ table! {
     prefix_keys: GaugeVec = "decklog_prefix_keys", "Keys with a prefix", ["prefix"], ();
     prefix_bytes: GaugeVec = "decklog_prefix_bytes", "Stored bytes with a prefix, live or history", ["prefix", "kind"], ();
     prefix_calls: GaugeVec = "decklog_prefix_recent_calls", "Reads and writes of a prefix in the last minute", ["prefix", "kind"], ();
+    prefix_quota_refusals: Counter = "decklog_prefix_quota_refusals_total", "Writes that a prefix quota has refused", [], ();
     split_brain: Gauge = "decklog_split_brain", "1 during a split brain: another cluster answers in the place of this one, or has stopped this member", [], ();
     refuses_clients: Gauge = "decklog_refuses_clients", "1 while the member cannot keep up, and sends its clients to the others", [], ();
     unfit_to_lead: GaugeVec = "decklog_unfit_to_lead", "1 while this fault of a disk makes the member unfit to lead", ["disk", "cause"], ();

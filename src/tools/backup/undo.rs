@@ -17,6 +17,7 @@ use super::snapshot_file::SnapshotFile;
 use super::{Error, has_prefix, shown};
 use crate::backup::{self, Archive, Replay, block_on};
 use crate::base::ids::Revision;
+use crate::base::prefix_quota;
 use crate::client_error::ClientError;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
 use crate::state::lease::{MAX_TTL, StoredLease};
@@ -246,7 +247,9 @@ fn is_refusal(error: &client::Error, kind: ClientError) -> bool {
 
 /// Other refusals, such as that of a full store, would meet all later keys, too.
 fn concerns_one_key(status: &Status) -> bool {
-    is_too_large(status) || matches!(status.code(), Code::PermissionDenied | Code::NotFound)
+    is_too_large(status)
+        || status.message().contains(prefix_quota::REFUSAL)
+        || matches!(status.code(), Code::PermissionDenied | Code::NotFound)
 }
 
 /// The second text is that of gRPC, on either side.

@@ -28,7 +28,7 @@ use crate::wire::etcdserverpb::WatchRequest;
 /// The only call with which the page writes.
 const TXN: (&str, &str) = ("/v3/kv/txn", "/etcdserverpb.KV/Txn");
 /// The unary calls that cannot write, whatever their request is, by their paths in the gateway.
-const READS: [(&str, &str); 15] = [
+const READS: [(&str, &str); 16] = [
     ("/v3/auth/role/get", "/etcdserverpb.Auth/RoleGet"),
     ("/v3/auth/role/list", "/etcdserverpb.Auth/RoleList"),
     ("/v3/auth/status", "/etcdserverpb.Auth/AuthStatus"),
@@ -36,6 +36,7 @@ const READS: [(&str, &str); 15] = [
     ("/v3/auth/user/list", "/etcdserverpb.Auth/UserList"),
     ("/v3/cluster/member/list", "/etcdserverpb.Cluster/MemberList"),
     ("/v3/console/members", "/decklogconsole.Overview/MemberStatuses"),
+    ("/v3/console/quotas", "/decklogconsole.Quotas/PrefixQuotas"),
     ("/v3/console/search", SearchRequest::PATH),
     ("/v3/kv/range", "/etcdserverpb.KV/Range"),
     ("/v3/lease/leases", "/etcdserverpb.Lease/LeaseLeases"),

@@ -42,6 +42,8 @@ const OUR_FLAGS: &[(&str, &str)] = &[
     ("enable-ui", "false"),
     ("metrics-prefix", ""),
     ("clear-nospace-alarm", "false"),
+    ("prefix-quota", ""),
+    ("compact-when-full", ""),
     ("mix-with-untested-etcd", "false"),
     ("take-over", "false"),
     ("enable-v2", "false"),

@@ -49,6 +49,7 @@ fn only_reads(service: &str, method: &str, request: Bytes) -> bool {
         | ("Size", "GetSize")
         | ("Usage", "Space" | "Load")
         | ("Names", "Search")
+        | ("Quotas", "PrefixQuotas")
         | ("Overview", "MemberStatuses")
         | ("Health", "Check" | "List" | "Watch") => true,
         _ => false,

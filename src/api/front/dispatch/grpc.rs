@@ -261,8 +261,9 @@ impl Dispatcher {
     /// Refuses the calls that a learner does not answer, of all services. As in etcd, it answers its status, snapshots
     /// and ranges. The KV service then refuses linearizable ranges. Unlike etcd, it also maintains its own store.
     fn check_learner(&self, path: &str) -> Result<(), Status> {
-        const ANSWERED: [&str; 10] = [
+        const ANSWERED: [&str; 11] = [
             "/decklogconsole.Names/Search",
+            "/decklogconsole.Quotas/PrefixQuotas",
             "/decklogmove.Move/MoveStatus",
             "/decklogusage.Usage/Load",
             "/decklogusage.Usage/Space",

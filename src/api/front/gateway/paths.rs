@@ -57,6 +57,7 @@ pub const PATHS: &[(&str, &str, &str)] = &[
 /// The paths of Decklog's own services.
 pub(super) const OWN_PATHS: &[(&str, &str, &str)] = &[
     ("console/members", "decklogconsole.Overview", "MemberStatuses"),
+    ("console/quotas", "decklogconsole.Quotas", "PrefixQuotas"),
     ("console/search", "decklogconsole.Names", "Search"),
     ("move/status", "decklogmove.Move", "MoveStatus"),
     ("usage/load", "decklogusage.Usage", "Load"),

@@ -28,6 +28,13 @@ impl Tree {
         self.count(from, to, Revision(i64::MAX), &YieldCounter::new(false))
     }
 
+    /// The bytes of the newest pairs of the keys that `count_live` counts.
+    pub(crate) fn live_bytes(&self, from: &[u8], to: Option<&[u8]>) -> u64 {
+        let Some(root) = &self.root else { return 0 };
+        let before_end = to.map_or_else(|| root.below().live_bytes, |to| root.live_bytes_before(to));
+        before_end.saturating_sub(root.live_bytes_before(from))
+    }
+
     /// The number of keys that exist at `at`. Single keys are examined only in leaves where some were created
     /// or deleted later. Each of these keys is one step.
     pub fn count(&self, from: &[u8], to: Option<&[u8]>, at: Revision, steps: &YieldCounter) -> u64 {
@@ -70,6 +77,17 @@ impl Tree {
 }
 
 impl Node {
+    fn live_bytes_before(&self, key: &[u8]) -> u64 {
+        match self {
+            Self::Leaf(leaf) => leaf.live_bytes_before(leaf.keys.find(key).unwrap_or_else(|slot| slot)),
+            Self::Inner(inner) => {
+                let child = inner.child_of(key);
+                let left: u64 = inner.below[..child].iter().map(|below| below.live_bytes).sum();
+                left + inner.children[child].live_bytes_before(key)
+            }
+        }
+    }
+
     /// Visits the parts of a count between two keys. `None` means that all keys below this node are within that
     /// bound. `is_current` means that no key of this leaf was created or deleted after `at`.
     fn visit_counted<'a>(

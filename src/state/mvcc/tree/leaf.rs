@@ -88,6 +88,11 @@ impl Leaf {
         slots.len() as u64 - u64::from(self.deleted.count(slots))
     }
 
+    /// A deletion has the length 0.
+    pub fn live_bytes_before(&self, slot: usize) -> u64 {
+        self.newest[..slot].iter().map(|version| version.location.length() as u64).sum()
+    }
+
     /// The number of these slots whose key exists at `at`.
     pub fn live_at(&self, slots: impl Iterator<Item = usize>, at: Revision) -> u64 {
         let exists = |slot: &usize| {

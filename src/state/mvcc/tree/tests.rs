@@ -13,13 +13,14 @@ type Model = BTreeMap<Vec<u8>, Vec<Version>>;
 
 fn next_version(model: &Model, key: &[u8], main: i64, delete: bool) -> Version {
     let modified = FullRevision::new(main, 0);
+    let bytes = 9 + main as usize * 37 % 1000;
     let before = model.get(key).and_then(|versions| versions.last());
     match before {
         _ if delete => Version::tombstone(modified),
         Some(before) if !before.is_tombstone() => {
-            Version::put(modified, 9, before.created, before.version + 1)
+            Version::put(modified, bytes, before.created, before.version + 1)
         }
-        _ => Version::put(modified, 9, Revision(main), 1),
+        _ => Version::put(modified, bytes, Revision(main), 1),
     }
 }
 
@@ -41,6 +42,14 @@ fn check(tree: &Tree, model: &Model) {
     assert_eq!(&all, model);
     let live = model.values().filter(|versions| !versions.last().unwrap().is_tombstone()).count();
     assert_eq!(tree.live(), live as u64);
+    assert_eq!(tree.live_bytes(&[], None), model.values().map(|versions| live_bytes(versions)).sum::<u64>());
+}
+
+fn live_bytes(versions: &[Version]) -> u64 {
+    versions
+        .last()
+        .filter(|newest| !newest.is_tombstone())
+        .map_or(0, |newest| newest.location.length() as u64)
 }
 
 fn check_ranges(tree: &Tree, model: &Model, from: &[u8], to: &[u8]) {
@@ -49,6 +58,10 @@ fn check_ranges(tree: &Tree, model: &Model, from: &[u8], to: &[u8]) {
     assert_eq!(found, expected.iter().map(|(key, _)| (*key).clone()).collect::<Vec<_>>());
     let live = expected.iter().filter(|(_, versions)| !versions.last().unwrap().is_tombstone()).count();
     assert_eq!(tree.count_live(from, Some(to)), live as u64);
+    assert_eq!(
+        tree.live_bytes(from, Some(to)),
+        expected.iter().map(|(_, versions)| live_bytes(versions)).sum::<u64>()
+    );
     let passed = |live, at_most| tree.range(from, Some(to)).passed(live, None, at_most);
     assert_eq!(passed(usize::MAX, usize::MAX), expected.len());
     if live == expected.len() {
@@ -159,5 +172,6 @@ fn keys_in_order_fill_the_leaves() {
     assert_eq!(tree.live(), 100_000);
     assert_eq!(tree.count_live(b"key00000010", Some(b"key00000020")), 10);
     assert_eq!(tree.count_live(b"key00099990", None), 10);
+    assert_eq!(tree.live_bytes(b"key00000010", Some(b"key00090010")), 9 * 90_000);
     assert_eq!(tree.range(b"key00050000", None).count(), 50_000);
 }

@@ -47,3 +47,22 @@ async fn usage_shows_only_readable_keys() {
     let space = usage.space(with_token(away, &part)).await.expect("allowed").into_inner();
     assert_eq!((space.children.len(), space.total.map(|total| total.live_bytes)), (0, Some(0)));
 }
+
+#[tokio::test]
+async fn quotas_tell_nothing_about_the_keys_of_others() {
+    let server = Server::start(decklog_program(), &["--bcrypt-cost=4", "--prefix-quota=*/=9kB,o=1MB"]).await;
+    prepare(&server.channel).await.expect("users and keys are created");
+    let part = log_in(&server.channel, "part").await.expect("the password is correct");
+    for (key, code) in [("own/b", Code::ResourceExhausted), ("away/b", Code::PermissionDenied)] {
+        let put = pb::PutRequest { key: key.into(), value: vec![0; 9000].into(), ..Default::default() };
+        let refusal = KvClient::new(server.channel.clone()).put(with_token(put, &part)).await.expect_err(key);
+        assert_eq!(refusal.code(), code);
+    }
+    for (user, visible) in [("idle", &[][..]), ("part", &["own/"]), ("all", &["away/", "o", "own/"])] {
+        let report =
+            crate::prefix_quotas::du(&server.launch.client_url(), &[&format!("--user={user}:{PASSWORD}")]);
+        let quotas = report["quotas"].as_array().into_iter().flatten();
+        let prefixes: BTreeSet<_> = quotas.filter_map(|quota| quota["prefix"].as_str()).collect();
+        assert_eq!(Vec::from_iter(prefixes), visible, "{user}");
+    }
+}

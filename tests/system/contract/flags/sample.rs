@@ -37,6 +37,8 @@ impl Sample {
             "max-concurrent-streams" => ("100", &[]),
             "feature-gates" => ("InitialCorruptCheck=true", &[]),
             "memory-limit" => ("512MiB", &[]),
+            "prefix-quota" => ("/a/=1MiB", &[]),
+            "compact-when-full" => ("1m", &[]),
             "metrics" => ("extensive", &[]),
             "log-level" => ("debug", &[]),
             "log-format" => ("console", &[]),

@@ -1,0 +1,151 @@
+//! Refuses writes that would take a prefix over its quota. The member that receives a write decides before it proposes,
+//! so the log and `apply` know nothing of these quotas. The price is that writes in flight can exceed a limit.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use prost::Message;
+use tonic::Status;
+
+use super::{KvService, validate};
+use crate::base::prefix;
+use crate::base::prefix_quota::{PrefixQuotas, QuotaLimit, QuotaUnit, REFUSAL};
+use crate::state::command::Kind;
+use crate::state::mvcc::Snapshot;
+use crate::wire::KeyValue;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::etcdserverpb::request_op::Request as Operation;
+
+/// A value may always grow by this much. Kubernetes adds fields to an object before it can delete it.
+const FREE_GROWTH_BYTES: usize = 1 << 10;
+/// Clients choose the names of children, and an error must fit into the headers of a response.
+const MAX_SHOWN_BYTES: usize = 200;
+const WARNING_PERCENT: u64 = 80;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_WARNINGS_PER_INTERVAL: usize = 10;
+
+static NEARLY_FULL: RecentWarnings = RecentWarnings(Mutex::new(Vec::new()));
+static FULL: RecentWarnings = RecentWarnings(Mutex::new(Vec::new()));
+
+/// The prefixes that the log has named lately. It needs a lock, because all threads for clients write to one log.
+struct RecentWarnings(Mutex<Vec<(Instant, Vec<u8>)>>);
+
+/// What a write adds to each quota, in the unit of its limit. Quotas to which it adds nothing are absent.
+type QuotaGrowth<'a> = BTreeMap<(&'a [u8], QuotaLimit), u64>;
+
+impl KvService {
+    /// Checks the prefix quotas, and then the store's quota. In the other order, a write that its prefix refuses could
+    /// still raise NOSPACE for everybody.
+    pub(super) async fn check_all_quotas(&self, quotas: &PrefixQuotas, kind: &Kind) -> Result<(), Status> {
+        let cost = match kind {
+            Kind::Put(put) => validate::put_cost(put),
+            Kind::Txn(txn) => validate::txn_cost(txn),
+            _ => return Ok(()),
+        };
+        let check = || exceeded_quota(&self.reader.snapshot(), quotas, kind);
+        if check().is_some() {
+            // A lagging member may not know yet that the key exists, or that a deletion has made room.
+            self.barrier(false).await?;
+            if let Some((prefix, quota)) = check() {
+                self.metrics.internal().prefix_quota_refusals.inc();
+                let name = prefix::text(prefix);
+                if FULL.admit(prefix) {
+                    tracing::warn!(prefix = name, %quota, "a prefix has reached its quota: delete keys, or raise --prefix-quota");
+                }
+                return Err(Status::resource_exhausted(format!(
+                    "decklog: the prefix \"{name}\" {REFUSAL} {quota}"
+                )));
+            }
+        }
+        self.quota.check(cost).await
+    }
+}
+
+/// The first quota that a write would exceed, with its prefix cut for messages. Warns of those that it nearly fills.
+fn exceeded_quota<'a>(
+    snapshot: &Snapshot,
+    quotas: &'a PrefixQuotas,
+    kind: &'a Kind,
+) -> Option<(&'a [u8], QuotaLimit)> {
+    let growth = match kind {
+        Kind::Put(put) => growth_by_put(snapshot, quotas, put),
+        Kind::Txn(txn) => growth_by_txn(snapshot, quotas, txn),
+        _ => return None,
+    };
+    for ((prefix, quota), added) in growth {
+        let used = snapshot.used(prefix, quota.unit) + added;
+        let shown = &prefix[..prefix.len().min(MAX_SHOWN_BYTES)];
+        if used > quota.amount {
+            return Some((shown, quota));
+        }
+        let percent = used * 100 / quota.amount;
+        if percent >= WARNING_PERCENT && NEARLY_FULL.admit(shown) {
+            let prefix = prefix::text(shown);
+            tracing::warn!(prefix, percent, %quota, "a prefix nears its quota: delete keys, or raise --prefix-quota");
+        }
+    }
+    None
+}
+
+fn growth_by_put<'a>(
+    snapshot: &Snapshot,
+    quotas: &'a PrefixQuotas,
+    put: &'a pb::PutRequest,
+) -> QuotaGrowth<'a> {
+    let mut limits = quotas.limits_of(&put.key).peekable();
+    if limits.peek().is_none() || put.ignore_value {
+        return QuotaGrowth::new();
+    }
+    let before = snapshot.pair_bytes(&put.key);
+    if before.is_some_and(|before| put.key.len() + put.value.len() <= before + FREE_GROWTH_BYTES) {
+        return QuotaGrowth::new();
+    }
+    let (key, value, next) = (put.key.clone(), put.value.clone(), snapshot.revision().0.saturating_add(1));
+    let pair =
+        KeyValue { key, value, create_revision: next, mod_revision: next, version: 1, lease: put.lease };
+    let added = |unit| match unit {
+        QuotaUnit::Bytes => Some((pair.encoded_len() - before.unwrap_or(0)) as u64),
+        QuotaUnit::Keys => before.is_none().then_some(1),
+    };
+    limits.filter_map(|(prefix, limit)| Some(((prefix, limit), added(limit.unit)?))).collect()
+}
+
+/// Only `apply` knows which branch will run, so each quota counts the larger one. Deletions earn no credit.
+fn growth_by_txn<'a>(
+    snapshot: &Snapshot,
+    quotas: &'a PrefixQuotas,
+    txn: &'a pb::TxnRequest,
+) -> QuotaGrowth<'a> {
+    let [mut larger, other] = [&txn.success, &txn.failure].map(|branch| {
+        let mut sum = QuotaGrowth::new();
+        for operation in branch {
+            let growth = match &operation.request {
+                Some(Operation::RequestPut(put)) => growth_by_put(snapshot, quotas, put),
+                Some(Operation::RequestTxn(nested)) => growth_by_txn(snapshot, quotas, nested),
+                _ => continue,
+            };
+            growth.into_iter().for_each(|(quota, added)| *sum.entry(quota).or_default() += added);
+        }
+        sum
+    });
+    for (quota, added) in other {
+        let most = larger.entry(quota).or_default();
+        *most = added.max(*most);
+    }
+    larger
+}
+
+impl RecentWarnings {
+    /// Whether the log may name this prefix now.
+    fn admit(&self, prefix: &[u8]) -> bool {
+        let (now, mut recent) = (Instant::now(), self.0.lock());
+        recent.retain(|(at, _)| now < *at + WARNING_INTERVAL);
+        let is_due =
+            recent.len() < MAX_WARNINGS_PER_INTERVAL && recent.iter().all(|(_, named)| named != prefix);
+        if is_due {
+            recent.push((now, prefix.to_vec()));
+        }
+        is_due
+    }
+}

@@ -1,0 +1,86 @@
+//! The rules of `--prefix-quota`, and which of them apply to a key.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// The words by which tools recognize the refusal of a write.
+pub(crate) const REFUSAL: &str = "has reached its quota of";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum QuotaUnit {
+    Bytes,
+    Keys,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct QuotaLimit {
+    pub unit: QuotaUnit,
+    /// Above 0.
+    pub amount: u64,
+}
+
+/// The limits that are given with one prefix. Each list has at most one of each unit.
+#[derive(Debug, Default)]
+pub(crate) struct QuotaRule {
+    pub own: Vec<QuotaLimit>,
+    pub of_each_child: Vec<QuotaLimit>,
+}
+
+#[derive(Debug)]
+pub(crate) struct PrefixQuotas {
+    rules: BTreeMap<Vec<u8>, QuotaRule>,
+    /// The lengths of the prefixes. A key needs one lookup for each, however many rules there are.
+    lengths: BTreeSet<usize>,
+}
+
+impl PrefixQuotas {
+    pub fn new(rules: BTreeMap<Vec<u8>, QuotaRule>) -> Self {
+        Self { lengths: rules.keys().map(Vec::len).collect(), rules }
+    }
+
+    pub fn rules(&self) -> &BTreeMap<Vec<u8>, QuotaRule> {
+        &self.rules
+    }
+
+    /// Each limit that `key` counts for, with its prefix.
+    pub fn limits_of<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = (&'a [u8], QuotaLimit)> {
+        let prefixes = self.lengths.range(..=key.len()).map(|length| &key[..*length]);
+        prefixes.filter_map(|prefix| Some((prefix, self.rules.get(prefix)?))).flat_map(|(prefix, rule)| {
+            let child = child_of(key, prefix).filter(|child| !self.names(child));
+            let of_child = rule.of_each_child.iter().filter_map(move |limit| Some((child?, *limit)));
+            rule.own.iter().map(move |limit| (prefix, *limit)).chain(of_child)
+        })
+    }
+
+    /// Whether a prefix has limits of its own, which replace those that it has as a child.
+    pub fn names(&self, prefix: &[u8]) -> bool {
+        self.rules.get(prefix).is_some_and(|rule| !rule.own.is_empty())
+    }
+}
+
+/// `key` up to its first slash after `parent`. A key without such a slash belongs to no child.
+pub(crate) fn child_of<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
+    let slash = key.strip_prefix(parent)?.iter().position(|byte| *byte == b'/')?;
+    Some(&key[..=parent.len() + slash])
+}
+
+/// Bytes appear in the largest unit that is exact, which is usually the one that the operator wrote.
+impl fmt::Display for QuotaLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const SIZES: [(u64, &str); 6] = [
+            (1 << 30, "GiB"),
+            (1_000_000_000, "GB"),
+            (1 << 20, "MiB"),
+            (1_000_000, "MB"),
+            (1 << 10, "KiB"),
+            (1000, "kB"),
+        ];
+        let (size, name) = match self.unit {
+            QuotaUnit::Keys => (1, if self.amount == 1 { "key" } else { "keys" }),
+            QuotaUnit::Bytes => {
+                SIZES.into_iter().find(|(size, _)| self.amount.is_multiple_of(*size)).unwrap_or((1, "B"))
+            }
+        };
+        write!(f, "{} {name}", self.amount / size)
+    }
+}

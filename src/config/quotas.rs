@@ -1,0 +1,86 @@
+//! Reads `--prefix-quota` and `--compact-when-full`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use percent_encoding::percent_decode_str;
+
+use super::values::Values;
+use super::{Error, duration, size};
+use crate::base::prefix_quota::{PrefixQuotas, QuotaLimit, QuotaRule, QuotaUnit};
+
+pub(super) fn prefix_quotas(values: &Values) -> Result<Option<Arc<PrefixQuotas>>, Error> {
+    const FLAG: &str = "prefix-quota";
+    let mut rules = BTreeMap::new();
+    for rule in values.text(FLAG).split([',', '\n']).map(str::trim).filter(|rule| !rule.is_empty()) {
+        // The error quotes only this rule, because there may be a thousand.
+        add_rule(&mut rules, rule).map_err(|what| Error::Value {
+            setting: values.setting(FLAG),
+            value: rule.to_owned(),
+            what: what.to_owned(),
+        })?;
+    }
+    Ok((!rules.is_empty()).then(|| Arc::new(PrefixQuotas::new(rules))))
+}
+
+pub(super) fn kept_when_full(values: &Values) -> Result<Option<Duration>, Error> {
+    const FLAG: &str = "compact-when-full";
+    let text = values.text(FLAG).trim();
+    match duration::parse(text) {
+        Some(time) if !time.is_zero() => Ok(Some(time)),
+        _ if text.is_empty() => Ok(None),
+        _ => {
+            let hint = duration::suggestion(text);
+            Err(values
+                .wrong(FLAG, format!("it must be the time of history to keep, above 0, such as 1m{hint}")))
+        }
+    }
+}
+
+fn add_rule(rules: &mut BTreeMap<Vec<u8>, QuotaRule>, text: &str) -> Result<(), &'static str> {
+    let (pattern, limit) = text
+        .split_once('=')
+        .filter(|(pattern, limit)| !pattern.is_empty() && !limit.contains('='))
+        .ok_or("write PREFIX=LIMIT with commas between rules, such as /app/=500MiB,/locks/=10000keys")?;
+    let pattern = pattern.trim_end();
+    let limits = match pattern.strip_suffix("*/").filter(|parent| parent.is_empty() || parent.ends_with('/'))
+    {
+        Some(parent) => &mut rules.entry(parse_prefix(parent)?).or_default().of_each_child,
+        None => &mut rules.entry(parse_prefix(pattern)?).or_default().own,
+    };
+    let limit =
+        parse_limit(limit).ok_or("the limit must be above 0 and have a unit, such as 500MiB or 10000keys")?;
+    if limits.iter().any(|earlier| earlier.unit == limit.unit) {
+        return Err("an earlier rule already gives this prefix such a limit: remove one of them");
+    }
+    limits.push(limit);
+    Ok(())
+}
+
+/// Refuses characters that are most likely a mistake, because a rule that matches no key protects nothing.
+fn parse_prefix(text: &str) -> Result<Vec<u8>, &'static str> {
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if text.contains('*') {
+        Err(
+            "a * must be the whole last part, with a slash after it, as in /registry/*/; write a real star as %2A",
+        )
+    } else if text.contains(|letter: char| letter.is_whitespace() || "\"'$".contains(letter)) {
+        Err("the prefix has a space, a quote or a $: remove it, or write it as an escape such as %20")
+    } else if !text.split('%').skip(1).all(is_escape) {
+        Err("a % needs two hexadecimal digits; write a real percent sign as %25")
+    } else {
+        Ok(percent_decode_str(text).collect())
+    }
+}
+
+fn parse_limit(text: &str) -> Option<QuotaLimit> {
+    let text = text.to_ascii_lowercase();
+    let (unit, amount) = match text.strip_suffix("keys").or_else(|| text.strip_suffix("key")) {
+        Some(number) => (QuotaUnit::Keys, number.trim().replace('_', "").parse().ok()?),
+        // `10000` and `10k` could mean keys as well as bytes.
+        None if text.ends_with(['b', 'i']) => (QuotaUnit::Bytes, size::parse(&text)?),
+        None => return None,
+    };
+    (amount > 0).then_some(QuotaLimit { unit, amount })
+}

@@ -1,0 +1,108 @@
+//! What prefixes use of their quotas. Every number comes from the index, so there is no counter that could drift.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::MAX_NAME_BYTES;
+use super::read::{Reader, Snapshot};
+use crate::base::prefix::{self, KeySpan};
+use crate::base::prefix_quota::{PrefixQuotas, QuotaLimit, QuotaUnit, child_of};
+use crate::base::yielding::YieldCounter;
+use crate::storage::CHANGE_KEY_BYTES;
+use crate::wire::console::{PrefixQuotasResponse, QuotaUse};
+
+impl Reader {
+    pub(crate) fn with_prefix_quotas(self, prefix_quotas: Option<Arc<PrefixQuotas>>) -> Self {
+        Self { prefix_quotas, ..self }
+    }
+
+    pub(crate) fn prefix_quotas(&self) -> Option<&PrefixQuotas> {
+        self.prefix_quotas.as_deref()
+    }
+
+    /// The share of the existing keys in `Sizes::in_use`. Nearly all the rest is history.
+    pub(crate) fn live_bytes_in_use(&self) -> u64 {
+        let tree = &self.shared.view.load().tree;
+        tree.live_bytes(&[], None) + tree.live() * CHANGE_KEY_BYTES
+    }
+}
+
+impl Snapshot {
+    /// The existing keys with a prefix, or their bytes. Takes logarithmic time.
+    pub(crate) fn used(&self, prefix: &[u8], unit: QuotaUnit) -> u64 {
+        let (_, end) = prefix::span(prefix);
+        match unit {
+            QuotaUnit::Bytes => self.view.tree.live_bytes(prefix, end.as_deref()),
+            QuotaUnit::Keys => self.view.tree.count_live(prefix, end.as_deref()),
+        }
+    }
+
+    /// The size of a key's stored pair, if the key exists.
+    pub(crate) fn pair_bytes(&self, key: &[u8]) -> Option<usize> {
+        let newest = self.view.tree.get(key)?.newest;
+        (!newest.is_tombstone()).then(|| newest.location.length())
+    }
+
+    /// The fullest quotas that keys with the prefix `wanted` count for. A quota that is only partly `readable` is left
+    /// out, because its sum would tell about other keys.
+    pub(crate) fn fullest_quotas(
+        &self,
+        quotas: &PrefixQuotas,
+        wanted: &[u8],
+        readable: &[KeySpan],
+        rows: usize,
+    ) -> PrefixQuotasResponse {
+        let overlaps = |prefix: &[u8]| prefix.starts_with(wanted) || wanted.starts_with(prefix);
+        let (mut fullest, mut more, steps) = (BTreeSet::new(), 0, YieldCounter::new(true));
+        for (parent, rule) in quotas.rules().iter().filter(|(prefix, _)| overlaps(prefix)) {
+            let children = (!rule.of_each_child.is_empty()).then(|| self.live_children(parent, &steps));
+            let children =
+                children.into_iter().flatten().filter(|child| overlaps(child) && !quotas.names(child));
+            let limited =
+                children.map(|child| (child, &rule.of_each_child)).chain([(&parent[..], &rule.own)]);
+            for (prefix, limits) in limited.filter(|(prefix, _)| covers(readable, prefix)) {
+                for limit in limits {
+                    let used = self.used(prefix, limit.unit);
+                    let share = (u128::from(used) << 64) / u128::from(limit.amount);
+                    fullest.insert((Reverse(share), prefix, *limit, used));
+                    if fullest.len() > rows {
+                        fullest.pop_last();
+                        more += 1;
+                    }
+                }
+            }
+        }
+        let quotas = fullest.into_iter().map(|(_, prefix, QuotaLimit { unit, amount }, used)| QuotaUse {
+            prefix: Bytes::copy_from_slice(&prefix[..prefix.len().min(MAX_NAME_BYTES)]),
+            used,
+            limit: amount,
+            counts_keys: unit == QuotaUnit::Keys,
+        });
+        PrefixQuotasResponse { quotas: quotas.collect(), more }
+    }
+
+    /// The children of `parent` that have keys. After the first key of a child, the search skips to its end.
+    fn live_children<'a>(
+        &'a self,
+        parent: &'a [u8],
+        steps: &'a YieldCounter,
+    ) -> impl Iterator<Item = &'a [u8]> {
+        let first_from = move |from: &[u8]| {
+            let entries = self.view.tree.range(from, None).inspect(|_| steps.step());
+            entries
+                .take_while(|entry| entry.key().starts_with(parent))
+                .filter(|entry| !entry.history().newest.is_tombstone())
+                .find_map(|entry| child_of(entry.key(), parent))
+        };
+        std::iter::successors(first_from(parent), move |child| first_from(&prefix::span(child).1?))
+    }
+}
+
+fn covers(spans: &[KeySpan], prefix: &[u8]) -> bool {
+    let (start, end) = prefix::span(prefix);
+    let reaches_end = |to: &Bytes| end.as_ref().is_some_and(|end| end <= to);
+    spans.iter().any(|(from, to)| *from <= start && to.as_ref().is_none_or(reaches_end))
+}
