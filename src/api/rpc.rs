@@ -57,6 +57,7 @@ pub use leader_client::LeaderClient;
 pub use lease::LeaseService;
 pub use lock::LockService;
 pub use maintenance::MaintenanceService;
+pub(crate) use prefix_quota::V2_DELETION_NOTE;
 pub use queue::WaitQueues;
 pub use quota::Quota;
 pub use snapshot::MAX_SNAPSHOTS;

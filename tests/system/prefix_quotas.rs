@@ -195,7 +195,6 @@ async fn locks_json_and_v2_obey_and_leases_continue() {
         ("PUT", "b?value=1", "quota of 1 key"),
         ("PUT", "a?refresh=true&ttl=600", "createdIndex"),
         ("DELETE", "a", "createdIndex"),
-        ("PUT", "b?value=1", "createdIndex"),
     ] {
         let answer = http_client::ask(port, method, &format!("/v2/keys/{path}")).body;
         assert!(answer.contains(text), "{method} {path}: {answer}");

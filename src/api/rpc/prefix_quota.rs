@@ -19,6 +19,8 @@ use crate::wire::etcdserverpb::request_op::Request as Operation;
 
 /// A value may always grow by this much. Kubernetes adds fields to an object before it can delete it.
 const FREE_GROWTH_BYTES: usize = 1 << 10;
+/// Some deletions of the v2 API also write this small key. It counts as existing, so that they pass.
+pub(crate) const V2_DELETION_NOTE: &str = "/v2/deletion";
 /// Clients choose the names of children, and an error must fit into the headers of a response.
 const MAX_SHOWN_BYTES: usize = 200;
 const WARNING_PERCENT: u64 = 80;
@@ -97,7 +99,7 @@ fn growth_by_put<'a>(
     if limits.peek().is_none() || put.ignore_value {
         return QuotaGrowth::new();
     }
-    let before = snapshot.pair_bytes(&put.key);
+    let before = snapshot.pair_bytes(&put.key).or((put.key == V2_DELETION_NOTE).then_some(0));
     if before.is_some_and(|before| put.key.len() + put.value.len() <= before + FREE_GROWTH_BYTES) {
         return QuotaGrowth::new();
     }

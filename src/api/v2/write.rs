@@ -19,7 +19,7 @@ use crate::wire::etcdserverpb::lease_server::Lease;
 /// Each in-order key also writes this one. So names rise in the order of the writes.
 const SEQUENCE: &str = "/v2/sequence";
 /// The action of a deletion, at its revision. It is written only if `TreeNode::usual_end` would be wrong.
-pub(super) const DELETION_NOTE: &str = "/v2/deletion";
+pub(super) const DELETION_NOTE: &str = crate::api::rpc::V2_DELETION_NOTE;
 
 /// A write that is possible in the state that was looked up.
 #[derive(Default)]

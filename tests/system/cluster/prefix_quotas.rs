@@ -106,7 +106,7 @@ async fn the_sums_match_a_scan_on_every_member() {
             "snapshot" => {
                 cluster.kill(2);
                 cluster.prepare_replacement(2);
-                cluster.add_flags(2, &["--rejoin"]);
+                cluster.add_flags(2, &["--rejoin", "--promote-when-ready"]);
                 cluster.launch(2).await;
                 cluster.wait_for_log(2, "receiving a snapshot").await;
             }
