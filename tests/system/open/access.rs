@@ -22,8 +22,8 @@ use crate::support::programs::copy_program;
 const NOBODY: u32 = 65534;
 /// An empty request of `Alarm` or `Txn` only reads.
 const READS: &str = "Alarm AuthStatus Authenticate Check GetSize Hash HashKV Leader LeaseLeases LeaseTimeToLive List Load \
-                     MemberList MemberStatuses MoveStatus Observe Range RangeStream RoleGet RoleList Search Space \
-                     Status Txn UserGet UserList Watch";
+                     MemberList MemberStatuses MoveStatus Observe PrefixQuotas Range RangeStream RoleGet RoleList \
+                     Search Space Status Txn UserGet UserList Watch";
 const WRITES: &str =
     "Campaign Compact DeleteRange LeaseGrant LeaseKeepAlive LeaseRevoke Lock Proclaim Put Resign Unlock";
 
