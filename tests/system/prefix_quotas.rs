@@ -64,7 +64,10 @@ fn tool(words: &[&str]) -> String {
 }
 
 pub fn du(url: &str, words: &[&str]) -> Value {
-    let text = tool(&[&["du", "-w", "json", "--endpoints", url], words].concat());
+    let text = tool(
+        &[&["du", "-w", "json", "--dial-timeout=50s", "--command-timeout=50s", "--endpoints", url], words]
+            .concat(),
+    );
     text.parse().expect(&text)
 }
 
@@ -192,13 +195,26 @@ async fn locks_json_and_v2_obey_and_leases_continue() {
     }
     for (method, path, text) in [
         ("PUT", "a?value=1&ttl=600", "createdIndex"),
-        ("PUT", "b?value=1", "quota of 1 key"),
+        ("PUT", "b?value=1&ttl=9000", "quota of 1 key"),
         ("PUT", "a?refresh=true&ttl=600", "createdIndex"),
         ("DELETE", "a", "createdIndex"),
     ] {
         let answer = http_client::ask(port, method, &format!("/v2/keys/{path}")).body;
         assert!(answer.contains(text), "{method} {path}: {answer}");
     }
+    let mut leases = pb::lease_client::LeaseClient::new(server.channel.clone());
+    until("the refused write has left no lease", async || {
+        for lease in leases.lease_leases(pb::LeaseLeasesRequest {}).await.expect("listed").into_inner().leases
+        {
+            let asked =
+                leases.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: lease.id, keys: false }).await;
+            if asked.expect("answered").into_inner().granted_ttl == 9000 {
+                return false;
+            }
+        }
+        true
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use serde::Serialize;
 use tonic::{Code, Status};
 
 use super::{V2Body, json, line};
+use crate::base::prefix_quota;
 use crate::client_error::ClientError;
 
 /// The kind of an error. Its number is the `errorCode`.
@@ -75,6 +76,10 @@ impl V2Error {
     /// Whether a v3 service has returned this error.
     pub fn is(&self, error: ClientError) -> bool {
         self.cause == error.text()
+    }
+
+    pub fn is_prefix_refusal(&self) -> bool {
+        self.cause.contains(prefix_quota::REFUSAL)
     }
 
     pub fn response(self) -> Response<V2Body> {

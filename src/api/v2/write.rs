@@ -115,6 +115,11 @@ impl V2Api {
         // After another error the write may still happen, so its lease must stay.
         let result = match self.txn(user, compares, operations).await {
             Err(error) if error.is(ClientError::LeaseNotFound) => return Ok(None),
+            // Otherwise a writer that its prefix refuses could still fill the store, with leases.
+            Err(error) if error.is_prefix_refusal() => {
+                self.release(user, lease);
+                return Err(error);
+            }
             result => result?,
         };
         if !result.succeeded {

@@ -66,7 +66,8 @@ async fn a_flood_through_all_members_stops_only_its_own_prefix() {
     assert_eq!(write(&members[2], put("/r/flood/again", 1)).await, Ok(()));
 }
 
-#[tokio::test]
+/// `du` blocks its thread, so the network between the members needs another.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_sums_match_a_scan_on_every_member() {
     let seed = std::env::var("DECKLOG_CLUSTER_SEED")
         .map_or_else(|_| rand::random(), |seed| seed.parse().expect("a number"));
