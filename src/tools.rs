@@ -5,6 +5,7 @@ pub mod bench;
 mod convert;
 mod ctl;
 mod ctl_v2;
+mod doctor;
 mod go;
 pub mod health;
 mod help;
@@ -50,6 +51,7 @@ fn run(tool: Tool, args: Vec<OsString>) -> ExitCode {
     match tool {
         Tool::Backup => backup::run(args),
         Tool::Bench => bench::run(args),
+        Tool::Doctor => doctor::run(args),
         Tool::Du => usage::du(args),
         Tool::Export => convert::export(args),
         Tool::Ctl if std::env::var_os("ETCDCTL_API").is_some_and(|api| api == "2") => ctl_v2::run(args),

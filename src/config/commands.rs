@@ -13,6 +13,8 @@ pub(crate) enum Tool {
     Backup,
     /// measure the performance of a server
     Bench,
+    /// name the problems of a cluster, and their remedies
+    Doctor,
     /// show which prefixes fill the store
     Du,
     /// convert the data directory of a stopped member for etcd

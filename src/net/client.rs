@@ -6,7 +6,9 @@ mod arguments;
 mod calls;
 mod channel;
 mod error;
+mod hashes;
 mod leader;
+mod trust;
 mod typed_flags;
 
 use std::collections::BTreeMap;
@@ -36,6 +38,8 @@ pub(crate) use calls::{NamedMessage, StreamedCall, UnaryCall};
 pub(crate) use channel::ChannelOptions;
 pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_old_token};
 use error::{Fate, cause};
+pub(crate) use hashes::{READ_ALL_LIMIT, comparable_hashes};
+pub(crate) use trust::Trusted;
 
 /// How long an endpoint is tried alone, before the next one is tried, too.
 const HEAD_START: Duration = Duration::from_millis(100);

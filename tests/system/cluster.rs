@@ -16,6 +16,7 @@ mod cancelled_lock;
 mod catching_up;
 mod clients;
 mod disk_stall;
+pub mod doctor;
 mod empty_data_dir;
 mod faults;
 mod force_new_cluster;

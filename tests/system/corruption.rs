@@ -13,6 +13,7 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use tempfile::TempDir;
 use tonic::Status;
 
+use crate::cluster::doctor;
 use crate::support::captured::CapturedProcess;
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::http_client;
@@ -244,4 +245,16 @@ async fn the_repeated_gates_of_talos_refuse_a_member_that_differs() {
     let launches = planted.three(&[AT_START, "--feature-gates=CompactHashCheck=true"]);
     let _servers = start_all(&launches[..2]).await;
     assert_stops(Server::begin(launches[2].clone())).await;
+}
+
+#[tokio::test]
+async fn the_doctor_compares_the_data_on_request() {
+    let planted = Planted::new().await;
+    for program in doctor::programs() {
+        let members = ["right", "right", "wrong"].map(|value| (program.as_path(), value));
+        let servers = start_all(&planted.restore(&members, &[])).await;
+        let url = servers[0].launch.client_url();
+        doctor::finds(&url, &[]).await;
+        doctor::finds(&format!("{url} --hash"), &["problem data"]).await.says("(m0, m1)").says("(m2)");
+    }
 }

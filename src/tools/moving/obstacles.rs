@@ -4,11 +4,11 @@ use futures_util::StreamExt;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::survey::{MemberState, READ_ALL_LIMIT, Survey};
+use super::survey::{MemberState, Survey};
 use crate::base::etcd_url::etcd_can_parse;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
 use crate::client_error::ClientError;
-use crate::net::client::Error;
+use crate::net::client::{Error, READ_ALL_LIMIT};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::downgrade_request::DowngradeAction;
 

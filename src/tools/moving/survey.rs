@@ -15,8 +15,6 @@ use crate::wire::moving::{MoveStatusRequest, MoveStatusResponse};
 
 /// How long a member may need for the entries that another one has applied.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
-/// For a call that reads all data.
-pub(super) const READ_ALL_LIMIT: Duration = Duration::from_secs(300);
 
 pub(super) struct Survey {
     pub members: Vec<SurveyedMember>,

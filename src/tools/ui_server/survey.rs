@@ -1,7 +1,4 @@
 //! Asks each member for its status, at the client URLs that it advertises. The page never chooses an address.
-//!
-//! Such a URL may lead to a stranger: through a tunnel, `localhost` is the user's own machine. A member's id is no secret,
-//! so only TLS or the user can vouch for a server.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,20 +9,12 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::relay::{read, status_of};
-use crate::net::client::{ClientIdentity, EtcdClient};
+use crate::net::client::EtcdClient;
+pub(super) use crate::net::client::Trusted;
 use crate::wire::etcdserverpb::{Member, MemberListRequest};
 
 /// The page waits this long for a member that does not answer.
 const MEMBER_LIMIT: Duration = Duration::from_secs(2);
-
-/// The servers that may get the password or the token. Each includes those before it.
-#[derive(Clone, Copy)]
-pub(super) enum Trusted {
-    Endpoints,
-    /// The servers whose certificate is checked.
-    VerifiedServers,
-    AllMembers,
-}
 
 /// A client for each client URL of the last survey, so that connections and logins last.
 pub(super) struct MemberClients {
@@ -63,7 +52,7 @@ impl MemberClients {
     }
 
     async fn ask_at(&self, client: &EtcdClient, url: &str) -> Result<Value, Status> {
-        self.check_trust(client, url)?;
+        self.trusted.check(client, url).map_err(Status::failed_precondition)?;
         let known = self.clients.borrow().get(url).cloned();
         let own =
             known.map_or_else(|| client.only(url), Ok).map_err(status_of)?.with_limit(Some(MEMBER_LIMIT));
@@ -73,28 +62,5 @@ impl MemberClients {
         // etcd does not have this call.
         let moving = read(&own, "/v3/move/status", b"{}").await.ok();
         Ok(json!({ "status": status, "move": moving }))
-    }
-
-    fn check_trust(&self, client: &EtcdClient, url: &str) -> Result<(), Status> {
-        let settings = client.settings();
-        let target = settings.channel.target(url).map_err(status_of)?;
-        if client.is_secure() && !target.is_secure() {
-            return Err(Status::failed_precondition(format!("{url} has no TLS, so it gets no credentials")));
-        }
-        let is_named =
-            |endpoint: &String| settings.channel.target(endpoint).is_ok_and(|named| named == target);
-        let is_trusted = match self.trusted {
-            Trusted::Endpoints => false,
-            Trusted::VerifiedServers => target.is_secure(),
-            Trusted::AllMembers => true,
-        };
-        // A client certificate gives a server nothing that it could use.
-        let has_secret = !matches!(settings.identity, ClientIdentity::Anonymous);
-        if has_secret && !is_trusted && !client.endpoints().iter().any(is_named) {
-            return Err(Status::failed_precondition(format!(
-                "{url} has no verified TLS, so it gets no credentials; add it to --endpoints, or use --cluster"
-            )));
-        }
-        Ok(())
     }
 }

@@ -1,0 +1,41 @@
+//! Decides whether a URL that a member advertises may get the user's password or token.
+//!
+//! Such a URL may lead to a stranger: through a tunnel, `localhost` is the user's own machine. A member's id is no secret,
+//! so only TLS or the user can vouch for a server.
+
+use super::{ClientIdentity, EtcdClient};
+
+/// The servers that may get the password or the token. Each includes those before it.
+#[derive(Clone, Copy)]
+pub(crate) enum Trusted {
+    Endpoints,
+    /// The servers whose certificate is checked.
+    VerifiedServers,
+    AllMembers,
+}
+
+impl Trusted {
+    /// `client` has the endpoints that the user gave. The error says why `url` must not be called.
+    pub(crate) fn check(self, client: &EtcdClient, url: &str) -> Result<(), String> {
+        let settings = client.settings();
+        let target = settings.channel.target(url).map_err(|error| error.to_string())?;
+        if client.is_secure() && !target.is_secure() {
+            return Err(format!("{url} has no TLS, so it gets no credentials"));
+        }
+        let is_named =
+            |endpoint: &String| settings.channel.target(endpoint).is_ok_and(|named| named == target);
+        let is_trusted = match self {
+            Self::Endpoints => false,
+            Self::VerifiedServers => target.is_secure(),
+            Self::AllMembers => true,
+        };
+        // A client certificate gives a server nothing that it could use.
+        let has_secret = !matches!(settings.identity, ClientIdentity::Anonymous);
+        if has_secret && !is_trusted && !client.endpoints().iter().any(is_named) {
+            return Err(format!(
+                "{url} has no verified TLS, so it gets no credentials; add it to --endpoints, or use --cluster"
+            ));
+        }
+        Ok(())
+    }
+}

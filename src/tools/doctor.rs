@@ -1,0 +1,85 @@
+//! `decklog doctor`: names the problems of a running cluster of Decklog or etcd, each with its remedy.
+//!
+//! `collect` finds the members, and takes two samples of each. `cluster_checks` and `member_checks` are pure functions
+//! that turn the samples into findings, and `report` prints those.
+
+mod cluster_checks;
+mod collect;
+mod examination;
+mod member_checks;
+mod report;
+mod sample;
+mod scrape;
+#[cfg(test)]
+mod tests;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Parser;
+
+use crate::config::parse_command_time;
+use crate::net::client::{self, ConnectionArguments};
+use crate::tools::output::OutputArguments;
+use crate::tools::terminal;
+use report::{Level, Report};
+
+/// Examine a running cluster of Decklog or etcd, and name each problem with its remedy. Only reads, and needs no
+/// quorum. Exits with 1 if it finds a problem.
+#[derive(Parser)]
+#[command(name = "decklog doctor", bin_name = "decklog doctor")]
+#[command(mut_arg("endpoints", |flag| flag.help("Servers, separated by commas. The members that they list are examined, too")))]
+#[command(mut_arg("command_timeout", |flag| flag.help("Has no effect on the samples, which have 7s each")))]
+struct Arguments {
+    /// Also exit with 1 for a warning or a skipped check.
+    #[arg(long)]
+    strict: bool,
+    /// Also compare the data of the voters. They read all of it, and etcd pauses its writes meanwhile.
+    #[arg(long)]
+    hash: bool,
+    /// The members' --listen-metrics-urls, if their client ports serve no metrics.
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    metrics_urls: Vec<String>,
+    /// Also send the password or token to the client URLs of all members, even without verified TLS. Do not use this
+    /// through a tunnel.
+    #[arg(long)]
+    cluster: bool,
+    /// Pause between the two samples.
+    #[arg(long, value_name = "TIME", value_parser = parse_command_time, default_value = "5s")]
+    interval: Duration,
+    #[command(flatten)]
+    output: OutputArguments,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Client(#[from] client::Error),
+    #[error(transparent)]
+    Runtime(#[from] std::io::Error),
+    #[error("a URL contains a user or a password: remove that part, and use --user")]
+    UserInUrl,
+    #[error("no member of Decklog or etcd answers: {0}")]
+    NoAnswer(String),
+}
+
+/// Runs `decklog doctor` with the arguments after its name.
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
+    let arguments = Arguments::parse_from(std::iter::once("decklog doctor".into()).chain(args));
+    diagnose(&arguments).unwrap_or_else(|error| terminal::print_error(&format!("decklog doctor: {error}")))
+}
+
+fn diagnose(arguments: &Arguments) -> Result<ExitCode, Error> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let examination = runtime.block_on(collect::examine(arguments));
+    // Does not wait for a name that is still being resolved.
+    runtime.shutdown_background();
+    let report = Report::of(&examination?);
+    let printed = terminal::print(&arguments.output.render(|| report.text(), || report.json()));
+    let fails =
+        report.findings.iter().any(|(finding, _)| arguments.strict || finding.level == Level::Problem);
+    Ok(if fails { ExitCode::FAILURE } else { printed })
+}

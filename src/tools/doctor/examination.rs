@@ -1,0 +1,90 @@
+//! All that a run has learnt about a cluster. The checks read nothing else.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::SystemTime;
+
+use super::sample::{Sample, State};
+use super::scrape::Scrape;
+use crate::wire::etcdserverpb as pb;
+
+pub(super) struct Examination {
+    pub servers: Vec<Server>,
+    /// The members that the servers list, by id.
+    pub members: BTreeMap<u64, pb::Member>,
+    /// With `--hash`: the hashes by the URL of each server that serves, or why there are none.
+    pub hashes: Option<Result<BTreeMap<String, u32>, String>>,
+    /// The end of the certificate in `--cert`.
+    pub own_certificate_end: Option<SystemTime>,
+    pub now: SystemTime,
+}
+
+/// Whatever is at one URL. Several URLs may lead to the same member.
+pub(super) struct Server {
+    pub url: String,
+    /// The member that answers there. If none does, the one that advertises the URL.
+    pub member: Option<pb::Member>,
+    pub first: Sample,
+    pub last: Sample,
+    /// Whether other hosts can read without a certificate and a login, if that is known.
+    pub is_open: Option<bool>,
+}
+
+impl Server {
+    pub fn name(&self) -> String {
+        self.member.as_ref().map_or_else(|| self.url.clone(), name_of)
+    }
+
+    pub fn state(&self) -> Option<&State> {
+        self.last.state.as_ref().ok()
+    }
+
+    /// The state of a voter that has answered a linearizable read.
+    pub fn serving(&self) -> Option<&State> {
+        self.state().filter(|state| state.read.is_ok())
+    }
+
+    /// A member that still starts has metrics, too, but they are all zero.
+    pub fn metrics(&self) -> Option<&Scrape> {
+        self.last.metrics.as_ref().filter(|metrics| metrics.member_id().is_some())
+    }
+
+    pub fn metric(&self, name: &'static str) -> Option<f64> {
+        self.metrics()?.sum(name)
+    }
+
+    /// The growth of a counter between the samples. A counter with labels is missing until it first counts.
+    pub fn increase(&self, name: &'static str) -> Option<f64> {
+        Some(self.metrics()?.sum(name).unwrap_or(0.0) - self.first.metrics.as_ref()?.sum(name).unwrap_or(0.0))
+    }
+
+    /// Its name and its version.
+    pub fn program(&self) -> Option<(&'static str, &str)> {
+        let label = |name, label| self.metrics()?.label(name, label);
+        let (decklog, etcd) = match self.state() {
+            Some(state) => (state.decklog_version.as_deref(), state.status.version.as_str()),
+            None => (None, label("etcd_server_version", "server_version")?),
+        };
+        let decklog = decklog.or_else(|| label("decklog_build_info", "version"));
+        Some(decklog.map_or(("etcd", etcd), |version| ("Decklog", version)))
+    }
+
+    pub fn is_etcd(&self) -> bool {
+        matches!(self.program(), Some(("etcd", _)))
+    }
+}
+
+pub(super) fn name_of(member: &pb::Member) -> String {
+    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
+}
+
+/// Whether a URL is meant for other hosts, unlike one on loopback or a unix socket.
+pub(super) fn is_on_network(url: &str) -> bool {
+    let Some(url) = url.parse::<http::Uri>().ok().filter(|_| !url.starts_with("unix")) else { return false };
+    let host = url.host().unwrap_or("localhost").trim_matches(['[', ']']);
+    !matches!(host, "" | "localhost") && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+pub(super) fn unix_seconds(time: SystemTime) -> f64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}

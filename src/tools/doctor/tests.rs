@@ -1,0 +1,129 @@
+//! Cases that a real cluster gives only after a long time, by chance, or with a release that the tests do not have.
+
+use std::time::{Duration, SystemTime};
+
+use super::examination::{Examination, Server, is_on_network};
+use super::report::Report;
+use super::sample::{Sample, State};
+use super::scrape::Scrape;
+use crate::wire::etcdserverpb as pb;
+
+/// A member that serves, with these lines in its two samples of the metrics.
+fn server(metrics: [&str; 2]) -> Server {
+    let [first, last] = metrics.map(|lines| Sample {
+        taken: tokio::time::Instant::now(),
+        state: Ok(State {
+            status: Default::default(),
+            decklog_version: None,
+            members: Vec::new(),
+            read: Ok(()),
+        }),
+        metrics: Scrape::parse(&format!(
+            "etcd_server_has_leader 1\netcd_server_id{{server_id=\"0\"}} 1\n{lines}"
+        )),
+        certificate_end: None,
+    });
+    Server { url: "a".to_owned(), member: None, first, last, is_open: None }
+}
+
+fn decklog(lines: &str) -> Server {
+    server([format!("decklog_build_info{{version=\"1\"}} 1\n{lines}").as_str(); 2])
+}
+
+fn status(sample: &mut Sample) -> &mut pb::StatusResponse {
+    &mut sample.state.as_mut().ok().unwrap().status
+}
+
+/// The problems and warnings as text, 100,000 seconds after 1970.
+fn found(servers: impl Into<Vec<Server>>) -> String {
+    let now = SystemTime::UNIX_EPOCH + Duration::from_secs(100_000);
+    let examination = Examination {
+        servers: servers.into(),
+        members: Default::default(),
+        hashes: None,
+        own_certificate_end: None,
+        now,
+    };
+    Report::of(&examination)
+        .text()
+        .split("\n\n")
+        .skip(1)
+        .filter(|part| !part.starts_with("SKIPPED"))
+        .collect()
+}
+
+#[test]
+fn flushes_are_judged_in_the_interval_if_it_has_enough() {
+    let judge = |samples: [(u32, u32); 2]| {
+        let name = "etcd_disk_wal_fsync_duration_seconds";
+        let [first, last] = samples
+            .map(|(all, slow)| format!("{name}_count {all}\n{name}_bucket{{le=\"0.016\"}} {}", all - slow));
+        found([server([&first, &last])])
+    };
+    assert_eq!(judge([(1000, 500), (1100, 502)]), "");
+    assert!(judge([(1000, 500), (1099, 500)]).contains("Since its start, 500 of 1099"));
+    assert!(judge([(90_000, 0), (90_100, 20)]).contains("During this run, 20 of 100"));
+}
+
+#[test]
+fn a_small_fragmented_store_cancelled_watches_and_rare_elections_are_healthy() {
+    let lines = |cancelled| {
+        format!(
+            "grpc_server_handled_total{{grpc_code=\"Unavailable\",grpc_method=\"Watch\"}} {cancelled}\n\
+             etcd_server_leader_changes_seen_total 20\nprocess_start_time_seconds 0\n\
+             etcd_server_quota_backend_bytes 2.147483648e+09"
+        )
+    };
+    let mut member = server([&lines(0), &lines(500)]);
+    *status(&mut member.last) =
+        pb::StatusResponse { db_size: 90 << 20, db_size_in_use: 1 << 20, ..Default::default() };
+    assert_eq!(found([member]), "");
+}
+
+#[test]
+fn an_election_during_the_run_is_no_split() {
+    let with_terms = |first, last| {
+        let mut member = server([""; 2]);
+        (status(&mut member.first).raft_term, status(&mut member.last).raft_term) = (first, last);
+        member
+    };
+    assert_eq!(found([with_terms(2, 2), with_terms(2, 3)]), "");
+    assert!(found([with_terms(2, 2), with_terms(3, 3)]).starts_with("PROBLEM  split"));
+}
+
+#[test]
+fn releases_that_lose_data_are_named() {
+    for (version, loses) in
+        [("3.5.0", true), ("3.5.2", true), ("3.5.3", false), ("3.5.21", false), ("3.6.0", false)]
+    {
+        let mut member = server([""; 2]);
+        status(&mut member.last).version = version.to_owned();
+        assert_eq!(found([member]).contains("can lose data"), loses, "{version}");
+    }
+}
+
+#[test]
+fn a_backup_is_behind_only_if_no_member_saves() {
+    let behind = || decklog("decklog_backup_enabled 1\ndecklog_backup_unsaved_seconds 300");
+    assert!(found([behind()]).contains("the last 5 min"));
+    assert_eq!(found([behind(), decklog("decklog_backup_last_save_timestamp_seconds 99990")]), "");
+}
+
+#[test]
+fn a_shared_finding_appears_once_and_names_cannot_control_the_terminal() {
+    let named = |name: &str| Server { url: name.to_owned(), ..decklog("decklog_disk_full 1") };
+    assert_eq!(
+        found([named("ü\x1b[2J"), named("b")]),
+        "PROBLEM  disk (b, ü [2J)\n         Its disk is full.\n         Enlarge the volume: see docs/full-disk.md."
+    );
+}
+
+#[test]
+fn only_urls_for_other_hosts_need_protection() {
+    for url in ["http://localhost:1", "127.0.0.2:1", ":1", "http://[::1]:1", "unix://a:1", "unixs:/a"] {
+        assert!(!is_on_network(url), "{url}");
+    }
+    for url in ["http://a:1", "10.0.0.1:1", "https://[fd00::1]:1"] {
+        assert!(is_on_network(url), "{url}");
+    }
+}

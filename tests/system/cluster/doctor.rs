@@ -1,0 +1,191 @@
+//! `decklog doctor`, with clusters of Decklog and of etcd. This file checks that healthy clusters give no finding.
+//! The others plant faults, and follow the remedies.
+
+mod access;
+mod members;
+mod resources;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use futures_util::future::join_all;
+use serde_json::Value;
+
+use crate::cluster::members::{Cluster, Options};
+use crate::cluster::membership::add_member;
+use crate::cluster::releases::released_program;
+use crate::support::captured::{CapturedProcess, Output};
+use crate::support::peers::peer_or_skip;
+use crate::support::server::decklog_program;
+use crate::support::until::{LIMIT, until, wait_for};
+
+/// On a busy machine, disks really are slow, and leaders do change. These count only where a test expects them.
+const BUSY_MACHINE: [&str; 2] = ["warning disk", "warning elections"];
+
+/// The JSON of one run.
+pub struct Report(Value);
+
+impl Report {
+    /// `words` are the endpoints, and then further flags. `None` if no endpoint answers.
+    async fn of(words: &str) -> Option<Self> {
+        let interval = if words.contains("--interval") { "" } else { "--interval=200ms" };
+        let output = decklog(&format!("doctor -w json {interval} --endpoints={words}")).await;
+        if output.stderr_text().contains("no member of Decklog or etcd answers") {
+            return None;
+        }
+        let report = Self(
+            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", output.stderr_text())),
+        );
+        let has_problem = report.findings().any(|finding| finding["level"] == "problem");
+        assert_eq!(output.code, Some(has_problem.into()), "{}", report.0);
+        for remedy in report.findings().map(|finding| finding["remedy"].to_string().to_lowercase()) {
+            assert!(
+                !["force", "continue-alone", "delete"].iter().any(|word| remedy.contains(word)),
+                "{remedy}"
+            );
+        }
+        Some(report)
+    }
+
+    fn findings(&self) -> impl Iterator<Item = &Value> {
+        self.0["findings"].as_array().expect("a list").iter()
+    }
+
+    /// Whether it has exactly these findings, such as `problem quorum`. All skipped checks count as one `skipped`.
+    fn has_only(&self, expected: &[&str]) -> bool {
+        let kinds = self.findings().map(|finding| match finding["level"].as_str().expect("a level") {
+            "skipped" => "skipped".to_owned(),
+            level => format!("{level} {}", finding["check"].as_str().expect("a check")),
+        });
+        let kinds =
+            kinds.filter(|kind| expected.contains(&kind.as_str()) || !BUSY_MACHINE.contains(&kind.as_str()));
+        kinds.collect::<BTreeSet<_>>() == expected.iter().map(ToString::to_string).collect()
+    }
+
+    fn has(&self, text: &str) -> bool {
+        self.0.to_string().contains(text)
+    }
+
+    #[track_caller]
+    pub fn says(self, text: &str) -> Self {
+        assert!(self.has(text), "the report lacks {text:?}: {:#}", self.0);
+        self
+    }
+}
+
+/// Decklog, and etcd if it is installed.
+pub fn programs() -> impl Iterator<Item = PathBuf> {
+    let all = [decklog_program().to_owned()].into_iter().chain(peer_or_skip("the doctor with etcd", "etcd"));
+    all.inspect(|program| println!("with {}", program.display()))
+}
+
+/// Repeats the doctor until it has exactly these findings.
+pub async fn finds(words: &str, expected: &[&str]) -> Report {
+    until_report(words, |report| report.has_only(expected)).await
+}
+
+async fn until_report(words: &str, holds: impl Fn(&Report) -> bool) -> Report {
+    let mut last = Value::Null;
+    let found =
+        wait_for(async || Report::of(words).await.inspect(|report| last = report.0.clone()).filter(&holds))
+            .await;
+    found.unwrap_or_else(|| panic!("unexpected report for {words}: {last}"))
+}
+
+/// Runs on another thread, because this one carries the network between the members.
+async fn decklog(words: &str) -> Output {
+    let mut command = Command::new(decklog_program());
+    command.env_clear().args(words.split_whitespace());
+    let output = tokio::task::spawn_blocking(move || CapturedProcess::run(&mut command, "", LIMIT));
+    output.await.expect("no panic").expect("the command ends")
+}
+
+async fn ctl(url: &str, words: &str) {
+    let output =
+        decklog(&format!("ctl --dial-timeout=50s --command-timeout=50s --endpoints={url} {words}")).await;
+    assert_eq!(output.code, Some(0), "{words}: {}", output.stderr_text());
+}
+
+/// Returns the cluster, and the URL of its first member.
+async fn start(program: &Path, size: usize, flags: &[&str]) -> (Cluster, String) {
+    let flags = [&["--strict-reconfig-check=false", "--bcrypt-cost=4"], flags].concat();
+    let cluster =
+        Cluster::start_with(size, Options { program: program.to_owned(), ..Options::with_flags(&flags) })
+            .await;
+    let url = cluster.urls()[0].clone();
+    finds(&url, &[]).await;
+    (cluster, url)
+}
+
+async fn add_learner(cluster: &mut Cluster) -> usize {
+    let (learner, peer_url) = cluster.prepare_member().await;
+    add_member(cluster, 0, &peer_url, true).await.expect("the learner is added");
+    learner
+}
+
+async fn restart(cluster: &mut Cluster, member: usize, flags: &[&str]) {
+    cluster.stop(member).await;
+    cluster.add_flags(member, flags);
+    cluster.launch(member).await;
+}
+
+#[tokio::test]
+async fn seven_healthy_members_give_no_finding_and_get_no_entry() {
+    for program in programs() {
+        let (cluster, url) = start(&program, 7, &[]).await;
+        // An election adds an entry, too, so one run without an entry is the proof.
+        until("a run leaves the log as it was", async || {
+            let before = cluster.status(0).await.raft_index;
+            finds(&format!("{url} --hash"), &[]).await.says("7 of 7, and a quorum is 4");
+            cluster.status(0).await.raft_index == before
+        })
+        .await;
+        let text = decklog(&format!("doctor --interval=0 --endpoints={url}")).await.stdout_text();
+        assert!(
+            text.starts_with("7 members of ") && text.contains("Not in use so far: compaction"),
+            "{text}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
+    for program in programs() {
+        let (mut cluster, url) = start(&program, 3, &[]).await;
+        let learner = add_learner(&mut cluster).await;
+        cluster.launch(learner).await;
+        finds(&url, &[]).await;
+        let words = format!("{url} --dial-timeout=7s --interval=3s");
+        for is_loaded in [false, true].repeat(5) {
+            let load = async {
+                loop {
+                    let revisions =
+                        join_all((0..30).map(|put| cluster.put_at(put % 3, "key", "value"))).await;
+                    decklog(&format!("ctl --endpoints={url} compaction {}", revisions[0])).await;
+                }
+            };
+            let reports = tokio::select! {
+                reports = join_all((0..10).map(|_| Report::of(&words))) => reports,
+                never = load, if is_loaded => never,
+            };
+            for report in reports {
+                let report = report.expect("the member answers");
+                println!("{}", report.0["findings"]);
+                assert!(report.has_only(&[]));
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_older_release_is_named_and_skips_what_it_lacks() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(old) = released_program("f7bf632", folder.path()) else { return };
+    let mut cluster = Cluster::start_with(2, Options { program: old, ..Options::default() }).await;
+    let url = cluster.urls()[0].clone();
+    cluster.replace_program(0, decklog_program()).await;
+    finds(&url, &["warning version", "skipped"]).await.says("Decklog 0.3.0 (m1)");
+    cluster.replace_program(1, decklog_program()).await;
+    finds(&url, &[]).await;
+}

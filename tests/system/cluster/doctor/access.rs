@@ -1,0 +1,161 @@
+//! Wrong endpoints, users, certificates, and ports without metrics.
+
+use tokio::io::AsyncWriteExt;
+
+use super::*;
+use crate::support::certificates::{Authority, CertificateOptions};
+use crate::support::http_client;
+use crate::support::ports::free_port;
+use crate::support::server::{Launch, Server};
+
+async fn turn_on_users(url: &str) {
+    for words in ["user add root:classified", "user add monitor:classified", "auth enable"] {
+        ctl(url, words).await;
+    }
+}
+
+#[tokio::test]
+async fn an_endpoint_that_is_no_etcd_gets_one_line() {
+    let web = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = web.local_addr().expect("it is bound");
+    tokio::spawn(async move {
+        let mut open = Vec::new();
+        while let Ok((mut socket, _)) = web.accept().await {
+            drop(socket.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nup 1").await);
+            open.push(socket);
+        }
+    });
+    for (words, cause) in [
+        (format!("{address}"), "does not speak gRPC: check the port"),
+        (format!("https://{address}"), "does not speak TLS"),
+        (format!("{address},htps://{address}"), "is not a URL"),
+        (format!("{address} --metrics-urls=ftp://{address}"), "is not a URL"),
+        (format!("http://root:classified@{address}"), "use --user"),
+    ] {
+        let output = decklog(&format!("doctor --dial-timeout=7s --endpoints={words}")).await;
+        let text = output.stdout_text() + &output.stderr_text();
+        assert_eq!((output.code, text.lines().count()), (Some(1), 1), "{text}");
+        assert!(text.contains(cause) && !text.contains("classified"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
+    join_all(programs().map(async |program| {
+        let (mut cluster, url) = start(&program, 2, &[]).await;
+        let learner = add_learner(&mut cluster).await;
+        cluster.launch(learner).await;
+        finds(&url, &[]).await;
+        turn_on_users(&url).await;
+        let port = cluster.urls()[1].rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
+        let calls = || {
+            let page = http_client::get(port, "/metrics").body;
+            page.lines().filter(|line| line.starts_with("grpc_server_started_total")).collect::<String>()
+        };
+        let (root, before) = (format!("{url} --user=root:classified"), calls());
+        assert!(!finds(&root, &["skipped"]).await.says("gets no credentials").has("classified"));
+        assert_eq!(calls(), before);
+        finds(&format!("{root} --cluster --hash"), &[]).await;
+        assert_ne!(calls(), before);
+        finds(&format!("{} --user=root:classified", cluster.urls().join(",")), &[]).await;
+        // Some releases of etcd give their status only to root.
+        let monitor = format!("{url} --user=monitor:classified --cluster");
+        until_report(&monitor, |report| {
+            report.has_only(&[]) || report.has_only(&["skipped"]) && report.has("only to root")
+        })
+        .await;
+        finds(&format!("{url} --user=root:wrong"), &["problem unreachable", "skipped"])
+            .await
+            .says("authentication failed");
+        cluster.kill(1);
+        until_report(&root, |report| report.has("It has no leader")).await;
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn metrics_on_another_port_are_skipped_until_it_is_named() {
+    for program in programs() {
+        let http = format!("http://127.0.0.1:{}", free_port());
+        let server = Server::start(&program, &[&format!("--listen-client-http-urls={http}")]).await;
+        let url = server.launch.client_url();
+        finds(&url, &["skipped"]).await.says("Add --metrics-urls");
+        assert_eq!(decklog(&format!("doctor --strict --interval=0 --endpoints={url}")).await.code, Some(1));
+        finds(&format!("{url} --metrics-urls={http}"), &[]).await;
+    }
+}
+
+#[tokio::test]
+async fn members_that_advertise_one_url_are_skipped_until_they_are_named() {
+    let (mut cluster, url) = start(decklog_program(), 2, &[]).await;
+    restart(&mut cluster, 1, &[&format!("--advertise-client-urls={url}")]).await;
+    finds(&url, &["skipped"]).await.says("Add its address");
+    finds(&cluster.urls().join(","), &[]).await;
+}
+
+/// The members listen on loopback. They only advertise another address, which nobody calls.
+#[tokio::test]
+async fn missing_protections_are_found() {
+    for program in programs() {
+        let mut launch = Launch::new(&program, &["--bcrypt-cost=4"]);
+        let url = launch.client_url();
+        launch.more_flags.extend([
+            format!("--advertise-client-urls=http://0.0.0.0:{}", launch.client_port),
+            format!("--initial-advertise-peer-urls=http://0.0.0.0:{}", launch.peer_port),
+            format!("--initial-cluster=one=http://0.0.0.0:{}", launch.peer_port),
+        ]);
+        let _server = Server::launch(launch).await;
+        until_report(&url, |report| report.has("nor a login"))
+            .await
+            .says("peer URL has no TLS")
+            .says("client URL has no TLS");
+        turn_on_users(&url).await;
+        assert!(
+            !finds(&format!("{url} --user=root:classified"), &["warning security"]).await.has("nor a login")
+        );
+    }
+}
+
+#[tokio::test]
+async fn old_and_optional_certificates_are_found() {
+    for program in programs() {
+        let mut launch = Launch::new(&program, &[]);
+        let authority = Authority::new(launch.folder.path());
+        let sign =
+            |name, to| authority.sign(name, &CertificateOptions { from: -9, to, ..Default::default() });
+        let url = format!("https://127.0.0.1:{}", launch.client_port);
+        launch.more_flags.extend([
+            format!("--listen-client-urls={url}"),
+            format!("--advertise-client-urls=https://0.0.0.0:{}", launch.client_port),
+            "--cert-file=server.crt".to_owned(),
+            "--key-file=server.key".to_owned(),
+        ]);
+        let [ca, cert, key] = ["ca.crt", "client.crt", "client.key"].map(|name| authority.file(name));
+        let words = format!("{url} --cacert={ca} --cert={cert} --key={key}");
+        sign("server", 3);
+        sign("client", 5);
+        let process = launch.spawn();
+        finds(&words, &["warning certificate", "warning security"])
+            .await
+            .says("in 3.0 days")
+            .says("--cert expires in 5.0 days");
+        drop(process);
+
+        sign("server", 365);
+        sign("client", 365);
+        launch.more_flags.extend(["--client-cert-auth".to_owned(), format!("--trusted-ca-file={ca}")]);
+        let process = launch.spawn();
+        finds(&words, &[]).await;
+        drop(process);
+
+        sign("server", -1);
+        let _process = launch.spawn();
+        until("the expired certificate is named", async || {
+            decklog(&format!("doctor --endpoints={words}"))
+                .await
+                .stderr_text()
+                .contains("certificate has expired")
+        })
+        .await;
+    }
+}

@@ -1,0 +1,137 @@
+//! Members that are down, hang, lag, wait, or belong to another cluster.
+
+use super::*;
+use crate::cluster::network::Link;
+use crate::support::server::{Launch, Server};
+
+#[tokio::test]
+async fn lost_members_and_a_lost_quorum_are_found() {
+    join_all(programs().map(async |program| {
+        let (mut cluster, url) = start(&program, 3, &[]).await;
+        cluster.kill(2);
+        finds(&url, &["problem unreachable", "skipped"]).await.says("[\"m2\"]").says("2 of 3");
+        cluster.kill(1);
+        finds(&url, &["problem unreachable", "problem quorum", "skipped"]).await.says("0 of 3");
+        cluster.launch_all().await;
+        finds(&url, &[]).await;
+
+        let (added, peer_url) = cluster.prepare_member().await;
+        add_member(&cluster, 0, &peer_url, false).await.expect("the voter is added");
+        finds(&url, &["problem quorum"]).await.says("never started");
+        cluster.launch(added).await;
+        finds(&url, &[]).await;
+    }))
+    .await;
+}
+
+/// The flags allow an hour, so only the doctor's own limits can end a run.
+#[tokio::test]
+async fn a_run_ends_whichever_members_hang() {
+    join_all(programs().map(async |program| {
+        let (cluster, _) = start(&program, 3, &[]).await;
+        for (paused, awake) in [(&[0][..], 1), (&[1], 2), (&[2], 0), (&[0, 1], 2)] {
+            paused.iter().for_each(|member| cluster.signal(*member, "STOP"));
+            let endpoints = [paused[0], awake].map(|member| cluster.urls()[member].as_str()).join(",");
+            let words = format!("{endpoints} --dial-timeout=1h --command-timeout=1h");
+            let serving = if paused.len() == 1 { "2 of 3" } else { "0 of 3" };
+            until_report(&words, |report| report.has(serving)).await.says("no answer in time");
+            paused.iter().for_each(|member| cluster.signal(*member, "CONT"));
+            finds(&endpoints, &[]).await;
+        }
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn a_learner_that_does_not_catch_up_is_found() {
+    for program in programs() {
+        let (mut cluster, url) = start(&program, 1, &[]).await;
+        let learner = add_learner(&mut cluster).await;
+        finds(&url, &["warning lag"]).await.says("never started");
+        cluster.launch(learner).await;
+        finds(&url, &[]).await;
+        finds(&cluster.urls()[learner], &["skipped"]).await.says("No endpoint has listed the members");
+        cluster.network.set(0, learner, Link { is_blocked: true, ..Link::default() });
+        cluster.put_at(0, "key", "value").await;
+        assert!(!until_report(&url, |report| report.has("It has applied entry")).await.has("\"split\""));
+        cluster.network.heal();
+        finds(&url, &[]).await;
+    }
+}
+
+#[tokio::test]
+async fn frequent_elections_are_found() {
+    for program in programs() {
+        let (cluster, url) = start(&program, 2, &[]).await;
+        for turn in 0..6 {
+            cluster.transfer_leadership_to(turn % 2).await;
+        }
+        finds(&url, &["warning elections"]).await.says("since its start");
+    }
+}
+
+#[tokio::test]
+async fn two_clusters_are_told_apart_even_with_equal_ids() {
+    for program in programs() {
+        let (one, stranger) = tokio::join!(Server::start(&program, &[]), Server::start(&program, &[]));
+        let (url, peer_url) = (one.launch.client_url(), one.launch.peer_url());
+        finds(&format!("{url},{}", stranger.launch.client_url()), &["problem split"])
+            .await
+            .says("different clusters");
+        let flags = [
+            format!("--initial-advertise-peer-urls={peer_url}"),
+            format!("--initial-cluster=one={peer_url}"),
+        ];
+        let twin = Server::start(&program, &[&flags[0], &flags[1]]).await;
+        ctl(&url, "put key value").await;
+        finds(&format!("{url},{}", twin.launch.client_url()), &["problem split"])
+            .await
+            .says("different data");
+        drop(twin);
+        finds(&url, &[]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_forced_member_beside_its_old_cluster_is_found() {
+    for program in programs() {
+        let (mut cluster, url) = start(&program, 3, &[]).await;
+        for (from, to) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
+            cluster.network.set(from, to, Link { is_blocked: true, ..Link::default() });
+        }
+        cluster.kill(2);
+        cluster.add_flags(2, &["--force-new-cluster"]);
+        cluster.launch(2).await;
+        finds(&url, &["problem split"]).await.says("do not answer as one cluster");
+    }
+}
+
+#[tokio::test]
+async fn a_rival_that_only_the_members_see_is_reported() {
+    let (mut cluster, url) = start(decklog_program(), 3, &["--initial-cluster-state=auto"]).await;
+    cluster.kill(2);
+    let peer_url = cluster.peer_url(2);
+    let flags =
+        [format!("--initial-advertise-peer-urls={peer_url}"), format!("--initial-cluster=one={peer_url}")];
+    let launch = Launch::new(decklog_program(), &[&flags[0], &flags[1]]);
+    let rival = Server::launch(Launch { peer_port: cluster.peer_port(2), ..launch }).await;
+    cluster.network.set_process(2, rival.process.id());
+    finds(&url, &["problem split", "problem unreachable", "skipped"]).await.says("It reports a split brain");
+    drop(rival);
+    cluster.launch(2).await;
+    finds(&url, &[]).await;
+}
+
+#[tokio::test]
+async fn a_waiting_member_is_quoted() {
+    let [mut launch, absent] =
+        [(); 2].map(|()| Launch::new(decklog_program(), &["--initial-cluster-state=auto"]));
+    launch.more_flags.push(format!(
+        "--initial-cluster=one={},absent={}",
+        launch.peer_url(),
+        absent.peer_url()
+    ));
+    let _process = launch.spawn();
+    let report = until_report(&launch.client_url(), |report| report.has("membership failed: ")).await;
+    assert!(report.has_only(&["problem unreachable", "skipped"]), "{}", report.0);
+}

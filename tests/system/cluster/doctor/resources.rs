@@ -1,0 +1,102 @@
+//! The quota, the disk, the backup and the memory.
+
+use std::fs;
+
+use super::*;
+use crate::support::bad_disk;
+use crate::support::libraries::library_or_skip;
+
+/// Fills 85 % of a quota of 4 MB.
+async fn fill(cluster: &Cluster, key: impl Fn(usize) -> String) -> i64 {
+    let mut revision = 0;
+    for number in 0..34 {
+        revision = cluster.put_at(0, key(number), "classified".repeat(10_000)).await;
+    }
+    revision
+}
+
+#[tokio::test]
+async fn each_cause_of_a_full_store_has_its_own_remedy() {
+    for program in programs() {
+        let is_etcd = program != decklog_program();
+        // etcd's file grows in steps, which could raise the alarm. So the quota is lowered only after the writes.
+        let (small, large) = (["--quota-backend-bytes=4000000"], ["--quota-backend-bytes=100000000"]);
+        let (mut cluster, url) = start(&program, 1, &[]).await;
+        let revision = fill(&cluster, |_| "key".to_owned()).await;
+        restart(&mut cluster, 0, &small).await;
+        assert_eq!(finds(&url, &["warning history"]).await.has("defrag"), is_etcd);
+        assert_eq!(decklog(&format!("doctor --strict --interval=0 --endpoints={url}")).await.code, Some(1));
+        ctl(&url, &format!("compaction --physical {revision}")).await;
+        if is_etcd {
+            // etcd counts the freed pages only after further writes, or a start.
+            restart(&mut cluster, 0, &[]).await;
+            finds(&url, &["warning space"]).await.says("etcdctl defrag");
+            ctl(&url, "defrag").await;
+        }
+        finds(&url, &[]).await;
+
+        restart(&mut cluster, 0, &large).await;
+        fill(&cluster, |number| format!("classified-{number}")).await;
+        restart(&mut cluster, 0, &["--quota-backend-bytes=3000000"]).await;
+        until("a write is refused", async || {
+            decklog(&format!("ctl --endpoints={url} put a b")).await.stderr_text().contains("space exceeded")
+        })
+        .await;
+        assert!(!finds(&url, &["problem alarm", "warning space"]).await.says("NOSPACE").has("classified"));
+        restart(&mut cluster, 0, &large).await;
+        ctl(&url, "alarm disarm").await;
+        finds(&url, &[]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_slow_disk_is_found() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(library) = library_or_skip("a_slow_disk_is_found", "bad_disk", folder.path()) else { return };
+    let cluster = Cluster::start_customized(1, Options::default(), |_, launch| {
+        launch.variables = bad_disk::variables(&library, launch.folder.path());
+    })
+    .await;
+    bad_disk::begin(cluster.folder(0), "slow-sync", "data");
+    for _ in 0..12 {
+        cluster.put_at(0, "key", "value").await;
+    }
+    finds(&cluster.urls()[0], &["warning disk"]).await.says("Since its start");
+}
+
+#[tokio::test]
+async fn a_failing_backup_is_found() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (target, away) = (folder.path().join("target"), folder.path().join("away"));
+    fs::create_dir(&target).expect("the folder is made");
+    let (cluster, url) = start(decklog_program(), 1, &[&format!("--backup-to={}", target.display())]).await;
+    fs::write(&away, "").expect("the file is written");
+    let exchange = || {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+        renameat_with(CWD, &target, CWD, &away, RenameFlags::EXCHANGE)
+            .expect("a file and the folder are exchanged");
+    };
+    exchange();
+    cluster.put_at(0, "key", "value").await;
+    finds(&format!("{url} --interval=2s"), &["warning backup"]).await;
+    exchange();
+    assert!(!finds(&format!("{url} --interval=2s"), &[]).await.has("continuous backup"));
+}
+
+#[tokio::test]
+async fn refused_calls_are_found_while_they_last() {
+    let (cluster, url) = start(decklog_program(), 1, &["--memory-limit=64Mi"]).await;
+    for number in 0..20 {
+        cluster.put_at(0, format!("key-{number}"), vec![0; 1 << 20]).await;
+    }
+    let greedy = async {
+        loop {
+            decklog(&format!("ctl --endpoints={url} get key --prefix --sort-by=VALUE")).await;
+        }
+    };
+    tokio::select! {
+        report = finds(&url, &["warning memory"]) => drop(report.says("refuses calls")),
+        () = greedy => {}
+    }
+    finds(&url, &[]).await;
+}
