@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::examination::{Examination, Server, name_of, unix_seconds};
 use super::member_checks::expiry;
 use super::report::{Finding, Report, joined};
-use super::sample::State;
+use super::sample::{Failure, State};
 
 pub(super) const SPLIT_REMEDY: &str = "Check that these addresses are meant to be one cluster. If so, pause its \
     clients, and save a snapshot of each side. Only you can choose between them: see docs/split-brain.md.";
@@ -39,14 +39,19 @@ pub(super) fn summary(examination: &Examination) -> String {
     let newest = serving().max_by_key(|state| state.status.raft_term);
     let leader = newest.and_then(|state| members.get(&state.status.leader));
     let voters = members.values().filter(|member| !member.is_learner).count();
+    // If some members could not be asked, a healthy cluster would seem to lack its quorum.
+    let count = if servers.iter().any(|server| matches!(server.last.state, Err(Failure::NotAllowed(_)))) {
+        String::new()
+    } else {
+        let seen = serving().map(|state| state.header().member_id).collect::<BTreeSet<_>>().len();
+        format!(" Voters seen serving: {seen} of {voters}, and a quorum is {}.", voters / 2 + 1)
+    };
     format!(
-        "{} {} of {}; {}. Voters seen serving: {} of {voters}, and a quorum is {}.",
+        "{} {} of {}; {}.{count}",
         members.len(),
         if members.len() == 1 { "member" } else { "members" },
         joined(programs(examination).keys()),
         leader.map_or("no leader was seen".to_owned(), |leader| format!("the leader is {}", name_of(leader))),
-        serving().map(|state| state.header().member_id).collect::<BTreeSet<_>>().len(),
-        voters / 2 + 1,
     )
 }
 

@@ -102,7 +102,10 @@ async fn visit_others(client: &EtcdClient, trusted: Trusted, visits: &mut Vec<Vi
     missing.retain(|id, _| answered().all(|(_, first)| first.member_id() != Some(*id)));
     let failed = visits.extract_if(.., |(_, first)| matches!(first.state, Err(Failure::Call(_))));
     let mut urls: Vec<_> = failed.map(|(probe, _)| probe.url).collect();
-    urls.extend(missing.into_values().flat_map(|member| member.client_ur_ls).take(MAX_ADVERTISED_URLS));
+    // If a remote member advertises localhost, that URL would lead to an unrelated server on this machine.
+    let is_remote = visits.iter().all(|(probe, _)| is_on_network(&probe.url));
+    let advertised = missing.into_values().flat_map(|member| member.client_ur_ls);
+    urls.extend(advertised.filter(|url| !is_remote || is_on_network(url)).take(MAX_ADVERTISED_URLS));
     let mut probes = Vec::new();
     for url in urls {
         if let (Ok(target), Ok(own)) = (options.target(&url), logged_in.only(&url))

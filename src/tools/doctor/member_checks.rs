@@ -161,6 +161,10 @@ fn is_mostly_history(server: &Server) -> Option<bool> {
 }
 
 fn space(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+    if server.increase("decklog_prefix_quota_refusals_total") > Some(0.0) {
+        let remedy = "Find it with `decklog du`. Stop its writer, or raise --prefix-quota.";
+        found.push(Finding::warning("A prefix has reached its quota, and refuses writes.", remedy));
+    }
     let (counted, used, quota) = store_bytes(server)?;
     if counted / quota <= NEARLY_FULL {
         return Some(());
@@ -174,8 +178,14 @@ fn space(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<(
         ));
     } else if is_mostly_history(server) != Some(true) {
         let remedy = match server.is_etcd() {
-            true => "Raise --quota-backend-bytes on all members, and find out which client stores so much.",
-            false => "See what fills it with `decklog du`, or raise --quota-backend-bytes on all members.",
+            true => {
+                "Raise --quota-backend-bytes on all members, and find out which client stores so much. If it overwrites \
+                 large values, `etcdctl compaction` and `etcdctl defrag` make room."
+            }
+            false => {
+                "See what fills it with `decklog du`. For history, run `etcdctl compaction`. Otherwise raise \
+                 --quota-backend-bytes on all members."
+            }
         };
         found.push(Finding::warning(format!("{fullness}."), remedy));
     }

@@ -66,11 +66,15 @@ impl Probe {
     pub async fn sample(&self, options: &ChannelOptions) -> Sample {
         let taken = Instant::now();
         let deadline = taken + SAMPLE_LIMIT;
-        let (state, page, certificate_end) = tokio::join!(
+        let (mut state, page, certificate_end) = tokio::join!(
             self.state(options, deadline),
             before(deadline, self.get(options, "/metrics")),
             timeout_at(deadline, self.certificate_end(options)),
         );
+        // The system accepts connections even for a frozen process, so only a missing page reveals one that is not called.
+        if self.client.is_err() && page.as_ref().is_err_and(|error| error.to_string() == TOO_LATE) {
+            state = Err(Failure::Connection(format!("{}: {TOO_LATE}", self.url)));
+        }
         let metrics = page.ok().and_then(|text| Scrape::parse(&text));
         let mut sample = Sample { taken, state, metrics, certificate_end: certificate_end.ok().flatten() };
         if sample.metrics.is_some()

@@ -52,8 +52,8 @@ fn defragment_store(root: &Path, timeout: Duration) -> Result<(), Error> {
     })?;
     if !names_in(&places.log).iter().any(|name| name.ends_with(".wal")) {
         warn(
-            "nothing was defragmented: the raft log is not in this directory, and only the log can prove that the \
-             store is complete; start the member, and run etcdctl defrag",
+            "nothing was defragmented, so deleted values stay in the files: the raft log is not in this directory, \
+             and only the log can prove that the store is complete; start the member, and run etcdctl defrag",
         );
         return Ok(());
     }

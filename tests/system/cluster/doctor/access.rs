@@ -53,7 +53,8 @@ async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
             page.lines().filter(|line| line.starts_with("grpc_server_started_total")).collect::<String>()
         };
         let (root, before) = (format!("{url} --user=root:classified"), calls());
-        assert!(!finds(&root, &["skipped"]).await.says("gets no credentials").has("classified"));
+        let report = finds(&root, &["skipped"]).await.says("gets no credentials");
+        assert!(!report.has("classified") && !report.has("Voters seen"));
         assert_eq!(calls(), before);
         finds(&format!("{root} --cluster --hash"), &[]).await;
         assert_ne!(calls(), before);
@@ -67,6 +68,9 @@ async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
         finds(&format!("{url} --user=root:wrong"), &["problem unreachable", "skipped"])
             .await
             .says("authentication failed");
+        cluster.signal(learner, "STOP");
+        finds(&root, &["problem unreachable", "skipped"]).await.says("no answer in time");
+        cluster.signal(learner, "CONT");
         cluster.kill(1);
         until_report(&root, |report| report.has("It has no leader")).await;
     }))

@@ -100,3 +100,19 @@ async fn refused_calls_are_found_while_they_last() {
     }
     finds(&url, &[]).await;
 }
+
+#[tokio::test]
+async fn a_full_prefix_is_found_while_it_refuses_writes() {
+    let (cluster, url) = start(decklog_program(), 1, &["--prefix-quota=app/=1key"]).await;
+    cluster.put_at(0, "app/first", "").await;
+    let runaway = async {
+        loop {
+            decklog(&format!("ctl --endpoints={url} put app/second value")).await;
+        }
+    };
+    tokio::select! {
+        report = finds(&url, &["warning space"]) => drop(report.says("--prefix-quota")),
+        () = runaway => {}
+    }
+    finds(&url, &[]).await;
+}
