@@ -63,7 +63,7 @@ fn defragment_store(root: &Path, timeout: Duration) -> Result<(), Error> {
     Ok(())
 }
 
-/// After damage or a failed read, sled may open older rows. All newer values then look dead, and a defragmentation would
+/// After damage or a failed read, a store may open older rows. All newer values then look dead, and a defragmentation would
 /// erase them. So the store must reach the beginning of the log, as at a start.
 fn open_complete_store(places: &Places) -> Result<DiskStore, Error> {
     let own = datadir::identity(&places.root)?;
