@@ -87,7 +87,7 @@ impl Engine {
         let copy = ScratchCopy::of(original, ReadFrom::Cache, &|| ());
         match only_damage(copy.and_then(|copy| open_copy(original, copy)))? {
             Some((_, sum)) if sum != self.writing.lock().sum => {
-                let cause = "two reads of this database gave different rows; check the disk, and start again";
+                let cause = "two reads of this database gave different rows";
                 Err(io_error(original, std::io::Error::other(cause)))
             }
             _ => Ok(()),

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use super::contents::{Item, put};
+use super::files;
 use super::site::Site;
 use crate::support::libraries::library_or_skip;
 
@@ -35,11 +36,19 @@ async fn a_failed_read_during_a_start_erases_nothing() {
 /// Stores of earlier releases have no sum that would reveal the rows that a failed read has cost.
 #[tokio::test]
 async fn a_store_without_a_sum_is_recovered_twice() {
-    let prepared = Site::prepared(1).await;
+    let mut prepared = Site::empty(1);
     let Some(library) = library_or_skip("a failed read", "bad_disk", prepared.folder()) else { return };
+    prepared.flags = vec!["--backend-batch-interval=1ms".to_owned()];
+    prepared.start_all().await;
+    // The rows must reach sled's second segment, which begins at 4 MiB. sled itself notices the loss of its first.
+    let database = files::matching(&prepared.data(0), &["member/store/db-*/db"]).remove(0);
+    while database.metadata().expect("the file exists").len() < 4_400_000 {
+        prepared.write(0, vec![put("filler", "x", 1000)]).await;
+    }
+    prepared.stop_all().await;
     for number in 1.. {
         let mut site = prepared.copy();
-        for mark in super::files::matching(&site.data(0), &["member/store/db-*/rows-are-summed*"]) {
+        for mark in files::matching(&site.data(0), &["member/store/db-*/rows-are-summed*"]) {
             fs::remove_file(mark).expect("removed");
         }
         site.library = Some(library.clone());
