@@ -160,7 +160,7 @@ pub struct WatchResponses {
 }
 
 impl WatchResponses {
-    /// The available responses, as whole messages. `None` when the hub has closed the stream.
+    /// The available responses, as whole messages. An error ends the stream.
     pub fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let mut piece = WatchPiece::default();
         while !piece.is_full() {
@@ -178,7 +178,10 @@ impl WatchResponses {
                     }
                 }
                 Poll::Ready(None) if piece.is_empty() => {
-                    return Poll::Ready(self.fault.try_recv().ok().map(Err));
+                    // After a failed disk, the hub may stop before the front end ends its calls. etcd's client resumes
+                    // a watch at another member only if the stream ends with an error.
+                    let status = self.fault.try_recv().unwrap_or_else(|_| ClientError::Stopped.into());
+                    return Poll::Ready(Some(Err(status)));
                 }
                 Poll::Pending if piece.is_empty() => return Poll::Pending,
                 Poll::Ready(None) | Poll::Pending => break,

@@ -82,6 +82,20 @@ async fn a_waiting_stream_ends_with_its_client() {
     assert_eq!((count(&stats.streams), count(&stats.watchers)), (0, 0), "streams and watchers");
 }
 
+/// Known bug: the stream ended with OK, and clients gave up their watches.
+#[tokio::test]
+async fn a_stream_ends_with_an_error_when_the_hub_stops() {
+    let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
+    let (mut hub, changes, handle) = connect(keyspace.reader(), OPTIONS);
+    let service = service(handle, keyspace.reader());
+    let requests = Streaming::new_request(MessageDecoder::default(), Full::new(Bytes::new()), None, None);
+    let mut responses = service.open(Extensions::new(), requests).await.expect("the hub runs");
+    settle(&mut hub).await;
+    drop((hub, changes));
+    let end = std::future::poll_fn(|context| responses.poll_piece(context)).now_or_never();
+    assert!(matches!(&end, Some(Some(Err(status))) if status.code() == tonic::Code::Unavailable), "{end:?}");
+}
+
 #[test]
 fn pieces_keep_all_events_in_order_below_the_limit() {
     let events: Vec<_> = (0u8..10).map(|i| EncodedEvent::from_encoded(vec![i; 12].into())).collect();
