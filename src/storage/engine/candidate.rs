@@ -49,10 +49,8 @@ impl Candidate {
         copy_large_file(&source, (&file, &path), &|| ())?;
         copy_small_files(&original, &path, ReadFrom::Cache)?;
         make_durable(&path)?;
-        let opened = Database::open_engine(&path, None, cache_bytes).map_err(|error| match error {
-            Error::Damaged { detail, .. } => Error::Damaged { place: original.display().to_string(), detail },
-            other => other,
-        })?;
+        let opened = Database::open_engine(&path, None, cache_bytes)
+            .map_err(|error| name_original(&original, error))?;
         Ok((candidate, opened))
     }
 
@@ -72,6 +70,14 @@ impl Candidate {
 impl Drop for Candidate {
     fn drop(&mut self) {
         remove_if_marked(&database(&self.directory, self.number));
+    }
+}
+
+/// Reports damage of a candidate as damage of its original. The candidate is gone when the operator reads the message.
+pub(super) fn name_original(original: &Path, error: Error) -> Error {
+    match error {
+        Error::Damaged { detail, .. } => Error::Damaged { place: original.display().to_string(), detail },
+        other => other,
     }
 }
 

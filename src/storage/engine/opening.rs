@@ -14,7 +14,7 @@ use super::super::device::ReadFrom;
 use super::super::disk::{io_error, make_directory};
 use super::super::salvage::names_in;
 use super::super::{Error, VisitRow};
-use super::candidate::Candidate;
+use super::candidate::{Candidate, name_original};
 use super::database::{
     LiveDatabase, check_present, make_durable, only_damage, open_copy, open_existing, when_unlocked,
 };
@@ -108,7 +108,8 @@ impl Engine {
         let sum = self
             .live
             .load_full()
-            .write(&original, |db| Ok(RowSum::verified(db, &original, visit_wanted)))??;
+            .write(&original, |db| Ok(RowSum::verified(db, &original, visit_wanted)))
+            .map_err(|error| name_original(&original, error))??;
         self.writing.lock().sum = sum;
         *self.unverified.lock() = None;
         visited.map(|()| true)
@@ -144,7 +145,7 @@ impl Engine {
     /// `place` is the database that `CURRENT` names.
     fn into_live(self, place: &Path) -> Result<Self, Error> {
         self.mark_live();
-        if self.get(AppliedRow::KEY)?.is_none() {
+        if self.get(AppliedRow::KEY).map_err(|error| name_original(place, error))?.is_none() {
             let detail = "the row of the applied entry is missing".to_owned();
             return Err(Error::Damaged { place: place.display().to_string(), detail });
         }

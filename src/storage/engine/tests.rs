@@ -155,6 +155,16 @@ fn only_an_accepted_start_replaces_the_database() {
     assert!(reopen(directory).expect("the sum is right").get(b"t2").expect("read").is_some());
 }
 
+/// Which damage makes sled panic depends on the layout of its pages. So here the visitor panics, inside the same call.
+#[test]
+fn a_panic_in_a_candidate_names_the_original() {
+    let folder = tempfile::tempdir().expect("a directory");
+    write_rows(&reopen(folder.path()).expect("opened"));
+    let scanned = open_candidate(folder.path()).scan(b"t", &mut |_, _| panic!("a page is missing"));
+    let message = scanned.expect_err("the panic is caught").to_string();
+    assert!(message.contains("db-1 is damaged"), "{message}");
+}
+
 #[test]
 fn a_salvage_finds_pages_in_files_of_their_own() {
     let [store, scratch] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
