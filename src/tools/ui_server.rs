@@ -33,9 +33,9 @@ use tokio::task::{LocalSet, spawn_local};
 use tonic::body::Body;
 
 use crate::api::ui::{self, JSON, TEXT};
-use crate::net::client::{self, ConnectionArguments, EtcdClient};
+use crate::net::client::{self, ConnectionArguments, EtcdClient, Trusted};
 use crate::tools::terminal;
-use survey::{MemberClients, Trusted};
+use survey::MemberClients;
 
 const SECRET_HEADER: &str = "decklog-secret";
 const SECRET_LETTERS: usize = 32;
@@ -100,11 +100,7 @@ async fn serve(Arguments { port, cluster, read_only, connection }: Arguments) ->
     let listener = listener.map_err(|error| Error::Listen(port, error))?;
     let client = connection.client(terminal::ask_password).await?;
     client.within_limit(client.connect()).await?;
-    let trusted = match (cluster, connection.access.tls.insecure_skip_tls_verify) {
-        (true, _) => Trusted::AllMembers,
-        (false, false) => Trusted::VerifiedServers,
-        (false, true) => Trusted::Endpoints,
-    };
+    let trusted = Trusted::of_flags(cluster, &connection.access.tls);
     let (names, members) = (client.endpoints(), MemberClients::new(trusted));
     let site = Site { listener, names, secret: new_secret(), read_only, client, members };
     let text = format!("Open {}\nKeep the link private: it has your rights.\n", site.link()?);

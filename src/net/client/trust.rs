@@ -4,6 +4,7 @@
 //! so only TLS or the user can vouch for a server.
 
 use super::{ClientIdentity, EtcdClient};
+use crate::net::tls::TlsArguments;
 
 /// The servers that may get the password or the token. Each includes those before it.
 #[derive(Clone, Copy)]
@@ -15,6 +16,15 @@ pub(crate) enum Trusted {
 }
 
 impl Trusted {
+    /// `all_members` is the flag `--cluster`.
+    pub(crate) fn of_flags(all_members: bool, tls: &TlsArguments) -> Self {
+        match (all_members, tls.insecure_skip_tls_verify) {
+            (true, _) => Self::AllMembers,
+            (false, false) => Self::VerifiedServers,
+            (false, true) => Self::Endpoints,
+        }
+    }
+
     /// `client` has the endpoints that the user gave. The error says why `url` must not be called.
     pub(crate) fn check(self, client: &EtcdClient, url: &str) -> Result<(), String> {
         let settings = client.settings();

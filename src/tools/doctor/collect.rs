@@ -46,11 +46,7 @@ pub(super) async fn examine(arguments: &Arguments) -> Result<Examination, Error>
     let _spinner = terminal::spinner("Examining the cluster".to_owned());
 
     let mut visits = visit_given(&client, &arguments.metrics_urls).await?;
-    let trusted = match (arguments.cluster, access.tls.insecure_skip_tls_verify) {
-        (true, _) => Trusted::AllMembers,
-        (false, false) => Trusted::VerifiedServers,
-        (false, true) => Trusted::Endpoints,
-    };
+    let trusted = Trusted::of_flags(arguments.cluster, &access.tls);
     visit_others(&client, trusted, &mut visits).await;
     let earlier = listed(visits.iter().map(|(_, first)| first));
     let open = join_all(visits.iter().map(|visit| is_open(visit, &earlier, &stranger)));

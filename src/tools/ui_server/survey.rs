@@ -9,8 +9,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::relay::{read, status_of};
-use crate::net::client::EtcdClient;
-pub(super) use crate::net::client::Trusted;
+use crate::net::client::{EtcdClient, Trusted};
 use crate::wire::etcdserverpb::{Member, MemberListRequest};
 
 /// The page waits this long for a member that does not answer.
