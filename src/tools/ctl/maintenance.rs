@@ -253,7 +253,8 @@ fn print_health(printer: Printer, all: &[Health]) -> CtlResult {
 fn status_row((endpoint, status): &(String, StatusResponse)) -> Vec<String> {
     let (id, downgrade) =
         (status.header.unwrap_or_default().member_id, status.downgrade_info.clone().unwrap_or_default());
-    let size = |bytes: i64| table::size(bytes.unsigned_abs());
+    // Like etcdctl, this shows the quota -1, which means none, as the largest possible size.
+    let size = |bytes: i64| table::size(bytes.cast_unsigned());
     let used = (i128::from(status.db_size_in_use) * 100).checked_div(status.db_size.into()).unwrap_or(100);
     vec![
         endpoint.clone(),

@@ -68,6 +68,14 @@ async fn a_snapshot_keeps_its_data_despite_users_alarms_and_leases() {
 }
 
 #[tokio::test]
+async fn a_copy_shows_no_quota() {
+    let desk = Desk::with_snapshot().await;
+    let copy = desk.open("saved");
+    let status = desk.ctl(&copy.endpoint, "endpoint status");
+    assert!(status.contains("%, 18 EB, "), "{status}");
+}
+
+#[tokio::test]
 async fn the_database_of_etcd_opens_only_after_its_stop() {
     let programs =
         ["etcd", "etcdctl"].map(|name| peer_or_skip("the_database_of_etcd_opens_only_after_its_stop", name));
