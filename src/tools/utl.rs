@@ -52,6 +52,9 @@ enum Command {
         /// The data directory; required.
         #[arg(long)]
         data_dir: Option<PathBuf>,
+        /// Directory of the raft log, if the member runs with this flag.
+        #[arg(long)]
+        wal_dir: Option<PathBuf>,
     },
     /// Print the hash of the keys in a snapshot. The file does not change.
     Hashkv {
@@ -137,6 +140,8 @@ pub(crate) enum Error {
         "the store lacks writes that the raft log no longer has; check the disk, and start the member to see the remedy"
     )]
     StoreBehind,
+    #[error("there is no raft log in {0}; give the --wal-dir that the member runs with")]
+    NoLog(PathBuf),
     #[error("the store belongs to user {0}, who could not open the new files; run this command as that user")]
     OtherOwner(u32),
     #[error("wrong target version format, expected \"X.Y\", got {0:?}")]
@@ -174,7 +179,9 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         };
     let done = match command {
         Command::Completion { shell } => return pflag::completion::<Options>(shell),
-        Command::Defrag { data_dir } => directory::defragment(data_dir, timeout).map(|()| String::new()),
+        Command::Defrag { data_dir, wal_dir } => {
+            directory::defragment(data_dir, wal_dir.as_deref(), timeout).map(|()| String::new())
+        }
         Command::Hashkv { files, rev } => match files.as_slice() {
             [path] => file::lock(path, timeout).and_then(|_lock| file::hash(path, rev, &write_out)),
             _ => Err(Error::Arguments(files.len())),

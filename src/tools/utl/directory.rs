@@ -32,14 +32,18 @@ pub(super) struct MigrateOptions {
 }
 
 /// Does what the RPC Defragment does in a running member. It may be interrupted at any time.
-pub(super) fn defragment(root: Option<PathBuf>, timeout: Duration) -> Result<(), Error> {
+pub(super) fn defragment(
+    root: Option<PathBuf>,
+    wal_dir: Option<&Path>,
+    timeout: Duration,
+) -> Result<(), Error> {
     let root = root.ok_or(Error::Required("\"data-dir\""))?;
-    defragment_store(&root, timeout).map_err(|cause| Error::Defragment(root, Box::new(cause)))
+    defragment_store(&root, wal_dir, timeout).map_err(|cause| Error::Defragment(root, Box::new(cause)))
 }
 
-fn defragment_store(root: &Path, timeout: Duration) -> Result<(), Error> {
+fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result<(), Error> {
     check(root)?;
-    let places = Places::of(root, None);
+    let places = Places::of(root, wal_dir);
     // Opening a lost store would put an empty one in its place.
     let current = places.store().join("CURRENT");
     let owner = current.metadata().map_err(|source| Error::Io(current, source))?.uid();
@@ -51,9 +55,13 @@ fn defragment_store(root: &Path, timeout: Duration) -> Result<(), Error> {
         locked => Ok(locked?),
     })?;
     if !names_in(&places.log).iter().any(|name| name.ends_with(".wal")) {
+        if wal_dir.is_some() {
+            return Err(Error::NoLog(places.log));
+        }
+        // This is no error, because scripts for etcd and for earlier releases give no `--wal-dir`.
         warn(
             "nothing was defragmented, so deleted values stay in the files: the raft log is not in this directory, \
-             and only the log can prove that the store is complete; start the member, and run etcdctl defrag",
+             and only the log can prove that the store is complete; add the member's --wal-dir",
         );
         return Ok(());
     }

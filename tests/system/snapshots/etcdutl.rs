@@ -107,6 +107,21 @@ async fn hashes_of_files_match_those_of_etcd() {
 }
 
 #[tokio::test]
+async fn a_member_with_a_separate_log_is_defragmented() {
+    let server = Server::start(decklog_program(), &["--wal-dir=log-disk"]).await;
+    fill(&server).await;
+    let before = read_state(&server).await;
+    let launch = server.kill();
+    let current = || fs::read(launch.data_dir().join("member/store/CURRENT")).expect("the store exists");
+    let old_database = current();
+    assert_refused(&launch, "defrag --data-dir data --wal-dir typo", 1, "there is no raft log in typo");
+    assert_eq!(current(), old_database);
+    assert_eq!(ours(&launch, "defrag --data-dir data --wal-dir log-disk"), (0, String::new()));
+    assert_ne!(current(), old_database);
+    assert!(read_state(&Server::launch(launch.clone()).await).await == before, "the data differs");
+}
+
+#[tokio::test]
 async fn defragmented_and_restored_directories_serve_the_same() {
     let server = Server::start(decklog_program(), &[]).await;
     fill(&server).await;
