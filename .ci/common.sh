@@ -110,7 +110,7 @@ need_static_program() {
 # A seed that is already set has priority.
 set_seeds() { # set_seeds NUMBER
   local name
-  for name in DECKLOG_{AUTO,BACKUP,CHECK,COMPAT,SIM,CLUSTER,MODEL,CRASH,HTTP,STREAM,TRUST}_SEED PROPTEST_RNG_SEED; do
+  for name in DECKLOG_{AUTO,BACKUP,CHECK,COMPAT,SIM,CLUSTER,MODEL,CRASH,HTTP,OPEN,STREAM,TRUST}_SEED PROPTEST_RNG_SEED; do
     export "$name=${!name:-$1}"
   done
 }

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use serde_json::Value;
 
 use crate::cluster::members::{Cluster, Options};
-use crate::cluster::membership::add_member;
+use crate::cluster::membership::{add_member, list_members};
 use crate::cluster::releases::released_program;
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::peers::peer_or_skip;
@@ -119,9 +119,21 @@ async fn start(program: &Path, size: usize, flags: &[&str]) -> (Cluster, String)
 }
 
 async fn add_learner(cluster: &mut Cluster) -> usize {
-    let (learner, peer_url) = cluster.prepare_member().await;
-    add_member(cluster, 0, &peer_url, true).await.expect("the learner is added");
-    learner
+    add(cluster, true).await
+}
+
+/// Returns when all members know the new one, because it may ask any of them when it joins.
+async fn add(cluster: &mut Cluster, is_learner: bool) -> usize {
+    let (added, peer_url) = cluster.prepare_member().await;
+    until("the member is added", async || {
+        add_member(cluster, 0, &peer_url, is_learner).await.is_ok()
+            || list_members(cluster, 0).await.len() > added
+    })
+    .await;
+    for member in 0..added {
+        assert_eq!(list_members(cluster, member).await.len(), added + 1);
+    }
+    added
 }
 
 async fn restart(cluster: &mut Cluster, member: usize, flags: &[&str]) {

@@ -14,7 +14,10 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 async fn a_full_custom_resource_stops_nothing_else() {
     let programs = ["kube-apiserver", "kubectl"].map(|name| peer_or_skip(TEST, name));
     let [Some(api_server), Some(kubectl)] = &programs else { return };
-    let store = Store::start_with(&["--prefix-quota=/registry/*/=1MiB".to_owned()]).await;
+    let flags = ["--prefix-quota=/registry/*/=1MiB", "--election-timeout=3000"];
+    let mut store = Store::start_with(&flags.map(str::to_owned)).await;
+    // A lagging member could admit one large report too many. A single one knows all the writes that it has answered.
+    store.urls.truncate(1);
     let api = Api::start((api_server, kubectl), &store, &["--disable-admission-plugins=ServiceAccount"]);
     api.wait_until_ready().await;
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});

@@ -65,9 +65,10 @@ async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
             report.has_only(&[]) || report.has_only(&["skipped"]) && report.has("only to root")
         })
         .await;
-        finds(&format!("{url} --user=root:wrong"), &["problem unreachable", "skipped"])
-            .await
-            .says("authentication failed");
+        until_report(&format!("{url} --user=root:wrong"), |report| {
+            report.has_only(&["problem unreachable", "skipped"]) && report.has("authentication failed")
+        })
+        .await;
         cluster.signal(learner, "STOP");
         finds(&root, &["problem unreachable", "skipped"]).await.says("no answer in time");
         cluster.signal(learner, "CONT");

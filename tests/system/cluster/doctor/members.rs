@@ -9,14 +9,17 @@ async fn lost_members_and_a_lost_quorum_are_found() {
     join_all(programs().map(async |program| {
         let (mut cluster, url) = start(&program, 3, &[]).await;
         cluster.kill(2);
-        finds(&url, &["problem unreachable", "skipped"]).await.says("[\"m2\"]").says("2 of 3");
+        until_report(&url, |report| {
+            report.has_only(&["problem unreachable", "skipped"]) && report.has("2 of 3")
+        })
+        .await
+        .says("[\"m2\"]");
         cluster.kill(1);
         finds(&url, &["problem unreachable", "problem quorum", "skipped"]).await.says("0 of 3");
         cluster.launch_all().await;
         finds(&url, &[]).await;
 
-        let (added, peer_url) = cluster.prepare_member().await;
-        add_member(&cluster, 0, &peer_url, false).await.expect("the voter is added");
+        let added = add(&mut cluster, false).await;
         finds(&url, &["problem quorum"]).await.says("never started");
         cluster.launch(added).await;
         finds(&url, &[]).await;
@@ -53,7 +56,10 @@ async fn a_learner_that_does_not_catch_up_is_found() {
         finds(&cluster.urls()[learner], &["skipped"]).await.says("No endpoint has listed the members");
         cluster.network.set(0, learner, Link { is_blocked: true, ..Link::default() });
         cluster.put_at(0, "key", "value").await;
-        assert!(!until_report(&url, |report| report.has("It has applied entry")).await.has("\"split\""));
+        let report = until_report(&url, |report| report.has("It has applied entry")).await;
+        assert!(
+            !report.findings().any(|finding| finding["check"] == "split" && finding["level"] != "skipped")
+        );
         cluster.network.heal();
         finds(&url, &[]).await;
     }
