@@ -97,6 +97,9 @@ scenario_quorum_loss() {
   lose_data bc
   run b 'systemctl start --no-block decklog'
   follow quorum-loss 'Continue with one survivor'
+  # Hosts that were powered off have joined by the time of step 4, as b and c have now. It must leave them their data.
+  run_blocks "$(sed -n '/^4\. Start the other members/,/^5\./p' "$root/docs/quorum-loss.md")"
+  run bc 'test -e /var/lib/decklog/member/decklog.json'
   check_colour blue
 }
 

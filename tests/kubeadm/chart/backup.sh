@@ -57,7 +57,7 @@ manual Restore 1
 check 3 "the loss of all volumes"
 has_value store-0 colour green
 
-manual Restore 2
+manual Restore 2 "revision=$revision" timeline=1
 wait_for 300 all_wait
 forgive_since "$moment"
 manual Restore 3 "revision=$revision" timeline=1
