@@ -56,10 +56,7 @@ async fn a_learner_that_does_not_catch_up_is_found() {
         finds(&cluster.urls()[learner], &["skipped"]).await.says("No endpoint has listed the members");
         cluster.network.set(0, learner, Link { is_blocked: true, ..Link::default() });
         cluster.put_at(0, "key", "value").await;
-        let report = until_report(&url, |report| report.has("It has applied entry")).await;
-        assert!(
-            !report.findings().any(|finding| finding["check"] == "split" && finding["level"] != "skipped")
-        );
+        assert!(!until_report(&url, |report| report.has("It has applied entry")).await.has("\"split\""));
         cluster.network.heal();
         finds(&url, &[]).await;
     }
