@@ -19,7 +19,10 @@ use crate::wire::log::member_change::Kind as Change;
 /// Time limit for a change of members. The others may first need a leader, and connections that have lasted long
 /// enough.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
-const REJOIN_PAUSE: Duration = Duration::from_millis(250);
+/// How often a joining member asks for the member list. An attempt waits at least 2 s for a silent member, so each gets
+/// the 10 s that etcd gives it.
+const JOIN_ATTEMPTS: u32 = 5;
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// # Errors
 /// `FirstStart` when the cluster does not know this member, or knows that it had data before. `Removed`.
@@ -47,8 +50,19 @@ pub async fn new_identity(config: &Config, first: FirstStart, tls: &Tls) -> Resu
     })
 }
 
+/// Asks for the cluster that this member joins. One late answer from a busy host must not end the start.
 async fn ask(others: &[String], tls: &Tls) -> Result<KnownCluster, Error> {
-    peers::ask_members(others, tls).await.map_err(|error| Error::FirstStart(error.to_string()))
+    let mut attempt = 1;
+    loop {
+        match peers::ask_members(others, tls).await {
+            Err(error) if attempt < JOIN_ATTEMPTS && !others.is_empty() => {
+                tracing::info!(%error, attempt, "still waiting for the member list");
+            }
+            answer => return answer.map_err(|error| Error::FirstStart(error.to_string())),
+        }
+        attempt += 1;
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
 }
 
 /// Replaces the member that has the same peer URLs. That member is removed, because its votes are forgotten, and a
@@ -119,7 +133,7 @@ async fn change(
                 || "the membership change was accepted, but the other members do not show it yet".to_owned();
             return Err(Error::FirstStart(failed.map_or_else(unknown, |error| error.to_string())));
         }
-        tokio::time::sleep(REJOIN_PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 

@@ -100,8 +100,25 @@ async fn rejoining_needs_another_member() {
     cluster.delete_data(0);
     cluster.add_flags(0, &["--rejoin"]);
     let log = cluster.start_until_failure(0).await;
-    assert!(log.contains("could not retrieve cluster information"), "unexpected reason: {log}");
+    let reason = "cannot join the cluster: could not retrieve cluster information";
+    assert!(log.contains(reason), "unexpected reason: {log}");
     assert!(!cluster.data_dir(0).exists(), "the failed start created a data directory");
+}
+
+/// The only member that can answer is frozen until the first question has timed out.
+#[tokio::test]
+async fn joining_waits_for_a_slow_member() {
+    for flag in ["--initial-cluster-state=existing", "--rejoin"] {
+        let mut cluster = Cluster::start(1).await;
+        let (member, url) = cluster.prepare_member().await;
+        retry_while_unhealthy(async || add_member(&cluster, 0, &url, true).await).await;
+        cluster.add_flags(member, &[flag, "--promote-when-ready"]);
+        cluster.signal(0, "STOP");
+        let _joining = cluster.spawn(member);
+        cluster.wait_for_log(member, "could not retrieve cluster information").await;
+        cluster.signal(0, "CONT");
+        wait_for_members(&cluster, 0, |members| count_voters(members) == 2).await;
+    }
 }
 
 #[tokio::test]

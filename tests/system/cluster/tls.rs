@@ -128,7 +128,7 @@ async fn a_refused_member_names_its_certificate() {
     let reason = "it refuses this member's peer certificate";
     cluster.add_flags(2, &[&certificate, &key, "--initial-cluster-state=existing"]);
     let failure = cluster.start_until_failure(2).await;
-    assert!(failure.contains(reason), "{failure}");
+    assert!(failure.lines().any(|line| line.contains("cannot join") && line.contains(reason)), "{failure}");
     cluster.add_flags(2, &["--initial-cluster-state=auto"]);
     let _waiting = cluster.spawn(2);
     until("the member says why it waits", async || {
