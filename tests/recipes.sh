@@ -48,14 +48,11 @@ if [[ ${1:-} != inside ]]; then
   install "$root/tests/recipes/scp.sh" "$work/bin/scp"
   install "$(command -v etcd)" "$work/bin" || die "etcd is missing: see tests/peers.sh"
   install "$(command -v etcdctl)" "$work/bin/original-etcdctl" || die "etcdctl is missing: see tests/peers.sh"
-  # The scenarios mostly wait, so they run at the same time.
-  running=()
-  for name in "${scenarios[@]}"; do
-    "${namespaces[@]}" "$0" inside "$work" "$name" &
-    running+=($!)
-  done
+  # The scenarios often wait, so two share a core. With many more, members starve and miss their time limits.
+  printf '%s\n' "${scenarios[@]}" |
+    xargs --max-args 1 --max-procs $((2 * $(nproc))) "${namespaces[@]}" "$0" inside "$work" &
   status=0
-  for id in "${running[@]}"; do wait "$id" || status=1; done
+  wait $! || status=1
   ((status != 0 || $# > 1)) || check_that_all_were_followed
   exit "$status"
 fi
