@@ -2,16 +2,17 @@
 //! per tick. A tick counts only if the thread sleeps within the same piece of work. So neither a busy host nor a paused
 //! process looks like a fault of the disk.
 
+use std::fmt;
 use std::fs;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// A thread that uses the store's disk.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct WatchedThread {
-    /// The file in which the system reports the thread's state.
-    stat: OnceLock<PathBuf>,
+    /// Whether the thread runs, or waits only for a processor. Without it, the thread counts as asleep.
+    is_runnable: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     pieces: AtomicU64,
     has_work: AtomicBool,
 }
@@ -20,9 +21,14 @@ impl WatchedThread {
     /// Called once, on the thread itself.
     pub fn register(&self) {
         match fs::canonicalize("/proc/thread-self/stat") {
-            Ok(path) => drop(self.stat.set(path)),
+            Ok(path) => self.observe(move || reports_runnable(&path)),
             Err(error) => tracing::debug!(%error, "cannot tell a busy thread from one that hangs"),
         }
+    }
+
+    /// Sets who tells whether the thread runs: the system, or a simulation. Only the first call counts.
+    pub fn observe(&self, is_runnable: impl Fn() -> bool + Send + Sync + 'static) {
+        self.is_runnable.get_or_init(|| Box::new(is_runnable));
     }
 
     /// The thread begins its next piece of work.
@@ -41,11 +47,21 @@ impl WatchedThread {
         self.has_work.load(Ordering::Relaxed).then(|| self.pieces.load(Ordering::Relaxed))
     }
 
-    /// Whether the thread runs, or waits only for a processor.
     fn is_runnable(&self) -> bool {
-        let stat = self.stat.get().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
-        stat.rsplit_once(") ").is_some_and(|(_name, state)| state.starts_with('R'))
+        self.is_runnable.get().is_some_and(|is_runnable| is_runnable())
     }
+}
+
+impl fmt::Debug for WatchedThread {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("WatchedThread").field("piece", &self.piece()).finish_non_exhaustive()
+    }
+}
+
+/// Reads the file in which the system reports a thread's state.
+fn reports_runnable(stat: &Path) -> bool {
+    let stat = fs::read_to_string(stat).unwrap_or_default();
+    stat.rsplit_once(") ").is_some_and(|(_name, state)| state.starts_with('R'))
 }
 
 #[derive(Default)]

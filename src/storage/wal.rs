@@ -30,6 +30,7 @@ use bytes::Bytes;
 
 use super::Error;
 use super::disk::Disk;
+use crate::base::clock::Clock;
 use crate::base::ids::{ClusterId, LogIndex, LogPosition, MemberId};
 use kept::{KeptSegment, NO_ENTRY};
 use record::{HEADER_BYTES, RecordPosition};
@@ -128,6 +129,8 @@ impl WalContent {
 
 pub struct Wal {
     disk: Arc<dyn Disk>,
+    /// Consensus uses this clock, too. A simulation replaces it after `open`.
+    pub(crate) clock: Clock,
     owner: Owner,
     options: WalOptions,
     /// All segments, oldest first. Records are appended to the last one.
@@ -207,7 +210,7 @@ impl Wal {
 
     /// Whether the log refused an entry for lack of space during the last `FULL_TIME`.
     pub fn is_full(&self) -> bool {
-        self.refused.is_some_and(|(at, why)| why == Shortage::Full && at.elapsed() < FULL_TIME)
+        self.refused.is_some_and(|(at, why)| why == Shortage::Full && self.clock.now() < at + FULL_TIME)
     }
 
     /// Like `reserve`, but may use all spare segments. For entries that free space, and for entries that other

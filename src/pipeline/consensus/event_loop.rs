@@ -4,38 +4,39 @@
 //!
 //! The loop is a task, and shares its thread with the tasks that read from other members. So a message reaches raft
 //! without waking another thread, but it is only read while the loop awaits.
+//!
+//! Only `shell` waits. All decisions are made in `Loop::turn`, which is synchronous and takes its time from the clock of
+//! the log. So a simulation can run it under a seed.
 
 mod fitness;
 mod handover;
 mod intake;
 mod kept_log;
 mod leader_report;
+mod shell;
 mod slow_disk;
 mod ticks;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use prometheus::HistogramVec;
 use tokio::sync::oneshot;
-use tokio::task::yield_now;
 
 use super::handle::Inner;
-use super::log::FinishedLogRead;
 use super::node::{CommittedEntry, Error, Network, Node, RefusalLog};
 use super::read_queue::{ReadQueue, read_queue};
-use super::timer::Timer;
-use super::{ConsensusError, Handle, Install, LeaderSnapshot, Message, Progress, Proposal};
+use super::{Handle, Install, LeaderSnapshot, Message, Progress, Proposal};
 use crate::base::ids::{LogIndex, LogPosition, MemberId};
-use crate::base::inbox::{Receiver, Sender, WaitResult, bounded};
+use crate::base::inbox::{Receiver, Sender, bounded};
 use crate::base::reply_queue::Outbox;
 use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
 use fitness::{OwnFitness, ReportingNetwork};
 use intake::Intake;
+use kept_log::LogReader;
 use leader_report::{HeardReport, OwnReport};
 use slow_disk::DiskComparison;
 
@@ -49,10 +50,6 @@ const MAX_QUEUED_MESSAGES: usize = 4096;
 const MAX_QUEUED_BATCHES: usize = 256;
 /// Bytes of requests and messages that one iteration handles. They make one record, which must fit into a log segment.
 const MAX_ITERATION_BYTES: usize = 8 << 20;
-/// With this many events at once, more are likely to follow. Then the thread yields its core once.
-const BURST_EVENTS: usize = 8;
-/// The average time between these events must also be shorter than this.
-const BURST_INTERVAL: Duration = Duration::from_micros(100);
 /// How long the leader waits for the first members of a ReadIndex round before it asks all.
 const PARTIAL_ROUND_TIMEOUT: Duration = Duration::from_millis(2);
 /// The time between two tries to pass work to apply while its queue is full.
@@ -134,7 +131,7 @@ pub struct Loop {
     backlog: VecDeque<Committed>,
     direct_apply: Option<DirectApply>,
     intake: Intake,
-    log_reader: Option<JoinHandle<FinishedLogRead>>,
+    log_reader: LogReader,
     /// Replies to readers that are not sent yet.
     outbox: Outbox,
     progress: Arc<Progress>,
@@ -180,7 +177,8 @@ impl Loop {
     ) -> (Self, LoopParts) {
         let (event_sender, events) = bounded(MAX_QUEUED_REQUESTS + MAX_QUEUED_MESSAGES);
         let (committed, committed_receiver) = bounded(MAX_QUEUED_BATCHES);
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(Progress::new(node.log().clock().clone()));
+        let now = progress.now();
         let (read_sender, read_queue) = read_queue();
         let handle = Handle::new(Inner {
             events: event_sender.clone(),
@@ -199,16 +197,16 @@ impl Loop {
             options,
             events,
             taken: VecDeque::new(),
-            emptied_at: Instant::now(),
+            emptied_at: now,
             read_queue,
             committed,
             backlog: VecDeque::new(),
             direct_apply: None,
             intake: Intake::default(),
-            log_reader: None,
+            log_reader: LogReader::default(),
             outbox: Outbox::default(),
             progress,
-            next_tick: Instant::now() + options.tick,
+            next_tick: now + options.tick,
             partial_round: None,
             members_changed_at: LogIndex(0),
             stalled: None,
@@ -224,91 +222,48 @@ impl Loop {
         (this, LoopParts { handle, stopper: Stopper(event_sender), committed: committed_receiver })
     }
 
-    /// Runs until `LoopEvent::Stop`.
-    ///
-    /// # Errors
-    /// A fault after which nothing may be acknowledged. The process must stop.
-    pub async fn run(&mut self) -> Result<(), Error> {
-        let result = self.run_iterations().await.and_then(|()| self.node.close());
-        let error = if result.is_ok() { ConsensusError::Stopped } else { ConsensusError::Timeout };
-        self.node.fail_pending(&error);
-        result
-    }
-
-    async fn run_iterations(&mut self) -> Result<(), Error> {
-        let mut timer = Timer::new(self.next_tick);
+    /// The work before the first turn.
+    fn start(&mut self) -> Result<(), Error> {
         self.node.campaign_if_alone()?;
         if self.options.skip_first_timeout {
             self.node.skip_first_timeout();
         }
-        loop {
-            self.step_until_idle()?;
-            self.stalled = self.progress.stall_detector.end();
-            let taken = self.wait_for_events(self.wake_at(), &mut timer).await;
-            self.progress.stall_detector.begin();
-            self.tick_deferred(&mut timer)?;
-            match taken {
-                WaitResult::Items => {
-                    if !self.take_events()? {
-                        return self.step_until_idle();
-                    }
-                }
-                WaitResult::TimedOut => {}
-                WaitResult::Closed => return Ok(()),
-            }
-            self.transfer_after_stall();
-            self.ask_all_when_late();
-            self.tick_when_due()?;
-        }
+        self.step_until_idle()
     }
 
-    /// Waits until `taken` has events, or until the given time.
-    async fn wait_for_events(&mut self, until: Instant, timer: &mut Timer) -> WaitResult {
-        if !self.taken.is_empty() || !self.events.is_empty() {
-            // The tasks that read the messages of other members run now.
-            yield_now().await;
+    /// One iteration: handles the taken events and the ticks that are due at `now`, and flushes what they cause. It
+    /// waits for nothing but the disk. The next one is due at `wake_at`, or with the next event. Returns `false` after
+    /// `LoopEvent::Stop`.
+    fn turn(&mut self, now: Instant) -> Result<bool, Error> {
+        self.progress.stall_detector.begin(now);
+        self.tick_deferred(now)?;
+        if !self.taken.is_empty() && !self.take_events()? {
+            return self.step_until_idle().map(|()| false);
         }
-        if !self.taken.is_empty() {
-            // The last iteration reached its byte limit. New requests stay in the inbox, whose bound limits the memory.
-            // Messages of other members pass them, because without those nothing is committed and a leader steps down.
-            let is_message = |event: &LoopEvent| matches!(event, LoopEvent::Messages(..));
-            self.events.take_matching(&mut self.taken, is_message);
-            let left = std::mem::take(&mut self.taken);
-            let (messages, rest): (VecDeque<_>, VecDeque<_>) = left.into_iter().partition(is_message);
-            self.taken = messages;
-            self.taken.extend(rest);
-            return WaitResult::Items;
-        }
-        let timed_out = tokio::select! {
-            biased;
-            () = self.events.filled() => false,
-            () = timer.wait_until(until) => true,
-        };
-        self.events.take_now(&mut self.taken);
-        if timed_out && self.taken.is_empty() {
-            // A heartbeat may lie unread in a socket. It is read before the tick, which might start an election.
-            yield_now().await;
-            self.events.take_now(&mut self.taken);
-        }
-        if self.taken.is_empty() {
-            return if timed_out { WaitResult::TimedOut } else { WaitResult::Closed };
-        }
-        let count = u32::try_from(self.taken.len()).unwrap_or(u32::MAX);
-        // In a burst, threads that wait for this core probably have more requests. A yield lets those share the next
-        // flush. At other times it is too expensive, because the core may not come back for milliseconds.
-        if self.taken.len() >= BURST_EVENTS && self.emptied_at.elapsed() / count < BURST_INTERVAL {
-            crate::base::yielding::yield_without_sleep();
-            self.events.take_now(&mut self.taken);
-        }
-        self.emptied_at = Instant::now();
-        WaitResult::Items
+        self.transfer_after_stall(now);
+        self.ask_all_when_late(now);
+        self.tick_when_due(now)?;
+        self.step_until_idle()?;
+        self.stalled = self.progress.stall_detector.end();
+        Ok(true)
+    }
+
+    /// The last iteration has reached its byte limit. New requests stay in the inbox, whose bound limits the memory.
+    /// Messages of other members pass them, because without those nothing is committed and a leader steps down.
+    fn take_only_messages(&mut self) {
+        let is_message = |event: &LoopEvent| matches!(event, LoopEvent::Messages(..));
+        self.events.take_matching(&mut self.taken, is_message);
+        let left = std::mem::take(&mut self.taken);
+        let (messages, rest): (VecDeque<_>, VecDeque<_>) = left.into_iter().partition(is_message);
+        self.taken = messages;
+        self.taken.extend(rest);
     }
 
     /// Asks all members to confirm a round when the first ones take too long. One of them may have stalled.
-    fn ask_all_when_late(&mut self) {
+    fn ask_all_when_late(&mut self, now: Instant) {
         if let Some((round, since)) = self.partial_round
             && self.node.partial_round() == Some(round)
-            && since.elapsed() >= PARTIAL_ROUND_TIMEOUT
+            && now >= since + PARTIAL_ROUND_TIMEOUT
         {
             self.node.ask_all();
         }
@@ -361,7 +316,7 @@ impl Loop {
         self.check_reads();
         let round = self.node.partial_round();
         if round != self.partial_round.map(|(known, _)| known) {
-            self.partial_round = round.map(|round| (round, Instant::now()));
+            self.partial_round = round.map(|round| (round, self.progress.now()));
         }
         Ok(())
     }

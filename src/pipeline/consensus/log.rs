@@ -12,6 +12,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 
 use super::entry_checksum::EntryChecksum;
 use super::message::set_data;
+use crate::base::clock::Clock;
 use crate::base::ids::{LogIndex, LogPosition, Term};
 use crate::base::memory;
 use crate::state::members::Membership;
@@ -41,6 +42,8 @@ pub struct LogTimers {
 pub struct RaftLog {
     wal: Wal,
     timers: LogTimers,
+    /// The number of flushes since the start, and their seconds.
+    flushes: (u64, f64),
     /// The entry before the first one in memory. Raft still asks for its term.
     base: LogPosition,
     entries: VecDeque<Entry>,
@@ -82,6 +85,7 @@ impl RaftLog {
         Ok(Self {
             wal,
             timers,
+            flushes: (0, 0.0),
             base,
             entries,
             bytes,
@@ -201,15 +205,21 @@ impl RaftLog {
     /// # Errors
     /// A fault of the disk. Nothing may be acknowledged after it.
     pub fn flush(&mut self) -> Result<(), Error> {
-        let timer = self.timers.flush.start_timer();
+        let began = self.clock().now();
         self.wal.flush()?;
-        timer.observe_duration();
+        let seconds = (self.clock().now() - began).as_secs_f64();
+        self.timers.flush.observe(seconds);
+        self.flushes = (self.flushes.0 + 1, self.flushes.1 + seconds);
         Ok(())
     }
 
     /// The number of flushes since the start, and their seconds.
     pub(super) fn flushes(&self) -> (u64, f64) {
-        (self.timers.flush.get_sample_count(), self.timers.flush.get_sample_sum())
+        self.flushes
+    }
+
+    pub(super) fn clock(&self) -> &Clock {
+        &self.wal.clock
     }
 
     /// Whether the term or the vote is new. Then messages must wait for the flush, because a member that forgets its

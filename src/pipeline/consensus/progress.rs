@@ -16,6 +16,7 @@ use super::read_index::GrantedReads;
 use super::revocations::Revocations;
 use super::sickness::Sickness;
 use super::stall_detector::StallDetector;
+use crate::base::clock::Clock;
 use crate::base::ids::{LeaseId, LogIndex, LogPosition, MemberId, Term};
 use crate::base::reply_queue::Outbox;
 use crate::state::members::Members;
@@ -117,6 +118,15 @@ impl QueuedBytes {
 }
 
 impl Progress {
+    pub(super) fn new(clock: Clock) -> Self {
+        Self { stall_detector: StallDetector::new(clock), ..Self::default() }
+    }
+
+    /// The time on the loop's clock.
+    pub(crate) fn now(&self) -> Instant {
+        self.stall_detector.now()
+    }
+
     /// Called once, at the start.
     pub(crate) fn set_members(&self, members: &Members) {
         self.members.get_or_init(|| members.clone());
@@ -186,7 +196,7 @@ impl Progress {
         if before == leader.0 {
             return;
         }
-        *self.leader_since.lock() = (leader != MemberId(0)).then(Instant::now);
+        *self.leader_since.lock() = (leader != MemberId(0)).then(|| self.now());
         if leader == MemberId(0) {
             tracing::warn!(before = %format!("{before:x}"), "no leader");
         } else {
@@ -300,7 +310,7 @@ impl Progress {
 
     /// Whether this leader is so new that another member may not have had time to report its fitness.
     pub(crate) fn awaits_fitness_of(&self, member: MemberId) -> bool {
-        let is_new = self.leader_since.lock().is_some_and(|since| since.elapsed() < FIRST_REPORT_TIME);
+        let is_new = self.leader_since.lock().is_some_and(|since| self.now() < since + FIRST_REPORT_TIME);
         is_new && !self.reported_fitness.lock().contains_key(&member)
     }
 

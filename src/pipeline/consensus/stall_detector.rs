@@ -1,27 +1,37 @@
 //! Detects stalls of the event loop. A flush to a stalled disk blocks raft. Meanwhile the status must not report that
 //! this member leads or knows the leader.
 
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The zero of the clock: the time of its first use.
-static CLOCK_START: LazyLock<Instant> = LazyLock::new(Instant::now);
+use crate::base::clock::Clock;
 
 /// Measures the iterations of the loop. The loop writes it, and all threads read it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct StallDetector {
-    /// The start of the present iteration, in milliseconds of the clock plus one. 0 between iterations.
+    clock: Clock,
+    created: Instant,
+    /// The start of the present iteration, as `milliseconds` has it. 0 between iterations.
     began: AtomicU64,
     /// A longer iteration is a stall. In milliseconds. 0: none is.
     threshold: AtomicU64,
 }
 
-fn now() -> u64 {
-    u64::try_from(CLOCK_START.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1
+impl Default for StallDetector {
+    fn default() -> Self {
+        Self::new(Clock::default())
+    }
 }
 
 impl StallDetector {
+    pub(super) fn new(clock: Clock) -> Self {
+        Self { created: clock.now(), clock, began: AtomicU64::new(0), threshold: AtomicU64::new(0) }
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
     /// A longer iteration is a stall. `None` for a single voter: no other member could lead.
     pub(super) fn set_threshold(&self, threshold: Option<Duration>) {
         let threshold =
@@ -30,8 +40,8 @@ impl StallDetector {
     }
 
     /// Begins an iteration.
-    pub(super) fn begin(&self) {
-        self.began.store(now(), Ordering::Release);
+    pub(super) fn begin(&self, now: Instant) {
+        self.began.store(self.milliseconds(now), Ordering::Release);
     }
 
     /// Ends the iteration. Returns its length if it was a stall.
@@ -45,7 +55,7 @@ impl StallDetector {
     pub(super) fn busy_for(&self) -> Duration {
         match self.began.load(Ordering::Acquire) {
             0 => Duration::ZERO,
-            began => Duration::from_millis(now().saturating_sub(began)),
+            began => Duration::from_millis(self.milliseconds(self.now()).saturating_sub(began)),
         }
     }
 
@@ -55,8 +65,13 @@ impl StallDetector {
         if began == 0 || threshold == 0 {
             return None;
         }
-        let took = now().saturating_sub(began);
+        let took = self.milliseconds(self.now()).saturating_sub(began);
         (took > threshold).then(|| Duration::from_millis(took))
+    }
+
+    /// A time as a number that is never 0.
+    fn milliseconds(&self, time: Instant) -> u64 {
+        u64::try_from((time - self.created).as_millis()).unwrap_or(u64::MAX - 1) + 1
     }
 }
 
@@ -66,16 +81,16 @@ mod tests {
 
     #[test]
     fn iterations_above_the_threshold_are_stalls() {
-        let stall_detector = StallDetector::default();
-        assert_eq!(stall_detector.stalled_for(), None);
-        stall_detector.begin();
-        stall_detector.set_threshold(Some(Duration::from_secs(600)));
-        assert_eq!(stall_detector.stalled_for(), None);
+        let clock = Clock::manual();
+        let stall_detector = StallDetector::new(clock.clone());
         stall_detector.set_threshold(Some(Duration::from_millis(5)));
-        while stall_detector.stalled_for().is_none() {
-            std::hint::spin_loop();
-        }
-        assert!(stall_detector.end() > Some(Duration::from_millis(5)));
+        clock.advance(Duration::from_secs(1));
+        assert_eq!(stall_detector.stalled_for(), None);
+        stall_detector.begin(clock.now());
+        clock.advance(Duration::from_millis(5));
+        assert_eq!(stall_detector.stalled_for(), None);
+        clock.advance(Duration::from_millis(1));
+        assert_eq!(stall_detector.end(), Some(Duration::from_millis(6)));
         assert_eq!((stall_detector.stalled_for(), stall_detector.end()), (None, None));
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::recovery::{self, LogTail};
 use super::{Disk, Error, Owner, Wal, WalContent, WalOptions, segment_name};
+use crate::base::clock::Clock;
 
 /// The size of one write of zeros.
 const ZERO_BYTES: usize = 1 << 20;
@@ -36,6 +37,7 @@ impl Wal {
         }
         let mut wal = Self {
             disk,
+            clock: Clock::default(),
             owner,
             options,
             segments: found.segments,

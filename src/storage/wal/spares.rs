@@ -1,7 +1,5 @@
 //! Spare segments: files of zeros or of old records that become the next segments of the log.
 
-use std::time::Instant;
-
 use super::{Error, FULL_TIME, Spare, Wal, segment_name};
 
 /// Segments that are kept for reuse. One of them is the reserve for a full disk.
@@ -19,7 +17,7 @@ impl Wal {
     /// Why the log has refused entries. The cause counts until there are a next segment and a reserve, which is tried
     /// once in `FULL_TIME`. Time alone proves nothing, because a follower continues in its reserve.
     pub(crate) fn shortage(&mut self) -> Option<Shortage> {
-        if self.refused.is_some_and(|(at, _)| at.elapsed() >= FULL_TIME) {
+        if self.refused.is_some_and(|(at, _)| self.clock.now() >= at + FULL_TIME) {
             match (self.spares.len()..2).try_for_each(|_| self.create_reserve()) {
                 Ok(()) => self.refused = None,
                 Err(fault) => self.note_shortage(&fault),
@@ -30,7 +28,7 @@ impl Wal {
 
     pub(super) fn note_shortage(&mut self, fault: &Error) {
         let why = if matches!(fault, Error::Full { .. }) { Shortage::Full } else { Shortage::Failing };
-        if self.refused.replace((Instant::now(), why)).is_none() && why == Shortage::Failing {
+        if self.refused.replace((self.clock.now(), why)).is_none() && why == Shortage::Failing {
             tracing::error!(%fault, "cannot create a segment of the log");
         }
     }

@@ -112,12 +112,12 @@ impl Loop {
 
     /// Transfers the leadership after an iteration longer than the election timeout, because the next flush may stall,
     /// too. The messages of other members are handled first: they may have elected another leader.
-    pub(super) fn transfer_after_stall(&mut self) {
+    pub(super) fn transfer_after_stall(&mut self, now: Instant) {
         let Some(took) = self.stalled.take() else { return };
         let milliseconds = took.as_millis();
         if !self.node.is_leader() {
             tracing::warn!(milliseconds, "consensus stalled longer than an election timeout: slow disk?");
-        } else if let Some(to) = self.transfer_to_best(Fitness::Strained, Instant::now()) {
+        } else if let Some(to) = self.transfer_to_best(Fitness::Strained, now) {
             let to = format!("{:x}", to.0);
             tracing::warn!(milliseconds, to, "leader stalled, slow disk? Transferring leadership");
         }

@@ -3,6 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::thread;
 
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use super::super::log::{FinishedLogRead, LogRead};
 use super::super::node::{Error, KeptLogLimit};
 use super::Loop;
 
@@ -11,6 +14,31 @@ use super::Loop;
 const MIN_KEPT_BYTES: u64 = 256 << 20;
 /// The default of `--snapshot-catchup-entries`. An operator who sets less wants absent members to get a snapshot soon.
 const DEFAULT_CATCH_UP_ENTRIES: u64 = 5000;
+
+/// Starts a read and returns at once. Dropping the sender reports that the read has failed.
+pub(super) type StartRead = Box<dyn FnMut(LogRead, oneshot::Sender<FinishedLogRead>) + Send>;
+
+/// Runs the reads for lagging members outside the loop, so that heartbeats and commits never wait for them.
+pub(super) struct LogReader {
+    start: StartRead,
+    result: Option<oneshot::Receiver<FinishedLogRead>>,
+}
+
+impl Default for LogReader {
+    fn default() -> Self {
+        Self::new(Box::new(read_on_a_thread))
+    }
+}
+
+impl LogReader {
+    pub fn new(start: StartRead) -> Self {
+        Self { start, result: None }
+    }
+
+    pub fn is_busy(&self) -> bool {
+        self.result.is_some()
+    }
+}
 
 impl Loop {
     /// Removes the entries that neither the store nor another member needs.
@@ -26,21 +54,30 @@ impl Loop {
         Ok(())
     }
 
-    /// Starts the read that a lagging member waits for. It gets a thread, so that heartbeats and commits never wait.
+    /// Starts the read that a lagging member waits for.
     pub(super) fn start_log_read(&mut self) {
         let Some(read) = self.node.take_log_read() else { return };
-        match thread::Builder::new().name("log-reader".to_owned()).spawn(|| read.run()) {
-            Ok(reader) => self.log_reader = Some(reader),
-            Err(error) => {
-                tracing::warn!(%error, "cannot start a thread that reads the log for a lagging member");
-                self.node.finish_log_read(None);
-            }
-        }
+        let (sender, result) = oneshot::channel();
+        (self.log_reader.start)(read, sender);
+        self.log_reader.result = Some(result);
     }
 
     pub(super) fn finish_log_read(&mut self) {
-        if let Some(reader) = self.log_reader.take_if(|reader| reader.is_finished()) {
-            self.node.finish_log_read(reader.join().ok());
-        }
+        let Some(result) = &mut self.log_reader.result else { return };
+        let finished = match result.try_recv() {
+            Ok(finished) => Some(finished),
+            Err(TryRecvError::Closed) => None,
+            Err(TryRecvError::Empty) => return,
+        };
+        self.log_reader.result = None;
+        self.node.finish_log_read(finished);
+    }
+}
+
+fn read_on_a_thread(read: LogRead, result: oneshot::Sender<FinishedLogRead>) {
+    // The loop may have ended before the read.
+    let run = move || drop(result.send(read.run()));
+    if let Err(error) = thread::Builder::new().name("log-reader".to_owned()).spawn(run) {
+        tracing::warn!(%error, "cannot start a thread that reads the log for a lagging member");
     }
 }

@@ -5,11 +5,15 @@ mod fitness;
 use prost::Message as _;
 use raft::Storage as _;
 use raft::eraftpb::Entry;
+use tokio::task::yield_now;
 
+use super::super::timer::Timer;
+use super::shell::BURST_EVENTS;
 use super::*;
 use crate::base::ids::{ClusterId, Term};
+use crate::base::inbox::WaitResult;
 use crate::base::reply_queue::ReplyQueue;
-use crate::pipeline::consensus::{BEGINNING, MessageType, NodeOptions, RaftLog};
+use crate::pipeline::consensus::{BEGINNING, ConsensusError, MessageType, NodeOptions, RaftLog};
 use crate::state::command::{Command, Kind, MemberChange};
 use crate::storage::disk::{Disk, MemoryDisk};
 use crate::storage::wal::{Owner, Wal, WalOptions};

@@ -7,7 +7,6 @@
 use std::time::Instant;
 
 use super::super::node::Error;
-use super::super::timer::Timer;
 use super::{APPLY_RETRY_INTERVAL, Loop, PARTIAL_ROUND_TIMEOUT};
 
 /// The ticks that such a follower may sleep through. An election timeout has at least five.
@@ -18,35 +17,38 @@ impl Loop {
         // `apply` and the reader of the log do not wake the loop, so it polls while it waits for one of them.
         let is_settling = self.node.is_only_voter() && !self.progress.reads_need_no_round();
         let unsettled =
-            !self.backlog.is_empty() || self.intake.is_waiting() || self.log_reader.is_some() || is_settling;
-        let soon = unsettled.then(|| Instant::now() + APPLY_RETRY_INTERVAL);
+            !self.backlog.is_empty() || self.intake.is_waiting() || self.log_reader.is_busy() || is_settling;
+        let soon = unsettled.then(|| self.progress.now() + APPLY_RETRY_INTERVAL);
         let late = self.partial_round.map(|(_, since)| since + PARTIAL_ROUND_TIMEOUT);
         let tick = match self.node.has_just_heard_leader() {
-            true => self.next_tick + DEFERRED_TICKS * self.options.tick,
+            true => self.last_deferred_tick(),
             false => self.next_tick,
         };
         soon.into_iter().chain(late).fold(tick, Instant::min)
     }
 
-    /// Called after each wait, before the events are handled.
-    pub(super) fn tick_deferred(&mut self, timer: &mut Timer) -> Result<(), Error> {
-        if !self.node.has_just_heard_leader() {
+    pub(super) fn last_deferred_tick(&self) -> Instant {
+        self.next_tick + DEFERRED_TICKS * self.options.tick
+    }
+
+    pub(super) fn has_deferred_ticks(&self, now: Instant) -> bool {
+        now >= self.next_tick && self.node.has_just_heard_leader()
+    }
+
+    /// Called in each turn, before the events are handled.
+    pub(super) fn tick_deferred(&mut self, now: Instant) -> Result<(), Error> {
+        if !self.has_deferred_ticks(now) {
             return Ok(());
         }
-        let now = Instant::now();
-        for _ in 0..=DEFERRED_TICKS {
-            if now < self.next_tick {
-                break;
-            }
+        let until = now.min(self.last_deferred_tick());
+        while self.next_tick <= until {
             self.next_tick += self.options.tick;
-            timer.postpone(self.next_tick + DEFERRED_TICKS * self.options.tick);
             self.tick(now)?;
         }
         Ok(())
     }
 
-    pub(super) fn tick_when_due(&mut self) -> Result<(), Error> {
-        let now = Instant::now();
+    pub(super) fn tick_when_due(&mut self, now: Instant) -> Result<(), Error> {
         if now < self.next_tick {
             return Ok(());
         }

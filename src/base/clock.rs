@@ -1,0 +1,32 @@
+//! The time of consensus and of its log. A server uses the system's clock, and a simulation turns its own.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// The default is the system's monotonic clock. A manual one has its start, and the nanoseconds since then. Clones show
+/// the same time.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Clock(Option<Arc<(Instant, AtomicU64)>>);
+
+impl Clock {
+    pub fn now(&self) -> Instant {
+        match self.0.as_deref() {
+            None => Instant::now(),
+            Some((start, nanoseconds)) => *start + Duration::from_nanos(nanoseconds.load(Ordering::Relaxed)),
+        }
+    }
+}
+
+#[cfg(test)]
+impl Clock {
+    /// A clock that moves only with `advance`.
+    pub fn manual() -> Self {
+        Self(Some(Arc::new((Instant::now(), AtomicU64::new(0)))))
+    }
+
+    pub fn advance(&self, time: Duration) {
+        let (_, nanoseconds) = self.0.as_deref().expect("the clock is a manual one");
+        nanoseconds.fetch_add(u64::try_from(time.as_nanos()).expect("the time fits"), Ordering::Relaxed);
+    }
+}
