@@ -17,7 +17,7 @@ use tonic::{Code, Request};
 
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
-use crate::support::until::until;
+use crate::support::until::{until, wait_for_within};
 
 async fn grant_lease(server: &Server, id: i64) -> i64 {
     let grant = LeaseGrantRequest { ttl: 600, id };
@@ -91,9 +91,10 @@ async fn locks_are_granted_in_order() {
     }
 }
 
-/// A waiting client calls again with a shorter timeout. It keeps its place after that timeout.
+/// As in etcd, a repeated call that gives up leaves the queue, although an earlier call has created its key. Otherwise a
+/// client that calls in a loop with a timeout could leave a place behind for ever.
 #[tokio::test]
-async fn second_lock_call_keeps_the_place() {
+async fn a_repeated_lock_call_gives_up_its_place() {
     let server = Server::start(decklog_program(), &[]).await;
     let lock = |id: i64| LockRequest { name: "lock".into(), lease: id };
     let mut client = LockClient::new(server.channel.clone());
@@ -104,12 +105,19 @@ async fn second_lock_call_keeps_the_place() {
     let mut waiting_client = client.clone();
     let waiting = tokio::spawn(async move { waiting_client.lock(lock(2)).await });
     until("the client is queued", async || queue_length(&server, "lock").await == 2).await;
-    let mut second_call = Request::new(lock(2));
-    second_call.set_timeout(Duration::from_millis(100));
-    client.lock(second_call).await.expect_err("the second call times out");
+    until("the place is given up", async || {
+        let mut repeated = Request::new(lock(2));
+        repeated.set_timeout(Duration::from_millis(300));
+        client.lock(repeated).await.expect_err("the call times out");
+        wait_for_within(Duration::from_secs(1), async || {
+            (queue_length(&server, "lock").await == 1).then_some(())
+        })
+        .await
+        .is_some()
+    })
+    .await;
     client.unlock(UnlockRequest { key: held }).await.expect("the lock is released");
-    let key = waiting.await.expect("no panic").expect("its turn").into_inner().key;
-    assert_eq!(key, "lock/2");
+    waiting.await.expect("no panic").expect_err("a call without a place does not get the lock");
 }
 
 async fn check_elections(program: &std::path::Path) {

@@ -1,20 +1,28 @@
 //! The queues of locks and elections. Each client has a key below the name of the queue, attached to a lease. The
 //! oldest key is first. The keys have the format of etcd's clients, which can join the same queues.
+//!
+//! A call that is given up deletes its key. A slow member may do that long after the client has repeated the call
+//! elsewhere, and has got the lock. Three rules keep such a late deletion from hitting a holder:
+//!
+//! - Every call writes its key when it joins, and deletes the key only if nobody has written it since.
+//! - A call that finds its key in the queue may be that of the holder. So it deletes the key only if it has seen an older
+//!   one after its write.
+//! - A call whose key another call has written writes it again before it succeeds.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::Extensions;
 use tokio::runtime::Handle;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::guard::Rule;
 use super::kv::KvService;
 use super::lease::LeaseService;
-use super::sick_member;
-use crate::base::ids::Revision;
+use crate::base::ids::{LeaseId, Revision};
 use crate::client_error::ClientError;
 use crate::pipeline::watch::{
     Events, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
@@ -27,9 +35,12 @@ use crate::wire::etcdserverpb::kv_server::Kv;
 use crate::wire::etcdserverpb::lease_server::Lease;
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::wire::etcdserverpb::request_op::Request as Operation;
+use crate::wire::etcdserverpb::response_op::Response as Answer;
 
 /// TTL of the lease for a client that brings none. The server does not renew it.
 const LEASE_SECONDS: i64 = 60;
+/// The pause before a failed deletion is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The queues of the lock and election services. Cheap to clone.
 #[derive(Clone)]
@@ -51,6 +62,8 @@ pub struct Ticket {
     /// Value of the key.
     pub value: Bytes,
     pub header: Option<pb::ResponseHeader>,
+    /// The revision at which this call last wrote the key.
+    written: i64,
     /// The key stays when this is dropped.
     is_kept: AtomicBool,
 }
@@ -61,6 +74,15 @@ impl Ticket {
         *self.is_kept.get_mut() = true;
         self.key.clone()
     }
+
+    /// Gives the key this value, if an earlier call has left another one.
+    pub(super) async fn set_value(&mut self, value: Bytes) -> Result<(), Status> {
+        if self.value != value {
+            let set = self.queue.set((self.key.clone(), self.create_revision, self.lease), value).await?;
+            self.written = set.header.filter(|_| set.succeeded).ok_or_else(expired)?.revision;
+        }
+        Ok(())
+    }
 }
 
 impl Drop for Ticket {
@@ -69,14 +91,17 @@ impl Drop for Ticket {
         if !*self.is_kept.get_mut()
             && let Ok(runtime) = Handle::try_current()
         {
-            let (queue, key, create_revision) = (self.queue.clone(), self.key.clone(), self.create_revision);
-            runtime.spawn(async move {
-                if let Err(status) = queue.abandon(key, create_revision).await {
-                    tracing::debug!(%status, "cannot delete the key of a lock or election; it expires with its lease");
-                }
-            });
+            runtime.spawn(self.queue.clone().abandon(self.key.clone(), LeaseId(self.lease), self.written));
         }
     }
+}
+
+fn expired() -> Status {
+    Status::unknown("the session has expired")
+}
+
+fn only(operation: Operation) -> Vec<pb::RequestOp> {
+    vec![pb::RequestOp { request: Some(operation) }]
 }
 
 /// Compares the create revision of a key. 0 means that the key does not exist.
@@ -125,41 +150,33 @@ impl WaitQueues {
     async fn take_place(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Ticket, Status> {
         let lease = self.given_or_new(lease).await?;
         let key: Bytes = [name, b"/", format!("{lease:x}").as_bytes()].concat().into();
-        let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
-        let response = self.change(has_create_revision(&key, 0), Operation::RequestPut(put.clone())).await?;
-        let header = response.header;
-        // If a client repeats its request and then gives up, its older place must stay: it may hold a lock.
-        let is_kept = !response.succeeded;
-        let ticket = |create_revision, value| {
-            let queue = self.clone();
-            Ticket { queue, key: key.clone(), lease, create_revision, value, header, is_kept: is_kept.into() }
+        let put = pb::PutRequest { key: key.clone(), lease, ..pb::PutRequest::default() };
+        // This write may be late, too, so it leaves the value of an existing key alone.
+        let rewrite = pb::PutRequest { ignore_value: true, prev_kv: true, ..put.clone() };
+        let request = pb::TxnRequest {
+            compare: vec![has_create_revision(&key, 0)],
+            success: only(Operation::RequestPut(pb::PutRequest { value: value.clone(), ..put })),
+            failure: only(Operation::RequestPut(rewrite)),
         };
-        if response.succeeded {
-            return Ok(ticket(header.unwrap_or_default().revision, put.value));
-        }
-        let found = self.find(pb::RangeRequest { key: key.clone(), ..pb::RangeRequest::default() }).await?;
-        let found = pair(&found)?.ok_or_else(|| Status::unknown("the session has expired"))?;
-        Ok(ticket(found.create_revision, found.value))
+        let pb::TxnResponse { header, succeeded, responses } =
+            self.kv.txn(self.request(request)).await?.into_inner();
+        let written = header.unwrap_or_default().revision;
+        let (create_revision, value) = match responses.into_iter().next().and_then(|first| first.response) {
+            Some(Answer::ResponsePut(pb::PutResponse { prev_kv: Some(before), .. })) => {
+                let before = before.decode().map_err(|error| Status::internal(error.to_string()))?;
+                (before.create_revision, before.value)
+            }
+            _ => (written, value),
+        };
+        let (queue, is_kept) = (self.clone(), AtomicBool::new(!succeeded));
+        Ok(Ticket { queue, key, lease, create_revision, value, header, written, is_kept })
     }
 
     /// Waits until no older key is in the queue.
     ///
     /// # Errors
-    /// When the server stops or becomes sick, or the lease of the place has expired.
+    /// When the server stops, or the lease of the place has expired.
     pub async fn wait(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
-        let mut sickness = self.kv.consensus.sickness();
-        tokio::select! {
-            first = self.wait_until_first(name, ticket) => if first.is_ok() || !self.kv.consensus.is_sick() {
-                return first;
-            },
-            _ = sickness.wait_for(|is_sick| *is_sick) => {}
-        }
-        // The client keeps its place, for its next call at another member.
-        ticket.is_kept.store(true, Ordering::Relaxed);
-        Err(sick_member::interruption())
-    }
-
-    async fn wait_until_first(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
         loop {
             let newest_before = pb::RangeRequest {
                 max_create_revision: ticket.create_revision - 1,
@@ -167,38 +184,43 @@ impl WaitQueues {
             };
             let found = self.find(newest_before).await?;
             let Some(before) = pair(&found)? else { break };
-            let mut events = self
-                .watch(
-                    before.key,
-                    found.revision.0 + 1,
-                    WatchOptions { no_put: true, ..WatchOptions::default() },
-                )
-                .await?;
-            events.next().await?;
+            ticket.is_kept.store(false, Ordering::Relaxed);
+            let deletions = WatchOptions { no_put: true, ..WatchOptions::default() };
+            self.watch(before.key, found.revision.0 + 1, deletions).await?.next().await?;
         }
         let own = pb::RangeRequest { key: ticket.key.clone(), ..pb::RangeRequest::default() };
         let found = self.find(own).await?;
-        let expired = || Status::unknown("the session has expired");
         let own =
             pair(&found)?.filter(|own| own.create_revision == ticket.create_revision).ok_or_else(expired)?;
-        // An earlier call has created this key. If its client gave up, a slow member may still be about to delete the
-        // key, which would give the lock to a second client. Writing the key again disarms that deletion.
-        if ticket.is_kept.load(Ordering::Relaxed) && own.version == 1 {
+        if own.mod_revision != ticket.written {
             let written = self.set((own.key, own.create_revision, ticket.lease), own.value).await?;
             return written.header.filter(|_| written.succeeded).ok_or_else(expired);
         }
         Ok(self.kv.headers.at(found.revision))
     }
 
-    /// Deletes the key of a call that was given up, unless a later call has written it since.
-    async fn abandon(&self, key: Bytes, create_revision: i64) -> Result<pb::TxnResponse, Status> {
+    /// Deletes the key of a call that was given up, unless it has changed since `written`. A place that stayed would
+    /// block the queue for as long as the client renews its lease, so a member that cannot write keeps trying. Such a
+    /// member adds no places, so these tasks are no more than its waiting calls were.
+    async fn abandon(self, key: Bytes, lease: LeaseId, written: i64) {
         let is_unchanged = pb::Compare {
             target: CompareTarget::Mod.into(),
-            target_union: Some(TargetUnion::ModRevision(create_revision)),
-            ..has_create_revision(&key, create_revision)
+            target_union: Some(TargetUnion::ModRevision(written)),
+            ..has_create_revision(&key, 0)
         };
-        let delete = pb::DeleteRangeRequest { key, ..pb::DeleteRangeRequest::default() };
-        self.change(is_unchanged, Operation::RequestDeleteRange(delete)).await
+        let delete = Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });
+        while let Err(status) = self.change(is_unchanged.clone(), delete.clone()).await {
+            tracing::debug!(%status, "cannot delete the key of a lock or election");
+            // These codes are about the caller's token or rights.
+            let is_final = matches!(
+                status.code(),
+                Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument
+            ) || status.message() == ClientError::Stopped.text();
+            if is_final || !self.lease.leases.exists(lease) {
+                return;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
     }
 
     /// Deletes the key of a place, unless the key has been recreated.
@@ -225,7 +247,7 @@ impl WaitQueues {
     }
 
     async fn change(&self, compare: pb::Compare, operation: Operation) -> Result<pb::TxnResponse, Status> {
-        let success = vec![pb::RequestOp { request: Some(operation) }];
+        let success = only(operation);
         let request = pb::TxnRequest { compare: vec![compare], success, ..pb::TxnRequest::default() };
         Ok(self.kv.txn(self.request(request)).await?.into_inner())
     }
