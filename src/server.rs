@@ -205,7 +205,7 @@ pub(crate) async fn start_with(
     let listeners = open::listeners(&config.listen, &server_tls)?;
     let metrics = Metrics::new(config.extensive_metrics);
     let mut startup = Startup::new(&config, &server_tls.peers, metrics.clone());
-    let early = EarlyAnswers::begin(&listeners, &metrics, &startup.status)?;
+    let early = EarlyAnswers::begin(&listeners, &metrics, &startup.status, config.raft.request_timeout())?;
     if let Some(discovery) = &config.discovery {
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;

@@ -1,6 +1,7 @@
 //! The way of a request from a socket to its service: accepting, protocols, limits, dispatch, and the HTTP endpoints.
 //! `server` opens the sockets and starts the threads.
 
+pub(crate) mod absence;
 mod admission;
 pub(crate) mod blocked_thread;
 mod body;

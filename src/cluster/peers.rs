@@ -104,6 +104,8 @@ struct Shared {
     /// The number of the next stream from an unknown peer.
     streams: AtomicU64,
     removed: watch::Sender<bool>,
+    /// True once this member has applied its own removal. `removed` follows a moment later.
+    has_applied_removal: watch::Sender<bool>,
     /// The members that refuse this one as removed.
     removal_reports: Mutex<BTreeMap<MemberId, removal::RemovalReport>>,
     /// `None` without `auto`.
@@ -146,6 +148,7 @@ impl Peers {
             links: Mutex::default(),
             streams: AtomicU64::new(0),
             removed: watch::channel(false).0,
+            has_applied_removal: watch::channel(false).0,
             removal_reports: Mutex::default(),
             callers: Mutex::default(),
             removed_in_log,
@@ -168,6 +171,15 @@ impl Peers {
     /// Becomes true when this member has been removed from the cluster.
     pub fn removed(&self) -> watch::Receiver<bool> {
         self.0.removed.subscribe()
+    }
+
+    /// Returns as soon as this member knows that it has been removed.
+    pub(crate) async fn learn_of_removal(&self) {
+        let (mut applied, mut removed) = (self.0.has_applied_removal.subscribe(), self.removed());
+        tokio::select! {
+            _ = applied.wait_for(|applied| *applied) => {}
+            _ = removed.wait_for(|removed| *removed) => {}
+        }
     }
 
     /// Becomes true when another member reports that this one has lost its data.

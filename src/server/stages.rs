@@ -2,6 +2,7 @@
 
 mod corruption;
 mod missing_members;
+mod presence;
 mod readiness;
 mod root_user;
 mod services;
@@ -29,6 +30,7 @@ use super::tuning::{
     budget, connection_options, hub_options, loop_options, persist_metrics, persist_options,
 };
 use super::vote_recorder::VoteRecorder;
+use crate::api::front::absence::Presence;
 use crate::api::front::connection_limits::ConnectionLimits;
 use crate::api::front::dispatch::Observers;
 use crate::api::front::in_flight::InFlight;
@@ -101,6 +103,7 @@ struct PerThread {
 struct StopSignals {
     stopping: watch::Receiver<bool>,
     leaderless: watch::Receiver<bool>,
+    presence: Presence,
 }
 
 /// Starts consensus, apply, store and watch.
@@ -237,11 +240,11 @@ impl Stages {
         config: &Config,
         listeners: Vec<ServiceListener>,
         connection_limits: ConnectionLimits,
-        (startup, client_probes): (Startup, Option<StartupProbes>),
+        (startup, client_probes): (Startup, StartupProbes),
     ) -> Result<RunningServer, Error> {
         let (stop, stopping) = watch::channel(false);
         let (tell_leaderless, leaderless) = watch::channel(false);
-        let ends = StopSignals { stopping: stopping.clone(), leaderless };
+        let ends = StopSignals { stopping: stopping.clone(), leaderless, presence: Presence::default() };
         let options = connection_options(config);
         let (for_peers, listeners): (Vec<_>, Vec<_>) =
             listeners.into_iter().partition(|listener| listener.serves.peer && !listener.serves.grpc);
@@ -252,9 +255,16 @@ impl Stages {
         };
         let mut in_flight = vec![for_members.in_flight.clone()];
         let (stop_peers, peers_stopping) = watch::channel(false);
+        let for_members = Arc::new(self.dispatcher(config, for_members, ends.clone()));
+        let keep_presence = presence::run(
+            ends.presence.clone(),
+            for_members.http.clone(),
+            self.peers.clone(),
+            stopping.clone(),
+        );
         let peer_thread = self.peer_thread.take().expect("serve is called once").begin(PeerServing {
             listeners: for_peers,
-            dispatcher: Arc::new(self.dispatcher(config, for_members, ends.clone())),
+            dispatcher: for_members,
             options,
             connection_limits: connection_limits.clone(),
             stopping: peers_stopping,
@@ -263,7 +273,8 @@ impl Stages {
         let addresses = addresses.collect::<Result<Vec<SocketAddr>, _>>()?;
         let (for_probes, for_clients): (Vec<_>, Vec<_>) =
             listeners.into_iter().partition(|listener| listener.serves.is_for_probes());
-        let (client_workers, mut queues) = Workers::new(front_threads::count());
+        let (mut client_workers, mut queues) = Workers::new(front_threads::count());
+        client_workers.presence = ends.presence.clone();
         // Probes have a thread of their own, so that no load from clients delays them.
         let (probe_workers, probe_queues) = Workers::new(usize::from(!for_probes.is_empty()));
         queues.extend(probe_queues);
@@ -272,7 +283,7 @@ impl Stages {
             let own = self.for_one_thread();
             in_flight.push(own.in_flight.clone());
             let dispatcher = Arc::new(self.dispatcher(config, own, ends.clone()));
-            jobs.spawn(dispatcher.connections.clone().cut_when_blocked(self.consensus.sickness()));
+            jobs.spawn(dispatcher.connections.clone().cut_when_blocked(config.raft.request_timeout()));
             listener::serve(queue, dispatcher, options, stopping.clone())
         })?;
         let accept = |listeners: Vec<ServiceListener>, workers: Workers| {
@@ -288,6 +299,7 @@ impl Stages {
         tracing::info!(users = self.tables.auth.is_enabled(), "protections");
         drop(client_probes);
         self.status.begin_to_serve(self.reader.revision().0);
+        tokio::spawn(keep_presence);
         accept(for_clients, client_workers);
         self.begin_jobs(&mut jobs, config, tell_leaderless);
         let front = FrontEnd { stop, in_flight, threads, addresses, jobs };

@@ -1,5 +1,6 @@
 //! Shared by the tests of real processes: starting servers and programs, ports, requests.
 
+pub mod absence;
 pub mod bad_disk;
 pub mod captured;
 pub mod certificates;

@@ -1,6 +1,6 @@
 //! Serves one connection, from its first byte to its last. A client may be silent before its first request, and between
-//! requests. It is closed by its client, at the server's stop, when others need its slot or memory, or when it is used
-//! while this member is sick.
+//! requests. It is closed by its client, at the server's stop, when others need its slot or memory, or when the member
+//! becomes absent.
 
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
@@ -60,11 +60,8 @@ const MAX_PENDING_CANCELLED_CALLS: usize = 16 << 10;
 const MAX_LATE_FRAMES: usize = 1 << 20;
 /// The same minimum as in Go's gRPC.
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// A sick member closes each connection that is used, so that a load balancer can choose another member. It greets a new
-/// HTTP/2 connection only after this time, and gRPC clients leave it out of their rotation until then. Otherwise a client
-/// that logs in before each stream could forever send the login to a healthy member, and the stream to this one. The
-/// time is below the second that probes usually allow.
-const GREETING_DELAY_WHEN_SICK: Duration = Duration::from_millis(750);
+/// When the member becomes absent, writes that are under way have this time to finish.
+const LAST_CALLS_TIME: Duration = Duration::from_secs(1);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -137,22 +134,11 @@ pub async fn serve(
     let stream = batch_writes(stream, serves.grpc);
     let _listed = dispatcher.connections.add(stream.1.cutter());
     let is_client = serves.grpc || serves.http == HttpScope::All;
-    let may_send_away = is_client && !serves.peer;
-    if may_send_away && protocol == DetectedProtocol::Http2 && dispatcher.consensus.is_sick() {
-        tokio::time::sleep(GREETING_DELAY_WHEN_SICK).await;
-    }
     let account = match is_client {
         true => Account::open(&dispatcher.budget, caller.to_string()),
         false => Account::internal().clone(),
     };
-    let answer = move |request: Request<Incoming>| {
-        // An operator means this very member, and closing the connection could cut off the end of a snapshot.
-        let is_maintenance = || request.uri().path().starts_with("/etcdserverpb.Maintenance/");
-        if may_send_away && dispatcher.consensus.is_sick() && !is_maintenance() {
-            slot.ask_to_close();
-        }
-        dispatcher.clone().call(request, serves, &caller)
-    };
+    let answer = move |request| dispatcher.clone().call(request, serves, &caller);
     let answer = (answer, &account);
     if protocol == DetectedProtocol::Http2 {
         return serve_http2(stream, answer, options, close_signal).await;
@@ -162,6 +148,13 @@ pub async fn serve(
         ended = serve_http1(stream, answer, close_signal) => ended,
         () = account.must_close() => Ok(()),
     }
+}
+
+/// Asks a connection to close when the member becomes absent, and returns when it must be cut.
+pub(super) async fn send_away(mut absence: EndSignal, slot: &ConnectionSlot) {
+    poll_fn(|context| absence.poll(context)).await;
+    slot.ask_to_close();
+    tokio::time::sleep(LAST_CALLS_TIME).await;
 }
 
 /// Waits for the client's first bytes, which tell the protocol. `None` if the connection must close before.

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tonic::Status;
 use tower_service::Service;
 
+use super::absence::{Presence, not_ready, report_answer};
 use super::admission;
 use super::blocked_thread::ThreadConnections;
 use super::body::{RequestSource, ResponseBody};
@@ -31,8 +32,7 @@ use super::hang_up::ClientInput;
 use super::http::{HttpEndpoints, allow_origin, path, plain};
 use super::in_flight::InFlight;
 use super::peer_http::{self, PeerEndpoints};
-use super::startup_probes::{not_ready, report_answer};
-use crate::api::rpc::{Caller, sick_member};
+use crate::api::rpc::Caller;
 use crate::api::ui;
 use crate::api::v2::{V2Api, V2Body};
 use crate::base::budget::{Account, Budget};
@@ -71,6 +71,11 @@ impl ListenerServices {
     pub fn is_for_probes(self) -> bool {
         !self.grpc && !self.peer && self.http == HttpScope::Metrics
     }
+
+    /// Whether clients use this listener, and members do not.
+    pub(crate) fn is_for_clients(self) -> bool {
+        !self.peer && !self.is_for_probes()
+    }
 }
 
 /// The services of a listener.
@@ -106,6 +111,7 @@ pub struct Dispatcher {
     pub peer: PeerServer<PeerService>,
     pub members: PeerService,
     pub(crate) connections: Arc<ThreadConnections>,
+    pub(crate) presence: Presence,
     pub in_flight: InFlight,
     pub max_request_bytes: usize,
     /// Becomes true when the server stops.
@@ -219,12 +225,18 @@ impl Dispatcher {
             return ResponseBody::of_http(report_answer(&self.reporter.report(request.uri().query()).await));
         }
         if serves.http != HttpScope::None
+            && let Some(absence) = self.presence.absence()
+            && let Some(answer) = absence.answer_probe(request.uri().path(), request.uri().query())
+        {
+            return ResponseBody::of_http(answer);
+        }
+        if serves.http != HttpScope::None
             && is_get
             && request.uri().path() == "/readyz"
             && !request.uri().query().unwrap_or_default().split('&').any(|pair| pair == "exclude=membership")
             && let Some(reason) = self.reporter.why_not_ready()
         {
-            return ResponseBody::of_http(not_ready(&reason));
+            return ResponseBody::of_http(not_ready("membership", &reason));
         }
         if serves.peer
             && let Some(answer) = self.peer_http.answer(&request)
@@ -269,10 +281,7 @@ impl Dispatcher {
         let origin = self.http.access.origin(request.headers());
         let client = request.extensions().get::<ClientInput>().cloned();
         let length = admission::body_length(&request, api.max_body_bytes());
-        let admitted = match self.consensus.is_sick() && request.uri().path().starts_with("/v2/keys") {
-            true => Err(sick_member::refusal(&self.consensus)),
-            false => admission::admit_body(Account::of(request.extensions()), length).await,
-        };
+        let admitted = admission::admit_body(Account::of(request.extensions()), length).await;
         let mut response = match (path(&request), &admitted) {
             (Err(answer), _) => ResponseBody::of_http(*answer),
             (_, Err(status)) => ResponseBody::of_http(plain(
@@ -283,11 +292,9 @@ impl Dispatcher {
                 V2Body::Whole(text) => ResponseBody::Http(Full::new(text)),
                 V2Body::Events(events) => {
                     let mut stop = EndSignal::new(self.stopping.clone());
-                    let mut sickness = EndSignal::new(self.consensus.sickness());
                     // Over HTTP/2, hyper drops the body of a client that has gone.
                     let end = poll_fn(move |context| match &client {
                         Some(client) if client.poll_hang_up(context).is_ready() => std::task::Poll::Ready(()),
-                        _ if sickness.poll(context).is_ready() => std::task::Poll::Ready(()),
                         _ => stop.poll(context),
                     });
                     ResponseBody::Stream(events.take_until(end).boxed())

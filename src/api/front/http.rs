@@ -155,7 +155,7 @@ impl HttpEndpoints {
     /// The older health endpoint, which has its own format.
     async fn health(&self, query: &Query<'_>) -> HttpResponse {
         let excluded: Vec<&str> = query.values("exclude").collect();
-        let serializable = query.values("serializable").any(|value| value == "true");
+        let serializable = asks_for_liveness(Some(query.0));
         let count = |is_healthy| {
             if is_healthy { &self.metrics.health_successes } else { &self.metrics.health_failures }.inc();
         };
@@ -255,6 +255,11 @@ impl HttpEndpoints {
     }
 }
 
+/// Whether this query makes `/health` a liveness probe.
+pub(super) fn asks_for_liveness(query: Option<&str>) -> bool {
+    Query(query.unwrap_or_default()).values("serializable").any(|value| value == "true")
+}
+
 fn failed_checks(kind: &str, lines: &str) -> HttpResponse {
     tracing::warn!(%kind, checks = %lines.trim_end(), "health check failed");
     // etcd's answer has an empty line at its end.
@@ -313,7 +318,7 @@ fn unknown_page<B>(request: &Request<B>, path: &str) -> HttpResponse {
     plain(StatusCode::NOT_FOUND, text)
 }
 
-fn not_found() -> HttpResponse {
+pub(super) fn not_found() -> HttpResponse {
     plain(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 

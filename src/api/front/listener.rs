@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 
+use super::absence::Presence;
 use super::connection;
 use super::connection_limits::{ConnectionLimits, ConnectionSlot};
 use super::dispatch::{Dispatcher, ListenerServices};
@@ -81,12 +82,21 @@ pub async fn accept(
         let next = async {
             let socket = listener.accept().await?;
             let slot = connection_limits.take(serves, &mut last_warning).await;
-            workers.assign(AcceptedConnection { socket, serves, security: security.clone(), slot }).await;
+            let security = security.clone();
+            match workers.presence.absence() {
+                // This thread answers, because a hanging disk may block the workers.
+                Some(absence) => drop(tokio::spawn(async move {
+                    absence.serve(socket, security, serves).await;
+                    drop(slot);
+                })),
+                None => workers.assign(AcceptedConnection { socket, serves, security, slot }).await,
+            }
             Ok::<_, io::Error>(())
         };
         let accepted = tokio::select! {
-            accepted = next => accepted,
+            biased;
             _ = stopping.wait_for(|stopping| *stopping) => return,
+            accepted = next => accepted,
         };
         match accepted {
             Ok(()) => back_off = FIRST_BACK_OFF,
@@ -103,13 +113,15 @@ pub async fn accept(
 pub struct Workers {
     queues: Vec<mpsc::Sender<AcceptedConnection>>,
     next: AtomicUsize,
+    /// The workers get no connections while it says that the member is absent.
+    pub(crate) presence: Presence,
 }
 
 impl Workers {
     /// Creates the queues of `count` workers, and returns their receiving ends.
     pub fn new(count: usize) -> (Self, Vec<mpsc::Receiver<AcceptedConnection>>) {
         let (queues, ends) = (0..count).map(|_| mpsc::channel(MAX_QUEUED_CONNECTIONS)).unzip();
-        (Self { queues, next: AtomicUsize::new(0) }, ends)
+        (Self { queues, next: AtomicUsize::new(0), presence: Presence::default() }, ends)
     }
 
     /// Waits if the worker's queue is full. Meanwhile, further connections wait in the system's backlog.
@@ -145,10 +157,15 @@ pub async fn serve(
         };
         let (dispatcher, stopping, open) = (dispatcher.clone(), stopping.clone(), open.clone());
         tokio::spawn(async move {
-            let served =
-                connection::serve((socket, security), &slot, (dispatcher, serves), options, stopping);
-            if let Err(error) = served.await {
-                tracing::debug!(%error, "connection closed with an error");
+            let (absence, served_by) = (dispatcher.presence.end(), (dispatcher, serves));
+            tokio::select! {
+                biased;
+                () = connection::send_away(absence, &slot), if serves.is_for_clients() => {}
+                served = connection::serve((socket, security), &slot, served_by, options, stopping) => {
+                    if let Err(error) = served {
+                        tracing::debug!(%error, "connection closed with an error");
+                    }
+                }
             }
             drop((open, slot));
         });

@@ -14,7 +14,7 @@ use super::guard::Guard;
 use super::header::Headers;
 use super::quota::Quota;
 use super::writes::{self, Admission};
-use super::{hanging_disk, moving, range_stream, reads, usage, validate};
+use super::{moving, range_stream, reads, usage, validate};
 use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
 use crate::base::ids::Revision;
 use crate::client_error::{ClientError, wrong_outcome};
@@ -62,14 +62,12 @@ impl KvService {
             return Ok(());
         }
         let _phase = CallPhase::ReadIndex.enter();
-        hanging_disk::check_read(&self.consensus)?;
         self.consensus.read_barrier().await.map_err(client)
     }
 
     /// The returned permit covers the outcome.
     async fn propose(&self, extensions: &Extensions, kind: Kind) -> Result<(Outcome, Permit), Status> {
         let command = self.guard.command(extensions, kind).await?;
-        hanging_disk::check_write(&self.consensus)?;
         if let Some(kind) = &command.kind {
             self.count_write(extensions, kind).await;
             if let Some(quotas) = self.reader.prefix_quotas() {
@@ -279,7 +277,6 @@ impl Kv for KvService {
         // A compaction is essential, so it does not wait for memory.
         let command = self.guard.command(&extensions, Kind::Compact(request)).await?;
         let phase = CallPhase::Consensus.enter();
-        hanging_disk::check_write(&self.consensus)?;
         let Outcome::Compact(mut response) = self.consensus.propose(command).await.map_err(client)? else {
             return Err(wrong_outcome("Compact"));
         };

@@ -12,7 +12,7 @@ use super::guard::Guard;
 use super::header::Headers;
 use super::leader_client::LeaderClient;
 use super::quota::Quota;
-use super::{count_failure, hanging_disk, reads, validate, writes};
+use super::{count_failure, reads, validate, writes};
 use crate::base::budget::{Account, Lane, WritePermit};
 use crate::base::ids::LeaseId;
 use crate::client_error::{ClientError, wrong_outcome};
@@ -129,7 +129,6 @@ impl Lease for LeaseService {
         if ttl > MAX_TTL {
             return Err(ClientError::LeaseTTLTooLarge.into());
         }
-        hanging_disk::check_write(&self.consensus)?;
         let permit = proposal_permit(&extensions).await?;
         let granted = loop {
             let chosen = if id == 0 { random_id() } else { LeaseId(id) };
@@ -157,7 +156,6 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let command = self.guard.command(&extensions, Kind::LeaseRevoke(request)).await?;
-        hanging_disk::check_write(&self.consensus)?;
         let permit = proposal_permit(&extensions).await?;
         let _phase = CallPhase::Consensus.enter();
         let outcome = self.consensus.propose(command).await;

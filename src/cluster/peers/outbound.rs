@@ -89,6 +89,7 @@ impl Transport for Outbound {
         self.may_meet_etcd = is_joining || members.mixed().is_some();
         let members = if is_joining { &self.initial_peers } else { members };
         if members.is_removed(own) {
+            self.peers.0.has_applied_removal.send_replace(true);
             let removed = self.peers.0.removed.clone();
             self.peers.0.runtime.spawn(async move {
                 tokio::time::sleep(REMOVAL_DELAY).await;

@@ -66,6 +66,10 @@ impl StartStatus {
         shared.reason.clone().or_else(|| (!shared.serves_clients).then(|| STARTING.to_owned()))
     }
 
+    pub fn is_waiting(&self) -> bool {
+        self.0.lock().reason.is_some()
+    }
+
     pub fn wait_because(&self, reason: &str) {
         self.0.lock().reason = Some(reason.to_owned());
     }

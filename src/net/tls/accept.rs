@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustls::{
     AlertDescription, CertificateError, Error as TlsError, InvalidMessage, PeerIncompatible, PeerMisbehaved,
+    ServerConfig,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Notify;
@@ -102,23 +103,49 @@ impl Tls {
     /// # Errors
     /// See `HandshakeError`.
     pub async fn accept(&self, socket: Socket, takes_plain: bool) -> Result<Stream, HandshakeError> {
+        let server = self.0.current.load().server.clone();
+        self.accept_with(server, socket, takes_plain).await
+    }
+
+    /// The same, but a client that offers both versions of HTTP gets HTTP/1. curl and most probes offer both.
+    pub(crate) async fn accept_probe(
+        &self,
+        socket: Socket,
+        takes_plain: bool,
+    ) -> Result<Stream, HandshakeError> {
+        let mut server = self.0.current.load().server.clone();
+        server.iter_mut().for_each(|server| Arc::make_mut(server).alpn_protocols.reverse());
+        self.accept_with(server, socket, takes_plain).await
+    }
+
+    async fn accept_with(
+        &self,
+        server: Option<Arc<ServerConfig>>,
+        socket: Socket,
+        takes_plain: bool,
+    ) -> Result<Stream, HandshakeError> {
         let (number, end) = self.0.handshakes.begin();
         let _open = OpenHandshake(&self.0.handshakes, number);
         tokio::select! {
-            accepted = timeout(TIMEOUT, self.handshake(socket, takes_plain)) => {
+            accepted = timeout(TIMEOUT, self.handshake(server, socket, takes_plain)) => {
                 accepted.map_err(|_elapsed| HandshakeError::TooSlow)?
             }
             () = end.notified() => Err(HandshakeError::Crowded),
         }
     }
 
-    async fn handshake(&self, socket: Socket, takes_plain: bool) -> Result<Stream, HandshakeError> {
+    async fn handshake(
+        &self,
+        server: Option<Arc<ServerConfig>>,
+        socket: Socket,
+        takes_plain: bool,
+    ) -> Result<Stream, HandshakeError> {
         let first = socket.first_byte().await.map_err(rejected)?.ok_or(HandshakeError::Left)?;
         if first != HANDSHAKE {
             return if takes_plain { Ok(Stream::Plain(socket)) } else { Err(HandshakeError::PlainText) };
         }
         let remote = socket.remote();
-        let Some(server) = self.0.current.load().server.clone() else {
+        let Some(server) = server else {
             return Err(HandshakeError::Other(io::Error::other("this server has no certificate")));
         };
         let accepted = TlsAcceptor::from(server).accept(socket).into_fallible().await;

@@ -70,6 +70,7 @@ impl Stages {
             max_request_bytes: config.limits.max_request_bytes,
             stopping: ends.stopping,
             leaderless: ends.leaderless,
+            presence: ends.presence,
         }
     }
 

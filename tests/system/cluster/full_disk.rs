@@ -1,10 +1,14 @@
-//! A member whose disk is full. The others continue. The member refuses its clients until there is space again.
+//! A member whose disk is full. The others continue. The member looks dead to clients until there is space again.
+
+use std::error::Error;
 
 use decklog::wire::etcdserverpb::PutRequest;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::cluster::members::{Cluster, Options, channel};
+use crate::cluster::recorder::is_expected;
+use crate::cluster::unfit::get;
 use crate::support::until::until;
 
 const FULL_MEMBER: usize = 0;
@@ -27,17 +31,16 @@ async fn fill(cluster: &Cluster, member: usize) {
             return;
         }
         if let Err(status) = put_large(cluster, member).await {
-            assert_eq!(status.code(), Code::Unavailable, "{status}");
+            assert!(is_expected(&status), "{status}");
         }
     }
     panic!("{MAX_WRITES} writes did not fill the small disk");
 }
 
 async fn wait_for_refusal(cluster: &Cluster) {
-    let names_disk =
-        |status: Status| status.code() == Code::Unavailable && status.message().ends_with("has no space");
     until("the member sends its clients away", async || {
-        put_large(cluster, FULL_MEMBER).await.is_err_and(names_disk)
+        put_large(cluster, FULL_MEMBER).await.is_err_and(|status| status.source().is_some())
+            && get(cluster, FULL_MEMBER, "/readyz").body.contains("has no space")
     })
     .await;
 }

@@ -360,8 +360,13 @@ impl Cluster {
     }
 
     pub async fn status(&self, member: usize) -> decklog::wire::etcdserverpb::StatusResponse {
+        self.try_status(member).await.expect("the member answers")
+    }
+
+    /// Fails at a sick member.
+    async fn try_status(&self, member: usize) -> Result<decklog::wire::etcdserverpb::StatusResponse, Status> {
         let mut client = MaintenanceClient::new(channel(&self.urls[member]));
-        client.status(StatusRequest {}).await.expect("the member answers").into_inner()
+        Ok(client.status(StatusRequest {}).await?.into_inner())
     }
 
     pub async fn term(&self, member: usize) -> u64 {
@@ -370,15 +375,24 @@ impl Cluster {
 
     /// The leader, once a running member knows one that runs.
     pub async fn leader(&self) -> usize {
-        let up = self.servers.iter().position(Option::is_some).expect("at least one member runs");
-        self.leader_known_to(up).await
+        let up: Vec<_> = (0..self.servers.len()).filter(|member| self.servers[*member].is_some()).collect();
+        self.leader_known_to_first(&up).await
     }
 
     pub async fn leader_known_to(&self, member: usize) -> usize {
+        self.leader_known_to_first(&[member]).await
+    }
+
+    /// Asks the first of these members that answers.
+    async fn leader_known_to_first(&self, members: &[usize]) -> usize {
         let leader = wait_for(async || {
-            let leader = self.status(member).await.leader;
-            let known = self.ids.iter().position(|id| *id == leader);
-            known.filter(|leader| self.servers[*leader].is_some())
+            for member in members {
+                if let Ok(status) = self.try_status(*member).await {
+                    let known = self.ids.iter().position(|id| *id == status.leader);
+                    return known.filter(|leader| self.servers[*leader].is_some());
+                }
+            }
+            None
         });
         leader.await.expect("a leader is elected")
     }
@@ -390,7 +404,7 @@ impl Cluster {
             if leader != member {
                 drop(try_transfer(channel(&self.urls[leader]), self.id(member)).await);
             }
-            self.status(member).await.leader == self.id(member)
+            self.try_status(member).await.is_ok_and(|status| status.leader == self.id(member))
         })
         .await;
     }
@@ -478,14 +492,4 @@ async fn wait_until_equal(urls: &[&String]) {
 
 pub fn channel(url: &str) -> Channel {
     Endpoint::from_shared(url.to_owned()).expect("the URL is valid").connect_lazy()
-}
-
-#[tokio::test]
-async fn a_request_is_repeated_after_a_leader_change() {
-    let mut attempts = 0;
-    let answer = retry_until_answered(async || {
-        attempts += 1;
-        if attempts == 3 { Ok(attempts) } else { Err(Status::unavailable("etcdserver: leader changed")) }
-    });
-    assert_eq!(answer.await, 3);
 }

@@ -125,6 +125,13 @@ async fn a_removed_member_stops() {
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = cluster.id(other);
     assert_eq!(retry_while_unhealthy(async || remove_member(&cluster, follower, id).await).await.len(), 2);
+    // Known bug: a read waited at the removed member until that had stopped. Only a broken connection has a source.
+    let read = pb::MemberListRequest { linearizable: true };
+    let refusal = wait_for(async || cluster_client(&cluster, other).member_list(read).await.err()).await;
+    assert!(
+        refusal.as_ref().is_some_and(|status| std::error::Error::source(status).is_some()),
+        "{refusal:?}"
+    );
     let log = cluster.wait_for_exit(other).await;
     assert!(log.contains("removed from the cluster"), "the member did not log its removal: {log}");
     // The data directory remembers the removal. Bitnami's scripts look for these words.

@@ -208,9 +208,7 @@ pub fn is_expected(status: &Status) -> bool {
     // Errors of the connection. Errors of Decklog itself begin with its name.
     let is_connection_error = matches!(status.code(), Code::Unavailable | Code::Cancelled)
         || ["transport error", "h2 protocol error"].iter().any(|fault| text.contains(fault));
-    let is_sick = text.starts_with("decklog: request refused: ")
-        || text.starts_with("decklog: this member cannot keep up");
-    is_connection_error && (is_sick || !text.starts_with("decklog: "))
+    is_connection_error && !text.starts_with("decklog: ")
 }
 
 /// Known bug of this test: every error with the code of a lost connection was expected.
@@ -231,4 +229,14 @@ fn only_errors_caused_by_faults_are_expected() {
         Status::unknown("decklog: a read failed"),
     ];
     assert!(expected.iter().all(is_expected) && !unexpected.iter().any(is_expected));
+}
+
+#[tokio::test]
+async fn a_request_is_repeated_after_a_leader_change() {
+    let mut attempts = 0;
+    let answer = crate::cluster::members::retry_until_answered(async || {
+        attempts += 1;
+        if attempts == 3 { Ok(attempts) } else { Err(Status::unavailable("etcdserver: leader changed")) }
+    });
+    assert_eq!(answer.await, 3);
 }

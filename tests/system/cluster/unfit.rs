@@ -1,10 +1,14 @@
 //! A member whose disk is full or hangs does not lead while another one can.
 
 mod clients;
+mod slow;
+
+use std::time::Duration;
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use tempfile::TempDir;
+use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use crate::cluster::members::{Acknowledged, Cluster, Options, channel, retry_until_answered};
@@ -62,9 +66,13 @@ impl TightCluster {
     }
 }
 
-pub fn get(cluster: &Cluster, member: usize, path: &str) -> Answer {
+fn port(cluster: &Cluster, member: usize) -> u16 {
     let port = cluster.urls()[member].rsplit(':').next().and_then(|port| port.parse().ok());
-    http_client::get(port.expect("the URL has a port"), path)
+    port.expect("the URL has a port")
+}
+
+pub fn get(cluster: &Cluster, member: usize, path: &str) -> Answer {
+    http_client::get(port(cluster, member), path)
 }
 
 async fn put(cluster: &Cluster, member: usize, key: &str, bytes: usize) -> Result<i64, Status> {
@@ -162,31 +170,33 @@ fn stall(cluster: &Cluster, member: usize, place: &str) {
 }
 
 async fn stallable_cluster(size: usize) -> Option<Cluster> {
+    stallable_cluster_with(size, &["--memory-limit=256MiB"]).await
+}
+
+async fn stallable_cluster_with(size: usize, flags: &[&str]) -> Option<Cluster> {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let library = library_or_skip("hanging disks", "bad_disk", folder.path())?;
-    let options = Options::with_flags(&["--memory-limit=256MiB"]);
-    let cluster = Cluster::start_customized(size, options, |_, launch| {
+    let cluster = Cluster::start_customized(size, Options::with_flags(flags), |_, launch| {
         launch.variables = bad_disk::variables(&library, launch.folder.path());
     });
     Some(cluster.await)
 }
 
-/// Lets that disk hang on all members, until each names it everywhere. `disk` is its name in messages.
+/// Lets that disk hang on all members, until each names it everywhere, and none is sick. `disk` is its name in messages.
 async fn check_hang_of_all(size: usize, place: &str, disk: &str) {
     let Some(cluster) = stallable_cluster(size).await else { return };
     let cause = format!("the disk of the {disk} hangs");
     (0..size).for_each(|member| stall(&cluster, member, place));
     for member in 0..size {
-        let has_cause =
-            |status: Status| status.code() == Code::Unavailable && status.message().ends_with(&cause);
-        until("a client gets the cause", async || {
-            put(&cluster, member, "key", 1 << 20).await.is_err_and(has_cause)
+        until("the member names the cause", async || {
+            drop(timeout(Duration::from_secs(1), put(&cluster, member, "key", 1 << 20)).await);
+            cluster.log(member).contains(&format!(r#""cause":"{cause}""#))
         })
         .await;
-        cluster.wait_for_log(member, &format!(r#""cause":"{cause}""#)).await;
         assert!(get(&cluster, member, "/readyz?exclude=linearizable_read").body.contains(&cause));
         let metrics = Scrape::parse(&get(&cluster, member, "/metrics").body);
         assert_eq!(metrics.value("decklog_unfit_to_lead", &[("disk", disk), ("cause", "hanging")]), 1.0);
+        assert_eq!(metrics.value("decklog_refuses_clients", &[]), 0.0);
     }
     (0..size).for_each(|member| bad_disk::end(cluster.folder(member)));
     cluster.wait_for_log(0, "fit to lead again").await;
@@ -195,7 +205,7 @@ async fn check_hang_of_all(size: usize, place: &str, disk: &str) {
 }
 
 #[tokio::test]
-async fn clients_get_the_cause_if_all_stores_hang() {
+async fn all_members_name_their_hanging_stores() {
     check_hang_of_all(3, "store", "store").await;
 }
 

@@ -2,18 +2,16 @@
 //! match those of etcd. Decklog also answers while it opens its data.
 
 use std::fs;
-use std::io::{ErrorKind, Read, Write};
-use std::time::Duration;
+use std::process::Command;
 
 use super::members::{metrics_port, new_members, start_cluster, wait_for_log};
 use super::put;
-use crate::support::http_client::{Answer, connect, get};
+use crate::support::absence::assert_looks_dead;
+use crate::support::http_client::{Answer, get, post};
 use crate::support::peers::peer_or_skip;
-use crate::support::server::{Server, decklog_program};
+use crate::support::ports::free_port;
+use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
-
-/// A port counts as silent after this time without an answer.
-const SILENCE: Duration = Duration::from_millis(500);
 
 async fn wait_until_listening(port: u16) {
     until("the member listens", async || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()).await;
@@ -24,12 +22,40 @@ fn answer_parts(answer: &Answer) -> (u16, String, Option<String>) {
     (answer.status, answer.body.clone(), answer.header("content-type").map(str::to_owned))
 }
 
-fn assert_silent(port: u16) {
-    let mut stream = connect(port);
-    stream.write_all(b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n").expect("the system buffers the request");
-    stream.set_read_timeout(Some(SILENCE)).expect("a limit above zero");
-    let read = stream.read(&mut [0; 1]).expect_err("the port is silent");
-    assert!(matches!(read.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{read}");
+/// A script starts a member, and calls it as soon as its port is open.
+#[tokio::test]
+async fn a_usual_start_lets_its_first_clients_wait() {
+    // With this election timeout, a start counts as usual for 25 seconds.
+    let member = Server::begin(Launch::new(decklog_program(), &["--election-timeout=10000"]));
+    wait_until_listening(member.launch.client_port).await;
+    assert_eq!(post(member.launch.client_port, "/v3/kv/put", r#"{"key":"YQ=="}"#).status, 200);
+}
+
+/// Known bug: without `auto`, probes of the client URLs got no answer until there was a quorum.
+#[tokio::test]
+async fn a_member_without_a_quorum_looks_dead_and_says_why() {
+    let [mut first, ..] = new_members(decklog_program(), ["a", "b", "c"]);
+    let secure = format!("https://127.0.0.1:{}", free_port());
+    let urls = format!("--listen-client-urls={},{secure}", first.client_url());
+    first.more_flags.extend([urls, "--auto-tls".to_owned()]);
+    let member = Server::begin(first);
+    wait_until_listening(member.launch.client_port).await;
+    let ready = assert_looks_dead(member.launch.client_port);
+    assert!(ready.starts_with("[-]membership failed: "), "{ready}");
+    // curl offers HTTP/2, too.
+    let curl = Command::new("curl").args(["-sSk", "--noproxy", "*", &format!("{secure}/livez")]).output();
+    assert_eq!(curl.expect("curl is installed").stdout, b"ok\n");
+    let Some(etcdctl) = peer_or_skip("a gRPC client with TLS at a waiting member", "etcdctl") else { return };
+    let flags = [
+        "--insecure-skip-tls-verify",
+        "--insecure-transport=false",
+        "--command-timeout=2s",
+        "--endpoints",
+        &secure,
+    ];
+    let output = Command::new(etcdctl).args(flags).args(["get", "key"]).output().expect("etcdctl runs");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.contains("connection error") && !said.contains("handshake"), "{said}");
 }
 
 /// Known bug: probes got no answer before the cluster was complete, so the startup probe ended the member.
@@ -48,7 +74,6 @@ async fn first_of_three_members_answers_probes() {
         answers.push(paths.map(|path| answer_parts(&get(port, path))));
         let metrics = get(port, "/metrics").body;
         assert!(metrics.contains("\netcd_server_has_leader 0\n"), "{metrics}");
-        assert_silent(member.launch.client_port);
     }
     let ours = &answers[0];
     assert_eq!((ours[0].0, ours[2].0), (200, 503), "{ours:?}");

@@ -13,13 +13,13 @@ use futures_util::FutureExt;
 use tokio::time::timeout;
 use tokio_stream::{StreamExt, once, pending};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use crate::support::until::{LIMIT, wait_for};
 
 /// The key that the client writes and watches. Its value is empty.
 pub const KEY: &str = "roaming";
-/// After this time, the calls are made again. Each of them may have to wait for a new connection to a sick member.
+/// After this time, the calls are made again. They may wait at a member that is not sick yet.
 const PATIENCE: Duration = Duration::from_secs(8);
 
 pub struct RoamingClient {
@@ -71,8 +71,8 @@ impl RoamingClient {
     /// Returns the revision.
     pub async fn put(&self, key: &'static str, bytes: usize) -> Result<i64, Status> {
         let put = pb::PutRequest { key: key.into(), value: vec![7; bytes].into(), ..Default::default() };
-        let call = async |channel| KvClient::new(channel).put(request(put.clone())).await;
-        Ok(in_turn(&self.endpoints, repeats_write, call)
+        let call = async |channel| KvClient::new(channel).put(put.clone()).await;
+        Ok(in_turn(&self.endpoints, is_disconnected, call)
             .await?
             .into_inner()
             .header
@@ -83,12 +83,12 @@ impl RoamingClient {
     async fn call_all(&self) -> Result<i64, Status> {
         let revision = self.put(KEY, 0).await?;
         let range = pb::RangeRequest { key: KEY.into(), ..Default::default() };
-        let read = async |channel| KvClient::new(channel).range(request(range.clone())).await;
+        let read = async |channel| KvClient::new(channel).range(range.clone()).await;
         let found = in_turn(&self.endpoints, repeats_read, read).await?.into_inner();
         assert!(found.header.expect("a header").revision >= revision, "the read is stale");
         // The answer for an unknown lease takes the same way through the leader.
         let renew = async |channel| {
-            let renewals = request(once(pb::LeaseKeepAliveRequest { id: i64::MAX }));
+            let renewals = once(pb::LeaseKeepAliveRequest { id: i64::MAX });
             LeaseClient::new(channel).lease_keep_alive(renewals).await?.into_inner().message().await
         };
         in_turn(&self.endpoints, repeats_read, renew).await?;
@@ -99,8 +99,7 @@ impl RoamingClient {
 async fn watch(endpoints: &[Channel], start_revision: i64) -> Streaming<pb::WatchResponse> {
     let create = pb::WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let open =
-        async |channel| WatchClient::new(channel).watch(request(once(create.clone()).chain(pending()))).await;
+    let open = async |channel| WatchClient::new(channel).watch(once(create.clone()).chain(pending())).await;
     in_turn(endpoints, repeats_read, open).await.expect("a member accepts the watch").into_inner()
 }
 
@@ -118,12 +117,6 @@ async fn in_turn<T>(
     Err(Status::unavailable("all endpoints have refused the call"))
 }
 
-fn request<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("client-api-version", "3.6".parse().expect("it is text"));
-    request
-}
-
 /// Only the errors of a connection have a source. The Go client leaves out an endpoint to which it has none.
 fn is_disconnected(status: &Status) -> bool {
     status.source().is_some()
@@ -131,9 +124,4 @@ fn is_disconnected(status: &Status) -> bool {
 
 fn repeats_read(status: &Status) -> bool {
     is_disconnected(status) || status.code() == Code::Unavailable
-}
-
-fn repeats_write(status: &Status) -> bool {
-    is_disconnected(status)
-        || (status.code(), status.message()) == (Code::Unavailable, "there is no connection available")
 }

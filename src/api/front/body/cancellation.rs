@@ -1,5 +1,5 @@
-//! Cancels a call before its client or its service does. The reasons are the server's stop, its sickness, the loss of
-//! the leader, and the client's deadline.
+//! Cancels a call before its client or its service does. The reasons are the server's stop, the loss of the leader, and
+//! the client's deadline.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -10,29 +10,12 @@ use tokio::time::{Sleep, sleep_until};
 use tonic::Status;
 
 use crate::api::front::end_signal::EndSignal;
-use crate::api::rpc::sick_member;
 use crate::client_error::ClientError;
 
 #[derive(Default)]
 pub struct Cancellation {
-    events: Vec<(EndSignal, EndReason)>,
+    events: Vec<(EndSignal, ClientError)>,
     deadline: Option<Deadline>,
-}
-
-/// The error that the client gets for an event.
-#[derive(Clone, Copy)]
-enum EndReason {
-    Etcd(ClientError),
-    Sickness,
-}
-
-impl From<EndReason> for Status {
-    fn from(reason: EndReason) -> Self {
-        match reason {
-            EndReason::Etcd(error) => error.into(),
-            EndReason::Sickness => sick_member::interruption(),
-        }
-    }
 }
 
 /// The client's deadline. A timer is expensive for a short call, so it starts only when the call has to wait.
@@ -47,12 +30,7 @@ impl Cancellation {
     }
 
     pub fn add(&mut self, event: EndSignal, says: ClientError) {
-        self.events.push((event, EndReason::Etcd(says)));
-    }
-
-    /// This event goes first, because clients resume a stream after its error, but not after the loss of the leader.
-    pub(crate) fn add_sickness(&mut self, event: EndSignal) {
-        self.events.insert(0, (event, EndReason::Sickness));
+        self.events.push((event, says));
     }
 
     /// Waits for `future`, but not longer than the deadline. Events are not checked here: the service of a stream sees

@@ -24,7 +24,7 @@ use crate::api::front::end_signal::EndSignal;
 use crate::api::front::handlers::{self, UnaryRow};
 use crate::api::front::in_flight::InFlight;
 use crate::api::front::unary_calls::{Message, take_message};
-use crate::api::rpc::{CallContext, Caller, sick_member};
+use crate::api::rpc::{CallContext, Caller};
 use crate::base::budget::{Account, Lane};
 use crate::base::ids::MemberId;
 use crate::client_error::{ClientError, with_code_of_etcd_3_5};
@@ -54,7 +54,6 @@ struct OpenCall {
     call: Call,
     cancellation: Cancellation,
     is_compressed: bool,
-    is_go_client: bool,
     is_old_client: bool,
 }
 
@@ -71,18 +70,8 @@ impl OpenCall {
                 let answer = pin!(dispatcher.answer_unary(row, (extensions, &mut body), request));
                 self.cancellation.before(pin!(clock.measured(answer))).await
             };
-            let answer = answer.flatten().map_err(|status| self.refusal_if_sick(status, row.0));
-            self.respond(answer.map(ServiceAnswer::Message))
+            self.respond(answer.flatten().map(ServiceAnswer::Message))
         })
-    }
-
-    /// A request that was waiting for a full queue when this member became sick has not begun. It is refused like a new
-    /// one, so that its client repeats it.
-    #[cold]
-    fn refusal_if_sick(&self, status: Status, path: &str) -> Status {
-        let has_not_begun = status.message() == ClientError::RequestTooManyRequests.text();
-        let refusal = self.observation.dispatcher.check_sickness(path, self.is_go_client).err();
-        refusal.filter(|_| has_not_begun).unwrap_or(status)
     }
 
     fn run_stream(mut self, request: Request<RequestBody>) -> ResponseFuture {
@@ -126,7 +115,6 @@ impl Dispatcher {
         };
         let row = handlers::unary_row(path);
         let has_no_end = rpc.kind == RpcKind::BidiStream || CALLS_WITHOUT_END.contains(&path);
-        let ends_when_sick = has_no_end && row.is_none() && sick_member::refuses(path);
         let guard = if has_no_end { InFlight::uncounted() } else { self.in_flight.enter() };
         let mut call = Call::begin(self.metrics.clone(), rpc, guard);
         let mut observation = Observation::new(self, caller.clone(), call.began);
@@ -143,19 +131,16 @@ impl Dispatcher {
                     return Box::pin(ready(fail(call, refusal, is_old_client)));
                 }
             };
-        let (is_go_client, is_old_client) = (version.is_some(), is_before_3_6(version));
+        let is_old_client = is_before_3_6(version);
         let deadline = timeout.and_then(|timeout| call.began.checked_add(timeout));
         let stream_cancellation = || this.stream_cancellation(deadline, wants_leader);
-        let mut cancellation = if has_no_end { stream_cancellation() } else { Cancellation::at(deadline) };
-        if ends_when_sick {
-            cancellation.add_sickness(EndSignal::new(this.consensus.sickness()));
-        }
+        let cancellation = if has_no_end { stream_cancellation() } else { Cancellation::at(deadline) };
         let token = observation.token.as_ref().and_then(token_text);
         request.extensions_mut().insert(CallContext { caller, token, deadline });
         let ((head, source), max_bytes) = (request.into_parts(), this.max_message_bytes());
         let messages = RequestMessages::new(source, is_compressed, max_bytes);
         let body = RequestBody::new(messages, &call, max_bytes, has_no_end.then(stream_cancellation));
-        let open = OpenCall { observation, call, cancellation, is_compressed, is_go_client, is_old_client };
+        let open = OpenCall { observation, call, cancellation, is_compressed, is_old_client };
         match row {
             Some(row) => open.run_unary(row, head.extensions, body),
             None => open.run_stream(Request::from_parts(head, body)),
@@ -240,22 +225,12 @@ impl Dispatcher {
             Status::from(ClientError::InvalidClientAPIVersion)
         })?;
         self.metrics.count_client(call.rpc.kind, version);
-        self.check_sickness(request.uri().path(), options.version.is_some())?;
         if options.wants_leader && self.consensus.status().leader == MemberId(0) {
             return Err(Status::from(ClientError::NoLeader).into());
         }
         let (account, is_unary) = (Account::of(request.extensions()), call.rpc.kind == RpcKind::Unary);
         call.keep(admission::open_call(account, request.uri().path(), is_unary, options.header_bytes)?);
         Ok(options)
-    }
-
-    #[inline]
-    fn check_sickness(&self, path: &str, is_go_client: bool) -> Result<(), Status> {
-        match self.consensus.is_sick() && sick_member::refuses(path) {
-            false => Ok(()),
-            true if is_go_client => Err(sick_member::refusal_for_go_client(&self.consensus, path)),
-            true => Err(sick_member::refusal(&self.consensus)),
-        }
     }
 
     /// Refuses the calls that a learner does not answer, of all services. As in etcd, it answers its status, snapshots

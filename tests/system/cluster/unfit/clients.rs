@@ -1,12 +1,13 @@
-//! The clients of a sick member continue at the others, and its operator still reaches it. Member 0 is the sick one.
+//! The clients of a sick member continue at the others, and its probes still answer. Member 0 is the sick one.
 
+use std::error::Error;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
-use decklog::wire::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest};
+use decklog::wire::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, RangeRequest};
 use decklog::wire::v3lockpb::lock_client::LockClient;
 use decklog::wire::v3lockpb::{LockRequest, UnlockRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,10 +16,13 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::{STORE_FULL, TightCluster, get, put, stall, stallable_cluster};
+use super::{STORE_FULL, TightCluster, get, port, put, stall, stallable_cluster};
 use crate::cluster::members::{Cluster, channel, retry_until_answered};
+use crate::cluster::membership::{add_member, retry_while_unhealthy};
 use crate::cluster::releases::released_program;
+use crate::support::absence::assert_looks_dead;
 use crate::support::bad_disk;
+use crate::support::libraries::library_or_skip;
 use crate::support::peers::peer_or_skip;
 use crate::support::roaming::{self, RoamingClient};
 use crate::support::scrape::Scrape;
@@ -26,7 +30,7 @@ use crate::support::server::{Process, decklog_program};
 use crate::support::turns;
 use crate::support::until::{LIMIT, until};
 
-const SICK: &str = "sends its clients to the other members";
+pub const SICK: &str = "sends its clients to the other members";
 const HEALED: &str = "accepts clients again";
 
 async fn connect(cluster: &Cluster) -> RoamingClient {
@@ -51,11 +55,20 @@ fn lock(cluster: &Cluster, member: usize, lease: i64) -> JoinHandle<Result<(), S
     tokio::spawn(async move { locks.lock(LockRequest { name: "lock".into(), lease }).await.map(drop) })
 }
 
-/// Lease 1 holds a lock, and lease 2 waits for it at member 0.
-async fn wait_for_lock(cluster: &Cluster) -> JoinHandle<Result<(), Status>> {
-    for id in [1, 2] {
-        let mut leases = LeaseClient::new(channel(&cluster.urls()[1]));
-        leases.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.expect("the lease is granted");
+pub async fn unlock(cluster: &Cluster, key: &'static str) {
+    let mut locks = LockClient::new(channel(&cluster.urls()[1]));
+    retry_until_answered(async || locks.unlock(UnlockRequest { key: key.into() }).await).await;
+}
+
+pub async fn grant(cluster: &Cluster, id: i64, ttl: i64) {
+    let mut leases = LeaseClient::new(channel(&cluster.urls()[1]));
+    leases.lease_grant(LeaseGrantRequest { id, ttl }).await.expect("the lease is granted");
+}
+
+/// Lease 1 holds a lock, and lease 2 waits for it at member 0. Lease 3 is not used yet.
+pub async fn wait_for_lock(cluster: &Cluster) -> JoinHandle<Result<(), Status>> {
+    for id in 1..=3 {
+        grant(cluster, id, 600).await;
     }
     lock(cluster, 1, 1).await.expect("no panic").expect("the lock is free");
     let waiter = lock(cluster, 0, 2);
@@ -87,8 +100,7 @@ async fn no_write_fails_while_one_member_fills_up() {
             run(command(program, urls, &format!("{prefix}{words}"))).await;
         }
     }
-    assert!(run(command(&etcdctl, &urls[..1], "endpoint status")).await.contains(STORE_FULL));
-    assert_eq!(get(cluster, 0, "/livez").status, 200);
+    assert_eq!(assert_looks_dead(port(cluster, 0)), format!("[-]disk failed: {STORE_FULL}\n\n"));
     assert_eq!(Scrape::parse(&get(cluster, 0, "/metrics").body).value("decklog_refuses_clients", &[]), 1.0);
 
     tight.disks[0].make_room();
@@ -97,30 +109,53 @@ async fn no_write_fails_while_one_member_fills_up() {
     until("a watch with only this endpoint resumes", has_resumed).await;
 }
 
+/// Known bug: a lock call that the member had ended kept its place, and blocked the queue.
 #[tokio::test]
-async fn clients_leave_a_member_whose_log_hangs() {
-    let Some(cluster) = stallable_cluster(3).await else { return };
-    let address = cluster.urls()[0].trim_start_matches("http://");
-    let mut connection = TcpStream::connect(address).await.expect("the member listens");
-    let mut is_closed = async || {
-        let sent = connection.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
-        sent.is_err() || !matches!(connection.read(&mut [0; 4096]).await, Ok(1..))
-    };
-    assert!(!is_closed().await);
+async fn clients_leave_a_voter_whose_log_hangs_but_not_a_learner() {
+    let Some(mut cluster) = stallable_cluster(3).await else { return };
+    cluster.transfer_leadership_to(1).await;
     let (mut client, waiter) = (connect(&cluster).await, wait_for_lock(&cluster).await);
+    let next = lock(&cluster, 2, 3);
+    let learner = add_stallable_learner(&mut cluster).await;
+    let mut json_watch = TcpStream::connect(("127.0.0.1", port(&cluster, 0))).await.expect("it listens");
+    let request = "POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: 33\r\n\r\n";
+    let request = format!(r#"{request}{{"create_request":{{"key":"YQ=="}}}}"#);
+    json_watch.write_all(request.as_bytes()).await.expect("the connection is open");
+    stall(&cluster, learner, "wal");
+    cluster.put_at(1, "the learner", "stalls first").await;
     stall(&cluster, 0, "wal");
     client.check().await;
-    let ended = timeout(LIMIT, waiter).await.expect("the wait ends").expect("no panic");
-    assert_eq!(ended.map_err(|status| status.code()), Err(Code::Unavailable));
-    let mut locks = LockClient::new(channel(&cluster.urls()[1]));
-    retry_until_answered(async || locks.unlock(UnlockRequest { key: "lock/1".into() }).await).await;
-    retry_until_answered(async || lock(&cluster, 1, 2).await.expect("no panic")).await;
-    until("a load balancer gets to choose again", is_closed).await;
 
+    let ended = timeout(LIMIT, waiter).await.expect("the wait ends").expect("no panic");
+    assert!(ended.as_ref().is_err_and(|status| status.source().is_some()), "no broken connection: {ended:?}");
+    let mut answer = String::new();
+    timeout(LIMIT, json_watch.read_to_string(&mut answer)).await.expect("it is cut").expect("it is text");
+    assert!(answer.contains(r#""created":true"#) && !answer.contains("error"), "{answer}");
+    assert!(assert_looks_dead(port(&cluster, 0)).contains("the disk of the log hangs"));
+    let read = RangeRequest { key: "lock/1".into(), serializable: true, ..RangeRequest::default() };
+    let found = KvClient::new(channel(&cluster.urls()[learner])).range(read).await;
+    assert_eq!(found.expect("the learner serves").into_inner().count, 1);
+
+    unlock(&cluster, "lock/1").await;
     bad_disk::end(cluster.folder(0));
+    timeout(LIMIT, next)
+        .await
+        .expect("the place is given up")
+        .expect("no panic")
+        .expect("the next one's turn");
     cluster.wait_for_log(0, HEALED).await;
     cluster.put_at(0, "after", "value").await;
-    assert_eq!(cluster.count_at(0, "lock/2").await, 1, "the healed member has deleted the holder's key");
+    assert!(!cluster.log(learner).contains(SICK));
+}
+
+async fn add_stallable_learner(cluster: &mut Cluster) -> usize {
+    let (learner, url) = cluster.prepare_member().await;
+    let launch = cluster.launch_of_stopped(learner);
+    let library = library_or_skip("a hanging learner", "bad_disk", launch.folder.path());
+    launch.variables = bad_disk::variables(&library.expect("the voters have it"), launch.folder.path());
+    retry_while_unhealthy(async || add_member(cluster, 1, &url, true).await).await;
+    cluster.launch(learner).await;
+    learner
 }
 
 #[tokio::test]
@@ -133,8 +168,7 @@ async fn a_wait_that_was_given_up_at_a_stalled_member_frees_no_lock() {
         cluster.put_at(1, key, "value").await;
     }
     waiter.abort();
-    let mut locks = LockClient::new(channel(&cluster.urls()[1]));
-    retry_until_answered(async || locks.unlock(UnlockRequest { key: "lock/1".into() }).await).await;
+    unlock(&cluster, "lock/1").await;
     until("the repeated call gets the lock", async || lock(&cluster, 1, 2).await.expect("no panic").is_ok())
         .await;
     bad_disk::end(cluster.folder(0));
