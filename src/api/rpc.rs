@@ -9,8 +9,9 @@
 //!    `src/wire.rs`.
 //! 2. `src/api/rpc/SERVICE.rs`: the method of tonic's trait. `barrier` comes before a linearizable read; `propose`
 //!    writes. Headers come from `self.headers`, errors from `ClientError`.
-//! 3. `src/api/front/handlers.rs`: the service in `Services`, and a row in `UNARY` with its access rule. `contract::rpcs`
-//!    finds a call without a row.
+//! 3. `src/api/front/handlers.rs`: the service in `Services`, and a row in `CALLS`. The row has all that the front
+//!    decides about the call: its access rule, its effect, its handler, and the marks that `handlers/row.rs` explains.
+//!    `contract::rpcs` finds a call without a row.
 //! 4. `tests/system/contract/wire.rs`: the package in `OTHER_PACKAGES`. `tests/system/cluster/users/calls.rs`: the call,
 //!    for each kind of user.
 //!

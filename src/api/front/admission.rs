@@ -23,15 +23,6 @@ const COPIES: usize = 3;
 /// A transaction with a longer list is checked against `--max-txn-ops` before it is decoded.
 const LONG_LIST: usize = 1024;
 
-/// Calls that keep leases and the cluster alive, and that tell whether it is.
-const ESSENTIALS: [&str; 5] = [
-    "/etcdserverpb.Lease/LeaseKeepAlive",
-    "/etcdserverpb.KV/Compact",
-    "/etcdserverpb.Maintenance/Alarm",
-    "/etcdserverpb.Maintenance/Status",
-    "/grpc.health.v1.Health/Check",
-];
-
 /// The bytes that a client may send ahead on a stream. With less than 16 GiB of memory, it is smaller than 1 MiB. About
 /// 3000 large requests can then wait, and each needs more round trips.
 pub fn stream_window_bytes() -> usize {
@@ -44,11 +35,10 @@ pub fn stream_window_bytes() -> usize {
 /// If open calls fill their pool.
 pub fn open_call(
     account: &Account,
-    path: &str,
+    lane: Lane,
     is_unary: bool,
     header_bytes: usize,
 ) -> Result<Permit, Status> {
-    let lane = if ESSENTIALS.contains(&path) { Lane::Essentials } else { Lane::Calls };
     account.take_now(lane, header_bytes + if is_unary { CALL_BYTES } else { STREAM_BYTES })
 }
 

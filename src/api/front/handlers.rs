@@ -1,4 +1,6 @@
-//! The gRPC services for clients, and the table of their unary calls.
+//! The gRPC services for clients, and the table with one row for each of their calls.
+
+mod row;
 
 use http::{Request, Response};
 use tonic::Status;
@@ -9,7 +11,8 @@ use tower_service::Service;
 use super::body::RequestBody;
 use super::streamed_body;
 use super::unary_calls::{Handler, answer};
-use crate::api::rpc::{self, Rule};
+use crate::api::rpc;
+use crate::api::rpc::Rule::{self, Admin, ByRequest, Public, User};
 use crate::api::v2::V2Api;
 use crate::wire::MessageDecoder;
 use crate::wire::console::names_server::Names;
@@ -26,6 +29,9 @@ use crate::wire::size::size_server::Size;
 use crate::wire::usage::usage_server::Usage;
 use crate::wire::v3electionpb::election_server::{Election, ElectionServer};
 use crate::wire::v3lockpb::lock_server::Lock;
+use Effect::{Administers, Exports, OfAlarm, OfTxn, Reads, Writes};
+pub(super) use row::{Effect, RpcHandler, RpcRow, StreamHandler};
+use row::{call, stream};
 
 /// All gRPC services for clients. Cheap to clone.
 #[derive(Clone)]
@@ -62,88 +68,99 @@ macro_rules! confirmed {
     };
 }
 
-/// The path of a unary call, its access rule and its handler.
-pub(super) type UnaryRow = (&'static str, Rule, Handler<Services>);
+/// A handler that leaves a stream to tonic.
+macro_rules! by_tonic {
+    ($server:ident, $service:ident) => {
+        |services, request| {
+            // `RequestBody` already limits the size of messages, with the error of Go's gRPC.
+            let mut server = $server::new(services.$service.clone()).max_decoding_message_size(usize::MAX);
+            Box::pin(async move {
+                let Ok(response) = server.call(request.map(Body::new)).await;
+                response
+            })
+        }
+    };
+}
 
-/// All unary calls. The search is linear, so the most frequent calls come first.
+/// All calls. The search is linear, so the most frequent ones come first.
 #[rustfmt::skip]
-const UNARY: &[UnaryRow] = &[
-    ("/etcdserverpb.KV/Put", Rule::ByRequest, by_service!(kv.put)),
-    ("/etcdserverpb.KV/Range", Rule::ByRequest, |services, message| Box::pin(async move { services.kv.answer_range(message.decode()?).await })),
-    ("/etcdserverpb.KV/Txn", Rule::ByRequest, |services, message| Box::pin(async move { services.kv.answer_txn(message.decode()?).await })),
-    ("/etcdserverpb.KV/DeleteRange", Rule::ByRequest, by_service!(kv.delete_range)),
-    ("/etcdserverpb.KV/Compact", Rule::Admin, confirmed!(Admin, kv.compact)),
-    ("/etcdserverpb.Lease/LeaseGrant", Rule::User, confirmed!(User, lease.lease_grant)),
-    ("/etcdserverpb.Lease/LeaseRevoke", Rule::ByRequest, by_service!(lease.lease_revoke)),
-    ("/etcdserverpb.Lease/LeaseTimeToLive", Rule::User, by_service!(lease.lease_time_to_live)),
-    ("/etcdserverpb.Lease/LeaseLeases", Rule::ByRequest, by_service!(lease.lease_leases)),
-    ("/etcdserverpb.Cluster/MemberAdd", Rule::Admin, confirmed!(Admin, cluster.member_add)),
-    ("/etcdserverpb.Cluster/MemberRemove", Rule::Admin, confirmed!(Admin, cluster.member_remove)),
-    ("/etcdserverpb.Cluster/MemberUpdate", Rule::Admin, confirmed!(Admin, cluster.member_update)),
-    ("/etcdserverpb.Cluster/MemberList", Rule::User, by_service!(cluster.member_list)),
-    ("/etcdserverpb.Cluster/MemberPromote", Rule::Admin, confirmed!(Admin, cluster.member_promote)),
-    ("/etcdserverpb.Maintenance/Alarm", Rule::ByRequest, by_service!(maintenance.alarm)),
-    ("/etcdserverpb.Maintenance/Status", Rule::User, by_service!(maintenance.status)),
-    ("/etcdserverpb.Maintenance/Defragment", Rule::Admin, by_service!(maintenance.defragment)),
-    ("/etcdserverpb.Maintenance/Hash", Rule::Admin, by_service!(maintenance.hash)),
-    ("/etcdserverpb.Maintenance/HashKV", Rule::Admin, by_service!(maintenance.hash_kv)),
-    ("/etcdserverpb.Maintenance/MoveLeader", Rule::Admin, by_service!(maintenance.move_leader)),
-    ("/etcdserverpb.Maintenance/Downgrade", Rule::Admin, confirmed!(Admin, maintenance.downgrade)),
-    ("/etcdserverpb.Auth/AuthEnable", Rule::Admin, by_service!(auth.auth_enable)),
-    ("/etcdserverpb.Auth/AuthDisable", Rule::Admin, by_service!(auth.auth_disable)),
-    ("/etcdserverpb.Auth/AuthStatus", Rule::Public, by_service!(auth.auth_status)),
-    ("/etcdserverpb.Auth/Authenticate", Rule::Public, by_service!(auth.authenticate)),
-    ("/etcdserverpb.Auth/UserAdd", Rule::Admin, by_service!(auth.user_add)),
-    ("/etcdserverpb.Auth/UserGet", Rule::ByRequest, by_service!(auth.user_get)),
-    ("/etcdserverpb.Auth/UserList", Rule::Admin, by_service!(auth.user_list)),
-    ("/etcdserverpb.Auth/UserDelete", Rule::Admin, by_service!(auth.user_delete)),
-    ("/etcdserverpb.Auth/UserChangePassword", Rule::Admin, by_service!(auth.user_change_password)),
-    ("/etcdserverpb.Auth/UserGrantRole", Rule::Admin, by_service!(auth.user_grant_role)),
-    ("/etcdserverpb.Auth/UserRevokeRole", Rule::Admin, by_service!(auth.user_revoke_role)),
-    ("/etcdserverpb.Auth/RoleAdd", Rule::Admin, by_service!(auth.role_add)),
-    ("/etcdserverpb.Auth/RoleGet", Rule::ByRequest, by_service!(auth.role_get)),
-    ("/etcdserverpb.Auth/RoleList", Rule::Admin, by_service!(auth.role_list)),
-    ("/etcdserverpb.Auth/RoleDelete", Rule::Admin, by_service!(auth.role_delete)),
-    ("/etcdserverpb.Auth/RoleGrantPermission", Rule::Admin, by_service!(auth.role_grant_permission)),
-    ("/etcdserverpb.Auth/RoleRevokePermission", Rule::Admin, by_service!(auth.role_revoke_permission)),
-    ("/v3lockpb.Lock/Lock", Rule::ByRequest, by_service!(lock.lock)),
-    ("/v3lockpb.Lock/Unlock", Rule::ByRequest, by_service!(lock.unlock)),
-    ("/v3electionpb.Election/Campaign", Rule::ByRequest, by_service!(election.campaign)),
-    ("/v3electionpb.Election/Proclaim", Rule::ByRequest, by_service!(election.proclaim)),
-    ("/v3electionpb.Election/Leader", Rule::ByRequest, by_service!(election.leader)),
-    ("/v3electionpb.Election/Resign", Rule::ByRequest, by_service!(election.resign)),
-    ("/decklogmove.Move/MoveStatus", Rule::User, by_service!(cluster.move_status)),
-    ("/decklogmove.Move/SetMixed", Rule::Admin, confirmed!(Admin, cluster.set_mixed)),
-    ("/decklogsize.Size/GetSize", Rule::User, by_service!(cluster.get_size)),
-    ("/decklogsize.Size/SetSize", Rule::Admin, confirmed!(Admin, cluster.set_size)),
-    ("/decklogusage.Usage/Space", Rule::User, by_service!(kv.space)),
-    ("/decklogusage.Usage/Load", Rule::User, by_service!(kv.load)),
-    ("/decklogconsole.Names/Search", Rule::User, by_service!(kv.search)),
-    ("/decklogconsole.Quotas/PrefixQuotas", Rule::User, by_service!(kv.prefix_quotas)),
-    ("/decklogconsole.Overview/MemberStatuses", Rule::User, by_service!(maintenance.member_statuses)),
-    ("/grpc.health.v1.Health/Check", Rule::Public, by_service!(health.check)),
-    ("/grpc.health.v1.Health/List", Rule::Public, by_service!(health.list)),
+const CALLS: &[RpcRow] = &[
+    call("/etcdserverpb.KV/Put", ByRequest, Writes, by_service!(kv.put)),
+    call("/etcdserverpb.KV/Range", ByRequest, Reads, |services, message| Box::pin(async move { services.kv.answer_range(message.decode()?).await })).at_learners(),
+    call("/etcdserverpb.KV/Txn", ByRequest, OfTxn, |services, message| Box::pin(async move { services.kv.answer_txn(message.decode()?).await })),
+    call("/etcdserverpb.KV/DeleteRange", ByRequest, Writes, by_service!(kv.delete_range)),
+    stream("/etcdserverpb.Watch/Watch", ByRequest, Reads, |services, request| Box::pin(services.watch(request))).without_end(),
+    stream("/etcdserverpb.Lease/LeaseKeepAlive", ByRequest, Writes, by_tonic!(LeaseServer, lease)).essential().without_end(),
+    stream("/etcdserverpb.KV/RangeStream", ByRequest, Reads, by_tonic!(KvServer, kv)),
+    call("/etcdserverpb.KV/Compact", Admin, Writes, confirmed!(Admin, kv.compact)).essential(),
+    call("/etcdserverpb.Lease/LeaseGrant", User, Writes, confirmed!(User, lease.lease_grant)),
+    call("/etcdserverpb.Lease/LeaseRevoke", ByRequest, Writes, by_service!(lease.lease_revoke)),
+    call("/etcdserverpb.Lease/LeaseTimeToLive", User, Reads, by_service!(lease.lease_time_to_live)),
+    call("/etcdserverpb.Lease/LeaseLeases", ByRequest, Reads, by_service!(lease.lease_leases)),
+    call("/etcdserverpb.Cluster/MemberAdd", Admin, Administers, confirmed!(Admin, cluster.member_add)),
+    call("/etcdserverpb.Cluster/MemberRemove", Admin, Administers, confirmed!(Admin, cluster.member_remove)),
+    call("/etcdserverpb.Cluster/MemberUpdate", Admin, Administers, confirmed!(Admin, cluster.member_update)),
+    call("/etcdserverpb.Cluster/MemberList", User, Reads, by_service!(cluster.member_list)),
+    call("/etcdserverpb.Cluster/MemberPromote", Admin, Administers, confirmed!(Admin, cluster.member_promote)),
+    call("/etcdserverpb.Maintenance/Alarm", ByRequest, OfAlarm, by_service!(maintenance.alarm)).essential(),
+    call("/etcdserverpb.Maintenance/Status", User, Reads, by_service!(maintenance.status)).at_learners().essential(),
+    call("/etcdserverpb.Maintenance/Defragment", Admin, Administers, by_service!(maintenance.defragment)).at_learners(),
+    call("/etcdserverpb.Maintenance/Hash", Admin, Reads, by_service!(maintenance.hash)).at_learners(),
+    call("/etcdserverpb.Maintenance/HashKV", Admin, Reads, by_service!(maintenance.hash_kv)).at_learners(),
+    stream("/etcdserverpb.Maintenance/Snapshot", Admin, Exports, by_tonic!(MaintenanceServer, maintenance)).at_learners(),
+    call("/etcdserverpb.Maintenance/MoveLeader", Admin, Administers, by_service!(maintenance.move_leader)),
+    call("/etcdserverpb.Maintenance/Downgrade", Admin, Administers, confirmed!(Admin, maintenance.downgrade)),
+    call("/etcdserverpb.Auth/AuthEnable", Admin, Administers, by_service!(auth.auth_enable)),
+    call("/etcdserverpb.Auth/AuthDisable", Admin, Administers, by_service!(auth.auth_disable)),
+    call("/etcdserverpb.Auth/AuthStatus", Public, Reads, by_service!(auth.auth_status)),
+    call("/etcdserverpb.Auth/Authenticate", Public, Reads, by_service!(auth.authenticate)),
+    call("/etcdserverpb.Auth/UserAdd", Admin, Administers, by_service!(auth.user_add)),
+    call("/etcdserverpb.Auth/UserGet", ByRequest, Reads, by_service!(auth.user_get)),
+    call("/etcdserverpb.Auth/UserList", Admin, Reads, by_service!(auth.user_list)),
+    call("/etcdserverpb.Auth/UserDelete", Admin, Administers, by_service!(auth.user_delete)),
+    call("/etcdserverpb.Auth/UserChangePassword", Admin, Administers, by_service!(auth.user_change_password)),
+    call("/etcdserverpb.Auth/UserGrantRole", Admin, Administers, by_service!(auth.user_grant_role)),
+    call("/etcdserverpb.Auth/UserRevokeRole", Admin, Administers, by_service!(auth.user_revoke_role)),
+    call("/etcdserverpb.Auth/RoleAdd", Admin, Administers, by_service!(auth.role_add)),
+    call("/etcdserverpb.Auth/RoleGet", ByRequest, Reads, by_service!(auth.role_get)),
+    call("/etcdserverpb.Auth/RoleList", Admin, Reads, by_service!(auth.role_list)),
+    call("/etcdserverpb.Auth/RoleDelete", Admin, Administers, by_service!(auth.role_delete)),
+    call("/etcdserverpb.Auth/RoleGrantPermission", Admin, Administers, by_service!(auth.role_grant_permission)),
+    call("/etcdserverpb.Auth/RoleRevokePermission", Admin, Administers, by_service!(auth.role_revoke_permission)),
+    call("/v3lockpb.Lock/Lock", ByRequest, Writes, by_service!(lock.lock)).without_end(),
+    call("/v3lockpb.Lock/Unlock", ByRequest, Writes, by_service!(lock.unlock)),
+    call("/v3electionpb.Election/Campaign", ByRequest, Writes, by_service!(election.campaign)).without_end(),
+    call("/v3electionpb.Election/Proclaim", ByRequest, Writes, by_service!(election.proclaim)),
+    call("/v3electionpb.Election/Leader", ByRequest, Reads, by_service!(election.leader)),
+    stream("/v3electionpb.Election/Observe", ByRequest, Reads, by_tonic!(ElectionServer, election)).without_end(),
+    call("/v3electionpb.Election/Resign", ByRequest, Writes, by_service!(election.resign)),
+    call("/decklogmove.Move/MoveStatus", User, Reads, by_service!(cluster.move_status)).at_learners(),
+    call("/decklogmove.Move/SetMixed", Admin, Administers, confirmed!(Admin, cluster.set_mixed)),
+    call("/decklogsize.Size/GetSize", User, Reads, by_service!(cluster.get_size)),
+    call("/decklogsize.Size/SetSize", Admin, Administers, confirmed!(Admin, cluster.set_size)),
+    call("/decklogusage.Usage/Space", User, Reads, by_service!(kv.space)).at_learners(),
+    call("/decklogusage.Usage/Load", User, Reads, by_service!(kv.load)).at_learners(),
+    call("/decklogconsole.Names/Search", User, Reads, by_service!(kv.search)).at_learners(),
+    call("/decklogconsole.Quotas/PrefixQuotas", User, Reads, by_service!(kv.prefix_quotas)).at_learners(),
+    call("/decklogconsole.Overview/MemberStatuses", User, Reads, by_service!(maintenance.member_statuses)),
+    call("/grpc.health.v1.Health/Check", Public, Reads, by_service!(health.check)).essential(),
+    call("/grpc.health.v1.Health/List", Public, Reads, by_service!(health.list)),
+    stream("/grpc.health.v1.Health/Watch", Public, Reads, by_tonic!(HealthServer, health)).without_end(),
 ];
+
+pub(super) fn row_of(path: &str) -> Option<&'static RpcRow> {
+    CALLS.iter().find(|row| row.path == path)
+}
 
 /// The access rule and the handler of a unary call. `None` for a stream.
 pub fn unary(path: &str) -> Option<(Rule, Handler<Services>)> {
-    unary_row(path).map(|(_, rule, handler)| (*rule, *handler))
-}
-
-pub(super) fn unary_row(path: &str) -> Option<&'static UnaryRow> {
-    UNARY.iter().find(|(known, ..)| *known == path)
+    let row = row_of(path)?;
+    if let RpcHandler::Unary(handler) = row.handler { Some((row.rule, handler)) } else { None }
 }
 
 /// The access rule of a stream.
 pub fn rule_of_stream(path: &str) -> Rule {
-    match path {
-        "/grpc.health.v1.Health/Watch" => Rule::Public,
-        "/etcdserverpb.Watch/Watch"
-        | "/etcdserverpb.KV/RangeStream"
-        | "/etcdserverpb.Lease/LeaseKeepAlive"
-        | "/v3electionpb.Election/Observe" => Rule::ByRequest,
-        _ => Rule::Admin,
-    }
+    row_of(path).filter(|row| matches!(row.handler, RpcHandler::Stream(_))).map_or(Admin, |row| row.rule)
 }
 
 impl Services {
@@ -155,29 +172,19 @@ impl Services {
 
     /// Answers a streaming call.
     pub async fn stream(&self, request: Request<RequestBody>) -> Response<Body> {
-        macro_rules! by_tonic {
-            ($server:ident, $service:ident) => {{
-                // `RequestBody` already limits the size of messages, with the error of Go's gRPC.
-                let server = $server::new(self.$service.clone()).max_decoding_message_size(usize::MAX);
-                let Ok(response) = { server }.call(request.map(Body::new)).await;
-                response
-            }};
+        let path = request.uri().path();
+        match row_of(path).map(|row| row.handler) {
+            Some(RpcHandler::Stream(handler)) => handler(self, request).await,
+            _ => Status::unimplemented(format!("unknown method {path}")).into_http(),
         }
-        match request.uri().path() {
-            "/etcdserverpb.Watch/Watch" => {
-                let (parts, body) = request.into_parts();
-                let requests = Streaming::new_request(MessageDecoder::default(), body, None, None);
-                match self.watch.open(parts.extensions, requests).await {
-                    Ok(responses) => streamed_body::watch_response(responses),
-                    Err(status) => status.into_http(),
-                }
-            }
-            "/etcdserverpb.KV/RangeStream" => by_tonic!(KvServer, kv),
-            "/etcdserverpb.Lease/LeaseKeepAlive" => by_tonic!(LeaseServer, lease),
-            "/etcdserverpb.Maintenance/Snapshot" => by_tonic!(MaintenanceServer, maintenance),
-            "/v3electionpb.Election/Observe" => by_tonic!(ElectionServer, election),
-            "/grpc.health.v1.Health/Watch" => by_tonic!(HealthServer, health),
-            path => Status::unimplemented(format!("unknown method {path}")).into_http(),
+    }
+
+    async fn watch(&self, request: Request<RequestBody>) -> Response<Body> {
+        let (parts, body) = request.into_parts();
+        let requests = Streaming::new_request(MessageDecoder::default(), body, None, None);
+        match self.watch.open(parts.extensions, requests).await {
+            Ok(responses) => streamed_body::watch_response(responses),
+            Err(status) => status.into_http(),
         }
     }
 }
@@ -188,9 +195,11 @@ mod tests {
     use crate::wire::RPCS;
 
     #[test]
-    fn every_unary_call_has_a_handler() {
+    fn every_call_has_a_row() {
         for (service, method, client_streams, server_streams) in RPCS {
             let path = format!("/{service}/{method}");
+            let row = row_of(&path).unwrap_or_else(|| panic!("{path} has no row"));
+            assert!(row.has_no_end || !client_streams, "{path} lasts as long as its client wants");
             assert_eq!(unary(&path).is_some(), !client_streams && !server_streams, "{path}");
         }
     }

@@ -21,9 +21,9 @@ use crate::api::front::body::{
     ResponseBody,
 };
 use crate::api::front::end_signal::EndSignal;
-use crate::api::front::handlers::{self, UnaryRow};
+use crate::api::front::handlers::{self, Effect, RpcHandler, RpcRow, Services, StreamHandler};
 use crate::api::front::in_flight::InFlight;
-use crate::api::front::unary_calls::{Message, take_message};
+use crate::api::front::unary_calls::{Handler, Message, take_message};
 use crate::api::rpc::{CallContext, Caller};
 use crate::base::budget::{Account, Lane};
 use crate::base::ids::MemberId;
@@ -31,16 +31,6 @@ use crate::client_error::{ClientError, with_code_of_etcd_3_5};
 use crate::telemetry::metrics::{Metrics, RpcKind};
 use crate::telemetry::phases::CallPhase;
 use crate::wire::Reply;
-
-const TXN: &str = "/etcdserverpb.KV/Txn";
-/// Unary calls that wait for other clients, and streams that last as long as the client wants. The server's stop does
-/// not wait for them.
-pub(super) const CALLS_WITHOUT_END: [&str; 4] = [
-    "/grpc.health.v1.Health/Watch",
-    "/v3lockpb.Lock/Lock",
-    "/v3electionpb.Election/Campaign",
-    "/v3electionpb.Election/Observe",
-];
 
 /// The answer of a service to a call.
 pub(super) enum ServiceAnswer {
@@ -60,7 +50,7 @@ struct OpenCall {
 impl OpenCall {
     fn run_unary(
         mut self,
-        row: &'static UnaryRow,
+        row: (&'static RpcRow, Handler<Services>),
         extensions: Extensions,
         mut body: RequestBody,
     ) -> ResponseFuture {
@@ -74,11 +64,15 @@ impl OpenCall {
         })
     }
 
-    fn run_stream(mut self, request: Request<RequestBody>) -> ResponseFuture {
+    fn run_stream(
+        mut self,
+        row: (&'static RpcRow, StreamHandler),
+        request: Request<RequestBody>,
+    ) -> ResponseFuture {
         Box::pin(async move {
             let Observation { dispatcher, clock, .. } = &mut self.observation;
             let answer = {
-                let answer = pin!(dispatcher.answer_stream(request));
+                let answer = pin!(dispatcher.answer_stream(row, request));
                 self.cancellation.before(pin!(clock.measured(answer))).await
             };
             self.respond(answer.flatten().map(ServiceAnswer::Stream))
@@ -110,11 +104,10 @@ impl Dispatcher {
         caller: Arc<Caller>,
     ) -> ResponseFuture {
         let path = request.uri().path();
-        let Some(rpc) = self.metrics.rpcs().find(path) else {
+        let (Some(rpc), Some(row)) = (self.metrics.rpcs().find(path), handlers::row_of(path)) else {
             return Box::pin(ready(refuse(unknown(path, &self.metrics).into())));
         };
-        let row = handlers::unary_row(path);
-        let has_no_end = rpc.kind == RpcKind::BidiStream || CALLS_WITHOUT_END.contains(&path);
+        let has_no_end = row.has_no_end;
         let guard = if has_no_end { InFlight::uncounted() } else { self.in_flight.enter() };
         let mut call = Call::begin(self.metrics.clone(), rpc, guard);
         let mut observation = Observation::new(self, caller.clone(), call.began);
@@ -123,7 +116,7 @@ impl Dispatcher {
         observation.token = token_header(request.headers()).cloned();
         let this = &*observation.dispatcher;
         let CallOptions { timeout, is_compressed, wants_leader, version, .. } =
-            match this.options(&request, &mut call) {
+            match this.options(row, &request, &mut call) {
                 Ok(options) => options,
                 Err(refusal) => {
                     observation.end(Err(&refusal.status));
@@ -141,9 +134,9 @@ impl Dispatcher {
         let messages = RequestMessages::new(source, is_compressed, max_bytes);
         let body = RequestBody::new(messages, &call, max_bytes, has_no_end.then(stream_cancellation));
         let open = OpenCall { observation, call, cancellation, is_compressed, is_old_client };
-        match row {
-            Some(row) => open.run_unary(row, head.extensions, body),
-            None => open.run_stream(Request::from_parts(head, body)),
+        match row.handler {
+            RpcHandler::Unary(handler) => open.run_unary((row, handler), head.extensions, body),
+            RpcHandler::Stream(handler) => open.run_stream((row, handler), Request::from_parts(head, body)),
         }
     }
 
@@ -159,24 +152,24 @@ impl Dispatcher {
     /// `observed` gets the parts of the request as they become known.
     async fn answer_unary(
         &self,
-        &(path, rule, handler): &'static UnaryRow,
+        (row, handler): (&'static RpcRow, Handler<Services>),
         (extensions, body): (Extensions, &mut RequestBody),
         observed: &mut UnaryRequest,
     ) -> Result<Reply, Status> {
-        observed.path = Some(path);
-        self.services.auth.guard.allow(rule, &extensions).await?;
+        observed.path = (!row.has_no_end).then_some(row.path);
+        self.services.auth.guard.allow(row.rule, &extensions).await?;
         let receiving = CallPhase::Receive.enter();
         let start = body.start().await;
         let (message, admitted) = if start.length <= TINY_BYTES && !body.is_compressed() {
             (take_message(body).await?, None)
         } else {
-            let (message, admitted) = Box::pin(self.admit(path, &extensions, (body, start))).await?;
+            let (message, admitted) = Box::pin(self.admit(row, &extensions, (body, start))).await?;
             (message, Some(admitted))
         };
         drop(receiving);
         observed.message = Some(message.clone());
         if let Some(access) = self.copy {
-            copy::check(access, path, message.clone())?;
+            copy::check(access, row.effect, message.clone())?;
         }
         let reply = handler(&self.services, Message::new(message, extensions)).await;
         admitted.into_iter().for_each(AdmittedRequest::finish);
@@ -186,39 +179,42 @@ impl Dispatcher {
     /// Reads a request that needs memory of its own.
     async fn admit(
         &self,
-        path: &str,
+        row: &RpcRow,
         extensions: &Extensions,
         body: (&mut RequestBody, MessageStart),
     ) -> Result<(Bytes, AdmittedRequest), Status> {
-        let max_txn_ops = (path == TXN).then_some(self.services.kv.max_txn_ops);
-        let kind = RequestKind { max_txn_ops, has_no_end: CALLS_WITHOUT_END.contains(&path) };
+        let max_txn_ops = matches!(row.effect, Effect::OfTxn).then_some(self.services.kv.max_txn_ops);
+        let kind = RequestKind { max_txn_ops, has_no_end: row.has_no_end };
         admission::read_request(Account::of(extensions), body, kind).await
     }
 
     async fn answer_stream(
         &self,
+        (row, handler): (&'static RpcRow, StreamHandler),
         mut request: Request<RequestBody>,
     ) -> Result<Response<tonic::body::Body>, Status> {
         if let Some(access) = self.copy {
-            copy::check(access, request.uri().path(), Bytes::new())?;
+            copy::check(access, row.effect, Bytes::new())?;
         }
-        let rule = handlers::rule_of_stream(request.uri().path());
-        self.services.auth.guard.allow(rule, request.extensions()).await?;
+        self.services.auth.guard.allow(row.rule, request.extensions()).await?;
         // The messages are decompressed already.
         request.headers_mut().remove(ENCODING);
         let permit = Account::of(request.extensions()).permit(Lane::Calls);
         request.body_mut().charge_to(permit);
-        Ok(self.services.stream(request).await)
+        Ok(handler(&self.services, request).await)
     }
 
     /// Reads and checks the options in a call's headers, in etcd's order. Then it charges the call.
     fn options<'a>(
         &self,
+        row: &RpcRow,
         request: &'a Request<RequestSource>,
         call: &mut Call,
     ) -> Result<CallOptions<'a>, CallRefusal> {
         let options = CallOptions::of(request.headers())?;
-        self.check_learner(request.uri().path())?;
+        if !row.is_for_learners && self.consensus.status().is_learner {
+            return Err(Status::from(ClientError::NotSupportedForLearner).into());
+        }
         let version = options.version.map_or(Ok("unknown"), |value| std::str::from_utf8(value.as_bytes()));
         let version = version.map_err(|error| {
             tracing::debug!(%error, "client version is not UTF-8");
@@ -229,28 +225,8 @@ impl Dispatcher {
             return Err(Status::from(ClientError::NoLeader).into());
         }
         let (account, is_unary) = (Account::of(request.extensions()), call.rpc.kind == RpcKind::Unary);
-        call.keep(admission::open_call(account, request.uri().path(), is_unary, options.header_bytes)?);
+        call.keep(admission::open_call(account, row.lane, is_unary, options.header_bytes)?);
         Ok(options)
-    }
-
-    /// Refuses the calls that a learner does not answer, of all services. As in etcd, it answers its status, snapshots
-    /// and ranges. The KV service then refuses linearizable ranges. Unlike etcd, it also maintains its own store.
-    fn check_learner(&self, path: &str) -> Result<(), Status> {
-        const ANSWERED: [&str; 11] = [
-            "/decklogconsole.Names/Search",
-            "/decklogconsole.Quotas/PrefixQuotas",
-            "/decklogmove.Move/MoveStatus",
-            "/decklogusage.Usage/Load",
-            "/decklogusage.Usage/Space",
-            "/etcdserverpb.Maintenance/Defragment",
-            "/etcdserverpb.Maintenance/Hash",
-            "/etcdserverpb.Maintenance/HashKV",
-            "/etcdserverpb.Maintenance/Status",
-            "/etcdserverpb.Maintenance/Snapshot",
-            "/etcdserverpb.KV/Range",
-        ];
-        let is_refused = !ANSWERED.contains(&path) && self.consensus.status().is_learner;
-        if is_refused { Err(ClientError::NotSupportedForLearner.into()) } else { Ok(()) }
     }
 }
 

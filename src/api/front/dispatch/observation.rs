@@ -11,7 +11,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::Dispatcher;
-use super::grpc::{CALLS_WITHOUT_END, ServiceAnswer, token_text};
+use super::grpc::{ServiceAnswer, token_text};
 use crate::api::front::body::RequestSource;
 use crate::api::rpc::{CallContext, Caller};
 use crate::telemetry::audit::{AuditLevel, AuditLog, AuditedCall, CallEnding};
@@ -45,6 +45,7 @@ pub(super) struct Observation {
 /// The parts of a unary request that are known so far.
 #[derive(Default)]
 pub(super) struct UnaryRequest {
+    /// `None` for a call without an end of its own, which is never slow.
     pub path: Option<&'static str>,
     pub message: Option<Bytes>,
 }
@@ -123,7 +124,6 @@ impl Observation {
         let slow_calls = &self.dispatcher.observers.slow_calls;
         if let Some(path) = self.request.path
             && took > slow_calls.threshold
-            && !CALLS_WITHOUT_END.contains(&path)
         {
             slow_calls.log(|| self.slow_call(path, took, (reply, error)));
         }
