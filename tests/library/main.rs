@@ -21,7 +21,7 @@ fn any<T>() -> T {
     unreachable!("these programs are only compiled")
 }
 
-include!("f974248.in");
+include!("5d34dfa.in");
 include!("f7bf632.in");
 include!("db0c534.in");
 include!("2b39058.in");

@@ -37,7 +37,7 @@ struct Release {
     has_backup: bool,
 }
 
-const RELEASES: [Release; 5] = [
+const RELEASES: [Release; 6] = [
     Release {
         commit: "f862fe8",
         hash_of_one: 3_824_729_120,
@@ -70,6 +70,13 @@ const RELEASES: [Release; 5] = [
         commit: "f974248",
         hash_of_one: 3_402_704_263,
         clusters: &[("three-stopped", 4_190_616_604), ("moved-stopped", 1_676_076_745)],
+        has_users: true,
+        has_backup: true,
+    },
+    Release {
+        commit: "5d34dfa",
+        hash_of_one: 2_659_309_397,
+        clusters: &[("three-stopped", 2_029_959_482), ("moved-stopped", 1_315_002_227)],
         has_users: true,
         has_backup: true,
     },
