@@ -48,6 +48,7 @@ pub use discovery::{Discovery, DiscoveryMethod, DiscoveryService};
 pub(crate) use duration::{parse as parse_duration, parse_command_time};
 pub(crate) use features::{CopyAccess, FeatureConfig};
 pub use ids::new_member as new_member_id;
+use member::IgnoredList;
 pub(crate) use password_file::read as read_password_file;
 pub(crate) use restore::{RestoreConfig, RestoreSource};
 pub use setting::Setting;
@@ -104,6 +105,8 @@ pub struct MemberConfig {
     pub promote_when_ready: bool,
     /// Set with `--initial-cluster-state=auto`. Then `initial` need not have this member, and both ids are not used.
     pub(crate) auto: Option<AutoConfig>,
+    /// Set if the data directory holds a member already, so that `initial` lacks the others that the flag names.
+    pub(crate) ignored_list: Option<IgnoredList>,
     /// `--initial-cluster-token`.
     pub(crate) token: String,
     pub(crate) mixes_with_untested_etcd: bool,

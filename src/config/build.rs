@@ -40,7 +40,9 @@ pub fn build(
         false => default_directory(&name),
     };
     // With `auto`, a member that is removed needs them again.
+    let mut ignored_list = None;
     if is_initialised(&data_dir) && !auto::is_chosen(&values) {
+        ignored_list = member::IgnoredList::of(&values);
         values.forget_first_start();
     }
     values.check_uses()?;
@@ -54,7 +56,7 @@ pub fn build(
     let client_tls = tls::for_clients(&mut values, &data_dir, &listen)?;
     let peer_tls = tls::for_peers(&mut values, &data_dir, &listen)?;
     let discovery = Discovery::of(&mut values)?;
-    let member = member::build(&values, &name)?;
+    let member = member::build(&values, &name, ignored_list)?;
     if member.initial.len() > 1 || member.auto.is_some() {
         listen.check_separate_addresses()?;
     }

@@ -86,7 +86,7 @@ impl Discovery {
         };
         values.imply("initial-cluster", initial_cluster, origin);
         let name = values.text("name").to_owned();
-        member::build(&values, &name)
+        member::build(&values, &name, None)
     }
 }
 

@@ -5,13 +5,29 @@ use std::net::SocketAddr;
 
 use super::build::choice;
 use super::values::Values;
-use super::{Error, InitialMember, MemberConfig, Url, auto, features, ids};
+use super::{Error, InitialMember, MemberConfig, Setting, Url, auto, features, ids};
 
 const STATES: &[&str] = &["new", "existing", "auto"];
 
+/// An `--initial-cluster` with several members, which this start does not use.
+#[derive(Clone, Debug)]
+pub(crate) struct IgnoredList {
+    pub setting: Setting,
+    pub text: String,
+}
+
+impl IgnoredList {
+    /// A malformed list is no error here, because etcd starts with it, too.
+    pub(super) fn of(values: &Values) -> Option<Self> {
+        let flag = "initial-cluster";
+        let has_several = values.is_given(flag) && initial_cluster(values).is_ok_and(|list| list.len() > 1);
+        has_several.then(|| Self { setting: values.setting(flag), text: values.text(flag).trim().to_owned() })
+    }
+}
+
 /// # Errors
 /// See `Error`.
-pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
+pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> Result<MemberConfig, Error> {
     let advertise_peer_urls = values.urls("initial-advertise-peer-urls");
     if advertise_peer_urls.is_empty() {
         return Err(Error::Empty(values.setting("initial-advertise-peer-urls")));
@@ -48,6 +64,7 @@ pub fn build(values: &Values, name: &str) -> Result<MemberConfig, Error> {
         features: features::build(values)?,
         promote_when_ready: values.bool("promote-when-ready") || auto.is_some(),
         auto,
+        ignored_list,
         token: token.to_owned(),
         force_new_cluster: values.bool("force-new-cluster"),
         max_learners: usize::try_from(values.unsigned("max-learners")).unwrap_or(usize::MAX),

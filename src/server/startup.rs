@@ -5,6 +5,7 @@ mod backup;
 mod damage;
 mod directory;
 mod flags;
+mod ignored_list;
 mod membership;
 mod notes_file;
 mod probes;
@@ -130,6 +131,7 @@ impl Startup {
                 opened
             }
         };
+        ignored_list::warn_if_contradicted(config, &log, &store);
         self.decider.begin_to_run(stored_view(log.data_dir.identity(), log.data_dir.known()));
         self.decider.notes.own.note_last_write(directory::last_write(&log, &store, written_at));
         if self.status.is_auto() {

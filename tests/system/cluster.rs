@@ -31,7 +31,7 @@ mod load;
 mod lost_connection;
 mod lost_store;
 pub mod members;
-mod membership;
+pub mod membership;
 mod metrics;
 mod mixed;
 mod network;

@@ -4,6 +4,7 @@ mod data_dir;
 mod drop_in;
 mod files;
 mod ids;
+mod ignored_list;
 mod installers;
 mod logs;
 mod refused;

@@ -240,6 +240,11 @@ impl ClusterView {
         if known.count() > founders.len() / 2 { &[] } else { founders }
     }
 
+    /// Whether it has no other member, and has never met one. The small files tell that, although they lack removals.
+    pub fn seems_always_alone(&self) -> bool {
+        self.members.len() == 1 && self.begun.is_empty()
+    }
+
     pub fn has_data(&self) -> bool {
         self.last_entry != (0, 0) && self.member(self.own).is_some()
     }

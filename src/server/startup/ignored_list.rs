@@ -1,0 +1,31 @@
+//! Warns about a member that once ran alone, and whose `--initial-cluster` now names others. Without `auto`, only the
+//! first start reads that list, as in etcd. So such members would all serve, each with its own data.
+//!
+//! A cluster that has ever had a second member gets no warning, because changes of members outdate the list anyway.
+
+use super::directory::examined_view;
+use crate::cluster::start::{ClusterView, stored_view};
+use crate::config::Config;
+use crate::server::open::{OpenedLog, OpenedStore};
+
+pub(super) fn warn_if_contradicted(config: &Config, log: &OpenedLog, store: &OpenedStore) {
+    let Some(ignored) = &config.member.ignored_list else { return };
+    // The small files settle this for most members. Only the log has the latest changes.
+    if !stored_view(log.data_dir.identity(), log.data_dir.known()).seems_always_alone() {
+        return;
+    }
+    // The start reports a log that cannot be read.
+    let Ok(ClusterView { is_alone: true, members, removed, .. }) = examined_view(log, store) else { return };
+    let ([own], []) = (members.as_slice(), removed.as_slice()) else { return };
+    let stored: Vec<_> = own.urls.iter().map(|url| format!("{}={url}", own.name)).collect();
+    tracing::warn!(
+        "{} is ignored, and this member serves alone: the list has {}, but the data is that of a cluster that has only \
+         ever had {}. To form the listed cluster, stop all members that log this. Then move away all that their \
+         data directories and any --wal-dir contain, and start them again. That cluster is empty, so if you need \
+         these keys, first save a snapshot, and restore it on all listed members: see docs/restore.md. To stay alone, \
+         remove the others from the list",
+        ignored.setting,
+        ignored.text,
+        stored.join(",")
+    );
+}
