@@ -105,7 +105,7 @@ pub(crate) struct Questions {
 /// How long silent members are waited for.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Patience {
-    /// An ordinary restart waits briefly, and only for the members at these URLs.
+    /// An ordinary restart waits briefly, and only for the answers from these URLs.
     Restart(BTreeSet<String>),
     /// A member with a leader must hear of a rival soon, even if that is slower than its own cluster.
     Serving,
@@ -324,6 +324,10 @@ impl Decider {
         let all = members.iter().chain(rivals).chain(founders).chain(&memory.callers);
         let urls = all.filter(|url| flags.may_ask(url)).cloned().chain(own_urls).collect();
         let patience = match state {
+            // The founders may count this host as their member. It would then serve other data to their clients.
+            DataState::Closed if view.seems_always_alone() => {
+                Patience::Restart(members.into_iter().chain(flags.founder_urls().cloned()).collect())
+            }
             DataState::Closed => Patience::Restart(members),
             DataState::Running if view.is_confirmed() => Patience::Serving,
             _ => Patience::Full,

@@ -6,6 +6,7 @@ mod founding;
 mod histories;
 mod joining;
 mod majority;
+mod restored_alone;
 mod restoring;
 mod split_brain;
 mod strangers;

@@ -94,14 +94,14 @@ async fn until_report(words: &str, holds: impl Fn(&Report) -> bool) -> Report {
 }
 
 /// Runs on another thread, because this one carries the network between the members.
-async fn decklog(words: &str) -> Output {
+pub async fn decklog(words: &str) -> Output {
     let mut command = Command::new(decklog_program());
     command.env_clear().args(words.split_whitespace());
     let output = tokio::task::spawn_blocking(move || CapturedProcess::run(&mut command, "", LIMIT));
     output.await.expect("no panic").expect("the command ends")
 }
 
-async fn ctl(url: &str, words: &str) {
+pub async fn ctl(url: &str, words: &str) {
     let output =
         decklog(&format!("ctl --dial-timeout=50s --command-timeout=50s --endpoints={url} {words}")).await;
     assert_eq!(output.code, Some(0), "{words}: {}", output.stderr_text());

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::process::SERVICE;
 use super::replica::{Replica, Seat, name};
 use super::url;
+use crate::cluster::start::decision::{Patience, Questions};
 use crate::cluster::start::report::{Holding, Leadership};
 use crate::cluster::start::{
     BackupContent, ClusterView, DataState, Decider, Directory, DiskRoom, ListedMember, MemberReport,
@@ -145,6 +146,22 @@ fn a_member_with_tls_asks_no_plain_url() {
     decider.add_callers([url(3), "https://caller:1".to_owned()]);
     let step = decide_in(&directory, &mut decider, &[], &BackupContent::Nothing);
     assert!(matches!(&step, NextStep::Ask(asked) if asked.urls.iter().eq(["https://caller:1"])), "{step:?}");
+}
+
+#[test]
+fn only_a_member_that_was_always_alone_awaits_the_founders() {
+    let awaited = |begun: &[u64]| {
+        let view = lone_cluster(0, 7).view().expect("a member").clone();
+        let view = ClusterView { begun: begun.to_vec(), ..view };
+        let directory = Directory::Member(Box::new(OwnMember { view, state: DataState::Closed }));
+        match decide_in(&directory, &mut empty(1, settings(0, 3)), &[], &BackupContent::Nothing) {
+            NextStep::Ask(Questions { urls, patience: Patience::Restart(awaited), .. }) => &awaited & &urls,
+            step => panic!("{step:?}"),
+        }
+    };
+    assert_eq!(awaited(&[]), [url(1), url(2)].into());
+    // The cluster has shrunk to this member, or has continued with it alone.
+    assert_eq!(awaited(&[8, 9]), [].into());
 }
 
 #[test]
