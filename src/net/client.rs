@@ -8,6 +8,7 @@ mod channel;
 mod error;
 mod hashes;
 mod leader;
+mod readiness;
 mod trust;
 mod typed_flags;
 
@@ -39,6 +40,7 @@ pub(crate) use channel::ChannelOptions;
 pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_old_token};
 use error::{Fate, cause};
 pub(crate) use hashes::{READ_ALL_LIMIT, comparable_hashes};
+pub(crate) use readiness::{NotReady, printable};
 pub(crate) use trust::Trusted;
 
 /// How long an endpoint is tried alone, before the next one is tried, too.
@@ -331,10 +333,8 @@ impl EtcdClient {
                         self.drop_token();
                     }
                     Fate::NotSent => {}
-                    Fate::NoLeader | Fate::Learner | Fate::SickMember
-                        if self.has_choice() && failed < MAX_ATTEMPTS => {}
-                    Fate::Lost | Fate::Unavailable | Fate::SickMember
-                        if is_repeatable && failed < MAX_ATTEMPTS => {}
+                    Fate::NoLeader | Fate::Learner if self.has_choice() && failed < MAX_ATTEMPTS => {}
+                    Fate::Lost | Fate::Unavailable if is_repeatable && failed < MAX_ATTEMPTS => {}
                     Fate::Lost if !is_repeatable => {
                         self.move_on();
                         return Err(Error::Lost { endpoint: self.name(place), cause: cause(&status) });

@@ -14,7 +14,7 @@ use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use crate::config::{Url, UrlError, parse_command_time};
-use crate::net::client::{self, AccessArguments};
+use crate::net::client::{self, AccessArguments, printable};
 use crate::net::tls::{self, TlsArguments};
 use crate::net::{HttpConnection, Target, Tls};
 use crate::tools::output::OutputArguments;
@@ -160,7 +160,10 @@ fn check_answer(url: &Url, answer: &Response<Bytes>) -> Result<(), Error> {
             format!("{status}: {}", String::from_utf8_lossy(answer.body())).chars().take(100).collect();
         return Err(Error::UnexpectedAnswer { url, answer });
     };
-    if status == StatusCode::OK && health == "true" { Ok(()) } else { Err(Error::Unhealthy { url, reason }) }
+    if status == StatusCode::OK && health == "true" {
+        return Ok(());
+    }
+    Err(Error::Unhealthy { url, reason: printable(&reason) })
 }
 
 #[cfg(test)]
@@ -195,6 +198,7 @@ mod tests {
         assert_eq!(outcome(503, bad), unhealthy);
         assert_eq!(outcome(200, bad), unhealthy);
         assert!(outcome(503, good).contains("is unhealthy"));
+        assert!(outcome(503, r#"{"health":"false","reason":"a\u001b[2J"}"#).ends_with(": a [2J"));
         // etcd before 3.4 sends no reason.
         assert!(outcome(200, r#"{"health":"true"}"#).contains("is healthy"));
         assert!(outcome(404, "not found").contains("does not answer like"));

@@ -1,13 +1,13 @@
 //! Makes a gRPC channel to one server. A channel counts as connected only when the server has spoken HTTP/2. So no
-//! write goes to a stopped process, a proxy without a server, or a port that expects TLS.
+//! write goes to a stopped process, a member that does not serve, a proxy without a server, or a port that expects TLS.
 
+use std::future::{self, Ready};
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
 use std::sync::LazyLock;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::{AlertDescription, Error as TlsError};
@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 use tower_service::Service;
 
 use super::error::Error;
+use super::readiness::NotReady;
 use crate::net::proxy::Proxy;
 use crate::net::tls::TlsArguments;
 use crate::net::{Stream, Target, Tls, WireProtocol, innermost};
@@ -77,7 +78,11 @@ impl ChannelOptions {
     }
 
     pub(crate) async fn stream(&self, target: &Target) -> io::Result<Stream> {
-        target.connect_with(|| self.tls(), WireProtocol::Http2).await.map_err(|error| explain(error, target))
+        self.open(target).await.map_err(|error| explain(error, target))
+    }
+
+    async fn open(&self, target: &Target) -> io::Result<Stream> {
+        target.connect_with(|| self.tls(), WireProtocol::Http2).await
     }
 
     pub(crate) fn target(&self, endpoint: &str) -> Result<Target, Error> {
@@ -86,11 +91,31 @@ impl ChannelOptions {
         Ok(target.with_server_name(self.server_name.clone()).with_proxy(self.proxy.as_ref()))
     }
 
-    /// One attempt. The channel connects again by itself when its connection has ended.
+    /// One attempt. After its connection has ended, the channel fails each call without sending it.
     ///
     /// # Errors
-    /// The cause, with a remedy where one is known.
+    /// The server's own reason, or else the cause, with a remedy where one is known.
     pub(crate) async fn connect(&self, target: &Target) -> io::Result<Channel> {
+        let error = match timeout(self.dial_timeout, self.greeted_channel(target)).await {
+            Ok(Ok(channel)) => return Ok(channel),
+            Ok(Err(error)) if is_turned_away(&error) => match NotReady::ask(target, self.tls()).await {
+                Some(reason) => return Err(io::Error::other(format!("it {reason}"))),
+                None => explain(error, target),
+            },
+            Ok(Err(error)) => explain(error, target),
+            Err(_elapsed) => {
+                io::Error::new(ErrorKind::TimedOut, format!("no answer within {:?}", self.dial_timeout))
+            }
+        };
+        Err(match target.proxy().map(Proxy::variable) {
+            Some(variable) => io::Error::other(format!(
+                "{error} (through the proxy of {variable}; add the host to NO_PROXY to connect directly)"
+            )),
+            None => error,
+        })
+    }
+
+    async fn greeted_channel(&self, target: &Target) -> io::Result<Channel> {
         let mut endpoint = target
             .grpc_endpoint()
             .map_err(io::Error::other)?
@@ -99,31 +124,27 @@ impl ChannelOptions {
         if let Some((silence, limit)) = self.keepalive {
             endpoint = endpoint.http2_keep_alive_interval(silence).keep_alive_timeout(limit);
         }
-        let connected = async {
-            let stream = self.stream(target).await?;
-            let (report, greeting) = oneshot::channel();
-            let first = Some(Observed { stream, report: Some(report) });
-            let connector = Connector { first, target: target.clone(), options: self.clone() };
-            let channel = endpoint.connect_with_connector(connector).await;
-            let greeting = greeting.await.unwrap_or_else(|_dropped| Err(ErrorKind::UnexpectedEof.into()));
-            greeting.map_err(|error| explain(error, target))?;
-            channel.map_err(|error| io::Error::other(innermost(&error)))
-        };
-        let connected = timeout(self.dial_timeout, connected).await.unwrap_or_else(|_elapsed| {
-            Err(io::Error::new(ErrorKind::TimedOut, format!("no answer within {:?}", self.dial_timeout)))
-        });
-        connected.map_err(|error| match target.proxy().map(Proxy::variable) {
-            Some(variable) => io::Error::other(format!(
-                "{error} (through the proxy of {variable}; add the host to NO_PROXY to connect directly)"
-            )),
-            None => error,
-        })
+        let (report, greeting) = oneshot::channel();
+        let connection = Observed { stream: self.open(target).await?, report: Some(report) };
+        let channel = endpoint.connect_with_connector(OneConnection(Some(connection))).await;
+        greeting.await.unwrap_or_else(|_dropped| Err(ErrorKind::UnexpectedEof.into()))?;
+        channel.map_err(|error| io::Error::other(innermost(&error)))
     }
 }
 
+fn is_closed(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
+}
+
+/// Whether a server has taken the connection, and has then ended it without HTTP/2.
+fn is_turned_away(error: &io::Error) -> bool {
+    let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref());
+    is_closed(error)
+        || matches!(of_tls, Some(TlsError::AlertReceived(AlertDescription::NoApplicationProtocol)))
+}
+
 fn explain(error: io::Error, target: &Target) -> io::Error {
-    let is_closed =
-        matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
+    let is_closed = is_closed(&error);
     io::Error::other(match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(TlsError::InvalidMessage(_)) => "the server does not speak TLS: use http://".to_owned(),
         Some(TlsError::AlertReceived(
@@ -141,30 +162,23 @@ fn explain(error: io::Error, target: &Target) -> io::Error {
     })
 }
 
-/// Gives tonic the first connection, and makes the later ones.
-struct Connector {
-    first: Option<Observed>,
-    target: Target,
-    options: ChannelOptions,
-}
+/// Gives tonic no second connection. It would send a write there without waiting for the greeting. If the member has
+/// become sick meanwhile, the fate of that write would be unknown, and no other member could get it.
+struct OneConnection(Option<Observed>);
 
-impl Service<Uri> for Connector {
+impl Service<Uri> for OneConnection {
     type Response = TokioIo<Observed>;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+    type Future = Ready<io::Result<Self::Response>>;
 
     fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, _url: Uri) -> Self::Future {
-        let (first, target, options) = (self.first.take(), self.target.clone(), self.options.clone());
-        Box::pin(async move {
-            Ok(TokioIo::new(match first {
-                Some(first) => first,
-                None => Observed { stream: options.stream(&target).await?, report: None },
-            }))
-        })
+        future::ready(
+            self.0.take().map(TokioIo::new).ok_or_else(|| io::Error::other("the connection has ended")),
+        )
     }
 }
 

@@ -59,8 +59,6 @@ pub(super) enum Fate {
     Learner,
     /// Refused without an effect. A member with a leader serves the request.
     NoLeader,
-    /// Refused without an effect. A healthy member serves the request.
-    SickMember,
     /// The server has no result, but a write may still take effect.
     Unavailable,
     Final,
@@ -77,7 +75,6 @@ impl Fate {
             text if is_old_token(text) => Self::OldToken,
             text if text.ends_with(": rpc not supported for learner") => Self::Learner,
             text if text.ends_with(": no leader") => Self::NoLeader,
-            text if text.starts_with("decklog: request refused: ") => Self::SickMember,
             _ if status.code() == Code::Unavailable => Self::Unavailable,
             _ => Self::Final,
         }

@@ -17,12 +17,15 @@ use tonic::body::Body;
 
 use super::arguments::{V2Arguments, flag_or};
 use super::output::{KeyAnswer, V2Failure};
+use crate::net::client::NotReady;
 use crate::net::tls::TlsArguments;
 use crate::net::{HttpConnection, Target, Tls, collect_answer};
 use crate::tools::terminal;
 
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 const MAX_ANSWER_BYTES: usize = 2 << 30;
+/// A proxy may answer with a page of its own.
+const MAX_VERSION_BYTES: usize = 1 << 20;
 
 /// A request, with its parameters.
 #[derive(Clone)]
@@ -153,12 +156,10 @@ impl V2Endpoints {
     /// `limit` is for the answer of each endpoint.
     async fn send(&self, call: &KeyCall, limit: Duration) -> Result<Response<Bytes>, V2Failure> {
         let (mut errors, is_read) = (Vec::new(), call.method == Method::GET);
-        let had_no_effect =
-            |answer: &Response<Bytes>| answer.body().starts_with(b"decklog: request refused: ");
         for url in &self.urls {
             let mut is_sent = false;
             match self.send_to(url, call, limit, &mut is_sent).await {
-                Ok(answer) if answer.status().is_server_error() && (is_read || had_no_effect(&answer)) => {
+                Ok(answer) if answer.status().is_server_error() && is_read => {
                     errors.push(format!("{url}: {}", String::from_utf8_lossy(answer.body()).trim_end()));
                 }
                 Ok(answer) => return Ok(answer),
@@ -193,8 +194,30 @@ impl V2Endpoints {
         }
         let request = request.body(Body::new(Full::from(body.to_owned()))).map_err(io::Error::other)?;
         let target = Target::of_endpoint(url, false).ok_or_else(|| io::Error::other("invalid URL"))?;
-        let mut connection = timeout(self.timeout, HttpConnection::open(&target, &self.tls)).await??;
+        let mut connection = timeout(self.timeout, self.connect(&target, call)).await??;
         *is_sent = true;
-        collect_answer(timeout(limit, connection.send(request)).await??, MAX_ANSWER_BYTES).await
+        let answer = timeout(limit, connection.send(request)).await?;
+        collect_answer(self.explained(answer, &target).await?, MAX_ANSWER_BYTES).await
+    }
+
+    /// A member that does not serve closes the connection without an answer, and a write could then not be repeated.
+    /// So a write follows a read on the same connection.
+    async fn connect(&self, target: &Target, call: &KeyCall) -> io::Result<HttpConnection> {
+        let mut connection = HttpConnection::open(target, &self.tls).await?;
+        if call.method == Method::GET {
+            return Ok(connection);
+        }
+        self.explained(connection.get("/version", MAX_VERSION_BYTES).await, target).await?;
+        match connection.is_reusable().await {
+            true => Ok(connection),
+            false => HttpConnection::open(target, &self.tls).await,
+        }
+    }
+
+    /// Replaces the error of a closed connection by the server's own reason, if it gives one.
+    async fn explained<T>(&self, answer: io::Result<T>, target: &Target) -> io::Result<T> {
+        let Err(error) = answer else { return answer };
+        let reason = NotReady::ask(target, &self.tls).await;
+        Err(reason.map_or(error, |reason| io::Error::other(format!("it {reason}"))))
     }
 }

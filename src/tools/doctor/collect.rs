@@ -12,10 +12,9 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use super::examination::{Examination, Server, is_on_network};
-use super::report::printable;
 use super::sample::{Failure, Probe, Sample};
 use super::{Arguments, Error};
-use crate::net::client::{ChannelOptions, EtcdClient, Trusted, comparable_hashes};
+use crate::net::client::{ChannelOptions, EtcdClient, Trusted, comparable_hashes, printable};
 use crate::tools::terminal;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::etcdserverpb::kv_client::KvClient;
@@ -131,7 +130,7 @@ fn listed<'a>(samples: impl Iterator<Item = &'a Sample>) -> BTreeMap<u64, pb::Me
 }
 
 /// Keeps all endpoints, and every server that has given its state. Any other URL of one of these members only
-/// contributes its metrics.
+/// contributes its metrics, and the reason why the member does not serve.
 fn without_repeats(servers: Vec<Server>, endpoints: &[String], metrics_urls: &[String]) -> Vec<Server> {
     let (mut kept, mut others): (Vec<_>, Vec<_>) =
         servers.into_iter().partition(|server| server.state().is_some() || endpoints.contains(&server.url));
@@ -140,6 +139,9 @@ fn without_repeats(servers: Vec<Server>, endpoints: &[String], metrics_urls: &[S
     for other in others {
         match kept.iter_mut().find(|server| id(server).is_some() && id(server) == id(&other)) {
             Some(same) => {
+                if let (Err(_), Err(Failure::NotServing(_))) = (&same.last.state, &other.last.state) {
+                    same.last.state = other.last.state;
+                }
                 same.first.metrics = same.first.metrics.take().or(other.first.metrics);
                 same.last.metrics = same.last.metrics.take().or(other.last.metrics);
             }

@@ -30,6 +30,9 @@ const CHECKS: [(&str, Check); 14] = [
     ("memory", memory),
 ];
 
+/// At a sick member, these checks would all report one cause. `sickness` reports it once.
+const SYMPTOMS_OF_SICKNESS: [&str; 4] = ["unreachable", "quorum", "lag", "disk"];
+
 const NEARLY_FULL: f64 = 0.8;
 const DAY_SECONDS: f64 = 86_400.0;
 const CERTIFICATE_DAYS: f64 = 14.0;
@@ -39,9 +42,14 @@ const MIN_FLUSHES: f64 = 100.0;
 const MIN_SLOW_FLUSHES: f64 = 10.0;
 
 pub(super) fn check(server: &Server, examination: &Examination, report: &mut Report) {
+    let mut sickness = sickness(server);
     for (name, check) in CHECKS {
         let mut found = Vec::new();
-        if check(server, examination, &mut found).is_none() {
+        if let Some((_, finding)) = sickness.take_if(|(check, _)| *check == name) {
+            found.push(finding);
+        } else if server.last.is_sick() && SYMPTOMS_OF_SICKNESS.contains(&name)
+            || check(server, examination, &mut found).is_none()
+        {
             found.push(why_skipped(server));
         }
         for finding in found {
@@ -74,6 +82,23 @@ fn why_skipped(server: &Server) -> Finding {
     }
 }
 
+/// The finding for a sick member, after the name of its check.
+fn sickness(server: &Server) -> Option<(&'static str, Finding)> {
+    let text = match &server.last.state {
+        _ if !server.last.is_sick() => return None,
+        Err(Failure::NotServing(reason)) => format!("It is sick. It {reason}"),
+        _ => "It is sick, and does not serve. Its log says why.".to_owned(),
+    };
+    let (check, remedy) = match server.metric("decklog_disk_full") > Some(0.0) {
+        true => ("disk", "Enlarge the volume, or free space on it: see docs/full-disk.md."),
+        false => {
+            ("lag", "Check its disk, its CPU and its network. For a broken disk, see docs/lost-member.md.")
+        }
+    };
+    let remedy = format!("{remedy} It serves again by itself. Until then, restart no other member.");
+    Some((check, Finding::problem(text, remedy)))
+}
+
 fn unreachable(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<()> {
     let (text, remedy) = match &server.last.state {
         Ok(_) => return Some(()),
@@ -85,9 +110,7 @@ fn unreachable(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Op
             format!("{cause}."),
             "Start it, or read its log. If it has another address from here, name that in --endpoints.",
         ),
-        Err(Failure::Waiting(reason)) => {
-            (format!("It does not serve, and its /readyz says: \"{reason}\""), "See docs/troubleshooting.md.")
-        }
+        Err(Failure::NotServing(reason)) => (format!("It {reason}"), "See docs/troubleshooting.md."),
         Err(Failure::Call(cause)) => (
             format!("It accepts connections, but gives no status: {cause}."),
             "If the cluster has users, check --user and the password. A login also needs a quorum.",

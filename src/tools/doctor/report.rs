@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::examination::Examination;
 use super::{cluster_checks, member_checks};
+use crate::net::client::printable;
 
 const COLUMNS: usize = 100;
 const INDENT: &str = "         ";
@@ -117,11 +118,6 @@ impl Report {
 
 pub(super) fn joined(items: impl IntoIterator<Item = impl ToString>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
-}
-
-/// Names and errors come from servers, and must not control the terminal.
-pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }
 
 fn wrapped(indent: &str, text: &str) -> String {

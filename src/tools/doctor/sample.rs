@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 use super::scrape::Scrape;
-use crate::net::client::{ChannelOptions, Error, EtcdClient};
+use crate::net::client::{ChannelOptions, Error, EtcdClient, NotReady};
 use crate::net::tls::Certificate;
 use crate::net::{HttpConnection, Target};
 use crate::wire::etcdserverpb as pb;
@@ -46,8 +46,8 @@ pub(super) struct State {
 #[derive(Clone)]
 pub(super) enum Failure {
     Connection(String),
-    /// The member has not finished its start. This is its `/readyz`.
-    Waiting(String),
+    /// The member has not finished its start, or is sick.
+    NotServing(NotReady),
     /// The server speaks gRPC, but the login or a call has failed.
     Call(String),
     /// The doctor may not ask, which says nothing about the member's health.
@@ -77,12 +77,11 @@ impl Probe {
         }
         let metrics = page.ok().and_then(|text| Scrape::parse(&text));
         let mut sample = Sample { taken, state, metrics, certificate_end: certificate_end.ok().flatten() };
-        if sample.metrics.is_some()
-            && sample.member_id().is_none()
-            && let Ok(text) = before(deadline, self.get(options, "/readyz")).await
-            && let Some(reason) = text.strip_prefix("[-]")
+        if sample.may_not_serve()
+            && let Ok(Some(reason)) =
+                timeout_at(deadline, NotReady::ask_without_limit(&self.target, options.tls())).await
         {
-            sample.state = Err(Failure::Waiting(reason.trim().to_owned()));
+            sample.state = Err(Failure::NotServing(reason));
         }
         // Behind a load balancer, the metrics may be those of another member.
         let id = sample.member_id();
@@ -125,6 +124,19 @@ impl Probe {
 }
 
 impl Sample {
+    /// Whether it has given no state, and its metrics show that it is sick.
+    pub fn is_sick(&self) -> bool {
+        let refuses = self.metrics.as_ref().and_then(|metrics| metrics.sum("decklog_refuses_clients"));
+        self.state.is_err() && refuses > Some(0.0)
+    }
+
+    /// A member that starts has metrics without an id.
+    fn may_not_serve(&self) -> bool {
+        matches!(self.state, Err(Failure::Connection(_)))
+            || self.is_sick()
+            || (self.metrics.is_some() && self.member_id().is_none())
+    }
+
     pub fn member_id(&self) -> Option<u64> {
         match &self.state {
             Ok(state) => Some(state.header().member_id),

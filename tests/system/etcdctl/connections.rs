@@ -108,6 +108,26 @@ async fn a_failed_connection_names_its_cause() {
 }
 
 #[tokio::test]
+async fn a_member_that_waits_is_quoted_with_and_without_tls() {
+    let (_folder, authority) = authority();
+    let trusted = format!("--trusted-ca-file={}", authority.file("ca.crt"));
+    let (mut launch, url) =
+        with_tls(decklog_program(), &authority, &[&trusted, "--initial-cluster-state=auto"]);
+    let list = format!("--initial-cluster=one={},absent=http://127.0.0.1:{}", launch.peer_url(), free_port());
+    launch.more_flags.push(list);
+    let _process = launch.spawn();
+    let [cacert, cert, key] = ["ca.crt", "client.crt", "client.key"].map(|name| authority.file(name));
+    for flags in [launch.client_url(), format!("{url} --cacert={cacert} --cert={cert} --key={key}")] {
+        until("the cause is the member's own", async || {
+            let cause = run(&format!("put key value --command-timeout=2s --endpoints={flags}")).stderr_text();
+            cause.contains("it does not serve, and its /readyz says: \"membership failed: no cluster answers")
+                && cause.ends_with("\"\nError: context deadline exceeded\n")
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn a_lock_outlives_its_token() {
     let server = Server::start(decklog_program(), &["--bcrypt-cost=4"]).await;
     stdout(&format!("{} user add root:secret", at(&server)));

@@ -1,0 +1,75 @@
+//! Asks a server why it has closed a connection. A member that starts, waits or is sick looks dead to clients, and
+//! gives its reason only at `/readyz`, over HTTP/1. The question carries no password or token.
+
+use std::fmt;
+use std::time::Duration;
+
+use http::StatusCode;
+use tokio::time::timeout;
+
+use crate::net::{HttpConnection, Target, Tls};
+
+/// Such a member answers at once, and the next attempt to connect waits for this one.
+const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+const MAX_ANSWER_BYTES: usize = 64 << 10;
+/// The longest reasons have a remedy and a list of members.
+const MAX_REASON_LETTERS: usize = 4000;
+
+/// The words of a server that is not ready, as one printable line.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct NotReady(String);
+
+impl NotReady {
+    /// `None` if the server is ready, or does not answer in time.
+    pub(crate) async fn ask(target: &Target, tls: &Tls) -> Option<Self> {
+        timeout(ANSWER_LIMIT, Self::ask_without_limit(target, tls)).await.ok()?
+    }
+
+    pub(crate) async fn ask_without_limit(target: &Target, tls: &Tls) -> Option<Self> {
+        let mut connection = HttpConnection::open(target, tls).await.ok()?;
+        let answer = connection.get("/readyz", MAX_ANSWER_BYTES).await.ok()?;
+        Self::of(answer.status(), &String::from_utf8_lossy(answer.body()))
+    }
+
+    /// Only failed checks count. So the error page of a proxy is not taken for the words of a member.
+    fn of(status: StatusCode, body: &str) -> Option<Self> {
+        let failed: Vec<_> = body.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
+        let reason: String = printable(&failed.join("; ")).chars().take(MAX_REASON_LETTERS).collect();
+        (status == StatusCode::SERVICE_UNAVAILABLE && !failed.is_empty()).then_some(Self(reason))
+    }
+}
+
+impl fmt::Display for NotReady {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "does not serve, and its /readyz says: \"{}\"", self.0)
+    }
+}
+
+/// Names and errors come from servers, and must not control the terminal.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reason(body: &str) -> Option<String> {
+        NotReady::of(StatusCode::SERVICE_UNAVAILABLE, body).map(|reason| reason.0)
+    }
+
+    #[test]
+    fn only_failed_checks_are_quoted() {
+        let body = "[+]one ok\n[-]two failed: why\n[-]three failed: why not\n\n";
+        assert_eq!(reason(body).as_deref(), Some("two failed: why; three failed: why not"));
+        assert_eq!(reason("<html>No server is available</html>"), None);
+        assert_eq!(NotReady::of(StatusCode::OK, body), None);
+    }
+
+    #[test]
+    fn a_reason_can_neither_control_nor_flood_the_terminal() {
+        assert_eq!(reason("[-]a\x1b[2J\rb\u{9b}c").as_deref(), Some("a [2J b c"));
+        let long = reason(&format!("[-]{}", "ü".repeat(30_000))).expect("a check has failed");
+        assert_eq!(long.chars().count(), MAX_REASON_LETTERS);
+    }
+}
