@@ -72,6 +72,13 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, and writes are refused."
+      - alert: DecklogMemberIsSick
+        expr: decklog_refuses_clients == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is behind the leader or has a full disk, so it looks dead to clients."
+          description: "Its /readyz names the cause. Restart no other member until it serves again."
       - alert: DecklogMemberIsUnfitToLead
         expr: decklog_unfit_to_lead == 1
         for: 1m

@@ -1,7 +1,7 @@
-# For `promtool test rules`: each alert fires on the sick member, and none on the healthy one.
+# For `promtool test rules`: each alert fires on the faulty member, and none on the healthy one.
 rule_files: [../../deploy/alerts.yaml]
 tests:
-  - name: a sick member
+  - name: a faulty member
     interval: 1m
     input_series:
       - { series: 'up{instance="a"}', values: 1 0x20 }
@@ -21,6 +21,7 @@ tests:
       - { series: decklog_prefix_quota_refusals_total, values: 0+1x20 }
       - { series: decklog_disk_full, values: 1x20 }
       - { series: decklog_unfit_to_lead, values: 1x20 }
+      - { series: decklog_refuses_clients, values: 1x20 }
       - { series: decklog_backup_unsaved_seconds, values: 61x20 }
       - { series: decklog_backup_last_save_timestamp_seconds, values: 300x20 }
       - { series: decklog_backup_failures_total, values: 0+12x20 }
@@ -33,7 +34,7 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 20m
-        exp_samples: [{ value: 21 }]
+        exp_samples: [{ value: 22 }]
   - name: a healthy member, one without a quota, and another program that is down
     interval: 1m
     input_series:
@@ -56,6 +57,7 @@ tests:
       - { series: decklog_prefix_quota_refusals_total, values: 7x20 }
       - { series: decklog_disk_full, values: 0x20 }
       - { series: decklog_unfit_to_lead, values: 0x20 }
+      - { series: decklog_refuses_clients, values: 0x19 1 }
       - { series: decklog_backup_unsaved_seconds, values: 3x20 }
       - { series: decklog_backup_failures_total, values: 0x9 30x10 }
       - { series: decklog_audit_log_failing, values: 0x20 }
