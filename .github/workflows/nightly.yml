@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [long, upgrades, clients, patroni, container, random, starts, disks, kubeadm, conversion, shipped, linking, bugs, fuzz, advisories]
+        part: [long, upgrades, clients, patroni, table, container, random, starts, disks, kubeadm, conversion, shipped, linking, bugs, fuzz, advisories]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
@@ -32,5 +32,6 @@ jobs:
           if-no-files-found: ignore
           path: |
             target/bugs/logs
+            target/table
             target/fuzz/*.log
             target/fuzz/*-crash-*
