@@ -2,6 +2,7 @@
 //! promote a learner. The others watch leader, quota and usage, and maintain tokens. No job owns any state of the cluster.
 
 pub mod auto_compact;
+pub(crate) mod hanging_loop;
 pub mod leader;
 pub mod leases;
 pub mod promote;

@@ -139,10 +139,11 @@ impl Leader {
         if self.lead(term) { Ok(()) } else { Err(ClientError::NotLeader.into()) }
     }
 
-    /// The term in which this member leads.
+    /// The term in which this member leads, as far as it knows. So a leader that waits for its disk still restarts the
+    /// leases that clients renew. Otherwise they could expire during that wait.
     fn term(&self) -> Result<Term, Status> {
-        let status = self.consensus.status();
-        if status.is_leader { Ok(status.term) } else { Err(ClientError::NotLeader.into()) }
+        let (term, leader) = (self.consensus.status().term, self.consensus.last_known_leader());
+        if leader == self.own { Ok(term) } else { Err(ClientError::NotLeader.into()) }
     }
 
     /// Gives a lease its full time. A checkpoint with less time is first cleared through the log. Returns the TTL in

@@ -3,11 +3,13 @@
 //! mixed cluster which lease it revokes. `apply` interprets everything else.
 //! `docs/internals-consensus.md` defines the words, and lists the invariants.
 
+mod additions;
 mod connections;
 mod disk_fault;
 mod entry_checksum;
 mod event_loop;
 mod handle;
+mod health;
 mod log;
 mod message;
 mod node;
@@ -18,7 +20,6 @@ mod read_index;
 mod read_queue;
 mod recovery;
 mod revocations;
-mod sickness;
 mod stall_detector;
 mod timer;
 
@@ -29,6 +30,7 @@ use crate::state::command::Rejection;
 use crate::state::members::Membership;
 use crate::state::snapshot::ReceivedSnapshot;
 
+pub(crate) use additions::adapt_for_etcd;
 pub use connections::{ConnectionGuard, Connections};
 pub(crate) use disk_fault::DiskFault;
 pub(crate) use event_loop::DirectApply;
@@ -36,6 +38,7 @@ pub(crate) use event_loop::DirectApply;
 pub(crate) use event_loop::tests::idle_loop;
 pub use event_loop::{Committed, Loop, LoopOptions, LoopParts, Stopper, Transport};
 pub use handle::{Handle, SubmittedCommand};
+pub(crate) use health::OtherLeader;
 pub(crate) use log::check_fit;
 pub use log::{BEGINNING, FinishedLogRead, LogRead, LogTimers, RaftLog};
 pub(crate) use message::is_vote;
@@ -48,7 +51,6 @@ pub use recovery::{
     NeededSnapshot, changes_after, force_new_cluster, needed_snapshot, removed_after, restart_after,
 };
 pub(crate) use recovery::{begin_after, continue_alone, last_client_write, logged_members};
-pub(crate) use sickness::SicknessCheck;
 
 /// Entries that may be committed but not yet applied. Above this number, proposals are refused, as in etcd.
 pub const MAX_APPLY_BACKLOG: u64 = 5000;

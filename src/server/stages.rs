@@ -335,6 +335,8 @@ impl Stages {
     fn begin_jobs(&self, jobs: &mut JoinSet<()>, config: &Config, tell_leaderless: watch::Sender<bool>) {
         let (consensus, election_timeout) = (self.consensus.clone(), config.raft.election_timeout);
         jobs.spawn(background::leader::run(consensus, election_timeout, tell_leaderless));
+        let (peers, members) = (self.peers.clone(), self.tables.members.clone());
+        jobs.spawn(background::hanging_loop::run(self.consensus.clone(), peers, members));
         let leader = self.leader(config, (&self.consensus, &self.metrics));
         jobs.spawn(leader.clone().keep_wanted_size());
         jobs.spawn(background::leases::run(

@@ -33,11 +33,11 @@ enum LeaderLocation {
 
 impl LeaderClient {
     fn leader(&self) -> Option<LeaderLocation> {
-        let status = self.own.consensus.status();
-        if status.is_leader {
-            return Some(LeaderLocation::Local);
+        match self.own.consensus.last_known_leader() {
+            MemberId(0) => None,
+            leader if leader == self.own.own => Some(LeaderLocation::Local),
+            leader => Some(LeaderLocation::Remote(leader)),
         }
-        (status.leader != MemberId(0)).then_some(LeaderLocation::Remote(status.leader))
     }
 
     /// Waits for a leader, up to the deadline of the request.
@@ -126,7 +126,7 @@ impl LeaderClient {
     /// # Errors
     /// The status for the client. After a connection error the change may have been made.
     pub async fn change(&self, change: MemberChange) -> Result<Vec<pb::Member>, Status> {
-        if self.own.consensus.status().leader == MemberId(0) {
+        if self.leader().is_none() {
             // Without a leader, the view of this member is enough to refuse a change. The client need not wait for the
             // timeout.
             self.own.check_quorum(&change)?;

@@ -32,7 +32,7 @@ use super::queue::PushResult;
 use crate::base::ids::MemberId;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
 use crate::cluster::leader::LastConfirmation;
-use crate::pipeline::consensus::MessageType;
+use crate::pipeline::consensus::{MessageType, adapt_for_etcd};
 use crate::storage::EtcdVersions;
 use crate::storage::datadir::DataDir;
 use crate::wire::peer as pb;
@@ -107,9 +107,7 @@ impl Peers {
         messages: &mut Vec<pb::RaftMessage>,
     ) -> Option<PushResult> {
         let (session, mut messages) = (self.session(to)?, std::mem::take(messages));
-        // etcd would take the refusal of a proposal for the response to a heartbeat.
-        messages
-            .retain(|message| !(message.kind == MessageType::MsgHeartbeatResponse as u32 && message.reject));
+        messages.retain_mut(adapt_for_etcd);
         let count = messages.len();
         if self.only_follows_etcd() {
             messages.retain(|message| FROM_FOLLOWER.contains(&message.kind));

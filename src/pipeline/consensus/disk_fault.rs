@@ -1,11 +1,6 @@
 //! The faults of a disk that make a member unfit to lead, with their names for the log, `/readyz` and the metrics.
 //! A failed write or sync is not among them, because it ends the process.
 
-use std::time::Duration;
-
-/// A disk hangs if it holds up one piece of work for at least this time.
-pub(super) const MIN_HANG_TIME: Duration = Duration::from_secs(5);
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DiskFault {
     #[error("the disk of the store has no space")]
@@ -45,13 +40,6 @@ impl DiskFault {
             Self::LogFails => ["log", "failing"],
             Self::LogHangs => ["log", "hanging"],
             Self::LogSlow => ["log", "slow"],
-        }
-    }
-
-    pub(super) fn log_change(now: Option<Self>) {
-        match now {
-            Some(cause) => tracing::warn!(%cause, "this member is unfit to lead"),
-            None => tracing::info!("this member is fit to lead again"),
         }
     }
 

@@ -8,11 +8,10 @@
 //! Only `shell` waits. All decisions are made in `Loop::turn`, which is synchronous and takes its time from the clock of
 //! the log. So a simulation can run it under a seed.
 
-mod fitness;
 mod handover;
+mod health;
 mod intake;
 mod kept_log;
-mod leader_report;
 mod shell;
 mod slow_disk;
 mod ticks;
@@ -34,10 +33,9 @@ use crate::base::inbox::{Receiver, Sender, bounded};
 use crate::base::reply_queue::Outbox;
 use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
-use fitness::{OwnFitness, ReportingNetwork};
+use health::{LoopHealth, ReportingNetwork};
 use intake::Intake;
 use kept_log::LogReader;
-use leader_report::{HeardReport, OwnReport};
 use slow_disk::DiskComparison;
 
 pub(crate) use handover::DirectApply;
@@ -140,12 +138,10 @@ pub struct Loop {
     partial_round: Option<(u64, Instant)>,
     /// The commit index at the last membership change. Other members may have acknowledged everything through it.
     members_changed_at: LogIndex,
-    /// The length of the last iteration, if it was a stall.
+    /// The length of the last iteration, if it was over an election timeout. The next tick takes it.
     stalled: Option<Duration>,
     disks: DiskComparison,
-    fitness: OwnFitness,
-    own_report: OwnReport,
-    heard_report: HeardReport,
+    health: LoopHealth,
     refusals: RefusalLog,
 }
 
@@ -179,6 +175,7 @@ impl Loop {
         let (committed, committed_receiver) = bounded(MAX_QUEUED_BATCHES);
         let progress = Arc::new(Progress::new(node.log().clock().clone()));
         let now = progress.now();
+        progress.health.set_timeouts(options.election_timeout, options.request_timeout);
         let (read_sender, read_queue) = read_queue();
         let handle = Handle::new(Inner {
             events: event_sender.clone(),
@@ -211,9 +208,7 @@ impl Loop {
             members_changed_at: LogIndex(0),
             stalled: None,
             disks: DiskComparison::default(),
-            fitness: OwnFitness::default(),
-            own_report: OwnReport::default(),
-            heard_report: HeardReport::default(),
+            health: LoopHealth::default(),
             refusals: RefusalLog::default(),
         };
         this.members_changed();
@@ -240,11 +235,10 @@ impl Loop {
         if !self.taken.is_empty() && !self.take_events()? {
             return self.step_until_idle().map(|()| false);
         }
-        self.transfer_after_stall(now);
         self.ask_all_when_late(now);
         self.tick_when_due(now)?;
         self.step_until_idle()?;
-        self.stalled = self.progress.stall_detector.end();
+        self.stalled = self.progress.stall_detector.end().or(self.stalled);
         Ok(true)
     }
 
@@ -291,10 +285,9 @@ impl Loop {
             }
             let step = self.node.step(&mut ReportingNetwork {
                 transport: &mut *self.transport,
-                fitness: &self.fitness,
-                report: &self.own_report,
+                health: &self.health,
                 refusals: &mut self.refusals,
-                disks: &self.disks,
+                disks: self.disks.own,
             })?;
             self.publish_status(step.committed.last().map(|entry| entry.position));
             if step.members_changed {

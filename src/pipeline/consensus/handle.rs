@@ -37,10 +37,6 @@ const RESERVED_REQUESTS: usize = 1024;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A read that takes longer counts as slow. etcd repeats its ReadIndex request after this time.
 const SLOW_READ: Duration = Duration::from_millis(500);
-/// How long a read waits at a sick member.
-const SICK_READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a longer wait looks whether the member has become sick. A subscription would cost every read.
-const SICKNESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The entry point to consensus. Cheap to clone. All clones share one reference count, so a thread with many callers
 /// has a handle of its own.
@@ -112,12 +108,9 @@ impl Handle {
     }
 
     /// Whether a request has found a queue full, and has time left. Clients treat "too many requests" as final, so the
-    /// server retries for them. That is safe, because a refused command is in no log. At a sick member the queue would
-    /// stay full, so the client is sent to another member instead.
+    /// server retries for them. That is safe, because a refused command is in no log.
     fn must_retry<T>(&self, result: &Result<T, ConsensusError>, began: Instant) -> bool {
-        matches!(result, Err(ConsensusError::TooManyRequests))
-            && began.elapsed() < self.request_timeout
-            && !self.is_sick()
+        matches!(result, Err(ConsensusError::TooManyRequests)) && began.elapsed() < self.request_timeout
     }
 
     /// Queues a command for the log without waiting. It comes after all commands that were queued earlier.
@@ -204,22 +197,17 @@ impl Handle {
     }
 
     async fn wait_for_round(&self) -> Result<(), ConsensusError> {
-        let (reply, mut granted) = oneshot::channel();
+        let (reply, granted) = oneshot::channel();
         let reader = ReadReply { reply, reply_queue: ReplyQueue::current() };
         // If the inbox is full, the loop is awake and checks the queue of readers anyway.
         if self.read_sender.push(reader)? && self.events.try_send(LoopEvent::Readers) == Err(Refused::Closed)
         {
             return Err(ConsensusError::Stopped);
         }
-        // A sick member gives up early, so that the client has time left to repeat the read at another member.
-        let (mut left, mut wait) = (self.request_timeout, SICK_READ_TIMEOUT);
-        loop {
-            match tokio::time::timeout(wait.min(left), &mut granted).await {
-                Ok(granted) => return granted.unwrap_or(Err(ConsensusError::Stopped)),
-                // As in etcd, only writes get a more precise error.
-                Err(_elapsed) if left <= wait || self.is_sick() => return Err(ConsensusError::Timeout),
-                Err(_elapsed) => (left, wait) = (left - wait, SICKNESS_POLL_INTERVAL),
-            }
+        match tokio::time::timeout(self.request_timeout, granted).await {
+            Ok(granted) => granted.unwrap_or(Err(ConsensusError::Stopped)),
+            // As in etcd, only writes get a more precise error.
+            Err(_elapsed) => Err(ConsensusError::Timeout),
         }
     }
 
@@ -333,14 +321,20 @@ impl Handle {
         self.progress.status()
     }
 
-    /// Whether this member cannot keep up with its cluster, and sends its clients away. `sickness` has the rules.
+    /// The leader, or 0. Unlike `status`, it stays known while the loop waits for its disk. Clients then find this
+    /// member slow, and do not get the errors for a lost leader, which would end their watches and leases.
+    pub(crate) fn last_known_leader(&self) -> MemberId {
+        self.progress.last_known_leader()
+    }
+
+    /// Whether this member cannot keep up with its cluster, and looks dead to clients. `health` has the rules.
     pub(crate) fn is_sick(&self) -> bool {
-        self.progress.sickness.is_sick()
+        self.progress.health.is_sick()
     }
 
     /// Its value is `is_sick`.
     pub(crate) fn sickness(&self) -> watch::Receiver<bool> {
-        self.progress.sickness.subscribe()
+        self.progress.health.subscribe()
     }
 
     pub fn progress(&self) -> &Arc<Progress> {

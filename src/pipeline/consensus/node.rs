@@ -27,8 +27,9 @@ use disputes::Dispute;
 use lagging::KeptLog;
 pub use lagging::KeptLogLimit;
 pub(super) use refusals::{ProposalOrigin, RefusalLog};
-pub(super) use successors::Fitness;
 
+use super::additions::{NeededLog, Refusal};
+use super::health::Fitness;
 use super::log::RaftLog;
 use super::pending::PendingProposals;
 use super::proposal::{ProposalBatch, Replies};
@@ -309,8 +310,8 @@ impl Node {
             return Ok(());
         }
         if kind == MessageType::MsgHeartbeatResponse {
-            if message.reject {
-                self.receive_refusal(&message);
+            if let Some(refusal) = Refusal::of(&message) {
+                self.receive_refusal(refusal);
                 return Ok(());
             }
             self.note_fitness(&message);
@@ -318,8 +319,9 @@ impl Node {
         if self.receive_change(&message) {
             return Ok(());
         }
-        let (brings_only_commit, index) = (self.brings_only_commit(&message), message.index);
-        let (proposer, given_up) = (ProposalOrigin::of(&message), message.commit_term);
+        let brings_only_commit = self.brings_only_commit(&message);
+        let proposer = ProposalOrigin::of(&message);
+        let needed = (kind == MessageType::MsgHeartbeat).then(|| NeededLog::of(&message));
         // Raft would forward the proposal under its first sender's id, and the leader would refuse that message.
         if proposer.is_some() && !self.is_leader() && !self.is_mixed() {
             self.ask_to_try_again(proposer);
@@ -335,7 +337,7 @@ impl Node {
         let is_leaders = matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat);
         if is_leaders && (term, from) == (self.raw.raft.term, self.raw.raft.leader_id) {
             self.leader_commit = self.leader_commit.max(commit);
-            self.learn_needed(kind, index, given_up);
+            needed.into_iter().for_each(|needed| self.learn_needed(needed));
         }
         self.after_raft_call();
         Ok(())

@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 
 use super::Status;
 use super::connections::Connections;
-use super::disk_fault::{DiskFault, MIN_HANG_TIME};
-use super::node::{Fitness, ProposalOrigin};
+use super::disk_fault::DiskFault;
+use super::health::{Fitness, Health, OtherLeader};
+use super::node::ProposalOrigin;
 use super::read_index::GrantedReads;
 use super::revocations::Revocations;
-use super::sickness::Sickness;
 use super::stall_detector::StallDetector;
 use crate::base::clock::Clock;
 use crate::base::ids::{LeaseId, LogIndex, LogPosition, MemberId, Term};
@@ -62,17 +62,13 @@ pub struct Progress {
     pub(super) queued_messages: QueuedBytes,
     pub connections: Connections,
     pub stall_detector: StallDetector,
-    pub(crate) sickness: Sickness,
+    pub(crate) health: Health,
     pub(crate) store_thread: WatchedThread,
     pub(crate) apply_thread: WatchedThread,
-    /// The fault at the last tick. Behind a lock, which is taken once per tick and once per probe.
-    pub(super) disk_fault: Mutex<Option<DiskFault>>,
-    /// The store hangs, and `apply` waits for it.
-    pub(super) apply_is_held_up: AtomicBool,
     /// The loop runs a turn of `apply`, which may read the store.
     pub(super) applies_directly: AtomicBool,
-    /// The last result of `check_loop`. It spares requests a look at the clock.
-    loop_hangs: AtomicBool,
+    /// The leader that another thread has found while the loop waits for its disk, or 0.
+    leader_elsewhere: AtomicU64,
     /// The forwarded proposals that full queues have dropped. Behind a lock, which is taken then and once per tick.
     pub(super) dropped_proposals: Mutex<Vec<ProposalOrigin>>,
     /// The fitness of the members that had reported it at the last tick. Behind a lock, like `lags`.
@@ -273,39 +269,42 @@ impl Progress {
 
     /// Why this member is unfit to lead.
     pub(crate) fn disk_fault(&self) -> Option<DiskFault> {
-        self.hang_of_loop().or_else(|| *self.disk_fault.lock())
+        self.health.fault()
     }
 
-    /// Called regularly by another thread, because the loop cannot report that it hangs itself.
-    pub(crate) fn check_loop(&self) {
-        let hangs = self.hang_of_loop().is_some();
-        if self.loop_hangs.swap(hangs, Ordering::Relaxed) != hangs {
-            DiskFault::log_change(self.disk_fault());
+    /// Why this member is sick, for people.
+    pub(crate) fn cause_of_sickness(&self) -> String {
+        self.health.cause_of_sickness()
+    }
+
+    /// Called once a second by another thread, because a loop that waits for its disk cannot judge its own health.
+    pub(crate) fn check_hanging_loop(&self, leader: Option<OtherLeader>) {
+        let leader = leader.filter(|leader| leader.term >= self.status().term);
+        self.leader_elsewhere.store(leader.map_or(0, |leader| leader.id.0), Ordering::Release);
+        let wait = self.stall_detector.busy_for();
+        if wait.is_zero() {
+            return;
         }
+        self.health.update(self.now(), self.applied().index, |record| {
+            let disks = &mut record.facts.disks;
+            let is_in_store = self.applies_directly.load(Ordering::Relaxed);
+            *(if is_in_store { &mut disks.store_wait } else { &mut disks.log_wait }) = wait;
+            if let Some(leader) = leader {
+                record.hear_leader(leader.applied, false);
+            }
+        });
     }
 
-    /// The hanging disk for which a write would wait.
-    pub(crate) fn hang_of_writes(&self) -> Option<DiskFault> {
-        if self.apply_is_held_up.load(Ordering::Relaxed) {
-            return Some(DiskFault::StoreHangs);
+    pub(super) fn last_known_leader(&self) -> MemberId {
+        match self.leader_elsewhere.load(Ordering::Acquire) {
+            leader if leader != 0 && self.stall_detector.stalled_for().is_some() => MemberId(leader),
+            _ => MemberId(self.leader.load(Ordering::Acquire)),
         }
-        self.loop_hangs.load(Ordering::Relaxed).then(|| self.hang_of_loop())?
-    }
-
-    /// The same for a linearizable read.
-    pub(crate) fn hang_of_reads(&self) -> Option<DiskFault> {
-        self.hang_of_writes().filter(|_| !self.reads_need_no_round())
-    }
-
-    fn hang_of_loop(&self) -> Option<DiskFault> {
-        let is_in_store = self.applies_directly.load(Ordering::Relaxed);
-        let fault = if is_in_store { DiskFault::StoreHangs } else { DiskFault::LogHangs };
-        (self.stall_detector.busy_for() >= MIN_HANG_TIME).then_some(fault)
     }
 
     /// Whether another member would hand the leadership back at once. Only a leader knows that.
     pub(crate) fn is_unfit(&self, member: MemberId) -> bool {
-        self.reported_fitness.lock().get(&member).is_some_and(|fitness| *fitness >= Fitness::Unfit)
+        self.reported_fitness.lock().get(&member).is_some_and(|fitness| fitness.is_unfit())
     }
 
     /// Whether this leader is so new that another member may not have had time to report its fitness.

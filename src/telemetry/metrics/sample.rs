@@ -85,7 +85,7 @@ impl GaugeSources {
         metrics.log_write_bytes.set(signed(progress.log_bytes()));
         metrics.disk_full.set(i64::from(progress.is_out_of_space()));
         metrics.internal().log_kept_bytes.set(signed(progress.kept_log_bytes()));
-        metrics.internal().refuses_clients.set(i64::from(progress.sickness.is_sick()));
+        metrics.internal().refuses_clients.set(i64::from(progress.health.is_sick()));
         let present = progress.disk_fault();
         for fault in DiskFault::ALL {
             let gauge = metrics.internal().unfit_to_lead.with_label_values(&fault.labels());

@@ -221,7 +221,7 @@ impl Dispatcher {
             Status::from(ClientError::InvalidClientAPIVersion)
         })?;
         self.metrics.count_client(call.rpc.kind, version);
-        if options.wants_leader && self.consensus.status().leader == MemberId(0) {
+        if options.wants_leader && self.consensus.last_known_leader() == MemberId(0) {
             return Err(Status::from(ClientError::NoLeader).into());
         }
         let (account, is_unary) = (Account::of(request.extensions()), call.rpc.kind == RpcKind::Unary);

@@ -1,6 +1,4 @@
-//! Translates raft's messages to etcd's and back, field by field. Decklog's extensions stay behind. Pure.
-
-use bytes::Bytes;
+//! Translates raft's messages to etcd's and back, field by field. Pure.
 
 use crate::pipeline::consensus::MessageType;
 use crate::state::command::etcd::{EtcdEntryKind, unwrap, wrap};
@@ -8,7 +6,6 @@ use crate::wire::etcd_raft::{EtcdEntry, EtcdMessage};
 use crate::wire::peer as pb;
 
 const PROPOSE: u32 = MessageType::MsgPropose as u32;
-const APPEND: u32 = MessageType::MsgAppend as u32;
 const READ: u32 = MessageType::MsgReadIndex as u32;
 const READ_RESPONSE: u32 = MessageType::MsgReadIndexResp as u32;
 /// Decklog's kind of an entry with a membership change.
@@ -24,7 +21,18 @@ pub(super) struct UnknownEntryKind(u32);
 /// `None` if an entry has a form that only Decklog can read.
 pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<EtcdMessage> {
     let pb::RaftMessage {
-        kind, to, from, term, log_term, index, entries, commit, reject, reject_hint, ..
+        kind,
+        to,
+        from,
+        term,
+        log_term,
+        index,
+        entries,
+        commit,
+        reject,
+        reject_hint,
+        context,
+        ..
     } = message;
     let entry = |pb::RaftEntry { term, index, data, .. }| {
         let (kind, data) = match kind {
@@ -37,9 +45,6 @@ pub(super) fn to_etcd(message: pb::RaftMessage) -> Option<EtcdMessage> {
         Some(EtcdEntry { kind: kind as u32, term, index, data })
     };
     let entries = entries.into_iter().map(entry).collect::<Option<_>>()?;
-    // In Decklog these two have the term of a read, and the checksum of an entry.
-    let log_term = if kind == READ { 0 } else { log_term };
-    let context = if kind == APPEND { Bytes::new() } else { message.context };
     Some(EtcdMessage {
         kind,
         to,
@@ -102,8 +107,12 @@ pub(super) fn from_etcd(message: EtcdMessage) -> Result<pb::RaftMessage, Unknown
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::pipeline::consensus::from_wire;
+
+    const APPEND: u32 = MessageType::MsgAppend as u32;
 
     fn message(kind: u32, entry_kind: u32, data: &'static [u8]) -> EtcdMessage {
         let entries = vec![EtcdEntry { kind: entry_kind, term: 2, index: 8, data: data.into() }];

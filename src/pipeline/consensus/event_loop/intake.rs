@@ -82,7 +82,7 @@ impl Loop {
 
     pub(super) fn take_messages(&mut self, messages: Vec<Message>) -> Result<(), Error> {
         for message in messages {
-            self.hear_report(&message);
+            self.hear_leader(&message);
             match message.get_msg_type() {
                 MessageType::MsgPropose => self.take_proposal(message)?,
                 // The entries would pile up in memory. To raft this is a lost message, which the leader repeats.
@@ -133,7 +133,7 @@ impl Loop {
     /// Whether forwarded proposals may wait here for `apply`. A follower cannot take them, and an unfit leader is about
     /// to hand over. Both refuse at once, so that the proposer can try the next leader.
     fn may_defer(&self) -> bool {
-        self.node.is_leader() && !self.fitness.is_unfit()
+        self.node.is_leader() && !self.health.is_unfit()
     }
 
     /// Whether this follower accepts more entries. A full store is no reason to stop, because the deletion that frees

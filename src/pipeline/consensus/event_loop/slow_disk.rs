@@ -2,23 +2,22 @@
 //!
 //! All members write the same data, so their times can be compared. They do that over periods of one election timeout.
 //!
-//! | disk | the leader's time | the follower's time | its field in responses to heartbeats |
-//! | --- | --- | --- | --- |
-//! | log | a mean flush | the same | `reject_hint` |
-//! | store | how long `apply` waits for the store | how long the store works | `log_term` |
+//! | disk | the leader's time | the follower's time |
+//! | --- | --- | --- |
+//! | log | a mean flush | the same |
+//! | store | how long `apply` waits for the store | how long the store works |
 //!
 //! That `apply` is behind proves nothing: a saturated leader is behind, and slows the writes until its followers are
 //! not. But their stores then work about as long as its own, so it keeps leading.
-//!
-//! Raft does not use these fields there. etcd and earlier releases ignore them and send 0, so they are never chosen.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::Message;
 
+use super::super::additions::{DiskTimes, FollowerReport};
 use super::super::disk_fault::DiskFault;
-use super::super::node::Fitness;
+use super::super::health::Fitness;
 use super::Loop;
 use crate::base::ids::MemberId;
 
@@ -41,21 +40,14 @@ const RETRY_PERIODS: u32 = 30;
 pub(super) struct DiskComparison {
     /// When the period began, with the number of flushes and their seconds until then.
     period: Option<(Instant, u64, f64)>,
-    own: DiskTimes,
+    /// The flush is that of the last period with one.
+    pub own: DiskTimes,
     store_wait: Duration,
     /// The reports of this period.
     followers: BTreeMap<MemberId, DiskTimes>,
     /// Why this member has handed over, and the time of its successor.
     successor: Option<(DiskFault, Duration)>,
     patience: Patience,
-}
-
-/// The times that a member reports. They are zero while they are unknown.
-#[derive(Clone, Copy, Default)]
-struct DiskTimes {
-    /// The mean of the last period with a flush.
-    flush: Duration,
-    store_work: Duration,
 }
 
 /// Decides when a slow leader hands over. It is called once per period.
@@ -78,18 +70,11 @@ impl DiskComparison {
         self.successor.filter(|_| self.patience.paused_periods > 0).map(|(fault, _)| fault)
     }
 
-    /// Adds the report to a response to a heartbeat.
-    pub(super) fn add_to(&self, response: &mut Message) {
-        let micros = |time: Duration| u64::try_from(time.as_nanos().div_ceil(1000)).unwrap_or(0);
-        (response.reject_hint, response.log_term) =
-            (micros(self.own.flush), micros(self.own.store_work).max(1));
-    }
-
     /// Takes the report from a response to a heartbeat.
     pub(super) fn note(&mut self, response: &Message) {
-        if response.reject_hint > 0 {
-            let [flush, store_work] = [response.reject_hint, response.log_term].map(Duration::from_micros);
-            self.followers.insert(MemberId(response.from), DiskTimes { flush, store_work });
+        let times = FollowerReport::of(response).disks;
+        if !times.flush.is_zero() {
+            self.followers.insert(MemberId(response.from), times);
         }
     }
 

@@ -1,6 +1,6 @@
 //! The limits of the loop's queues, which hold for local clients and for other members, and its decisions over time.
 
-mod fitness;
+mod health;
 
 use prost::Message as _;
 use raft::Storage as _;
@@ -82,7 +82,7 @@ fn loop_with_id(
         election_timeout: Duration::from_secs(1),
         catch_up_entries: 10,
         max_request_bytes: 2 << 20,
-        request_timeout: Duration::from_secs(1),
+        request_timeout: Duration::from_secs(7),
         skip_first_timeout: false,
     };
     Loop::new(node, options, metrics.request_seconds.clone(), |_| Box::new(NoTransport))

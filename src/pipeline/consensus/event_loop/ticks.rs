@@ -65,8 +65,7 @@ impl Loop {
         self.node.tick();
         self.compare_disks(now);
         *self.progress.lags.lock() = self.node.lags();
-        self.check_fitness(now);
-        self.update_reports();
+        self.check_health(now);
         let dropped = std::mem::take(&mut *self.progress.dropped_proposals.lock());
         dropped.into_iter().for_each(|origin| self.node.refuse_dropped(origin));
         self.refusals.tick(now);

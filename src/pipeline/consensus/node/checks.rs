@@ -1,7 +1,6 @@
 //! Checks of received messages before raft gets them. Raft panics on messages that it considers impossible. It also
 //! trusts that no member loses what it has acknowledged.
 
-use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, ProgressState};
 
@@ -59,7 +58,7 @@ impl Node {
         }
         // Then the checksum in a probe. An uncommitted entry may differ, because the leader will overwrite it. But if
         // index and term match, raft takes both logs for equal up to there, and would leave the difference in place.
-        if let Some(checksum) = EntryChecksum::from_bytes(&message.context)
+        if let Some(checksum) = EntryChecksum::in_probe(message)
             && (is_committed(checksum.index.0) || log.match_term(message.index, message.log_term))
             && self
                 .log()
@@ -91,7 +90,7 @@ impl Node {
             } else if is_probe(message)
                 && let Some(checksum) = self.log().checksum_before(LogIndex(message.index))
             {
-                message.context = Bytes::copy_from_slice(&checksum.to_bytes());
+                checksum.add_to(message);
             }
         }
         messages

@@ -2,13 +2,12 @@
 //! which segment is read next.
 //!
 //! Any member may lead next, so followers keep these entries, too. Only the leader knows who lags. Its heartbeats name
-//! the oldest entry that is needed, in the field `index`, which raft does not use there. So a cluster whose members are
-//! in sync keeps nothing. etcd and earlier releases ignore that field, and send 0. Likewise, `commit_term`
-//! has a bit for each member that needs a snapshot anyway, in the order of their ids.
+//! the oldest entry that is needed, so a cluster whose members are in sync keeps nothing.
 
 use raft::ProgressState;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::Message;
 
+use super::super::additions::NeededLog;
 use super::super::log::{FinishedLogRead, LogRead};
 use super::{Error, Node};
 use crate::base::ids::{LogIndex, MemberId};
@@ -186,23 +185,21 @@ impl Node {
 
     /// Tells a follower which entries it should keep.
     pub(super) fn announce_needed(&self, heartbeat: &mut Message) {
-        if self.kept.limit.is_some() && self.kept.needed != NOTHING {
-            heartbeat.index = self.kept.needed.0.max(1);
-        }
+        let oldest = Some(self.kept.needed).filter(|needed| self.kept.limit.is_some() && *needed != NOTHING);
+        let mut given_up = 0;
         if !self.kept.given_up.is_empty() {
-            let given_up = self.member_bits().filter(|(id, _)| self.kept.given_up.contains(id));
-            heartbeat.commit_term = given_up.map(|(_, bit)| bit).sum();
+            let members = self.member_bits().filter(|(id, _)| self.kept.given_up.contains(id));
+            given_up = members.map(|(_, bit)| bit).sum();
         }
+        NeededLog { oldest, given_up }.add_to(heartbeat);
     }
 
-    /// Called for each message of the present leader.
-    pub(super) fn learn_needed(&mut self, kind: MessageType, index: u64, given_up: u64) {
-        if kind == MessageType::MsgHeartbeat {
-            self.kept.needed = if index == 0 { NOTHING } else { LogIndex(index) };
-            self.kept.given_up = match given_up {
-                0 => Vec::new(),
-                bits => self.member_bits().filter(|(_, bit)| bits & bit != 0).map(|(id, _)| id).collect(),
-            };
-        }
+    /// Called for each heartbeat of the present leader.
+    pub(super) fn learn_needed(&mut self, needed: NeededLog) {
+        self.kept.needed = needed.oldest.unwrap_or(NOTHING);
+        self.kept.given_up = match needed.given_up {
+            0 => Vec::new(),
+            bits => self.member_bits().filter(|(_, bit)| bits & bit != 0).map(|(id, _)| id).collect(),
+        };
     }
 }

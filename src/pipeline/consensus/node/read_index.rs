@@ -5,6 +5,7 @@ use raft::INVALID_ID;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::super::ConsensusError;
+use super::super::additions::ReaderTerm;
 use super::super::read_index::{GrantedReads, ReadReply, ReadRequest, RoundContext};
 use super::{MAX_QUEUED, Node};
 use crate::base::ids::{LogIndex, MemberId};
@@ -50,7 +51,9 @@ impl Node {
         let raft = &self.raw.raft;
         let mut both = std::collections::HashSet::default();
         both.extend([self.id.0, message.from]);
-        message.log_term == raft.term && raft.commit_to_current_term() && raft.prs().has_quorum(&both)
+        ReaderTerm::of(message).0 == self.term()
+            && raft.commit_to_current_term()
+            && raft.prs().has_quorum(&both)
     }
 
     /// Starts a round for the waiting readers, if there is a leader that can answer it.
@@ -67,13 +70,12 @@ impl Node {
             if self.is_leader() {
                 self.ask_quorum(&context);
             }
-            // The leader needs this member's term for `is_quorum_with_sender`. Raft leaves `term` empty in this
-            // message, so the unused `log_term` carries it.
-            let term = self.raw.raft.term;
+            // The leader needs this member's term for `is_quorum_with_sender`.
+            let term = ReaderTerm(self.term());
             if let Some(asked) = self.raw.raft.msgs.last_mut()
                 && asked.get_msg_type() == MessageType::MsgReadIndex
             {
-                asked.log_term = term;
+                term.add_to(asked);
             }
             // A single voter has confirmed the round already.
             self.end_rounds();

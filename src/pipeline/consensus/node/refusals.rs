@@ -1,21 +1,18 @@
 //! Tells a follower that its proposal did not reach the log. Otherwise its callers would wait until they time out.
 //!
-//! A refusal is a response to a heartbeat with `reject` set, which a follower of an earlier release ignores. Its context
-//! is the cause (u8) and the proposal's sequence number (u64, big endian). etcd has no such message, so its
-//! links leave refusals out. Callers there time out, and only the log of the refusing member has the cause.
+//! etcd has no such message, so its callers time out, and only the log of the refusing member has the cause.
 
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
 
 use super::super::ConsensusError;
+use super::super::additions::{Refusal, RefusalCause};
+use super::super::health::Fitness;
 use super::super::pending::sequence_of;
-use super::{Fitness, Node};
+use super::Node;
 use crate::base::ids::MemberId;
 
-/// The follower proposes the commands again, while their callers have time left.
-const TRY_AGAIN: u8 = 0;
-const NO_SPACE: u8 = 1;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The origin of a forwarded proposal.
@@ -43,11 +40,14 @@ pub(crate) struct RefusalLog {
 }
 
 impl RefusalLog {
-    pub fn count(&mut self, refusal: &Message) {
-        match refusal.context.first() {
-            Some(&NO_SPACE) => self.for_space += 1,
-            _ => self.for_now += 1,
+    /// Returns `false` for other messages.
+    pub fn count(&mut self, message: &Message) -> bool {
+        let Some(refusal) = Refusal::of(message) else { return false };
+        match refusal.cause {
+            RefusalCause::NoSpace => self.for_space += 1,
+            RefusalCause::TryAgain => self.for_now += 1,
         }
+        true
     }
 
     pub fn tick(&mut self, now: Instant) {
@@ -78,7 +78,8 @@ impl Node {
     /// Refuses a proposal for lack of space.
     pub(crate) fn refuse_for_space(&mut self, proposal: &Message) {
         let is_final = self.error_for_space() == ConsensusError::NoSpace;
-        self.refuse(ProposalOrigin::of(proposal), if is_final { NO_SPACE } else { TRY_AGAIN });
+        let cause = if is_final { RefusalCause::NoSpace } else { RefusalCause::TryAgain };
+        self.refuse(ProposalOrigin::of(proposal), cause);
     }
 
     /// Refuses a proposal that a full queue has dropped, on its way from this member or to it.
@@ -91,28 +92,21 @@ impl Node {
     }
 
     pub(super) fn ask_to_try_again(&mut self, proposer: Option<ProposalOrigin>) {
-        self.refuse(proposer, TRY_AGAIN);
+        self.refuse(proposer, RefusalCause::TryAgain);
     }
 
-    pub(super) fn receive_refusal(&mut self, refusal: &Message) {
-        if let Some((cause, sequence)) = refusal.context.split_first()
-            && let Ok(sequence) = sequence.try_into()
-        {
-            let error = match *cause {
-                NO_SPACE => ConsensusError::NoSpace,
-                _ => ConsensusError::TooManyRequests,
-            };
-            self.pending.refused(u64::from_be_bytes(sequence), &error);
-        }
+    pub(super) fn receive_refusal(&mut self, Refusal { cause, sequence }: Refusal) {
+        let error = match cause {
+            RefusalCause::NoSpace => ConsensusError::NoSpace,
+            RefusalCause::TryAgain => ConsensusError::TooManyRequests,
+        };
+        self.pending.refused(sequence, &error);
     }
 
-    fn refuse(&mut self, proposer: Option<ProposalOrigin>, cause: u8) {
+    fn refuse(&mut self, proposer: Option<ProposalOrigin>, cause: RefusalCause) {
         let Some(ProposalOrigin { member, sequence }) = proposer else { return };
-        let mut refusal = Message::default();
-        refusal.set_msg_type(MessageType::MsgHeartbeatResponse);
+        let mut refusal = Refusal { cause, sequence }.to_message();
         (refusal.from, refusal.to, refusal.term) = (self.id.0, member.0, self.raw.raft.term);
-        refusal.reject = true;
-        refusal.context = [&[cause][..], &sequence.to_be_bytes()].concat().into();
         self.responses.push(refusal);
     }
 }

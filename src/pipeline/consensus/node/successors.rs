@@ -1,55 +1,17 @@
 //! The fitness of the other members as a leader knows it, and the choice of its successor.
-//!
-//! Followers report their fitness in responses to heartbeats, in the field `commit_term`, which raft does not use
-//! there. etcd and earlier releases ignore that field, and send 0.
 
 use std::cmp::Reverse;
 
 use raft::eraftpb::Message;
 
+use super::super::additions::FollowerReport;
+use super::super::health::Fitness;
 use super::Node;
 use crate::base::ids::MemberId;
 use crate::state::members::size::is_wanted;
 
 /// A member that is ready to take over lacks at most this many committed entries.
 const MAX_LAG: u64 = 100;
-
-/// How well a member could lead. The best comes first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fitness {
-    #[default]
-    Fit,
-    /// The member runs etcd or an earlier release.
-    Unknown,
-    /// It can lead, but it is slow or behind, or was unfit a moment ago.
-    Strained,
-    Unfit,
-    /// It is unfit, and further entries use up the reserve of its store.
-    Full,
-}
-
-impl Fitness {
-    pub fn add_to(self, response: &mut Message) {
-        response.commit_term = match self {
-            Self::Unknown => 0,
-            Self::Fit => 1,
-            Self::Strained => 2,
-            Self::Unfit => 3,
-            Self::Full => 4,
-        };
-    }
-
-    fn of(response: &Message) -> Self {
-        match response.commit_term {
-            0 if response.reject_hint == 0 => Self::Unknown,
-            // An earlier release reports the time of its flushes only while it has space.
-            0 | 1 => Self::Fit,
-            2 => Self::Strained,
-            4 => Self::Full,
-            _ => Self::Unfit,
-        }
-    }
-}
 
 impl Node {
     /// The best voter for a transfer of leadership. Of those heard recently, it is the one with the most log entries.
@@ -81,20 +43,20 @@ impl Node {
     }
 
     pub(crate) fn unfit_members(&self) -> Vec<MemberId> {
-        self.reported_fitness().filter(|(_, fitness)| *fitness >= Fitness::Unfit).map(|(id, _)| id).collect()
+        self.reported_fitness().filter(|(_, fitness)| fitness.is_unfit()).map(|(id, _)| id).collect()
     }
 
     /// Whether each majority includes a follower with a full store. Further writes would use up its reserve, and then
     /// not even a deletion could be committed.
     pub(crate) fn needs_full_follower(&self) -> bool {
-        if self.fitness.values().all(|(fitness, _)| *fitness != Fitness::Full) {
+        if self.fitness.values().all(|(fitness, _)| *fitness != Fitness::UnfitAndFull) {
             return false;
         }
         // A member that has not reported cannot be counted on for a majority. But a new leader has no reports yet, so
         // for one election timeout it assumes that such a member has space.
         let is_new = self.ticks <= self.followed_until + self.election_ticks as u64;
         let has_space = |id: &&u64| match self.fitness.get(&MemberId(**id)) {
-            Some((fitness, _)) => *fitness != Fitness::Full,
+            Some((fitness, _)) => *fitness != Fitness::UnfitAndFull,
             None => **id == self.id.0 || is_new,
         };
         let voters = self.members.voters();
@@ -102,21 +64,20 @@ impl Node {
     }
 
     /// The followers without which this leader still has a majority of voters that respond and are not unfit.
-    pub(crate) fn spared_members(&self) -> Vec<MemberId> {
+    pub(crate) fn dispensable(&self) -> Vec<MemberId> {
         let voters = self.members.voters();
-        let is_healthy =
-            |(id, fitness): &(MemberId, Fitness)| *fitness < Fitness::Unfit && voters.contains(&id.0);
-        let is_spared = |member: &MemberId| {
-            let others = self.reported_fitness().filter(is_healthy).filter(|(id, _)| id != member);
+        let counts = |(id, fitness): &(MemberId, Fitness)| !fitness.is_unfit() && voters.contains(&id.0);
+        let others_suffice = |member: &MemberId| {
+            let others = self.reported_fitness().filter(counts).filter(|(id, _)| id != member);
             1 + others.count() > voters.len() / 2
         };
-        self.fitness.keys().copied().filter(is_spared).collect()
+        self.fitness.keys().copied().filter(others_suffice).collect()
     }
 
     /// Takes the report from a response to a heartbeat.
     pub(super) fn note_fitness(&mut self, response: &Message) {
         if self.is_leader() {
-            self.fitness.insert(MemberId(response.from), (Fitness::of(response), self.ticks));
+            self.fitness.insert(MemberId(response.from), (FollowerReport::of(response).fitness, self.ticks));
         }
     }
 

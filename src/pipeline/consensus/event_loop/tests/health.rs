@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 
 use super::*;
-use crate::pipeline::consensus::{DiskFault, SicknessCheck, from_wire, to_wire};
+use crate::pipeline::consensus::{DiskFault, from_wire, to_wire};
 use crate::state::command::Outcome;
 
 #[derive(Clone, Default)]
@@ -81,15 +81,8 @@ impl Three {
 
     /// The members that are sick when the present state has lasted for a while.
     fn sick_members(&mut self) -> Vec<u64> {
-        self.leaders_during(30);
-        let is_sick = |id: &u64| {
-            let (progress, mut check) =
-                (&self.member(*id).progress, SicknessCheck::new(Duration::from_secs(1)));
-            (0..10).for_each(|_| check.measure(progress));
-            check.publish(progress);
-            progress.sickness.is_sick()
-        };
-        (1..=3).filter(is_sick).collect()
+        self.leaders_during(60);
+        (1..=3).filter(|id| self.member(*id).progress.health.is_sick()).collect()
     }
 
     fn fill(&mut self, ids: &[u64]) {

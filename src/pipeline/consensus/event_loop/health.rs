@@ -1,0 +1,159 @@
+//! The loop's part in `consensus/health`. It gathers the facts at each tick, exchanges reports with the other members,
+//! and acts on the verdict: an unfit leader hands over, and an unfit follower lets the others campaign first.
+
+use std::time::Instant;
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::super::additions::{DiskTimes, FollowerReport, LeaderProgress, LeaderReport};
+use super::super::health::{DiskFacts, Verdict};
+use super::super::node::{Network, RefusalLog};
+use super::{Loop, Transport};
+use crate::base::ids::{LogIndex, MemberId};
+use crate::storage::HangDetector;
+use crate::storage::wal::Shortage;
+
+/// The election timeouts between two attempts to hand over. Deletions, too, wait during each attempt.
+const RETRY_TIMEOUTS: u32 = 2;
+
+#[derive(Default)]
+pub(super) struct LoopHealth {
+    verdict: Verdict,
+    store: HangDetector,
+    apply: HangDetector,
+    next_attempt: Option<Instant>,
+    /// What this member had applied at the last tick, and the followers that it could do without as the leader.
+    applied: LogIndex,
+    dispensable: Vec<MemberId>,
+    /// The leader's report, if one has arrived since the last tick.
+    heard: Option<LeaderReport>,
+    leader_commit: LogIndex,
+}
+
+/// Adds the reports to heartbeats and their responses, counts refusals, and holds back the campaign of an unfit member.
+pub(super) struct ReportingNetwork<'a> {
+    pub transport: &'a mut dyn Transport,
+    pub health: &'a LoopHealth,
+    pub disks: DiskTimes,
+    pub refusals: &'a mut RefusalLog,
+}
+
+impl Network for ReportingNetwork<'_> {
+    fn send(&mut self, mut message: Message) {
+        let LoopHealth { verdict, applied, dispensable, .. } = self.health;
+        match message.get_msg_type() {
+            MessageType::MsgHeartbeatResponse if !self.refusals.count(&message) => {
+                FollowerReport { fitness: verdict.fitness, disks: self.disks }.add_to(&mut message);
+            }
+            MessageType::MsgHeartbeat => {
+                let progress =
+                    if verdict.goes_on { LeaderProgress::Applied(*applied) } else { LeaderProgress::Waiting };
+                let others_suffice = dispensable.contains(&MemberId(message.to));
+                LeaderReport { progress, others_suffice }.add_to(&mut message);
+            }
+            // Raft still gives up its leader, so that it votes for the others at once.
+            MessageType::MsgRequestPreVote if verdict.lets_others_campaign => return,
+            _ => {}
+        }
+        self.transport.send(message);
+    }
+
+    fn send_buffered(&mut self) {
+        self.transport.send_buffered();
+    }
+}
+
+impl LoopHealth {
+    pub fn is_unfit(&self) -> bool {
+        self.verdict.fitness.is_unfit()
+    }
+}
+
+impl Loop {
+    /// Called for each message, also for the appends that this member drops. Raft caps the commit index in a heartbeat
+    /// at what the follower has, so only an append shows how far behind this member is.
+    pub(super) fn hear_leader(&mut self, message: &Message) {
+        if message.from == self.node.leader().0 {
+            self.health.leader_commit = self.health.leader_commit.max(LogIndex(message.commit));
+            if message.get_msg_type() == MessageType::MsgHeartbeat {
+                self.health.heard = Some(LeaderReport::of(message));
+            }
+        }
+    }
+
+    /// Called at each tick. After a long turn, the waiting messages come first: they may name another leader.
+    pub(super) fn check_health(&mut self, now: Instant) {
+        let (disks, heard, applied) = (self.disk_facts(), self.take_report(), self.progress.applied().index);
+        let verdict = self.progress.health.update(now, applied, |record| {
+            let facts = &mut record.facts;
+            (facts.disks, facts.is_learner) = (disks, self.node.is_learner());
+            facts.apply_is_behind = self.intake.is_behind();
+            if self.node.leader() != MemberId(0) {
+                facts.had_leader_at = facts.now;
+            }
+            if self.node.is_leader() {
+                record.forget_leader();
+            } else if let Some((applied, others_suffice)) = heard {
+                record.hear_leader(applied, others_suffice);
+            }
+        });
+        (self.health.verdict, self.health.applied) = (verdict, applied);
+        self.health.dispensable = if self.health.is_unfit() { Vec::new() } else { self.node.dispensable() };
+        *self.progress.reported_fitness.lock() = self.node.reported_fitness().collect();
+        if let Some(worst) = verdict.successor
+            && let Some(&to) = self.node.ready_successors(worst).first()
+            && self.try_transfer(to, now)
+        {
+            let to = format!("{:x}", to.0);
+            match self.health.is_unfit() {
+                true => tracing::warn!(to, "this leader is unfit: transferring leadership"),
+                false => tracing::warn!(to, "leader stalled, slow disk? Transferring leadership"),
+            }
+        }
+    }
+
+    /// Every handover because of a disk begins here, with one of `ready_successors`. Returns `false` during the pause
+    /// after the previous attempt.
+    pub(super) fn try_transfer(&mut self, to: MemberId, now: Instant) -> bool {
+        let is_due = self.health.next_attempt <= Some(now);
+        if is_due {
+            self.health.next_attempt = Some(now + RETRY_TIMEOUTS * self.options.election_timeout);
+            self.node.transfer_leadership(to);
+        }
+        is_due
+    }
+
+    /// What a leader that goes on has applied, and whether the others are a majority without this member.
+    fn take_report(&mut self) -> Option<(LogIndex, bool)> {
+        let (report, commit) = (self.health.heard.take()?, self.health.leader_commit);
+        match report.progress {
+            LeaderProgress::Applied(applied) => Some((applied, report.others_suffice)),
+            LeaderProgress::Waiting => None,
+            // An entry that is committed, and is not in this log, proves both.
+            LeaderProgress::Unreported => Some((commit, commit > self.node.last_entry().index)),
+        }
+    }
+
+    fn disk_facts(&mut self) -> DiskFacts {
+        let (progress, health) = (&self.progress, &mut self.health);
+        // The store's thread waits for writes, and `apply` for reads.
+        let awaited = self.intake.awaited_after(progress.applied().index).map(|index| index.0);
+        let writing = health.store.tick(&progress.store_thread, progress.store_thread.piece());
+        let applying = health.apply.tick(&progress.apply_thread, awaited);
+        self.disks.sample_store(progress.store_thread.piece().is_some(), applying > 0);
+        let log_shortage = self.node.log_shortage();
+        progress.set_log_full(log_shortage == Some(Shortage::Full));
+        let waited = self.stalled.take();
+        if let Some(milliseconds) = waited.map(|time| time.as_millis()) {
+            tracing::warn!(milliseconds, "consensus stalled longer than an election timeout: slow disk?");
+        }
+        DiskFacts {
+            store_is_full: progress.disk_full(),
+            log_shortage,
+            store_wait: self.options.tick.saturating_mul(writing.max(applying)),
+            has_waited: waited.is_some(),
+            comparison: self.disks.fault(),
+            ..DiskFacts::default()
+        }
+    }
+}
