@@ -114,6 +114,7 @@ impl Absence {
             Some(tls) => tls.accept_probe(socket.attach()?, security.takes_plain).await?,
             None => Stream::Plain(socket.attach()?),
         };
+        let checks_host = serves.http == HttpScope::All && matches!(stream, Stream::Plain(_));
         let (protocol, stream) = protocol_detection::detect(stream).await?;
         match (protocol, self) {
             (DetectedProtocol::Http1, _) => {}
@@ -125,15 +126,19 @@ impl Absence {
             _ => return Ok(()),
         }
         // After an error of the service, hyper closes the connection without an answer.
-        let service =
-            service_fn(
-                |request| async move { self.answer(&request, serves).await.ok_or("the member is absent") },
-            );
+        let service = service_fn(|request| async move {
+            self.answer(&request, serves, checks_host).await.ok_or("the member is absent")
+        });
         let mut builder = Builder::new();
         Ok(builder.keep_alive(false).half_close(true).serve_connection(TokioIo::new(stream), service).await?)
     }
 
-    async fn answer(&self, request: &Request<Incoming>, serves: ListenerServices) -> Option<HttpResponse> {
+    async fn answer(
+        &self,
+        request: &Request<Incoming>,
+        serves: ListenerServices,
+        checks_host: bool,
+    ) -> Option<HttpResponse> {
         let (path, query) = (path(request).unwrap_or_default(), request.uri().query());
         match self {
             Self::Start(_, Some(status)) if serves.peer && path == REPORT_PATH => {
@@ -143,12 +148,17 @@ impl Absence {
                 Some(plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{}\n", self.failed_check().1)))
             }
             _ if serves.http == HttpScope::None => None,
+            Self::Sickness(endpoints) | Self::Removal(endpoints)
+                if checks_host && endpoints.access.check_host(request).is_err() =>
+            {
+                None
+            }
             _ if path != "/metrics" => {
                 self.answer_probe(&path, query).or_else(|| serves.is_for_probes().then(pages::not_found))
             }
             Self::Start(metrics, _) => Some(metrics_answer(metrics.text(|_| {}), request.headers())),
             Self::Sickness(endpoints) | Self::Removal(endpoints) => {
-                Some(endpoints.answer(request, serves.http).await)
+                Some(endpoints.answer(request, HttpScope::Metrics).await)
             }
         }
     }

@@ -4,8 +4,8 @@ use std::fs;
 use std::process::Command;
 
 use super::{FAST, Hosts};
+use crate::support::absence::assert_looks_dead;
 use crate::support::certificates::{Authority, CertificateOptions};
-use crate::support::http_client;
 use crate::support::peers::skip_on_this_machine;
 use crate::support::ports::free_port;
 use crate::support::programs::write_program;
@@ -18,11 +18,7 @@ async fn founders_wait_for_all_and_restart_with_data() {
     let silent = format!("empty: m-2 at {} does not answer", hosts.launches[2].peer_url());
     hosts.until_waiting(0, &silent).await;
     hosts.until_waiting(3, "does not name this member, so it can only join").await;
-    let on_client_url = |path| http_client::get(hosts.launches[0].client_port, path).status;
-    assert_eq!(
-        [on_client_url("/livez"), on_client_url("/readyz"), on_client_url("/version")],
-        [200, 503, 503]
-    );
+    assert!(assert_looks_dead(hosts.launches[0].client_port).contains(&silent));
     assert!(
         !hosts.has_member(0) && hosts.launches[0].log().contains("can join the cluster and read all data")
     );

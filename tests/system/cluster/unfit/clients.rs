@@ -16,12 +16,13 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::{STORE_FULL, TightCluster, get, port, put, stall, stallable_cluster};
+use super::{STORE_FULL, TightCluster, get, port, put, stall, stallable_cluster, stallable_cluster_with};
 use crate::cluster::members::{Cluster, channel, retry_until_answered};
 use crate::cluster::membership::{add_member, retry_while_unhealthy};
 use crate::cluster::releases::released_program;
 use crate::support::absence::assert_looks_dead;
 use crate::support::bad_disk;
+use crate::support::http_client::raw;
 use crate::support::libraries::library_or_skip;
 use crate::support::peers::peer_or_skip;
 use crate::support::roaming::{self, RoamingClient};
@@ -112,13 +113,13 @@ async fn no_write_fails_while_one_member_fills_up() {
 /// Known bug: a lock call that the member had ended kept its place, and blocked the queue.
 #[tokio::test]
 async fn clients_leave_a_voter_whose_log_hangs_but_not_a_learner() {
-    let Some(mut cluster) = stallable_cluster(3).await else { return };
+    let Some(mut cluster) = stallable_cluster_with(3, &["--host-whitelist=127.0.0.1"]).await else { return };
     cluster.transfer_leadership_to(1).await;
     let (mut client, waiter) = (connect(&cluster).await, wait_for_lock(&cluster).await);
     let next = lock(&cluster, 2, 3);
     let learner = add_stallable_learner(&mut cluster).await;
     let mut json_watch = TcpStream::connect(("127.0.0.1", port(&cluster, 0))).await.expect("it listens");
-    let request = "POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: 33\r\n\r\n";
+    let request = "POST /v3/watch HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 33\r\n\r\n";
     let request = format!(r#"{request}{{"create_request":{{"key":"YQ=="}}}}"#);
     json_watch.write_all(request.as_bytes()).await.expect("the connection is open");
     stall(&cluster, learner, "wal");
@@ -132,6 +133,8 @@ async fn clients_leave_a_voter_whose_log_hangs_but_not_a_learner() {
     timeout(LIMIT, json_watch.read_to_string(&mut answer)).await.expect("it is cut").expect("it is text");
     assert!(answer.contains(r#""created":true"#) && !answer.contains("error"), "{answer}");
     assert!(assert_looks_dead(port(&cluster, 0)).contains("the disk of the log hangs"));
+    let of_other_host = raw(port(&cluster, 0), b"GET /metrics HTTP/1.1\r\nHost: other\r\n\r\n");
+    assert!(of_other_host.is_err(), "the list of hosts is ignored");
     let read = RangeRequest { key: "lock/1".into(), serializable: true, ..RangeRequest::default() };
     let found = KvClient::new(channel(&cluster.urls()[learner])).range(read).await;
     assert_eq!(found.expect("the learner serves").into_inner().count, 1);
