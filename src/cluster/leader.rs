@@ -67,7 +67,11 @@ impl Leader {
                 ttls = self.restart_leases(ids).await.map_err(ClientError::from)?;
             }
             // After the renewal. A leader elected later gives the leases their full time again.
-            self.confirm(term).await?;
+            tokio::select! {
+                biased;
+                confirmed = self.confirm(term) => confirmed?,
+                () = self.confirm_while_logs_hang(term) => {}
+            }
             // Now this member knows every grant and revocation that was acknowledged before this call.
             let granted: Vec<i64> = ids.iter().map(|id| self.leases.granted_ttl(*id).unwrap_or(0)).collect();
             if granted.iter().zip(&ttls).all(|(granted, renewed)| *granted == 0 || granted == renewed) {
@@ -132,6 +136,15 @@ impl Leader {
         self.consensus.read_barrier().await.map_err(ClientError::from)?;
         let status = self.consensus.status();
         if status.is_leader && status.term == term { Ok(()) } else { Err(ClientError::NotLeader.into()) }
+    }
+
+    /// A barrier needs the consensus loops, and so waits while all logs hang. Renewals need no disk, and their clients
+    /// would give up their leases. So `background/hanging_loop` gives the same confirmation by asking every member.
+    async fn confirm_while_logs_hang(&self, term: Term) {
+        let (began, mut moments) = (Instant::now(), self.consensus.progress().nobody_went_on.subscribe());
+        let leads = || self.term().is_ok_and(|present| present == term);
+        let confirmed = moments.wait_for(|moment| *moment >= Some(began) && leads()).await;
+        drop(confirmed.expect("this leader holds the sender"));
     }
 
     /// Starts the lease deadlines after a barrier. That fails only if there is a newer leader.

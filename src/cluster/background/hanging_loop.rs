@@ -1,7 +1,7 @@
-//! Stands in for the consensus loop while that waits for its disk. The loop then reads no heartbeats, so this job asks
-//! the other members whether one of them leads and goes on.
+//! Stands in for the consensus loop while that waits for its disk. The loop then reads no messages, so this job asks
+//! the other members for their status: has a leader gone on without this member, or has nobody?
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -11,6 +11,8 @@ use crate::base::ticks;
 use crate::cluster::peers::Peers;
 use crate::pipeline::consensus::{Handle, OtherLeader};
 use crate::state::members::Members;
+use crate::wire::console::MemberStatus;
+use crate::wire::etcdserverpb::Member;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -28,7 +30,7 @@ pub(crate) async fn run(consensus: Handle, peers: Peers, members: Members) {
                     "consensus waits for the disk of the log: this member cannot lead"
                 );
             }
-            let asked = find_leader(&peers, &members, consensus.status().term);
+            let asked = find_leader(&consensus, &peers, &members);
             leader = tokio::time::timeout(INTERVAL, asked).await.unwrap_or(None);
         }
         has_warned = waited.is_some();
@@ -36,19 +38,26 @@ pub(crate) async fn run(consensus: Handle, peers: Peers, members: Members) {
     }
 }
 
-/// The first member that says that it leads in `term` or later. A leader whose own loop waits does not say so.
-async fn find_leader(peers: &Peers, members: &Members, term: Term) -> Option<OtherLeader> {
-    let ask = |id| async move {
-        let status = peers.status_of(MemberId(id)).await.ok()?.status?;
+/// The first member that says that it leads in this term or a later one. A leader whose own loop waits does not say so.
+///
+/// If instead every member is still in this term, and none has applied more than this one, then there is no new leader,
+/// and this member knows all that was acknowledged. That confirms renewals of leases while all logs hang.
+async fn find_leader(consensus: &Handle, peers: &Peers, members: &Members) -> Option<OtherLeader> {
+    let (asked_at, own) = (Instant::now(), consensus.status());
+    let ask = |member: Member| async move { (member.id, peers.status_of(MemberId(member.id)).await) };
+    let mut answers: FuturesUnordered<_> = members.list().into_iter().map(ask).collect();
+    // This member has no link to itself, so one question always fails.
+    let mut unconfirmed = answers.len().saturating_sub(1);
+    while let Some((id, answer)) = answers.next().await {
+        let Ok(MemberStatus { status: Some(status), .. }) = answer else { continue };
         let (term, applied) = (Term(status.raft_term), LogIndex(status.raft_applied_index));
-        (status.leader == id).then_some(OtherLeader { id: MemberId(id), term, applied })
-    };
-    // This member has no link to itself, so that question fails at once.
-    let mut answers: FuturesUnordered<_> = members.now().voters().into_iter().map(ask).collect();
-    while let Some(answer) = answers.next().await {
-        if answer.is_some_and(|leader| leader.term >= term) {
-            return answer;
+        if status.leader == id && term >= own.term {
+            return Some(OtherLeader { id: MemberId(id), term, applied });
         }
+        unconfirmed = unconfirmed.saturating_sub((term == own.term && applied <= own.applied.index).into());
+    }
+    if unconfirmed == 0 {
+        consensus.progress().nobody_went_on.send_replace(Some(asked_at));
     }
     None
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::Status;
 use super::connections::Connections;
@@ -69,6 +70,8 @@ pub struct Progress {
     pub(super) applies_directly: AtomicBool,
     /// The leader that another thread has found while the loop waits for its disk, or 0.
     leader_elsewhere: AtomicU64,
+    /// The last moment of such a wait at which no other member had a later term, or had applied more.
+    pub(crate) nobody_went_on: watch::Sender<Option<Instant>>,
     /// The forwarded proposals that full queues have dropped. Behind a lock, which is taken then and once per tick.
     pub(super) dropped_proposals: Mutex<Vec<ProposalOrigin>>,
     /// The fitness of the members that had reported it at the last tick. Behind a lock, like `lags`.

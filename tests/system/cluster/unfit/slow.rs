@@ -60,7 +60,7 @@ async fn check_short_hang(members: &[usize]) {
     let (_, renewing) = tokio::join!(timeout(HANG, put(&cluster, 1, "hang", 1)), timeout(HANG, renew));
     members.iter().for_each(|member| bad_disk::end(cluster.folder(*member)));
     assert!(renewing.is_err(), "the lease has ended");
-    assert!(members.contains(&1) || renewed_at > HANG / 2, "the last renewal was after {renewed_at:?}");
+    assert!(renewed_at > HANG / 2, "the last renewal was after {renewed_at:?}");
 
     cluster.put_at(0, "after", "value").await;
     let event = timeout(LIMIT, watch.message()).await.expect("it delivers").expect("the watch lasts");
