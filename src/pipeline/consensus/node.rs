@@ -309,13 +309,11 @@ impl Node {
             self.receive_read_request(&message);
             return Ok(());
         }
-        if kind == MessageType::MsgHeartbeatResponse {
-            if let Some(refusal) = Refusal::of(&message) {
-                self.receive_refusal(refusal);
-                return Ok(());
-            }
-            self.note_fitness(&message);
+        if let Some(refusal) = Refusal::of(&message) {
+            self.receive_refusal(refusal);
+            return Ok(());
         }
+        self.note_fitness(&message);
         if self.receive_change(&message) {
             return Ok(());
         }

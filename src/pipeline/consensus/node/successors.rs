@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 
 use super::super::additions::FollowerReport;
 use super::super::health::Fitness;
@@ -74,9 +74,9 @@ impl Node {
         self.fitness.keys().copied().filter(others_suffice).collect()
     }
 
-    /// Takes the report from a response to a heartbeat.
+    /// Takes the report, if this is a response to a heartbeat.
     pub(super) fn note_fitness(&mut self, response: &Message) {
-        if self.is_leader() {
+        if response.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader() {
             self.fitness.insert(MemberId(response.from), (FollowerReport::of(response).fitness, self.ticks));
         }
     }
