@@ -289,6 +289,8 @@ impl Progress {
             return;
         }
         self.health.update(self.now(), self.applied().index, |record| {
+            // The loop may have learned this since its last tick.
+            record.facts.is_learner = self.is_learner.load(Ordering::Acquire);
             let disks = &mut record.facts.disks;
             let is_in_store = self.applies_directly.load(Ordering::Relaxed);
             *(if is_in_store { &mut disks.store_wait } else { &mut disks.log_wait }) = wait;
