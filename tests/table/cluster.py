@@ -18,7 +18,7 @@ PEERS = Path(os.environ["DECKLOG_PEERS"])
 ETCD = PEERS / "bin/etcd"
 WORK = Path("/mnt")
 # Clients begin at the first member. The test itself works through the second.
-HOSTS = FAULTY, HEALTHY, _ = "127.0.0.11", "127.0.0.12", "127.0.0.13"
+HOSTS = FAULTY, HEALTHY, THIRD = "127.0.0.11", "127.0.0.12", "127.0.0.13"
 ENDPOINTS = [f"{host}:2379" for host in HOSTS]
 NO_ANSWER = OSError, HTTPException
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from .cluster import FAULTY, HEALTHY, HOSTS, NO_ANSWER, ask, disk, run, until
+from .cluster import FAULTY, HEALTHY, NO_ANSWER, THIRD, ask, disk, run, until
 
 
 def hang(disks: list[Path], seconds: float) -> None:
@@ -38,7 +38,7 @@ def fill(disks: list[Path], seconds: float) -> None:
     def write_much() -> None:
         """This uses up the space that the member has allocated in advance, or frees when it notices the fault."""
         with suppress(*NO_ANSWER):
-            ask(HEALTHY, "/v3/kv/put", {"key": "bGFyZ2U=", "value": "ZnVs" * 100_000})
+            ask(HEALTHY, "/v3/kv/put", {"key": "bGFyZ2U=", "value": "ZnVs" * 300_000})
 
     def has_noticed() -> bool:
         write_much()
@@ -63,7 +63,8 @@ class Fault:
 
 
 LOG, STORE = disk(FAULTY, "log"), disk(FAULTY, "store")
-ALL_LOGS = [disk(host, "log") for host in HOSTS]
+# The leader's comes last. Otherwise chance would decide whether a follower has a write to wait for, or begins an election.
+ALL_LOGS = [disk(host, "log") for host in (FAULTY, THIRD, HEALTHY)]
 
 FAULTS = {
     "full": Fault(partial(fill, [LOG, STORE], 25)),

@@ -80,6 +80,8 @@ def measure(fault: Fault, clients: dict[str, Client]) -> Outcome:
     if before.get("leader") != before["header"]["member_id"] or not all(map(is_ready, clients.values())):
         return Outcome(cells={}, disturbance="the leader or a client had moved before the fault")
     load.start()
+    # The fault begins between two rounds of calls.
+    time.sleep(0.5 / CALLS_PER_SECOND)
     note("the fault begins")
     fault.happen()
     note("the fault has had its time")

@@ -41,7 +41,7 @@ ACCEPTED = [
     # A call that waits for a lock at a sick member fails, and gives up its place.
     Accepted(LONG_STALLS, ["go", "one-endpoint"], ["place"], cause="Unavailable"),
     # curl takes the next address of a name only if it cannot connect, but a sick member keeps its port open for probes.
-    Accepted(["full", "full-mixed"], ["curl-name"], ["calls"]),
+    Accepted(["full", "full-mixed", *LONG_STALLS], ["curl-name"], ["calls"]),
 ]
 
 
