@@ -45,6 +45,7 @@ pub mod releases;
 mod resize;
 mod root_password;
 mod rpc_matrix;
+mod sick_tools;
 mod slow_leader;
 mod sockets;
 mod tls;

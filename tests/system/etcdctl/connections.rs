@@ -118,12 +118,9 @@ async fn a_member_that_waits_is_quoted_with_and_without_tls() {
     let _process = launch.spawn();
     let [cacert, cert, key] = ["ca.crt", "client.crt", "client.key"].map(|name| authority.file(name));
     for flags in [launch.client_url(), format!("{url} --cacert={cacert} --cert={cert} --key={key}")] {
-        until("the cause is the member's own", async || {
-            let cause = run(&format!("put key value --command-timeout=2s --endpoints={flags}")).stderr_text();
-            cause.contains("it does not serve, and its /readyz says: \"membership failed: no cluster answers")
-                && cause.ends_with("\"\nError: context deadline exceeded\n")
-        })
-        .await;
+        let waiting = CapturedProcess::spawn(&mut command(&format!("user list --endpoints={flags}")));
+        let quote = "it does not serve, and its /readyz says: \"membership failed: no cluster answers";
+        waiting.wait_for_stderr(quote, LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
     }
 }
 

@@ -1,0 +1,185 @@
+//! What an operator has at a sick member: our commands, the probes of the deployments, and an upgrade. Member 0 is
+//! the sick one, and each list of endpoints begins with it.
+
+use std::process::Command;
+
+use futures_util::future::join_all;
+use tokio::task::spawn_blocking;
+
+use crate::cluster::doctor::{ctl, decklog, finds};
+use crate::cluster::members::{Acknowledged, Cluster, Options};
+use crate::cluster::releases::released_program;
+use crate::support::bad_disk;
+use crate::support::captured::{CapturedProcess, Output};
+use crate::support::http_client;
+use crate::support::libraries::library_or_skip;
+use crate::support::ports::free_port;
+use crate::support::server::decklog_program;
+use crate::support::small_disk::SmallDisk;
+use crate::support::until::{LIMIT, until};
+
+const CAUSE: &str = "has no space";
+const QUOTE: &str = "does not serve, and its /readyz says: \"disk failed: the disk of the ";
+
+/// Returns the cluster, and the port of member 0's metrics URL.
+async fn start(size: usize, options: Options) -> Option<(Cluster, u16)> {
+    let (options, port) = (Options { small_disk: Some(0), ..options }, free_port());
+    let cluster = Cluster::start_customized(size, options, |member, launch| {
+        launch
+            .more_flags
+            .extend((member == 0).then(|| format!("--listen-metrics-urls=http://127.0.0.1:{port}")));
+    });
+    let cluster = cluster.await;
+    cluster.transfer_leadership_to(1).await;
+    cluster.disk(0).is_some().then_some((cluster, port))
+}
+
+fn disk(cluster: &Cluster) -> &SmallDisk {
+    cluster.disk(0).expect("the start has checked that")
+}
+
+/// A member notices a fault of its disk only when it writes there.
+async fn write_until_sick(cluster: &Cluster, metrics_port: u16) {
+    until("the member is sick", async || {
+        cluster.put_at(1, "large", vec![7; 256 << 10]).await;
+        let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+        std::net::TcpStream::connect(("127.0.0.1", metrics_port)).is_ok()
+            && http_client::raw(metrics_port, request)
+                .is_ok_and(|answer| answer.body.contains("\ndecklog_refuses_clients 1\n"))
+    })
+    .await;
+}
+
+async fn ctl_v2(words: String) -> Output {
+    let mut command = Command::new(decklog_program());
+    command
+        .env("ETCDCTL_API", "2")
+        .args(["ctl", "--timeout=30s", "--total-timeout=50s"])
+        .args(words.split(' '));
+    let output = spawn_blocking(move || CapturedProcess::run(&mut command, "", LIMIT));
+    output.await.expect("no panic").expect("the command ends")
+}
+
+#[tokio::test]
+async fn commands_quote_a_sick_member_and_continue_at_the_others() {
+    let Some((cluster, port)) = start(3, Options::with_flags(&["--enable-v2"])).await else { return };
+    let (sick, all) = (&cluster.urls()[0], cluster.urls().join(","));
+    // This command keeps its connection to member 0, and writes again when it ends.
+    let mut lock = Command::new(decklog_program());
+    let lock = CapturedProcess::spawn(lock.args(["ctl", "lock", "name", "--ttl=600", "--endpoints", &all]));
+    until("the lock is held", async || lock.output_so_far().contains("name/")).await;
+    disk(&cluster).fill();
+    write_until_sick(&cluster, port).await;
+
+    let commands = ["ctl put key value", "ctl endpoint status", "ctl endpoint health", "du", "top"];
+    for output in
+        join_all(commands.map(async |words| decklog(&format!("{words} --endpoints={sick}")).await)).await
+    {
+        assert!(output.code == Some(1) && output.stderr_text().contains(QUOTE), "{output:?}");
+    }
+    let health = decklog(&format!("health --endpoints={sick}")).await;
+    assert!(health.code == Some(1) && health.stderr_text().contains(CAUSE), "{health:?}");
+    let set = ctl_v2(format!("--no-sync --endpoints={sick} set key value")).await.stderr_text();
+    assert!(set.contains(QUOTE) && !set.contains("may have happened"), "{set}");
+
+    let commands = ["ctl put key value", "ctl member list", "ctl alarm list", "du", "resize 3"];
+    for words in commands {
+        let output = decklog(&format!("{words} --command-timeout=50s --endpoints={all}")).await;
+        assert_eq!(output.code, Some(0), "{words}: {output:?}");
+    }
+    assert_eq!(ctl_v2(format!("--no-sync --endpoints={all} set key value")).await.code, Some(0));
+    let status = decklog(&format!("move status --endpoints={all}")).await;
+    assert!((status.stdout_text() + &status.stderr_text()).contains(QUOTE), "{status:?}");
+    lock.signal("TERM");
+    let ended = spawn_blocking(move || lock.wait_for_end(LIMIT)).await.expect("no panic").expect("it ends");
+    let places = decklog(&format!("ctl get --prefix name/ --command-timeout=50s --endpoints={all}")).await;
+    assert_eq!((ended.code, places.code, places.stdout_text().as_str()), (Some(0), Some(0), ""), "{ended:?}");
+}
+
+#[tokio::test]
+async fn probes_keep_a_sick_member_alive_and_the_doctor_heals_it() {
+    let Some((cluster, port)) = start(3, Options::default()).await else { return };
+    disk(&cluster).fill();
+    write_until_sick(&cluster, port).await;
+    // The chart and kubeadm ask the metrics URL. Earlier versions of kubeadm use the forms of /health.
+    for liveness in ["/livez", "/health?exclude=NOSPACE&serializable=true", "/health?serializable=true"] {
+        assert_eq!(http_client::get(port, liveness).status, 200, "{liveness}");
+    }
+    for readiness in ["/readyz", "/health?serializable=false"] {
+        let answer = http_client::get(port, readiness);
+        assert!(answer.status == 503 && answer.body.contains(CAUSE), "{readiness}: {}", answer.body);
+    }
+
+    let all = cluster.urls().join(",");
+    for endpoints in [&all, &cluster.urls()[0], &cluster.urls()[1]] {
+        finds(endpoints, &["problem disk", "skipped"])
+            .await
+            .says("It is sick")
+            .says(CAUSE)
+            .says("free space");
+    }
+    disk(&cluster).make_room();
+    finds(&all, &[]).await;
+}
+
+/// This client port serves only gRPC, so the cause has to come from the metrics URL.
+#[tokio::test]
+async fn the_doctor_names_a_hanging_log() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(library) = library_or_skip("the doctor and a hanging log", "bad_disk", folder.path()) else {
+        return;
+    };
+    let port = free_port();
+    let cluster = Cluster::start_customized(3, Options::default(), |member, launch| {
+        if member == 0 {
+            launch.variables = bad_disk::variables(&library, launch.folder.path());
+            launch.more_flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{port}"));
+            launch.more_flags.push(format!("--listen-client-http-urls=http://127.0.0.1:{}", free_port()));
+        }
+    });
+    let cluster = cluster.await;
+    cluster.transfer_leadership_to(1).await;
+    bad_disk::begin(cluster.folder(0), "hanging-sync", "data/member/wal");
+    write_until_sick(&cluster, port).await;
+    let words = format!("{} --metrics-urls=http://127.0.0.1:{port}", cluster.urls().join(","));
+    finds(&words, &["problem lag", "skipped"]).await.says("the disk of the log hangs");
+    bad_disk::end(cluster.folder(0));
+    finds(&words, &[]).await;
+}
+
+/// With five members, a quorum is left while one is sick and another one restarts.
+#[tokio::test]
+async fn a_cluster_upgrades_while_one_member_is_sick() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(old) = released_program("5d34dfa", folder.path()) else { return };
+    let Some((mut cluster, port)) = start(5, Options { program: old, ..Options::default() }).await else {
+        return;
+    };
+    let (all, mut acknowledged) = (cluster.urls().join(","), Acknowledged::new());
+    disk(&cluster).fill();
+    write_until_sick(&cluster, port).await;
+    let mut sick = None;
+    // The sick member runs the old release under both kinds of leaders, and then the new one.
+    for (member, leader) in [(2, 1), (3, 2), (0, 1), (4, 2), (1, 2)] {
+        cluster.transfer_leadership_to(leader).await;
+        cluster.stop(member).await;
+        cluster.launch_of_stopped(member).program = decklog_program().to_owned();
+        if member == 0 {
+            sick = Some(cluster.spawn(0));
+            // systemd waits for this.
+            cluster.wait_for_log(0, "ready to serve client requests").await;
+        } else {
+            cluster.launch(member).await;
+        }
+        write_until_sick(&cluster, port).await;
+        ctl(&all, "put key value").await;
+        let key = format!("after {member}");
+        acknowledged.insert(key.clone(), cluster.put_at(leader, key, "value").await);
+    }
+    let health = decklog(&format!("ctl endpoint health --endpoints={}", cluster.urls()[0])).await;
+    assert!(health.stderr_text().contains(QUOTE), "{health:?}");
+    disk(&cluster).make_room();
+    cluster.put_at(0, "healed", "value").await;
+    cluster.check(&acknowledged).await;
+    drop(sick);
+}
