@@ -10,7 +10,6 @@
 //! - A call whose key another call has written writes it again before it succeeds.
 
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,7 +34,6 @@ use crate::wire::etcdserverpb::kv_server::Kv;
 use crate::wire::etcdserverpb::lease_server::Lease;
 use crate::wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::wire::etcdserverpb::request_op::Request as Operation;
-use crate::wire::etcdserverpb::response_op::Response as Answer;
 
 /// TTL of the lease for a client that brings none. The server does not renew it.
 const LEASE_SECONDS: i64 = 60;
@@ -62,16 +60,16 @@ pub struct Ticket {
     /// Value of the key.
     pub value: Bytes,
     pub header: Option<pb::ResponseHeader>,
-    /// The revision at which this call last wrote the key.
+    /// The revision at which this call last wrote or found the key.
     written: i64,
     /// The key stays when this is dropped.
-    is_kept: AtomicBool,
+    is_kept: bool,
 }
 
 impl Ticket {
     /// Leaves the place to the client, which later deletes the key or lets the lease expire.
     pub fn keep(mut self) -> Bytes {
-        *self.is_kept.get_mut() = true;
+        self.is_kept = true;
         self.key.clone()
     }
 
@@ -88,7 +86,7 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         // The runtime is gone when the server stops. The place then ends with its lease.
-        if !*self.is_kept.get_mut()
+        if !self.is_kept
             && let Ok(runtime) = Handle::try_current()
         {
             runtime.spawn(self.queue.clone().abandon(self.key.clone(), LeaseId(self.lease), self.written));
@@ -100,8 +98,19 @@ fn expired() -> Status {
     Status::unknown("the session has expired")
 }
 
-fn only(operation: Operation) -> Vec<pb::RequestOp> {
-    vec![pb::RequestOp { request: Some(operation) }]
+/// A write takes effect even if its call is cancelled meanwhile. Its task then drops the ticket.
+async fn uncancelled(
+    write: impl Future<Output = Result<Option<Ticket>, Status>> + Send + 'static,
+) -> Result<Option<Ticket>, Status> {
+    tokio::spawn(write).await.unwrap_or_else(|_stopping| Err(ClientError::Stopped.into()))
+}
+
+fn is_unchanged(key: &Bytes, mod_revision: i64) -> pb::Compare {
+    pb::Compare {
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(mod_revision)),
+        ..has_create_revision(key, 0)
+    }
 }
 
 /// Compares the create revision of a key. 0 means that the key does not exist.
@@ -141,35 +150,60 @@ impl WaitQueues {
     /// # Errors
     /// See LeaseGrant and Txn.
     pub async fn join(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Ticket, Status> {
-        // The write takes effect even if the call is cancelled meanwhile. The task then drops the ticket.
-        let (queue, name) = (self.clone(), name.to_vec());
-        let joined = tokio::spawn(async move { queue.take_place(&name, lease, value).await }).await;
-        joined.unwrap_or_else(|_stopping| Err(ClientError::Stopped.into()))
-    }
-
-    async fn take_place(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Ticket, Status> {
         let lease = self.given_or_new(lease).await?;
         let key: Bytes = [name, b"/", format!("{lease:x}").as_bytes()].concat().into();
-        let put = pb::PutRequest { key: key.clone(), lease, ..pb::PutRequest::default() };
-        // This write may be late, too, so it leaves the value of an existing key alone.
-        let rewrite = pb::PutRequest { ignore_value: true, prev_kv: true, ..put.clone() };
-        let request = pb::TxnRequest {
-            compare: vec![has_create_revision(&key, 0)],
-            success: only(Operation::RequestPut(pb::PutRequest { value: value.clone(), ..put })),
-            failure: only(Operation::RequestPut(rewrite)),
-        };
-        let pb::TxnResponse { header, succeeded, responses } =
-            self.kv.txn(self.request(request)).await?.into_inner();
-        let written = header.unwrap_or_default().revision;
-        let (create_revision, value) = match responses.into_iter().next().and_then(|first| first.response) {
-            Some(Answer::ResponsePut(pb::PutResponse { prev_kv: Some(before), .. })) => {
-                let before = before.decode().map_err(|error| Status::internal(error.to_string()))?;
-                (before.create_revision, before.value)
+        let put = pb::PutRequest { key, value, lease, ..pb::PutRequest::default() };
+        // Another call with this lease may change the key between these steps. They then begin again.
+        loop {
+            let mut ticket = uncancelled(self.clone().create_or_find(put.clone())).await?;
+            // This is a step of its own, so that a call that was given up during a stall does not take it. It would
+            // disarm the deletion of a call that still waits.
+            if let Some(found) = ticket.take_if(|ticket| ticket.is_kept) {
+                ticket = uncancelled(self.clone().take_over(name.to_vec(), found)).await?;
             }
-            _ => (written, value),
-        };
-        let (queue, is_kept) = (self.clone(), AtomicBool::new(!succeeded));
-        Ok(Ticket { queue, key, lease, create_revision, value, header, written, is_kept })
+            if let Some(ticket) = ticket {
+                return Ok(ticket);
+            }
+        }
+    }
+
+    async fn create_or_find(self, put: pb::PutRequest) -> Result<Option<Ticket>, Status> {
+        let (key, lease, mut value) = (put.key.clone(), put.lease, put.value.clone());
+        let pb::TxnResponse { header, succeeded, .. } =
+            self.change(has_create_revision(&key, 0), Operation::RequestPut(put)).await?;
+        let mut written = header.unwrap_or_default().revision;
+        let mut create_revision = written;
+        if !succeeded {
+            let found = self.find(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
+            let Some(found) = pair(&found)? else { return Ok(None) };
+            (create_revision, written, value) = (found.create_revision, found.mod_revision, found.value);
+        }
+        Ok(Some(Ticket {
+            queue: self,
+            key,
+            lease,
+            create_revision,
+            value,
+            header,
+            written,
+            is_kept: !succeeded,
+        }))
+    }
+
+    /// Writes the key that an earlier call has left. `None` if it has changed since it was found.
+    async fn take_over(self, name: Vec<u8>, mut ticket: Ticket) -> Result<Option<Ticket>, Status> {
+        let (key, value, lease) = (ticket.key.clone(), ticket.value.clone(), ticket.lease);
+        let put = Operation::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() });
+        let response = self.change(is_unchanged(&ticket.key, ticket.written), put).await?;
+        let Some(header) = response.header.filter(|_| response.succeeded) else { return Ok(None) };
+        ticket.written = header.revision;
+        ticket.is_kept = self.place_before(&name, &ticket).await?.pairs.is_empty();
+        Ok(Some(ticket))
+    }
+
+    async fn place_before(&self, name: &[u8], ticket: &Ticket) -> Result<RangeResult, Status> {
+        let max_create_revision = ticket.create_revision - 1;
+        self.find(pb::RangeRequest { max_create_revision, ..by_age(name, SortOrder::Descend) }).await
     }
 
     /// Waits until no older key is in the queue.
@@ -178,13 +212,8 @@ impl WaitQueues {
     /// When the server stops, or the lease of the place has expired.
     pub async fn wait(&self, name: &[u8], ticket: &Ticket) -> Result<pb::ResponseHeader, Status> {
         loop {
-            let newest_before = pb::RangeRequest {
-                max_create_revision: ticket.create_revision - 1,
-                ..by_age(name, SortOrder::Descend)
-            };
-            let found = self.find(newest_before).await?;
+            let found = self.place_before(name, ticket).await?;
             let Some(before) = pair(&found)? else { break };
-            ticket.is_kept.store(false, Ordering::Relaxed);
             let deletions = WatchOptions { no_put: true, ..WatchOptions::default() };
             self.watch(before.key, found.revision.0 + 1, deletions).await?.next().await?;
         }
@@ -203,11 +232,7 @@ impl WaitQueues {
     /// block the queue for as long as the client renews its lease, so a member that cannot write keeps trying. Such a
     /// member adds no places, so these tasks are no more than its waiting calls were.
     async fn abandon(self, key: Bytes, lease: LeaseId, written: i64) {
-        let is_unchanged = pb::Compare {
-            target: CompareTarget::Mod.into(),
-            target_union: Some(TargetUnion::ModRevision(written)),
-            ..has_create_revision(&key, 0)
-        };
+        let is_unchanged = is_unchanged(&key, written);
         let delete = Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });
         while let Err(status) = self.change(is_unchanged.clone(), delete.clone()).await {
             tracing::debug!(%status, "cannot delete the key of a lock or election");
@@ -247,7 +272,7 @@ impl WaitQueues {
     }
 
     async fn change(&self, compare: pb::Compare, operation: Operation) -> Result<pb::TxnResponse, Status> {
-        let success = only(operation);
+        let success = vec![pb::RequestOp { request: Some(operation) }];
         let request = pb::TxnRequest { compare: vec![compare], success, ..pb::TxnRequest::default() };
         Ok(self.kv.txn(self.request(request)).await?.into_inner())
     }

@@ -10,15 +10,19 @@ use crate::support::http_client;
 use crate::support::scrape::Scrape;
 use crate::support::until::until;
 
-#[tokio::test]
-async fn a_lock_cancelled_during_its_write_stays_free() {
-    // The leader must stay in office while its follower is paused.
+/// Two members with the leases 1 and 2, and the leader, which stays in office while its follower is paused.
+async fn start() -> (Cluster, usize) {
     let cluster = Cluster::start_with(2, Options::with_flags(&["--election-timeout=10000"])).await;
     let leader = cluster.leader().await;
     let mut leases = LeaseClient::new(channel(&cluster.urls()[leader]));
-    let grant = LeaseGrantRequest { id: 1, ttl: 600 };
-    leases.lease_grant(grant).await.expect("the lease is granted");
-    let before = cluster.put_at(leader, "k", "v").await;
+    for id in [1, 2] {
+        leases.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.expect("the lease is granted");
+    }
+    (cluster, leader)
+}
+
+/// Calls Lock with lease 1, and gives up before its write can be committed.
+async fn cancel_during_write(cluster: &Cluster, leader: usize) {
     let (_, port) = cluster.urls()[leader].rsplit_once(':').expect("the URL has a port");
     let scrape = || Scrape::parse(&http_client::get(port.parse().expect("a number"), "/metrics").body);
     let pending = || scrape().value("etcd_server_proposals_pending", &[]);
@@ -39,10 +43,30 @@ async fn a_lock_cancelled_during_its_write_stays_free() {
     until("the call is cancelled", async || scrape().find("grpc_server_handled_total", &labels) == Some(1.0))
         .await;
     cluster.signal(1 - leader, "CONT");
+}
 
+#[tokio::test]
+async fn a_lock_cancelled_during_its_write_stays_free() {
+    let (cluster, leader) = start().await;
+    let before = cluster.put_at(leader, "k", "v").await;
+    cancel_during_write(&cluster, leader).await;
     until("the key is written and deleted", async || {
         cluster.status(leader).await.header.is_some_and(|header| header.revision == before + 2)
     })
     .await;
     assert_eq!(cluster.count_at(leader, "l/1").await, 0);
+}
+
+/// If the cancelled call wrote the key, the waiting one could no longer delete it, and would block the queue.
+#[tokio::test]
+async fn a_late_second_call_does_not_keep_the_place_of_the_first() {
+    let (cluster, leader) = start().await;
+    let mut client = LockClient::new(channel(&cluster.urls()[leader]));
+    client.lock(LockRequest { name: "l".into(), lease: 2 }).await.expect("the lock is free");
+    let waiter = tokio::spawn(async move { client.lock(LockRequest { name: "l".into(), lease: 1 }).await });
+    until("the waiter has a place", async || cluster.count_at(leader, "l/1").await == 1).await;
+    cancel_during_write(&cluster, leader).await;
+    cluster.put_at(leader, "after the late call", "v").await;
+    waiter.abort();
+    until("the place is given up", async || cluster.count_at(leader, "l/1").await == 0).await;
 }
