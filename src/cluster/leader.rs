@@ -142,7 +142,7 @@ impl Leader {
     /// would give up their leases. So `background/hanging_loop` gives the same confirmation by asking every member.
     async fn confirm_while_logs_hang(&self, term: Term) {
         let (began, mut moments) = (Instant::now(), self.consensus.progress().nobody_went_on.subscribe());
-        let leads = || self.term().is_ok_and(|present| present == term);
+        let leads = || self.term().is_ok_and(|present| present == term) && self.lead(term);
         let confirmed = moments.wait_for(|moment| *moment >= Some(began) && leads()).await;
         drop(confirmed.expect("this leader holds the sender"));
     }

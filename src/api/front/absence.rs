@@ -98,7 +98,7 @@ impl Absence {
             Self::Sickness(endpoints) => {
                 let progress = endpoints.consensus.progress();
                 let check = if progress.disk_fault().is_some() { "disk" } else { "linearizable_read" };
-                (check, progress.cause_of_sickness())
+                (check, progress.health.cause_of_sickness())
             }
             Self::Removal(_) => ("membership", "this member was removed".to_owned()),
         }

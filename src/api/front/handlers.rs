@@ -153,12 +153,14 @@ pub(super) fn row_of(path: &str) -> Option<&'static RpcRow> {
 }
 
 /// The access rule and the handler of a unary call. `None` for a stream.
+#[doc(hidden)]
 pub fn unary(path: &str) -> Option<(Rule, Handler<Services>)> {
     let row = row_of(path)?;
     if let RpcHandler::Unary(handler) = row.handler { Some((row.rule, handler)) } else { None }
 }
 
 /// The access rule of a stream.
+#[doc(hidden)]
 pub fn rule_of_stream(path: &str) -> Rule {
     row_of(path).filter(|row| matches!(row.handler, RpcHandler::Stream(_))).map_or(Admin, |row| row.rule)
 }

@@ -54,12 +54,6 @@ impl MaintenanceService {
         if self.consensus.status().leader == MemberId(0) {
             errors.push(ClientError::NoLeader.text().to_owned());
         }
-        if self.consensus.is_sick() {
-            errors.push(format!(
-                "decklog: clients are refused: {}",
-                self.consensus.progress().cause_of_sickness()
-            ));
-        }
         for alarm in self.alarms.list(pb::AlarmType::None) {
             let kind = alarm.alarm().as_str_name();
             errors.push(format!("memberID:{} alarm:{kind} ", alarm.member_id));

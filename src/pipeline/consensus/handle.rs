@@ -327,12 +327,7 @@ impl Handle {
         self.progress.last_known_leader()
     }
 
-    /// Whether this member cannot keep up with its cluster, and looks dead to clients. `health` has the rules.
-    pub(crate) fn is_sick(&self) -> bool {
-        self.progress.health.is_sick()
-    }
-
-    /// Its value is `is_sick`.
+    /// Whether this member is sick, and so looks dead to clients. `health` has the rules.
     pub(crate) fn sickness(&self) -> watch::Receiver<bool> {
         self.progress.health.subscribe()
     }

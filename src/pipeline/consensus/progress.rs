@@ -275,11 +275,6 @@ impl Progress {
         self.health.fault()
     }
 
-    /// Why this member is sick, for people.
-    pub(crate) fn cause_of_sickness(&self) -> String {
-        self.health.cause_of_sickness()
-    }
-
     /// Called once a second by another thread, because a loop that waits for its disk cannot judge its own health.
     pub(crate) fn check_hanging_loop(&self, leader: Option<OtherLeader>) {
         let leader = leader.filter(|leader| leader.term >= self.status().term);

@@ -88,7 +88,7 @@ table! {
     prefix_calls: GaugeVec = "decklog_prefix_recent_calls", "Reads and writes of a prefix in the last minute", ["prefix", "kind"], ();
     prefix_quota_refusals: Counter = "decklog_prefix_quota_refusals_total", "Writes that a prefix quota has refused", [], ();
     split_brain: Gauge = "decklog_split_brain", "1 during a split brain: another cluster answers in the place of this one, or has stopped this member", [], ();
-    refuses_clients: Gauge = "decklog_refuses_clients", "1 while the member cannot keep up, and sends its clients to the others", [], ();
+    refuses_clients: Gauge = "decklog_refuses_clients", "1 while the member is sick, and looks dead to clients", [], ();
     unfit_to_lead: GaugeVec = "decklog_unfit_to_lead", "1 while this fault of a disk makes the member unfit to lead", ["disk", "cause"], ();
     log_kept_bytes: Gauge = "decklog_log_kept_bytes", "Bytes of the log on disk that only lagging members need", [], ();
 }

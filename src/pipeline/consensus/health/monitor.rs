@@ -2,7 +2,6 @@
 //! disk, it can neither do that nor hear a leader, so another thread does both.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -15,9 +14,7 @@ use crate::base::ids::{LogIndex, MemberId, Term};
 pub(crate) struct Health {
     /// Behind a lock, which is taken once per tick and once per probe.
     record: Mutex<Record>,
-    /// Each request reads this copy of `signal`, which needs no lock.
-    is_sick: AtomicBool,
-    signal: watch::Sender<bool>,
+    is_sick: watch::Sender<bool>,
 }
 
 /// Another member that says that it leads.
@@ -47,12 +44,12 @@ impl Health {
     }
 
     pub fn is_sick(&self) -> bool {
-        self.is_sick.load(Ordering::Relaxed)
+        *self.is_sick.borrow()
     }
 
     /// Its value is `is_sick`.
     pub fn subscribe(&self) -> watch::Receiver<bool> {
-        self.signal.subscribe()
+        self.is_sick.subscribe()
     }
 
     pub fn fault(&self) -> Option<DiskFault> {
@@ -78,8 +75,7 @@ impl Health {
         let (before, verdict) = (record.verdict, judge(&record.facts, &record.verdict));
         record.verdict = verdict;
         if verdict.is_sick != before.is_sick {
-            self.is_sick.store(verdict.is_sick, Ordering::Relaxed);
-            self.signal.send_replace(verdict.is_sick);
+            self.is_sick.send_replace(verdict.is_sick);
         }
         drop(record);
         match verdict.fault {
