@@ -230,6 +230,10 @@ fn consensus(
     Ok((peer_thread, peers, ConsensusThread::new(consensus_loop)?, parts))
 }
 
+fn addresses_of(listeners: &[ServiceListener]) -> std::io::Result<Vec<SocketAddr>> {
+    listeners.iter().filter_map(|listener| listener.socket.address().transpose()).collect()
+}
+
 impl Stages {
     /// Serves other members and probes at once, and clients when this member is ready.
     ///
@@ -248,20 +252,12 @@ impl Stages {
         let options = connection_options(config);
         let (for_peers, listeners): (Vec<_>, Vec<_>) =
             listeners.into_iter().partition(|listener| listener.serves.peer && !listener.serves.grpc);
-        let for_members = PerThread {
-            consensus: self.consensus.clone(),
-            metrics: self.metrics.clone(),
-            in_flight: InFlight::default(),
-        };
+        let (consensus, metrics) = (self.consensus.clone(), self.metrics.clone());
+        let for_members = PerThread { consensus, metrics, in_flight: InFlight::default() };
         let mut in_flight = vec![for_members.in_flight.clone()];
         let (stop_peers, peers_stopping) = watch::channel(false);
         let for_members = Arc::new(self.dispatcher(config, for_members, ends.clone()));
-        let keep_presence = presence::run(
-            ends.presence.clone(),
-            for_members.http.clone(),
-            self.peers.clone(),
-            stopping.clone(),
-        );
+        let keep_presence = presence::run(ends.clone(), for_members.http.clone(), self.peers.clone());
         let peer_thread = self.peer_thread.take().expect("serve is called once").begin(PeerServing {
             listeners: for_peers,
             dispatcher: for_members,
@@ -269,8 +265,7 @@ impl Stages {
             connection_limits: connection_limits.clone(),
             stopping: peers_stopping,
         })?;
-        let addresses = listeners.iter().filter_map(|listener| listener.socket.address().transpose());
-        let addresses = addresses.collect::<Result<Vec<SocketAddr>, _>>()?;
+        let addresses = addresses_of(&listeners)?;
         let (for_probes, for_clients): (Vec<_>, Vec<_>) =
             listeners.into_iter().partition(|listener| listener.serves.is_for_probes());
         let (mut client_workers, mut queues) = Workers::new(front_threads::count());

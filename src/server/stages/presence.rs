@@ -2,19 +2,14 @@
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
-
-use crate::api::front::absence::{Absence, Presence};
+use super::StopSignals;
+use crate::api::front::absence::Absence;
 use crate::api::front::http::HttpEndpoints;
 use crate::cluster::peers::Peers;
 
 /// Runs until the member is removed or stops. It is no job, because a removal stops the jobs at the same moment.
-pub(super) async fn run(
-    presence: Presence,
-    endpoints: HttpEndpoints,
-    peers: Peers,
-    mut stopping: watch::Receiver<bool>,
-) {
+pub(super) async fn run(signals: StopSignals, endpoints: HttpEndpoints, peers: Peers) {
+    let StopSignals { presence, mut stopping, .. } = signals;
     let (mut sickness, endpoints) = (endpoints.consensus.sickness(), Arc::new(endpoints));
     loop {
         presence.set(sickness.borrow_and_update().then(|| Absence::Sickness(endpoints.clone())));
