@@ -63,7 +63,8 @@ impl Node {
         voters.iter().filter(has_space).count() <= voters.len() / 2
     }
 
-    /// The followers without which this leader still has a majority of voters that respond and are not unfit.
+    /// The unfit followers without which this leader still has a majority of voters that respond and are not unfit. A
+    /// follower trusts this answer for a while. If it got one in advance, disks that fill together would all be sick.
     pub(crate) fn dispensable(&self) -> Vec<MemberId> {
         let voters = self.members.voters();
         let counts = |(id, fitness): &(MemberId, Fitness)| !fitness.is_unfit() && voters.contains(&id.0);
@@ -71,7 +72,11 @@ impl Node {
             let others = self.reported_fitness().filter(counts).filter(|(id, _)| id != member);
             1 + others.count() > voters.len() / 2
         };
-        self.fitness.keys().copied().filter(others_suffice).collect()
+        self.reported_fitness()
+            .filter(|(_, fitness)| fitness.is_unfit())
+            .map(|(id, _)| id)
+            .filter(others_suffice)
+            .collect()
     }
 
     /// Takes the report, if this is a response to a heartbeat.
