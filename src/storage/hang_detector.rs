@@ -46,10 +46,6 @@ impl WatchedThread {
     pub fn piece(&self) -> Option<u64> {
         self.has_work.load(Ordering::Relaxed).then(|| self.pieces.load(Ordering::Relaxed))
     }
-
-    fn is_runnable(&self) -> bool {
-        self.is_runnable.get().is_some_and(|is_runnable| is_runnable())
-    }
 }
 
 impl fmt::Debug for WatchedThread {
@@ -75,7 +71,7 @@ impl HangDetector {
     pub fn tick(&mut self, thread: &WatchedThread, piece: Option<u64>) -> u32 {
         if piece != self.piece {
             *self = Self { piece, ticks: 0 };
-        } else if piece.is_some() && !thread.is_runnable() {
+        } else if piece.is_some() && !thread.is_runnable.get().is_some_and(|runs| runs()) {
             self.ticks = self.ticks.saturating_add(1);
         }
         self.ticks

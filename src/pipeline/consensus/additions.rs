@@ -57,7 +57,7 @@ pub(super) struct FollowerReport {
 
 /// How slow the disks of a member are. A time is zero while it is unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct DiskTimes {
+pub(crate) struct DiskTimes {
     /// A mean flush of the log.
     pub flush: Duration,
     /// How much of each second the store works.

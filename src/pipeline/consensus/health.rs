@@ -20,8 +20,7 @@ pub(crate) use monitor::{Health, OtherLeader};
 /// A disk hangs if it holds up one piece of work for this many election timeouts, and for `MIN_HANG_TIME`.
 const HANG_TIMEOUTS: u32 = 5;
 const MIN_HANG_TIME: Duration = Duration::from_secs(5);
-/// A fault may return, so a member stays slow for this many election timeouts. An unfit leader waits as long for a
-/// successor that is not slow.
+/// A fault may return, so a member stays slow for this many election timeouts.
 const RECOVERY_TIMEOUTS: u32 = 10;
 /// An unfit member campaigns after this many election timeouts without a leader. It may be the only one with all entries.
 const RESTRAINT_TIMEOUTS: u32 = 2;
@@ -77,15 +76,14 @@ pub(super) struct DiskFacts {
 pub(super) struct Verdict {
     pub fault: Option<DiskFault>,
     pub fitness: Fitness,
-    /// As the leader, this member hands over to one with this fitness or a better one. That is always better than its
-    /// own, so leadership does not circle when all disks have a fault.
-    pub successor: Option<Fitness>,
+    /// As the leader, this member hands over to one that is neither slow nor unfit. That one is better than itself, so
+    /// leadership does not circle when all disks have a fault.
+    pub hands_over: bool,
     /// As the leader, its progress is proof against its followers.
     pub goes_on: bool,
     pub lets_others_campaign: bool,
     pub is_sick: bool,
     slow_until: Duration,
-    unfit_since: Option<Duration>,
 }
 
 impl Fitness {
@@ -109,13 +107,8 @@ pub(super) fn judge(facts: &Facts, before: &Verdict) -> Verdict {
         _ if now < slow_until || !goes_on || facts.apply_is_behind => Fitness::Slow,
         _ => Fitness::Fit,
     };
-    let unfit_since = fitness.is_unfit().then(|| before.unfit_since.unwrap_or(now));
-    let successor = match unfit_since {
-        Some(since) if now >= since + recovery => Some(Fitness::Slow),
-        Some(_) => Some(Fitness::Unknown),
-        // The next flush may take as long as the last one.
-        None => disks.has_waited.then_some(Fitness::Unknown),
-    };
+    // After a long wait, the next flush may take as long.
+    let hands_over = fitness.is_unfit() || disks.has_waited;
     let lets_others_campaign =
         fitness.is_unfit() && now < facts.had_leader_at + RESTRAINT_TIMEOUTS * election_timeout;
 
@@ -126,7 +119,7 @@ pub(super) fn judge(facts: &Facts, before: &Verdict) -> Verdict {
     let is_full = disks.store_is_full || disks.log_shortage.is_some();
     // The clients of a learner have chosen it.
     let is_sick = !facts.is_learner && (is_behind || is_full && facts.others_suffice);
-    Verdict { fault, fitness, successor, goes_on, lets_others_campaign, is_sick, slow_until, unfit_since }
+    Verdict { fault, fitness, hands_over, goes_on, lets_others_campaign, is_sick, slow_until }
 }
 
 impl DiskFacts {

@@ -28,8 +28,7 @@ use lagging::KeptLog;
 pub use lagging::KeptLogLimit;
 pub(super) use refusals::{ProposalOrigin, RefusalLog};
 
-use super::additions::{NeededLog, Refusal};
-use super::health::Fitness;
+use super::additions::{FollowerReport, NeededLog, Refusal};
 use super::log::RaftLog;
 use super::pending::PendingProposals;
 use super::proposal::{ProposalBatch, Replies};
@@ -164,7 +163,7 @@ pub struct Node {
     received: Option<LeaderSnapshot>,
     dispute: Option<Dispute>,
     /// The last report of each follower, with its tick.
-    fitness: BTreeMap<MemberId, (Fitness, u64)>,
+    reports: BTreeMap<MemberId, (FollowerReport, u64)>,
     /// The last tick at which this member did not lead.
     followed_until: u64,
 }
@@ -215,7 +214,7 @@ impl Node {
             campaign_at: None,
             received: None,
             dispute: None,
-            fitness: BTreeMap::new(),
+            reports: BTreeMap::new(),
             followed_until: 0,
         };
         node.after_raft_call();

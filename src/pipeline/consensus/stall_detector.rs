@@ -61,12 +61,8 @@ impl StallDetector {
 
     /// The length of the present iteration so far, if it is a stall.
     pub fn stalled_for(&self) -> Option<Duration> {
-        let (began, threshold) = (self.began.load(Ordering::Acquire), self.threshold.load(Ordering::Relaxed));
-        if began == 0 || threshold == 0 {
-            return None;
-        }
-        let took = self.milliseconds(self.now()).saturating_sub(began);
-        (took > threshold).then(|| Duration::from_millis(took))
+        let threshold = Some(self.threshold.load(Ordering::Relaxed)).filter(|threshold| *threshold > 0)?;
+        Some(self.busy_for()).filter(|took| *took > Duration::from_millis(threshold))
     }
 
     /// A time as a number that is never 0.

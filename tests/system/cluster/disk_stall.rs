@@ -96,7 +96,7 @@ async fn check_transfer_after_stall(cluster: &mut Cluster, follower: usize, othe
     }
     let log = cluster.log(leader);
     assert!(
-        log.contains("Transferring leadership") || log.contains("consensus stalled"),
+        log.contains("transferring leadership") || log.contains("consensus stalled"),
         "the leader did not log the transfer: {log}"
     );
 }

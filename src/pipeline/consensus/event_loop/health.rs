@@ -6,7 +6,7 @@ use std::time::Instant;
 use raft::eraftpb::{Message, MessageType};
 
 use super::super::additions::{DiskTimes, FollowerReport, LeaderProgress, LeaderReport};
-use super::super::health::{DiskFacts, Verdict};
+use super::super::health::{DiskFacts, Fitness, Verdict};
 use super::super::node::{Network, RefusalLog};
 use super::{Loop, Transport};
 use crate::base::ids::{LogIndex, MemberId};
@@ -18,7 +18,7 @@ const RETRY_TIMEOUTS: u32 = 2;
 
 #[derive(Default)]
 pub(super) struct LoopHealth {
-    verdict: Verdict,
+    pub verdict: Verdict,
     store: HangDetector,
     apply: HangDetector,
     next_attempt: Option<Instant>,
@@ -63,12 +63,6 @@ impl Network for ReportingNetwork<'_> {
     }
 }
 
-impl LoopHealth {
-    pub fn is_unfit(&self) -> bool {
-        self.verdict.fitness.is_unfit()
-    }
-}
-
 impl Loop {
     /// Called for each message, also for the appends that this member drops. Raft caps the commit index in a heartbeat
     /// at what the follower has, so only an append shows how far behind this member is.
@@ -98,17 +92,18 @@ impl Loop {
             }
         });
         (self.health.verdict, self.health.applied) = (verdict, applied);
-        self.health.dispensable = if self.health.is_unfit() { Vec::new() } else { self.node.dispensable() };
+        self.health.dispensable =
+            if verdict.fitness.is_unfit() { Vec::new() } else { self.node.dispensable() };
         *self.progress.reported_fitness.lock() = self.node.reported_fitness().collect();
-        if let Some(worst) = verdict.successor
-            && let Some(&to) = self.node.ready_successors(worst).first()
+        if verdict.hands_over
+            && let Some(&(to, _)) = self.node.ready_successors(Fitness::Unknown).first()
             && self.try_transfer(to, now)
         {
             let to = format!("{:x}", to.0);
-            match self.health.is_unfit() {
-                true => tracing::warn!(to, "this leader is unfit: transferring leadership"),
-                false => tracing::warn!(to, "leader stalled, slow disk? Transferring leadership"),
-            }
+            tracing::warn!(
+                to,
+                "this leader is unfit, or has waited long for its disk: transferring leadership"
+            );
         }
     }
 

@@ -87,10 +87,6 @@ impl Loop {
                 MessageType::MsgPropose => self.take_proposal(message)?,
                 // The entries would pile up in memory. To raft this is a lost message, which the leader repeats.
                 MessageType::MsgAppend if !message.entries.is_empty() && !self.takes_entries() => {}
-                MessageType::MsgHeartbeatResponse => {
-                    self.disks.note(&message);
-                    self.node.receive(message)?;
-                }
                 _ if is_vote(&message) => {
                     self.witness(&message);
                     self.node.receive(message)?;
@@ -133,7 +129,7 @@ impl Loop {
     /// Whether forwarded proposals may wait here for `apply`. A follower cannot take them, and an unfit leader is about
     /// to hand over. Both refuse at once, so that the proposer can try the next leader.
     fn may_defer(&self) -> bool {
-        self.node.is_leader() && !self.health.is_unfit()
+        self.node.is_leader() && !self.health.verdict.fitness.is_unfit()
     }
 
     /// Whether this follower accepts more entries. A full store is no reason to stop, because the deletion that frees

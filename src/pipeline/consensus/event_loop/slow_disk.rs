@@ -10,16 +10,12 @@
 //! That `apply` is behind proves nothing: a saturated leader is behind, and slows the writes until its followers are
 //! not. But their stores then work about as long as its own, so it keeps leading.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use raft::eraftpb::Message;
-
-use super::super::additions::{DiskTimes, FollowerReport};
+use super::super::additions::DiskTimes;
 use super::super::disk_fault::DiskFault;
 use super::super::health::Fitness;
 use super::Loop;
-use crate::base::ids::MemberId;
 
 /// The leader's time must be this many times the follower's, and `MIN_DIFFERENCE` more.
 const FACTOR: u32 = 4;
@@ -43,8 +39,6 @@ pub(super) struct DiskComparison {
     /// The flush is that of the last period with one.
     pub own: DiskTimes,
     store_wait: Duration,
-    /// The reports of this period.
-    followers: BTreeMap<MemberId, DiskTimes>,
     /// Why this member has handed over, and the time of its successor.
     successor: Option<(DiskFault, Duration)>,
     patience: Patience,
@@ -68,14 +62,6 @@ impl DiskComparison {
     /// The fault for which this member has handed over, if that disk is still as slow.
     pub(super) fn fault(&self) -> Option<DiskFault> {
         self.successor.filter(|_| self.patience.paused_periods > 0).map(|(fault, _)| fault)
-    }
-
-    /// Takes the report from a response to a heartbeat.
-    pub(super) fn note(&mut self, response: &Message) {
-        let times = FollowerReport::of(response).disks;
-        if !times.flush.is_zero() {
-            self.followers.insert(MemberId(response.from), times);
-        }
     }
 
     /// Called at each tick. `apply_waits` if it has entries, but has slept since the previous tick.
@@ -124,13 +110,12 @@ impl Loop {
         let disks = &mut self.disks;
         disks.own.flush = mean.unwrap_or(disks.own.flush);
         disks.successor.take_if(|(fault, time)| !is_much_slower(disks.own.of(*fault), *time));
-        let followers = std::mem::take(&mut disks.followers);
         if !self.node.is_leader() {
             return disks.patience.follow();
         }
         let fit = self.node.ready_successors(Fitness::Fit);
         let compare = |fault, own: Duration| {
-            let times = fit.iter().filter_map(|id| Some((followers.get(id)?.of(fault), *id)));
+            let times = fit.iter().map(|(id, times)| (times.of(fault), *id));
             times.filter(|(time, _)| !time.is_zero()).min().map(|(time, to)| (own, time, to, fault))
         };
         let compared = compare(DiskFault::StoreSlow, disks.store_wait)

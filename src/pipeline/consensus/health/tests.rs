@@ -102,19 +102,17 @@ fn of_all_faults_only_a_disk_that_takes_no_data_makes_a_member_sick_at_once() {
 }
 
 #[test]
-fn a_leader_only_hands_over_to_a_member_that_is_better_than_itself() {
+fn a_leader_that_hands_over_is_not_fit_itself() {
     let mut member = Member::new();
     let mut second = |disks| {
         let verdict = member.second(0, |record| record.facts.disks = disks);
-        assert!(verdict.successor.is_none_or(|worst| worst < verdict.fitness), "{verdict:?}");
-        (verdict.fitness, verdict.successor)
+        (verdict.fitness, verdict.hands_over)
     };
     let none = DiskFacts::default();
-    assert_eq!(second(DiskFacts { has_waited: true, ..none }), (Fitness::Slow, Some(Fitness::Unknown)));
-    (0..9).for_each(|_| assert_eq!(second(none), (Fitness::Slow, None)));
-    assert_eq!(second(none), (Fitness::Fit, None));
+    assert_eq!(second(DiskFacts { has_waited: true, ..none }), (Fitness::Slow, true));
+    (0..9).for_each(|_| assert_eq!(second(none), (Fitness::Slow, false)));
+    assert_eq!(second(none), (Fitness::Fit, false));
     let mut hang = |seconds: u32| second(DiskFacts { store_wait: seconds * SECOND, ..none });
-    (1..5).for_each(|seconds| assert_eq!(hang(seconds), (Fitness::Slow, None)));
-    (5..15).for_each(|seconds| assert_eq!(hang(seconds), (Fitness::Unfit, Some(Fitness::Unknown))));
-    assert_eq!(hang(15), (Fitness::Unfit, Some(Fitness::Slow)));
+    (1..5).for_each(|seconds| assert_eq!(hang(seconds), (Fitness::Slow, false)));
+    (5..15).for_each(|seconds| assert_eq!(hang(seconds), (Fitness::Unfit, true)));
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::super::additions::FollowerReport;
+use super::super::additions::{DiskTimes, FollowerReport};
 use super::super::health::Fitness;
 use super::Node;
 use crate::base::ids::MemberId;
@@ -27,19 +27,21 @@ impl Node {
     }
 
     /// The voters that could take over now, and whose fitness is `worst` or better. The best comes first.
-    pub(crate) fn ready_successors(&self, worst: Fitness) -> Vec<MemberId> {
+    pub(crate) fn ready_successors(&self, worst: Fitness) -> Vec<(MemberId, DiskTimes)> {
         let rank = |(id, lag)| {
-            let (member, (fitness, heard)) = (self.members.get(id)?, *self.fitness.get(&id)?);
+            let (member, (FollowerReport { fitness, disks }, heard)) =
+                (self.members.get(id)?, *self.reports.get(&id)?);
             let may_lead = !member.is_learner && is_wanted(&member.name, self.members.wanted_size());
-            (may_lead && lag <= MAX_LAG && fitness <= worst).then_some((fitness, Reverse(heard), lag, id))
+            (may_lead && lag <= MAX_LAG && fitness <= worst)
+                .then_some(((fitness, Reverse(heard), lag, id), disks))
         };
         let mut ranks: Vec<_> = self.lags().into_iter().filter_map(rank).collect();
-        ranks.sort_unstable();
-        ranks.into_iter().map(|(.., id)| id).collect()
+        ranks.sort_unstable_by_key(|(rank, _)| *rank);
+        ranks.into_iter().map(|((.., id), disks)| (id, disks)).collect()
     }
 
     pub(crate) fn reported_fitness(&self) -> impl Iterator<Item = (MemberId, Fitness)> {
-        self.fitness.iter().map(|(id, (fitness, _))| (*id, *fitness))
+        self.reports.iter().map(|(id, (report, _))| (*id, report.fitness))
     }
 
     pub(crate) fn unfit_members(&self) -> Vec<MemberId> {
@@ -49,47 +51,40 @@ impl Node {
     /// Whether each majority includes a follower with a full store. Further writes would use up its reserve, and then
     /// not even a deletion could be committed.
     pub(crate) fn needs_full_follower(&self) -> bool {
-        if self.fitness.values().all(|(fitness, _)| *fitness != Fitness::UnfitAndFull) {
+        if self.reported_fitness().all(|(_, fitness)| fitness != Fitness::UnfitAndFull) {
             return false;
         }
         // A member that has not reported cannot be counted on for a majority. But a new leader has no reports yet, so
         // for one election timeout it assumes that such a member has space.
         let is_new = self.ticks <= self.followed_until + self.election_ticks as u64;
-        let has_space = |id: &&u64| match self.fitness.get(&MemberId(**id)) {
-            Some((fitness, _)) => *fitness != Fitness::UnfitAndFull,
+        let has_space = |id: &&u64| match self.reports.get(&MemberId(**id)) {
+            Some((report, _)) => report.fitness != Fitness::UnfitAndFull,
             None => **id == self.id.0 || is_new,
         };
         let voters = self.members.voters();
         voters.iter().filter(has_space).count() <= voters.len() / 2
     }
 
-    /// The unfit followers without which this leader still has a majority of voters that respond and are not unfit. A
-    /// follower trusts this answer for a while. If it got one in advance, disks that fill together would all be sick.
+    /// The unfit followers, if the other voters that respond are a majority with this leader. A follower trusts this
+    /// answer for a while. If it got one in advance, members whose disks fill together would all be sick.
     pub(crate) fn dispensable(&self) -> Vec<MemberId> {
         let voters = self.members.voters();
         let counts = |(id, fitness): &(MemberId, Fitness)| !fitness.is_unfit() && voters.contains(&id.0);
-        let others_suffice = |member: &MemberId| {
-            let others = self.reported_fitness().filter(counts).filter(|(id, _)| id != member);
-            1 + others.count() > voters.len() / 2
-        };
-        self.reported_fitness()
-            .filter(|(_, fitness)| fitness.is_unfit())
-            .map(|(id, _)| id)
-            .filter(others_suffice)
-            .collect()
+        let others_suffice = 1 + self.reported_fitness().filter(counts).count() > voters.len() / 2;
+        if others_suffice { self.unfit_members() } else { Vec::new() }
     }
 
     /// Takes the report, if this is a response to a heartbeat.
     pub(super) fn note_fitness(&mut self, response: &Message) {
         if response.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader() {
-            self.fitness.insert(MemberId(response.from), (FollowerReport::of(response).fitness, self.ticks));
+            self.reports.insert(MemberId(response.from), (FollowerReport::of(response), self.ticks));
         }
     }
 
     /// A report counts for one election timeout.
     pub(super) fn forget_old_fitness(&mut self) {
         let (is_leader, oldest) = (self.is_leader(), self.ticks.saturating_sub(self.election_ticks as u64));
-        self.fitness.retain(|_, (_, heard)| is_leader && *heard >= oldest);
+        self.reports.retain(|_, (_, heard)| is_leader && *heard >= oldest);
         if !is_leader {
             self.followed_until = self.ticks;
         }
