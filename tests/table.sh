@@ -2,9 +2,9 @@
 # Shows how real clients fare when disks of a cluster of three are full, slow or hanging. Each fault hits a cluster of etcd
 # and one of Decklog at the same time. Prints the table, and fails if a cell is worse than etcd's, as table/verdict.py defines.
 #
-#   tests/table.sh BINARY [NAME...]      names of faults and clients, by default all; `--help` lists them
+#   tests/table.sh BINARY [NAME...]      names of faults and clients, by default all; `BINARY --help` lists them
 #
-# The whole table takes about 12 minutes. Needs root. The programs come into $DECKLOG_PEERS, or else target/peers.
+# The whole table takes about ten minutes. Needs root. The programs come into $DECKLOG_PEERS, or else target/peers.
 # The logs of members and clients stay in target/table.
 set -euo pipefail
 binary=$(realpath --canonicalize-existing "${1:?usage: tests/table.sh BINARY [NAME...]}")
