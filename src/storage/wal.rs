@@ -208,6 +208,11 @@ impl Wal {
         self.reserve_keeping(bytes, 1)
     }
 
+    /// Whether space is reserved for the next `append`.
+    pub(crate) fn has_reserved(&self) -> bool {
+        self.reserved > 0
+    }
+
     /// Whether the log refused an entry for lack of space during the last `FULL_TIME`.
     pub fn is_full(&self) -> bool {
         self.refused.is_some_and(|(at, why)| why == Shortage::Full && self.clock.now() < at + FULL_TIME)

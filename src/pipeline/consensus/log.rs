@@ -51,6 +51,9 @@ pub struct RaftLog {
     bytes: usize,
     on_disk: EntriesOnDisk,
     hard_state: HardState,
+    /// The commit index in the last record, and whether that record is flushed.
+    written_commit: u64,
+    is_flushed: bool,
     conf_state: ConfState,
     /// A snapshot that is ready to be sent, and its receiver.
     offer: Option<(u64, Snapshot)>,
@@ -90,6 +93,8 @@ impl RaftLog {
             entries,
             bytes,
             on_disk: EntriesOnDisk::default(),
+            written_commit: hard_state.commit,
+            is_flushed: true,
             hard_state,
             conf_state: conf_state(members),
             offer: None,
@@ -144,6 +149,7 @@ impl RaftLog {
         let timer = self.timers.write.start_timer();
         self.wal.append(Some(wal::HardState { term, vote, commit }), &records)?;
         timer.observe_duration();
+        (self.written_commit, self.is_flushed) = (commit, false);
         if let Some(first) = entries.first() {
             // A new leader may overwrite the uncommitted end of the log.
             let keep = usize::try_from(first.index - self.base.index.0 - 1).expect("indexes in memory fit");
@@ -173,6 +179,7 @@ impl RaftLog {
         self.wal.begin_after(wal::HardState { term, vote, commit }, position)?;
         self.wal.flush()?;
         self.entries.clear();
+        self.written_commit = commit;
         self.bytes = 0;
         self.on_disk = EntriesOnDisk::default();
         self.base = position;
@@ -209,6 +216,7 @@ impl RaftLog {
         self.wal.flush()?;
         let seconds = (self.clock().now() - began).as_secs_f64();
         self.timers.flush.observe(seconds);
+        self.is_flushed = true;
         self.flushes = (self.flushes.0 + 1, self.flushes.1 + seconds);
         Ok(())
     }
@@ -220,6 +228,20 @@ impl RaftLog {
 
     pub(super) fn clock(&self) -> &Clock {
         &self.wal.clock
+    }
+
+    /// Whether all entries are flushed, and this term with its vote.
+    pub(super) fn has_flushed(&self, term: u64, vote: u64) -> bool {
+        let stored = &self.hard_state;
+        self.is_flushed && (stored.term > term || (stored.term, stored.vote) == (term, vote))
+    }
+
+    pub(super) fn written_commit(&self) -> LogIndex {
+        LogIndex(self.written_commit)
+    }
+
+    pub(super) fn has_reserved(&self) -> bool {
+        self.wal.has_reserved()
     }
 
     /// Whether the term or the vote is new. Then messages must wait for the flush, because a member that forgets its
@@ -255,6 +277,7 @@ impl RaftLog {
     pub fn flush_commit(&mut self) -> Result<(), Error> {
         let HardState { term, vote, commit, .. } = self.hard_state;
         self.wal.append(Some(wal::HardState { term, vote, commit }), &[])?;
+        self.written_commit = commit;
         self.flush()
     }
 

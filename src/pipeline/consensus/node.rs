@@ -7,6 +7,7 @@ mod changes;
 mod checks;
 mod disputes;
 mod elections;
+mod invariants;
 mod lagging;
 mod log_space;
 mod mixed;
@@ -445,18 +446,6 @@ impl Node {
         let extra = usize::try_from(mixed % self.election_ticks.max(1) as u64).expect("below the timeout");
         self.raw.raft.set_randomized_election_timeout(self.election_ticks + extra);
         self.end_rounds();
-    }
-
-    /// Entries through `applied` have taken effect, and the store holds those through `flushed`. The log is cut there,
-    /// except for `catch_up` entries in memory, and those that `keep_log` leaves on disk.
-    ///
-    /// # Errors
-    /// A fault of the disk.
-    pub fn cut_log(&mut self, applied: LogIndex, flushed: LogIndex, catch_up: u64) -> Result<(), Error> {
-        self.applied(applied);
-        let catch_up = if self.raw.raft.prs().iter().count() == 1 { 0 } else { catch_up };
-        let cut = self.raw.store().cut_point(flushed.min(applied), catch_up);
-        self.cut_keeping(cut)
     }
 
     /// Entries through `through` have taken effect. Raft then accepts the next membership change.

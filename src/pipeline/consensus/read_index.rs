@@ -90,12 +90,18 @@ impl ReadRounds {
     }
 
     pub fn add(&mut self, reader: ReadReply) {
-        self.waiting.push((self.next_round, Waiter::Reader(reader)));
+        self.wait(Waiter::Reader(reader));
     }
 
     /// Adds the request of another member.
     pub fn add_request(&mut self, request: ReadRequest) {
-        self.waiting.push((self.next_round, Waiter::Member(request)));
+        self.wait(Waiter::Member(request));
+    }
+
+    fn wait(&mut self, waiter: Waiter) {
+        let has_begun = self.in_flight.is_some_and(|round| round.number >= self.next_round);
+        assert!(!has_begun, "a reader would join a round that has begun");
+        self.waiting.push((self.next_round, waiter));
     }
 
     pub fn len(&self) -> usize {

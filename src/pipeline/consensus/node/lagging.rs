@@ -109,8 +109,21 @@ impl Node {
         self.raw.mut_store().unload(is_needed);
     }
 
+    /// Entries through `applied` have taken effect, and the store holds those through `flushed`. The log is cut there,
+    /// except for `catch_up` entries in memory, and those that `keep_log` leaves on disk.
+    ///
+    /// # Errors
+    /// A fault of the disk.
+    pub fn cut_log(&mut self, applied: LogIndex, flushed: LogIndex, catch_up: u64) -> Result<(), Error> {
+        self.applied(applied);
+        let catch_up = if self.raw.raft.prs().iter().count() == 1 { 0 } else { catch_up };
+        let cut = self.raw.store().cut_point(flushed.min(applied), catch_up);
+        assert!(cut <= flushed, "the log would lose entries that the store has not flushed");
+        self.cut_keeping(cut)
+    }
+
     /// Cuts the log in memory at `through`, and on disk as far as the other members allow.
-    pub(super) fn cut_keeping(&mut self, through: LogIndex) -> Result<(), Error> {
+    fn cut_keeping(&mut self, through: LogIndex) -> Result<(), Error> {
         let Some(limit) = self.kept.limit else {
             return Ok(self.raw.mut_store().cut(through)?);
         };

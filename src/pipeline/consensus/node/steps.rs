@@ -36,6 +36,7 @@ impl Node {
         // Followers flush while the leader does (raft thesis, 10.2.1). That is safe, because raft counts the leader's
         // own copy only after `advance_append`.
         if !changes_members && !has_new_term_or_vote {
+            self.assert_durable();
             messages.drain(..).for_each(|message| network.send(message));
             network.send_buffered();
         }
@@ -44,6 +45,8 @@ impl Node {
             let position = LogPosition { index: LogIndex(snapshot.index), term: Term(snapshot.term) };
             step.install = Some(self.install_snapshot(position)?);
             step.members_changed = true;
+        } else {
+            self.assert_reserved(ready.entries());
         }
         let mut committed = ready.take_committed_entries();
         self.raw.mut_store().append(ready.hs(), ready.entries())?;
@@ -52,6 +55,7 @@ impl Node {
         } else if ready.must_sync() {
             self.raw.mut_store().flush()?;
         }
+        self.assert_durable();
         messages.into_iter().for_each(|message| network.send(message));
         ready.take_persisted_messages().into_iter().for_each(|message| network.send(message));
         let mut light = self.raw.advance_append(ready);
@@ -89,6 +93,7 @@ impl Node {
                 self.withheld.push_front(entry);
                 break;
             }
+            self.assert_committed(&entry);
             let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
             let data = match is_change(&entry) {
                 false => entry.take_data(),
