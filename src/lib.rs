@@ -65,6 +65,9 @@ pub mod config;
 pub mod wire;
 // Small parts that every module may use.
 mod base;
+// Models and simulations.
+#[cfg(test)]
+mod tests;
 
 // The public paths of the modules within layers. Code in this crate names the layer.
 #[doc(hidden)]

@@ -11,9 +11,9 @@
 //! 3. `src/state/NAME.rs`: the table with `recover`, `rows` and `replace`. Add the module to this file.
 //! 4. This file: a field of `Tables`. `needed_release` returns the release that the data requires.
 //! 5. `src/state/command.rs`: name, `allowed_when_full`, `Outcome`. `src/pipeline/apply.rs`: the command.
-//! 6. `tests/model`: the command in `programs.rs` and `naive.rs`, a comparison in `state_machine.rs`.
+//! 6. `src/tests/model`: the command in `programs.rs` and `naive.rs`, a comparison in `state_machine.rs`.
 //!
-//! Check: `cargo test --test model -- state_machine transfer`.
+//! Check: `cargo test --lib -- model::state_machine model::transfer`.
 
 pub mod alarm;
 pub mod auth;

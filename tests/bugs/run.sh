@@ -17,7 +17,8 @@ set -uo pipefail
 cd "$(dirname "$0")/../.." || exit 1
 root=$PWD tree=$PWD/target/bugs/tree logs=$PWD/target/bugs/logs
 # A separate profile: the build shares the dependencies of the main folder, but never overwrites its results.
-own=(--config profile.dev.package.decklog.debug=false)
+# It is optimized, because some bugs take a thousand seeds.
+own=(--config .cargo/optimized.toml --config profile.dev.package.decklog.debug=false)
 
 field() { sed -n "s/^$2: //p" "$1" | head -1; }
 
@@ -33,8 +34,6 @@ run() {
   local -a arguments variables
   read -ra arguments <<<"$2"
   read -ra variables <<<"$3"
-  # As in the gate, only the long tests are optimized.
-  [ "${arguments[0]}" = --lib ] || arguments=(--config .cargo/optimized.toml "${arguments[@]}")
   (cd "$tree" && env -u DECKLOG_BUG "${variables[@]}" ${4:+DECKLOG_BUG=$4} RUST_BACKTRACE=0 CARGO_TARGET_DIR="$root/target" \
     nice timeout 1800 cargo test --quiet "${own[@]}" "${arguments[@]}") >"$1" 2>&1
 }

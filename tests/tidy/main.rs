@@ -22,8 +22,8 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     (
         "src",
         &["print!", "println!", "eprint!", "eprintln!"],
-        // They panic when the output is closed or full.
-        &[],
+        // They panic when the output is closed or full. Random tests print their seeds.
+        &["src/tests/"],
     ),
     (
         "src",
@@ -51,6 +51,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/config/password_file.rs",
             "src/telemetry/logging/output.rs",
             "src/telemetry/logging/output/",
+            "src/tests/",
             "src/tools/inspect.rs",
             "src/tools/rescue.rs",
             "src/tools/snapshot/",
@@ -167,7 +168,7 @@ fn test_deadlines_are_long_enough() {
     const MIN_SECONDS: u64 = 30;
     let mut wrong = Vec::new();
     for file in ["src", "tests"].into_iter().flat_map(rust_files) {
-        if file.name.starts_with("src") && !file.name.ends_with("/tests.rs") {
+        if file.name.starts_with("src") && !file.is_test() {
             continue;
         }
         for (number, line) in file.text.lines().enumerate() {

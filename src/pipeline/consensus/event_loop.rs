@@ -35,7 +35,7 @@ use crate::state::members::Membership;
 use crate::state::snapshot::SnapshotSource;
 use health::{LoopHealth, ReportingNetwork};
 use intake::Intake;
-use kept_log::LogReader;
+use kept_log::{KeptLogRule, LogReader};
 use slow_disk::DiskComparison;
 
 pub(crate) use handover::DirectApply;
@@ -129,6 +129,7 @@ pub struct Loop {
     backlog: VecDeque<Committed>,
     direct_apply: Option<DirectApply>,
     intake: Intake,
+    kept_log: KeptLogRule,
     log_reader: LogReader,
     /// Replies to readers that are not sent yet.
     outbox: Outbox,
@@ -200,6 +201,7 @@ impl Loop {
             backlog: VecDeque::new(),
             direct_apply: None,
             intake: Intake::default(),
+            kept_log: KeptLogRule::of(&options),
             log_reader: LogReader::default(),
             outbox: Outbox::default(),
             progress,

@@ -7,7 +7,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::super::log::{FinishedLogRead, LogRead};
 use super::super::node::{Error, KeptLogLimit};
-use super::Loop;
+use super::{Loop, LoopOptions};
 
 /// The limit for a small store. For a larger one it is the size of the store, because more entries than that cost more
 /// than a snapshot.
@@ -15,13 +15,26 @@ const MIN_KEPT_BYTES: u64 = 256 << 20;
 /// The default of `--snapshot-catchup-entries`. An operator who sets less wants absent members to get a snapshot soon.
 const DEFAULT_CATCH_UP_ENTRIES: u64 = 5000;
 
+/// How much of the log stays on disk, and for whom.
+pub(super) struct KeptLogRule {
+    pub min_bytes: u64,
+    pub serves_absent_members: bool,
+}
+
 /// Starts a read and returns at once. Dropping the sender reports that the read has failed.
-pub(super) type StartRead = Box<dyn FnMut(LogRead, oneshot::Sender<FinishedLogRead>) + Send>;
+pub(crate) type StartRead = Box<dyn FnMut(LogRead, oneshot::Sender<FinishedLogRead>) + Send>;
 
 /// Runs the reads for lagging members outside the loop, so that heartbeats and commits never wait for them.
 pub(super) struct LogReader {
     start: StartRead,
     result: Option<oneshot::Receiver<FinishedLogRead>>,
+}
+
+impl KeptLogRule {
+    pub fn of(options: &LoopOptions) -> Self {
+        let serves_absent_members = options.catch_up_entries >= DEFAULT_CATCH_UP_ENTRIES;
+        Self { min_bytes: MIN_KEPT_BYTES, serves_absent_members }
+    }
 }
 
 impl Default for LogReader {
@@ -44,10 +57,11 @@ impl Loop {
     /// Removes the entries that neither the store nor another member needs.
     pub(super) fn cut_log(&mut self) -> Result<(), Error> {
         let (progress, catch_up) = (&self.progress, self.options.catch_up_entries);
-        let bytes = if progress.disk_full() { 0 } else { progress.store_bytes().max(MIN_KEPT_BYTES) };
-        self.node.keep_log(match catch_up < DEFAULT_CATCH_UP_ENTRIES {
-            true => KeptLogLimit::for_snapshots(bytes),
-            false => KeptLogLimit::for_all(bytes),
+        let bytes =
+            if progress.disk_full() { 0 } else { progress.store_bytes().max(self.kept_log.min_bytes) };
+        self.node.keep_log(match self.kept_log.serves_absent_members {
+            true => KeptLogLimit::for_all(bytes),
+            false => KeptLogLimit::for_snapshots(bytes),
         });
         self.node.cut_log(progress.applied().index, progress.flushed(), catch_up)?;
         progress.kept_log_bytes.store(self.node.log().kept_bytes(), Ordering::Relaxed);

@@ -1,5 +1,6 @@
 //! The limits of the loop's queues, which hold for local clients and for other members, and its decisions over time.
 
+mod by_hand;
 mod health;
 
 use prost::Message as _;

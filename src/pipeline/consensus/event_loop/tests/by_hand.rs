@@ -1,0 +1,58 @@
+//! Takes the place of `shell` for the simulation of clusters, which decides itself when a loop has its next turn.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+
+use super::super::kept_log::{KeptLogRule, StartRead};
+use super::super::*;
+
+/// More than `apply` may have to do before the loop holds back further entries. Nobody reads these pages.
+static HEAVY_ENTRY: LazyLock<Bytes> = LazyLock::new(|| vec![0; 65 << 20].into());
+
+impl Loop {
+    pub(crate) fn start_by_hand(&mut self) -> Result<bool, Error> {
+        self.start().map(|()| true)
+    }
+
+    /// Takes the events and runs one turn. Returns `false` after a clean stop.
+    pub(crate) fn turn_by_hand(&mut self) -> Result<bool, Error> {
+        match self.taken.is_empty() {
+            true => self.events.take_now(&mut self.taken),
+            false => self.take_only_messages(),
+        }
+        let keeps_running = self.turn(self.progress.now())?;
+        if !keeps_running {
+            self.node.close()?;
+        }
+        Ok(keeps_running)
+    }
+
+    pub(crate) fn has_events(&self) -> bool {
+        !self.taken.is_empty() || !self.events.is_empty()
+    }
+
+    /// When the next turn is due without an event.
+    pub(crate) fn next_turn_at(&self) -> Instant {
+        self.wake_at()
+    }
+
+    pub(crate) fn node(&mut self) -> &mut Node {
+        &mut self.node
+    }
+
+    pub(crate) fn read_log_with(&mut self, start: StartRead) {
+        self.log_reader = LogReader::new(start);
+    }
+
+    /// The limits of a server are far above all that a simulation writes.
+    pub(crate) fn limit_kept_log(&mut self, min_bytes: u64, serves_absent_members: bool) {
+        self.kept_log = KeptLogRule { min_bytes, serves_absent_members };
+    }
+
+    /// Counts the newest committed entry as a huge one, so that the loop holds back entries until it is applied.
+    pub(crate) fn make_last_entry_heavy(&mut self) {
+        let (position, data) = (self.progress.status().committed, HEAVY_ENTRY.clone());
+        self.intake.committed(&[CommittedEntry { position, data, replies: Default::default() }]);
+    }
+}

@@ -1,0 +1,112 @@
+//! Simulated clusters, each under a seed. The network delays, loses, repeats and reorders messages, and has partitions,
+//! also in one direction. Machines pause, have drifting clocks, and crash at any call with the loss of unsynced data.
+//! Their disks are full, slow or hang, and `apply` falls behind. Members are added and removed meanwhile. `simulation`
+//! lists the checks.
+//!
+//! `DECKLOG_SIM_CLUSTERS` and `DECKLOG_SIM_SEED` choose the number of clusters and the first seed.
+
+mod committed;
+mod disks;
+mod known_bugs;
+mod process;
+mod script;
+mod simulation;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use super::coverage::Coverage;
+use crate::tests::support::setting;
+use simulation::{INCIDENTS, Simulation};
+
+const DEFAULT_CLUSTERS: u64 = 30;
+/// From this number on, the runs cover every event often.
+const MANY_CLUSTERS: u64 = 2000;
+
+/// Runs one seed. Returns a hash of all events, and their counts.
+type Run = fn(u64) -> (u64, Coverage);
+
+#[test]
+fn clusters_keep_their_promises_and_recover() {
+    let clusters = setting("DECKLOG_SIM_CLUSTERS").unwrap_or(DEFAULT_CLUSTERS);
+    let coverage = run_seeds(clusters, with_random_faults);
+    if clusters >= MANY_CLUSTERS {
+        assert!(coverage.count_of("write") > 100 * clusters && coverage.count_of("read") > 50 * clusters);
+        assert!(coverage.faults() > 20 * clusters && coverage.count_of("snapshot received") > 2 * clusters);
+        assert!(coverage.count_of("read index asked all") > clusters);
+        assert!(coverage.count_of("log read") > clusters, "{coverage:?}");
+        assert!(coverage.count_of("heavy entry") > clusters / 2, "{coverage:?}");
+        let in_reads = ["power cut in a log read", "leadership lost in a log read"];
+        assert!(in_reads.iter().all(|event| coverage.count_of(event) > clusters / 50), "{coverage:?}");
+        let of_tokens = ["login", "token ended", "token write"];
+        assert!(of_tokens.iter().all(|event| coverage.count_of(event) > 5 * clusters), "{coverage:?}");
+        assert!(coverage.count_of("ended token passed") > clusters / 4, "{coverage:?}");
+        let often =
+            ["member change", "slow flush", "lease renewed", "checkpoint cleared", "lease expired", "event"];
+        let seldom =
+            ["voter added", "learner added", "promoted", "removed", "removed member stopped", "transfer"];
+        let enough = |event: &&str| coverage.count_of(event) > clusters;
+        assert!(often.iter().all(|event| coverage.count_of(event) > 2 * clusters), "{coverage:?}");
+        assert!(
+            seldom.iter().all(enough) && coverage.count_of("watcher compacted") > clusters,
+            "{coverage:?}"
+        );
+    }
+}
+
+#[test]
+fn clusters_serve_their_clients_during_one_incident() {
+    let clusters = setting("DECKLOG_SIM_CLUSTERS").unwrap_or(INCIDENTS);
+    let coverage = run_seeds(clusters, with_one_incident);
+    if clusters >= MANY_CLUSTERS {
+        assert!(coverage.count_of("sick") > clusters / 8, "{coverage:?}");
+    }
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    let seed = setting("DECKLOG_SIM_SEED").unwrap_or_else(rand::random);
+    println!("DECKLOG_SIM_SEED={seed}");
+    for seed in seed..seed.saturating_add(4) {
+        for run in [with_random_faults, with_one_incident] {
+            assert_eq!(run(seed).0, run(seed).0, "two runs of seed {seed} differ");
+        }
+    }
+}
+
+fn with_random_faults(seed: u64) -> (u64, Coverage) {
+    let mut simulation = Simulation::new(seed, [3, 5, 1, 3][(seed % 4) as usize]);
+    (simulation.run(), simulation.coverage)
+}
+
+fn with_one_incident(seed: u64) -> (u64, Coverage) {
+    let mut simulation = Simulation::for_incident(seed);
+    (simulation.run_incident(), simulation.coverage)
+}
+
+/// Runs the seeds on all cores. They are taken in order, and the first failure ends the test.
+fn run_seeds(clusters: u64, run: Run) -> Coverage {
+    let first = setting("DECKLOG_SIM_SEED").unwrap_or_else(rand::random);
+    println!("DECKLOG_SIM_SEED={first}");
+    let (began, next, coverage) = (Instant::now(), AtomicU64::new(0), Mutex::new(Coverage::default()));
+    let take = || Some(next.fetch_add(1, Ordering::Relaxed)).filter(|number| *number < clusters);
+    let run_share = || {
+        for seed in std::iter::from_fn(take).map(|number| first.wrapping_add(number)) {
+            let Ok((_, events)) = std::panic::catch_unwind(|| run(seed)) else {
+                next.store(clusters, Ordering::Relaxed);
+                panic!("repeat with DECKLOG_SIM_CLUSTERS=1 DECKLOG_SIM_SEED={seed}");
+            };
+            coverage.lock().add(&events);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(run_share);
+        }
+    });
+    let (coverage, per_second) = (coverage.into_inner(), clusters as f64 / began.elapsed().as_secs_f64());
+    println!("{coverage:?}: {} faults, {per_second:.1} clusters per second", coverage.faults());
+    coverage
+}

@@ -1,0 +1,70 @@
+//! The disks of a machine, which survive a crash: log, store, and a second store for a received snapshot.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::base::ids::LogPosition;
+use crate::state::snapshot::Importer;
+use crate::storage::disk::MemoryDisk;
+use crate::storage::{MemoryStore, Store};
+
+/// Clones are cheap and share the same disks.
+#[derive(Clone, Default)]
+pub struct Disks {
+    pub log: MemoryDisk,
+    pub log_is_full: Arc<AtomicBool>,
+    stores: Arc<Mutex<Stores>>,
+}
+
+#[derive(Default)]
+struct Stores {
+    live: Arc<MemoryStore>,
+    received: Option<Arc<MemoryStore>>,
+}
+
+impl Disks {
+    /// Whether an error of the log has an injected cause.
+    pub fn log_has_fault(&self) -> bool {
+        self.log.failed_call().is_some() || self.log_is_full.load(Ordering::Relaxed)
+    }
+
+    /// Simulates a power cut.
+    pub fn crash(&self, pick: u64) {
+        self.log.crash(pick);
+        let stores = self.stores.lock();
+        for store in [Some(&stores.live), stores.received.as_ref()].into_iter().flatten() {
+            store.crash(pick);
+        }
+    }
+
+    /// Opens the store for a start. If the log begins after the live store, the received snapshot replaces that store.
+    pub fn open(&self, begins_after: Option<LogPosition>) -> Arc<MemoryStore> {
+        let mut stores = self.stores.lock();
+        let received = stores.received.take();
+        if let Some(begin) = begins_after
+            && stores.live.applied().index < begin.index
+        {
+            let received = received.expect("the log begins after a received snapshot");
+            assert_eq!(received.applied(), begin);
+            stores.live = received;
+        }
+        stores.live.clone()
+    }
+
+    pub fn importer(&self) -> Importer {
+        let stores = self.stores.clone();
+        Importer::new(move || {
+            let store = Arc::new(MemoryStore::new());
+            stores.lock().received = Some(store.clone());
+            Ok(store)
+        })
+    }
+
+    /// Replaces the live store by the received one.
+    pub fn replace_store(&self) {
+        let mut stores = self.stores.lock();
+        stores.live = stores.received.take().expect("a snapshot was received");
+    }
+}

@@ -1,0 +1,260 @@
+//! The process of a simulated member, from a start to a crash. The loop with its `Handle`, raft, log, apply with its
+//! turns, key space, leases, members, users, persistence and watch hub are the real ones. The simulation takes the
+//! place of their threads. Their disk and store lose unsynced data in a crash.
+
+mod calls;
+mod runner;
+mod stages;
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::disks::Disks;
+use crate::base::clock::Clock;
+use crate::base::ids::{ClusterId, LogPosition, MemberId, Revision};
+use crate::base::inbox::Receiver;
+use crate::base::reply_queue::Outbox;
+use crate::pipeline::apply::Applier;
+use crate::pipeline::consensus::{
+    Committed, FinishedLogRead, Handle, LogRead, Loop, LoopOptions, LoopParts, Message, MessageType, Network,
+    Node, NodeOptions, RaftLog, Stopper, Transport, from_wire, to_wire,
+};
+use crate::pipeline::persist::{Mailbox, Persist, PersistParts};
+use crate::pipeline::watch::{HubHandle, HubInput, HubLimits, HubOptions, HubThread, connect};
+use crate::server::{bootstrap, persist_metrics};
+use crate::state::auth::Auth;
+use crate::state::lease::Leases;
+use crate::state::members::{Members, Membership};
+use crate::state::mvcc::Reader;
+use crate::state::snapshot::{Importer, SnapshotSource};
+use crate::state::{ReplicatedState, Tables};
+use crate::storage::Store;
+use crate::storage::wal::{Owner, Wal, WalOptions};
+use crate::tests::support::METRICS;
+use crate::wire::etcdserverpb as pb;
+use runner::{LogDisk, Runner};
+
+pub use calls::{Answer, Call, Read};
+pub use runner::{Turn, TurnResult};
+pub use stages::{Applied, SnapshotInTransit};
+
+const CLUSTER: ClusterId = ClusterId(5);
+const SMALL_SEGMENTS: WalOptions = WalOptions { segment_bytes: 4096 };
+pub const ELECTION_TICKS: usize = 10;
+/// The times are the defaults of a server.
+pub const LOOP_OPTIONS: LoopOptions = LoopOptions {
+    tick: Duration::from_millis(100),
+    election_timeout: Duration::from_secs(1),
+    catch_up_entries: 0,
+    max_request_bytes: 1 << 20,
+    request_timeout: Duration::from_secs(7),
+    skip_first_timeout: false,
+};
+/// Small limits make watchers fall behind.
+const LIMITS: HubLimits =
+    HubLimits { queued_batches: 4, queued_sends: 3, changes_per_slice: 5, ..HubLimits::DEFAULT };
+
+/// The cluster of a starting member, as in `--initial-cluster-state`.
+pub enum InitialCluster<'a> {
+    /// A new cluster with these members.
+    New(&'a [pb::Member]),
+    /// A cluster that exists and has added this member.
+    Existing,
+}
+
+/// Why a member does not start.
+pub enum StartError {
+    /// An injected fault has stopped the machine.
+    Stopped,
+    Removed,
+}
+
+/// What the loop has passed to its links and to the reader of the log.
+#[derive(Default)]
+struct Outgoing {
+    messages: Vec<Message>,
+    snapshots: Vec<Message>,
+    members: Arc<Membership>,
+    log_read: Option<(LogRead, oneshot::Sender<FinishedLogRead>)>,
+}
+
+struct Links(Arc<Mutex<Outgoing>>);
+
+impl Network for Links {
+    fn send(&mut self, message: Message) {
+        if message.get_msg_type() == MessageType::MsgSnapshot {
+            return self.0.lock().snapshots.push(message);
+        }
+        // The test must not rely on data that the wire format drops.
+        self.0.lock().messages.push(from_wire(to_wire(message)).expect("the message is valid"));
+    }
+}
+
+impl Transport for Links {
+    fn set_members(&mut self, members: &Membership) {
+        self.0.lock().members = Arc::new(members.clone());
+    }
+
+    fn stopped_leading(&mut self) {}
+}
+
+pub struct Process {
+    pub runner: Runner,
+    pub handle: Handle,
+    pub stopper: Stopper,
+    outgoing: Arc<Mutex<Outgoing>>,
+    committed: Receiver<Committed>,
+    /// Work that `apply` has taken, with the time at which it is due.
+    unapplied: VecDeque<(u64, Committed)>,
+    /// Whether the thread of `apply` runs, as the system would report it. Otherwise it sleeps.
+    pub apply_is_busy: Arc<AtomicBool>,
+    applier: Applier,
+    pub reader: Reader,
+    pub leases: Leases,
+    pub members: Members,
+    pub auth: Auth,
+    hub: HubThread,
+    input: HubInput,
+    pub watches: HubHandle,
+    persist: Persist,
+    disks: Disks,
+    importer: Importer,
+    mailbox: Mailbox,
+    outbox: Outbox,
+    captures: HashMap<u64, SnapshotSource>,
+    /// Whether a step publishes all its entries at once.
+    publishes_together: bool,
+}
+
+impl Process {
+    /// Starts a member, up to `Loop::start_by_hand`. Each start has its own seed.
+    pub fn start(
+        id: MemberId,
+        initial_cluster: &InitialCluster,
+        disks: &Disks,
+        clock: &Clock,
+        seed: u64,
+    ) -> Result<Self, StartError> {
+        let disk = Arc::new(LogDisk {
+            memory: disks.log.clone(),
+            is_full: disks.log_is_full.clone(),
+            clock: clock.clone(),
+        });
+        let opened = Wal::open(disk, Owner { member: id, cluster: CLUSTER }, SMALL_SEGMENTS);
+        let (mut wal, mut content) = opened.map_err(|error| start_error(disks, &error))?;
+        wal.clock = clock.clone();
+        let store = disks.open(content.begins_after);
+        if let InitialCluster::New(members) = initial_cluster {
+            let members = Membership::new(members.to_vec());
+            bootstrap(&members, &mut wal, &mut content, &*store)
+                .map_err(|error| start_error(disks, &error))?;
+        }
+        let (state, compaction_is_open) =
+            ReplicatedState::recover(store.clone()).expect("the store is intact");
+        let Tables { leases, members, auth, .. } = state.tables.clone();
+        let membership = Membership::clone(&members.now());
+        if membership.is_removed(id) {
+            return Err(StartError::Removed);
+        }
+        let applied = store.applied();
+        let log = RaftLog::new(wal, content, applied, &membership, METRICS.log_timers())
+            .map_err(|error| start_error(disks, &error))?;
+        let (outgoing, apply_is_busy) = (Arc::default(), Arc::<AtomicBool>::default());
+        let (consensus, LoopParts { handle, stopper, committed }) =
+            new_loop(log, &node_options(id, applied, membership, seed), &outgoing);
+        let (progress, is_busy) = (handle.progress().clone(), apply_is_busy.clone());
+        progress.set_applied(applied);
+        progress.set_members(&members);
+        progress.apply_thread.observe(move || is_busy.load(Ordering::Relaxed));
+        let (reader, write_buffer) = (state.keyspace.reader(), state.keyspace.write_buffer());
+        let metrics = persist_metrics(&METRICS);
+        let parts = PersistParts { store, reader: reader.clone(), write_buffer, progress, metrics };
+        let options = HubOptions { progress_interval: Duration::from_secs(3600), limits: LIMITS };
+        let (hub, input, watches) = connect(reader.clone(), options);
+        Ok(Self {
+            runner: Runner::new(consensus),
+            handle,
+            stopper,
+            outgoing,
+            committed,
+            unapplied: VecDeque::new(),
+            apply_is_busy,
+            persist: Persist::new(parts, compaction_is_open).0,
+            reader,
+            applier: Applier::new(state, applied),
+            leases,
+            members,
+            auth,
+            hub,
+            input,
+            watches,
+            disks: disks.clone(),
+            importer: disks.importer(),
+            mailbox: Mailbox::default(),
+            outbox: Outbox::default(),
+            captures: HashMap::new(),
+            publishes_together: seed.count_ones().is_multiple_of(2),
+        })
+    }
+
+    /// The messages that the loop has sent since the last call.
+    pub fn take_messages(&self) -> Vec<Message> {
+        std::mem::take(&mut self.outgoing.lock().messages)
+    }
+
+    /// The membership that the loop has last told its links. `members` has that of `apply`.
+    pub fn members_of_raft(&self) -> Arc<Membership> {
+        self.outgoing.lock().members.clone()
+    }
+
+    /// Only between two turns.
+    pub fn node(&mut self) -> &mut Node {
+        self.runner.idle().expect("no turn is running").node()
+    }
+
+    /// Whether it says that it leads. A leader whose loop stalls does not.
+    pub fn is_leader(&self) -> bool {
+        self.handle.status().is_leader
+    }
+
+    pub fn applied(&self) -> LogPosition {
+        self.applier.position()
+    }
+
+    /// The hash of the whole key space.
+    pub fn hash(&self) -> (u32, i64, Revision) {
+        let hash = self.reader.hash_kv(0).expect("no fault is injected here");
+        (hash.hash, hash.revision.0, self.reader.compacted())
+    }
+}
+
+fn node_options(id: MemberId, applied: LogPosition, members: Membership, seed: u64) -> NodeOptions {
+    let (election_ticks, applied) = (ELECTION_TICKS, applied.index);
+    NodeOptions { id, election_ticks, heartbeat_ticks: 1, pre_vote: true, applied, members, seed }
+}
+
+fn new_loop(log: RaftLog, options: &NodeOptions, outgoing: &Arc<Mutex<Outgoing>>) -> (Loop, LoopParts) {
+    let node = Node::new(log, options).expect("raft accepts the log");
+    let loop_options = LoopOptions { catch_up_entries: options.seed % 20, ..LOOP_OPTIONS };
+    let (seconds, links) = (METRICS.request_seconds.clone(), Box::new(Links(outgoing.clone())));
+    let (mut consensus, parts) = Loop::new(node, loop_options, seconds, |_| links);
+    let outgoing = outgoing.clone();
+    consensus.read_log_with(Box::new(move |read, result| outgoing.lock().log_read = Some((read, result))));
+    // Some members keep all that others need, some a few segments, and some only what follows a snapshot.
+    match options.seed % 7 {
+        0..=2 => consensus.limit_kept_log(u64::MAX, true),
+        3 => consensus.limit_kept_log(SMALL_SEGMENTS.segment_bytes, true),
+        _ => consensus.limit_kept_log(4 * SMALL_SEGMENTS.segment_bytes, false),
+    }
+    (consensus, parts)
+}
+
+fn start_error(disks: &Disks, error: &dyn std::fmt::Display) -> StartError {
+    assert!(disks.log_has_fault(), "the member does not start without a fault: {error}");
+    StartError::Stopped
+}

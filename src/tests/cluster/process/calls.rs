@@ -1,0 +1,70 @@
+//! Calls of the real `Handle`, which the simulation polls itself.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::oneshot::error::TryRecvError;
+
+use super::Process;
+use crate::pipeline::consensus::ConsensusError;
+use crate::state::command::{Command, MemberChange, Outcome};
+
+thread_local! {
+    /// The timers of a `Handle` need a runtime. It never runs, so none of them fires. Simulated clients have their own
+    /// timeouts.
+    static TIMERS: Runtime = Builder::new_current_thread().enable_time().build().expect("a runtime is built");
+}
+
+pub type Answer = Call<Outcome>;
+pub type Read = Call<()>;
+
+pub struct Call<T> {
+    future: Pin<Box<dyn Future<Output = Result<T, ConsensusError>>>>,
+    /// A result that came at once.
+    result: Poll<Result<T, ConsensusError>>,
+}
+
+impl<T> Call<T> {
+    /// Begins the call. Its request is queued when this returns.
+    pub fn new(future: impl Future<Output = Result<T, ConsensusError>> + 'static) -> Self {
+        let mut call = Self { future: Box::pin(future), result: Poll::Pending };
+        call.result = call.poll();
+        call
+    }
+
+    /// `Closed` if the process has ended.
+    pub fn try_recv(&mut self) -> Result<Result<T, ConsensusError>, TryRecvError> {
+        let early = std::mem::replace(&mut self.result, Poll::Pending);
+        match if early.is_ready() { early } else { self.poll() } {
+            Poll::Pending => Err(TryRecvError::Empty),
+            Poll::Ready(Err(ConsensusError::Stopped)) => Err(TryRecvError::Closed),
+            Poll::Ready(result) => Ok(result),
+        }
+    }
+
+    fn poll(&mut self) -> Poll<Result<T, ConsensusError>> {
+        TIMERS.with(|timers| {
+            let _entered = timers.enter();
+            self.future.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+        })
+    }
+}
+
+impl Process {
+    /// Proposes a command once. `Handle::propose` would repeat it after a real pause.
+    pub fn propose(&self, command: &Command) -> Answer {
+        let (handle, command) = (self.handle.clone(), command.clone());
+        Call::new(async move { handle.submit(&command)?.outcome().await })
+    }
+
+    pub fn propose_change(&self, change: MemberChange) -> Answer {
+        let handle = self.handle.clone();
+        Call::new(async move { handle.change_members(change).await })
+    }
+
+    pub fn read(&self) -> Read {
+        let handle = self.handle.clone();
+        Call::new(async move { handle.read_barrier().await })
+    }
+}

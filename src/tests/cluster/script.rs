@@ -1,0 +1,121 @@
+//! A cluster that a test controls step by step, for short tests of known bugs. Its network loses no message by itself.
+
+use std::collections::VecDeque;
+
+use super::disks::Disks;
+use super::process::{Answer, ELECTION_TICKS, InitialCluster, LOOP_OPTIONS, Process, SnapshotInTransit};
+use crate::base::clock::Clock;
+use crate::base::ids::MemberId;
+use crate::pipeline::consensus::{Loop, Message};
+use crate::state::command::MemberChange;
+use crate::wire::etcdserverpb as pb;
+use crate::wire::log::member_change::Kind as Change;
+
+/// The ids of the members begin with 1.
+pub struct Script {
+    members: Vec<pb::Member>,
+    disks: Vec<Disks>,
+    clocks: Vec<Clock>,
+    processes: Vec<Option<Process>>,
+    starts: u64,
+    /// Snapshots that leaders have sent. The test delivers them.
+    pub snapshots: Vec<SnapshotInTransit>,
+}
+
+impl Script {
+    pub fn new(size: u64) -> Self {
+        let members: Vec<_> = (1..=size).map(|id| pb::Member { id, ..pb::Member::default() }).collect();
+        let disks = members.iter().map(|_| Disks::default()).collect();
+        let clocks = members.iter().map(|_| Clock::manual()).collect();
+        let processes = members.iter().map(|_| None).collect();
+        let mut script = Self { members, disks, clocks, processes, starts: 0, snapshots: Vec::new() };
+        (1..=size).for_each(|id| script.start(id));
+        script
+    }
+
+    fn index(id: u64) -> usize {
+        usize::try_from(id - 1).expect("ids are small")
+    }
+
+    pub fn start(&mut self, id: u64) {
+        self.starts += 1;
+        let initial_cluster = InitialCluster::New(&self.members);
+        let (disks, clock) = (&self.disks[Self::index(id)], &self.clocks[Self::index(id)]);
+        let process = Process::start(MemberId(id), &initial_cluster, disks, clock, self.starts);
+        let mut process = process.unwrap_or_else(|_| panic!("member {id} does not start"));
+        process.runner.run(Loop::start_by_hand).expect("no fault is injected here");
+        self.processes[Self::index(id)] = Some(process);
+    }
+
+    /// Makes a tick due at the member's next run.
+    pub fn tick(&mut self, id: u64) {
+        self.clocks[Self::index(id)].advance(LOOP_OPTIONS.tick);
+    }
+
+    /// Simulates a power cut. The store keeps its flushed data, and the log its synced data.
+    pub fn crash(&mut self, id: u64) {
+        self.processes[Self::index(id)] = None;
+        self.disks[Self::index(id)].crash(7);
+    }
+
+    pub fn process(&mut self, id: u64) -> &mut Process {
+        self.processes[Self::index(id)].as_mut().expect("the member runs")
+    }
+
+    /// Runs a member until it is idle. Returns its messages.
+    pub fn run(&mut self, id: u64) -> Vec<Message> {
+        let Some(process) = &mut self.processes[Self::index(id)] else { return Vec::new() };
+        loop {
+            process.runner.run(Loop::turn_by_hand).expect("no fault is injected here");
+            process.take_committed(0);
+            process.apply_due(0);
+            self.snapshots.append(&mut process.take_snapshots());
+            if !process.runner.idle().is_some_and(|consensus| consensus.has_events()) {
+                return process.take_messages();
+            }
+        }
+    }
+
+    /// Delivers messages until none is left. Messages that `passes` refuses are lost.
+    pub fn settle(&mut self, mut passes: impl FnMut(&Message) -> bool) {
+        let mut messages = VecDeque::new();
+        for id in 1..=self.members.len() as u64 {
+            messages.extend(self.run(id));
+        }
+        while let Some(message) = messages.pop_front() {
+            let to = message.to;
+            if passes(&message)
+                && let Some(process) = &mut self.processes[Self::index(to)]
+            {
+                process.handle.receive(vec![message], 0);
+                messages.extend(self.run(to));
+            }
+        }
+    }
+
+    /// Ticks a member until it leads.
+    pub fn lead(&mut self, id: u64) {
+        self.lead_while(id, |_| true);
+    }
+
+    /// Like `lead`, but only the messages that `passes` accepts arrive.
+    pub fn lead_while(&mut self, id: u64, mut passes: impl FnMut(&Message) -> bool) {
+        for _ in 0..20 * ELECTION_TICKS {
+            if self.process(id).is_leader() {
+                return self.settle(passes);
+            }
+            self.tick(id);
+            self.settle(&mut passes);
+        }
+        panic!("member {id} does not become the leader");
+    }
+
+    pub fn remove(&mut self, leader: u64, id: u64) -> Answer {
+        let change = MemberChange { kind: Some(Change::Remove(id)), max_learners: None };
+        self.process(leader).propose_change(change)
+    }
+
+    pub fn knows_removed(&mut self, id: u64, removed: u64) -> bool {
+        self.process(id).members.now().is_removed(MemberId(removed))
+    }
+}

@@ -1,0 +1,103 @@
+//! Checks of reads, and of the end of a run.
+
+use super::clients::PendingRequest;
+use super::{Machine, Process, Simulation, index_of};
+use crate::wire::etcdserverpb as pb;
+
+impl Simulation {
+    /// Checks a linearizable read after its barrier.
+    pub(super) fn check_read(&mut self, request: &PendingRequest, key: usize) {
+        let Some(process) = &self.machines[request.machine].process else { return };
+        self.coverage.count("read");
+        let snapshot = process.reader.snapshot();
+        let found = revision_of(process, key);
+        let seed = self.seed;
+        assert!(
+            snapshot.revision().0 >= request.acknowledged,
+            "seed {seed}: a read at a revision older than an acknowledged one, at {}: {}",
+            self.machines[request.machine].id,
+            self.description()
+        );
+        assert!(
+            found >= request.key_revision,
+            "seed {seed}: a stale read: revision {found} instead of at least {}",
+            request.key_revision
+        );
+    }
+
+    fn members(&self) -> impl Iterator<Item = &Machine> {
+        self.machines.iter().filter(|machine| self.committed.members.contains_key(&machine.id.0))
+    }
+
+    /// Whether all members serve and have applied everything, and one leads.
+    pub(super) fn is_in_sync(&self) -> bool {
+        let index = self.committed.index();
+        let has_all = |machine: &Machine| {
+            machine.process.as_ref().is_some_and(|process| process.applied().index.0 == index)
+                && machine.flush_ends.is_none()
+                && !self.is_sick(index_of(machine.id.0))
+        };
+        let leads = |machine: &Machine| machine.process.as_ref().is_some_and(|process| process.is_leader());
+        self.members().all(has_all) && self.members().any(leads) && self.requests.is_empty()
+    }
+
+    /// Whether the removed members have stopped. A machine that knows no current member cannot learn of its removal.
+    pub(super) fn removed_have_stopped(&self) -> bool {
+        self.machines.iter().all(|machine| {
+            let can_learn_it = machine.process.as_ref().is_some_and(|process| {
+                process
+                    .members_of_raft()
+                    .list()
+                    .iter()
+                    .any(|known| self.committed.members.contains_key(&known.id))
+            });
+            !self.committed.removed.contains(&machine.id.0) || machine.has_stopped || !can_learn_it
+        })
+    }
+
+    pub(super) fn check_end(&mut self) {
+        let seed = self.seed;
+        let mut hash = None;
+        for machine in self.members() {
+            let process = machine.process.as_ref().expect("all members run");
+            let found = process.hash();
+            assert_eq!(
+                *hash.get_or_insert(found),
+                found,
+                "seed {seed}: the key spaces of two members differ"
+            );
+            assert_eq!(
+                process.reader.revision().0,
+                self.committed.naive.revision(),
+                "seed {seed}: wrong revision"
+            );
+            assert_eq!(process.leases.counts(), (0, 0), "seed {seed}: leases or their keys remain");
+            let (of_raft, of_apply) = (process.members_of_raft(), process.members.now());
+            let expected: Vec<_> = self.committed.members.values().cloned().collect();
+            assert_eq!(of_raft.list(), expected, "seed {seed}: the member list of raft");
+            assert_eq!(of_apply.list(), expected, "seed {seed}: the member list of apply");
+            let removed: Vec<_> = of_apply.removed().map(|id| id.0).collect();
+            assert_eq!(
+                removed,
+                self.committed.removed.iter().copied().collect::<Vec<_>>(),
+                "seed {seed}: removed ids"
+            );
+            let is_learner = self.committed.members[&machine.id.0].is_learner;
+            assert_eq!(process.handle.status().is_learner, is_learner, "seed {seed}: learner or voter");
+            for (key, revision) in self.key_revisions.iter().enumerate() {
+                assert!(
+                    revision_of(process, key) >= *revision,
+                    "seed {seed}: an acknowledged write is missing"
+                );
+            }
+        }
+        self.check_watches();
+    }
+}
+
+fn revision_of(process: &Process, key: usize) -> i64 {
+    let request = pb::RangeRequest { key: format!("key-{key}").into(), ..pb::RangeRequest::default() };
+    let answer = crate::state::mvcc::range_response(&process.reader.snapshot(), &request)
+        .expect("no fault is injected here");
+    answer.kvs.first().map_or(0, |pair| pair.decode().expect("the pair is valid").mod_revision)
+}

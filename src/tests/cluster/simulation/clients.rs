@@ -1,0 +1,346 @@
+//! Clients that write and read. Each answer is compared with everything acknowledged before its request.
+
+use std::hash::Hash;
+
+use bytes::Bytes;
+use rand::Rng;
+use tokio::sync::oneshot::error::TryRecvError;
+
+use super::super::process::{Answer, Read};
+use super::tokens::by_root;
+use super::{KEYS, REQUEST_TIMEOUT, Simulation, TICK, index_of};
+use crate::pipeline::consensus::ConsensusError;
+use crate::state::command::{Command, Kind, Outcome, Rejection};
+use crate::wire::etcdserverpb as pb;
+
+/// The answer that a client waits for.
+pub(super) enum PendingAnswer {
+    Put {
+        key: usize,
+        value: u64,
+        answer: Answer,
+    },
+    Read {
+        key: usize,
+        granted: Read,
+    },
+    Grant {
+        id: i64,
+        answer: Answer,
+    },
+    Revoke {
+        id: i64,
+        answer: Answer,
+    },
+    Change {
+        answer: Answer,
+    },
+    /// `rejections` are the possible refusals by apply.
+    Other {
+        answer: Answer,
+        rejections: &'static [Rejection],
+    },
+}
+
+impl PendingAnswer {
+    /// Whether the request can fail with this error.
+    fn can_fail_with(&self, error: &ConsensusError) -> bool {
+        let rejections: &[Rejection] = match self {
+            Self::Revoke { .. } => &[Rejection::LeaseNotFound],
+            Self::Change { .. } => CHANGE_REJECTIONS,
+            Self::Other { rejections, .. } => rejections,
+            // A grant has a new lease id, and a read waits for the next leader.
+            Self::Put { .. } | Self::Grant { .. } | Self::Read { .. } => &[],
+        };
+        match error {
+            ConsensusError::Rejected(rejection) => rejections.contains(rejection),
+            // Other requests are forwarded to the leader.
+            ConsensusError::NotLeader => matches!(self, Self::Change { .. }),
+            // `NoSpace`: a disk is full, or the log could not reserve room before its machine stopped.
+            ConsensusError::LeaderChanged | ConsensusError::TooManyRequests | ConsensusError::NoSpace => {
+                !matches!(self, Self::Read { .. })
+            }
+            _ => false,
+        }
+    }
+}
+
+pub(super) struct PendingRequest {
+    pub sent_at: u64,
+    pub machine: usize,
+    /// The highest revision acknowledged before the request, in total and for the key.
+    pub acknowledged: i64,
+    pub key_revision: i64,
+    pub pending: PendingAnswer,
+}
+
+/// The possible refusals of a random membership change.
+const CHANGE_REJECTIONS: &[Rejection] = &[
+    Rejection::MemberNotFound,
+    Rejection::MemberExists,
+    Rejection::PeerUrlsExist,
+    Rejection::MemberNotLearner,
+    Rejection::TooManyLearners,
+    Rejection::LastVoter,
+];
+
+pub(super) fn put(key: String, value: String, lease: i64) -> pb::PutRequest {
+    pb::PutRequest { key: key.into(), value: value.into(), lease, ..pb::PutRequest::default() }
+}
+
+impl Simulation {
+    pub(super) fn load(&mut self) {
+        if self.is_quiet {
+            if self.now.is_multiple_of(5 * TICK) {
+                // Only a member that has persisted a snapshot can receive the next.
+                (0..self.machines.len()).for_each(|index| self.persist(index));
+            }
+            return;
+        }
+        if !self.random.random_ratio(1, 6) {
+            return;
+        }
+        let index = self.random_machine();
+        match self.random.random_range(0..22) {
+            0..=5 => self.put(index),
+            6..=9 => self.read(index),
+            10..=12 => self.persist(index),
+            13 | 14 => self.change_other_keys(index),
+            15 => self.compact(index),
+            16 => self.grant(index),
+            17 => self.attach_key(index),
+            18 => self.revoke(index),
+            _ => self.renew(index),
+        }
+        self.run_machine(index);
+    }
+
+    /// A learner refuses writes. A single voter relies on that when it reads without a round.
+    pub(super) fn send_request(
+        &mut self,
+        index: usize,
+        key: usize,
+        send: impl FnOnce(&mut super::Process) -> PendingAnswer,
+    ) {
+        if !self.committed.members.get(&self.machines[index].id.0).is_some_and(|member| member.is_learner) {
+            self.send_to_any_member(index, key, send);
+        }
+    }
+
+    fn send_to_any_member(
+        &mut self,
+        index: usize,
+        key: usize,
+        send: impl FnOnce(&mut super::Process) -> PendingAnswer,
+    ) {
+        let (acknowledged, key_revision, sent_at) = (self.acknowledged, self.key_revisions[key], self.now);
+        if let Some(process) = self.running_process(index) {
+            let pending = send(process);
+            self.requests.push(PendingRequest {
+                sent_at,
+                machine: index,
+                acknowledged,
+                key_revision,
+                pending,
+            });
+        }
+    }
+
+    fn put(&mut self, index: usize) {
+        let key = self.random.random_range(0..KEYS);
+        self.puts += 1;
+        let value = self.puts;
+        let command = by_root(Kind::Put(put(format!("key-{key}"), value.to_string(), 0)));
+        self.send_request(index, key, |process| PendingAnswer::Put {
+            key,
+            value,
+            answer: process.propose(&command),
+        });
+    }
+
+    pub(super) fn read(&mut self, index: usize) {
+        let key = self.random.random_range(0..KEYS);
+        self.send_to_any_member(index, key, |process| PendingAnswer::Read { key, granted: process.read() });
+    }
+
+    pub(super) fn propose(&mut self, index: usize, kind: Kind, rejections: &'static [Rejection]) {
+        self.propose_command(index, &by_root(kind), rejections);
+    }
+
+    pub(super) fn propose_command(
+        &mut self,
+        index: usize,
+        command: &Command,
+        rejections: &'static [Rejection],
+    ) {
+        self.send_request(index, 0, |process| PendingAnswer::Other {
+            answer: process.propose(command),
+            rejections,
+        });
+    }
+
+    /// Writes or deletes several keys in one revision.
+    fn change_other_keys(&mut self, index: usize) {
+        use pb::request_op::Request;
+        let range = || pb::DeleteRangeRequest {
+            key: Bytes::from_static(b"other-"),
+            range_end: Bytes::from_static(b"other."),
+            ..pb::DeleteRangeRequest::default()
+        };
+        if self.random.random_ratio(1, 3) {
+            return self.propose(index, Kind::DeleteRange(range()), &[]);
+        }
+        let value = self.puts.to_string();
+        let ops = (0..self.random.random_range(1..4)).map(|key| {
+            let put = Request::RequestPut(put(format!("other-{key}"), value.clone(), 0));
+            pb::RequestOp { request: Some(put) }
+        });
+        let success = ops.collect();
+        self.propose(index, Kind::Txn(pb::TxnRequest { success, ..pb::TxnRequest::default() }), &[]);
+    }
+
+    /// Compacts at a random revision, which may be compacted already or in the future.
+    fn compact(&mut self, index: usize) {
+        let newest = self.committed.naive.revision();
+        let revision = newest - self.random.random_range(-1..30);
+        if revision > 0 {
+            let request = pb::CompactionRequest { revision, ..pb::CompactionRequest::default() };
+            let rejections = &[Rejection::Compacted, Rejection::FutureRevision];
+            self.propose(index, Kind::Compact(request), rejections);
+        }
+    }
+
+    /// Sends one write at a time, to a random voter.
+    pub(super) fn send_single_write(&mut self) {
+        if !self.requests.is_empty() {
+            return;
+        }
+        let voters = self.committed.voters();
+        let index = index_of(voters[self.random.random_range(0..voters.len())]);
+        self.put(index);
+        self.run_machine(index);
+    }
+
+    /// Checks the answers that have arrived.
+    pub(super) fn check_answers(&mut self) {
+        for mut request in std::mem::take(&mut self.requests) {
+            if self.now - request.sent_at > REQUEST_TIMEOUT {
+                self.coverage.count("unknown");
+                continue;
+            }
+            let (PendingAnswer::Put { answer, .. }
+            | PendingAnswer::Grant { answer, .. }
+            | PendingAnswer::Revoke { answer, .. }
+            | PendingAnswer::Change { answer }
+            | PendingAnswer::Other { answer, .. }) = &mut request.pending
+            else {
+                self.check_read_answer(request);
+                continue;
+            };
+            match answer.try_recv() {
+                Ok(Ok(outcome)) => self.acknowledge(&request, outcome),
+                Ok(Err(error)) => self.check_error(&request, &error),
+                Err(TryRecvError::Empty) => self.requests.push(request),
+                Err(TryRecvError::Closed) => self.coverage.count("unknown"),
+            }
+        }
+    }
+
+    fn check_error(&mut self, request: &PendingRequest, error: &ConsensusError) {
+        assert!(request.pending.can_fail_with(error), "seed {}: unexpected error {error:?}", self.seed);
+        if let PendingAnswer::Put { value, .. } = request.pending
+            && error.is_refusal()
+        {
+            self.coverage.count("refused");
+            self.decide_put(value);
+        }
+        let is_certain = matches!(error, ConsensusError::Rejected(_));
+        self.coverage.count(if is_certain { "rejected" } else { "unknown" });
+    }
+
+    /// Checks a command when the first member has applied it.
+    pub(super) fn check_put(&mut self, command: &Command) {
+        if let Some(Kind::Put(put)) = &command.kind
+            && put.key.starts_with(b"key-")
+        {
+            self.decide_put(String::from_utf8_lossy(&put.value).parse().expect("the value is a number"));
+        }
+    }
+
+    fn decide_put(&mut self, value: u64) {
+        let is_first = self.decided_puts.insert(value);
+        assert!(is_first, "seed {}: put {value} is applied twice, or both applied and refused", self.seed);
+    }
+
+    fn acknowledge(&mut self, request: &PendingRequest, outcome: Outcome) {
+        let header = match outcome {
+            Outcome::Put(response) => response.header,
+            Outcome::DeleteRange(response) => response.header,
+            Outcome::Txn(response) => response.header,
+            Outcome::Compact(response) => response.header,
+            Outcome::LeaseGrant(response) => response.header,
+            Outcome::LeaseRevoke(response) => response.header,
+            Outcome::Members(_) => return self.coverage.count("member change"),
+            Outcome::Auth => return,
+            other => panic!("unexpected outcome {other:?}"),
+        };
+        let (seed, revision) = (self.seed, header.expect("each response has a header").revision);
+        (self.now, revision).hash(&mut self.trace);
+        let min_revision = match request.pending {
+            PendingAnswer::Put { .. } => request.acknowledged + 1,
+            _ => request.acknowledged,
+        };
+        assert!(
+            revision >= min_revision,
+            "seed {seed}: revision {revision} after the acknowledged {}",
+            request.acknowledged
+        );
+        self.acknowledged = self.acknowledged.max(revision);
+        match &request.pending {
+            PendingAnswer::Put { key, .. } => {
+                self.coverage.count("write");
+                assert!(self.revisions.insert(revision), "seed {seed}: two writes have revision {revision}");
+                self.key_revisions[*key] = self.key_revisions[*key].max(revision);
+            }
+            PendingAnswer::Grant { id, .. } => self.granted(*id, request.sent_at),
+            PendingAnswer::Revoke { id, .. } => self.revoked(*id),
+            _ => self.coverage.count("other write"),
+        }
+    }
+
+    fn check_read_answer(&mut self, mut request: PendingRequest) {
+        let PendingAnswer::Read { key, granted } = &mut request.pending else {
+            panic!("only reads have no outcome");
+        };
+        match granted.try_recv() {
+            Ok(Ok(())) => {
+                let key = *key;
+                self.check_read(&request, key);
+            }
+            Ok(Err(error)) => self.check_error(&request, &error),
+            Err(TryRecvError::Empty) => self.requests.push(request),
+            Err(TryRecvError::Closed) => {}
+        }
+    }
+}
+
+/// This test once accepted an error for every request if one kind of request could fail with it.
+#[test]
+fn each_request_has_its_own_possible_errors() {
+    use std::future::pending;
+
+    use super::super::process::Call;
+    let put = PendingAnswer::Put { key: 0, value: 0, answer: Call::new(pending()) };
+    let read = PendingAnswer::Read { key: 0, granted: Call::new(pending()) };
+    let change = PendingAnswer::Change { answer: Call::new(pending()) };
+    let compaction =
+        PendingAnswer::Other { answer: Call::new(pending()), rejections: &[Rejection::Compacted] };
+    let can_fail =
+        |error: ConsensusError| [&put, &read, &change, &compaction].map(|it| it.can_fail_with(&error));
+    assert_eq!(can_fail(ConsensusError::LeaderChanged), [true, false, true, true]);
+    assert_eq!(can_fail(ConsensusError::NotLeader), [false, false, true, false]);
+    assert_eq!(can_fail(ConsensusError::Rejected(Rejection::Compacted)), [false, false, false, true]);
+    assert_eq!(can_fail(ConsensusError::Rejected(Rejection::LastVoter)), [false, false, true, false]);
+    assert_eq!(can_fail(ConsensusError::Rejected(Rejection::Corrupt)), [false; 4]);
+    assert_eq!(can_fail(ConsensusError::Timeout), [false; 4]);
+}

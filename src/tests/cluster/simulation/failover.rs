@@ -1,0 +1,49 @@
+//! A client with all endpoints, which writes without a pause. It leaves a member only if that is dead or sick, as gRPC
+//! does with `pick_first`. After an error or a timeout it tries the same member again.
+
+use tokio::sync::oneshot::error::TryRecvError;
+
+use super::super::process::Answer;
+use super::clients::put;
+use super::tokens::by_root;
+use super::{REQUEST_TIMEOUT, Simulation, TICK};
+use crate::state::command::Kind;
+
+const PAUSE: u64 = 3 * TICK;
+
+pub(super) struct FailoverClient {
+    machine: usize,
+    /// The running call, with its start.
+    call: Option<(u64, Answer)>,
+    next_call: u64,
+    pub served_at: u64,
+}
+
+impl FailoverClient {
+    pub fn new(machine: usize, now: u64) -> Self {
+        Self { machine, call: None, next_call: now, served_at: now }
+    }
+
+    /// Called once per unit of time.
+    pub fn step(&mut self, cluster: &mut Simulation) {
+        let (now, is_sick) = (cluster.now, cluster.is_sick(self.machine));
+        let Some(process) = cluster.machines[self.machine].process.as_ref().filter(|_| !is_sick) else {
+            cluster.coverage.count("client moved");
+            (self.machine, self.call) = ((self.machine + 1) % cluster.committed.voters().len(), None);
+            return;
+        };
+        let Some((began, answer)) = &mut self.call else {
+            if self.next_call <= now {
+                let command = by_root(Kind::Put(put("failover".to_owned(), now.to_string(), 0)));
+                self.call = Some((now, process.propose(&command)));
+            }
+            return;
+        };
+        match answer.try_recv() {
+            Err(TryRecvError::Empty) if now - *began < REQUEST_TIMEOUT => return,
+            Ok(Ok(_)) => self.served_at = now,
+            _ => {}
+        }
+        (self.call, self.next_call) = (None, now + PAUSE);
+    }
+}

@@ -1,0 +1,160 @@
+//! Random faults, and their end.
+
+use rand::Rng;
+
+use super::troubles::Trouble;
+use super::{ELECTION_UNITS, FAULTY_UNITS, Machine, Process, Simulation, TICK};
+use crate::storage::disk::Fault;
+
+impl Simulation {
+    pub(super) fn fault(&mut self) {
+        let index = self.random_machine();
+        let id = self.machines[index].id.0;
+        let ids: Vec<u64> = self.machines.iter().map(|machine| machine.id.0).collect();
+        let kind = self.random.random_range(0..22);
+        match kind {
+            0..=2 if self.machines[index].process.is_some() => self.stop(index, kind),
+            3 => {
+                self.coverage.count("pause");
+                self.machines[index].paused_until = self.now + self.random.random_range(20..600);
+            }
+            4 => {
+                self.coverage.count("partition");
+                let side: Vec<bool> = ids.iter().map(|_| self.random.random()).collect();
+                for (from, left) in ids.iter().zip(&side) {
+                    for (to, right) in ids.iter().zip(&side) {
+                        if left != right {
+                            self.cut_links.insert((*from, *to));
+                        }
+                    }
+                }
+            }
+            5 => {
+                self.coverage.count("isolation");
+                for other in ids {
+                    self.cut_links.extend([(id, other), (other, id)]);
+                }
+            }
+            6 => {
+                self.coverage.count("one-way cut");
+                let other = ids[self.random.random_range(0..ids.len())];
+                self.cut_links.insert((id, other));
+            }
+            7 => {
+                self.coverage.count("loss");
+                self.loss_percent = self.random.random_range(5..50);
+            }
+            8..=10 => {
+                let slow = self.slow_log();
+                self.spread(&slow);
+            }
+            11..=14 => {
+                let trouble = self.other_trouble();
+                self.spread(&trouble);
+            }
+            15 => self.transfer(),
+            _ => {
+                self.cut_links.clear();
+                self.loss_percent = 0;
+            }
+        }
+    }
+
+    /// A catch-up from the disk is short, so few random faults would meet one.
+    pub(super) fn disturb_catch_up(&mut self) {
+        let reads = |machine: &Machine| machine.process.as_ref().is_some_and(Process::is_reading_log);
+        let Some(leader) = self.machines.iter().position(reads) else { return };
+        let other = self.random_machine();
+        match self.random.random_range(0..120) {
+            0 => self.stop(leader, 0),
+            1 if self.machines[other].process.is_some() => self.stop(other, 0),
+            2 => self.transfer(),
+            _ => {}
+        }
+    }
+
+    /// Stops a member by a crash now, a crash at a later call, or a clean stop.
+    fn stop(&mut self, index: usize, kind: u32) {
+        match kind {
+            0 => {
+                self.coverage.count("crash");
+                self.crash(index);
+            }
+            1 => {
+                self.coverage.count("crash at a call");
+                let call = self.random.random_range(0..8);
+                self.machines[index].disks.log.fail_at(call, Fault::Stop);
+            }
+            _ => {
+                if let Some(process) = self.running_process(index) {
+                    process.stopper.stop();
+                }
+            }
+        }
+    }
+
+    /// Flushes take less or more than the election timeout.
+    fn slow_log(&mut self) -> Trouble {
+        Trouble::LogSlow(match self.random.random_range(0..3) {
+            0 => 1..2 * TICK,
+            1 => 2 * TICK..ELECTION_UNITS,
+            _ => ELECTION_UNITS..4 * ELECTION_UNITS,
+        })
+    }
+
+    fn other_trouble(&mut self) -> Trouble {
+        match self.random.random_range(0..12) {
+            0 => Trouble::LogHangs,
+            1 => Trouble::LogFull,
+            2 => Trouble::StoreSlow(self.random.random_range(2..2 * ELECTION_UNITS)),
+            3 => Trouble::StoreHangs,
+            4 => Trouble::StoreStopsApply,
+            5 => Trouble::StoreFull,
+            6 => Trouble::DiskFull,
+            7 => Trouble::ApplyHangs,
+            _ => Trouble::ApplyLags(1..self.random.random_range(2..3 * ELECTION_UNITS)),
+        }
+    }
+
+    /// Gives a trouble to one machine or to all.
+    fn spread(&mut self, trouble: &Trouble) {
+        let everywhere = self.random.random_ratio(1, 4);
+        let one = self.random_machine();
+        for index in (0..self.machines.len()).filter(|index| *index == one || everywhere) {
+            let units = self.random.random_range(100..1000);
+            self.begin_trouble(index, trouble.clone(), units);
+        }
+    }
+
+    fn transfer(&mut self) {
+        for index in 0..self.machines.len() {
+            if let Some(process) = self.running_process(index).filter(|process| process.is_leader()) {
+                process.handle.transfer_leadership(None);
+                self.coverage.count("transfer");
+                self.run_machine(index);
+            }
+        }
+    }
+
+    /// Ends all faults. In half of the runs, one disk becomes slow.
+    pub(super) fn end_faults(&mut self) {
+        self.is_quiet = true;
+        self.cut_links.clear();
+        self.loss_percent = 0;
+        self.end_troubles();
+        for index in 0..self.machines.len() {
+            let is_member = self.committed.members.contains_key(&self.machines[index].id.0);
+            let machine = &mut self.machines[index];
+            machine.paused_until = 0;
+            if machine.existing_members.is_none() || machine.starts > 0 || is_member {
+                machine.restart_at = machine.restart_at.min(self.now + TICK);
+            }
+        }
+        if self.committed.voters().len() > 2 && self.random.random() {
+            self.coverage.count("one disk stays slow");
+            let index = self.random_machine();
+            let to = if self.random.random() { ELECTION_UNITS } else { 4 * ELECTION_UNITS };
+            self.begin_trouble(index, Trouble::LogSlow(to / 2..to), 10 * FAULTY_UNITS);
+        }
+    }
+}

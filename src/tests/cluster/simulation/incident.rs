@@ -1,0 +1,260 @@
+//! One incident in a cluster of three voters and a good network, under the usual load. Among many random faults almost
+//! any delay has an excuse, so the promises about health and time are checked here:
+//!
+//! - Only a voter with a trouble is ever sick. So without a fault nobody is.
+//! - If all members have a trouble at the same time, nobody is sick. Nor after a stall that is shorter than the request timeout.
+//! - A voter that stays behind a working leader, or whose store is full, becomes sick, and only once.
+//! - A member with a full store keeps applying entries, so that its watches continue.
+//! - With one faulty voter, a client with all endpoints is served again within `MAX_OUTAGE`.
+//! - A leader without a trouble keeps leading. One with a lasting trouble is replaced, and leadership does not circle.
+//! - Afterwards all members serve again, and are equal.
+
+use std::hash::{Hash, Hasher};
+
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+use super::failover::FailoverClient;
+use super::troubles::Trouble;
+use super::{QUIET_UNITS, REQUEST_TIMEOUT, SECOND, Simulation, index_of, member};
+
+/// The worst case is a leader whose store hangs. It hands over after 5 s, and is sick a request timeout later. The rest
+/// is for the drift of clocks, and for the pauses of the client.
+const MAX_OUTAGE: u64 = 15 * SECOND;
+/// This is below the request timeout also on the fastest clock, with time to catch up.
+const MAX_SHORT_STALL: u64 = 58 * SECOND / 10;
+/// Long enough for a leader to compare its disks with those of the others.
+const LONG_INCIDENT: u64 = 25 * SECOND;
+/// A log tries only every 30 s whether its disk has space again.
+const MAX_RECOVERY: u64 = 45 * SECOND;
+/// The numbers of faults and of victims have no common divisor, so this many seeds in a row have each pair.
+pub const INCIDENTS: u64 = FAULTS * VICTIMS.len() as u64;
+const FAULTS: u64 = 13;
+const VICTIMS: [Victim; 4] = [Victim::Follower, Victim::Leader, Victim::All, Victim::Learner];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Victim {
+    Follower,
+    Leader,
+    All,
+    Learner,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Fault {
+    None,
+    Death,
+    Trouble(Trouble),
+}
+
+#[derive(Debug)]
+struct Incident {
+    fault: Fault,
+    victim: Victim,
+    /// The machine at which the client begins. Unless all have the fault, it is the one that has it.
+    machine: usize,
+    began: u64,
+    units: u64,
+}
+
+/// What has happened since the start of the incident.
+#[derive(Default)]
+struct Record {
+    terms_before: usize,
+    is_sick: bool,
+    was_sick: bool,
+    /// The committed index at the last full second.
+    committed: u64,
+}
+
+impl Incident {
+    fn trouble(&self) -> Option<&Trouble> {
+        if let Fault::Trouble(trouble) = &self.fault { Some(trouble) } else { None }
+    }
+
+    fn is_long(&self) -> bool {
+        self.units == LONG_INCIDENT
+    }
+
+    fn hits_one_voter(&self) -> bool {
+        matches!(self.victim, Victim::Follower | Victim::Leader)
+    }
+
+    /// A leader that is only busy is not replaced, because the same load would hold up the next one.
+    fn has_busy_leader(&self) -> bool {
+        self.victim == Victim::Leader && matches!(self.trouble(), Some(Trouble::ApplyLags(_)))
+    }
+
+    fn may_be_sick(&self) -> bool {
+        self.hits_one_voter()
+            && match &self.fault {
+                // After a restart it is behind, but has not been so for long.
+                Fault::None | Fault::Death => false,
+                Fault::Trouble(Trouble::LogFull | Trouble::StoreFull | Trouble::DiskFull) => true,
+                Fault::Trouble(Trouble::StoreHangs) => false,
+                Fault::Trouble(Trouble::ApplyLags(units)) if units.end < MAX_SHORT_STALL => false,
+                Fault::Trouble(_) => self.is_long(),
+            }
+    }
+
+    /// The time after which the victim must be sick.
+    fn sick_after(&self) -> Option<u64> {
+        match self.trouble().filter(|_| self.hits_one_voter() && !self.has_busy_leader())? {
+            Trouble::StoreFull | Trouble::DiskFull => Some(2 * SECOND),
+            Trouble::LogHangs | Trouble::StoreStopsApply | Trouble::ApplyHangs => Some(MAX_OUTAGE),
+            Trouble::ApplyLags(units) if units.start > REQUEST_TIMEOUT + SECOND => Some(MAX_OUTAGE),
+            _ => None,
+        }
+    }
+
+    fn must_replace_leader(&self) -> bool {
+        let may_lead = matches!(self.trouble(), Some(Trouble::LogFull | Trouble::ApplyLags(_)));
+        self.victim == Victim::Leader && self.is_long() && self.fault != Fault::None && !may_lead
+    }
+
+    fn max_new_leaders(&self) -> usize {
+        match (self.victim, &self.fault) {
+            (Victim::Follower | Victim::Learner, _) | (_, Fault::None) => 0,
+            (_, Fault::Trouble(Trouble::ApplyLags(_))) => 0,
+            (Victim::All, Fault::Trouble(Trouble::LogSlow(_) | Trouble::StoreSlow(_))) => 0,
+            // Each log fills, and finds new space, at a time of its own.
+            (Victim::All, Fault::Trouble(trouble)) if trouble.fills_log() => 4,
+            // A leader may act on reports from before the fault.
+            (Victim::All, Fault::Trouble(Trouble::StoreFull)) => 2,
+            _ => 1,
+        }
+    }
+}
+
+impl Simulation {
+    /// The cluster for `run_incident`.
+    pub fn for_incident(seed: u64) -> Self {
+        let learner = (victim_of(seed) == Victim::Learner).then(|| member(4, 0, true));
+        let voters = (1..=3).map(|id| member(id, 0, false));
+        Self { has_good_network: true, ..Self::with_members(seed, voters.chain(learner).collect()) }
+    }
+
+    /// Returns a hash of all events.
+    pub fn run_incident(&mut self) -> u64 {
+        self.run_until("no leader is elected", QUIET_UNITS, |cluster| cluster.acknowledged > 10);
+        let incident = self.begin_incident();
+        let mut client = FailoverClient::new(incident.machine % 3, self.now);
+        let mut record = Record { terms_before: self.leaders.len(), ..Record::default() };
+        let ends = incident.began + incident.units;
+        while self.now < ends + 3 * SECOND || client.served_at < ends || record.is_sick {
+            // If all are late, a burden would leave one member further behind than the others.
+            if incident.victim != Victim::All {
+                self.burden_apply();
+            }
+            self.step();
+            client.step(self);
+            self.check_sickness(&incident, &mut record);
+            self.check_leadership(&incident, &record);
+            let is_promised = incident.victim != Victim::All && !incident.has_busy_leader();
+            let outage = self.now - client.served_at;
+            self.require(!is_promised || outage <= MAX_OUTAGE, "the client is not served", &incident);
+            self.require(self.now < ends + MAX_RECOVERY, "the cluster does not recover", &incident);
+            if is_promised {
+                self.coverage.note_most("longest outage in units", outage);
+            }
+        }
+        drop(client);
+        self.is_quiet = true;
+        self.settle();
+        self.trace.finish()
+    }
+
+    fn begin_incident(&mut self) -> Incident {
+        let leader = index_of(self.leaders.last_key_value().expect("a member has led").1.0);
+        let victim = victim_of(self.seed);
+        let machine = match victim {
+            Victim::Leader => leader,
+            Victim::Follower | Victim::All => (leader + self.random.random_range(1..3)) % 3,
+            Victim::Learner => 3,
+        };
+        let fault = self.choose_fault(victim);
+        let is_short = self.random.random_ratio(1, 3);
+        let units = if is_short { self.random.random_range(SECOND..=MAX_SHORT_STALL) } else { LONG_INCIDENT };
+        let hit = if victim == Victim::All { 0..3 } else { machine..machine + 1 };
+        for index in hit {
+            match &fault {
+                Fault::None => {}
+                Fault::Death => {
+                    self.crash(index);
+                    self.machines[index].restart_at = self.now + units;
+                }
+                Fault::Trouble(trouble) => self.begin_trouble(index, trouble.clone(), units),
+            }
+        }
+        Incident { fault, victim, machine, began: self.now, units }
+    }
+
+    fn choose_fault(&mut self, victim: Victim) -> Fault {
+        // The second lag hovers around the request timeout, where a member could flap.
+        let lags = [SECOND / 2..2 * SECOND, 4 * SECOND..8 * SECOND, 9 * SECOND..12 * SECOND];
+        Fault::Trouble(match self.seed % FAULTS {
+            0 => return Fault::None,
+            1 => return Fault::Death,
+            2 => Trouble::LogHangs,
+            3 => Trouble::LogSlow(10..25),
+            // If all flushes take this long, elections fail.
+            4 => Trouble::LogSlow(if victim == Victim::All { 2..10 } else { 30..3 * SECOND / 2 }),
+            5 => Trouble::LogFull,
+            6 => Trouble::StoreSlow(self.random.random_range(3 * SECOND / 2..3 * SECOND)),
+            7 => Trouble::StoreHangs,
+            8 => Trouble::StoreStopsApply,
+            9 => Trouble::StoreFull,
+            10 => Trouble::DiskFull,
+            11 => Trouble::ApplyLags(lags.choose(&mut self.random).expect("there are lags").clone()),
+            _ => Trouble::ApplyHangs,
+        })
+    }
+
+    fn check_sickness(&mut self, incident: &Incident, record: &mut Record) {
+        if incident.victim == Victim::All && incident.trouble().is_some_and(Trouble::fills_log) {
+            // Each log fills at a time of its own, and the first one is rightly sick.
+            return;
+        }
+        for index in (0..self.machines.len()).filter(|index| self.is_sick(*index)) {
+            let has_cause = index == incident.machine && incident.may_be_sick();
+            self.require(has_cause, "a member is sick without cause", incident);
+        }
+        let (is_sick, lasted) = (self.is_sick(incident.machine), self.now - incident.began);
+        if is_sick && !record.is_sick {
+            self.coverage.count("sick");
+            self.now.hash(&mut self.trace);
+            self.require(!record.was_sick, "a member flaps", incident);
+        }
+        (record.is_sick, record.was_sick) = (is_sick, record.was_sick || is_sick);
+        if lasted >= incident.units {
+            return;
+        }
+        let must_be_sick = incident.sick_after().is_some_and(|units| lasted > units);
+        self.require(is_sick || !must_be_sick, "a member that cannot serve is not sick", incident);
+        if incident.trouble() == Some(&Trouble::StoreFull) && lasted.is_multiple_of(SECOND) {
+            let process = self.machines[incident.machine].process.as_ref().expect("it runs");
+            self.require(
+                process.applied().index.0 >= record.committed,
+                "a full member falls behind",
+                incident,
+            );
+            record.committed = self.committed.index();
+        }
+    }
+
+    fn check_leadership(&self, incident: &Incident, record: &Record) {
+        let new_leaders = self.leaders.len() - record.terms_before;
+        self.require(new_leaders <= incident.max_new_leaders(), "leadership moves without need", incident);
+        if self.now == incident.began + incident.units && incident.must_replace_leader() {
+            self.require(new_leaders > 0, "a faulty leader is not replaced", incident);
+        }
+    }
+
+    fn require(&self, holds: bool, failure: &str, incident: &Incident) {
+        assert!(holds, "seed {}: {failure}: {incident:?} {}", self.seed, self.description());
+    }
+}
+
+fn victim_of(seed: u64) -> Victim {
+    VICTIMS[usize::try_from(seed % VICTIMS.len() as u64).expect("there are few victims")]
+}

@@ -1,0 +1,189 @@
+//! Machines and their network: starts, crashes, and messages and snapshots on their way.
+
+use std::hash::Hash;
+
+use rand::Rng;
+
+use super::super::process::{InitialCluster, Process, SnapshotInTransit, StartError};
+use super::{Simulation, index_of};
+use crate::base::ids::MemberId;
+use crate::pipeline::consensus::{Loop, Message, MessageType};
+
+impl Simulation {
+    pub(super) fn start(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        machine.starts += 1;
+        let seed = self.seed ^ (machine.id.0 << 32) ^ (machine.starts << 48);
+        let initial_cluster = if machine.existing_members.is_some() {
+            InitialCluster::Existing
+        } else {
+            InitialCluster::New(&self.initial_members)
+        };
+        match Process::start(machine.id, &initial_cluster, &machine.disks, &machine.clock, seed) {
+            Ok(process) => {
+                machine.process = Some(process);
+                self.show_trouble(index);
+                self.turn(index, Loop::start_by_hand);
+            }
+            Err(StartError::Stopped) => self.crash(index),
+            Err(StartError::Removed) => self.stop_removed(index),
+        }
+    }
+
+    /// Simulates a power cut. Unsynced data may be lost.
+    pub(super) fn crash(&mut self, index: usize) {
+        let pick = self.random.random();
+        if self.machines.iter().filter_map(|machine| machine.process.as_ref()).any(Process::is_reading_log) {
+            self.coverage.count("power cut in a log read");
+        }
+        self.end_process(index);
+        self.machines[index].disks.crash(pick);
+    }
+
+    /// Ends the process, and chooses the time of its restart.
+    pub(super) fn end_process(&mut self, index: usize) {
+        let delay = if self.is_quiet { 1 } else { self.random.random_range(1..800) };
+        let machine = &mut self.machines[index];
+        machine.process = None;
+        machine.flush_ends = None;
+        machine.unknown_peers.clear();
+        machine.restart_at = self.now + delay;
+    }
+
+    /// Stops a removed member for good.
+    pub(super) fn stop_removed(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        assert!(
+            self.committed.removed.contains(&machine.id.0),
+            "seed {}: {} stops without being removed",
+            self.seed,
+            machine.id
+        );
+        (machine.process, machine.flush_ends, machine.has_stopped) = (None, None, true);
+        self.coverage.count("removed member stopped");
+    }
+
+    pub(super) fn is_lost(&mut self, from: u64, to: u64) -> bool {
+        self.cut_links.contains(&(from, to)) || self.random.random_range(0..100) < self.loss_percent
+    }
+
+    /// Whether a machine has a link to another. It has one to each known member, and a joining machine to the members
+    /// that it has found.
+    fn has_link(&self, index: usize, to: u64) -> bool {
+        let machine = &self.machines[index];
+        let Some(process) = &machine.process else { return false };
+        let members = process.members_of_raft();
+        match &machine.existing_members {
+            Some(found) if members.voters().is_empty() && found.contains(&to) => true,
+            _ => members.contains(MemberId(to)) || machine.unknown_peers.contains(&to),
+        }
+    }
+
+    pub(super) fn send(&mut self, index: usize, message: Message) {
+        let (from, to) = (message.from, message.to);
+        let has_link = self.has_link(index, to);
+        if !has_link || self.is_lost(from, to) {
+            self.coverage.count("lost");
+            let is_noticed = !has_link || self.random.random_ratio(1, 4);
+            if is_noticed && let Some(process) = &mut self.machines[index].process {
+                process.handle.unreachable(MemberId(to));
+            }
+            return;
+        }
+        // Real links repeat no message. Raft tolerates repeats, but a repeated proposal would be applied twice.
+        let may_repeat = message.get_msg_type() != MessageType::MsgPropose;
+        let copies = if may_repeat && self.random.random_ratio(1, 50) { 2 } else { 1 };
+        for _ in 0..copies {
+            let delay = if !self.has_good_network && self.random.random_ratio(1, 20) {
+                self.random.random_range(1..200)
+            } else {
+                self.random.random_range(1..4)
+            };
+            self.sent += 1;
+            self.messages.insert((self.now + delay, self.sent), message.clone());
+        }
+    }
+
+    pub(super) fn deliver(&mut self, message: Message) {
+        let index = index_of(message.to);
+        let later = self.machines[index].paused_until;
+        if later > self.now {
+            // The operating system buffers the message.
+            self.sent += 1;
+            self.messages.insert((later, self.sent), message);
+            return;
+        }
+        if self.refuses(index, message.from) {
+            return;
+        }
+        (self.now, message.from, message.to, message.term, message.index, message.get_msg_type() as u32)
+            .hash(&mut self.trace);
+        if let Some(process) = &mut self.machines[index].process {
+            process.handle.receive(vec![message], 0);
+            // Otherwise it shares a turn with later messages.
+            if self.random.random() {
+                self.run_machine(index);
+            }
+        }
+    }
+
+    /// Whether a member refuses messages from a removed one. A voter also informs the removed member.
+    fn refuses(&mut self, index: usize, from: u64) -> bool {
+        let id = self.machines[index].id;
+        let Some(process) = &self.machines[index].process else { return true };
+        let members = process.members.now();
+        if !members.is_removed(MemberId(from)) {
+            self.machines[index].unknown_peers.insert(from);
+            return false;
+        }
+        let is_learner = members.get(id).is_some_and(|own| own.is_learner);
+        let link_back = (id.0, from);
+        if !is_learner && !self.cut_links.contains(&link_back) && self.is_running(index_of(from)) {
+            self.machines[index_of(from)].stops_at.get_or_insert(self.now + 1);
+        }
+        true
+    }
+
+    /// Reconnects to a random member now and then, also without messages to send.
+    pub(super) fn reconnect(&mut self, index: usize) {
+        if !self.random.random_ratio(1, 100) || !self.is_running(index) {
+            return;
+        }
+        let (from, other) = (self.machines[index].id.0, self.random_machine());
+        let to = self.machines[other].id.0;
+        let reaches = self.has_link(index, to) && !self.is_lost(from, to) && self.is_running(other);
+        if reaches && other != index {
+            self.refuses(other, from);
+            if let Some(process) = &mut self.machines[index].process {
+                process.handle.reachable(MemberId(to));
+            }
+        }
+    }
+
+    pub(super) fn send_snapshot(&mut self, snapshot: SnapshotInTransit) {
+        self.sent += 1;
+        self.coverage.count("snapshot sent");
+        let arrival = self.now + self.random.random_range(1..150);
+        self.snapshots.insert((arrival, self.sent), snapshot);
+    }
+
+    /// Delivers a snapshot. The sender learns whether the receiver has all of it.
+    pub(super) fn deliver_snapshot(&mut self, snapshot: &SnapshotInTransit) {
+        let (from, to) = (index_of(snapshot.message.from), index_of(snapshot.message.to));
+        let is_lost = self.is_lost(snapshot.message.from, snapshot.message.to);
+        let arrived = !is_lost
+            && self.is_running(to)
+            && self.machines[to].flush_ends.is_none()
+            && !self.refuses(to, snapshot.message.from)
+            && self.running_process(to).is_some_and(|process| process.receive_snapshot(snapshot));
+        if arrived {
+            self.coverage.count("snapshot received");
+        }
+        self.run_machine(to);
+        // A paused sender learns of it later.
+        if let Some(process) = &mut self.machines[from].process {
+            process.handle.snapshot_sent(MemberId(snapshot.message.to), arrived);
+            self.run_machine(from);
+        }
+    }
+}

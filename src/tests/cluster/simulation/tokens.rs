@@ -1,0 +1,187 @@
+//! Users who log in and write with simple tokens at any member, and an administrator who ends their sessions. Tokens,
+//! announcements and permissions are checked by the real `auth`, in the steps of `rpc::Guard`.
+//!
+//! - A token never writes if its password was changed before its login reached the log.
+//! - A token never writes after the entry that ended it, whichever member accepted it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use rand::Rng;
+use rand::seq::SliceRandom;
+
+use super::Simulation;
+use super::clients::put;
+use crate::state::auth::{Identity, ROOT, SessionUse};
+use crate::state::command::{AuthChange, AuthError, Command, Kind, Rejection};
+use crate::wire::etcdserverpb as pb;
+use crate::wire::log::auth_change::Kind as Change;
+
+const USERS: [&str; 2] = ["a", "b"];
+/// Users write their token as the value of this key.
+const KEY: &str = "token";
+/// Sessions follow the real clock, so none may expire during a run.
+const TTL: Duration = Duration::from_secs(1 << 24);
+/// Other changes may come first in the log, and earlier ones may be lost.
+const REJECTIONS: &[Rejection] = &[
+    Rejection::Auth(AuthError::OldRevision),
+    Rejection::Auth(AuthError::NotEnabled),
+    Rejection::Auth(AuthError::UserAlreadyExist),
+    Rejection::Auth(AuthError::UserNotFound),
+    Rejection::Auth(AuthError::PermissionDenied),
+    Rejection::Auth(AuthError::RootUserNotExist),
+    Rejection::Auth(AuthError::RootRoleNotExist),
+];
+
+#[derive(Clone, Copy, PartialEq)]
+enum Session {
+    /// The password was checked, but the login is not in the log.
+    Proposed,
+    Open,
+    Ended,
+}
+
+struct Token {
+    user: &'static str,
+    session: Session,
+    /// The hash against which the password was checked.
+    password: String,
+}
+
+/// The tokens and users after the committed entries. A token is its index in the list.
+#[derive(Default)]
+pub(super) struct TokenClients {
+    tokens: Vec<Token>,
+    /// The tokens that clients have got, in order.
+    issued: Vec<usize>,
+    passwords: BTreeMap<String, String>,
+    is_enabled: bool,
+}
+
+/// A command that no change of users can refuse.
+pub(super) fn by_root(kind: Kind) -> Command {
+    Identity { user: ROOT.to_owned(), revision: u64::MAX }.command(kind)
+}
+
+/// Adds a user with all permissions.
+fn add_user(name: &str, hashed_password: String) -> Vec<Change> {
+    let add = pb::AuthUserAddRequest { name: name.to_owned(), hashed_password, ..Default::default() };
+    let grant = pb::AuthUserGrantRoleRequest { user: name.to_owned(), role: ROOT.to_owned() };
+    vec![Change::UserAdd(add), Change::GrantRole(grant)]
+}
+
+impl Simulation {
+    pub(super) fn act_as_user(&mut self) {
+        let (index, user) = (self.random_machine(), USERS[self.random.random_range(0..USERS.len())]);
+        let has_user = self.tokens.is_enabled && self.tokens.passwords.contains_key(user);
+        let commands = match self.random.random_range(0..12) {
+            2..=4 if has_user => self.log_in(index, user),
+            5.. if has_user => self.write_with_token(index),
+            _ => self.administer(user),
+        };
+        commands.iter().for_each(|command| self.propose_command(index, command, REJECTIONS));
+        self.run_machine(index);
+    }
+
+    fn administer(&mut self, user: &str) -> Vec<Command> {
+        let (name, hashed_password) = (user.to_owned(), self.now.to_string());
+        let changes = match self.random.random_range(0..10) {
+            _ if !self.tokens.is_enabled => {
+                [add_user(ROOT, hashed_password), vec![Change::Enable(pb::AuthEnableRequest {})]].concat()
+            }
+            _ if !self.tokens.passwords.contains_key(user) => add_user(user, hashed_password),
+            0 => vec![Change::Disable(pb::AuthDisableRequest {})],
+            1 | 2 => vec![Change::UserDelete(pb::AuthUserDeleteRequest { name })],
+            _ => {
+                let change =
+                    pb::AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() };
+                vec![Change::ChangePassword(change)]
+            }
+        };
+        changes.into_iter().map(|change| by_root(Kind::Auth(AuthChange { kind: Some(change) }))).collect()
+    }
+
+    /// Logs in with the password that a member knows. If the member lags, this is like a slow check of the password.
+    fn log_in(&mut self, index: usize, user: &'static str) -> Vec<Command> {
+        let users = self.running_process(index).map(|process| process.auth.now());
+        let Some(users) = users.filter(|users| users.is_enabled()) else { return Vec::new() };
+        let Some(known) = users.user(user) else { return Vec::new() };
+        let token = self.tokens.tokens.len().to_string();
+        let password = String::from_utf8_lossy(&known.password).into_owned();
+        self.tokens.tokens.push(Token { user, session: Session::Proposed, password });
+        vec![Identity { user: user.to_owned(), revision: users.revision() }.login(token)]
+    }
+
+    /// Writes with a token that the member accepts. Ended tokens are tried first.
+    fn write_with_token(&mut self, index: usize) -> Vec<Command> {
+        let mut issued = self.tokens.issued.clone();
+        issued.shuffle(&mut self.random);
+        issued.sort_by_key(|number| self.tokens.tokens[*number].session != Session::Ended);
+        // Late in its time, a session is announced.
+        let now = Instant::now() + if self.random.random() { TTL * 3 / 4 } else { Duration::ZERO };
+        let Some(process) = self.running_process(index) else { return Vec::new() };
+        let accept = |number: usize| Some((number, process.auth.use_session(&number.to_string(), TTL, now)?));
+        let Some((number, SessionUse { identity, announcement })) = issued.into_iter().find_map(accept)
+        else {
+            return Vec::new();
+        };
+        if self.tokens.tokens[number].session == Session::Ended {
+            self.coverage.count("ended token passed");
+        }
+        let write = identity.command(Kind::Put(put(KEY.to_owned(), number.to_string(), 0)));
+        announcement.into_iter().chain([write]).collect()
+    }
+
+    /// Checks a successful command when the first member has applied it.
+    pub(super) fn check_tokens(&mut self, command: &Command) {
+        match &command.kind {
+            Some(Kind::Auth(AuthChange { kind: Some(change) })) => self.follow_auth_change(change),
+            Some(Kind::Put(put)) if put.key == KEY && self.tokens.is_enabled => {
+                self.coverage.count("token write");
+                let number: usize = String::from_utf8_lossy(&put.value).parse().expect("a token is a number");
+                let is_open = self.tokens.tokens[number].session == Session::Open;
+                assert!(is_open, "seed {}: token {number} writes after its end", self.seed);
+            }
+            _ => {}
+        }
+    }
+
+    fn follow_auth_change(&mut self, change: &Change) {
+        let clients = &mut self.tokens;
+        match change {
+            Change::Enable(_) => clients.is_enabled = true,
+            Change::Disable(_) => {
+                clients.is_enabled = false;
+                USERS.into_iter().for_each(|user| self.end_sessions(user));
+            }
+            Change::UserAdd(pb::AuthUserAddRequest { name, hashed_password, .. })
+            | Change::ChangePassword(pb::AuthUserChangePasswordRequest { name, hashed_password, .. }) => {
+                clients.passwords.insert(name.clone(), hashed_password.clone());
+                self.end_sessions(name);
+            }
+            Change::UserDelete(request) => {
+                clients.passwords.remove(&request.name);
+                self.end_sessions(&request.name);
+            }
+            Change::Login(login) => {
+                let number: usize = login.token.parse().expect("a token is a number");
+                let token = &mut clients.tokens[number];
+                if token.session == Session::Proposed {
+                    self.coverage.count("login");
+                    let is_current = clients.passwords.get(token.user) == Some(&token.password);
+                    token.session = if is_current { Session::Open } else { Session::Ended };
+                    clients.issued.push(number);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn end_sessions(&mut self, user: &str) {
+        let tokens = self.tokens.tokens.iter_mut();
+        for token in tokens.filter(|token| token.user == user && token.session == Session::Open) {
+            self.coverage.count("token ended");
+            token.session = Session::Ended;
+        }
+    }
+}

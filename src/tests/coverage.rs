@@ -1,0 +1,56 @@
+//! Counts of events in the runs. An event that never happened was not tested.
+
+use std::collections::BTreeMap;
+
+/// The events that count as faults.
+pub const FAULTS: [&str; 15] = [
+    "crash",
+    "restart",
+    "crash at a call",
+    "pause",
+    "partition",
+    "isolation",
+    "one-way cut",
+    "loss",
+    "slow disk",
+    "hanging log",
+    "full disk",
+    "slow store",
+    "hanging store",
+    "lagging apply",
+    "hanging apply",
+];
+
+/// Counts by name, and the highest values of measurements.
+#[derive(Debug, Default)]
+pub struct Coverage(BTreeMap<String, u64>, BTreeMap<&'static str, u64>);
+
+impl Coverage {
+    pub fn count(&mut self, event: &str) {
+        self.count_many(event, 1);
+    }
+
+    pub fn count_many(&mut self, event: &str, many: u64) {
+        *self.0.entry(event.to_owned()).or_default() += many;
+    }
+
+    pub fn note_most(&mut self, measurement: &'static str, value: u64) {
+        let most = self.1.entry(measurement).or_default();
+        *most = value.max(*most);
+    }
+
+    pub fn count_of(&self, event: &str) -> u64 {
+        self.0.get(event).copied().unwrap_or(0)
+    }
+
+    pub fn faults(&self) -> u64 {
+        FAULTS.iter().map(|fault| self.count_of(fault)).sum()
+    }
+
+    pub fn add(&mut self, other: &Self) {
+        for (event, count) in &other.0 {
+            self.count_many(event, *count);
+        }
+        other.1.iter().for_each(|(measurement, value)| self.note_most(measurement, *value));
+    }
+}

@@ -1,0 +1,105 @@
+//! Crash tests of a single member, in one thread and under a seed. Raft, log, apply, key space, leases, store and
+//! watch hub are the real ones. Any call of the disk or the store can fail, and a crash loses or tears unsynced data.
+//!
+//! Checks after every crash:
+//! - The state equals the naive model after an exact prefix of the proposals, with everything acknowledged.
+//! - No lease ends before the time promised to its client.
+//! - Watchers continue without a gap or a repeat, and have seen no event that was lost.
+//!
+//! `tests::cluster` also runs single members, but with a few kinds of commands, and with no failing store.
+//!
+//! `DECKLOG_SIM_RUNS` and `DECKLOG_SIM_SEED` choose the number of runs and the first seed.
+
+mod known_bugs;
+mod member;
+mod promises;
+mod simulation;
+pub mod subscriber;
+
+use crate::storage::disk::Fault;
+use crate::tests::coverage::Coverage;
+use crate::tests::support::setting;
+use simulation::{PlannedFault, Simulation};
+
+const DEFAULT_RUNS: u64 = 100;
+/// From this number on, the runs cover every event that the simulation knows.
+const MANY_RUNS: u64 = 300;
+const STARTS: usize = 6;
+/// What must happen in many runs. This includes a fault in every kind of call that writes.
+const EVENTS: &[&str] = &[
+    "unanswered kept",
+    "unanswered lost",
+    "refused for space",
+    "clean stop",
+    "restart",
+    "compaction",
+    "lease renewed",
+    "checkpoint cleared",
+    "lease expired",
+    "event",
+    "watcher compacted",
+    "progress",
+    "log: create .spare",
+    "log: write .spare",
+    "log: sync .spare",
+    "log: rename .spare",
+    "log: write .wal",
+    "log: sync .wal",
+    "log: sync the directory",
+    "log: rename .wal",
+    "log: remove .wal",
+    "store: write",
+    "store: flush",
+    "store: retain",
+    "store: defragment",
+];
+
+#[test]
+fn a_member_that_crashes_keeps_its_promises() {
+    let first = setting("DECKLOG_SIM_SEED").unwrap_or_else(rand::random);
+    let runs = setting("DECKLOG_SIM_RUNS").unwrap_or(DEFAULT_RUNS);
+    println!("DECKLOG_SIM_SEED={first}");
+    let mut coverage = Coverage::default();
+    for run in 0..runs {
+        let seed = first.wrapping_add(run);
+        // After a failure, the last of these lines has the failed seed.
+        println!("DECKLOG_SIM_RUNS=1 DECKLOG_SIM_SEED={seed}");
+        let mut simulation = Simulation::new(seed);
+        for _ in 0..STARTS {
+            let planned = simulation.random_fault();
+            simulation.run_member(planned);
+        }
+        simulation.add_to(&mut coverage);
+    }
+    println!("{coverage:#?}");
+    if runs >= MANY_RUNS {
+        let missing: Vec<_> = EVENTS.iter().filter(|event| coverage.count_of(event) == 0).collect();
+        assert!(missing.is_empty(), "this never happened: {missing:?}");
+    }
+}
+
+/// The machine stops at each call of its second run in turn. In the third run it stops at a random call.
+#[test]
+fn promises_survive_a_stop_at_any_call() {
+    let seed = setting("DECKLOG_SIM_SEED").unwrap_or_else(rand::random);
+    println!("DECKLOG_SIM_SEED={seed}");
+    let calls_of = |simulation: &mut Simulation| {
+        simulation.run_member(PlannedFault::None);
+        let before = simulation.calls();
+        simulation.run_member(PlannedFault::None);
+        (simulation.calls().0 - before.0, simulation.calls().1 - before.1)
+    };
+    let (log, store) = calls_of(&mut Simulation::new(seed));
+    let mut coverage = Coverage::default();
+    let in_log = (0..log).map(|call| PlannedFault::LogAtStart(call, Fault::Stop));
+    for planned in in_log.chain((0..store).map(|call| PlannedFault::Store(call, Fault::Stop))) {
+        let mut simulation = Simulation::new(seed);
+        simulation.run_member(PlannedFault::None);
+        simulation.run_member(planned);
+        let next = simulation.random_fault();
+        simulation.run_member(next);
+        simulation.run_member(PlannedFault::None);
+        simulation.add_to(&mut coverage);
+    }
+    println!("{log} calls of the log, {store} of the store: {coverage:#?}");
+}

@@ -1,0 +1,84 @@
+//! One short test for each known bug. The numbers are issues of etcd and TiKV.
+
+use crate::base::ids::Revision;
+use crate::state::command::Kind;
+use crate::storage::disk::Fault;
+use crate::tests::model::sim::member::{Disks, Member};
+use crate::wire::etcdserverpb as pb;
+
+fn put() -> Kind {
+    Kind::Put(pb::PutRequest { key: "a".into(), ..Default::default() })
+}
+
+/// etcd 14370, TiKV 994: a write was answered and visible before the log was flushed.
+#[test]
+fn no_write_is_visible_before_its_flush() {
+    let (mut failed, mut done) = (0, 0);
+    for call in 0..6 {
+        for fault in [Fault::Io, Fault::Stop] {
+            let disks = Disks::default();
+            let mut member = Member::start(&disks).expect("a new member starts");
+            disks.log.fail_at(call, fault);
+            member.propose(&[put()]);
+            let settled = member.settle();
+            match disks.log.failed_call() {
+                None => {
+                    assert_eq!(settled.expect("no fault was reached").len(), 1);
+                    done += 1;
+                }
+                Some(_) => {
+                    assert!(settled.is_err(), "the fault at call {call} did not stop the member");
+                    assert!(
+                        member.take_answers().is_empty(),
+                        "answered before the flush, with a fault at call {call}"
+                    );
+                    assert_eq!(
+                        member.reader.revision(),
+                        Revision(1),
+                        "visible before the flush, with a fault at call {call}"
+                    );
+                    failed += 1;
+                }
+            }
+        }
+    }
+    // The log makes two calls: a write and a flush.
+    assert_eq!((failed, done), (4, 8));
+}
+
+/// Otherwise the log would drop entries that the store does not have.
+#[test]
+fn a_failed_store_flush_does_not_count() {
+    for fault in [Fault::Io, Fault::Full] {
+        let disks = Disks::default();
+        let mut member = Member::start(&disks).expect("a new member starts");
+        member.propose(&[put()]);
+        member.settle().expect("the log works");
+        let before = member.flushed();
+        // Call 0 is the write, and call 1 the flush.
+        disks.store.fail_at(1, fault);
+        drop(member.persist(9));
+        assert_eq!(disks.store.failed_call(), Some("flush"));
+        assert_eq!(member.flushed(), before, "the store counts the failed flush as done: {fault:?}");
+    }
+}
+
+/// etcd 16596: a member could not start after a crash during its first start.
+#[test]
+fn a_crash_during_the_first_start_is_repaired() {
+    let mut cut_off = 0;
+    for call in 0..40 {
+        for seed in 0..4 {
+            let disks = Disks::default();
+            disks.log.fail_at(call, Fault::Stop);
+            cut_off += u32::from(Member::start(&disks).is_err());
+            disks.log.crash(seed);
+            disks.store.crash(seed);
+            let mut member = Member::start(&disks)
+                .unwrap_or_else(|error| panic!("no start after a crash at call {call}: {error}"));
+            member.propose(&[put()]);
+            assert_eq!(member.settle().expect("the log works").len(), 1);
+        }
+    }
+    assert!(cut_off > 20, "only {cut_off} starts met a crash");
+}

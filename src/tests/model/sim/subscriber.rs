@@ -1,0 +1,144 @@
+//! A watching client that survives crashes of the member. After each one it resumes behind its last event, and gets
+//! every event exactly once. Events seen before a crash must have survived it.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use rand::Rng;
+
+use crate::pipeline::watch::{
+    ALL_WATCHERS, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
+};
+use crate::tests::model::naive::NaiveModel;
+use crate::tests::model::programs::Programs;
+use crate::tests::model::watching::watcher::{EventCounts, Watcher, key_of};
+
+const WATCHERS: i64 = 4;
+
+/// A watcher with its create request, which a restart repeats.
+struct Subscription {
+    create: WatchCreate,
+    watcher: Option<Watcher>,
+}
+
+#[derive(Default)]
+pub struct Subscriber {
+    stream: Option<(StreamRequests, StreamResponses)>,
+    subscriptions: BTreeMap<i64, Subscription>,
+    pub counts: EventCounts,
+    pub compacted: u64,
+    pub progress: u64,
+}
+
+/// The result of a future that is ready at once.
+fn poll_ready<T>(future: impl Future<Output = T>) -> T {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(outcome) => outcome,
+        Poll::Pending => panic!("the hub's queue is full after a few requests"),
+    }
+}
+
+impl Subscriber {
+    /// Opens a stream on the restarted member, and resumes all watchers.
+    pub fn resume(
+        &mut self,
+        watches: &HubHandle,
+        naive: &NaiveModel,
+        mut random_create: impl FnMut(i64) -> WatchCreate,
+    ) {
+        let stream = poll_ready(watches.open()).expect("the hub runs");
+        for id in 1..=WATCHERS {
+            let new = || Subscription { create: random_create(id), watcher: None };
+            let subscription = self.subscriptions.entry(id).or_insert_with(new);
+            if let Some(watcher) = &subscription.watcher {
+                assert!(
+                    watcher.delivered_through <= naive.revision().max(watcher.start - 1),
+                    "the watcher has seen an event that the crash lost"
+                );
+                subscription.create.start_revision = watcher.delivered_through + 1;
+            }
+            // The old position may count revisions that the crash lost.
+            subscription.watcher = None;
+            poll_ready(stream.0.create(subscription.create.clone())).expect("the hub runs");
+        }
+        self.stream = Some(stream);
+    }
+
+    pub fn request_progress(&mut self) {
+        if let Some((requests, _)) = &self.stream {
+            poll_ready(requests.progress()).expect("the hub runs");
+        }
+    }
+
+    /// Reads up to `limit` responses, also those that a stopped member has left. Returns their number.
+    pub fn read(&mut self, naive: &NaiveModel, limit: usize) -> usize {
+        for count in 0..limit {
+            let Some((_, responses)) = &mut self.stream else {
+                return count;
+            };
+            match responses.poll_next(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(Some(queued)) => self.check_response(naive, queued.answer),
+                Poll::Ready(None) => self.stream = None,
+                Poll::Pending => return count,
+            }
+        }
+        limit
+    }
+
+    fn check_response(&mut self, naive: &NaiveModel, answer: HubResponse) {
+        match answer {
+            HubResponse::Created { id, revision } => {
+                let subscription = self.subscriptions.get_mut(&id).expect("the watcher was requested");
+                subscription.watcher = Some(Watcher::new(&subscription.create, revision.0));
+            }
+            HubResponse::Events { id, revision, events, .. } => {
+                let subscription = self.subscriptions.get_mut(&id).expect("the watcher was requested");
+                let watcher = subscription.watcher.as_mut().expect("the watcher was created");
+                watcher.events(naive, revision.0, &events, &mut self.counts);
+            }
+            HubResponse::Compacted { id, compacted } => {
+                let subscription = self.subscriptions.remove(&id).expect("the watcher was requested");
+                subscription.watcher.expect("the watcher was created").compacted(naive, compacted.0);
+                self.compacted += 1;
+            }
+            HubResponse::Progress { id: ALL_WATCHERS, revision } => {
+                let watchers = self.subscriptions.values_mut().filter_map(|known| known.watcher.as_mut());
+                watchers.for_each(|watcher| watcher.progress(naive, revision.0));
+                self.progress += 1;
+            }
+            other => panic!("unexpected response {other:?}"),
+        }
+    }
+
+    /// Checks that no event is missing after everything was read.
+    pub fn check_complete(&self, naive: &NaiveModel) {
+        for (id, subscription) in &self.subscriptions {
+            let watcher = subscription.watcher.as_ref().expect("the watcher was created");
+            let missing = watcher.required(naive);
+            assert!(missing.is_none(), "watcher {id} has not received {missing:?}");
+        }
+    }
+}
+
+/// A random watch on the keys that the random programs write.
+pub fn random_create(naive: &NaiveModel, programs: &mut Programs, id: i64) -> WatchCreate {
+    loop {
+        let (key, range_end) = programs.range_of_keys();
+        let random = &mut programs.random;
+        let start = random.random_range(naive.compacted.max(1)..=naive.revision() + 2);
+        let start_revision = if random.random() { 0 } else { start };
+        let wants = WatchOptions {
+            no_put: random.random_ratio(1, 6),
+            no_delete: random.random_ratio(1, 6),
+            previous: random.random(),
+            ..WatchOptions::default()
+        };
+        let create = WatchCreate { key, range_end, start_revision, id, wants };
+        let end = &create.range_end;
+        if end.is_empty() || end.as_ref() == [0] || key_of(&create) < *end {
+            return create;
+        }
+    }
+}

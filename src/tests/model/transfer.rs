@@ -1,0 +1,323 @@
+//! Snapshots between members. Both members continue to write and compact during a transfer. Tests install the snapshot
+//! in several ways, and send damaged pieces.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rand::Rng;
+
+use crate::state::command::Kind;
+use crate::state::members::Membership;
+use crate::state::snapshot::{Error, Importer, IncomingSnapshot, MAX_PIECE_BYTES, Pieces, ReceivedSnapshot};
+use crate::storage::{MemoryStore, Store, TableWrite};
+use crate::tests::model::checks::HeldSnapshot;
+use crate::tests::model::naive::{NaiveModel, Pin};
+use crate::tests::model::programs::Programs;
+use crate::tests::model::test_member::{StorePlace, TestMember};
+use crate::wire::etcdserverpb::alarm_request::AlarmAction;
+use crate::wire::etcdserverpb::{AlarmRequest, PutRequest};
+
+/// The state outside the key space.
+#[derive(Debug, PartialEq)]
+struct SmallTables {
+    leases: Vec<TableWrite>,
+    alarms: Vec<TableWrite>,
+    members: Membership,
+}
+
+/// A snapshot that one member sends to another.
+pub struct Transfer {
+    /// The number of entries that the snapshot includes.
+    pub entries: usize,
+    pieces: Pieces,
+    small_tables: SmallTables,
+    follower: TestMember,
+    follower_entries: usize,
+    incoming: IncomingSnapshot,
+    store: Option<Arc<MemoryStore>>,
+}
+
+impl Transfer {
+    /// Everything is published.
+    pub fn begin(member: &mut TestMember, programs: &mut Programs) -> Option<Self> {
+        let entries = member.entries();
+        let follower_entries = programs.random.random_range(0..entries.max(1));
+        let place =
+            if programs.random.random_ratio(1, 8) { StorePlace::disk() } else { StorePlace::memory() };
+        if entries == 0 {
+            return None;
+        }
+        let capture = member.capture(Instant::now() + Duration::from_secs(3600));
+        let (leases, alarms, members) = member.small_tables();
+        let follower = member.follower(place, follower_entries);
+        let (importer, store) = follower.importer();
+        let incoming = importer.begin().expect("the importer is free");
+        assert!(matches!(importer.begin(), Err(Error::Busy)));
+        let small_tables = SmallTables { leases, alarms, members };
+        Some(Self {
+            entries,
+            pieces: capture.pieces(),
+            small_tables,
+            follower,
+            follower_entries,
+            incoming,
+            store,
+        })
+    }
+
+    /// Transfers some pieces, while the receiver continues its work. Returns `true` after the last piece.
+    pub fn write_pieces(&mut self, programs: &mut Programs) -> bool {
+        match programs.random.random_range(0..4) {
+            0 => self.follower.persist(programs.random.random_range(1..4)),
+            1 => self.follower.compact(programs.random.random_range(1..20)),
+            2 => self.follower.defragment(),
+            _ => {}
+        }
+        for _ in 0..programs.random.random_range(0..3) {
+            let Some(piece) = self.pieces.next() else {
+                return true;
+            };
+            let piece = piece.expect("the piece is read");
+            assert!(piece.len() <= MAX_PIECE_BYTES);
+            self.incoming.write(&piece).expect("the piece is valid");
+        }
+        false
+    }
+
+    /// Installs the snapshot in one of three ways. Also returns a snapshot that the follower has pinned before, if any.
+    pub fn install(
+        self,
+        from: &TestMember,
+        programs: &mut Programs,
+        pins: &[Pin],
+    ) -> (TestMember, Option<(HeldSnapshot, Pin)>) {
+        let Self { mut follower, small_tables, store, .. } = self;
+        let received = self.incoming.finish().expect("the snapshot is complete");
+        let found = SmallTables {
+            leases: received.state.tables.leases.rows(),
+            alarms: received.state.tables.alarms.rows(),
+            members: Membership::clone(&received.members()),
+        };
+        assert_eq!(found, small_tables, "after entry {}", self.entries);
+        follower.copy_log(from);
+        match programs.random.random_range(0..3) {
+            0 => follower.restart_after(received, store),
+            1 => {
+                let begin = received.position();
+                drop(follower.install(received, store));
+                follower.replay(self.entries);
+                follower.restart_at(begin);
+            }
+            _ => {
+                let held = HeldSnapshot::at(follower.reader(), pins[self.follower_entries]);
+                follower.persist(programs.random.random_range(0..3));
+                // A compaction has an open snapshot, and ends with its store.
+                let open = follower.reader().open_snapshots() - usize::from(follower.is_compacting());
+                let store_swap = follower.install(received, store);
+                follower.persist_installed(&store_swap);
+                assert_eq!(
+                    follower.reader().open_snapshots(),
+                    open,
+                    "the install has changed the number of open snapshots"
+                );
+                return (follower, Some((held, pins[self.follower_entries])));
+            }
+        }
+        (follower, None)
+    }
+}
+
+/// A member with some history, and with values that need several pieces and chunks.
+fn member_with_history(seed: u64) -> (TestMember, Programs) {
+    let mut programs = Programs::new(seed, true);
+    let (mut member, mut naive) = (TestMember::new(StorePlace::memory()), NaiveModel::default());
+    for number in 0..120 {
+        let command = programs.command(&naive);
+        drop(naive.apply(&command));
+        member.apply(vec![command]);
+        if number % 12 == 0 {
+            disarm_alarms(&mut member);
+            member.apply(vec![large_put(number)]);
+        }
+        if programs.random.random_ratio(1, 3) {
+            member.publish();
+            member.persist(2);
+            member.compact(5);
+        }
+    }
+    member.publish();
+    (member, programs)
+}
+
+fn large_put(number: usize) -> Kind {
+    let value = vec![b'v'; 250_000 + number].into();
+    Kind::Put(PutRequest {
+        key: format!("large{}", number % 60).into_bytes().into(),
+        value,
+        ..PutRequest::default()
+    })
+}
+
+/// An active alarm would forbid writes.
+fn disarm_alarms(member: &mut TestMember) {
+    for (member_id, alarm) in member.alarms() {
+        let action = AlarmAction::Deactivate.into();
+        member.apply(vec![Kind::Alarm(AlarmRequest { action, member_id, alarm })]);
+    }
+}
+
+/// Writes a value that the next compaction removes.
+fn put_superseded_value(member: &mut TestMember) {
+    disarm_alarms(member);
+    member.apply(vec![large_put(0), large_put(0)]);
+    member.publish();
+    member.settle();
+}
+
+fn pieces(member: &mut TestMember) -> Vec<Bytes> {
+    let capture = member.capture(Instant::now() + Duration::from_secs(3600));
+    capture.pieces().map(|piece| piece.expect("the piece is read")).collect()
+}
+
+fn importer() -> (Importer, Arc<MemoryStore>) {
+    let (importer, store) = TestMember::new(StorePlace::memory()).importer();
+    (importer, store.expect("a memory importer returns its store"))
+}
+
+fn receive(importer: &Importer, pieces: &[Bytes]) -> Result<ReceivedSnapshot, Error> {
+    let mut incoming = importer.begin()?;
+    for piece in pieces {
+        incoming.write(piece)?;
+    }
+    incoming.finish()
+}
+
+/// The data in some pieces, without the announced size and the checksum that includes it.
+fn content(pieces: &[Bytes]) -> Vec<u8> {
+    let mut content: Vec<u8> = pieces.iter().flat_map(|piece| piece.slice(16..)).collect();
+    content[54..62].fill(0);
+    content.truncate(content.len() - 4);
+    content
+}
+
+/// The progress of store writes and compactions must not matter.
+#[test]
+fn members_at_the_same_entry_send_equal_snapshots() {
+    for seed in crate::tests::support::seeds(20) {
+        let (mut member, mut programs) = member_with_history(seed);
+        let mut other = member.follower(StorePlace::memory(), member.entries());
+        other.publish();
+        let sent = content(&pieces(&mut member));
+        assert!(sent == content(&pieces(&mut other)));
+        for _ in 0..20 {
+            other.persist(programs.random.random_range(1..9));
+            other.compact(programs.random.random_range(1..9));
+        }
+        assert!(sent == content(&pieces(&mut other)));
+        member.settle();
+        assert!(sent == content(&pieces(&mut member)));
+    }
+}
+
+#[test]
+fn damaged_pieces_are_refused_and_discarded() {
+    for seed in crate::tests::support::seeds(10) {
+        let (mut member, mut programs) = member_with_history(seed);
+        // Enough for more than one piece after any compaction.
+        disarm_alarms(&mut member);
+        member.apply((0..5).map(large_put).collect());
+        member.publish();
+        let sent = pieces(&mut member);
+        assert!(sent.len() > 1);
+        let (mut others, _) = member_with_history(seed.wrapping_add(1));
+        let others = pieces(&mut others);
+        let random = &mut programs.random;
+        for kind in 0..60 {
+            let mut wrong = sent.clone();
+            let place = random.random_range(0..wrong.len());
+            match kind % 6 {
+                0 => wrong.truncate(place),
+                1 => drop(wrong.remove(place)),
+                2 => wrong.insert(place, wrong[place].clone()),
+                3 => wrong[place] = wrong[place].slice(..random.random_range(0..wrong[place].len())),
+                4 => wrong[place] = others[place.min(others.len() - 1)].clone(),
+                _ => {
+                    let mut piece = wrong[place].to_vec();
+                    let byte = random.random_range(0..piece.len());
+                    piece[byte] ^= 1 << random.random_range(0..8);
+                    wrong[place] = piece.into();
+                }
+            }
+            if wrong == sent {
+                continue;
+            }
+            let (importer, store) = importer();
+            let refused = receive(&importer, &wrong);
+            assert!(matches!(refused, Err(Error::Damaged(_))), "kind {kind} at {place} of {}", sent.len());
+            assert_eq!(store.applied().index.0, 0, "an incomplete snapshot has a log position");
+            drop(importer.begin().expect("the next snapshot can be received"));
+        }
+        let (importer, store) = importer();
+        let received = receive(&importer, &sent).expect("the original pieces are valid");
+        assert_eq!(store.applied(), received.position());
+        assert!(matches!(importer.begin(), Err(Error::Busy)), "two snapshots are received at once");
+        drop(received);
+        drop(importer.begin().expect("the next snapshot can be received"));
+    }
+}
+
+/// The receiver can stop before the install. Then only a snapshot that the log relies on may block the next one.
+#[test]
+fn a_dropped_snapshot_allows_the_next_one() {
+    let (mut member, _) = member_with_history(1);
+    let sent = pieces(&mut member);
+    let (importer, _) = importer();
+    drop(receive(&importer, &sent).expect("the snapshot is received"));
+    let relied_on = receive(&importer, &sent).expect("the snapshot is received");
+    relied_on.keep_files();
+    drop(relied_on);
+    assert!(matches!(importer.begin(), Err(Error::Busy)));
+}
+
+#[test]
+fn a_compaction_waits_while_a_snapshot_is_sent() {
+    for seed in crate::tests::support::seeds(20) {
+        let (mut member, _) = member_with_history(seed);
+        member.settle();
+        put_superseded_value(&mut member);
+        let before = member.stored_revisions();
+        let [early, capture] = [(); 2].map(|()| member.capture(Instant::now() + Duration::from_secs(3600)));
+        let revision = member.reader().revision().0;
+        member.publish_compaction(revision);
+        // Read only now, because the new compaction may displace the oldest of the ten hashes that a snapshot carries.
+        let expected: Vec<_> = early.pieces().map(|piece| piece.expect("the piece is read")).collect();
+        member.persist(usize::MAX);
+        for _ in 0..50 {
+            member.compact(10);
+        }
+        assert_eq!(member.stored_revisions(), before, "the compaction did not wait for the snapshot");
+        let found: Vec<_> = capture.pieces().map(|piece| piece.expect("the piece is read")).collect();
+        assert!(found == expected);
+        member.settle();
+        assert!(
+            member.stored_revisions().len() < before.len(),
+            "the compaction did not continue after the snapshot"
+        );
+    }
+}
+
+#[test]
+fn an_expired_snapshot_does_not_block_compactions() {
+    let (mut member, _) = member_with_history(2);
+    put_superseded_value(&mut member);
+    let before = member.stored_revisions().len();
+    let mut late = member.capture(Instant::now()).pieces();
+    let revision = member.reader().revision().0;
+    member.publish_compaction(revision);
+    member.settle();
+    assert!(member.stored_revisions().len() < before, "the compaction waited for the expired snapshot");
+    let error = late.find_map(Result::err).expect("an expired snapshot is incomplete");
+    assert!(matches!(error, Error::Expired), "{error}");
+    assert!(late.next().is_none(), "more pieces follow after the error");
+}

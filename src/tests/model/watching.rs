@@ -1,0 +1,293 @@
+//! Random programs on the watch hub, compared with the events of the naive model. Clients read late or disconnect,
+//! queues are small, and batches get lost. Each watcher must receive its events once, in order, and in complete
+//! revisions. Progress must never precede events. A compaction must end the watchers that need older revisions.
+
+mod client;
+mod known_bugs;
+pub mod watcher;
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use rand::Rng;
+
+use crate::pipeline::apply::Published;
+use crate::pipeline::watch::{HubHandle, HubInput, HubLimits, HubOptions, HubThread, connect};
+use crate::tests::model::naive::NaiveModel;
+use crate::tests::model::programs::Programs;
+use crate::tests::model::test_member::{StorePlace, TestMember};
+use client::{Client, Counts};
+
+const STEPS: usize = 500;
+const MAX_CLIENTS: usize = 4;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+#[test]
+fn every_watcher_receives_exactly_its_events() {
+    let mut counts = Counts::default();
+    for seed in crate::tests::support::seeds(150) {
+        counts.add(&Run::new(seed).run());
+    }
+    println!("{counts:?}");
+    let required = [
+        counts.delivered.events,
+        counts.delivered.with_previous,
+        counts.delivered.without_previous,
+        counts.progress,
+        counts.watcher_progress,
+        counts.compacted,
+        counts.refused,
+        counts.canceled,
+        counts.installed,
+    ];
+    assert!(required.iter().all(|count| *count > 0), "{counts:?}");
+}
+
+struct Run {
+    member: TestMember,
+    naive: NaiveModel,
+    programs: Programs,
+    hub: HubThread,
+    input: HubInput,
+    watches: HubHandle,
+    /// Published changes that the hub has not received yet.
+    undelivered: VecDeque<Published>,
+    clients: Vec<Client>,
+    now: Instant,
+    /// All clients read at once and no batch gets lost, so no watcher may fall behind.
+    is_without_delay: bool,
+    counts: Counts,
+}
+
+impl Run {
+    fn new(seed: u64) -> Self {
+        let mut programs = Programs::new(seed, false);
+        let mut member = TestMember::new(StorePlace::memory());
+        let mut naive = NaiveModel::default();
+        // The hub can start at a later revision.
+        for _ in 0..programs.random.random_range(0..20) {
+            let command = programs.command(&naive);
+            drop(naive.apply(&command));
+            member.apply(vec![command]);
+        }
+        member.publish();
+        let is_without_delay = programs.random.random_ratio(1, 4);
+        let random = &mut programs.random;
+        let mut small =
+            |from: usize, to: usize| if is_without_delay { 64 } else { random.random_range(from..to) };
+        let limits = HubLimits {
+            queued_batches: small(1, 8),
+            queued_sends: small(1, 6),
+            watchers_per_slice: small(1, 8),
+            changes_per_slice: small(1, 12),
+            bytes_per_slice: 1 << 20,
+        };
+        let options = HubOptions { progress_interval: PROGRESS_INTERVAL, limits };
+        let (hub, input, watches) = connect(member.reader().clone(), options);
+        Self {
+            member,
+            naive,
+            programs,
+            hub,
+            input,
+            watches,
+            undelivered: VecDeque::new(),
+            clients: Vec::new(),
+            now: Instant::now(),
+            is_without_delay,
+            counts: Counts::default(),
+        }
+    }
+
+    fn run(mut self) -> Counts {
+        for _ in 0..STEPS {
+            match self.programs.random.random_range(0..25) {
+                0..=6 => self.apply_entry(),
+                7..=9 => self.deliver(),
+                10 => {
+                    let batches = self.programs.random.random_range(1..5);
+                    self.member.persist(batches);
+                }
+                11 => self.member.compact(self.programs.random.random_range(1..40)),
+                12 => self.open_client(),
+                13..=16 => self.send_request(),
+                17 => self.now += Duration::from_millis(self.programs.random.random_range(0..8000)),
+                18 => self.disconnect(),
+                19 | 20 => self.read(),
+                24 => self.install(),
+                _ => self.turn(),
+            }
+            if self.is_without_delay {
+                self.check_without_delay();
+            }
+        }
+        self.finish()
+    }
+
+    /// Applies and publishes one entry. The hub receives it later.
+    fn apply_entry(&mut self) {
+        let commands: Vec<_> = (0..self.programs.random.random_range(1..3))
+            .map(|_| self.programs.command(&self.naive))
+            .collect();
+        for command in &commands {
+            drop(self.naive.apply(command));
+        }
+        self.member.apply(commands);
+        let published = self.member.publish();
+        self.undelivered.push_back(published);
+    }
+
+    fn deliver(&mut self) {
+        if let Some(published) = self.undelivered.pop_front()
+            && !published.changes.is_empty()
+        {
+            if self.programs.random.random() {
+                self.input.publish(published.revision, published.changes);
+            } else {
+                self.input.deliver(published.revision, published.changes).expect("the hub runs");
+            }
+        }
+    }
+
+    /// Installs the snapshot of a member that is ahead. Watchers receive the missing events from the snapshot, unless
+    /// they are compacted. This can cancel a watcher that was never behind, so runs without delay do not install.
+    fn install(&mut self) {
+        if self.is_without_delay || self.programs.random.random_ratio(1, 2) {
+            return;
+        }
+        let mut ahead = self.member.follower(StorePlace::memory(), self.member.entries());
+        for _ in 0..self.programs.random.random_range(1..12) {
+            let command = self.programs.command(&self.naive);
+            drop(self.naive.apply(&command));
+            ahead.apply(vec![command]);
+        }
+        ahead.publish();
+        while !self.undelivered.is_empty() {
+            self.deliver();
+        }
+        if self.programs.random.random() {
+            self.turn();
+        }
+        let (importer, store) = self.member.importer();
+        let mut incoming = importer.begin().expect("the importer is free");
+        for piece in ahead.capture(Instant::now() + Duration::from_secs(3600)).pieces() {
+            incoming.write(&piece.expect("the piece is read")).expect("the piece is valid");
+        }
+        let received = incoming.finish().expect("the snapshot is complete");
+        self.member.copy_log(&ahead);
+        let store_swap = self.member.install(received, store);
+        self.input.installed(self.member.reader().revision());
+        self.member.persist_installed(&store_swap);
+        self.counts.installed += 1;
+    }
+
+    fn turn(&mut self) {
+        self.hub.turn(self.now).expect("the hub runs");
+    }
+
+    fn open_client(&mut self) {
+        if self.clients.len() < MAX_CLIENTS {
+            self.clients.extend(Client::open(&self.watches));
+        }
+    }
+
+    fn send_request(&mut self) {
+        if !self.clients.is_empty() {
+            let place = self.programs.random.random_range(0..self.clients.len());
+            self.clients[place].send_request(&self.naive, &mut self.programs);
+        }
+    }
+
+    /// A client closes its stream, stops reading, or disconnects without a close.
+    fn disconnect(&mut self) {
+        if self.clients.is_empty() || self.programs.random.random_ratio(3, 4) {
+            return;
+        }
+        let place = self.programs.random.random_range(0..self.clients.len());
+        match self.programs.random.random_range(0..4) {
+            0 => self.clients.remove(place).disconnect(),
+            1 if !self.clients[place].has_stopped_reading() => self.clients[place].stop_reading(),
+            _ => drop(self.clients.remove(place)),
+        }
+    }
+
+    fn read(&mut self) {
+        if self.clients.is_empty() {
+            return;
+        }
+        let place = self.programs.random.random_range(0..self.clients.len());
+        let limit = self.programs.random.random_range(1..20);
+        self.clients[place].read(&self.naive, limit, &mut self.counts);
+    }
+
+    fn check_without_delay(&mut self) {
+        while !self.undelivered.is_empty() {
+            self.deliver();
+        }
+        self.turn_until_idle(5);
+        for client in &self.clients {
+            assert_eq!(client.unexpectedly_compacted, 0, "a watcher that was never behind was cancelled");
+        }
+    }
+
+    /// Turns the hub until it has no more work. A turn takes one request, and some requests have no response.
+    fn settle(&mut self) {
+        self.turn_until_idle(64 * (MAX_CLIENTS + 1));
+    }
+
+    /// Turns the hub until this number of turns in a row have sent no response.
+    fn turn_until_idle(&mut self, idle_turns: usize) {
+        let mut idle = 0;
+        while idle < idle_turns {
+            self.turn();
+            let before = self.counts.responses;
+            for client in &mut self.clients {
+                client.read(&self.naive, usize::MAX, &mut self.counts);
+            }
+            idle = if self.counts.responses == before { idle + 1 } else { 0 };
+        }
+    }
+
+    fn finish(mut self) -> Counts {
+        while !self.undelivered.is_empty() {
+            self.deliver();
+        }
+        // No later change wakes the hub after this install.
+        self.install();
+        self.settle();
+        for client in &mut self.clients {
+            client.check_complete(&self.naive);
+            client.request_progress(&self.naive);
+        }
+        self.settle();
+        for client in &mut self.clients {
+            client.check_progress(&self.naive);
+        }
+        self.check_periodic_progress();
+        // This closes the streams that have no reader.
+        self.clients.retain(|client| !client.has_stopped_reading());
+        self.settle();
+        let stats = self.watches.stats();
+        let load = |number: &std::sync::atomic::AtomicU64| number.load(std::sync::atomic::Ordering::Relaxed);
+        assert_eq!(load(&stats.slow_watchers), 0, "a watcher is still behind");
+        assert_eq!(load(&stats.streams), self.clients.len() as u64);
+        let watchers: usize = self.clients.iter().map(Client::watcher_count).sum();
+        assert_eq!(load(&stats.watchers), watchers as u64);
+        self.counts
+    }
+
+    /// An idle watcher with the progress option must receive progress once in each interval.
+    fn check_periodic_progress(&mut self) {
+        // Events in the first interval can replace its progress.
+        for _ in 0..2 {
+            self.now += PROGRESS_INTERVAL * 2;
+            for client in &mut self.clients {
+                client.reset_periodic_progress();
+            }
+            self.settle();
+        }
+        for client in &self.clients {
+            client.check_periodic_progress(&self.naive);
+        }
+    }
+}

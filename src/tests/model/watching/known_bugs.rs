@@ -1,0 +1,260 @@
+//! Known bugs of watches, each as a short script. Numbers are issues of etcd.
+
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::client::poll_now;
+use crate::pipeline::watch::{
+    ALL_WATCHERS, HubHandle, HubInput, HubLimits, HubOptions, HubResponse, HubThread, StreamRequests,
+    StreamResponses, WatchCreate, WatchOptions, connect,
+};
+use crate::state::command::Kind;
+use crate::tests::model::known_bugs::{compact, delete, put};
+use crate::tests::model::test_member::{StorePlace, TestMember};
+use crate::wire::etcdserverpb as pb;
+
+struct TestHub {
+    member: TestMember,
+    hub: HubThread,
+    input: HubInput,
+    watches: HubHandle,
+}
+
+struct TestStream {
+    requests: StreamRequests,
+    responses: StreamResponses,
+}
+
+impl TestHub {
+    /// `queued_sends` limits the responses that a client has not read.
+    fn new(queued_sends: usize) -> Self {
+        let member = TestMember::new(StorePlace::memory());
+        let limits = HubLimits { queued_sends, ..HubLimits::DEFAULT };
+        let options = HubOptions { progress_interval: Duration::from_secs(600), limits };
+        let (hub, input, watches) = connect(member.reader().clone(), options);
+        Self { member, hub, input, watches }
+    }
+
+    fn open(&self) -> TestStream {
+        let (requests, responses) =
+            poll_now(self.watches.open()).expect("the hub's queue has space").expect("the hub runs");
+        TestStream { requests, responses }
+    }
+
+    /// Applies and publishes each command separately.
+    fn apply(&mut self, commands: impl IntoIterator<Item = Kind>) {
+        for command in commands {
+            self.member.apply(vec![command]);
+            let published = self.member.publish();
+            if !published.changes.is_empty() {
+                self.input.publish(published.revision, published.changes);
+            }
+        }
+    }
+
+    fn turns(&mut self) {
+        for _ in 0..20 {
+            self.hub.turn(Instant::now()).expect("the hub runs");
+        }
+    }
+}
+
+impl TestStream {
+    fn watch(&self, start_revision: i64) {
+        let everything = Bytes::from_static(&[0]);
+        let create = WatchCreate {
+            key: everything.clone(),
+            range_end: everything,
+            start_revision,
+            id: 0,
+            wants: WatchOptions { previous: true, ..WatchOptions::default() },
+        };
+        poll_now(self.requests.create(create)).expect("the hub's queue has space").expect("the hub runs");
+    }
+
+    /// Short texts of all responses: `c` for created, `x` for compacted, `p` for progress, revisions for events.
+    fn read(&mut self) -> Vec<String> {
+        let mut read = Vec::new();
+        while let Poll::Ready(Some(queued)) =
+            self.responses.poll_next(&mut Context::from_waker(Waker::noop()))
+        {
+            match queued.answer {
+                HubResponse::Created { id, .. } => read.push(format!("c{id}")),
+                HubResponse::Compacted { id, compacted } => read.push(format!("x{id} at {compacted}")),
+                HubResponse::Progress { id: ALL_WATCHERS, revision } => read.push(format!("p{revision}")),
+                HubResponse::Events { id, events, .. } => {
+                    let pairs = events.iter().map(|event| event.decode().expect("the event is valid").kv);
+                    let pairs = pairs.map(|pair| {
+                        pair.expect("every event has a pair").decode().expect("the pair is valid")
+                    });
+                    let revisions: Vec<_> = pairs.map(|pair| pair.mod_revision.to_string()).collect();
+                    read.push(format!("{id}: {}", revisions.join(" ")));
+                }
+                other => panic!("unexpected response: {other:?}"),
+            }
+        }
+        read
+    }
+}
+
+/// 15220: progress had a revision whose events were not delivered yet.
+#[test]
+fn progress_follows_the_events_of_its_revision() {
+    let mut test = TestHub::new(2);
+    let mut stream = test.open();
+    stream.watch(0);
+    test.turns();
+    test.apply([put("a"), put("b"), put("c"), put("d")]);
+    poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
+    test.turns();
+    // The queue is full and the watcher is behind, so there is no progress.
+    assert_eq!(stream.read(), ["c0", "0: 2"]);
+    test.turns();
+    poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
+    test.turns();
+    assert_eq!(stream.read(), ["0: 3 4 5", "p5"]);
+}
+
+/// 17529: events were dropped when the queue of a slow client was full.
+#[test]
+fn a_slow_client_receives_all_events() {
+    let mut test = TestHub::new(1);
+    let mut stream = test.open();
+    stream.watch(0);
+    test.turns();
+    for _ in 0..30 {
+        test.apply([put("a"), delete("a")]);
+        test.turns();
+    }
+    let mut read = Vec::new();
+    for _ in 0..10 {
+        read.extend(stream.read());
+        test.turns();
+    }
+    let revisions: Vec<_> = read.iter().filter_map(|response| response.strip_prefix("0: ")).collect();
+    let expected: Vec<_> = (2..62).map(|revision| revision.to_string()).collect();
+    assert_eq!(revisions.join(" "), expected.join(" "));
+}
+
+/// 19179: a watch from the compacted revision missed a deletion at this revision. A watch from a lower one must end.
+#[test]
+fn a_watch_can_start_at_the_compacted_revision() {
+    let mut test = TestHub::new(9);
+    test.apply([put("a"), put("b"), delete("a"), put("c"), compact(4)]);
+    test.member.settle();
+    let mut stream = test.open();
+    for start in [3, 4, 5] {
+        stream.watch(start);
+    }
+    test.turns();
+    let mut read = stream.read();
+    read.sort();
+    assert_eq!(read, ["1: 4 5", "2: 5", "c0", "c1", "c2", "x0 at 4"]);
+}
+
+/// 20221: a watch from a future revision received earlier events and progress.
+#[test]
+fn a_watch_from_a_future_revision_waits() {
+    let mut test = TestHub::new(9);
+    let mut stream = test.open();
+    stream.watch(4);
+    test.turns();
+    test.apply([put("a"), put("b")]);
+    poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
+    test.turns();
+    test.hub.turn(Instant::now() + Duration::from_secs(3600)).expect("the hub runs");
+    assert_eq!(stream.read(), ["c0"]);
+    test.apply([put("c")]);
+    test.turns();
+    poll_now(stream.requests.progress()).expect("the hub's queue has space").expect("the hub runs");
+    test.turns();
+    assert_eq!(stream.read(), ["0: 4", "p4"]);
+}
+
+/// A bug of Decklog: the hub ended when a compaction affected two watchers of a disconnected client.
+#[test]
+fn a_disconnected_client_does_not_end_the_hub() {
+    let mut test = TestHub::new(1);
+    let disconnected = test.open();
+    let mut other = test.open();
+    for _ in 0..2 {
+        disconnected.watch(0);
+    }
+    other.watch(0);
+    test.turns();
+    test.apply([put("a"), put("b"), put("c"), put("d")]);
+    test.turns();
+    test.apply([compact(5)]);
+    let TestStream { requests, responses } = disconnected;
+    drop(responses);
+    test.turns();
+    drop(requests);
+    test.apply([put("e")]);
+    let mut read = Vec::new();
+    for _ in 0..10 {
+        read.extend(other.read());
+        test.turns();
+    }
+    assert_eq!(read, ["c0", "x0 at 5"]);
+    assert_eq!(test.watches.stats().streams.load(std::sync::atomic::Ordering::Relaxed), 1);
+}
+
+/// A bug of Decklog: only the first watchers of a stream received progress, because the queue was full.
+#[test]
+fn every_watcher_of_a_stream_receives_progress() {
+    let mut test = TestHub::new(3);
+    let mut stream = test.open();
+    let everything = Bytes::from_static(&[0]);
+    for _ in 0..20 {
+        let (key, range_end) = (everything.clone(), everything.clone());
+        let wants = WatchOptions { progress: true, ..WatchOptions::default() };
+        let create = WatchCreate { key, range_end, start_revision: 0, id: 0, wants };
+        poll_now(stream.requests.create(create)).expect("the hub's queue has space").expect("the hub runs");
+    }
+    let mut created = 0;
+    while created < 20 {
+        test.turns();
+        created += stream.read().len();
+    }
+    test.hub.turn(Instant::now() + Duration::from_secs(3600)).expect("the hub runs");
+    let mut received = 0;
+    while let Poll::Ready(Some(queued)) = stream.responses.poll_next(&mut Context::from_waker(Waker::noop()))
+    {
+        assert!(matches!(queued.answer, HubResponse::Progress { .. }));
+        received += 1;
+    }
+    assert_eq!(received, 20);
+}
+
+/// 13661: programs take a response for one transaction. The revisions of an applied batch came as one response.
+#[test]
+fn a_watcher_in_sync_gets_one_revision_per_response() {
+    let mut test = TestHub::new(9);
+    let mut stream = test.open();
+    stream.watch(0);
+    test.turns();
+    let all = pb::DeleteRangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
+    test.member.apply(vec![put("a"), put("b"), Kind::DeleteRange(all), put("c")]);
+    let published = test.member.publish();
+    test.input.publish(published.revision, published.changes);
+    test.turns();
+    assert_eq!(stream.read(), ["c0", "0: 2", "0: 3", "0: 4 4", "0: 5"]);
+}
+
+/// Previous pairs did not count, so responses exceeded the 4 MiB that gRPC clients accept.
+#[test]
+fn responses_with_history_stay_below_the_limit_of_clients() {
+    let mut test = TestHub::new(9);
+    // Only the last value is too large to share a response.
+    for (key, bytes) in [("a", 900_000), ("b", 900_000), ("c", 3_000_000)] {
+        let value = vec![0; bytes].into();
+        test.apply([Kind::Put(pb::PutRequest { key: key.into(), value, ..Default::default() })]);
+    }
+    test.apply([delete("a"), delete("b"), delete("c"), put("d")]);
+    let mut stream = test.open();
+    stream.watch(5);
+    test.turns();
+    assert_eq!(stream.read(), ["c0", "0: 5 6", "0: 7", "0: 8"]);
+}

@@ -1,0 +1,169 @@
+//! The events that one watcher must receive.
+
+use bytes::Bytes;
+
+use crate::pipeline::watch::{WatchCreate, WatchOptions};
+use crate::tests::model::naive::{Event, NaiveModel, is_in, to_pair};
+use crate::wire::{EncodedEvent, EventType, KeyValue};
+
+/// Counts of received events. A count of 0 means that the runs have missed a case.
+#[derive(Debug, Default)]
+pub struct EventCounts {
+    pub events: u64,
+    pub with_previous: u64,
+    pub without_previous: u64,
+}
+
+pub struct Watcher {
+    key: Bytes,
+    range_end: Bytes,
+    pub wants: WatchOptions,
+    /// The start revision of the request; 0 for the next revision.
+    pub requested_start: i64,
+    /// The first watched revision.
+    pub start: i64,
+    /// The index of the next event in the model.
+    next: usize,
+    /// All events up to this revision were delivered, as events or progress have shown.
+    pub delivered_through: i64,
+}
+
+/// The key of a request. An empty key means the smallest key.
+pub fn key_of(create: &WatchCreate) -> Bytes {
+    if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() }
+}
+
+/// Whether a compaction may have removed this event, because its revision changed the key again.
+fn may_be_compacted(naive: &NaiveModel, event: &Event) -> bool {
+    event.revision <= naive.compacted && naive.is_superseded(event)
+}
+
+fn is_same(found: &EncodedEvent, event: &Event) -> bool {
+    let found = found.decode().expect("the event is valid");
+    let pair = found.kv.as_ref().expect("every event has a pair").decode().expect("the pair is valid");
+    let is_put = found.r#type() == EventType::Put;
+    (pair.mod_revision, pair.key, is_put) == (event.revision, event.key.clone(), event.row.is_some())
+}
+
+impl Watcher {
+    pub fn new(create: &WatchCreate, current: i64) -> Self {
+        let start = if create.start_revision == 0 { current + 1 } else { create.start_revision };
+        Self {
+            key: key_of(create),
+            range_end: create.range_end.clone(),
+            wants: create.wants,
+            requested_start: create.start_revision,
+            start,
+            next: 0,
+            delivered_through: start - 1,
+        }
+    }
+
+    fn watches(&self, event: &Event) -> bool {
+        let filtered = if event.row.is_some() { self.wants.no_put } else { self.wants.no_delete };
+        !filtered && event.revision >= self.start && is_in(&event.key, &self.key, &self.range_end)
+    }
+
+    /// The next event that this watcher watches.
+    fn expected<'a>(&mut self, naive: &'a NaiveModel) -> Option<&'a Event> {
+        while let Some(event) = naive.events.get(self.next) {
+            if self.watches(event) {
+                return Some(event);
+            }
+            self.next += 1;
+        }
+        None
+    }
+
+    /// Checks the events of one response.
+    pub fn events(
+        &mut self,
+        naive: &NaiveModel,
+        revision: i64,
+        events: &[EncodedEvent],
+        counts: &mut EventCounts,
+    ) {
+        assert!(!events.is_empty(), "a response without events");
+        assert!(revision <= naive.revision());
+        for event in events {
+            let expected = self.expected_for(naive, event);
+            self.check_event(naive, event, expected, counts);
+            self.next += 1;
+            self.delivered_through = expected.revision;
+            counts.events += 1;
+        }
+        assert!(
+            self.delivered_through <= revision,
+            "revision {} in a response at revision {revision}",
+            self.delivered_through
+        );
+        let delivered_through = self.delivered_through;
+        let is_complete = self.required(naive).is_none_or(|next| next.revision > delivered_through);
+        assert!(is_complete, "events of revision {delivered_through} are missing");
+    }
+
+    /// The expected event for a received one. Skips events that a compaction may have removed.
+    fn expected_for<'a>(&mut self, naive: &'a NaiveModel, event: &EncodedEvent) -> &'a Event {
+        loop {
+            let expected = self.expected(naive).unwrap_or_else(|| panic!("unexpected event: {event:?}"));
+            if !may_be_compacted(naive, expected) || is_same(event, expected) {
+                return expected;
+            }
+            self.next += 1;
+        }
+    }
+
+    /// The next event that must come, even after a compaction.
+    pub fn required<'a>(&self, naive: &'a NaiveModel) -> Option<&'a Event> {
+        let remaining = naive.events.iter().skip(self.next);
+        remaining.filter(|event| self.watches(event)).find(|event| !may_be_compacted(naive, event))
+    }
+
+    fn check_event(
+        &self,
+        naive: &NaiveModel,
+        event: &EncodedEvent,
+        expected: &Event,
+        counts: &mut EventCounts,
+    ) {
+        let decoded = event.decode().expect("the event is valid");
+        let (kind, pair) = match &expected.row {
+            Some(row) => (EventType::Put, to_pair(&expected.key, row)),
+            None => {
+                let key = expected.key.clone();
+                let deleted = KeyValue { key, mod_revision: expected.revision, ..KeyValue::default() };
+                (EventType::Delete, (&deleted).into())
+            }
+        };
+        assert_eq!((decoded.r#type(), decoded.kv), (kind, Some(pair)), "expected {expected:?}");
+        let previous = expected.previous.as_ref().filter(|_| self.wants.previous);
+        let previous = previous.map(|row| to_pair(&expected.key, row));
+        match (decoded.prev_kv, previous) {
+            // A compaction may have removed the previous pair.
+            (None, Some(_)) if expected.revision <= naive.compacted => counts.without_previous += 1,
+            (found, previous) => {
+                counts.with_previous += u64::from(found.is_some());
+                assert_eq!(found, previous, "the previous pair of {expected:?}");
+            }
+        }
+    }
+
+    /// Checks that the next revision of this watcher is compacted.
+    pub fn compacted(&self, naive: &NaiveModel, compacted: i64) {
+        assert!(compacted <= naive.compacted);
+        let next_revision = self.delivered_through + 1;
+        assert!(next_revision < compacted, "revision {next_revision} is readable, compacted at {compacted}");
+    }
+
+    /// Checks that all events through `revision` were delivered.
+    pub fn progress(&mut self, naive: &NaiveModel, revision: i64) {
+        assert!(
+            self.requested_start <= revision,
+            "progress at {revision} before the start at {}",
+            self.requested_start
+        );
+        let missing = self.required(naive).filter(|event| event.revision <= revision);
+        assert!(missing.is_none(), "progress at {revision} came before {missing:?}");
+        self.delivered_through = self.delivered_through.max(revision);
+    }
+}

@@ -1,0 +1,47 @@
+//! Snapshots in etcd's file format.
+
+use std::fs;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use decklog::apply::Applier;
+use decklog::command::{Batch, Kind};
+use decklog::etcd_files::{Export, SnapshotStatus};
+use decklog::ids::{LogIndex, LogPosition, Term};
+use decklog::state::ReplicatedState;
+use decklog::storage::MemoryStore;
+use decklog::wire::etcdserverpb::PutRequest;
+use prost::Message;
+
+use super::{in_own_process, with_memory_limit};
+
+const KEYS: usize = 200;
+const VALUE_BYTES: usize = 20_000;
+
+/// Known bug: each key kept its page in memory.
+#[test]
+fn status_needs_no_memory_for_values() {
+    in_own_process(|| {
+        let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("the store is empty");
+        let mut member = Applier::new(state, LogPosition::default());
+        for number in 0..KEYS {
+            let (key, value) = (number.to_string().into(), vec![1; VALUE_BYTES].into());
+            let commands = vec![Kind::Put(PutRequest { key, value, ..PutRequest::default() }).into()];
+            let entry = Batch { commands, ..Batch::default() }.encode_to_vec().into();
+            let position = LogPosition { index: LogIndex(number as u64 + 1), term: Term(1) };
+            member.apply(position, &entry, &mut |_, _| {}).expect("the entry is valid");
+        }
+        member.publish();
+        let export = Export::new(member.capture(Instant::now() + Duration::from_secs(3600)));
+        let mut bytes = export.layout().expect("the state is read").encode();
+        let written = export.write(&mut |pages| {
+            bytes.extend(pages);
+            Ok(())
+        });
+        written.expect("the state is read");
+        let file = tempfile::NamedTempFile::new().expect("a temporary file is created");
+        fs::write(&file, bytes).expect("the file is written");
+        let status = with_memory_limit(VALUE_BYTES, 10, || SnapshotStatus::of(file.path()));
+        assert_eq!(status.expect("the file is valid").keys, KEYS);
+    });
+}
