@@ -36,8 +36,7 @@ impl Election for ElectionService {
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
         let (queue, pb::CampaignRequest { name, lease, value }) = self.0.for_request(request);
-        let mut ticket = queue.join(&name, lease, value.clone()).await?;
-        ticket.set_value(value).await?;
+        let ticket = queue.join(&name, lease, value).await?;
         queue.wait(&name, &ticket).await?;
         let (header, rev, lease) = (ticket.header, ticket.create_revision, ticket.lease);
         let leader = Some(pb::LeaderKey { name, key: ticket.keep(), rev, lease });

@@ -57,8 +57,6 @@ pub struct Ticket {
     pub lease: i64,
     /// Create revision of the key.
     pub create_revision: i64,
-    /// Value of the key.
-    pub value: Bytes,
     pub header: Option<pb::ResponseHeader>,
     /// The revision at which this call last wrote or found the key.
     written: i64,
@@ -71,15 +69,6 @@ impl Ticket {
     pub fn keep(mut self) -> Bytes {
         self.is_kept = true;
         self.key.clone()
-    }
-
-    /// Gives the key this value, if an earlier call has left another one.
-    pub(super) async fn set_value(&mut self, value: Bytes) -> Result<(), Status> {
-        if self.value != value {
-            let set = self.queue.set((self.key.clone(), self.create_revision, self.lease), value).await?;
-            self.written = set.header.filter(|_| set.succeeded).ok_or_else(expired)?.revision;
-        }
-        Ok(())
     }
 }
 
@@ -159,7 +148,7 @@ impl WaitQueues {
             // This is a step of its own, so that a call that was given up during a stall does not take it. It would
             // disarm the deletion of a call that still waits.
             if let Some(found) = ticket.take_if(|ticket| ticket.is_kept) {
-                ticket = uncancelled(self.clone().take_over(name.to_vec(), found)).await?;
+                ticket = uncancelled(self.clone().take_over(name.to_vec(), found, put.clone())).await?;
             }
             if let Some(ticket) = ticket {
                 return Ok(ticket);
@@ -168,7 +157,7 @@ impl WaitQueues {
     }
 
     async fn create_or_find(self, put: pb::PutRequest) -> Result<Option<Ticket>, Status> {
-        let (key, lease, mut value) = (put.key.clone(), put.lease, put.value.clone());
+        let (key, lease) = (put.key.clone(), put.lease);
         let pb::TxnResponse { header, succeeded, .. } =
             self.change(has_create_revision(&key, 0), Operation::RequestPut(put)).await?;
         let mut written = header.unwrap_or_default().revision;
@@ -176,25 +165,20 @@ impl WaitQueues {
         if !succeeded {
             let found = self.find(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
             let Some(found) = pair(&found)? else { return Ok(None) };
-            (create_revision, written, value) = (found.create_revision, found.mod_revision, found.value);
+            (create_revision, written) = (found.create_revision, found.mod_revision);
         }
-        Ok(Some(Ticket {
-            queue: self,
-            key,
-            lease,
-            create_revision,
-            value,
-            header,
-            written,
-            is_kept: !succeeded,
-        }))
+        Ok(Some(Ticket { queue: self, key, lease, create_revision, header, written, is_kept: !succeeded }))
     }
 
     /// Writes the key that an earlier call has left. `None` if it has changed since it was found.
-    async fn take_over(self, name: Vec<u8>, mut ticket: Ticket) -> Result<Option<Ticket>, Status> {
-        let (key, value, lease) = (ticket.key.clone(), ticket.value.clone(), ticket.lease);
-        let put = Operation::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() });
-        let response = self.change(is_unchanged(&ticket.key, ticket.written), put).await?;
+    async fn take_over(
+        self,
+        name: Vec<u8>,
+        mut ticket: Ticket,
+        put: pb::PutRequest,
+    ) -> Result<Option<Ticket>, Status> {
+        let response =
+            self.change(is_unchanged(&ticket.key, ticket.written), Operation::RequestPut(put)).await?;
         let Some(header) = response.header.filter(|_| response.succeeded) else { return Ok(None) };
         ticket.written = header.revision;
         ticket.is_kept = self.place_before(&name, &ticket).await?.pairs.is_empty();
