@@ -1,5 +1,6 @@
 //! A client with all endpoints, which writes without a pause. It leaves a member only if that is dead or sick, as gRPC
-//! does with `pick_first`. After an error or a timeout it tries the same member again.
+//! does with `pick_first`. After an error or a timeout it tries the same member again, unless it is told to leave
+//! then, as etcd's Go client does.
 
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -17,11 +18,12 @@ pub(super) struct FailoverClient {
     call: Option<(u64, Answer)>,
     next_call: u64,
     pub served_at: u64,
+    leaves_after_failure: bool,
 }
 
 impl FailoverClient {
-    pub fn new(machine: usize, now: u64) -> Self {
-        Self { machine, call: None, next_call: now, served_at: now }
+    pub fn new(machine: usize, now: u64, leaves_after_failure: bool) -> Self {
+        Self { machine, call: None, next_call: now, served_at: now, leaves_after_failure }
     }
 
     /// Called once per unit of time.
@@ -42,6 +44,9 @@ impl FailoverClient {
         match answer.try_recv() {
             Err(TryRecvError::Empty) if now - *began < REQUEST_TIMEOUT => return,
             Ok(Ok(_)) => self.served_at = now,
+            _ if self.leaves_after_failure => {
+                self.machine = (self.machine + 1) % cluster.committed.voters().len();
+            }
             _ => {}
         }
         (self.call, self.next_call) = (None, now + PAUSE);

@@ -85,6 +85,25 @@ impl Incident {
         self.victim == Victim::Leader && matches!(self.trouble(), Some(Trouble::ApplyLags(_)))
     }
 
+    /// The victim may stay just below the limit of sickness. A write also has to get to the leader, so it can time out
+    /// there again and again, as at a slow member of etcd. Only a client that leaves after a failure is then served.
+    fn hovers(&self) -> bool {
+        match self.trouble() {
+            Some(Trouble::LogSlow(units)) => units.end > SECOND,
+            Some(Trouble::ApplyLags(units)) => units.contains(&REQUEST_TIMEOUT),
+            _ => false,
+        }
+    }
+
+    /// All members have the trouble, but it hits each at a time of its own, and the first one is rightly sick. A log
+    /// fills when its segment ends. And `apply` may be late with an entry that the leader had finished just before.
+    fn hits_all_in_turn(&self) -> bool {
+        let is_long_lag =
+            |trouble: &Trouble| matches!(trouble, Trouble::ApplyLags(units) if units.end > MAX_SHORT_STALL);
+        self.victim == Victim::All
+            && self.trouble().is_some_and(|trouble| trouble.fills_log() || is_long_lag(trouble))
+    }
+
     fn may_be_sick(&self) -> bool {
         self.hits_one_voter()
             && match &self.fault {
@@ -138,7 +157,7 @@ impl Simulation {
     pub fn run_incident(&mut self) -> u64 {
         self.run_until("no leader is elected", QUIET_UNITS, |cluster| cluster.acknowledged > 10);
         let incident = self.begin_incident();
-        let mut client = FailoverClient::new(incident.machine % 3, self.now);
+        let mut client = FailoverClient::new(incident.machine % 3, self.now, incident.hovers());
         let mut record = Record { terms_before: self.leaders.len(), ..Record::default() };
         let ends = incident.began + incident.units;
         while self.now < ends + 3 * SECOND || client.served_at < ends || record.is_sick {
@@ -211,8 +230,7 @@ impl Simulation {
     }
 
     fn check_sickness(&mut self, incident: &Incident, record: &mut Record) {
-        if incident.victim == Victim::All && incident.trouble().is_some_and(Trouble::fills_log) {
-            // Each log fills at a time of its own, and the first one is rightly sick.
+        if incident.hits_all_in_turn() {
             return;
         }
         for index in (0..self.machines.len()).filter(|index| self.is_sick(*index)) {

@@ -48,6 +48,8 @@ struct Renewal {
     sent_at: u64,
     /// The client sent it after the answer to the revoke request.
     is_after_revoke: bool,
+    /// The client sent it after an answer had shown that the lease exists.
+    is_after_grant: bool,
     via: usize,
     leader: usize,
     stage: Stage,
@@ -246,8 +248,17 @@ impl Simulation {
         }
         let delay = if leader == from { 0 } else { self.random.random_range(1..30) };
         let is_after_revoke = self.leases.leases[&id].is_revoke_answered;
+        let is_after_grant = self.leases.leases[&id].promised_until > 0;
         let (stage, leader) = (Stage::ToLeader { arrives: self.now + delay }, index_of(leader));
-        self.leases.renewals.push(Renewal { id, sent_at: self.now, is_after_revoke, via, leader, stage });
+        self.leases.renewals.push(Renewal {
+            id,
+            sent_at: self.now,
+            is_after_revoke,
+            is_after_grant,
+            via,
+            leader,
+            stage,
+        });
     }
 
     pub(super) fn step_renewals(&mut self) {
@@ -354,7 +365,7 @@ impl Simulation {
         self.coverage.count("lease gone");
         let lease = &self.leases.leases[&id];
         assert!(
-            lease.has_revoke_request || lease.promised_until <= now,
+            lease.has_revoke_request || lease.promised_until <= now || !renewal.is_after_grant,
             "seed {seed}: lease {id} is reported as expired at {now}, but was promised until {}",
             lease.promised_until
         );
