@@ -70,7 +70,7 @@ fn snapshot_pieces(entries: u64, length: usize) -> Vec<Bytes> {
     capture.pieces().map(|piece| piece.expect("the piece is read")).collect()
 }
 
-/// Waits for the lock, because sled releases it some time after the last handle is dropped.
+/// Waits for the lock, because the engine releases it some time after the last handle is gone.
 fn open_store(directory: &Path, begins_after: Option<LogPosition>) -> Result<DiskStore, StoreError> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {

@@ -83,7 +83,7 @@ fn outline(change: OutlinedChange<'_>) -> (FullRevision, bool, PairBuffer, usize
     (change.at, change.tombstone, pair, change.pair_bytes)
 }
 
-/// Waits for the lock, because sled releases it some time after the last handle is dropped. Also checks that the store
+/// Waits for the lock, because the engine releases it some time after the last handle is gone. Also checks that the store
 /// reports the same changes while it opens as in a scan.
 fn open_disk_store(directory: &Path, begins_after: Option<LogPosition>) -> DiskStore {
     let deadline = Instant::now() + Duration::from_secs(60);
