@@ -22,18 +22,12 @@ pub(crate) async fn run(consensus: Handle, peers: Peers, members: Members) {
     loop {
         ticks.tick().await;
         let waited = progress.stall_detector.stalled_for();
-        let mut leader = None;
-        if let Some(milliseconds) = waited.map(|time| time.as_millis()) {
-            if !has_warned {
-                tracing::warn!(
-                    milliseconds,
-                    "consensus waits for the disk of the log: this member cannot lead"
-                );
-            }
-            let asked = find_leader(&consensus, &peers, &members);
-            leader = tokio::time::timeout(INTERVAL, asked).await.unwrap_or(None);
+        if let Some(milliseconds) = waited.filter(|_| !has_warned).map(|time| time.as_millis()) {
+            tracing::warn!(milliseconds, "consensus waits for the disk of the log: this member cannot lead");
         }
         has_warned = waited.is_some();
+        let asked = async { tokio::time::timeout(INTERVAL, find_leader(&consensus, &peers, &members)).await };
+        let leader = if waited.is_some() { asked.await.unwrap_or(None) } else { None };
         progress.check_hanging_loop(leader);
     }
 }

@@ -100,10 +100,7 @@ impl Loop {
             && self.try_transfer(to, now)
         {
             let to = format!("{:x}", to.0);
-            tracing::warn!(
-                to,
-                "this leader is unfit, or has waited long for its disk: transferring leadership"
-            );
+            tracing::warn!(to, "a disk holds up this leader: transferring leadership");
         }
     }
 
