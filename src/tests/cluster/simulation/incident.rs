@@ -136,6 +136,8 @@ impl Incident {
             (Victim::Follower | Victim::Learner, _) | (_, Fault::None) => 0,
             (_, Fault::Trouble(Trouble::ApplyLags(_))) => 0,
             (Victim::All, Fault::Trouble(Trouble::LogSlow(_) | Trouble::StoreSlow(_))) => 0,
+            // Some of its flushes outlast an election timeout. It is not unfit, so it may win the election that follows.
+            (Victim::Leader, Fault::Trouble(Trouble::LogSlow(_))) if self.hovers() => 3,
             // Each log fills, and finds new space, at a time of its own.
             (Victim::All, Fault::Trouble(trouble)) if trouble.fills_log() => 4,
             // A leader may act on reports from before the fault.
