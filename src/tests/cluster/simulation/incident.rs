@@ -264,7 +264,9 @@ impl Simulation {
 
     fn check_leadership(&self, incident: &Incident, record: &Record) {
         let new_leaders = self.leaders.len() - record.terms_before;
-        self.require(new_leaders <= incident.max_new_leaders(), "leadership moves without need", incident);
+        // An election may be repeated: a voter can campaign in the moment before it hears the winner.
+        let allowed = incident.max_new_leaders() + usize::from(incident.max_new_leaders() > 0);
+        self.require(new_leaders <= allowed, "leadership moves without need", incident);
         if self.now == incident.began + incident.units && incident.must_replace_leader() {
             self.require(new_leaders > 0, "a faulty leader is not replaced", incident);
         }
