@@ -1,5 +1,5 @@
-//! The blocks of the store. Revisions are packed into blocks, and full blocks are in files of their own. This module
-//! owns these files, the index of all blocks, and the cache. Database rows hold the small blocks, and the locations of
+//! The blocks of the store. Revisions are packed into blocks, and closed blocks are in files of their own. This module
+//! owns these files, the index of all blocks, and the cache. Database rows hold the open block, and the locations of
 //! the others. This module reads rows by the trait `BlockRows`, and adds new ones to a `RowBatch`. It knows nothing
 //! else of the database. One thread writes, any thread may read.
 

@@ -3,6 +3,7 @@
 //! an error. It knows no contents but the applied entry and the sum of the rows. Only this module uses sled.
 
 mod applied;
+mod batch;
 mod candidate;
 mod database;
 mod defragmentation;
@@ -179,13 +180,19 @@ impl Engine {
         self.allocate(live.number, disk_space::needed(rows.put_bytes, rows.removed_bytes), share)?;
         writing.is_unflushed = true;
         let sum = live.write(&self.directory, |db| writing.sum.after(db, rows))?;
-        let all_rows = batch(rows, sum, |_| true);
+        let all_rows = batch::of(rows, sum, |_| true);
         before_change();
-        live.write(&self.directory, |db| db.apply_batch(all_rows))?;
+        match live.write(&self.directory, |db| db.apply_batch(all_rows)) {
+            // After a failed write, sled writes nothing more. A staged database is discarded after any error.
+            Err(cause) if !live.has_failed() && !self.is_staged() => {
+                batch::complete(&live, &self.directory, rows, sum, &cause)?;
+            }
+            written => written?,
+        }
         writing.sum = sum;
         if let Some(copying) = &writing.copying {
             // A defragmentation copies the rows in key order. It would miss changes of those that it has passed.
-            let copied = batch(rows, writing.sum, |key| key < copying.next.as_slice());
+            let copied = batch::of(rows, writing.sum, |key| key < copying.next.as_slice());
             if let Err(error) = copying.db.write(|db| db.apply_batch(copied)) {
                 tracing::warn!(%error, "cannot write to the copy for a defragmentation, which starts again");
                 writing.copying = None;
@@ -349,19 +356,6 @@ impl Engine {
         }
         remove_others(&self.directory, live)
     }
-}
-
-/// A batch for sled, with the sum and the rows whose key satisfies `holds`.
-fn batch(rows: &RowBatch, sum: RowSum, holds: impl Fn(&[u8]) -> bool) -> sled::Batch {
-    let mut batch = sled::Batch::default();
-    batch.insert(row_sum::KEY, sum.encode());
-    for (key, value) in rows.rows.iter().filter(|(key, _)| holds(key)) {
-        match value {
-            Some(value) => batch.insert(key.as_slice(), value.as_slice()),
-            None => batch.remove(key.as_slice()),
-        }
-    }
-    batch
 }
 
 /// Creates an empty database. It is not durable yet, and `CURRENT` does not name it.

@@ -26,6 +26,7 @@ mod matrix;
 mod missing_files;
 mod power_cuts;
 mod process;
+mod read_errors;
 mod received_snapshot;
 mod recording;
 mod recovery_check;

@@ -1,4 +1,4 @@
-//! Writes of blocks. Changes are packed into blocks, large blocks go to files, and a `RowBatch` gets the rows. The
+//! Writes of blocks. Changes are packed into blocks, closed blocks go to files, and a `RowBatch` gets the rows. The
 //! caller writes the rows and then publishes the blocks to readers. If the batch cannot become durable, the caller
 //! rolls them back.
 
@@ -88,9 +88,10 @@ impl NewBlock {
         blocks.filter_map(|entries| Self::of(entries, false))
     }
 
-    /// A block that is small, or soon replaced, costs less in a row.
+    /// The open block is soon replaced, which costs less in a row. Closed blocks would make the database large, and
+    /// each compaction would rewrite its pages.
     fn goes_to_a_file(&self) -> bool {
-        !self.is_open && self.bytes.len() >= MIN_BYTES_IN_FILE
+        !self.is_open
     }
 }
 

@@ -25,7 +25,7 @@ use crate::base::ids::{FullRevision, Revision};
 /// the allocator would use 20 KiB. With smaller blocks, single reads are cheaper. Ranges of keys that were written in
 /// random order are then more expensive.
 pub(super) const BLOCK_BYTES: usize = 15 << 10;
-/// Smaller blocks are stored in rows.
+/// A pair of this size ends its block. Up to 0.5.0, smaller blocks were stored in rows.
 pub(super) const MIN_BYTES_IN_FILE: usize = 8 << 10;
 /// Larger new pairs are stored outside their blocks, in extents of their own. The cleaner turns such a
 /// pair into a block when it moves it.

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use super::super::{Error, Removal, StoredChange, change_size};
 use super::Blocks;
 use super::batch::{BlockChanges, NewBlock};
-use super::block::{BLOCK_BYTES, Block, BlockEntry, MIN_BYTES_IN_FILE};
+use super::block::{BLOCK_BYTES, Block, BlockEntry};
 use super::cache::IndexedBlock;
 use super::rows::BlockLocation;
 use crate::base::ids::FullRevision;
@@ -121,8 +121,7 @@ impl Slice {
         let stays = if self.avoids_copies {
             dropped_bytes < kept.iter().map(|entry| entry.fill() as u64).sum::<u64>()
         } else {
-            let moves = place == BlockLocation::Row && block.len_bytes() >= MIN_BYTES_IN_FILE;
-            dropped_bytes == 0 && block.fill() >= SMALL_BLOCK_BYTES && !moves
+            dropped_bytes == 0 && block.fill() >= SMALL_BLOCK_BYTES && place != BlockLocation::Row
         };
         if stays {
             return self.close_run();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use rustix::fs::IFlags;
 
-use super::super::device::{ReadFrom, SourceFile, count_failed_read};
+use super::super::device::{ReadFrom, SECOND_READ_DELAY, SourceFile, count_failed_read};
 use super::super::disk::{io_error, make_directory, make_private, sync_names};
 use super::super::{Error, btrfs};
 use super::panics::{guarded, guarded_open};
@@ -354,6 +354,11 @@ impl LiveDatabase {
         Ok(outcome)
     }
 
+    /// Gives the database up without closing it, because that would flush it. It stays locked until the process ends.
+    pub fn abandon(&self) {
+        std::mem::forget(self.slot.write().take());
+    }
+
     /// Whether `reopen` is running.
     #[cfg(test)]
     pub fn is_opening(&self) -> bool {
@@ -369,6 +374,23 @@ impl LiveDatabase {
             if let Some(database) = &*self.slot.read() {
                 wake(database.db(), &database.path);
             }
+        }
+    }
+}
+
+/// Repeats a call while the device fails a read for it, for up to `SECOND_READ_DELAY`.
+pub(super) fn repeat_failed_read<T>(db: &sled::Db, call: impl Fn() -> sled::Result<T>) -> sled::Result<T> {
+    let mut first_failure = None;
+    loop {
+        let done = call();
+        let is_of_device = matches!(&done, Err(sled::Error::Io(source)) if source.raw_os_error().is_some());
+        if !is_of_device || failure(db).is_some() {
+            return done;
+        }
+        match first_failure {
+            None => first_failure = Some(Instant::now()),
+            Some(first) if first.elapsed() >= SECOND_READ_DELAY => return done,
+            Some(_) => std::thread::park_timeout(CHECK_INTERVAL),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::super::Error;
 use super::super::checksum::{self, CHECKSUM_BYTES};
 use super::super::disk::{io_error, private_file};
 use super::super::row_batch::RowBatch;
-use super::database::of_sled;
+use super::database::{of_sled, repeat_failed_read};
 
 /// The key of the row. It shares a page of sled with the applied entry, which each batch writes anyway.
 pub(super) const KEY: &[u8] = b"as";
@@ -51,7 +51,8 @@ impl RowSum {
         let (mut sum, mut seen) = (self.0, HashSet::with_capacity(batch.rows.len()));
         // Only the last write of a key counts.
         for (key, value) in batch.rows.iter().rev().filter(|(key, _)| seen.insert(key)) {
-            sum = sum.wrapping_sub(db.get(key)?.map_or(0, |before| hash(key, &before)));
+            let before = repeat_failed_read(db, || db.get(key))?;
+            sum = sum.wrapping_sub(before.map_or(0, |before| hash(key, &before)));
             sum = sum.wrapping_add(value.as_ref().map_or(0, |value| hash(key, value)));
         }
         Ok(Self(sum))

@@ -125,6 +125,25 @@ fn an_outdated_missing_or_revived_row_is_damage() {
     }
 }
 
+/// The single write stands for the first half of a batch.
+#[test]
+fn an_abandoned_database_is_never_flushed() {
+    let [folder, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let engine = reopen(folder.path()).expect("opened");
+    write_rows(&engine);
+    let live = engine.live.load_full();
+    live.write(folder.path(), |db| db.remove(b"t1")).expect("removed");
+    live.abandon();
+    assert!(engine.flush().is_err());
+    drop((engine, live));
+    // The database stays locked.
+    let copied =
+        std::process::Command::new("cp").arg("-R").arg(folder.path()).arg(copy.path().join("store")).status();
+    assert!(copied.expect("cp runs").success());
+    let again = reopen(&copy.path().join("store")).expect("the sum is right");
+    assert!(again.get(b"t1").expect("read").is_some());
+}
+
 fn open_candidate(directory: &Path) -> Engine {
     database::when_unlocked(|| Engine::open_unchanged(directory, 1 << 20)).expect("opened")
 }

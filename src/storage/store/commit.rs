@@ -106,7 +106,7 @@ impl DiskStore {
         Err(fault)
     }
 
-    /// Writes large blocks to files. They are then durable, unless the store is staged.
+    /// Writes closed blocks to files. They are then durable, unless the store is staged.
     ///
     /// # Errors
     /// `Full`: nothing of the blocks is kept. I/O errors.

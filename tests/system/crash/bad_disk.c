@@ -3,7 +3,8 @@
  *
  * DECKLOG_BAD_DISK names a symbolic link. While it exists, its target has lines: the name of a fault, and then patterns
  * of paths. When a call meets the fault, the directory DECKLOG_BAD_DISK_MET is created, if that is set.
- * If a number N follows the name, the fault passes: only the N-th such call of the process meets it.
+ * If a number N follows the name, the fault passes: only the N-th such call of the process meets it. With
+ * "every N", each N-th call does.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -53,6 +54,12 @@ static const struct fault {
 
 static unsigned char opened_during_fault[65536];
 
+static int is_chosen(const char *number) {
+    static _Atomic int calls;
+    int call = ++calls, interval;
+    return sscanf(number, "every %d", &interval) == 1 ? call % interval == 0 : call == atoi(number);
+}
+
 /* The fault of a call on `path`, or without a path on the open file `fd`. */
 static const struct fault *fault_of(int call, int fd, const char *path) {
     char lines[PATH_MAX], fd_link[64], fd_path[PATH_MAX], *rest;
@@ -60,7 +67,6 @@ static const struct fault *fault_of(int call, int fd, const char *path) {
     ssize_t length = link && call ? readlink(link, lines, sizeof lines - 1) : -1;
     if (length < 0) return NULL;
     lines[length] = 0;
-    static _Atomic int calls;
     char *number = strtok_r(lines, "\n", &rest);
     const char *name = strsep(&number, " ");
     const struct fault *fault = faults;
@@ -76,7 +82,7 @@ static const struct fault *fault_of(int call, int fd, const char *path) {
         path = fd_path;
     }
     for (const char *pattern; (pattern = strtok_r(NULL, "\n", &rest));)
-        if (fnmatch(pattern, path, 0) == 0) return !number || ++calls == atoi(number) ? fault : NULL;
+        if (fnmatch(pattern, path, 0) == 0) return !number || is_chosen(number) ? fault : NULL;
     return NULL;
 }
 

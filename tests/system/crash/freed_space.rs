@@ -69,8 +69,23 @@ async fn a_defragmentation_erases_what_a_running_compaction_drops() {
 /// That release makes holes in the files, and this one shortens them.
 #[tokio::test]
 async fn an_earlier_release_takes_turns_with_the_cleaner() {
+    take_turns_with("f974248", |turn| (0..120).filter(|key| key % 5 != turn).collect()).await;
+}
+
+/// That release keeps small blocks in rows, and this one in files. All values are small, and each turn leaves a few.
+#[tokio::test]
+async fn an_earlier_release_takes_turns_with_small_blocks() {
+    take_turns_with("5d34dfa", |turn| {
+        (0..300).filter(|key| key % 100 >= 2 * turn).map(|key| 3 * key).collect()
+    })
+    .await;
+}
+
+/// In each turn, the server overwrites these keys and compacts. Its hashes must be those of a twin that never changes
+/// its program.
+async fn take_turns_with(commit: &str, keys: fn(usize) -> Vec<usize>) {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let Some(released) = released_program("f974248", folder.path()) else { return };
+    let Some(released) = released_program(commit, folder.path()) else { return };
     let (twin, mut launch) = (Server::start(&released, &[]).await, Launch::new(&released, &[]));
     for turn in 0..5 {
         launch.program = if turn % 2 == 0 { released.clone() } else { decklog_program().to_owned() };
@@ -78,7 +93,7 @@ async fn an_earlier_release_takes_turns_with_the_cleaner() {
         assert!(server.wait_for_log("verified all data").await);
         let mut hashes = Vec::new();
         for server in [&server, &twin] {
-            let revision = put(server, (0..120).filter(|key| key % 5 != turn), "value").await;
+            let revision = put(server, keys(turn).into_iter(), "value").await;
             compact(server, CompactionRequest { revision, physical: true }).await;
             hashes.push([hash(server, revision).await, hash(server, 0).await]);
         }

@@ -127,3 +127,21 @@ fn a_crash_within_two_passes_brings_no_key_back() {
     }
     assert_eq!((counts, compaction.removed()), (vec![32, 30], 7));
 }
+
+/// Each compaction leaves small blocks between those that it does not touch.
+#[test]
+fn rows_hold_no_closed_blocks() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let store = Arc::new(open(directory.path()));
+    let mut keyspace = Keyspace::recover(store.clone()).expect("recovered").keyspace;
+    put(&mut keyspace, 0..3000, 500);
+    put(&mut keyspace, (0..3000).filter(|key| key % 100 > 0 && key % 100 < 50), 500);
+    assert_eq!(compact(&mut keyspace, &store), 1470);
+    let mut longest = 0;
+    let measure = &mut |_: &[u8], row: &[u8]| {
+        longest = row.len().max(longest);
+        Ok(())
+    };
+    store.engine.scan(b"b", measure).expect("read");
+    assert_eq!(longest, 32, "a checksum, a mark, and two extents");
+}

@@ -16,7 +16,8 @@ use super::site::{PATIENCE, PREPARED_ROUNDS, Site};
 use crate::support::roaming::{self, RoamingClient};
 use crate::support::until::{until, wait_for_within};
 
-/// Only one of the first reads of a process fails, which is mostly a read of its start.
+/// Only one of the first reads of a process fails, which is mostly a read of its start. `read_errors.rs` has
+/// the same fault at any moment of a running member.
 pub const ONE_READ_ERROR: &str = "one-read-error";
 const FIRST_READS: u64 = 16;
 /// One run may find damage, and leave the repair to the next one.

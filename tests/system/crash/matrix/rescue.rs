@@ -286,7 +286,7 @@ async fn an_older_log_does_not_replace_the_store() {
     site.expected.check(&found);
 }
 
-/// Known bug: with older rows, all newer values counted as dead, and nothing was left to rescue.
+/// Prevents this bug: with older rows, all newer values counted as dead, and nothing was left to rescue.
 #[tokio::test]
 async fn an_offline_defrag_erases_nothing_that_older_rows_lack() {
     let (site, mut older) = (Site::prepared(1).await, Site::empty(1));

@@ -1,0 +1,57 @@
+//! Batches for sled, and what happens if one fails halfway.
+//!
+//! A batch of sled is atomic only if it succeeds. sled reads pages meanwhile, also for its own garbage collection. If
+//! such a read fails, it keeps the rows so far as single writes, and accepts further calls. No start accepts a database
+//! with half a batch. So the batch must be completed before the next flush, or that flush must never happen.
+
+use std::path::Path;
+
+use super::super::Error;
+use super::super::row_batch::RowBatch;
+use super::database::{LiveDatabase, repeat_failed_read};
+use super::row_sum::{self, RowSum};
+
+/// A batch for sled, with the sum and the rows whose key satisfies `holds`.
+pub(super) fn of(rows: &RowBatch, sum: RowSum, holds: impl Fn(&[u8]) -> bool) -> sled::Batch {
+    let mut batch = sled::Batch::default();
+    batch.insert(row_sum::KEY, sum.encode());
+    for (key, value) in rows.rows.iter().filter(|(key, _)| holds(key)) {
+        match value {
+            Some(value) => batch.insert(key.as_slice(), value.as_slice()),
+            None => batch.remove(key.as_slice()),
+        }
+    }
+    batch
+}
+
+/// Writes all rows of a failed batch again. These are single writes, because a second batch would begin by passing the
+/// first half to the disk.
+///
+/// # Errors
+/// `Io`, whatever the cause: the database is abandoned, and the process must end.
+pub(super) fn complete(
+    live: &LiveDatabase,
+    directory: &Path,
+    rows: &RowBatch,
+    sum: RowSum,
+    cause: &Error,
+) -> Result<(), Error> {
+    tracing::warn!(error = %cause, "a batch of the store has failed halfway; writing its rows again");
+    let completed = live.write(directory, |db| {
+        for (key, value) in &rows.rows {
+            repeat_failed_read(db, || match value {
+                Some(value) => db.insert(key, value.as_slice()),
+                None => db.remove(key),
+            })?;
+        }
+        repeat_failed_read(db, || db.insert(row_sum::KEY, sum.encode())).map(drop)
+    });
+    completed.map_err(|error| {
+        // After a failed write, sled flushes nothing anyway, and readers may be stuck in it.
+        if !live.has_failed() {
+            live.abandon();
+        }
+        let source = std::io::Error::other(format!("a batch cannot be completed: {error}"));
+        Error::Io { path: directory.display().to_string(), source }
+    })
+}
