@@ -117,7 +117,7 @@ groups:
         expr: decklog_certificate_not_after_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The {{ $labels.certificate }} of {{ $labels.instance }} has less than 14 days left."
+          summary: "The {{ $labels.certificate }} of {{ $labels.instance }}, or a CA in its chain, has less than 14 days left."
       - alert: DecklogClientsWaitForMemory
         expr: rate(decklog_memory_wait_seconds_sum[5m]) > 1
         for: 5m

@@ -32,9 +32,14 @@ impl Stream {
     /// The accepted certificate of the other end. Over TLS a server always has one, a client only if it was asked for
     /// one.
     pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
+        self.chain()?.first()
+    }
+
+    /// That certificate, followed by the others that were sent with it.
+    pub(crate) fn chain(&self) -> Option<&[CertificateDer<'static>]> {
         match self {
             Self::Plain(_) => None,
-            Self::Tls(stream) => stream.get_ref().1.peer_certificates()?.first(),
+            Self::Tls(stream) => stream.get_ref().1.peer_certificates(),
         }
     }
 }

@@ -6,6 +6,7 @@ mod address;
 mod arguments;
 mod certificate;
 mod chain;
+mod expiry;
 pub(crate) mod files;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -24,7 +25,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
@@ -41,6 +42,7 @@ pub use arguments::TlsArguments;
 pub use certificate::Certificate;
 use certificate::without_leading_zeros;
 use chain::{Flaw, TrustedCas};
+pub(crate) use expiry::ChainEnd;
 use verify::{ClientVerifier, Rules, ServerVerifier};
 
 /// Why a file cannot be used, in one line that names the file.
@@ -91,8 +93,16 @@ struct Shared {
 struct Credentials {
     server: Option<Arc<ServerConfig>>,
     client: TlsConnector,
-    /// The certificates of this server, each with the setting that names its file.
-    own: Vec<(String, Certificate)>,
+    trusted: Arc<TrustedCas>,
+    own: Vec<OwnCertificate>,
+}
+
+/// A certificate of this server.
+struct OwnCertificate {
+    /// The setting that names its file.
+    setting: String,
+    certificate: Certificate,
+    end: ChainEnd,
 }
 
 /// Identifies the content of a file without reading it. `None` if the file is missing.
@@ -144,7 +154,17 @@ impl Tls {
 
     /// The certificates of this server, each with the setting that names its file.
     pub fn own_certificates(&self) -> Vec<(String, Certificate)> {
-        self.0.current.load().own.clone()
+        self.0.current.load().own.iter().map(|own| (own.setting.clone(), own.certificate.clone())).collect()
+    }
+
+    /// The earliest end in the chain of each of `own_certificates`.
+    pub(crate) fn own_ends(&self) -> Vec<(String, ChainEnd)> {
+        self.0.current.load().own.iter().map(|own| (own.setting.clone(), own.end.clone())).collect()
+    }
+
+    /// The earliest end in the chain that another program has shown.
+    pub(crate) fn end_of(&self, chain: &[CertificateDer<'_>]) -> Option<ChainEnd> {
+        ChainEnd::of(chain, &self.0.current.load().trusted)
     }
 
     /// Does the client's side of the handshake on a connection to `host`.
@@ -173,8 +193,7 @@ impl Tls {
 
 impl Shared {
     fn has_old_self_signed(&self) -> bool {
-        let is_old =
-            |(_, certificate): &(_, Certificate)| self_signed::is_old(certificate, SystemTime::now());
+        let is_old = |own: &OwnCertificate| self_signed::is_old(&own.certificate, SystemTime::now());
         matches!(self.config.identity, CertificateSource::SelfSigned { .. })
             && self.current.load().own.iter().any(is_old)
     }
@@ -198,7 +217,7 @@ impl Credentials {
         let mut own = Vec::new();
         let server = match identity {
             Some(pair) => {
-                let certified = certified(pair, &provider, &mut own)?;
+                let certified = certified(pair, &provider, &trusted, &mut own)?;
                 let builder = ServerConfig::builder_with_provider(provider.clone())
                     .with_protocol_versions(&versions(&config.protocol))
                     .map_err(Error::Protocol)?;
@@ -221,8 +240,8 @@ impl Credentials {
             None => None,
         };
         let shown = config.outgoing.as_ref().or(identity);
-        let client = client(config, &provider, (trusted, rules), shown, &mut own)?;
-        Ok(Self { server, client: TlsConnector::from(Arc::new(client)), own })
+        let client = client(config, &provider, (trusted.clone(), rules), shown, &mut own)?;
+        Ok(Self { server, client: TlsConnector::from(Arc::new(client)), trusted, own })
     }
 }
 
@@ -231,16 +250,16 @@ fn client(
     provider: &Arc<CryptoProvider>,
     (trusted, rules): (Arc<TrustedCas>, Arc<Rules>),
     shown: Option<&KeyPair>,
-    own: &mut Vec<(String, Certificate)>,
+    own: &mut Vec<OwnCertificate>,
 ) -> Result<ClientConfig, Error> {
-    let verifier = ServerVerifier { trusted, rules, trusts_all: config.trusts_all_servers };
+    let verifier = ServerVerifier { trusted: trusted.clone(), rules, trusts_all: config.trusts_all_servers };
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions(&config.protocol))
         .map_err(Error::Protocol)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut client = match shown {
-        Some(pair) => builder.with_client_cert_resolver(certified(pair, provider, own)?),
+        Some(pair) => builder.with_client_cert_resolver(certified(pair, provider, &trusted, own)?),
         None => builder.with_no_client_auth(),
     };
     client.resumption = Resumption::disabled();
@@ -251,7 +270,8 @@ fn client(
 fn certified(
     pair: &KeyPair,
     provider: &CryptoProvider,
-    own: &mut Vec<(String, Certificate)>,
+    trusted: &TrustedCas,
+    own: &mut Vec<OwnCertificate>,
 ) -> Result<Arc<SingleCertAndKey>, Error> {
     let (certificate, key) = (pair.certificate.to_string(), pair.key.to_string());
     let unusable = |reason: String| Error::Certificate { file: certificate.clone(), number: 1, reason };
@@ -261,9 +281,11 @@ fn certified(
     if !signature::is_usable(parsed.public_key()) {
         return Err(unusable(chain::Error::Own(Flaw::Key).to_string()));
     }
-    let name = pair.certificate.setting.to_string();
-    if !own.iter().any(|(known, _)| *known == name) {
-        own.push((name, Certificate::read(first).map_err(|error| unusable(error.to_string()))?));
+    let setting = pair.certificate.setting.to_string();
+    if !own.iter().any(|known| known.setting == setting) {
+        let certificate = Certificate::read(first).map_err(|error| unusable(error.to_string()))?;
+        let end = ChainEnd::of(&chain, trusted).expect("the certificate was parsed above");
+        own.push(OwnCertificate { setting, certificate, end });
     }
     let signer = match provider.key_provider.load_private_key(files::key(&pair.key)?) {
         Ok(signer) => signer,

@@ -8,6 +8,7 @@ use tokio::task::spawn_blocking;
 use super::open::ServerTls;
 use crate::base::ticks;
 use crate::net::Tls;
+use crate::net::tls::ChainEnd;
 use crate::state::auth::Auth;
 use crate::telemetry::metrics::Metrics;
 
@@ -15,7 +16,7 @@ use crate::telemetry::metrics::Metrics;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the CA files of both ports are compared. They can change while the member runs.
 const CA_INTERVAL: Duration = Duration::from_secs(10);
-/// A certificate that expires sooner than this is logged once a day.
+/// A certificate that expires sooner than this, or whose CA does, is logged once a day.
 const WARN_BEFORE: Duration = Duration::from_secs(30 * DAY);
 const DAY: u64 = 24 * 3600;
 
@@ -81,19 +82,24 @@ pub async fn warn_about_peer_port(
 
 fn check_expiry(tls: &Tls, metrics: &Metrics, warned: &mut BTreeMap<String, u64>) {
     let now = SystemTime::now();
-    for (name, certificate) in tls.own_certificates() {
+    for (name, ChainEnd { time, issuer }) in tls.own_ends() {
         let since_1970 =
             |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        let (end, today) = (since_1970(certificate.not_after), since_1970(now) / DAY);
+        let (end, today) = (since_1970(time), since_1970(now) / DAY);
         let name = name.trim_start_matches('-').to_owned();
         metrics.certificate_end.with_label_values(&[&name]).set(i64::try_from(end).unwrap_or(i64::MAX));
-        let left = certificate.not_after.duration_since(now).unwrap_or_default();
+        let left = time.duration_since(now).unwrap_or_default();
         if left < WARN_BEFORE && warned.insert(name.clone(), today) != Some(today) {
-            tracing::warn!(
-                certificate = name,
-                days = left.as_secs() / DAY,
-                "a certificate expires soon: renew it"
-            );
+            let days = left.as_secs() / DAY;
+            match issuer {
+                None => tracing::warn!(certificate = name, days, "a certificate expires soon: renew it"),
+                Some(ca) => tracing::warn!(
+                    certificate = name,
+                    ca,
+                    days,
+                    "a CA in the chain of a certificate expires soon: renew that CA"
+                ),
+            }
         }
     }
 }

@@ -115,6 +115,10 @@ impl TrustedCas {
         &self.subjects
     }
 
+    pub(super) fn all(&self) -> impl Iterator<Item = &[u8]> {
+        self.certificates.iter().map(|der| &der[..])
+    }
+
     /// Accepts a certificate that is trusted itself, or has a valid path to a trusted one through some of `others`.
     pub(super) fn verify(
         &self,
@@ -240,7 +244,7 @@ fn check_use(certificate: &X509Certificate<'_>, purpose: Purpose, now: i64) -> R
 }
 
 /// Whether the path has this certificate already, or one for the same names and key.
-fn is_in(path: &[&X509Certificate<'_>], certificate: &X509Certificate<'_>) -> bool {
+pub(super) fn is_in(path: &[&X509Certificate<'_>], certificate: &X509Certificate<'_>) -> bool {
     path.iter().any(|known| {
         known.subject().as_raw() == certificate.subject().as_raw()
             && known.public_key().raw == certificate.public_key().raw

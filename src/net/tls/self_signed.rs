@@ -12,6 +12,7 @@ use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::CertificateDer;
 
 use super::certificate::Certificate;
+use super::chain::TrustedCas;
 use super::{Error, certified, files};
 use crate::base::whole_file;
 use crate::config::{KeyPair, NamedFile, Setting};
@@ -35,7 +36,7 @@ pub(super) fn make(directory: &Path, hosts: &[String], validity: Duration) -> Re
         let first = certificates.first().and_then(|first| Certificate::read(first).ok());
         first.is_some_and(|first| !is_old(&first, SystemTime::now()))
     };
-    let check = || certified(&pair, &aws_lc_rs::default_provider(), &mut Vec::new());
+    let check = || certified(&pair, &aws_lc_rs::default_provider(), &TrustedCas::default(), &mut Vec::new());
     let is_there = files::certificates(&pair.certificate).is_ok_and(is_good) && check().is_ok();
     if !is_there {
         let failed =

@@ -115,7 +115,7 @@ table! {
     memory_refusals: CounterVec = "decklog_memory_refusals_total", "Calls and watchers refused for lack of memory", ["pool"], ();
     memory_closed_connections: CounterVec = "decklog_memory_closed_connections_total", "Connections closed because they stopped reading or sending while others waited", ["pool"], ();
     dropped_log_lines: Counter = "decklog_log_lines_dropped_total", "Log lines lost because an output was too slow or failed", [], ();
-    certificate_end: GaugeVec = "decklog_certificate_not_after_timestamp_seconds", "Unix time at which a certificate of this server expires", ["certificate"], ();
+    certificate_end: GaugeVec = "decklog_certificate_not_after_timestamp_seconds", "Unix time at which a certificate of this server expires, or a CA in its chain if that is earlier", ["certificate"], ();
     build_info: GaugeVec = "decklog_build_info", "Always 1; the label is the version of Decklog", ["version"], ();
     cluster_version: GaugeVec = "etcd_cluster_version", "Version of the cluster", ["cluster_version"], ();
     auth_revision: Gauge = "etcd_debugging_auth_revision", "Revision of the auth store", [], ();

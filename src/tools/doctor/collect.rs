@@ -63,7 +63,7 @@ pub(super) async fn examine(arguments: &Arguments) -> Result<Examination, Error>
         Server { member: member.cloned(), url: probe.url, first, last, is_open }
     });
     let servers = without_repeats(servers.collect(), &client.endpoints(), &arguments.metrics_urls);
-    let own_certificate_end = options.tls().own_certificates().first().map(|(_, own)| own.not_after);
+    let own_certificate_end = options.tls().own_ends().first().map(|(_, end)| end.time);
     Ok(Examination { servers, members, hashes, own_certificate_end, now: SystemTime::now() })
 }
 

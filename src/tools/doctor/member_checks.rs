@@ -58,14 +58,15 @@ pub(super) fn check(server: &Server, examination: &Examination, report: &mut Rep
     }
 }
 
-/// `end` is in seconds since 1970.
+/// `end` is the earliest end in the chain of the certificate, in seconds since 1970.
 pub(super) fn expiry(certificate: &str, end: f64, examination: &Examination) -> Option<Finding> {
+    const REMEDY: &str = "Renew it. If its own date is later, renew the intermediate or the CA above it.";
     let days = (end - unix_seconds(examination.now)) / DAY_SECONDS;
     if days < 0.0 {
-        return Some(Finding::problem(format!("{certificate} has expired."), "Renew it."));
+        return Some(Finding::problem(format!("{certificate} has expired."), REMEDY));
     }
     (days < CERTIFICATE_DAYS)
-        .then(|| Finding::warning(format!("{certificate} expires in {days:.1} days."), "Renew it."))
+        .then(|| Finding::warning(format!("{certificate} expires in {days:.1} days."), REMEDY))
 }
 
 fn why_skipped(server: &Server) -> Finding {

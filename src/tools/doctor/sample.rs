@@ -11,7 +11,6 @@ use tonic::Code;
 
 use super::scrape::Scrape;
 use crate::net::client::{ChannelOptions, Error, EtcdClient, NotReady};
-use crate::net::tls::Certificate;
 use crate::net::{HttpConnection, Target};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::MoveStatusRequest;
@@ -119,7 +118,7 @@ impl Probe {
 
     async fn certificate_end(&self, options: &ChannelOptions) -> Option<SystemTime> {
         let stream = options.stream(self.target.is_secure().then_some(&self.target)?).await.ok()?;
-        Some(Certificate::read(stream.certificate()?).ok()?.not_after)
+        Some(options.tls().end_of(stream.chain()?)?.time)
     }
 }
 

@@ -44,8 +44,18 @@ fn in_days(days: i32) -> SystemTime {
 
 impl Authority {
     pub fn new(folder: &Path) -> Self {
-        fs::create_dir_all(folder).expect("a folder");
+        Self::with_params(folder, CertificateParams::default())
+    }
+
+    /// A CA that expires after this many days.
+    pub fn ending_in(folder: &Path, days: i32) -> Self {
         let mut params = CertificateParams::default();
+        params.not_after = in_days(days).into();
+        Self::with_params(folder, params)
+    }
+
+    fn with_params(folder: &Path, mut params: CertificateParams) -> Self {
+        fs::create_dir_all(folder).expect("a folder");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.distinguished_name.push(DnType::CommonName, folder.display().to_string());

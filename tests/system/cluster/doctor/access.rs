@@ -164,3 +164,31 @@ async fn old_and_optional_certificates_are_found() {
         .await;
     }
 }
+
+/// etcd has no metric for its certificates, so the doctor judges the chain that it shows.
+#[tokio::test]
+async fn a_ca_that_expires_first_is_reported() {
+    for program in programs() {
+        let mut launch = Launch::new(&program, &[]);
+        let authority = Authority::ending_in(launch.folder.path(), 6);
+        ["server", "client"].iter().for_each(|name| authority.sign(name, &CertificateOptions::default()));
+        let url = format!("https://127.0.0.1:{}", launch.client_port);
+        launch.more_flags.extend(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={url}")));
+        let files =
+            "--cert-file=server.crt --key-file=server.key --trusted-ca-file=ca.crt --client-cert-auth";
+        launch.more_flags.extend(files.split(' ').map(str::to_owned));
+        let [ca, cert, key] = ["ca.crt", "client.crt", "client.key"].map(|name| authority.file(name));
+        let _process = launch.spawn();
+        let is_decklog = program == decklog_program();
+        // The finding about `cert-file` comes from the metric.
+        let own =
+            if is_decklog { "in cert-file expires in 6.0 days" } else { "for clients expires in 6.0 days" };
+        until_report(&format!("{url} --cacert={ca} --cert={cert} --key={key}"), |report| {
+            report.has_only(&["warning certificate"]) && report.has(own)
+        })
+        .await
+        .says("--cert expires in 6.0 days")
+        .says("renew the intermediate or the CA");
+        until("the log names the CA", async || !is_decklog || launch.log().contains("renew that CA")).await;
+    }
+}
