@@ -48,6 +48,8 @@ const EVICTION_PAUSE: Duration = Duration::from_secs(1);
 const FREE_BYTES_AFTER_FULL: u64 = 32 << 20;
 /// The pause before the next attempt on a full disk.
 const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
+/// A batch that has waited this long for space is reported. Before that, a running compaction may still free some.
+const LONG_WAIT_FOR_SPACE: Duration = Duration::from_secs(5);
 /// An idle stage looks this often for damage that a reader has met.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(5);
 
@@ -380,7 +382,11 @@ impl Persist {
             (Err(storage::Error::Full { path }), false) => {
                 self.progress.set_disk_full(true);
                 let needed_bytes = FREE_BYTES_AFTER_FULL;
-                tracing::error!(%path, needed_bytes, "the disk is full: only requests that free space are accepted");
+                tracing::error!(
+                    %path,
+                    needed_bytes,
+                    "the disk is full: only requests that free space are accepted; enlarge the volume"
+                );
             }
             (Ok(()), false) | (Err(storage::Error::Full { .. }), true) => {}
             (Err(fault), _) => return Err(fault.into()),
@@ -396,12 +402,19 @@ impl Persist {
         options: &PersistOptions,
         mut write: impl FnMut(&mut Self) -> Result<(), storage::Error>,
     ) -> Result<WriteOutcome, Error> {
+        let mut report = Some(Instant::now() + LONG_WAIT_FOR_SPACE);
         loop {
             self.progress.store_thread.begin_piece();
             match write(self) {
                 Ok(()) => return Ok(WriteOutcome::Written),
                 Err(storage::Error::Full { path }) => {
-                    tracing::debug!(%path, "the store waits for disk space");
+                    if report.take_if(|due| *due <= Instant::now()).is_some() {
+                        tracing::error!(
+                            %path,
+                            "the disk has no room for writes that are already committed, and no new compaction can \
+                             begin before they fit: enlarge the volume, or remove other files from it"
+                        );
+                    }
                     self.progress.set_disk_full(true);
                 }
                 Err(fault) => return Err(fault.into()),

@@ -52,6 +52,20 @@ pub enum Error {
     Keyspace(#[from] mvcc::Error),
 }
 
+impl Error {
+    /// The text for a member that has failed to receive a snapshot from the leader. The leader logs it, too.
+    pub(crate) fn for_receiver(&self) -> String {
+        match self {
+            // `etcdctl defrag` would not work, because a member serves no client before it has caught up.
+            Self::Store(storage::Error::Full { .. }) => format!(
+                "{self}; enlarge the volume of the receiving member, or stop that member, and free the dead bytes of \
+                 its old store with decklog utl defrag --data-dir DIR"
+            ),
+            _ => self.to_string(),
+        }
+    }
+}
+
 /// The data that the store's thread needs to install a received snapshot.
 pub struct StoreSwap {
     pub write_buffer: WriteBuffer,

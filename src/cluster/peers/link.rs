@@ -122,10 +122,10 @@ impl Drop for Link {
 
 /// Counts a connection for as long as it exists, even if its link ends first. Holds the gauge itself: the series of
 /// an unknown peer is dropped with its link, and must not come back.
-struct Active(IntGauge);
+pub(super) struct Active(IntGauge);
 
 impl Active {
-    fn begin(gauge: IntGauge) -> Self {
+    pub(super) fn begin(gauge: IntGauge) -> Self {
         gauge.inc();
         Self(gauge)
     }

@@ -11,6 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::ask::root_cause;
+use super::link::Active;
 use super::service::PeerService;
 use super::{Peers, endpoint};
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
@@ -211,12 +212,12 @@ impl PeerService {
         }
         let label = format!("{:x}", from.0);
         let metrics = &self.peers.0.metrics;
-        let receiving = metrics.snapshots_receiving.with_label_values(&[&label]);
-        receiving.inc();
+        // This call is dropped if the leader hangs up.
+        let receiving = Active::begin(metrics.snapshots_receiving.with_label_values(&[&label]));
         let timer = metrics.snapshot_receive_seconds.with_label_values(&[&label]).start_timer();
         let taken = import.await;
         timer.observe_duration();
-        receiving.dec();
+        drop(receiving);
         match taken {
             Ok(received) => {
                 metrics.snapshots_received.with_label_values(&[&label]).inc();
@@ -242,7 +243,8 @@ impl PeerService {
             return Err(Status::invalid_argument("its message is not for this member"));
         }
         tracing::info!(from = %format!("{:x}", from.0), "receiving a snapshot from a member");
-        let mut incoming = self.importer.begin().map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut incoming =
+            self.importer.begin().map_err(|error| Status::unavailable(error.for_receiver()))?;
         let (queue, waiting) = mpsc::channel(MAX_QUEUED_PIECES);
         let writing = tokio::task::spawn_blocking(move || {
             write_pieces(&mut incoming, waiting)?;
@@ -260,7 +262,7 @@ impl PeerService {
         // whole snapshot.
         drop(queue);
         let received = writing.await.map_err(|error| Status::internal(error.to_string()))?;
-        let received = received.map_err(|error| Status::unavailable(error.to_string()))?;
+        let received = received.map_err(|error| Status::unavailable(error.for_receiver()))?;
         let mut for_raft = Message::default();
         (for_raft.from, for_raft.to, for_raft.term) = (message.from, message.to, message.term);
         let (position, members) = (received.position(), Membership::clone(&received.members()));
@@ -320,7 +322,7 @@ mod tests {
         }
     }
 
-    /// Known bug: a large snapshot over a slow link was aborted after ten minutes.
+    /// Prevents this bug: a large snapshot over a slow link was aborted after ten minutes.
     #[tokio::test(start_paused = true)]
     async fn a_transfer_lasts_as_long_as_pieces_are_taken() {
         let slow = PIECE_TIMEOUT - Duration::from_secs(1);

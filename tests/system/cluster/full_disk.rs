@@ -6,9 +6,11 @@ use decklog::wire::etcdserverpb::PutRequest;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use tonic::Status;
 
+use crate::cluster::doctor::{ctl, decklog};
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::recorder::is_expected;
 use crate::cluster::unfit::get;
+use crate::support::small_disk::SmallDisk;
 use crate::support::until::until;
 
 const FULL_MEMBER: usize = 0;
@@ -87,5 +89,40 @@ async fn a_member_recovers_from_a_full_disk() {
     put_through_other_leader(&cluster).await;
     make_room(&cluster).await;
     assert!(!cluster.has_ended(FULL_MEMBER), "the member ended: {}", cluster.log(FULL_MEMBER));
+    cluster.wait_until_equal().await;
+}
+
+/// The old store has 30 MiB of dead bytes, which are too few for its cleaner. The snapshot fits only without them.
+#[tokio::test]
+async fn a_member_without_room_for_its_snapshot_names_a_remedy_that_works() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::mount("no room for a snapshot", &folder.path().join("disk"), 500) else {
+        return;
+    };
+    let data_dir = format!("--data-dir={}", disk.path.join("data").display());
+    let mut cluster =
+        Cluster::prepare(3, Options::with_flags(&["--snapshot-catchup-entries=5"]), |_, _| ()).await;
+    cluster.add_flags(FULL_MEMBER, &[&data_dir]);
+    cluster.launch_all().await;
+    let mut revision = 0;
+    for key in (0..100).chain((0..90).step_by(3)) {
+        revision = cluster.put_at(OTHER_MEMBER, format!("key {key}"), vec![7; VALUE_BYTES]).await;
+    }
+    ctl(&cluster.urls()[FULL_MEMBER], &format!("compaction --physical {revision}")).await;
+    cluster.stop(FULL_MEMBER).await;
+    disk.fill_except(96 << 20);
+    // After a compaction, the stores have all entries, so the logs can be cut.
+    for _ in 0..2 {
+        for _ in 0..20 {
+            revision = cluster.put_at(OTHER_MEMBER, "small", "value").await;
+        }
+        ctl(&cluster.urls()[cluster.leader().await], &format!("compaction --physical {revision}")).await;
+    }
+    let refusing = cluster.spawn(FULL_MEMBER);
+    cluster.wait_for_log(FULL_MEMBER, "decklog utl defrag --data-dir").await;
+    drop(refusing);
+    let defragmented = decklog(&format!("utl defrag {data_dir}")).await;
+    assert_eq!(defragmented.code, Some(0), "{defragmented:?}");
+    cluster.launch(FULL_MEMBER).await;
     cluster.wait_until_equal().await;
 }

@@ -181,7 +181,7 @@ async fn fill_and_recover(test: &str, only_log: bool) {
     }
     println!("{test}: {} writes were acknowledged", writer.acknowledged);
     if !only_log {
-        // Known bug: the server logged both messages repeatedly, because there was space for a moment.
+        // Prevents this bug: the server logged both messages repeatedly, because there was space for a moment.
         let refused = until("writes are refused", async || writer.put(&process).await.is_err());
         refused.await;
         for _ in 0..WRITES_AFTER_REFUSAL {

@@ -79,6 +79,14 @@ impl SmallDisk {
         while file.write_all(&block).is_ok() {}
     }
 
+    /// Like `fill`, but these bytes stay free.
+    pub fn fill_except(&self, bytes: u64) {
+        self.fill();
+        let file = File::options().write(true).open(self.foreign_file()).expect("the file exists");
+        let length = file.metadata().expect("the file exists").len();
+        file.set_len(length.checked_sub(bytes).expect("that much was free")).expect("the file is shortened");
+    }
+
     pub fn make_room(&self) {
         fs::remove_file(self.foreign_file()).expect("the disk was filled before");
     }

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use decklog::wire::etcdserverpb::request_op::Request;
 use decklog::wire::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, HashKvRequest, PutRequest, RequestOp, TxnRequest,
+    CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+    RequestOp, TxnRequest,
 };
 
 use super::kinds::fill;
 use super::{SmallDisk, Writer, wait_until_writable};
 use crate::crash::process::{Member, Process};
+use crate::support::until::until;
 
 /// Two thirds of this are more than a server needs to accept writes again.
 const DATA_BYTES: usize = 120_000_000;
@@ -119,7 +121,38 @@ async fn small_values_on_fuse() {
     on("fuse", &[1000]).await;
 }
 
-/// Known bug: a compaction used up the reserve for copies of old blocks, and never reached the garbage behind them.
+/// The tombstones of an expiry need more room than the reserve has, and the compaction that would free it must wait for them.
+#[tokio::test]
+async fn a_member_that_cannot_free_space_names_the_remedy() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let Some(disk) = SmallDisk::mount("an expiry on a full disk", &folder.path().join("disk"), 400) else {
+        return;
+    };
+    let member = Member::new(&disk.path.join("data"));
+    let process = member.start().await;
+    let lease = process.lease().lease_grant(LeaseGrantRequest { ttl: 3600, id: 0 }).await.expect("granted");
+    let id = lease.into_inner().id;
+    for key in 0..400 {
+        let key = format!("{key}{}", "k".repeat(100_000)).into();
+        process.kv().put(PutRequest { key, lease: id, ..Default::default() }).await.expect("there is space");
+    }
+    let mut writer = Writer::default();
+    disk.fill();
+    writer.put_until_refused(&process, false).await;
+    let revoked = process.lease().lease_revoke(LeaseRevokeRequest { id }).await.expect("revoked");
+    until("the member names the remedy", async || {
+        process.log().contains("before they fit: enlarge the volume")
+    })
+    .await;
+    disk.make_room();
+    let revision = revoked.into_inner().header.expect("a header").revision;
+    wait_until_writable(&mut writer, &process).await;
+    process.kv().compact(CompactionRequest { revision, physical: true }).await.expect("compacted");
+    writer.check(&process).await;
+}
+
+/// Prevents this bug: a compaction used up the reserve for copies of old blocks, and never reached the garbage behind
+/// them.
 #[tokio::test]
 async fn small_values_with_little_garbage_precede_the_bulk() {
     const KEYS: usize = 280_000;
