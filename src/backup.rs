@@ -43,7 +43,7 @@ pub(crate) use object::MAX_OBJECT_BYTES;
 #[cfg(test)]
 pub(crate) use objects::EachObject;
 pub(crate) use objects::ObjectTarget;
-pub(crate) use point::{MAX_BUMP, REVISION_STEP, RestorePoint};
+pub(crate) use point::{MAX_BUMP, MAX_FILE_BUMP, MAX_KNOWN_REVISION, REVISION_STEP, RestorePoint};
 pub(crate) use records::Moment;
 pub(crate) use replay::{Bounds, Replay};
 use target::ArchiveTarget;

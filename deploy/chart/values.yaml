@@ -88,7 +88,8 @@ auth:
 backup:
   # Saves every change in s3://BUCKET/PREFIX.
   to: ""
-  # Instead: a PersistentVolumeClaim that all members can mount.
+  # Instead: a PersistentVolumeClaim that all members can mount. For 7 days, it needs 230,000 inodes, and 1 GB plus
+  # 9 times the store plus 1.5 times the bytes written in 8 days: see docs/backup.md.
   existingClaim: ""
   # How far back a restore can go, such as 36h or 7d.
   keep: 7d

@@ -6,7 +6,7 @@
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::{MAX_BUMP, Moment, REVISION_STEP, RestorePoint, described};
+use super::{MAX_KNOWN_REVISION, Moment, REVISION_STEP, RestorePoint, described};
 use crate::base::hex::hex;
 
 /// A candidate is raised by this much more if a timeline has unknown revisions. That is above 500 restores.
@@ -136,7 +136,7 @@ impl BackupSummary {
     /// A revision far above this one and all known ones. The rounding gives all members the same number, even if the
     /// old cluster still writes.
     pub fn raised_above(&self, revision: i64) -> i64 {
-        (self.highest_revision().max(revision).min(MAX_BUMP) / REVISION_STEP + 2) * REVISION_STEP
+        (self.highest_revision().max(revision).min(MAX_KNOWN_REVISION) / REVISION_STEP + 2) * REVISION_STEP
     }
 
     /// A timeline that cannot be read, and may have higher revisions than all others.

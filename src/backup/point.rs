@@ -8,10 +8,15 @@ use super::{Bounds, Moment, Timeline};
 
 /// A restored cluster begins at a multiple of this revision, and at least this far above all saved ones.
 pub(crate) const REVISION_STEP: i64 = 1_000_000_000;
-/// Leaves room for all revisions that a cluster can ever write.
-const MAX_REVISION: i64 = 1 << 61;
-/// The limit of the highest saved revision, and of a bump. Together they stay below `MAX_REVISION`.
-pub(crate) const MAX_BUMP: i64 = MAX_REVISION / 4;
+/// A store refuses higher revisions.
+const MAX_REVISION: i64 = 1 << 62;
+/// The limit of `--bump-revision` for a snapshot file.
+pub(crate) const MAX_FILE_BUMP: i64 = MAX_REVISION / 2;
+/// A restore raises the revision above any that is known, up to this one. It is above `MAX_FILE_BUMP` by more than a
+/// cluster can ever write.
+pub(crate) const MAX_KNOWN_REVISION: i64 = MAX_REVISION / 4 * 3;
+/// The limit of `--bump-revision` for a backup. With `MAX_KNOWN_REVISION`, it stays below `MAX_REVISION`.
+pub(crate) const MAX_BUMP: i64 = MAX_REVISION / 8;
 
 /// Names the state that a restored cluster begins with. It stays the same while the backup grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,5 +79,20 @@ impl FromStr for RestorePoint {
             }
             _ => Err("copy it from the output of decklog restore"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::BackupSummary;
+
+    #[test]
+    fn a_cluster_with_the_highest_bump_can_be_restored() {
+        let revision = MAX_FILE_BUMP + 1000 * REVISION_STEP;
+        let raised = BackupSummary::default().raised_above(revision);
+        let point = RestorePoint { timeline: 1, index: 1, revision, raised }.bumped(MAX_BUMP);
+        assert!(raised > revision);
+        assert_eq!(point.to_string().parse(), Ok(point));
     }
 }

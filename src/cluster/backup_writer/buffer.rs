@@ -174,6 +174,8 @@ impl EntryBuffer {
     pub fn held(&self) -> HeldEntries {
         let mut state = self.state.lock();
         state.seal();
+        // A writer that keeps failing comes here so often that `push` may never fill a chunk.
+        state.shrink_to(self.capacity);
         HeldEntries { start: state.start, chunks: state.chunks.clone(), unsure: state.unsure.clone() }
     }
 
@@ -218,6 +220,14 @@ impl State {
     fn seal(&mut self) {
         if self.open.is_empty() {
             return;
+        }
+        // Otherwise each attempt of a failing writer would add a tiny chunk.
+        if let Some(last) =
+            self.chunks.back_mut().filter(|last| last.entries.len() + self.open.len() < CHUNK_BYTES)
+        {
+            *last = Chunk { entries: [&last.entries[..], &self.open].concat().into(), end: self.end };
+            self.bytes += self.open.len();
+            return self.open.clear();
         }
         // A chunk has no spare room, so `bytes` tells the memory. A large one is not copied.
         let entries = if self.open.len() > 2 * CHUNK_BYTES {
@@ -341,4 +351,28 @@ fn encode(mut changes: &[StoredChange], rows: &[(Revision, TableWrite)], out: &m
         records::put_row(out, row);
     }
     changes.iter().for_each(|change| records::put_change(out, change));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The target can be read, but not written. So each attempt of the writer takes the entries, and saves none.
+    #[test]
+    fn the_limit_holds_while_a_failing_writer_keeps_trying() {
+        const CAPACITY: usize = 1 << 20;
+        let buffer = EntryBuffer::new(Moment::default(), CAPACITY);
+        for index in 1..=4000 {
+            let mut state = buffer.state.lock();
+            let after = Moment { index, ..Moment::default() };
+            records::put_entry(&mut state.open, after, |out| out.extend([7; 1000]));
+            state.end = after;
+            drop(state);
+            buffer.forget_through(0);
+            assert!(buffer.held().chunks.len() <= CAPACITY / CHUNK_BYTES + 1 && buffer.bytes() <= CAPACITY);
+        }
+        let held = buffer.held();
+        let kept = held.from(0).map(|(after, _)| after.index);
+        assert!(held.start.index < 3200 && kept.eq(held.start.index + 1..=4000));
+    }
 }

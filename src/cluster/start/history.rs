@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::notes::LastWrite;
 use super::report::{ClusterView, ListedMember};
-use crate::backup::{MAX_BUMP, REVISION_STEP};
+use crate::backup::{MAX_KNOWN_REVISION, REVISION_STEP};
 
 /// 2026-01-01, in milliseconds since 1970.
 const CLOCK_ORIGIN: u64 = 1_767_225_600_000;
@@ -73,7 +73,7 @@ impl Force {
 /// clock, so that two survivors that do not know of each other use different revisions.
 pub(crate) fn raised_above(known: i64, clock: u64) -> i64 {
     let by_clock = clock.saturating_sub(CLOCK_ORIGIN).saturating_mul(REVISIONS_PER_MILLISECOND);
-    (known.clamp(0, MAX_BUMP) / REVISION_STEP + 2) * REVISION_STEP
+    (known.clamp(0, MAX_KNOWN_REVISION) / REVISION_STEP + 2) * REVISION_STEP
         + by_clock.min(MAX_CLOCK_REVISIONS).cast_signed()
 }
 

@@ -6,14 +6,12 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 
 use super::{Error, only_file, warn};
+use crate::backup::MAX_FILE_BUMP;
 use crate::config::{self, Config, Invocation};
 use crate::server;
 use crate::state::etcd_files::{self, Restore, check_digest_with_progress};
 use crate::storage::datadir::{self, PathUse, Places, RestoreMark};
 use crate::tools::terminal::ByteProgress;
-
-/// Leaves room for all revisions that a cluster can ever write.
-const MAX_BUMP: u64 = 1 << 61;
 
 #[derive(Args, Debug)]
 pub(crate) struct RestoreOptions {
@@ -27,7 +25,7 @@ pub(crate) struct RestoreOptions {
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     skip_hash_check: bool,
     /// Number to add to the revision of the snapshot.
-    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=MAX_BUMP))]
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=MAX_FILE_BUMP.cast_unsigned()))]
     bump_revision: u64,
     /// Mark all earlier revisions as compacted; required with --bump-revision.
     #[arg(long, value_parser = BoolishValueParser::new())]
