@@ -100,11 +100,13 @@ aged_cluster() {
   echo "$commit: an aged cluster keeps its data"
 }
 
+releases=${DECKLOG_RELEASED:-$peers/released}
 for data in "$root"/tests/system/released/*/; do
   commit=$(basename "$data")
-  archive=${DECKLOG_RELEASED:-$peers/released}/$commit/decklog.xz
-  [[ -e $archive ]] || die "there is no $archive; tests/released.sh builds it"
+  archive=$releases/$commit/decklog.xz
+  [[ -e $archive ]] || { echo "SKIPPED upgrades from $commit: there is no $archive; tests/released.sh builds it"; continue; }
   xz -dc "$archive" | install /dev/stdin "$old"
   rolling_upgrade
   if [[ $("$old" resize --help 2>&1) == *'decklog resize'* ]]; then aged_cluster; fi
 done
+[[ -e $old || ! -d $releases ]] || die "$releases has no program at all"

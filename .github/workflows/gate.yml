@@ -14,7 +14,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  # The gate needs Debian. Mounts and namespaces need the privileges. Tests with released programs run nightly.
+  # The gate needs Debian. Mounts and namespaces need the privileges. Tests with older releases than the newest run nightly.
   gate:
     strategy:
       fail-fast: false
@@ -27,6 +27,8 @@ jobs:
       options: --privileged --init --volume /var/lib/docker
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the commit of the newest release
       - uses: ./.github/actions/prepare
       - id: rust
         run: |
@@ -48,6 +50,17 @@ jobs:
             target/actionlint
             target/linters
             target/peers
+      - name: Cache the program of the newest release
+        if: matrix.job == 'rest'
+        uses: actions/cache@v4
+        with:
+          key: released-${{ hashFiles('tests/system/released/*/flags.txt') }}
+          path: target/released
+      # So no change is merged that breaks a rolling upgrade.
+      - if: matrix.job == 'rest'
+        run: |
+          tests/released.sh target newest
+          echo "DECKLOG_RELEASED=$PWD/target/released" >>"$GITHUB_ENV"
       - run: .ci/run --job ${{ matrix.job }}
       # A part that is named fails if it has to skip.
       - if: matrix.job == 'rest'

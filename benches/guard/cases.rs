@@ -33,7 +33,6 @@ pub fn run(counter: &Counter, directory: &Path) {
     consensus::proposals(counter, &directory.join("proposals"));
     let mut machine = StateMachine::filled(&directory.join("store"), KEYS);
     reads::ranges(counter, &machine);
-    consensus::calls(counter, &machine, &directory.join("calls"));
     writes::applied(counter, &mut machine);
     watches::events(counter, &mut machine);
     writes::leases(counter);

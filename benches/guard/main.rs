@@ -9,14 +9,14 @@
 //! guard                       # compares
 //! guard --write               # renews the baseline
 //! guard --profile apply-put   # where the instructions of one case are
-//! guard --whole-put PROGRAM   # a whole put in another build
+//! guard --whole-put PROGRAM   # a whole put and a whole get in another build
 //! guard --counts PROGRAM      # prints all counts; `.ci/nightly linking` compares those of two builds
 //! ```
 
 mod cases;
 mod counter;
 mod valgrind;
-mod whole_put;
+mod whole_call;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -44,10 +44,9 @@ fn main() -> ExitCode {
         ["--write"] => write(),
         ["--profile", case] => profile(case),
         ["--whole-put", program] => directory()
-            .and_then(|directory| whole_put::count(Path::new(program), directory.path()))
-            .map(|count| println!("{} {}", count.case, count.instructions)),
-        ["--counts", program] => counts_with(Path::new(program))
-            .map(|counts| counts.iter().for_each(|count| println!("{} {}", count.case, count.instructions))),
+            .and_then(|directory| whole_call::count(Path::new(program), directory.path()))
+            .map(|counts| print(&counts)),
+        ["--counts", program] => counts_with(Path::new(program)).map(|counts| print(&counts)),
         _ => Err(format!(
             "unknown arguments {args:?}: use --write, --profile CASE, --whole-put PROGRAM or --counts PROGRAM"
         )),
@@ -59,6 +58,10 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn print(counts: &[Count]) {
+    counts.iter().for_each(|count| println!("{} {}", count.case, count.instructions));
 }
 
 /// Each architecture has its own baseline.
@@ -111,10 +114,10 @@ fn counts() -> Result<Vec<Count>, String> {
     counts_with(Path::new(env!("CARGO_BIN_EXE_decklog")))
 }
 
-/// The cases of this program, and a whole put in `server`.
+/// The cases of this program, and whole calls in `server`.
 fn counts_with(server: &Path) -> Result<Vec<Count>, String> {
     let mut counts = valgrind::count(&[ALL], directory()?.path())?;
-    counts.push(whole_put::count(server, directory()?.path())?);
+    counts.extend(whole_call::count(server, directory()?.path())?);
     Ok(counts)
 }
 

@@ -17,13 +17,36 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::coverage::Coverage;
+use super::coverage::{Coverage, FAULTS};
 use crate::tests::support::setting;
 use simulation::{INCIDENTS, Simulation};
 
 const DEFAULT_CLUSTERS: u64 = 30;
 /// From this number on, the runs cover every event often.
 const MANY_CLUSTERS: u64 = 2000;
+/// The default number of clusters has each of these dozens of times.
+const FREQUENT_EVENTS: &[&str] = &[
+    "write",
+    "read",
+    "read index asked all",
+    "event",
+    "compaction",
+    "watcher compacted",
+    "slow flush",
+    "heavy entry",
+    "log read",
+    "snapshot received",
+    "lease renewed",
+    "checkpoint cleared",
+    "lease expired",
+    "login",
+    "token ended",
+    "token write",
+    "voter added",
+    "learner added",
+    "removed member stopped",
+    "transfer",
+];
 
 /// Runs one seed. Returns a hash of all events, and their counts.
 type Run = fn(u64) -> (u64, Coverage);
@@ -32,6 +55,10 @@ type Run = fn(u64) -> (u64, Coverage);
 fn clusters_keep_their_promises_and_recover() {
     let clusters = setting("DECKLOG_SIM_CLUSTERS").unwrap_or(DEFAULT_CLUSTERS);
     let coverage = run_seeds(clusters, with_random_faults);
+    if clusters >= DEFAULT_CLUSTERS {
+        coverage.require(&FAULTS);
+        coverage.require(FREQUENT_EVENTS);
+    }
     if clusters >= MANY_CLUSTERS {
         assert!(coverage.count_of("write") > 100 * clusters && coverage.count_of("read") > 50 * clusters);
         assert!(coverage.faults() > 20 * clusters && coverage.count_of("snapshot received") > 2 * clusters);
@@ -60,6 +87,17 @@ fn clusters_keep_their_promises_and_recover() {
 fn clusters_serve_their_clients_during_one_incident() {
     let clusters = setting("DECKLOG_SIM_CLUSTERS").unwrap_or(INCIDENTS);
     let coverage = run_seeds(clusters, with_one_incident);
+    if clusters >= INCIDENTS {
+        coverage.require(&[
+            "full disk",
+            "slow disk",
+            "slow store",
+            "hanging log",
+            "hanging store",
+            "sick",
+            "client moved",
+        ]);
+    }
     if clusters >= MANY_CLUSTERS {
         assert!(coverage.count_of("sick") > clusters / 8, "{coverage:?}");
     }

@@ -43,6 +43,12 @@ impl Coverage {
         self.0.get(event).copied().unwrap_or(0)
     }
 
+    /// Panics unless each of these has happened.
+    pub fn require(&self, events: &[&str]) {
+        let missing: Vec<_> = events.iter().filter(|event| self.count_of(event) == 0).collect();
+        assert!(missing.is_empty(), "this never happened: {missing:?}");
+    }
+
     pub fn faults(&self) -> u64 {
         FAULTS.iter().map(|fault| self.count_of(fault)).sum()
     }

@@ -1,35 +1,21 @@
-//! A single member: from waiting commands to committed entries, and the calls of its service.
+//! A single member: from waiting commands to committed entries.
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use decklog::alarm::Alarms;
-use decklog::auth::{Auth, Tokens};
 use decklog::command::{Command, Kind};
-use decklog::consensus::{
-    BEGINNING, Handle, Loop, LoopOptions, LoopParts, Message, Network, Node, NodeOptions, Proposal, RaftLog,
-    Transport,
-};
-use decklog::front::answer_call;
-use decklog::ids::{ClusterId, MemberId, Revision};
-use decklog::lease::Leases;
+use decklog::consensus::{BEGINNING, Message, Network, Node, NodeOptions, Proposal, RaftLog};
+use decklog::ids::{ClusterId, MemberId};
 use decklog::members::Membership;
 use decklog::metrics::Metrics;
 use decklog::reply_queue::ReplyQueue;
-use decklog::rpc::{Guard, Headers, KvService, Quota};
 use decklog::storage::disk::RealDisk;
 use decklog::storage::wal::{Owner, Wal, WalOptions};
-use decklog::wire::Reply;
-use decklog::wire::etcdserverpb::{Member, RangeRequest};
-use http_body_util::Full;
+use decklog::wire::etcdserverpb::Member;
 use prost::Message as _;
-use tokio::sync::{oneshot, watch};
-use tonic::Status;
+use tokio::sync::oneshot;
 
-use super::machine::StateMachine;
-use super::{VALUE_BYTES, key, poll_ready, put, scattered};
+use super::put;
 use crate::counter::Counter;
 
 const ID: MemberId = MemberId(1);
@@ -37,9 +23,6 @@ const CLUSTER: ClusterId = ClusterId(2);
 /// Commands per entry, and the number of entries.
 const COMMANDS: usize = 100;
 const ENTRIES: usize = 10;
-/// Calls of the service, in sequence.
-const CALLS: usize = 1000;
-const MAX_REQUEST_BYTES: usize = 2 << 20;
 
 /// Turns waiting commands into committed entries, in raft and in the log on disk.
 pub fn proposals(counter: &Counter, directory: &Path) {
@@ -75,86 +58,6 @@ fn commit(node: &mut Node, batch: Vec<Proposal>) -> usize {
     committed
 }
 
-/// Reads one key for a client, from the encoded request to the encoded response.
-pub fn calls(counter: &Counter, machine: &StateMachine, directory: &Path) {
-    let metrics = Metrics::new(false);
-    let node = leader(directory, &metrics);
-    let options = LoopOptions {
-        tick: Duration::from_millis(100),
-        election_timeout: Duration::from_secs(1),
-        catch_up_entries: 5000,
-        max_request_bytes: MAX_REQUEST_BYTES,
-        request_timeout: Duration::from_secs(5),
-        skip_first_timeout: false,
-    };
-    let (_consensus, LoopParts { handle, .. }) =
-        Loop::new(node, options, metrics.request_seconds.clone(), |_| Box::new(NoPeers));
-    let service = service(machine, handle, metrics);
-    let inputs = || [0, CALLS].map(|from| scattered(CALLS, from).map(one_key_request).collect::<Vec<_>>());
-    counter.count("call-range-one-key", CALLS, inputs(), |requests| {
-        let calls = requests.into_iter().map(|request| {
-            poll_ready(answer_call(
-                &service,
-                |service, message| Box::pin(async move { service.answer_range(message.decode()?).await }),
-                request,
-            ))
-        });
-        calls.map(message).collect::<Vec<_>>()
-    });
-}
-
-fn service(machine: &StateMachine, consensus: Handle, metrics: Metrics) -> KvService {
-    let reader = machine.reader.clone();
-    let headers =
-        Headers { cluster: CLUSTER, member: ID, consensus: consensus.clone(), reader: reader.clone() };
-    let quota = Quota {
-        reader: reader.clone(),
-        consensus: consensus.clone(),
-        alarms: Alarms::default(),
-        member: ID,
-        limit: None,
-    };
-    let guard = Guard {
-        auth: Auth::default(),
-        leases: Leases::default(),
-        consensus: consensus.clone(),
-        tokens: Tokens::Simple { ttl: Duration::from_secs(300) },
-        accepts_certificate_names: false,
-    };
-    KvService {
-        guard,
-        consensus,
-        reader,
-        headers,
-        quota,
-        removed_through: watch::channel(Revision(0)).1,
-        max_txn_ops: 128,
-        max_request_bytes: MAX_REQUEST_BYTES,
-        metrics,
-    }
-}
-
-/// Serializable, so the call needs no read index.
-fn one_key_request(number: usize) -> http::Request<Full<Bytes>> {
-    let message = RangeRequest { key: key(number), serializable: true, ..Default::default() };
-    let mut body = BytesMut::new();
-    // The frame header: not compressed, and the length.
-    body.put_u8(0);
-    body.put_u32(u32::try_from(message.encoded_len()).expect("the request is small"));
-    message.encode(&mut body).expect("the buffer grows");
-    let request = http::Request::post("/etcdserverpb.KV/Range").header("content-type", "application/grpc");
-    request.body(Full::new(body.freeze())).expect("the request is valid")
-}
-
-/// The framed response, which must contain the pair.
-fn message(answered: Result<Reply, Status>) -> Bytes {
-    let Ok(Reply::Whole(message)) = answered else {
-        panic!("the call has no complete response");
-    };
-    assert!(message.len() > VALUE_BYTES, "the response lacks the pair");
-    message
-}
-
 fn leader(directory: &Path, metrics: &Metrics) -> Node {
     let owner = Owner { member: ID, cluster: CLUSTER };
     let open = || {
@@ -188,10 +91,4 @@ impl Network for NoPeers {
     fn send(&mut self, message: Message) {
         panic!("a single member sends {message:?}");
     }
-}
-
-impl Transport for NoPeers {
-    fn set_members(&mut self, _members: &Membership) {}
-
-    fn stopped_leading(&mut self) {}
 }

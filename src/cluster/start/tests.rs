@@ -33,6 +33,21 @@ const DEFAULT_RUNS: u64 = 100;
 /// With this many runs, each kind of event must have happened.
 const RUNS_FOR_COVERAGE: u64 = 2000;
 const KINDS_OF_EVENTS: usize = 33;
+/// The default number of runs has each of these dozens of times.
+const FREQUENT_EVENTS: &[&str] = &[
+    "foundings",
+    "lost volumes",
+    "late volumes",
+    "lost majorities",
+    "losses of all other volumes",
+    "volumes of another cluster",
+    "reused addresses",
+    "forces",
+    "restores",
+    "snapshots restored on one host",
+    "drills",
+    "intruders",
+];
 /// All times are milliseconds. An election timeout is a second.
 const TICK: u64 = 100;
 const SECOND: u64 = 1000;
@@ -134,6 +149,8 @@ fn one_cluster_keeps_its_promises() {
     }
     let summary = format!("DECKLOG_AUTO_RUNS={runs} DECKLOG_AUTO_SEED={first}: {coverage:?}\n");
     std::io::stderr().write_all(summary.as_bytes()).expect("stderr is open");
+    let missing: Vec<_> = FREQUENT_EVENTS.iter().filter(|event| !coverage.contains_key(*event)).collect();
+    assert!(runs < DEFAULT_RUNS || missing.is_empty(), "this never happened: {missing:?}");
     assert!(runs < RUNS_FOR_COVERAGE || coverage.len() >= KINDS_OF_EVENTS, "some events never happened");
 }
 

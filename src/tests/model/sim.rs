@@ -25,7 +25,7 @@ const DEFAULT_RUNS: u64 = 100;
 /// From this number on, the runs cover every event that the simulation knows.
 const MANY_RUNS: u64 = 300;
 const STARTS: usize = 6;
-/// What must happen in many runs. This includes a fault in every kind of call that writes.
+/// What must happen in the default number of runs. With `RARE_EVENTS`, that is a fault in every kind of call that writes.
 const EVENTS: &[&str] = &[
     "unanswered kept",
     "unanswered lost",
@@ -37,7 +37,6 @@ const EVENTS: &[&str] = &[
     "checkpoint cleared",
     "lease expired",
     "event",
-    "watcher compacted",
     "progress",
     "log: create .spare",
     "log: write .spare",
@@ -46,13 +45,11 @@ const EVENTS: &[&str] = &[
     "log: write .wal",
     "log: sync .wal",
     "log: sync the directory",
-    "log: rename .wal",
-    "log: remove .wal",
     "store: write",
     "store: flush",
-    "store: retain",
-    "store: defragment",
 ];
+const RARE_EVENTS: &[&str] =
+    &["watcher compacted", "log: rename .wal", "log: remove .wal", "store: retain", "store: defragment"];
 
 #[test]
 fn a_member_that_crashes_keeps_its_promises() {
@@ -72,9 +69,11 @@ fn a_member_that_crashes_keeps_its_promises() {
         simulation.add_to(&mut coverage);
     }
     println!("{coverage:#?}");
+    if runs >= DEFAULT_RUNS {
+        coverage.require(EVENTS);
+    }
     if runs >= MANY_RUNS {
-        let missing: Vec<_> = EVENTS.iter().filter(|event| coverage.count_of(event) == 0).collect();
-        assert!(missing.is_empty(), "this never happened: {missing:?}");
+        coverage.require(RARE_EVENTS);
     }
 }
 

@@ -1,5 +1,5 @@
-//! Counts a whole put in the real program, with all its threads. It lasts from the bytes of the request to those of the answer.
-//! Two runs differ only in their number of puts, so start and stop cancel out.
+//! Counts a whole put and a whole get in the real program, with all its threads. A call lasts from the bytes of the request to
+//! those of the answer. Two runs differ only in their number of such calls, so start and stop cancel out.
 
 use std::error::Error;
 use std::io::{Read, Write};
@@ -9,11 +9,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use decklog::bench::baseline::Count;
+use decklog::wire::etcdserverpb::RangeRequest;
 use prost::Message;
 
 use crate::{cases, valgrind};
 
-const PUTS: [u32; 2] = [200, 1200];
+/// The calls of the first run. Each other run adds `COUNTED` of one kind.
+const BASE: Calls = Calls { puts: 200, gets: 200 };
+const COUNTED: u32 = 1000;
 /// Long intervals keep timers out of the count. The store is written at the stop.
 const FLAGS: [&str; 4] = [
     "--heartbeat-interval=5000",
@@ -22,20 +25,18 @@ const FLAGS: [&str; 4] = [
     "--log-level=error",
 ];
 const START_LIMIT: Duration = Duration::from_secs(300);
-const HEADERS: [(&str, &str); 6] = [
-    (":method", "POST"),
-    (":scheme", "http"),
-    (":path", "/etcdserverpb.KV/Put"),
-    (":authority", "localhost"),
-    ("content-type", "application/grpc"),
-    ("te", "trailers"),
-];
 /// Types and flags of HTTP/2 frames.
 const DATA: u8 = 0;
 const HEADER_BLOCK: u8 = 1;
 const SETTINGS: u8 = 4;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
+
+#[derive(Clone, Copy)]
+struct Calls {
+    puts: u32,
+    gets: u32,
+}
 
 /// A server that ends when this is dropped.
 struct Server(Child);
@@ -48,16 +49,22 @@ impl Drop for Server {
 
 /// # Errors
 /// The server fails under valgrind.
-pub fn count(program: &Path, directory: &Path) -> Result<Count, String> {
-    let total = |puts| {
-        total(program, &directory.join(format!("puts-{puts}")), puts)
-            .map_err(|error| format!("whole put: {error}"))
+pub fn count(program: &Path, directory: &Path) -> Result<Vec<Count>, String> {
+    let total = |name, calls| {
+        total(program, &directory.join(name), calls).map_err(|error| format!("{name}: {error}"))
     };
-    let instructions = (total(PUTS[1])? - total(PUTS[0])?) / u64::from(PUTS[1] - PUTS[0]);
-    Ok(Count { case: "whole-put".to_owned(), instructions })
+    let base = total("whole-call", BASE)?;
+    let runs = [
+        ("whole-put", Calls { puts: BASE.puts + COUNTED, ..BASE }),
+        ("whole-get", Calls { gets: BASE.gets + COUNTED, ..BASE }),
+    ];
+    let count = |(case, calls): (&'static str, Calls)| {
+        Ok(Count { case: case.to_owned(), instructions: (total(case, calls)? - base) / u64::from(COUNTED) })
+    };
+    runs.into_iter().map(count).collect()
 }
 
-fn total(program: &Path, data: &Path, puts: u32) -> Result<u64, Box<dyn Error>> {
+fn total(program: &Path, data: &Path, calls: Calls) -> Result<u64, Box<dyn Error>> {
     let addresses =
         [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?].map(|port| port.local_addr());
     let ([client, peer], out) = (addresses, data.with_extension("out"));
@@ -86,7 +93,14 @@ fn total(program: &Path, data: &Path, puts: u32) -> Result<u64, Box<dyn Error>> 
     };
     socket.set_read_timeout(Some(START_LIMIT))?;
     socket.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat())?;
-    (0..puts).try_for_each(|number| put(&mut socket, number))?;
+    for number in 0..calls.puts {
+        call(&mut socket, "Put", number == 0, number, &cases::put(number as usize))?;
+    }
+    for number in 0..calls.gets {
+        let get =
+            RangeRequest { key: cases::put((number % BASE.puts) as usize).key, ..RangeRequest::default() };
+        call(&mut socket, "Range", number == 0, calls.puts + number, &get)?;
+    }
     drop(socket);
     Command::new("kill").arg(server.0.id().to_string()).status()?;
     server.0.wait()?;
@@ -99,15 +113,29 @@ fn total(program: &Path, data: &Path, puts: u32) -> Result<u64, Box<dyn Error>> 
         .parse()?)
 }
 
-/// Sends a put in one write, and waits for its answer. A client library would split its writes by chance.
-fn put(socket: &mut TcpStream, number: u32) -> Result<(), Box<dyn Error>> {
+/// Sends a request in one write, and waits for its answer. A client library would split its writes by chance.
+fn call(
+    socket: &mut TcpStream,
+    method: &str,
+    is_first: bool,
+    number: u32,
+    request: &impl Message,
+) -> Result<(), Box<dyn Error>> {
+    let headers = [
+        (":method", "POST"),
+        (":scheme", "http"),
+        (":path", &format!("/etcdserverpb.KV/{method}")),
+        (":authority", "localhost"),
+        ("content-type", "application/grpc"),
+        ("te", "trailers"),
+    ];
     let literal = |(name, value): (&str, &str)| {
         [&[0x40, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
     };
-    // The first request adds its headers to HPACK's table, whose newest entry has the index 62.
-    let indexed = (0..HEADERS.len() as u8).rev().map(|age| 0x80 + 62 + age);
-    let headers = if number == 0 { HEADERS.map(literal).concat() } else { indexed.collect() };
-    let (stream, message) = (2 * number + 1, cases::put(number as usize).encode_to_vec());
+    // The first request of a method adds its headers to HPACK's table, whose newest entry has the index 62.
+    let indexed = (0..headers.len() as u8).rev().map(|age| 0x80 + 62 + age);
+    let headers = if is_first { headers.map(literal).concat() } else { indexed.collect() };
+    let (stream, message) = (2 * number + 1, request.encode_to_vec());
     let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     socket.write_all(
         &[frame(HEADER_BLOCK, END_HEADERS, stream, &headers), frame(DATA, END_STREAM, stream, &body)]
@@ -120,7 +148,7 @@ fn put(socket: &mut TcpStream, number: u32) -> Result<(), Box<dyn Error>> {
         socket.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize])?;
         has_message |= head[3] == DATA;
         if head[3] == HEADER_BLOCK && head[4] & END_STREAM != 0 {
-            return if has_message { Ok(()) } else { Err("a put has failed".into()) };
+            return if has_message { Ok(()) } else { Err(format!("a {method} has failed").into()) };
         }
     }
 }
