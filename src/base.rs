@@ -1,6 +1,7 @@
 //! Small parts that every module may use.
 
 pub(crate) mod budget;
+pub(crate) mod capacity;
 pub(crate) mod clock;
 pub(crate) mod descriptors;
 pub(crate) mod etcd_url;

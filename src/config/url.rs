@@ -192,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    /// Known bug: these were accepted and advertised, though no client can connect to them.
+    /// Prevents this bug: these were accepted and advertised, though no client can connect to them.
     #[test]
     fn unreachable_addresses_are_refused() {
         for (url, fault) in [

@@ -291,6 +291,12 @@ impl Applier {
         store_swap
     }
 
+    /// About the number of rows that the next publication gives to the store. Only those of leases can be many. With a
+    /// backup or an audit log, they leave their table after each command.
+    pub(crate) fn changed_rows(&self) -> usize {
+        self.rows.len() + self.tables.leases.changed_rows()
+    }
+
     /// The revision that readers see.
     pub fn revision(&self) -> Revision {
         self.keyspace.revision()

@@ -16,6 +16,9 @@ use crate::telemetry::metrics::Metrics;
 
 /// An idle apply thread delivers up to this many changes to watchers itself, which saves waking the watch thread.
 const MAX_DIRECT_CHANGES: usize = 8;
+/// A turn publishes early when this many rows have changed. A lease takes a few bytes in the log, but a hundred times
+/// as much in a batch of the store. A member that catches up would otherwise put all its leases into one batch.
+const MAX_CHANGED_ROWS: usize = 1000;
 
 /// The state machine, and everything that learns of its results.
 pub struct ApplyTurn<'a> {
@@ -78,7 +81,10 @@ impl ApplyTurn<'_> {
     ) -> Result<(), Error> {
         let is_idle = entries.len() == 1 && !self.more_is_queued;
         let mut answers: Vec<(Replies, Vec<CommandResult>)> = Vec::with_capacity(entries.len());
-        for entry in entries {
+        for (place, entry) in entries.into_iter().enumerate() {
+            if place > 0 && self.applier.changed_rows() >= MAX_CHANGED_ROWS {
+                self.publish_early()?;
+            }
             if entry.replies.are_closed() {
                 self.applier.apply_without_caller(entry.position, &entry.data, observer)?;
                 continue;
@@ -104,6 +110,15 @@ impl ApplyTurn<'_> {
         Ok(())
     }
 
+    /// Waits if the store is behind. The replies follow at the end of the turn.
+    fn publish_early(&mut self) -> Result<(), Error> {
+        let (revision, changes) = self.publish()?;
+        if !changes.is_empty() {
+            self.hub.publish(revision, changes);
+        }
+        Ok(())
+    }
+
     /// Shows the applied entries to readers, before clients and watchers hear of them. Returns the changes for
     /// watchers.
     fn publish(&mut self) -> Result<(Revision, Vec<Change>), Error> {
@@ -121,5 +136,62 @@ impl ApplyTurn<'_> {
         }
         self.mailbox.put(published.store_batch, published.compacted);
         Ok((published.revision, published.changes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use prost::Message;
+
+    use super::*;
+    use crate::base::ids::{LogIndex, LogPosition, Term};
+    use crate::pipeline::watch::{HubLimits, HubOptions, connect};
+    use crate::state::ReplicatedState;
+    use crate::state::command::{Batch, Kind};
+    use crate::storage::MemoryStore;
+    use crate::wire::etcdserverpb::LeaseGrantRequest;
+
+    #[test]
+    fn a_turn_gives_many_leases_to_the_store_in_parts() {
+        let with_backup: fn(&mut Applier) = Applier::keep_effects;
+        for prepare in [|_: &mut Applier| (), with_backup] {
+            assert_eq!(parts(prepare), [(2, 1000), (4, 1000), (5, 500)]);
+        }
+    }
+
+    /// Applies five entries with 500 grants each. Returns the last entry and the number of rows of each store batch.
+    fn parts(prepare: fn(&mut Applier)) -> Vec<(u64, usize)> {
+        let (state, _) = ReplicatedState::recover(Arc::new(MemoryStore::new())).expect("recovered");
+        let options = HubOptions { progress_interval: Duration::from_secs(600), limits: HubLimits::DEFAULT };
+        let (_thread, mut hub, _handle) = connect(state.keyspace.reader(), options);
+        let entry = |index: i64| {
+            let grant = |id| Kind::LeaseGrant(LeaseGrantRequest { id: 1000 * index + id, ttl: 60 }).into();
+            let data =
+                Batch { commands: (0..500).map(grant).collect(), ..Batch::default() }.encode_to_vec().into();
+            let position = LogPosition { index: LogIndex(index.cast_unsigned()), term: Term(1) };
+            CommittedEntry { position, data, replies: Replies::default() }
+        };
+        let (mailbox, mut parts) = (Mailbox::default(), Vec::new());
+        let mut applier = Applier::new(state, LogPosition::default());
+        prepare(&mut applier);
+        let turn = ApplyTurn {
+            applier: &mut applier,
+            mailbox: &mailbox,
+            hub: &mut hub,
+            outbox: &mut Outbox::default(),
+            progress: &Progress::default(),
+            metrics: &Metrics::new(false),
+            format: None,
+            more_is_queued: false,
+        };
+        let mut take = || {
+            parts.extend(mailbox.take_now().batch.map(|batch| (batch.applied.index.0, batch.tables.len())))
+        };
+        turn.apply((1..=5).map(entry).collect(), &mut |_, _| take()).expect("applied");
+        take();
+        parts
     }
 }

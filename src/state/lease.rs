@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::base::capacity::shrink_if_sparse;
 use crate::base::ids::{LeaseId, Term};
 use crate::base::recent_sums::RecentSums;
 use crate::state::command::Rejection;
@@ -166,6 +167,7 @@ impl Leases {
         inner.sum = inner.sum.wrapping_sub(sum::share(id, lease.ttl));
         inner.rows.push(row(id, None));
         inner.deadlines.remove(id);
+        shrink_if_sparse(&mut inner.leases);
         Ok(inner.keys.remove(id))
     }
 
@@ -217,6 +219,11 @@ impl Leases {
         (inner.leases, inner.keys, inner.deadlines) = (leases, keys, deadlines);
         inner.rows.clear();
         inner.pending_checkpoints.clear();
+    }
+
+    /// The number of rows that `take_rows` would return.
+    pub(crate) fn changed_rows(&self) -> usize {
+        self.0.lock().rows.len()
     }
 
     /// The rows that have changed since the last call.
@@ -284,12 +291,16 @@ impl Leases {
         inner.deadlines.due(now).take(limit).collect()
     }
 
-    /// Leases with a TTL above `interval` that have less time left than their last checkpoint says.
+    /// Leases with a TTL above `interval` that have less time left than their last checkpoint says. They are sorted,
+    /// so that each batch of the store rewrites few pages.
     pub fn to_checkpoint(&self, now: Instant, interval: Duration) -> Vec<LeaseId> {
         let inner = &mut *self.0.lock();
         inner.deadlines.start(&inner.leases, now);
         let long = inner.leases.iter().filter(|(_, lease)| seconds(lease.ttl) > interval);
-        long.filter(|(id, _)| inner.seconds_to_checkpoint(**id, now).is_some()).map(|(id, _)| *id).collect()
+        let due = long.filter(|(id, _)| inner.seconds_to_checkpoint(**id, now).is_some());
+        let mut ids: Vec<_> = due.map(|(id, _)| *id).collect();
+        ids.sort_unstable();
+        ids
     }
 
     /// Passes the remaining seconds of some leases to `propose`, which proposes a checkpoint without waiting. The lock

@@ -429,7 +429,7 @@ mod tests {
         assert_eq!(members.voters(), [3]);
     }
 
-    /// Known bug: such a member was added, and then no member could start, because raft accepts no such voter.
+    /// Prevents this bug: such a member was added, and then no member could start, because raft accepts no such voter.
     #[test]
     fn no_member_has_the_id_0() {
         let initial = Membership::new(vec![member(1, "http://a:1", false)]);

@@ -17,6 +17,7 @@ mod catching_up;
 mod clients;
 mod disk_stall;
 pub mod doctor;
+pub mod elections;
 mod empty_data_dir;
 mod faults;
 mod force_new_cluster;
@@ -49,7 +50,7 @@ mod sick_tools;
 mod slow_leader;
 mod sockets;
 mod tls;
-mod unfit;
+pub mod unfit;
 mod users;
 
 use std::time::Duration;
@@ -123,8 +124,8 @@ fn choose_faults(random: &mut SmallRng) -> Vec<Fault> {
     }
 }
 
-/// Known bug: a removed leader panicked when its earlier writes became durable or committed. Raft then looked for it
-/// among the members.
+/// Prevents this bug: a removed leader panicked when its earlier writes became durable or committed. Raft then looked
+/// for it among the members.
 #[tokio::test]
 async fn busy_leaders_can_be_replaced() {
     let seed = rand::random();
@@ -142,7 +143,7 @@ async fn busy_leaders_can_be_replaced() {
 /// The leader transfers its leadership before it stops, so no write waits for an election.
 #[tokio::test]
 async fn a_stopping_leader_transfers_its_leadership() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_steady(3).await;
     let leader = cluster.leader().await;
     let term = cluster.term(leader).await;
     cluster.stop(leader).await;

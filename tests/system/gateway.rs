@@ -300,3 +300,18 @@ async fn an_error_in_a_stream_has_the_codes_of_every_etcd() {
     let codes = ["code", "grpc_code", "http_code"].map(|name| value["error"][name].as_u64());
     assert_eq!(codes, [3, 3, 400].map(Some), "{answer:?}");
 }
+
+/// It is sent in several frames.
+#[tokio::test]
+async fn a_large_event_is_one_websocket_message() {
+    let (server, value) = (Server::start(decklog_program(), &[]).await, "QUJD".repeat(100_000));
+    let put =
+        post(server.launch.client_port, "/v3/kv/put", &json!({"key": "YQ==", "value": value}).to_string());
+    assert_eq!(put.status, 200, "{put:?}");
+    let mut socket = websocket(&server, "watch").await;
+    send_text(&mut socket, r#"{"create_request":{"key":"YQ==","start_revision":1}}"#).await;
+    let second = timeout(LIMIT, socket.skip(1).next()).await.expect("it arrives").expect("it is open");
+    let event: Value =
+        serde_json::from_str(second.expect("a message").to_text().expect("text")).expect("JSON");
+    assert!(event["result"]["events"][0]["kv"]["value"] == value);
+}

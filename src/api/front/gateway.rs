@@ -41,8 +41,8 @@ const JSON_BYTES_PER_BYTE: usize = 2;
 /// Headers with this prefix are passed on without it.
 const METADATA: &str = "grpc-metadata-";
 
-/// Methods that wait for other clients, perhaps for ever. They are cancelled when their own client hangs up.
-const WAITING_METHODS: [&str; 4] = ["Lock", "Campaign", "Observe", "Watch"];
+/// Methods that wait for other clients or members, perhaps for ever. They are cancelled when their client hangs up.
+const WAITING_METHODS: [&str; 5] = ["Lock", "Campaign", "Observe", "Watch", "MoveLeader"];
 
 /// The method of each path.
 static METHODS: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new(|| {

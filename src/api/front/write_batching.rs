@@ -359,7 +359,7 @@ mod tests {
         }
     }
 
-    /// Known bug: with TLS and a full socket, the end of an answer waited for the next answer.
+    /// Prevents this bug: with TLS and a full socket, the end of an answer waited for the next answer.
     #[tokio::test(start_paused = true)]
     async fn bytes_that_the_stream_has_buffered_arrive() {
         let (near, mut far) = tokio::io::duplex(10);

@@ -154,6 +154,7 @@ impl Waiter {
     }
 
     async fn receive(&mut self) -> Result<(), V2Error> {
+        self.changes.shrink_to_fit();
         match poll_fn(|context| self.responses.poll_next(context)).await.map(|queued| queued.answer) {
             Some(HubResponse::Events { events, .. }) => events.iter().try_for_each(|event| self.add(event)),
             Some(HubResponse::Created { .. } | HubResponse::Progress { .. }) => Ok(()),

@@ -48,10 +48,10 @@ impl Plan {
 
     /// Records the current revision. Returns the revision to compact at, when it is time.
     fn check(&mut self, now: Instant, current: Revision) -> Option<Revision> {
-        self.seen.push_back((now, current));
         let wanted = match self.keep {
             AutoCompaction::Revision(keep) => Revision(current.0 - keep),
             AutoCompaction::Periodic(period) => {
+                self.seen.push_back((now, current));
                 let old = |(at, _): &(Instant, Revision)| *at + period <= now;
                 while self.seen.get(1).is_some_and(old) {
                     self.seen.pop_front();
@@ -216,5 +216,6 @@ mod tests {
         assert_eq!(plan.check(later, Revision(500)), Some(Revision(400)));
         plan.done(later, Revision(400));
         assert_eq!(plan.check(later + REVISION_INTERVAL, Revision(500)), None);
+        assert!(plan.seen.is_empty(), "nothing would ever remove these");
     }
 }

@@ -1,8 +1,9 @@
 //! Revokes expired leases, and checkpoints the remaining time of long ones.
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{Fuse, FusedFuture, FutureExt, join_all};
 
 use crate::base::ids::{LeaseId, Term};
 use crate::base::ticks;
@@ -24,17 +25,22 @@ const MAX_CHECKPOINTS_PER_COMMAND: usize = 1000;
 pub async fn run(leases: Leases, consensus: Handle, metrics: Metrics, lead: impl Fn(Term) -> bool) {
     let mut ticks = ticks::every(CHECK_INTERVAL);
     let mut next_checkpoint = Instant::now() + CHECKPOINT_INTERVAL;
+    // With many leases, a round of checkpoints takes seconds. Other leases must expire meanwhile.
+    let mut round = pin!(Fuse::terminated());
     loop {
-        ticks.tick().await;
+        tokio::select! {
+            _ = ticks.tick() => {}
+            () = &mut round => continue,
+        }
         let status = consensus.status();
         if !status.is_leader || !lead(status.term) {
             continue;
         }
         let now = Instant::now();
         revoke_due(&leases, now, |id| revoke(id, status.term, &consensus, &metrics)).await;
-        if now >= next_checkpoint {
+        if now >= next_checkpoint && round.is_terminated() {
             next_checkpoint = now + CHECKPOINT_INTERVAL;
-            checkpoint(&leases, &consensus, CHECKPOINT_INTERVAL).await;
+            round.set(checkpoint(&leases, &consensus, CHECKPOINT_INTERVAL).fuse());
         }
     }
 }

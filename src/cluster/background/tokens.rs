@@ -25,6 +25,8 @@ pub async fn run(sessions: Sessions, tokens: Tokens) {
             }
             Tokens::Jwt(jwt) => jwt.clone(),
         };
+        // Other members may still use simple tokens. This member applies their logins, but accepts no such token.
+        sessions.end_all();
         // The files may be on a slow disk.
         match spawn_blocking(move || jwt.reload()).await {
             Ok(Ok(false)) => {}

@@ -383,7 +383,7 @@ mod tests {
         assert_eq!(batches.concat(), (0..sent).collect::<Vec<_>>());
     }
 
-    /// Known bug: a message this large was never replicated, although `--max-request-bytes` may allow it.
+    /// Prevents this bug: a message this large was never replicated, although `--max-request-bytes` may allow it.
     #[test]
     fn an_empty_queue_takes_a_message_above_the_limits() {
         let (queue, mut writer) = queue();

@@ -273,7 +273,7 @@ fn capture() -> SnapshotSource {
     applier.capture(std::time::Instant::now())
 }
 
-/// Known bug: the snapshot stayed for as long as this member led, and held up compactions.
+/// Prevents this bug: the snapshot stayed for as long as this member led, and held up compactions.
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_that_raft_does_not_send_is_dropped() {
     let rig = Rig::new();
@@ -286,7 +286,7 @@ async fn a_snapshot_that_raft_does_not_send_is_dropped() {
     assert!(!has_one());
 }
 
-/// Known bug: the snapshot was sent to its end. The receiver then discarded it, while the new leader had to wait.
+/// Prevents this bug: the snapshot was sent to its end. The receiver then discarded it, while the new leader had to wait.
 #[tokio::test]
 async fn a_snapshot_transfer_ends_with_the_leadership() {
     let mut rig = Rig::new();

@@ -177,6 +177,14 @@ impl Progress {
         answer(granted, outbox);
     }
 
+    /// Called by consensus at each tick. While `apply` is stuck, readers would otherwise pile up after their timeouts.
+    pub(super) fn forget_closed_readers(&self) {
+        self.granted.lock().retain_mut(|granted| {
+            granted.readers.retain(|reader| !reader.reply.is_closed());
+            !granted.readers.is_empty()
+        });
+    }
+
     /// Called by apply after `set_applied`: replies to the readers that waited for it.
     pub fn answer_granted(&self, outbox: &mut Outbox) {
         let mut waiting = self.granted.lock();
@@ -381,5 +389,26 @@ impl Progress {
 fn answer(granted: GrantedReads, outbox: &mut Outbox) {
     for reader in granted.readers {
         reader.answer(Ok(()), outbox);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::read_index::ReadReply;
+    use super::*;
+    use crate::base::reply_queue::ReplyQueue;
+
+    #[test]
+    fn readers_that_have_given_up_do_not_wait_for_apply() {
+        let progress = Progress::default();
+        let [_waiting, gone] = [(); 2].map(|()| {
+            let (reply, answer) = tokio::sync::oneshot::channel();
+            let readers = vec![ReadReply { reply, reply_queue: ReplyQueue::current() }];
+            progress.grant(GrantedReads { index: LogIndex(5), readers }, &mut Outbox::default());
+            answer
+        });
+        drop(gone);
+        progress.forget_closed_readers();
+        assert_eq!(progress.granted.lock().len(), 1);
     }
 }

@@ -10,7 +10,7 @@ use super::PersistOptions;
 use crate::base::ids::Revision;
 use crate::base::memory;
 use crate::state::snapshot::StoreSwap;
-use crate::storage::StoreBatch;
+use crate::storage::{StoreBatch, Table};
 
 /// Size of the merged batch above which `apply` waits.
 const MAX_WAITING_BYTES: usize = 64 << 20;
@@ -20,6 +20,8 @@ const LARGE_BATCH_BYTES: usize = 8 << 20;
 const SMALL_BATCH_BYTES: usize = 1 << 20;
 /// Replaces `MAX_WAITING_BYTES` and `LARGE_BATCH_BYTES` when the disk is nearly full.
 const REDUCED_LIMIT_BYTES: usize = 512 << 10;
+/// The memory for a row while it is written. The engine copies a page for each, and frees no copy before the batch ends.
+const WRITTEN_ROW_BYTES: usize = 1536;
 
 pub(super) type DefragmentReply = oneshot::Sender<Result<(), String>>;
 
@@ -39,6 +41,9 @@ struct Queued {
     install: Option<StoreSwap>,
     batch: Option<StoreBatch>,
     bytes: usize,
+    /// The rows in the batch, except those of `Table::Meta`. Nearly every batch has the same few of these, and only the
+    /// last of each is written.
+    rows: usize,
     /// Arrival of the oldest waiting batch.
     since: Option<Instant>,
     compact: Option<Revision>,
@@ -50,8 +55,7 @@ struct Queued {
 
 impl Queued {
     fn is_large(&self) -> bool {
-        self.bytes
-            > if self.is_nearly_full { REDUCED_LIMIT_BYTES } else { memory::part(128, LARGE_BATCH_BYTES) }
+        self.exceeds(memory::part(128, LARGE_BATCH_BYTES))
     }
 
     /// A batch with a compaction never counts as small: its removal can start only after the write.
@@ -60,8 +64,15 @@ impl Queued {
     }
 
     fn is_full(&self) -> bool {
-        self.bytes
-            > if self.is_nearly_full { REDUCED_LIMIT_BYTES } else { memory::part(64, MAX_WAITING_BYTES) }
+        self.exceeds(memory::part(64, MAX_WAITING_BYTES))
+    }
+
+    fn exceeds(&self, memory_bytes: usize) -> bool {
+        let of_rows = self.rows * WRITTEN_ROW_BYTES;
+        match self.is_nearly_full {
+            true => self.bytes > REDUCED_LIMIT_BYTES || of_rows > memory_bytes,
+            false => self.bytes + of_rows > memory_bytes,
+        }
     }
 }
 
@@ -88,6 +99,7 @@ impl Mailbox {
         }
         let was_small = waiting.is_small();
         waiting.bytes += bytes_of(&batch);
+        waiting.rows += batch.tables.iter().filter(|write| write.table != Table::Meta).count();
         waiting.compact = compact.or(waiting.compact);
         match &mut waiting.batch {
             Some(merged) => {
@@ -113,7 +125,8 @@ impl Mailbox {
     /// If another one is waiting. The next snapshot is received only after the previous one is installed.
     pub fn install(&self, store_swap: StoreSwap) {
         let mut waiting = self.waiting.lock();
-        (waiting.batch, waiting.bytes, waiting.since, waiting.compact) = (None, 0, None, None);
+        (waiting.batch, waiting.since, waiting.compact) = (None, None, None);
+        (waiting.bytes, waiting.rows) = (0, 0);
         let before = waiting.install.replace(store_swap);
         assert!(before.is_none(), "snapshots are installed one after the other");
         self.emptied.notify_all();
@@ -194,7 +207,7 @@ impl Mailbox {
 
     fn empty(&self, waiting: &mut Queued) -> StoreWork {
         self.emptied.notify_all();
-        waiting.bytes = 0;
+        (waiting.bytes, waiting.rows) = (0, 0);
         waiting.since = None;
         StoreWork {
             install: waiting.install.take(),
@@ -209,4 +222,28 @@ pub(super) fn bytes_of(batch: &StoreBatch) -> usize {
     let changes: usize = batch.changes.iter().map(|change| change.pair.len() + 64).sum();
     let tables: usize = batch.tables.iter().map(|write| write.key.len() + 64).sum();
     changes + tables
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::TableWrite;
+
+    fn rows(table: Table, count: u64) -> StoreBatch {
+        let row = |id: u64| TableWrite {
+            table,
+            key: id.to_be_bytes().to_vec().into(),
+            value: Some(vec![0; 16].into()),
+        };
+        StoreBatch { tables: (0..count).map(row).collect(), ..StoreBatch::default() }
+    }
+
+    #[test]
+    fn rows_of_leases_count_at_their_cost_in_the_engine() {
+        for (table, is_full) in [(Table::Lease, true), (Table::Meta, false)] {
+            let mailbox = Mailbox::default();
+            mailbox.put(rows(table, 50_000), None);
+            assert_eq!(mailbox.is_full(), is_full, "{table:?}");
+        }
+    }
 }

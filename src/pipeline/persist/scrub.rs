@@ -92,10 +92,15 @@ impl Scrub {
     /// Returns `false` if there was no room.
     fn step_in_rows(&mut self, store: &dyn Store, on_progress: &dyn Fn()) -> Result<bool, Error> {
         if let Some(check) = self.row_check.take_if(|check| check.is_finished()) {
-            return check.join().expect("panics of the database become errors").or_else(|damage| {
-                tracing::warn!(%damage, "cannot verify the rows of the store; reading them again");
-                store.scrub_rows(on_progress)
-            });
+            let is_verified =
+                check.join().expect("panics of the database become errors").or_else(|damage| {
+                    tracing::warn!(%damage, "cannot verify the rows of the store; reading them again");
+                    store.scrub_rows(on_progress)
+                })?;
+            if is_verified {
+                tracing::info!("verified the rows of the store");
+            }
+            return Ok(is_verified);
         }
         if self.rows_due <= Instant::now() && self.row_check.is_none() {
             (self.rows_due, self.next_segment) = (Instant::now() + ROUND, Some(0));

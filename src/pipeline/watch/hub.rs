@@ -64,7 +64,8 @@ pub struct Hub {
     streams: HashMap<StreamId, StreamState>,
     /// Responses for the streams, which `send` sends.
     outbox: Outbox,
-    watchers: Vec<Option<Watcher>>,
+    /// The boxes keep an empty slot small. One watcher that stays can keep the slots of a whole burst.
+    watchers: Vec<Option<Box<Watcher>>>,
     free: Vec<WatcherId>,
     index: WatcherIndex,
     /// Streams with watchers that read the store.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 
 use super::watcher::WatcherId;
+use crate::base::capacity::shrink_if_sparse;
 use crate::state::mvcc::KeyRange;
 
 type Span = (Bytes, Option<Bytes>);
@@ -26,6 +27,11 @@ pub(super) struct WatcherIndex {
 }
 
 impl WatcherIndex {
+    #[cfg(test)]
+    pub fn key_capacity(&self) -> usize {
+        self.keys.capacity()
+    }
+
     pub fn insert(&mut self, range: &KeyRange, watcher: WatcherId) {
         let watchers = match range {
             KeyRange::One(key) => self.keys.entry(key.clone()).or_default(),
@@ -50,6 +56,7 @@ impl WatcherIndex {
             KeyRange::One(key) => {
                 if self.keys.get_mut(key).is_some_and(was_last) {
                     self.keys.remove(key);
+                    shrink_if_sparse(&mut self.keys);
                 }
             }
             KeyRange::Span(from, to) => {

@@ -54,6 +54,12 @@ fn user_row(name: &str, user: Option<&User>) -> TableWrite {
     row(USER, name, user.map(|user| user.encode_to_vec().into()))
 }
 
+/// A copy with its own memory. The keys of a request are parts of its log entry, which a role must not keep alive.
+fn detached(granted: &Permission) -> Permission {
+    let [key, range_end] = [&granted.key, &granted.range_end].map(|key| key.to_vec().into());
+    Permission { perm_type: granted.perm_type, key, range_end }
+}
+
 fn role_row(name: &str, role: Option<&Role>) -> TableWrite {
     row(ROLE, name, role.map(|role| role.encode_to_vec().into()))
 }
@@ -271,7 +277,7 @@ impl UserDirectory {
             Some(known) => known.perm_type = granted.perm_type,
             None => {
                 let place = role.key_permission.partition_point(|one| one.key <= granted.key);
-                role.key_permission.insert(place, granted.clone());
+                role.key_permission.insert(place, detached(granted));
             }
         }
         let row = role_row(name, Some(role));
@@ -372,7 +378,7 @@ impl UserDirectory {
                     Some(known) => known.perm_type = granted.perm_type,
                     None => {
                         let place = role.key_permission.partition_point(|one| one.key <= granted.key);
-                        role.key_permission.insert(place, granted.clone());
+                        role.key_permission.insert(place, detached(granted));
                     }
                 }
                 (&request.name, role)

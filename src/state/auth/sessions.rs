@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::base::capacity::shrink_if_sparse;
+
 /// All sessions. Cheap to clone; all clones share one state.
 #[derive(Clone, Default)]
 pub struct Sessions(Arc<Mutex<HashMap<String, Session>>>);
@@ -40,7 +42,9 @@ impl Sessions {
 
     /// Removes sessions that have been unused for `ttl`.
     pub fn end_unused(&self, ttl: Duration, now: Instant) {
-        self.0.lock().retain(|_, session| now.duration_since(session.used) < ttl);
+        let sessions = &mut *self.0.lock();
+        sessions.retain(|_, session| now.duration_since(session.used) < ttl);
+        shrink_if_sparse(sessions);
     }
 
     pub fn end_all_of(&self, user: &str) {

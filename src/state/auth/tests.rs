@@ -249,3 +249,13 @@ fn a_lagging_member_cannot_revive_an_ended_session() {
         assert_eq!(apply_login(&current, of_earlier_release), Ok(()));
     }
 }
+
+#[test]
+fn a_permission_does_not_keep_its_log_entry_alive() {
+    let (auth, entry) = (enabled(), bytes::Bytes::from(vec![b'k'; 1000]));
+    let perm =
+        Some(Permission { perm_type: Type::Read.into(), key: entry.slice(..3), range_end: entry.slice(..5) });
+    let grant = Change::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: "role".to_owned(), perm });
+    auth.apply(change(grant)).expect("allowed");
+    assert!(entry.is_unique());
+}

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use hashbrown::HashTable;
 
 use super::Attachment;
+use crate::base::capacity::shrink_if_sparse;
 use crate::base::ids::LeaseId;
 
 /// All writes wait while a table grows, so the keys are spread over many small tables.
@@ -115,6 +116,7 @@ impl LeasedKeys {
                 return;
             }
             let (place, _) = found.remove();
+            self.shrink_table(hash.table);
             self.note_detached(place.list, key);
         }
         if lease != LeaseId(0) {
@@ -153,12 +155,21 @@ impl LeasedKeys {
             let is_here = |place: &KeyPlace| (place.list, place.start) == (list, start);
             if let Ok(found) = self.tables[hash.table].find_entry(widened(hash.short), is_here) {
                 found.remove();
+                self.shrink_table(hash.table);
                 keys.push(Bytes::copy_from_slice(key));
             }
         }
         self.count -= keys.len();
         keys.sort_unstable();
         keys
+    }
+
+    /// See `shrink_if_sparse`.
+    fn shrink_table(&mut self, table: usize) {
+        let table = &mut self.tables[table];
+        if table.capacity() > 8 * table.len().max(32) {
+            table.shrink_to(2 * table.len(), |place| widened(place.hash));
+        }
     }
 
     fn hash(&self, key: &[u8]) -> KeyHash {
@@ -181,6 +192,7 @@ impl LeasedKeys {
     fn release(&mut self, list: u32) -> Vec<u8> {
         let KeyList { lease, records, .. } = std::mem::take(&mut self.lists[list as usize]);
         self.list_of_lease.remove(&lease);
+        shrink_if_sparse(&mut self.list_of_lease);
         self.unused_lists.push(list);
         records
     }
@@ -253,5 +265,15 @@ mod tests {
         }
         assert!(leased.lists.iter().map(|list| list.records.capacity()).sum::<usize>() < 100);
         assert_eq!(leased.lists.len(), 2);
+    }
+
+    #[test]
+    fn the_tables_shrink_after_a_burst() {
+        let mut leased = LeasedKeys::default();
+        (1..=200_000_i64).for_each(|key| leased.attach(&key.to_be_bytes(), LeaseId(1 + key % 5000)));
+        (2..=5000).for_each(|lease| assert_eq!(leased.remove(LeaseId(lease)).len(), 40));
+        assert!(leased.tables.iter().all(|table| table.capacity() <= 256));
+        assert!(leased.list_of_lease.capacity() <= 1024);
+        assert_eq!(leased.keys(LeaseId(1)).len(), 40);
     }
 }

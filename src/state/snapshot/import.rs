@@ -147,6 +147,9 @@ impl IncomingSnapshot {
         rows.sort_unstable_by(|left, right| (left.table, &left.key).cmp(&(right.table, &right.key)));
         for TableWrite { table, key, value } in rows {
             self.record(Record::Row(Row { table, key, value: value.unwrap_or_default() }))?;
+            if self.batch_bytes >= BATCH_BYTES {
+                self.write_batch()?;
+            }
         }
         Ok(())
     }

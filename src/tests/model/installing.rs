@@ -252,7 +252,8 @@ fn batches_after_an_install_reach_the_new_store() {
     importer.begin().expect("the next snapshot can be received");
 }
 
-/// Known bug: a stop dropped the batch that waited for space, and wrote the next one. A start then skipped the first.
+/// Prevents this bug: a stop dropped the batch that waited for space, and wrote the next one. A start then skipped the
+/// first.
 #[test]
 fn a_stop_on_a_full_disk_skips_no_batch() {
     let store = Arc::new(MemoryStore::new());

@@ -120,7 +120,7 @@ fn written_bytes_of(pid: u32) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// Known bug: when a thread ended, its whole usage was subtracted from that of the others.
+    /// Prevents this bug: when a thread ended, its whole usage was subtracted from that of the others.
     #[test]
     fn an_ended_thread_does_not_reduce_the_usage() {
         let usage = |millis| Usage { cpu: Duration::from_millis(millis), context_switches: millis };

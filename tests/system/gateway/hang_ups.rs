@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
 use super::{send_text, websocket};
+use crate::cluster::members::Cluster;
+use crate::cluster::unfit::get;
 use crate::support::certificates::Authority;
 use crate::support::http_client::{self, post};
 use crate::support::server::{Server, decklog_program};
@@ -102,6 +104,29 @@ async fn a_call_ends_when_its_client_hangs_up() {
             until(&format!("{way:?} {waiting:?} ends"), has_ended).await;
         }
     }
+}
+
+/// As in etcd, the call has no timeout of its own, and its target never leads here.
+#[tokio::test]
+async fn a_transfer_of_leadership_ends_when_its_client_hangs_up() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let target = (leader + 1) % 3;
+    cluster.kill(target);
+    let port = cluster.urls()[leader].rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
+    let body = json!({"targetID": cluster.id(target).to_string()}).to_string();
+    let mut stream = http_client::connect(port);
+    stream
+        .write_all(request("maintenance/transfer-leadership", &body).as_bytes())
+        .expect("the request is sent");
+    let has_counted = |metric: &str| {
+        let counts =
+            |line: &str| line.starts_with(metric) && line.contains("MoveLeader") && line.ends_with(" 1");
+        get(&cluster, leader, "/metrics").body.lines().any(counts)
+    };
+    until("the call begins", async || has_counted("grpc_server_started_total")).await;
+    drop(stream);
+    until("the call ends", async || has_counted("grpc_server_handled_total")).await;
 }
 
 /// The search for the end of the connection reads these requests first.

@@ -184,6 +184,10 @@ impl Compressed {
             if !whole.is_empty() {
                 return Poll::Ready(Some(Ok(Frame::data(compress(&whole)))));
             }
+            if self.messages.0.is_empty() {
+                // A watch may last for months, and would keep the memory of its largest response.
+                self.messages = Messages::default();
+            }
             match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.messages.0.extend_from_slice(&data),

@@ -88,6 +88,10 @@ impl JsonAnswers {
 
     /// Adds the next bytes to the buffer. The error is the status of the call at its end, which may be `Ok`.
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        if self.buffer.is_empty() {
+            // A watch may last for months, and would keep the memory of its largest response.
+            self.buffer = BytesMut::new();
+        }
         let frame = match ready!(Pin::new(&mut self.body).poll_frame(context)) {
             Some(Ok(frame)) => frame,
             Some(Err(error)) => return Poll::Ready(Err(Status::internal(error.to_string()))),
@@ -166,5 +170,27 @@ impl JsonLines {
             }
         };
         Poll::Ready(Some(line.into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[test]
+    fn a_waiting_stream_keeps_no_buffer() {
+        let framed = [&[0, 0, 1, 0, 0][..], &[7; 1 << 16]].concat();
+        let body = ResponseBody::Stream(Box::pin(futures_util::StreamExt::chain(
+            stream::iter([framed.into()]),
+            stream::pending(),
+        )));
+        let kind = prost_reflect::DescriptorPool::global().get_message_by_name("google.protobuf.Empty");
+        let mut answers = JsonAnswers::new(body, kind.expect("a well-known type"));
+        let context = &mut Context::from_waker(Waker::noop());
+        let Poll::Ready(Ok(message)) = answers.poll_next(context) else { panic!("the message is complete") };
+        assert!(answers.poll_next(context).is_pending());
+        assert!(message.is_unique());
     }
 }

@@ -122,11 +122,13 @@ impl Gateway {
             while let Some(Ok(frame)) = body.frame().await {
                 let text = frame.into_data().unwrap_or_default();
                 let _transfer = account.begin_transfer(lane);
-                let message = match has_fragments {
-                    true => fragment(text, std::mem::replace(&mut kind, Data::Continue), false),
-                    false => Message::text(String::from_utf8_lossy(text.trim_ascii_end()).into_owned()),
-                };
-                answers.send(message).await?;
+                if has_fragments {
+                    answers.send(fragment(text, std::mem::replace(&mut kind, Data::Continue), false)).await?;
+                    continue;
+                }
+                for piece in fragments(String::from_utf8_lossy(text.trim_ascii_end()).into_owned().into()) {
+                    answers.send(piece).await?;
+                }
             }
             if has_fragments {
                 answers.send(fragment(Bytes::new(), kind, true)).await?;
@@ -139,6 +141,15 @@ impl Gateway {
             written = write => Ok(written?),
         }
     }
+}
+
+/// The frames of one message. A socket keeps a buffer as large as its largest frame, and a watch may last for months.
+fn fragments(text: Bytes) -> impl Iterator<Item = Message> {
+    const FRAME_BYTES: usize = 64 << 10;
+    (0..text.len().max(1)).step_by(FRAME_BYTES).map(move |start| {
+        let (kind, end) = (if start == 0 { Data::Text } else { Data::Continue }, start + FRAME_BYTES);
+        fragment(text.slice(start..end.min(text.len())), kind, end >= text.len())
+    })
 }
 
 fn fragment(text: Bytes, kind: Data, is_last: bool) -> Message {

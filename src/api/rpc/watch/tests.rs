@@ -60,7 +60,8 @@ async fn settle(hub: &mut HubThread) {
     }
 }
 
-/// Known bug: responses that were on their way kept the permits for requests, so the stream and its watchers stayed.
+/// Prevents this bug: responses that were on their way kept the permits for requests, so the stream and its watchers
+/// stayed.
 #[tokio::test]
 async fn a_waiting_stream_ends_with_its_client() {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;
@@ -82,7 +83,7 @@ async fn a_waiting_stream_ends_with_its_client() {
     assert_eq!((count(&stats.streams), count(&stats.watchers)), (0, 0), "streams and watchers");
 }
 
-/// Known bug: the stream ended with OK, and clients gave up their watches.
+/// Prevents this bug: the stream ended with OK, and clients gave up their watches.
 #[tokio::test]
 async fn a_stream_ends_with_an_error_when_the_hub_stops() {
     let keyspace = Keyspace::recover(Arc::new(MemoryStore::new())).expect("recovered").keyspace;

@@ -5,7 +5,7 @@ use tokio::io::AsyncReadExt;
 use super::*;
 use crate::net::Socket;
 
-/// Known bug: for up to a second, a member that had just returned was not connected to. A leader that failed then
+/// Prevents this bug: for up to a second, a member that had just returned was not connected to. A leader that failed then
 /// was not replaced until the others' election timeout was over.
 #[tokio::test(start_paused = true)]
 async fn a_returning_member_is_reconnected_at_once() {
@@ -57,7 +57,7 @@ async fn a_silent_member_is_disconnected() {
     assert!((5..8).contains(&asked), "asked {asked} times");
 }
 
-/// Known bug: a handshake without an answer was given up only after five seconds, however short the network fault
+/// Prevents this bug: a handshake without an answer was given up only after five seconds, however short the network fault
 /// was.
 #[tokio::test(start_paused = true)]
 async fn an_unanswered_handshake_is_repeated_soon() {

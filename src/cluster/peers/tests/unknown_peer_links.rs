@@ -38,7 +38,7 @@ async fn an_unknown_peer_gets_a_new_link_as_member() {
     assert_eq!(rig.is_unknown(STRANGER), None);
 }
 
-/// Known bug: a queue that had been looked up was still used after its link had ended.
+/// Prevents this bug: a queue that had been looked up was still used after its link had ended.
 #[tokio::test]
 async fn a_returning_unknown_peer_uses_its_new_link() {
     let mut rig = Rig::new();

@@ -177,8 +177,8 @@ async fn only_essential_proposals_pass_while_apply_is_behind() {
     assert_eq!(consensus.progress.pending_proposals(), 1, "the client's proposal continues");
 }
 
-/// While events of the last iteration are left, new requests stay in the inbox, which has a limit. Known bug: messages
-/// of other members stayed there, too, but nothing can be committed without them.
+/// While events of the last iteration are left, new requests stay in the inbox, which has a limit. Prevents this bug:
+/// messages of other members stayed there, too, but nothing can be committed without them.
 #[tokio::test]
 async fn only_messages_are_taken_while_events_are_left() {
     let (mut consensus, parts) = loop_of(3);
@@ -297,8 +297,8 @@ fn proposal_of(kind: Kind) -> Proposal {
     Proposal { command, allowed_when_full: false, reply, reply_queue: ReplyQueue::current() }
 }
 
-/// Known bug: another member acknowledged a write and left the cluster. The remaining member then read without a round,
-/// although it had not applied that write.
+/// Prevents this bug: another member acknowledged a write and left the cluster. The remaining member then read without
+/// a round, although it had not applied that write.
 #[test]
 fn the_last_voter_applies_acknowledged_entries_before_reads() {
     let (mut consensus, _parts) = loop_of(2);

@@ -69,6 +69,7 @@ impl Loop {
         let dropped = std::mem::take(&mut *self.progress.dropped_proposals.lock());
         dropped.into_iter().for_each(|origin| self.node.refuse_dropped(origin));
         self.refusals.tick(now);
+        self.progress.forget_closed_readers();
         self.cut_log()
     }
 }

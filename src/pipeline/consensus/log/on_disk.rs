@@ -11,6 +11,9 @@ use crate::base::ids::LogIndex;
 use crate::storage::Error;
 use crate::storage::wal::{Retention, SegmentRead, WalEntry};
 
+/// About this many entries stay in memory, for members that lag a little.
+const USUAL_ENTRIES: usize = 5000;
+
 #[derive(Default)]
 pub(super) struct EntriesOnDisk {
     /// The oldest entry that is offered, if it is older than the entries in memory. Raft gets only its term.
@@ -95,6 +98,10 @@ impl RaftLog {
     /// Cuts the disk, except for what `retention` asks for. The entries in memory may begin after `through`: a received
     /// snapshot replaces them at once, but its mark on disk is needed until the store has switched to it.
     pub(super) fn cut_disk(&mut self, through: LogIndex, retention: Option<Retention>) -> Result<(), Error> {
+        // A start or a catch-up may have loaded a hundred times as many entries as usually stay.
+        if self.entries.capacity() > 4 * self.entries.len().max(USUAL_ENTRIES) {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
         let retention = retention.filter(|needed| needed.from < self.base.index);
         self.wal.cut_keeping(through.min(self.base.index), retention)?;
         self.on_disk.oldest = retention.map(|needed| needed.from.max(self.oldest_available()));

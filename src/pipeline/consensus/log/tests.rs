@@ -138,7 +138,7 @@ fn a_log_that_contradicts_the_store_is_refused() {
     assert!(check_fit(&content, applied(3, 1)).is_ok());
 }
 
-/// Known bug, here and in other users of raft: a snapshot was installed before the log had durably recorded it. Then a
+/// Prevents a bug that other users of raft had, too: a snapshot was installed before the log had durably recorded it. Then a
 /// crash left log and store in contradiction.
 #[test]
 fn the_beginning_after_a_snapshot_is_durable_at_once() {
@@ -153,7 +153,7 @@ fn the_beginning_after_a_snapshot_is_durable_at_once() {
     }
 }
 
-/// Known bug: the segment with the mark of a received snapshot was removed before the store had switched to it.
+/// Prevents this bug: the segment with the mark of a received snapshot was removed before the store had switched to it.
 #[test]
 fn a_snapshots_mark_stays_until_the_store_has_it() {
     let (disk, options) = (MemoryDisk::default(), WalOptions { segment_bytes: 512 });
@@ -168,4 +168,15 @@ fn a_snapshots_mark_stays_until_the_store_has_it() {
     log.append(None, &[entry]).expect("appended");
     log.cut_keeping(LogIndex(10), None).expect("cut");
     assert_eq!(open().1.begins_after, Some(position));
+}
+
+#[test]
+fn a_cut_frees_the_slots_of_a_backlog() {
+    let mut log = open(&MemoryDisk::default(), BEGINNING);
+    let first = BEGINNING.index.0 + 1;
+    let entries: Vec<_> =
+        (first..first + 50_000).map(|index| Entry { index, term: 1, ..Entry::default() }).collect();
+    log.append(None, &entries).expect("appended");
+    log.cut_keeping(LogIndex(first + 49_990), None).expect("cut");
+    assert!(log.entries.capacity() < 100);
 }

@@ -106,6 +106,7 @@ impl Node {
             let replies = self.pending.committed(position, &data);
             step.committed.push(CommittedEntry { position, data, replies });
         }
+        self.withheld.shrink_to(1024);
         Ok(())
     }
 

@@ -343,8 +343,8 @@ fn a_ready_snapshot_is_sent_at_once() {
     assert_eq!((snapshot.get_msg_type(), snapshot.to), (MessageType::MsgSnapshot, 3));
 }
 
-/// Known bug: the entries were kept only until the snapshot had arrived. If clients wrote faster than the member caught
-/// up, it needed one snapshot after another.
+/// Prevents this bug: the entries were kept only until the snapshot had arrived. If clients wrote faster than the
+/// member caught up, it needed one snapshot after another.
 #[test]
 fn entries_are_kept_until_the_member_has_caught_up() {
     let disk = MemoryDisk::default();
@@ -380,7 +380,7 @@ fn entries_are_not_kept_for_a_member_without_progress() {
     }
 }
 
-/// Known bug: the entries were kept until the snapshot was sent, but raft sends none to an inactive member.
+/// Prevents this bug: the entries were kept until the snapshot was sent, but raft sends none to an inactive member.
 #[test]
 fn entries_are_not_kept_for_an_inactive_member() {
     let disk = MemoryDisk::default();
@@ -400,7 +400,7 @@ fn entries_are_not_kept_for_an_inactive_member() {
     }
 }
 
-/// Known bug: the log kept growing for a member that needed another snapshot anyway.
+/// Prevents this bug: the log kept growing for a member that needed another snapshot anyway.
 #[test]
 fn entries_kept_for_a_member_are_bounded() {
     let disk = MemoryDisk::default();
@@ -416,8 +416,8 @@ fn entries_kept_for_a_member_are_bounded() {
     assert_eq!((leader.log().bytes(), leader.log().kept_bytes(), leader.catching_up.len()), (0, 0, 0));
 }
 
-/// Known bug: a member that could not accept a snapshot got another one with each heartbeat. This happened with a full
-/// disk.
+/// Prevents this bug: a member that could not accept a snapshot got another one with each heartbeat. This happened with
+/// a full disk.
 #[test]
 fn the_next_snapshot_waits_after_a_failed_transfer() {
     let disk = MemoryDisk::default();

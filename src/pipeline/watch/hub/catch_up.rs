@@ -98,7 +98,7 @@ impl Hub {
     fn cohorts(&self, group: &[(Revision, WatcherId)]) -> Vec<Vec<WatcherId>> {
         let mut cohorts: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (_, id) in group {
-            let Some(Watcher { range, wants, next, .. }) = &self.watchers[id.0] else { continue };
+            let Some(Watcher { range, wants, next, .. }) = self.watchers[id.0].as_deref() else { continue };
             let range = match range {
                 KeyRange::One(key) => (key, None),
                 KeyRange::Span(from, to) => (from, Some(to)),

@@ -229,3 +229,23 @@ fn progress_is_never_below_the_revision_of_created() {
     });
     assert_eq!(told.collect::<Vec<_>>(), [("created", 3), ("requested", 3), ("periodic", 3)]);
 }
+
+/// The first watcher stays, so the tables are never freed as a whole.
+#[test]
+fn a_burst_of_watchers_leaves_only_small_slots() {
+    let (_keyspace, mut hub, _answers) = watched();
+    let ids = 1..=10_000_i64;
+    for id in ids.clone() {
+        let key = Bytes::copy_from_slice(&id.to_be_bytes());
+        let create = WatchCreate {
+            key,
+            range_end: Bytes::new(),
+            start_revision: 0,
+            id,
+            wants: WatchOptions::default(),
+        };
+        assert!(matches!(hub.create(StreamId(1), &create), HubResponse::Created { .. }));
+    }
+    assert!(ids.into_iter().all(|id| hub.remove(StreamId(1), id)));
+    assert!(size_of_val(&hub.watchers[..]) < 100_000 && hub.index.key_capacity() <= 1024);
+}

@@ -84,9 +84,9 @@ impl Hub {
             self.wants_progress.insert(slot);
         }
         if slot.0 == self.watchers.len() {
-            self.watchers.push(Some(watcher));
+            self.watchers.push(Some(Box::new(watcher)));
         } else {
-            self.watchers[slot.0] = Some(watcher);
+            self.watchers[slot.0] = Some(Box::new(watcher));
         }
         self.stats.watchers.fetch_add(1, Ordering::Relaxed);
         slot
@@ -138,6 +138,9 @@ impl Hub {
     pub(super) fn remove_some_closing(&mut self) {
         for slot in self.closing.split_off(self.closing.len().saturating_sub(REMOVED_PER_TICK)) {
             self.free_slot(slot);
+        }
+        if self.closing.is_empty() {
+            self.closing = Vec::new();
         }
     }
 

@@ -6,8 +6,8 @@ fn kinds(sent: &[Message]) -> Vec<(MessageType, u64)> {
     sent.iter().map(|message| (message.get_msg_type(), message.to)).collect()
 }
 
-/// Known bug: the successor ignored the request to campaign, because it had a membership change to apply. The request
-/// was not repeated.
+/// Prevents this bug: the successor ignored the request to campaign, because it had a membership change to apply. The
+/// request was not repeated.
 #[test]
 fn the_successor_is_asked_until_it_leads() {
     let disk = MemoryDisk::default();
