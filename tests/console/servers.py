@@ -24,6 +24,8 @@ from typing import Any, NamedTuple, TypeVar
 DECKLOG = os.environ["DECKLOG"]
 PEERS = Path(os.environ["DECKLOG_PEERS"]) / "bin"
 LIMIT_SECONDS = 60
+# Chromium can stall a member for seconds. With this flag the leader stays, and the first election is still quick.
+STEADY = "--election-timeout=5000"
 
 # Browsers refuse some lower ports, and outgoing connections take higher ones. Each run begins elsewhere.
 PORTS = itertools.count(11000 + os.getpid() % 30 * 200)
@@ -98,6 +100,12 @@ class Member:
         request = {"key": encoded(key), "value": encoded(value), "lease": lease}
         return int(self.call("kv/put", request)["header"]["revision"])
 
+    def try_put(self, key: str, value: str) -> bool:
+        """False if an election or a stall has interrupted the write. Any other error fails the test."""
+        answer = fetch(f"{self.url}/v3/kv/put", {"key": encoded(key), "value": encoded(value)})
+        assert answer.status == 200 or re.search(rb"leader changed|request timed out", answer.body), answer.body
+        return answer.status == 200
+
     def put_all(self, keys: list[str]) -> None:
         self.call("kv/txn", {"success": [{"request_put": {"key": encoded(key)}} for key in keys]})
 
@@ -154,6 +162,7 @@ class Machine(ExitStack):
                 f"--listen-peer-urls={member.peer_url}",
                 f"--initial-advertise-peer-urls={member.peer_url}",
                 f"--initial-cluster={','.join(f'{one.name}={one.peer_url}' for one in members)}",
+                *([STEADY] if len(members) > 1 else []),
                 *flags,
             )
         for member in members:

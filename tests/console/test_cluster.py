@@ -29,7 +29,7 @@ class ClusterPage(PageTest):
         self.see("Degraded 2 of 3 members", ".tile")
 
         def shows(pattern: str, selector: str) -> bool:
-            leader.put("key", "value")
+            leader.try_put("key", "value")
             return any(re.search(pattern, text) for text in self.texts(selector))
 
         until("lag", lambda: shows(rf"unreachable {lost.url} .* [1-9][\d,]* entr", "tr"))
@@ -54,7 +54,7 @@ class ClusterPage(PageTest):
         self.assertEqual(fetch(f"{own.peer_url}/decklog/status").status, 403)
         self.assertEqual(fetch(f"{own.url}/decklog/status").status, 404)
         self.machine.kill(lost.name)
-        until("lag", lambda: leader.put("key", "value") and rows(rf"unreachable {lost.url} .* [1-9][\d,]* entr"))
+        until("lag", lambda: leader.try_put("key", "value") and rows(rf"unreachable {lost.url} .* [1-9][\d,]* entr"))
 
     def test_a_hanging_etcd_is_not_up(self) -> None:
         members = self.machine.cluster("abc", program=PEERS / "etcd")

@@ -18,7 +18,7 @@ use super::{in_own_process, with_memory_limit};
 const KEYS: usize = 200;
 const VALUE_BYTES: usize = 20_000;
 
-/// Known bug: each key kept its page in memory.
+/// Prevents this bug: each key kept its page in memory.
 #[test]
 fn status_needs_no_memory_for_values() {
     in_own_process(|| {

@@ -279,7 +279,6 @@ async fn containers_form_a_cluster() {
     assert!(left.iter().all(|(_, ids)| ids.is_empty()), "docker compose down has left {left:?}");
 }
 
-/// Known bug of this test: a second panic during a failure ended the process before other tests had run.
 #[test]
 fn cleanup_after_a_failure_does_not_panic() {
     let failed = std::thread::spawn(|| {

@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use tonic::Status;
 
 use crate::cluster::doctor;
+use crate::cluster::elections::STEADY;
 use crate::support::captured::CapturedProcess;
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::http_client;
@@ -178,7 +179,7 @@ async fn the_periodic_check_names_the_member_that_differs() {
 #[tokio::test]
 async fn only_a_majority_names_a_member() {
     let planted = Planted::new().await;
-    let launches = planted.three(&[]);
+    let launches = planted.three(&[STEADY]);
     let mut servers = start_all(&[launches[1].clone(), with_flag(&launches[2], PERIODIC)]).await;
     let target = id(&servers[1]).await;
     until("the wrong member leads", async || {
@@ -194,7 +195,7 @@ async fn only_a_majority_names_a_member() {
 #[tokio::test]
 async fn a_compaction_reveals_the_member_that_differs() {
     let planted = Planted::new().await;
-    let servers = start_all(&planted.three(&["--experimental-compact-hash-check-time=100ms"])).await;
+    let servers = start_all(&planted.three(&["--experimental-compact-hash-check-time=100ms", STEADY])).await;
     let revision = put(&servers[0], "d", "new").await.expect("the key is put");
     assert_eq!(alarms(&servers[0]).await, [0; 0]);
     // No write follows, so the present data is also that of the compaction.
@@ -205,7 +206,7 @@ async fn a_compaction_reveals_the_member_that_differs() {
 #[tokio::test]
 async fn an_overwritten_difference_raises_no_alarm() {
     let planted = Planted::new().await;
-    let servers = start_all(&planted.three(&["--compact-hash-check-time=100ms"])).await;
+    let servers = start_all(&planted.three(&["--compact-hash-check-time=100ms", STEADY])).await;
     compact(&servers[0], put(&servers[0], "b", "new").await.expect("the key is put")).await;
     until("the present data is compared", async || checks(&servers, "compaction", "equal") > 0.0).await;
     assert!(servers.iter().any(|server| server.launch.log().contains("the hashes of a compaction differ")));

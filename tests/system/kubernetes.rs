@@ -20,6 +20,7 @@ use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::cluster::elections::STEADY;
 use crate::support::captured::CapturedProcess;
 use crate::support::certificates::Authority;
 use crate::support::http_client::{self, Answer};
@@ -200,7 +201,7 @@ struct Store {
 
 impl Store {
     async fn start() -> Self {
-        Self::start_with(&[]).await
+        Self::start_with(&[STEADY.to_owned()]).await
     }
 
     async fn start_with(more_flags: &[String]) -> Self {
@@ -244,18 +245,23 @@ impl Store {
 
 /// Kills the leader and starts it again.
 async fn kill_leader(members: &mut Vec<Server>) {
-    for place in 0..members.len() {
-        let status = MaintenanceClient::new(members[place].channel.clone()).status(StatusRequest {}).await;
+    // On a busy machine an election may be under way.
+    let place = wait_for(async || place_of_leader(members).await).await.expect("the cluster has a leader");
+    let leader = members.remove(place);
+    leader.signal("KILL");
+    let (_, launch) = leader.ended().await;
+    members.push(Server::launch(launch).await);
+}
+
+async fn place_of_leader(members: &[Server]) -> Option<usize> {
+    for (place, member) in members.iter().enumerate() {
+        let status = MaintenanceClient::new(member.channel.clone()).status(StatusRequest {}).await;
         let status = status.expect("the member answers").into_inner();
         if status.header.expect("an answer has a header").member_id == status.leader {
-            let leader = members.remove(place);
-            leader.signal("KILL");
-            let (_, launch) = leader.ended().await;
-            members.push(Server::launch(launch).await);
-            return;
+            return Some(place);
         }
     }
-    panic!("the cluster has no leader");
+    None
 }
 
 fn config_map(name: &str) -> Value {

@@ -67,7 +67,7 @@ async fn a_quota_beyond_the_memory_gets_a_warning() {
     assert!(!warns(&large), "{}", large.launch.log());
 }
 
-/// Known bug: each compaction replaced the running one, so none ended if they came faster than they finished.
+/// Prevents this bug: each compaction replaced the running one, so none ended if they came faster than they finished.
 #[tokio::test]
 async fn slow_compactions_end_although_more_arrive() {
     let flags =
@@ -96,7 +96,7 @@ fn moved_bytes(server: &Server) -> [u64; 2] {
     ["rchar: ", "wchar: "].map(|name| number(name).expect("the kernel counts them"))
 }
 
-/// Known bug: the first compaction read all values again, and each one copied the neighbours of what it dropped.
+/// Prevents this bug: the first compaction read all values again, and each one copied the neighbours of what it dropped.
 #[tokio::test]
 async fn compactions_read_and_write_only_what_they_drop() {
     const VALUES: u64 = 2000;
@@ -130,7 +130,7 @@ async fn compactions_read_and_write_only_what_they_drop() {
     assert!(read < 300 && written < 300, "{read} values were read and {written} written, to drop 200");
 }
 
-/// Known bug: a start kept two full caches of sled, and each large value took several hundred bytes.
+/// Prevents this bug: a start kept two full caches of sled, and each large value took several hundred bytes.
 #[tokio::test]
 async fn large_values_take_little_memory() {
     const VALUES: u64 = 300_000;

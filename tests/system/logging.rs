@@ -80,7 +80,7 @@ fn count(lines: &[Value], message: &str) -> usize {
     lines.iter().filter(|line| line["msg"] == message).count()
 }
 
-/// Known bug: logging threads waited for the pipe, and all their connections with them.
+/// Prevents this bug: logging threads waited for the pipe, and all their connections with them.
 #[tokio::test]
 async fn blocked_pipe_does_not_stop_the_server() {
     let (mut reader, writer) = pipe().expect("a pipe");
@@ -128,7 +128,7 @@ fn read_all(mut reader: PipeReader) -> String {
     text
 }
 
-/// Known bug: the process aborted at the first line that did not fit.
+/// Prevents this bug: the process aborted at the first line that did not fit.
 #[tokio::test]
 async fn logging_resumes_after_a_full_disk() {
     let launch = Launch::new(decklog_program(), &[]);
@@ -186,7 +186,7 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
     (reader, writer)
 }
 
-/// Known bug: a broken stderr turned exit code 1 into that of a panic.
+/// Prevents this bug: a broken stderr turned exit code 1 into that of a panic.
 #[tokio::test]
 async fn broken_stderr_does_not_change_the_exit_code() {
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");

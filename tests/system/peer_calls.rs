@@ -58,7 +58,7 @@ fn learner(id: u64, url: &str) -> Member {
     Member { id, peer_ur_ls: vec![url.to_owned()], is_learner: true, ..Member::default() }
 }
 
-/// Known bug: such a change was committed, and no member could start any more.
+/// Prevents this bug: such a change was committed, and no member could start any more.
 #[tokio::test]
 async fn invalid_member_changes_from_peers_are_refused() {
     let server = Server::start(decklog_program(), &[]).await;

@@ -13,7 +13,7 @@ use crate::support::until::until;
 
 const OPEN_STREAMS: &str = "etcd_debugging_mvcc_watch_stream_total";
 
-/// Known bug: the watch ended with the client's side of the stream.
+/// Prevents this bug: the watch ended with the client's side of the stream.
 #[tokio::test]
 async fn watch_continues_after_the_last_request() {
     let server = Server::start(decklog_program(), &[]).await;

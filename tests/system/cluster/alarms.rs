@@ -11,7 +11,7 @@ use crate::support::until::until;
 #[tokio::test]
 async fn nospace_does_not_outlive_its_member() {
     let options = Options::with_flags(&["--strict-reconfig-check=false", "--clear-nospace-alarm"]);
-    let mut cluster = Cluster::start_with(3, options).await;
+    let mut cluster = Cluster::start_with(3, options.steady()).await;
     let id = async |member| cluster.status(member).await.header.expect("a header").member_id;
     let (own, lost) = (id(0).await, id(2).await);
     cluster.transfer_leadership_to(0).await;

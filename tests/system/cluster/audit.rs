@@ -9,7 +9,8 @@ use crate::support::until::until;
 
 #[tokio::test]
 async fn each_member_records_all_changes() {
-    let cluster = Cluster::start_with(3, Options::with_flags(&[FLAG, "--strict-reconfig-check=false"])).await;
+    let options = Options::with_flags(&[FLAG, "--strict-reconfig-check=false"]);
+    let cluster = Cluster::start_with(3, options.steady()).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let via = format!("{:x}", cluster.id(follower));

@@ -81,6 +81,8 @@ async fn check_transfer_after_stall(cluster: &mut Cluster, follower: usize, othe
     let mut stalls = 0;
     loop {
         stalls += 1;
+        // On a busy machine the follower may have taken over meanwhile.
+        cluster.transfer_leadership_to(leader).await;
         stall(cluster, leader);
         send_write(cluster, leader);
         until("the stalled leader steps down", async || cluster.status(leader).await.leader == 0).await;

@@ -18,7 +18,7 @@ use crate::cluster::releases::released_program;
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::decklog_program;
-use crate::support::until::{LIMIT, until, wait_for};
+use crate::support::until::{LIMIT, until, until_within, wait_for};
 
 /// On a busy machine, disks really are slow, and leaders do change. These count only where a test expects them.
 const BUSY_MACHINE: [&str; 2] = ["warning disk", "warning elections"];
@@ -146,11 +146,25 @@ async fn restart(cluster: &mut Cluster, member: usize, flags: &[&str]) {
 async fn seven_healthy_members_give_no_finding_and_get_no_entry() {
     for program in programs() {
         let (cluster, url) = start(&program, 7, &[]).await;
-        // An election adds an entry, too, so one run without an entry is the proof.
-        until("a run leaves the log as it was", async || {
-            let before = cluster.status(0).await.raft_index;
-            finds(&format!("{url} --hash"), &[]).await.says("7 of 7, and a quorum is 4");
-            cluster.status(0).await.raft_index == before
+        // An election adds an entry, and may cause true findings. So the runs count only if they are all in one term.
+        until_within(3 * LIMIT, "ten runs in one term", async || {
+            finds(&url, &[]).await;
+            let (before, mut reports) = (cluster.status(0).await, Vec::new());
+            for _ in 0..10 {
+                reports.push(
+                    Report::of(&format!("{url} --hash --dial-timeout=30s --command-timeout=30s")).await,
+                );
+            }
+            let after = cluster.status(0).await;
+            if after.raft_term != before.raft_term {
+                return false;
+            }
+            assert_eq!(after.raft_index, before.raft_index, "the doctor has written to the log");
+            for report in reports {
+                let report = report.expect("the member answers").says("7 of 7, and a quorum is 4");
+                assert!(report.has_only(&[]), "{:#}", report.0);
+            }
+            true
         })
         .await;
         let text = decklog(&format!("doctor --interval=0 --endpoints={url}")).await.stdout_text();
@@ -161,11 +175,18 @@ async fn seven_healthy_members_give_no_finding_and_get_no_entry() {
     }
 }
 
+/// The data is in memory, so that no disk is really slow, and no finding at all is allowed.
 #[tokio::test]
 async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
     for program in programs() {
-        let (mut cluster, url) = start(&program, 3, &[]).await;
-        let learner = add_learner(&mut cluster).await;
+        let memory = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
+        let data_dir = |member: usize| format!("--data-dir={}/{member}", memory.path().display());
+        let options = Options { program, ..Options::with_flags(&["--strict-reconfig-check=false"]) };
+        let mut cluster =
+            Cluster::start_customized(3, options, |member, launch| launch.more_flags.push(data_dir(member)))
+                .await;
+        let (url, learner) = (cluster.urls()[0].clone(), add_learner(&mut cluster).await);
+        cluster.add_flags(learner, &[&data_dir(learner)]);
         cluster.launch(learner).await;
         finds(&url, &[]).await;
         let words = format!("{url} --dial-timeout=7s --interval=3s");
@@ -183,8 +204,7 @@ async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
             };
             for report in reports {
                 let report = report.expect("the member answers");
-                println!("{}", report.0["findings"]);
-                assert!(report.has_only(&[]));
+                assert_eq!(report.findings().count(), 0, "{:#}", report.0);
             }
         }
     }

@@ -5,7 +5,9 @@ use decklog::wire::etcdserverpb as pb;
 
 use crate::cluster::lost_store::put_several;
 use crate::cluster::members::{Acknowledged, Cluster};
-use crate::cluster::membership::{add_member, check_write_and_read, list_members, retry_while_unhealthy};
+use crate::cluster::membership::{
+    add_despite_elections, add_member, check_write_and_read, list_members, retry_while_unhealthy,
+};
 use crate::support::until::wait_for;
 
 const DATA_LOST: &str = "has already been bootstrapped, but its data directory was empty";
@@ -127,7 +129,7 @@ async fn a_learner_is_promoted_when_ready() {
     let mut acknowledged = Acknowledged::new();
     put_several(&cluster, 0, "before", &mut acknowledged).await;
     let (member, url) = cluster.prepare_member().await;
-    retry_while_unhealthy(async || add_member(&cluster, 0, &url, true).await).await;
+    retry_while_unhealthy(async || add_despite_elections(&cluster, 0, &url, true).await).await;
     cluster.add_flags(member, &["--promote-when-ready"]);
     cluster.launch(member).await;
     wait_for_members(&cluster, 0, |members| count_voters(members) == 4).await;

@@ -66,7 +66,7 @@ async fn one_of_three_voters_continues_alone() {
     check_write_and_read(&cluster, member, 0).await;
 }
 
-/// Known bug: the forced member told the others that they were removed, and they ended.
+/// Prevents this bug: the forced member told the others that they were removed, and they ended.
 #[tokio::test]
 async fn a_majority_survives_one_forced_member() {
     let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0)).await;

@@ -73,7 +73,9 @@ async fn check_isolated_leader(blocked: Blocked) {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let before = put(&cluster, leader, "before").await.expect("the write succeeds");
+    let before = cluster.put_at(leader, "before", "before").await;
+    // On a busy machine another member may have been elected meanwhile.
+    cluster.transfer_leadership_to(leader).await;
     isolate(&cluster, leader, blocked);
     // Both requests arrive while the leader still believes that it leads.
     let (written, read) = tokio::join!(
@@ -92,9 +94,9 @@ async fn check_isolated_leader(blocked: Blocked) {
     // The others continue, and the isolated member still answers serializable reads.
     let new_leader = cluster.leader_among(&[follower, other]).await;
     assert_ne!(new_leader, leader);
-    let after = put(&cluster, follower, "after").await.expect("the write succeeds");
+    let after = cluster.put_at(follower, "after", "after").await;
     assert!(after > before);
-    assert_eq!(count(&cluster, other, "after", false).await.expect("the read succeeds"), 1);
+    assert_eq!(cluster.count_at(other, "after").await, 1);
     // A member that still hears the new leader learns that it is behind, and sends its clients away.
     if !matches!(blocked, Blocked::Outgoing) {
         assert_eq!(count(&cluster, leader, "before", true).await.expect("the read succeeds"), 1);
@@ -105,7 +107,7 @@ async fn check_isolated_leader(blocked: Blocked) {
     // If only incoming messages were blocked, the others may have committed the write. All members must agree on it.
     let mut counts = Vec::new();
     for member in 0..3 {
-        counts.push(count(&cluster, member, "lost", false).await.expect("the read succeeds"));
+        counts.push(cluster.count_at(member, "lost").await);
     }
     let expected = if matches!(blocked, Blocked::Incoming) { counts[0] } else { 0 };
     assert_eq!(counts, [expected; 3], "{blocked:?}: the members disagree on the lost write");

@@ -1,5 +1,5 @@
 //! Users and downgrades at members that learned the member list from a snapshot. These requests need the release of
-//! every member. Known bug: the release of a member was not noted if it connected before the list was known.
+//! every member. Prevents this bug: the release of a member was not noted if it connected before the list was known.
 
 use decklog::wire::authpb::UserAddOptions;
 use decklog::wire::etcdserverpb::auth_client::AuthClient;
@@ -8,7 +8,7 @@ use decklog::wire::etcdserverpb::{AuthUserAddRequest, AuthUserListRequest};
 use tonic::{Code, Status};
 
 use crate::cluster::members::{Cluster, Options, channel};
-use crate::cluster::membership::add_member;
+use crate::cluster::membership::{add_despite_elections, add_member};
 use crate::cluster::releases::downgrade;
 use crate::support::until::wait_for;
 
@@ -84,7 +84,7 @@ async fn a_lagging_member_accepts_users_and_downgrades() {
         cluster.kill(2);
         cluster.put_at(0, "key", "value").await;
         let (member, url) = cluster.prepare_member().await;
-        add_member(&cluster, 0, &url, true).await.expect("the member is added");
+        add_despite_elections(&cluster, 0, &url, true).await.expect("the member is added");
         cluster.launch(member).await;
         // A stop flushes the store. The log then drops its entries.
         for restarted in [0, 1] {

@@ -5,7 +5,7 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 
 use crate::cluster::members::{Cluster, Options, channel};
-use crate::cluster::membership::{add_member, retry_while_unhealthy};
+use crate::cluster::membership::{add_despite_elections, retry_while_unhealthy};
 use crate::cluster::network::Link;
 use crate::support::peers::peer_or_skip;
 use crate::support::until::until;
@@ -25,7 +25,7 @@ async fn put(cluster: &Cluster, member: usize, key: &'static str, bytes: usize) 
     .await;
 }
 
-/// Known bug: members refused such a message again and again, and no client could write.
+/// Prevents this bug: members refused such a message again and again, and no client could write.
 #[tokio::test]
 async fn members_accept_large_values_from_each_other() {
     let etcd = peer_or_skip("members_accept_large_values_from_each_other", "etcd");
@@ -49,13 +49,13 @@ async fn members_accept_large_values_from_each_other() {
         }
         // A new member receives them in a snapshot.
         let (member, url) = cluster.prepare_member().await;
-        retry_while_unhealthy(async || add_member(&cluster, 1, &url, false).await).await;
+        retry_while_unhealthy(async || add_despite_elections(&cluster, 1, &url, false).await).await;
         cluster.launch(member).await;
         cluster.wait_until_equal().await;
     }
 }
 
-/// Known bug: heartbeats waited behind the value. The others elected a new leader, and the value was lost.
+/// Prevents this bug: heartbeats waited behind the value. The others elected a new leader, and the value was lost.
 #[tokio::test]
 async fn a_large_value_does_not_cause_an_election() {
     let etcd = peer_or_skip("a_large_value_does_not_cause_an_election", "etcd");

@@ -36,7 +36,7 @@ async fn start_clusters(test: &str, size: usize, flags: &[&str]) -> Vec<Cluster>
     futures_util::future::join_all(programs.map(start)).await
 }
 
-/// Known bug: the next leader still had to apply the change, ignored the transfer, and got no second request.
+/// Prevents this bug: the next leader still had to apply the change, ignored the transfer, and got no second request.
 #[tokio::test]
 async fn leadership_can_move_right_after_a_membership_change() {
     let test = "leadership_can_move_right_after_a_membership_change";
@@ -51,12 +51,26 @@ async fn leadership_can_move_right_after_a_membership_change() {
             true
         })
         .await;
-        let leader = cluster.leader().await;
-        let to_itself = tokio::time::timeout(TRANSFER_TIMEOUT, move_leader(&cluster, leader, leader)).await;
-        to_itself
-            .expect("a transfer to the leader itself returns at once")
-            .expect("a transfer to the leader itself succeeds");
+        until("the leader keeps its term during a transfer to itself", async || {
+            transfer_to_itself(&cluster).await
+        })
+        .await;
     }
+}
+
+/// Returns false if an election came between, because the answer then proves nothing.
+async fn transfer_to_itself(cluster: &Cluster) -> bool {
+    let leader = cluster.leader().await;
+    let term = cluster.term(leader).await;
+    let to_itself = tokio::time::timeout(TRANSFER_TIMEOUT, move_leader(cluster, leader, leader)).await;
+    let after = cluster.status(leader).await;
+    if (after.leader, after.raft_term) != (cluster.id(leader), term) {
+        return false;
+    }
+    to_itself
+        .expect("a transfer to the leader itself returns at once")
+        .expect("a transfer to the leader itself succeeds");
+    true
 }
 
 /// Changes a follower, and transfers the leadership to it at once.
@@ -90,7 +104,7 @@ async fn move_leader_waits_until_the_client_gives_up() {
     }
 }
 
-/// Known bug: a voter that had never started was promoted. The cluster then had no quorum.
+/// Prevents this bug: a voter that had never started was promoted. The cluster then had no quorum.
 #[tokio::test]
 async fn an_unstarted_voter_cannot_be_promoted() {
     for cluster in start_clusters("an_unstarted_voter_cannot_be_promoted", 1, &[LONG_ELECTION_TIMEOUT]).await

@@ -7,6 +7,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::cluster::elections::is_interrupted;
 use crate::cluster::members::{Cluster, channel, retry_until_answered};
 use crate::support::until::wait_for;
 
@@ -26,6 +27,24 @@ pub async fn add_member(
     let peer_ur_ls = url.split(',').map(str::to_owned).collect();
     let request = pb::MemberAddRequest { peer_ur_ls, is_learner };
     Ok(cluster_client(cluster, member).member_add(request).await?.into_inner().members)
+}
+
+/// Like `add_member` with one URL. After an interruption, the list shows whether the request must be repeated.
+pub async fn add_despite_elections(
+    cluster: &Cluster,
+    member: usize,
+    url: &str,
+    is_learner: bool,
+) -> Result<Vec<pb::Member>, Status> {
+    let answer = wait_for(async || match add_member(cluster, member, url, is_learner).await {
+        Err(status) if is_interrupted(&status) => {
+            let members = list_members(cluster, member).await;
+            let is_added = members.iter().any(|listed| listed.peer_ur_ls == [url]);
+            is_added.then_some(Ok(members))
+        }
+        answer => Some(answer),
+    });
+    answer.await.expect("the addition is answered")
 }
 
 pub async fn remove_member(cluster: &Cluster, member: usize, id: u64) -> Result<Vec<pb::Member>, Status> {
@@ -65,7 +84,7 @@ fn error_text<T>(answer: Result<T, Status>) -> String {
 
 #[tokio::test]
 async fn every_member_accepts_membership_changes() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start_steady(3).await;
     let leader = cluster.leader().await;
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let members =
@@ -101,7 +120,7 @@ async fn every_member_accepts_membership_changes() {
 /// The limit is checked where changes are ordered. So only one of two concurrent additions succeeds.
 #[tokio::test]
 async fn concurrent_additions_respect_the_learner_limit() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start_steady(3).await;
     retry_while_unhealthy(async || add_member(&cluster, 0, UNUSED_URLS[0], true).await).await;
     for round in 0..5 {
         let learner = list_members(&cluster, 1)
@@ -120,12 +139,13 @@ async fn concurrent_additions_respect_the_learner_limit() {
 
 #[tokio::test]
 async fn a_removed_member_stops() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_steady(3).await;
     let leader = cluster.leader().await;
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = cluster.id(other);
     assert_eq!(retry_while_unhealthy(async || remove_member(&cluster, follower, id).await).await.len(), 2);
-    // Known bug: a read waited at the removed member until that had stopped. Only a broken connection has a source.
+    // Prevents this bug: a read waited at the removed member until that had stopped. Only a broken connection has a
+    // source.
     let read = pb::MemberListRequest { linearizable: true };
     let refusal = wait_for(async || cluster_client(&cluster, other).member_list(read).await.err()).await;
     assert!(
@@ -143,11 +163,11 @@ async fn a_removed_member_stops() {
     check_write_and_read(&cluster, follower, leader).await;
 }
 
-/// Known bug: raft panicked in a leader that had removed itself. The simulated clusters found it. The leader now
+/// Prevents this bug: raft panicked in a leader that had removed itself. The leader now
 /// transfers its leadership first.
 #[tokio::test]
 async fn a_removed_leader_transfers_leadership_and_stops() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_steady(3).await;
     let leader = cluster.leader().await;
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = cluster.id(leader);
@@ -164,7 +184,7 @@ async fn a_removed_leader_transfers_leadership_and_stops() {
     check_write_and_read(&cluster, follower, follower).await;
 }
 
-/// Known bug: a member that was down had no link to a leader that was added meanwhile. The simulated clusters found it.
+/// Prevents this bug: a member that was down had no link to a leader that was added meanwhile.
 #[tokio::test]
 async fn a_restarted_member_follows_an_unknown_leader() {
     let mut cluster = Cluster::start(4).await;
@@ -172,18 +192,18 @@ async fn a_restarted_member_follows_an_unknown_leader() {
     let (follower, down) = ((leader + 1) % 4, (leader + 2) % 4);
     cluster.kill(down);
     let (member, url) = cluster.prepare_member().await;
-    retry_while_unhealthy(async || add_member(&cluster, follower, &url, false).await).await;
+    retry_while_unhealthy(async || add_despite_elections(&cluster, follower, &url, false).await).await;
     cluster.launch(member).await;
     cluster.transfer_leadership_to(member).await;
     cluster.launch(down).await;
     check_write_and_read(&cluster, down, member).await;
 }
 
-/// Known bug: the member waited for a leader forever. It had not seen its removal, and ignored the answers of the
+/// Prevents this bug: the member waited for a leader forever. It had not seen its removal, and ignored the answers of the
 /// others.
 #[tokio::test]
 async fn a_member_removed_while_down_cannot_start() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_steady(3).await;
     let leader = cluster.leader().await;
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = cluster.id(other);
@@ -207,7 +227,7 @@ async fn a_member_removed_while_down_cannot_start() {
 /// A learner catches up and answers only what a learner may answer. After its promotion it votes.
 #[tokio::test]
 async fn a_new_learner_catches_up_and_is_promoted() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_steady(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     cluster.put_at(follower, "k", "before").await;

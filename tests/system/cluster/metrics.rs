@@ -46,7 +46,7 @@ impl MeasuredCluster {
     async fn start(name: &'static str, program: &Path, flags: &[&str]) -> Self {
         let options =
             Options { program: program.to_owned(), ..Options::with_flags(&[&FLAGS, flags].concat()) };
-        let mut cluster = Cluster::start_with(3, options).await;
+        let mut cluster = Cluster::start_with(3, options.steady()).await;
         for _ in 0..30 {
             cluster.put_at(0, "key", "value").await;
         }
@@ -207,8 +207,8 @@ impl MeasuredCluster {
         );
     }
 
-    /// Known bug: the link to a removed member counted as active forever. Some of etcd's alerts take a 0 for a lost
-    /// member, so Decklog removes the metric.
+    /// Prevents this bug: the link to a removed member counted as active forever. Some of etcd's alerts take a 0 for a
+    /// lost member, so Decklog removes the metric.
     async fn check_removal(&self) {
         let mut members = ClusterClient::new(channel(&self.cluster.urls()[self.leader]));
         let request = pb::MemberRemoveRequest { id: self.cluster.id(self.learner) };

@@ -17,6 +17,7 @@ mod take_over;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::auth_client::AuthClient;
@@ -27,6 +28,7 @@ use decklog::wire::moving::SetMixedRequest;
 use decklog::wire::moving::move_client::MoveClient;
 use tonic::Code;
 
+use crate::cluster::elections::STEADY;
 use crate::cluster::leases::grant;
 use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
 use crate::cluster::membership::list_members;
@@ -203,20 +205,33 @@ async fn check_reads_and_leases(mut mixed: Mixed) {
                 retry_until_answered(async || leases.lease_time_to_live(request).await).await.into_inner();
             assert_eq!((left.granted_ttl, left.keys.len(), left.ttl > 0), (granted, keys, granted > 0));
         }
-        let short = pb::PutRequest { lease: grant(cluster, follower, 3).await, ..put };
-        retry_until_answered(async || {
-            KvClient::new(channel(&cluster.urls()[follower])).put(short.clone()).await
-        })
-        .await;
+        until("the key gets a short lease", async || put_with_short_lease(cluster, follower).await).await;
         until("the lease expires", async || cluster.count_at(follower, "leased").await == 0).await;
     }
     cluster.wait_until_equal().await;
     assert!(!cluster.log(0).contains("dropped invalid messages"), "{}", cluster.log(0));
 }
 
+/// Returns false if the machine was so busy that the lease had expired before the put.
+async fn put_with_short_lease(cluster: &Cluster, member: usize) -> bool {
+    const TTL: u32 = 3;
+    let began = Instant::now();
+    let lease = grant(cluster, member, TTL.into()).await;
+    let put = pb::PutRequest { key: "leased".into(), lease, ..Default::default() };
+    let mut kv = KvClient::new(channel(&cluster.urls()[member]));
+    retry_until_answered(async || match kv.put(put.clone()).await {
+        Err(status) if status.code() == Code::NotFound && began.elapsed().as_secs() >= u64::from(TTL) => {
+            Ok(false)
+        }
+        answer => answer.map(|_| true),
+    })
+    .await
+}
+
 #[tokio::test]
 async fn snapshots_pass_in_both_directions() {
-    let Some(mixed) = Mixed::start("snapshots in a mixed cluster", &["--snapshot-count=100"]).await else {
+    let Some(mixed) = Mixed::start("snapshots in a mixed cluster", &["--snapshot-count=100", STEADY]).await
+    else {
         return;
     };
     check_snapshots(mixed, 0).await;
@@ -280,7 +295,8 @@ async fn check_snapshots(mut mixed: Mixed, ours: usize) {
 
 #[tokio::test]
 async fn a_mixed_cluster_keeps_its_limits() {
-    let Some(mut mixed) = Mixed::start("the limits of a mixed cluster", &["--bcrypt-cost=4"]).await else {
+    let Some(mut mixed) = Mixed::start("the limits of a mixed cluster", &["--bcrypt-cost=4", STEADY]).await
+    else {
         return;
     };
     mixed.cluster.kill(0);

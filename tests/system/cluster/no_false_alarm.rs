@@ -65,7 +65,7 @@ async fn restarts_and_new_members_raise_no_alarm() {
     cluster.add_flags(1, &["--compaction-batch-limit=1", "--compaction-sleep-interval=1h"]);
     cluster.launch(1).await;
     let (new, url) = cluster.prepare_member().await;
-    membership::add_member(&cluster, 0, &url, true).await.expect("the learner is added");
+    membership::add_despite_elections(&cluster, 0, &url, true).await.expect("the learner is added");
     churn(&cluster).await;
     cluster.launch(new).await;
     churn(&cluster).await;
@@ -73,7 +73,12 @@ async fn restarts_and_new_members_raise_no_alarm() {
     churn(&cluster).await;
     for same in ["have the same data", "have the same leases"] {
         let has_compared_all = |line: &str| line.contains(same) && line.contains("\"members\":4");
-        until("all four are compared", async || cluster.log(1).lines().any(has_compared_all)).await;
+        until("all four are compared", async || {
+            // Only the leader compares, and a busy machine may have elected another one.
+            cluster.transfer_leadership_to(1).await;
+            cluster.log(1).lines().any(has_compared_all)
+        })
+        .await;
     }
     assert_no_difference(&cluster);
 }

@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use crate::cluster::members::{Cluster, Options};
-use crate::cluster::membership::{add_member, check_write_and_read, list_members};
+use crate::cluster::membership::{add_despite_elections, add_member, check_write_and_read, list_members};
 use crate::support::server::{Launch, Server, decklog_program};
 
 const REMEDY: &str = "a peer URL must lead to the peer port of a Decklog member";
@@ -33,7 +33,7 @@ async fn a_new_member_finds_itself_by_its_address() {
     check_write_and_read(&cluster, 0, member).await;
 
     let (member, url) = cluster.prepare_member().await;
-    add_member(&cluster, 0, &url, false).await.expect("the member is added");
+    add_despite_elections(&cluster, 0, &url, false).await.expect("the member is added");
     use_name(&mut cluster, member);
     cluster.launch(member).await;
     check_write_and_read(&cluster, 0, member).await;

@@ -211,7 +211,6 @@ pub fn is_expected(status: &Status) -> bool {
     is_connection_error && !text.starts_with("decklog: ")
 }
 
-/// Known bug of this test: every error with the code of a lost connection was expected.
 #[test]
 fn only_errors_caused_by_faults_are_expected() {
     let expected = [

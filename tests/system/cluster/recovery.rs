@@ -15,8 +15,8 @@ const FAULT_TIME: Duration = Duration::from_secs(1);
 /// On an idle machine, recovery takes some tenths of a second. With a handshake timeout of five seconds it takes four.
 const MAX_RECOVERY_TIME: Duration = Duration::from_millis(2500);
 
-/// Known bug: an unanswered handshake was given up only after five seconds. Until then two of three members had no
-/// quorum.
+/// Prevents this bug: an unanswered handshake was given up only after five seconds. Until then two of three members had
+/// no quorum.
 #[tokio::test]
 async fn quorum_returns_soon_after_the_network_recovers() {
     let mut cluster = Cluster::start(3).await;
@@ -39,7 +39,7 @@ async fn quorum_returns_soon_after_the_network_recovers() {
     .await;
 }
 
-/// Known bug: the reported raft index was 0 until the next write.
+/// Prevents this bug: the reported raft index was 0 until the next write.
 #[tokio::test]
 async fn a_restarted_follower_reports_its_raft_index() {
     let mut cluster = Cluster::start(3).await;
@@ -105,8 +105,8 @@ async fn check_that_only_member_0_stops(cluster: &Cluster, process: Process, ack
     cluster.check_members(&[1, 2], acknowledged).await;
 }
 
-/// Known bug: writes that two members had acknowledged were lost. One of them had restored an old copy of its data, and
-/// led again in a forgotten term. The other one repeated an error ten times a second, or noticed nothing.
+/// Prevents this bug: writes that two members had acknowledged were lost. One of them had restored an old copy of its
+/// data, and led again in a forgotten term. The other one repeated an error ten times a second, or noticed nothing.
 #[tokio::test]
 async fn a_member_with_a_diverged_log_stops() {
     let mut cluster = Cluster::start(3).await;
@@ -114,7 +114,7 @@ async fn a_member_with_a_diverged_log_stops() {
     check_that_only_member_0_stops(&cluster, cluster.spawn(0), &acknowledged).await;
 }
 
-/// Known bug: the member with the newer log won an election, and the other two ended.
+/// Prevents this bug: the member with the newer log won an election, and the other two ended.
 #[tokio::test]
 async fn a_majority_survives_a_diverged_leader() {
     let mut cluster = Cluster::start(3).await;

@@ -57,7 +57,7 @@ pub async fn downgrade(cluster: &Cluster, member: usize, action: DowngradeAction
 async fn an_older_member_blocks_a_downgrade() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let Some(old_program) = first_release(directory.path()) else { return };
-    let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0)).await;
+    let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0).steady()).await;
     let new_program = go_back(&mut cluster, 2, &old_program).await;
     cluster.put_at(2, "key", "value").await;
     assert_eq!(

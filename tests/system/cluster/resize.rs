@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::cluster::members::{Acknowledged, Cluster, Options};
-use crate::cluster::membership::{add_member, list_members};
+use crate::cluster::membership::{add_despite_elections, add_member, list_members};
 use crate::cluster::releases::released_program;
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
@@ -68,7 +68,7 @@ async fn a_busy_cluster_shrinks_and_its_leader_goes_last() {
 
 #[tokio::test]
 async fn shrinking_waits_until_the_quorum_is_safe() {
-    let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0)).await;
+    let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(0).steady()).await;
     let at = format!("--endpoints={}", cluster.urls()[1]);
     cluster.transfer_leadership_to(1).await;
     cluster.kill(0);
@@ -108,7 +108,7 @@ async fn growing_waits_for_voters_and_passes_the_size_on() {
     expect(&format!("resize 2 {at}"), 0, "Voters: m0, m1.").await;
 
     let (unwanted, url) = cluster.prepare_member().await;
-    let added = add_member(&cluster, 0, &url, true).await.expect("the learner is added");
+    let added = add_despite_elections(&cluster, 0, &url, true).await.expect("the learner is added");
     assert_eq!(added.len(), 3);
     let _process = cluster.spawn(unwanted);
     until("the learner is removed", async || {

@@ -26,8 +26,9 @@ const TIMEOUT_ERROR: &str = "Unavailable: etcdserver: request timed out";
 const ETCD_35_TIMEOUT_ERRORS: [&str; 2] =
     ["Unknown: etcdserver: request timed out", "DeadlineExceeded: context deadline exceeded"];
 const NOT_CALLED: &str = "not called";
-/// Members can be added before their connections count as healthy.
-const FLAGS: [&str; 1] = ["--strict-reconfig-check=false"];
+/// Members can be added before their connections count as healthy. An unplanned election would change the roles, so the
+/// election timeout is long. It is shorter than `STEADY`, because the test waits for several of them without a leader.
+const FLAGS: [&str; 2] = ["--strict-reconfig-check=false", "--election-timeout=3000"];
 
 /// Without a leader, etcd never answers these calls. Decklog refuses them after a time.
 const UNANSWERED_BY_ETCD: [Call; 3] =

@@ -62,7 +62,9 @@ async fn ctl_v2(words: String) -> Output {
 
 #[tokio::test]
 async fn commands_quote_a_sick_member_and_continue_at_the_others() {
-    let Some((cluster, port)) = start(3, Options::with_flags(&["--enable-v2"])).await else { return };
+    let Some((cluster, port)) = start(3, Options::with_flags(&["--enable-v2"]).steady()).await else {
+        return;
+    };
     let (sick, all) = (&cluster.urls()[0], cluster.urls().join(","));
     // This command keeps its connection to member 0, and writes again when it ends.
     let mut lock = Command::new(decklog_program());

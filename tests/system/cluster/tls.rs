@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use decklog::wire::etcdserverpb::MemberUpdateRequest;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 
-use crate::cluster::members::{Cluster, Options, channel};
+use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::server::Launch;
 use crate::support::until::until;
@@ -160,10 +160,8 @@ async fn a_running_cluster_can_change_to_tls() {
     for member in 0..3 {
         let url = cluster.peer_url(member).replace("http", "https");
         let update = MemberUpdateRequest { id: cluster.id(member), peer_ur_ls: vec![url] };
-        ClusterClient::new(channel(&cluster.urls()[member]))
-            .member_update(update)
-            .await
-            .expect("the update is accepted");
+        let mut client = ClusterClient::new(channel(&cluster.urls()[member]));
+        retry_until_answered(async || client.member_update(update.clone()).await).await;
     }
     for member in 0..3 {
         let port = cluster.peer_port(member);

@@ -161,7 +161,7 @@ async fn callers(endpoint: &Channel) -> Vec<(&'static str, String)> {
 /// The answers to all calls of all callers, each with a description.
 async fn answer_table(program: &Path, flags: &[&str]) -> Vec<(String, String)> {
     let options = Options { program: program.to_owned(), ..Options::with_flags(flags) };
-    let cluster = Cluster::start_with(3, options).await;
+    let cluster = Cluster::start_with(3, options.steady()).await;
     let leader = cluster.leader().await;
     prepare(&channel(&cluster.urls()[leader])).await.expect("users and keys are created");
     let mut lines = Vec::new();
@@ -203,7 +203,7 @@ async fn access_rights_match_etcd() {
 /// RangeStream.
 #[tokio::test]
 async fn a_range_stream_needs_the_rights_of_range() {
-    let cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"])).await;
+    let cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"]).steady()).await;
     let leader = cluster.leader().await;
     prepare(&channel(&cluster.urls()[leader])).await.expect("users and keys are created");
     let mut answers = BTreeSet::new();
@@ -241,7 +241,7 @@ async fn read(endpoint: &Channel, token: &str) -> Result<i64, Status> {
 /// Every member accepts a token, even after the member that issued it is gone.
 #[tokio::test]
 async fn a_token_outlives_the_member_that_issued_it() {
-    let mut cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"])).await;
+    let mut cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"]).steady()).await;
     let leader = cluster.leader().await;
     let endpoint = channel(&cluster.urls()[leader]);
     prepare(&endpoint).await.expect("users and keys are created");

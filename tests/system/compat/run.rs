@@ -145,7 +145,6 @@ fn both_succeeded(
     Err(Difference { step, etcd: format!("{etcd:?}"), decklog: format!("{decklog:?}") })
 }
 
-/// Known bug of this test: it ignored the same crash of Decklog.
 #[test]
 fn only_crashes_of_etcd_are_ignored() {
     let exits = |etcd: &[&str], decklog: &[&str]| {

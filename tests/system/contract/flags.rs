@@ -112,7 +112,7 @@ fn an_explicit_default_changes_nothing() {
     }
 }
 
-/// Known bug: 0 was refused, or meant "as often as possible".
+/// Prevents this bug: 0 was refused, or meant "as often as possible".
 #[test]
 fn zero_means_the_default_as_in_etcd() {
     for (flag, zero) in [

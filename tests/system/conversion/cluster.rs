@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use super::{Etcd, Load, as_decklog, assert_has_keys, convert, run, tool};
+use crate::cluster::elections::STEADY;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Launch, Server};
 
@@ -101,7 +102,7 @@ async fn restored_members_need_no_flag() {
             Some(0)
         );
     }
-    let servers = start(members.each_ref().map(|member| as_decklog(member, &[]))).await;
+    let servers = start(members.each_ref().map(|member| as_decklog(member, &[STEADY]))).await;
     etcd.ctl(&members[1], "put later 1");
     for member in &members {
         // A member serves clients only after it has published its name.

@@ -20,7 +20,7 @@ async fn planted_by(command: &str) -> Planted {
 #[tokio::test]
 async fn a_compaction_reveals_another_lease() {
     let planted = planted_by("lease grant 3600").await;
-    let servers = start_all(&planted.three(&["--compact-hash-check-time=100ms"])).await;
+    let servers = start_all(&planted.three(&["--compact-hash-check-time=100ms", STEADY])).await;
     compact(&servers[0], put(&servers[0], "d", "new").await.expect("the key is put")).await;
     assert_eq!(first_alarms(&servers[0]).await, [id(&servers[2]).await]);
 }

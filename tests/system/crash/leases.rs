@@ -287,7 +287,7 @@ async fn renewal_during_expiry_is_refused_or_complete() {
                 assert_eq!(answer.ttl, ttl_of(*id));
                 renewed.insert(*id, sent);
             } else {
-                // Known bug: TTL 0 came as soon as the lease was due. Another leader could still have renewed it.
+                // Prevents this bug: TTL 0 came as soon as the lease was due. Another leader could still have renewed it.
                 assert_key_is_gone(&process, *id).await;
             }
         }

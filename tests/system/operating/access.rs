@@ -42,7 +42,7 @@ fn last_error(mut command: Command) -> String {
     output.stderr_text().lines().last().unwrap_or_default().to_owned()
 }
 
-/// Known bug: the server started, and ended later at the first file of another user.
+/// Prevents this bug: the server started, and ended later at the first file of another user.
 #[tokio::test]
 async fn read_only_files_are_reported_at_the_start() {
     let server = Server::start(decklog_program(), &[]).await;
@@ -98,7 +98,7 @@ async fn lost_and_found_folder_is_ignored() {
     }
 }
 
-/// Known bug: the error was "File exists".
+/// Prevents this bug: the error was "File exists".
 #[test]
 fn dangling_data_dir_link_is_reported() {
     let launch = Launch::new(decklog_program(), &[]);

@@ -10,7 +10,7 @@ use crate::support::server::{Server, decklog_program};
 
 const MAX_WRITES: usize = 1000;
 
-/// Known bug: the alarm was not logged.
+/// Prevents this bug: the alarm was not logged.
 #[tokio::test]
 async fn quota_alarm_is_logged_with_its_numbers() {
     // Only stored bytes count. By default, up to 1 MiB is gathered for a second before it is stored.

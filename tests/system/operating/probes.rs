@@ -31,7 +31,7 @@ async fn a_usual_start_lets_its_first_clients_wait() {
     assert_eq!(post(member.launch.client_port, "/v3/kv/put", r#"{"key":"YQ=="}"#).status, 200);
 }
 
-/// Known bug: without `auto`, probes of the client URLs got no answer until there was a quorum.
+/// Prevents this bug: without `auto`, probes of the client URLs got no answer until there was a quorum.
 #[tokio::test]
 async fn a_member_without_a_quorum_looks_dead_and_says_why() {
     let [mut first, ..] = new_members(decklog_program(), ["a", "b", "c"]);
@@ -58,7 +58,7 @@ async fn a_member_without_a_quorum_looks_dead_and_says_why() {
     assert!(said.contains("connection error") && !said.contains("handshake"), "{said}");
 }
 
-/// Known bug: probes got no answer before the cluster was complete, so the startup probe ended the member.
+/// Prevents this bug: probes got no answer before the cluster was complete, so the startup probe ended the member.
 #[tokio::test]
 async fn first_of_three_members_answers_probes() {
     let test = "first_of_three_members_answers_probes";

@@ -12,7 +12,7 @@ use crate::support::captured::CapturedProcess;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::LIMIT;
 
-/// Several, because the known bug lost the reason in three of four starts.
+/// Several, because the bug below lost the reason in three of four starts.
 const STARTS: usize = 5;
 
 /// Runs a member that must fail. Returns its last line on stderr.
@@ -30,7 +30,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) {
     assert!(copied.success());
 }
 
-/// Known bug: often the only reason was "not ready: server stopped".
+/// Prevents this bug: often the only reason was "not ready: server stopped".
 #[tokio::test]
 async fn member_with_old_data_names_the_lost_entry() {
     let [one, two, three] = start_cluster(["a", "b", "c"]).await;
@@ -53,7 +53,7 @@ async fn member_with_old_data_names_the_lost_entry() {
     drop((two, three));
 }
 
-/// Known bug: one line in ten minutes, without the names of the missing members. SIGTERM ends the wait.
+/// Prevents this bug: one line in ten minutes, without the names of the missing members. SIGTERM ends the wait.
 #[tokio::test]
 async fn missing_members_are_named() {
     let [first, second, _] = new_members(decklog_program(), ["alpha", "beta", "gamma"]);
@@ -80,7 +80,7 @@ async fn added_member_that_never_starts_is_named() {
     assert!(log.contains("waiting for enough of the other members"), "{log}");
 }
 
-/// Known bug: the member tried for a minute, and logged this four times a second.
+/// Prevents this bug: the member tried for a minute, and logged this four times a second.
 #[tokio::test]
 async fn rejoin_fails_in_a_cluster_of_two() {
     let [one, two] = start_cluster(["a", "b"]).await;

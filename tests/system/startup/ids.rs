@@ -31,7 +31,7 @@ async fn ids_match_etcd() {
     for (urls, flags) in [
         (&urls[..1], vec![]),
         (&urls[..1], vec!["--name=other-name"]),
-        // Known bug: a scheme in capitals led to another id.
+        // Prevents this bug: a scheme in capitals led to another id.
         (&capitals[..], vec![]),
         (&urls[..1], vec!["--initial-cluster-token=another"]),
         // The URLs are sorted before they are hashed.

@@ -143,7 +143,7 @@ fn version_output_matches_etcd() {
     }
 }
 
-/// Known bug: the help of each tool described the whole project.
+/// Prevents this bug: the help of each tool described the whole project.
 #[test]
 fn help_of_each_tool_describes_it() {
     let folder = tempfile::tempdir().expect("a temporary folder");

@@ -119,8 +119,8 @@ fn config_error(flag: &str) -> String {
     }
 }
 
-/// A single member can share one address between clients and peers. Known bug: in a cluster, it waited for members that
-/// could not reach it.
+/// A single member can share one address between clients and peers. Prevents this bug: in a cluster, it waited for
+/// members that could not reach it.
 #[tokio::test]
 async fn clusters_need_a_separate_peer_address() {
     let mut launch = Launch::new(decklog_program(), &[]);
@@ -134,7 +134,7 @@ async fn clusters_need_a_separate_peer_address() {
     assert!(launch.log().contains(line), "{}", launch.log());
 }
 
-/// Each limit stops the start at another point. Known bug: the server panicked after some threads were ready.
+/// Each limit stops the start at another point. Prevents this bug: the server panicked after some threads were ready.
 #[test]
 fn the_file_limit_error_is_one_line() {
     for files in 5..=22 {

@@ -7,20 +7,28 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
 
 use super::{FAST, Hosts};
+use crate::cluster::elections::is_interrupted;
 use crate::cluster::members::channel;
 use crate::cluster::releases::released_program;
 use crate::support::captured::CapturedProcess;
 use crate::support::server::{Server, decklog_program};
 use crate::support::small_disk::SmallDisk;
-use crate::support::until::{LIMIT, until};
+use crate::support::until::{LIMIT, until, wait_for};
 
 impl Hosts {
     async fn add_learner(&self, host: usize) -> u64 {
         let request =
             pb::MemberAddRequest { peer_ur_ls: vec![self.launches[host].peer_url()], is_learner: true };
         let mut client = ClusterClient::new(channel(&self.launches[0].client_url()));
-        let added = client.member_add(request).await.expect("the learner is added");
-        added.into_inner().member.expect("the new member").id
+        let added = wait_for(async || match client.member_add(request.clone()).await {
+            Ok(added) => Some(added.into_inner().member.expect("the new member")),
+            Err(status) => {
+                assert!(is_interrupted(&status), "the learner is refused: {status}");
+                // The request may have had its effect, and then must not be repeated.
+                self.members(0).await.1.into_iter().find(|member| member.peer_ur_ls == request.peer_ur_ls)
+            }
+        });
+        added.await.expect("the learner is added").id
     }
 
     fn resize(&self, words: &str) {
@@ -122,8 +130,11 @@ async fn only_two_sets_of_old_data_are_kept() {
     let mut client = ClusterClient::new(channel(&hosts.launches[0].client_url()));
     for removals in 1..=3 {
         let request = pb::MemberRemoveRequest { id: hosts.members(0).await.1[2].id };
-        // The answer is lost if the leader removes itself.
-        drop(client.member_remove(request).await);
+        // The answer is lost if the leader removes itself. An election may lose the request, so that is repeated.
+        until("no election interrupts the removal", async || {
+            !client.member_remove(request).await.is_err_and(|status| is_interrupted(&status))
+        })
+        .await;
         until("it has joined again", async || {
             hosts.launches[2].log().matches("set the data of the removed member aside").count() == removals
         })

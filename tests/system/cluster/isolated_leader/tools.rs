@@ -54,7 +54,7 @@ async fn etcdctl_passes_over_a_member_without_leader() {
 /// The console must work without a quorum, and a login needs one.
 #[tokio::test]
 async fn the_console_keeps_its_token_without_a_quorum() {
-    let mut cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"])).await;
+    let mut cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"]).steady()).await;
     let (root, port) = (enable_users(&beginning_with(&cluster, 0)).await, free_port());
     let mut command = Command::new(decklog_program());
     let console = CapturedProcess::spawn(command.args(format!("ui --port={port} {root}").split(' ')));

@@ -6,6 +6,7 @@ use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::{Mixed, decklog, etcd_3_5_or_skip};
+use crate::cluster::elections::STEADY;
 use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
 use crate::cluster::membership::{add_member, cluster_client};
 use crate::cluster::tls::use_https;
@@ -26,7 +27,7 @@ async fn expect(endpoints: &[String], words: &str, succeeds: bool, text: &str) {
 #[tokio::test]
 async fn the_check_finds_v2_data_and_downgrades() {
     let Some(etcd) = etcd_3_5_or_skip("the check of etcd 3.5") else { return };
-    let mut mixed = Mixed::start_unchecked(etcd, 3, &[]).await;
+    let mut mixed = Mixed::start_unchecked(etcd, 3, &[STEADY]).await;
     let urls = mixed.cluster.urls().to_vec();
     expect(&urls, "move check", true, "cannot see data of the v2 API").await;
 
@@ -56,7 +57,7 @@ async fn the_check_finds_v2_data_and_downgrades() {
 #[tokio::test]
 async fn the_status_compares_the_member_lists() {
     let Some(etcd) = peer_or_skip("different lists of members", "etcd-oldest") else { return };
-    let mut mixed = Mixed::start_checked(etcd, &[]).await;
+    let mut mixed = Mixed::start_checked(etcd, &[STEADY]).await;
     mixed.cluster.stop(0).await;
     mixed.take_over(0).await;
     let (new, url) = mixed.cluster.prepare_member().await;

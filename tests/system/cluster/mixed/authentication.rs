@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use tonic::Request;
 
 use super::{Mixed, decklog, etcd_3_5_or_skip, etcd_as};
+use crate::cluster::elections::STEADY;
 use crate::cluster::members::{channel, retry_until_answered};
 use crate::cluster::membership::add_member;
 use crate::cluster::tls::use_https;
@@ -57,7 +58,8 @@ impl Root {
 
 #[tokio::test]
 async fn a_member_returns_when_authentication_is_disabled() {
-    let Some(mut mixed) = Mixed::start("authentication in a mixed cluster", &["--bcrypt-cost=4"]).await
+    let Some(mut mixed) =
+        Mixed::start("authentication in a mixed cluster", &["--bcrypt-cost=4", STEADY]).await
     else {
         return;
     };
@@ -88,7 +90,8 @@ async fn a_new_member_replays_earlier_limits() {
     let Some(etcd) = etcd_3_5_or_skip("the log of an upgraded cluster") else { return };
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut mixed =
-        Mixed::start_unchecked(etcd_as(&etcd, "3.4.99", folder.path()), 2, &["--bcrypt-cost=4"]).await;
+        Mixed::start_unchecked(etcd_as(&etcd, "3.4.99", folder.path()), 2, &["--bcrypt-cost=4", STEADY])
+            .await;
     mixed.cluster.wait_for_log(1, "set initial cluster version").await;
     let root = Root::enable_authentication(&mixed).await;
     for _ in 0..16 {

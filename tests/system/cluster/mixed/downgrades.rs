@@ -1,6 +1,7 @@
 //! Downgrades that a member of etcd accepts. From 3.6 on, its leader then lowers the cluster version.
 
 use super::{Mixed, decklog, etcd_version, outrun_kept_entries};
+use crate::cluster::elections::STEADY;
 use crate::support::until::until;
 
 /// Repeats `downgrade` at member 1 until the status shows its result. etcd 3.5 applies the request, but never answers.
@@ -15,7 +16,7 @@ async fn downgrade(mixed: &Mixed, words: &[&str], shows_result: impl Fn(bool, &s
     .await;
 }
 
-/// Known bug: the version stayed low after a cancel, and Decklog opened no new link to etcd.
+/// Prevents this bug: the version stayed low after a cancel, and Decklog opened no new link to etcd.
 #[tokio::test]
 async fn a_cancel_restores_the_cluster_version() {
     let Some(mut mixed) = Mixed::start("a downgrade in a mixed cluster", &[]).await else { return };
@@ -45,10 +46,11 @@ async fn a_cancel_restores_the_cluster_version() {
     mixed.insist("status").await;
 }
 
-/// Known bug: Decklog did not see the downgrade in a snapshot. It took that for a cancel, and raised the version again.
+/// Prevents this bug: Decklog did not see the downgrade in a snapshot. It took that for a cancel, and raised the
+/// version again.
 #[tokio::test]
 async fn a_snapshot_brings_the_downgrade() {
-    let started = Mixed::start("a downgrade in a snapshot", &["--snapshot-count=100"]).await;
+    let started = Mixed::start("a downgrade in a snapshot", &["--snapshot-count=100", STEADY]).await;
     let Some(mut mixed) = started else { return };
     let version = etcd_version(&mixed.etcd);
     let minor: u32 = version.split('.').nth(1).and_then(|minor| minor.parse().ok()).expect("a version");

@@ -29,7 +29,7 @@ async fn answers(url: &str, range: &pb::RangeRequest) -> Vec<Vec<KeyValue>> {
     answers.iter().map(|answer| answer.kvs.iter().map(decode).collect()).collect()
 }
 
-/// Known bug: Decklog left out the leases also next to etcd 3.5 and 3.6.
+/// Prevents this bug: Decklog left out the leases also next to etcd 3.5 and 3.6.
 #[tokio::test]
 async fn both_programs_give_the_same_leases() {
     let Some(mut mixed) = Mixed::start("keys-only ranges in a mixed cluster", &[]).await else { return };

@@ -3,6 +3,7 @@
 use decklog::wire::etcdserverpb as pb;
 
 use super::{Mixed, decklog};
+use crate::cluster::elections::STEADY;
 use crate::cluster::members::{Cluster, Options};
 use crate::cluster::membership::{add_member, cluster_client, list_members, remove_member};
 use crate::cluster::tls::use_https;
@@ -12,7 +13,7 @@ use crate::support::until::until;
 /// The new member runs the program that the leader does not.
 #[tokio::test]
 async fn members_of_both_kinds_join_and_leave() {
-    let Some(mut mixed) = Mixed::start("membership in a mixed cluster", &[]).await else { return };
+    let Some(mut mixed) = Mixed::start("membership in a mixed cluster", &[STEADY]).await else { return };
     mixed.cluster.stop(0).await;
     mixed.take_over(0).await;
     let cluster = &mut mixed.cluster;
@@ -54,7 +55,7 @@ async fn members_of_both_kinds_join_and_leave() {
 #[tokio::test]
 async fn urls_that_etcd_cannot_parse_are_refused() {
     const INVALID: &str = "etcdserver: given member URLs are invalid";
-    let Some(mut mixed) = Mixed::start("odd peer URLs in a mixed cluster", &[]).await else { return };
+    let Some(mut mixed) = Mixed::start("odd peer URLs in a mixed cluster", &[STEADY]).await else { return };
     mixed.cluster.stop(0).await;
     mixed.take_over(0).await;
     let cluster = &mixed.cluster;

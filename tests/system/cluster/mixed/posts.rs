@@ -63,7 +63,7 @@ async fn an_entry_of_an_unknown_kind_is_reported() {
     assert!(member.server.wait_for_log("an entry has the kind 2").await);
 }
 
-/// Known bug: a member that became Decklog between two attempts to dial it counted as etcd for ever.
+/// Prevents this bug: a member that became Decklog between two attempts to dial it counted as etcd for ever.
 #[tokio::test]
 async fn a_member_converted_while_dialled_is_recognized() {
     let mut member = MixedMember::start().await;

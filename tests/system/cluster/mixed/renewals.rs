@@ -4,6 +4,7 @@ use decklog::wire::etcdserverpb as pb;
 use decklog::wire::etcdserverpb::lease_client::LeaseClient;
 
 use super::{Mixed, renew, renew_at};
+use crate::cluster::elections::STEADY;
 use crate::cluster::leases::grant;
 use crate::cluster::members::channel;
 use crate::support::http_client;
@@ -11,12 +12,12 @@ use crate::support::peers::peer_or_skip;
 use crate::support::scrape::Scrape;
 use crate::support::until::until;
 
-/// Known bug: each renewal waited for a barrier, which was too slow for a stream with many leases.
+/// Prevents this bug: each renewal waited for a barrier, which was too slow for a stream with many leases.
 /// Two of four members are down here, so no barrier ends and no revocation is applied.
 #[tokio::test]
 async fn a_renewal_needs_a_barrier_only_before_a_revocation() {
     let Some(etcd) = peer_or_skip("renewals without a barrier", "etcd") else { return };
-    let mut mixed = Mixed::start_unchecked(etcd, 4, &[]).await;
+    let mut mixed = Mixed::start_unchecked(etcd, 4, &[STEADY]).await;
     mixed.insist("check").await;
     mixed.cluster.stop(0).await;
     // The leader keeps its role and its confirmation for long.

@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use super::{STORE_FULL, TightCluster, get, port, put, stall, stallable_cluster, stallable_cluster_with};
 use crate::cluster::members::{Cluster, channel, retry_until_answered};
-use crate::cluster::membership::{add_member, retry_while_unhealthy};
+use crate::cluster::membership::{add_despite_elections, retry_while_unhealthy};
 use crate::cluster::releases::released_program;
 use crate::support::absence::assert_looks_dead;
 use crate::support::bad_disk;
@@ -110,7 +110,7 @@ async fn no_write_fails_while_one_member_fills_up() {
     until("a watch with only this endpoint resumes", has_resumed).await;
 }
 
-/// Known bug: a lock call that the member had ended kept its place, and blocked the queue.
+/// Prevents this bug: a lock call that the member had ended kept its place, and blocked the queue.
 #[tokio::test]
 async fn clients_leave_a_voter_whose_log_hangs_but_not_a_learner() {
     let Some(mut cluster) = stallable_cluster_with(3, &["--host-whitelist=127.0.0.1"]).await else { return };
@@ -156,7 +156,7 @@ async fn add_stallable_learner(cluster: &mut Cluster) -> usize {
     let launch = cluster.launch_of_stopped(learner);
     let library = library_or_skip("a hanging learner", "bad_disk", launch.folder.path());
     launch.variables = bad_disk::variables(&library.expect("the voters have it"), launch.folder.path());
-    retry_while_unhealthy(async || add_member(cluster, 1, &url, true).await).await;
+    retry_while_unhealthy(async || add_despite_elections(cluster, 1, &url, true).await).await;
     cluster.launch(learner).await;
     learner
 }

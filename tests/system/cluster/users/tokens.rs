@@ -7,6 +7,7 @@ use prost::Message;
 use tonic::Code;
 
 use super::*;
+use crate::cluster::elections::STEADY;
 use crate::cluster::network::Link;
 use crate::support::http_client;
 use crate::support::until::until;
@@ -73,7 +74,7 @@ async fn a_lagging_member_cannot_revive_an_ended_token() {
 /// `apply` does not check the revision of the user for these calls.
 #[tokio::test]
 async fn an_ended_token_changes_nothing_through_lagging_members() {
-    let (cluster, follower, token) = lagging_follower(&["--bcrypt-cost=4"]).await;
+    let (cluster, follower, token) = lagging_follower(&["--bcrypt-cost=4", STEADY]).await;
     let endpoint = channel(&cluster.urls()[follower]);
     read_locally(&endpoint, &token).await.expect("the follower still accepts the token");
     let paths =
@@ -103,7 +104,7 @@ async fn an_ended_token_changes_nothing_through_lagging_members() {
 
 #[tokio::test]
 async fn a_token_may_arrive_before_authentication_is_applied() {
-    let cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"])).await;
+    let cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"]).steady()).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let (at_leader, at_follower) = (channel(&cluster.urls()[leader]), channel(&cluster.urls()[follower]));

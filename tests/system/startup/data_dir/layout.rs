@@ -100,7 +100,7 @@ async fn directory_without_member_keeps_its_layout() {
     assert_eq!(put_once(&launch).await, 3);
     assert!(!data.join("member").exists(), "the release that made the directory would refuse it");
     assert!(launch.inspect().contains("revision 3"));
-    // Known bug: this log counted as data of etcd.
+    // Prevents this bug: this log counted as data of etcd.
     fs::create_dir(data.join("member")).expect("the folder is created");
     fs::rename(data.join("wal"), data.join("member/wal")).expect("the log can be moved");
     launch.more_flags.push("--wal-dir=data/member/wal".to_owned());
