@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [long, upgrades, clients, patroni, table, container, random, starts, disks, kubeadm, conversion, shipped, linking, bugs, fuzz, advisories]
+        part: [long, soak, upgrades, clients, patroni, table, container, random, starts, disks, kubeadm, conversion, shipped, linking, bugs, fuzz, advisories]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
@@ -25,13 +25,14 @@ jobs:
           fetch-depth: 0 # the commits of the releases
       - uses: ./.github/actions/prepare
       - run: .ci/nightly ${{ matrix.part }}
-      - if: failure()
+      - if: failure() || matrix.part == 'soak'
         uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.part }}
           if-no-files-found: ignore
           path: |
             target/bugs/logs
+            target/soak
             target/table
             target/fuzz/*.log
             target/fuzz/*-crash-*

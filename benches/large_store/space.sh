@@ -42,6 +42,7 @@ for size in ${SPACE_VALUES:-10000 500}; do
       "  the rest of the directory (log, ballast and sled): at most \(map(.[4] - .[3]) | max / 1e6 | round) MB",
       "  the bytes of clients are written \((map(.[1]) | add) / length / $put | short) times, and read \((map(.[0]) | add) / length / $put | short) times",
       "  the most work of a compaction with its cleaning: \($work[-1] / $work[length / 2 | floor] | short) times the median"' "space-$size.rounds"
+  echo "  sled's file at the end: $(($(disk_bytes "$(echo space/member/store/db-*)") / 1000000)) MB"
   stop 1
   : >space.log
   launch 1 "${SPACE_MEMORY_MIB:-1024}" "$server" space

@@ -1,0 +1,156 @@
+//! Three members under each kind of churn in turn. After each twentieth of a kind, the clients pause, the history is
+//! compacted, ten minutes pass, and the level of each member is taken.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use decklog::net::Dialer;
+use futures_util::future::join_all;
+use tokio::task::JoinSet;
+use tonic::transport::Channel;
+
+use crate::chart::Curves;
+use crate::level::{Level, MIB};
+use crate::members::Members;
+use crate::operations::{Client, Kind, watch_rare_keys};
+use crate::{POLL_INTERVAL, repeat, setting};
+
+const STEPS: u64 = 20;
+/// The steps of each kind before the first level is taken. They fill the caches and the backup's window.
+const WARM_UP_STEPS: u64 = 2;
+/// Of each sort: lasting and passing.
+const CLIENTS: u64 = 120;
+/// Longer than a token or a cached block lives without use.
+const PAUSE_SECONDS: u64 = 600;
+/// A member may keep this much for each operation, plus the pages that its allocator holds by chance. For a million
+/// operations, that comes to under 5 bytes each, so it would find a forgotten id. For logins and connections, it is 107.
+const MAX_KEPT_BYTES: u64 = 2;
+const NOISE_BYTES: u64 = 2 * MIB;
+/// The lowest of this many levels counts, because a leak raises all of them, and chance only some.
+const COMPARED_STEPS: usize = 4;
+
+struct Churn {
+    members: Members,
+    lasting: Vec<Client>,
+    operations: u64,
+    /// No number is used twice, so no key is.
+    next_number: u64,
+}
+
+#[tokio::test]
+async fn members_keep_nothing_of_what_has_ended() {
+    let members = Members::start(3, &["--backup-keep=1h", "--election-timeout=3000"]).await;
+    let (events, mut watchers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+    for channel in members.all().map(|member| members.connect(member)) {
+        let events = events.clone();
+        watchers.spawn(async move {
+            loop {
+                println!("a lasting watch has ended: {:?}", watch_rare_keys(channel.clone(), &events).await);
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        });
+    }
+    let mut churn = Churn::new(members);
+    let (mut curves, mut faults) = (Curves::default(), Vec::new());
+    let wanted = std::env::var("DECKLOG_SOAK_KIND").ok();
+    let kinds: Vec<_> =
+        Kind::ALL.into_iter().filter(|kind| wanted.iter().all(|name| *name == kind.name())).collect();
+    assert!(!kinds.is_empty(), "there is no kind {wanted:?}");
+    curves.begin("warm-up");
+    curves.add(churn.levels());
+    for kind in kinds.repeat(WARM_UP_STEPS as usize) {
+        curves.add(churn.step(kind).await);
+    }
+    let first = churn.levels();
+    for kind in kinds {
+        let (name, count, began) = (kind.name(), kind.share_of(churn.operations), Instant::now());
+        curves.begin(&name);
+        let mut levels = Vec::new();
+        for _ in 0..STEPS {
+            levels.push(churn.step(kind).await);
+        }
+        let between = count / STEPS * (STEPS - COMPARED_STEPS as u64);
+        let kept: Vec<_> = churn.members.all().map(|member| growth(&levels, member)).collect();
+        let each: Vec<_> =
+            kept.iter().map(|bytes| format!("{:.1}", *bytes as f64 / between as f64)).collect();
+        let line = format!("{count} {name}: the members keep {} bytes for each", each.join(", "));
+        println!("{line}; {} s", began.elapsed().as_secs());
+        let limit = (MAX_KEPT_BYTES * between + NOISE_BYTES).cast_signed();
+        for member in churn.members.all() {
+            println!(
+                "  MiB of member {member}: {:?}",
+                Vec::from_iter(levels.iter().map(|it| it[member].memory / MIB))
+            );
+        }
+        levels.into_iter().for_each(|levels| curves.add(levels));
+        curves.draw("churn");
+        faults.extend(kept.iter().any(|bytes| *bytes > limit).then_some(line));
+    }
+    assert!(faults.is_empty(), "{faults:#?}");
+    assert!(
+        wanted.is_some() || events.load(Ordering::Relaxed) > churn.operations / 4,
+        "the watchers got only {events:?} events"
+    );
+    watchers.shutdown().await;
+    churn.lasting.clear();
+    let members = &churn.members;
+    for member in members.all() {
+        repeat(|| async { members.level(member).check_near(first[member]) }).await;
+        println!(
+            "member {member}, first: {}\nmember {member}, last:  {}",
+            first[member],
+            members.level(member)
+        );
+    }
+    let mut has_follower = false;
+    for member in members.all() {
+        let id = members.status(member).await.header.expect("a header").member_id;
+        let as_leader = |line: &str| line.contains("elected leader") && line.contains(&format!("{id:x}"));
+        has_follower |= !members.log(member).lines().any(as_leader);
+    }
+    assert!(has_follower, "each member has led, and a leader may free what a follower keeps");
+}
+
+impl Churn {
+    /// Half of the clients keep their connections and streams through all steps, as an API server does.
+    fn new(members: Members) -> Self {
+        let lasting = clients(&members, Client::lasting);
+        Self { members, lasting, operations: setting("DECKLOG_SOAK_OPERATIONS", 1_000_000), next_number: 0 }
+    }
+
+    async fn step(&mut self, kind: Kind) -> Vec<Level> {
+        let (members, count) = (&self.members, kind.share_of(self.operations) / STEPS);
+        let mut passing = clients(members, Client::passing);
+        let all = self.lasting.iter_mut().chain(&mut passing).zip(0..);
+        let runs = all.map(|(client, place): (&mut Client, u64)| {
+            let [from, to] = [place, place + 1].map(|place| self.next_number + count * place / (2 * CLIENTS));
+            client.run(kind, from..to)
+        });
+        join_all(runs).await;
+        drop(passing);
+        self.next_number += count;
+        members.pass(PAUSE_SECONDS).await;
+        members.compact().await;
+        self.levels()
+    }
+
+    fn levels(&self) -> Vec<Level> {
+        self.members.all().map(|member| self.members.level(member)).collect()
+    }
+}
+
+/// The bytes by which the memory of a member has grown from the first steps to the last.
+fn growth(levels: &[Vec<Level>], member: usize) -> i64 {
+    let lowest =
+        |steps: &[Vec<Level>]| steps.iter().map(|step| step[member].memory).min().expect("there are steps");
+    let (first, last) = (&levels[..COMPARED_STEPS], &levels[levels.len() - COMPARED_STEPS..]);
+    lowest(last).cast_signed() - lowest(first).cast_signed()
+}
+
+/// Those of one member share a connection.
+fn clients(members: &Members, new: fn(Channel, Dialer) -> Client) -> Vec<Client> {
+    let channels: Vec<_> = members.all().map(|member| members.connect(member)).collect();
+    let of = |member: usize| new(channels[member].clone(), members.dialer(member));
+    members.all().cycle().take(CLIENTS as usize).map(of).collect()
+}

@@ -1,0 +1,47 @@
+//! The clock of the members, which a test moves ahead. `clock.c` reads it inside their processes.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+pub struct FastClock {
+    folder: PathBuf,
+    file: File,
+    seconds_ahead: AtomicU64,
+}
+
+impl FastClock {
+    pub fn new(folder: &Path) -> Self {
+        let compiled = Command::new("cc")
+            .args(["-Wall", "-O2", "-shared", "-fPIC", "-o"])
+            .arg(folder.join("clock.so"))
+            .args([concat!(env!("CARGO_MANIFEST_DIR"), "/benches/soak/clock.c"), "-ldl"])
+            .status();
+        assert!(compiled.expect("cc starts").success(), "cc cannot compile clock.c");
+        let file = File::create(folder.join("clock")).expect("the file is created");
+        let clock = Self { folder: folder.to_owned(), file, seconds_ahead: AtomicU64::new(0) };
+        clock.advance(0);
+        clock
+    }
+
+    /// A command whose process has this clock.
+    pub fn command(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
+        command
+            .env("LD_PRELOAD", self.folder.join("clock.so"))
+            .env("DECKLOG_SOAK_CLOCK", self.folder.join("clock"));
+        command
+    }
+
+    /// Calls that are open during a large step time out.
+    pub fn advance(&self, seconds: u64) {
+        let ahead = self.seconds_ahead.fetch_add(seconds, Ordering::Relaxed) + seconds;
+        self.file.write_all_at(&ahead.to_ne_bytes(), 0).expect("the file is written");
+    }
+
+    pub fn seconds_ahead(&self) -> u64 {
+        self.seconds_ahead.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,71 @@
+//! What a member holds at one moment, as the kernel counts it.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+pub const MIB: u64 = 1 << 20;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Level {
+    /// Resident bytes, without the pages of the program.
+    pub memory: u64,
+    /// The most resident bytes since the start, with those pages.
+    pub peak_memory: u64,
+    pub threads: u64,
+    pub descriptors: u64,
+    /// In its data directory, its audit log and the backup.
+    pub files: u64,
+    pub disk_bytes: u64,
+}
+
+impl Level {
+    pub fn of(pid: u32, own: &Path, backup: &Path) -> Self {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the member runs");
+        let number = |name: &str| -> u64 {
+            let text = status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+            text.expect("the member runs").parse().expect("a number")
+        };
+        let [(own_files, own_bytes), (backup_files, backup_bytes)] = [own, backup].map(files_below);
+        Self {
+            memory: number("RssAnon:") << 10,
+            peak_memory: number("VmHWM:") << 10,
+            threads: number("Threads:"),
+            descriptors: fs::read_dir(format!("/proc/{pid}/fd")).expect("the member runs").count() as u64,
+            files: own_files + backup_files,
+            disk_bytes: own_bytes + backup_bytes,
+        }
+    }
+
+    /// The margins cover what varies in a healthy member: free pages of the allocator, idle threads, the file that is
+    /// being replaced, and the segments of the log and of sled.
+    pub fn check_near(self, first: Self) -> Result<(), String> {
+        let is_near = self.memory <= first.memory + 16 * MIB
+            && self.threads <= first.threads + 4
+            && self.descriptors <= first.descriptors + 4
+            && self.files <= first.files + first.files / 4 + 8
+            && self.disk_bytes <= first.disk_bytes + 64 * MIB;
+        if is_near { Ok(()) } else { Err(format!("the first level was {first}, but the last is {self}")) }
+    }
+}
+
+impl std::fmt::Display for Level {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { threads, descriptors, files, .. } = self;
+        let [memory, peak, disk] =
+            [self.memory, self.peak_memory, self.disk_bytes].map(|bytes| bytes as f64 / MIB as f64);
+        write!(
+            f,
+            "{memory:.1} MiB (at most {peak:.0}), {threads} threads, {descriptors} descriptors, {files} files of {disk:.0} MiB"
+        )
+    }
+}
+
+/// Their number and their bytes on the disk. Folders count, too, because they also take inodes. Files may vanish meanwhile.
+fn files_below(folder: &Path) -> (u64, u64) {
+    fs::read_dir(folder).into_iter().flatten().flatten().fold((0, 0), |(files, bytes), entry| {
+        let (inner_files, inner_bytes) = files_below(&entry.path());
+        let own_bytes = entry.metadata().map_or(0, |found| found.blocks() * 512);
+        (files + 1 + inner_files, bytes + own_bytes + inner_bytes)
+    })
+}

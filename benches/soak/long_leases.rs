@@ -1,0 +1,96 @@
+//! Idle members with many long leases. Every five minutes, and at a clean stop, the leader saves the remaining time of
+//! each lease, so all members rewrite the whole table.
+
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use decklog::wire::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
+use tokio::task::JoinSet;
+
+use crate::level::MIB;
+use crate::members::Members;
+use crate::repeat;
+
+const LEASES: u64 = 100_000;
+const CLIENTS: u64 = 100;
+const TTL: i64 = 24 * 3600;
+const ROUNDS: u64 = 6;
+const ROUND_SECONDS: u64 = 301;
+/// The leader saves this many leases in one entry.
+const LEASES_PER_ENTRY: u64 = 1000;
+/// The limit of the members is 256 MiB, and they should have room for some clients, too.
+const MAX_BYTES: u64 = 192 * MIB;
+
+#[tokio::test]
+async fn long_leases_fit_into_little_memory() {
+    let mut members = Members::start(3, &["--election-timeout=3000"]).await;
+    let (leases, mut clients) = (LeaseClient::new(members.connect(0)), JoinSet::new());
+    for leases in std::iter::repeat_n(leases, CLIENTS as usize) {
+        clients.spawn(async move {
+            let (grant, mut id) = (LeaseGrantRequest { ttl: TTL, id: 0 }, 0);
+            for _ in 0..LEASES / CLIENTS {
+                id = repeat(|| async { leases.clone().lease_grant(grant).await }).await.into_inner().id;
+            }
+            id
+        });
+    }
+    let id = clients.join_all().await[0];
+    for _ in 0..ROUNDS {
+        save_round(&members, leader(&members).await).await;
+    }
+    // A member that catches up gets several rounds at once.
+    let saving = leader(&members).await;
+    let paused = (saving + 1) % members.all().len();
+    members.signal(paused, "STOP");
+    for _ in 0..3 {
+        save_round(&members, saving).await;
+    }
+    members.signal(paused, "CONT");
+    members.write("caught up").await;
+    check_memory(&members, "after the rounds");
+
+    // These seconds are saved only by the stop.
+    members.clock.advance(200);
+    let first = leader(&members).await;
+    let order: Vec<_> = members.all().cycle().skip(first).take(3).collect();
+    order.iter().for_each(|member| members.stop(*member));
+    order.iter().for_each(|member| members.start_again(*member));
+    members.write("started again").await;
+    check_memory(&members, "after a start");
+    let ask = LeaseTimeToLiveRequest { id, keys: false };
+    let left = repeat(|| async { LeaseClient::new(members.connect(0)).lease_time_to_live(ask).await }).await;
+    let (left, passed) = (left.get_ref().ttl, members.clock.seconds_ahead().cast_signed());
+    assert!(left > 0 && left < TTL - passed + 100, "{left} s are left after {passed} s");
+}
+
+async fn leader(members: &Members) -> usize {
+    repeat(|| async {
+        for member in members.all() {
+            let status = members.status(member).await;
+            if status.header.is_some_and(|header| header.member_id == status.leader) {
+                return Ok(member);
+            }
+        }
+        Err("no member leads")
+    })
+    .await
+}
+
+/// Returns when `member` has applied the entries of the next round.
+async fn save_round(members: &Members, member: usize) {
+    let before = members.status(member).await.raft_applied_index;
+    members.clock.advance(ROUND_SECONDS);
+    repeat(|| async {
+        let entries = members.status(member).await.raft_applied_index - before;
+        if entries >= LEASES / LEASES_PER_ENTRY {
+            Ok(())
+        } else {
+            Err(format!("a round has only {entries} entries"))
+        }
+    })
+    .await;
+}
+
+fn check_memory(members: &Members, when: &str) {
+    let levels: Vec<_> = members.all().map(|member| members.level(member)).collect();
+    levels.iter().for_each(|level| println!("{LEASES} long leases, {when}: {level}"));
+    assert!(levels.iter().all(|level| level.peak_memory <= MAX_BYTES), "{when}: {levels:#?}");
+}

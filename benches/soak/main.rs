@@ -1,0 +1,43 @@
+//! The soak test: months of service in minutes. It counts operations instead of hours, and moves the members' clock.
+//! All members have TLS, users, a backup and an audit log. `.ci/nightly soak` runs it, and `target/soak` gets its curves.
+//!
+//! ```sh
+//! cargo --config .cargo/optimized.toml test --bench soak -- --nocapture [TEST]
+//! ```
+//!
+//! `DECKLOG_SOAK_KIND` chooses one kind of churn, such as `leases`. `DECKLOG_SOAK_DAYS` and `DECKLOG_SOAK_OPERATIONS`
+//! change the length of a run; with far fewer operations, caches that are still filling count as leaks.
+//! `DECKLOG_PROGRAM` names another build, which must be linked dynamically.
+
+mod chart;
+mod churn;
+mod clock;
+mod level;
+mod long_leases;
+mod members;
+mod operations;
+mod year;
+
+use std::time::{Duration, Instant};
+
+/// Longer than any single step takes, even on a busy machine.
+const LIMIT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
+}
+
+/// Repeats an attempt until it succeeds, because an election may fail a call. Panics with the last error after `LIMIT`.
+async fn repeat<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(
+    mut attempt: impl FnMut() -> F,
+) -> T {
+    let began = Instant::now();
+    loop {
+        match tokio::time::timeout(LIMIT, attempt()).await.expect("an attempt ends") {
+            Ok(done) => return done,
+            Err(error) => assert!(began.elapsed() < LIMIT, "{error:#?}"),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

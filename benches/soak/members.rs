@@ -1,0 +1,258 @@
+//! Members on loopback ports, with TLS, users, a backup and an audit log. Clients are root by their certificate.
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::{Duration, SystemTime};
+
+use decklog::net::tls::TlsArguments;
+use decklog::net::{Dialer, Target, Tls};
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use serde_json::Value;
+use tempfile::TempDir;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::clock::FastClock;
+use crate::level::Level;
+use crate::repeat;
+
+pub const PASSWORD: &str = "secret";
+/// The CA ends a little after the year, so the members must have warned by then.
+const CA_DAYS: u32 = 380;
+const FLAGS: [&str; 14] = [
+    "--memory-limit=256MiB",
+    "--cert-file=root.crt",
+    "--key-file=root.key",
+    "--trusted-ca-file=ca.crt",
+    "--client-cert-auth",
+    "--peer-cert-file=root.crt",
+    "--peer-key-file=root.key",
+    "--peer-trusted-ca-file=ca.crt",
+    "--peer-client-cert-auth",
+    "--peer-cert-allowed-cn=root",
+    "--bcrypt-cost=4",
+    "--backup-to=backup",
+    "--enable-log-rotation",
+    r#"--log-rotation-config-json={"maxsize": 1, "maxbackups": 2}"#,
+];
+
+/// The processes are dropped before their folder.
+pub struct Members {
+    processes: Vec<Process>,
+    /// For clients, and for peers.
+    urls: Vec<[String; 2]>,
+    flags: Vec<String>,
+    tls: Tls,
+    pub clock: FastClock,
+    folder: TempDir,
+}
+
+struct Process(Child);
+
+impl Members {
+    pub async fn start(size: usize, flags: &[&str]) -> Self {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        write_certificates(folder.path());
+        let [cacert, cert, key] =
+            ["ca.crt", "root.crt", "root.key"].map(|name| Some(folder.path().join(name)));
+        let tls = TlsArguments { cacert, cert, key, ..TlsArguments::default() }.load().expect("valid files");
+        let urls =
+            (0..size).map(|_| [(); 2].map(|()| format!("https://127.0.0.1:{}", free_port()))).collect();
+        let (flags, clock) = (flags.iter().map(ToString::to_string).collect(), FastClock::new(folder.path()));
+        let mut members = Self { processes: Vec::new(), urls, flags, tls, clock, folder };
+        members.processes = members.all().map(|member| members.spawn(member)).collect();
+        members.write("first").await;
+        let ctl =
+            format!("ctl --endpoints={} --cacert=ca.crt --cert=root.crt --key=root.key", members.urls[0][0]);
+        for words in [&format!("user add root:{PASSWORD}"), "user grant-role root root", "auth enable"] {
+            members.run(&format!("{ctl} {words}"));
+        }
+        members
+    }
+
+    pub fn all(&self) -> std::ops::Range<usize> {
+        0..self.urls.len()
+    }
+
+    /// Runs a command of Decklog in the members' folder, and returns its output.
+    pub fn run(&self, words: &str) -> String {
+        let output = self.command().args(words.split(' ')).output().expect("the program starts");
+        assert!(output.status.success(), "{words}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    fn command(&self) -> Command {
+        let program = std::env::var_os("DECKLOG_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_decklog").into());
+        let mut command = self.clock.command(&std::path::absolute(program).expect("a valid path"));
+        command.current_dir(self.folder.path());
+        command
+    }
+
+    /// The flags that a start shares with a restore.
+    pub fn member_flags(&self, member: usize) -> String {
+        let all: Vec<_> = self.all().map(|member| format!("m{member}={}", self.urls[member][1])).collect();
+        let (all, own) = (all.join(","), &self.urls[member][1]);
+        format!(
+            "--name=m{member} --data-dir=m{member}/data --initial-cluster={all} --initial-advertise-peer-urls={own}"
+        )
+    }
+
+    fn spawn(&self, member: usize) -> Process {
+        fs::create_dir_all(self.folder_of(member)).expect("the folder is created");
+        let log = File::options().create(true).append(true).open(self.log_path(member));
+        let [client, peer] = &self.urls[member];
+        let mut command = self.command();
+        command.args(self.member_flags(member).split(' ')).args(FLAGS).args(&self.flags);
+        command.args(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={client}")));
+        command.args([format!("--listen-peer-urls={peer}"), format!("--audit-log=m{member}/audit.log")]);
+        Process(command.stderr(log.expect("a log file")).spawn().expect("the program starts"))
+    }
+
+    pub fn signal(&self, member: usize, name: &str) {
+        let pid = self.processes[member].0.id().to_string();
+        assert!(Command::new("kill").args(["-s", name, &pid]).status().is_ok_and(|status| status.success()));
+    }
+
+    pub fn stop(&mut self, member: usize) {
+        self.signal(member, "TERM");
+        assert!(self.processes[member].0.wait().is_ok_and(|status| status.success()), "the stop has failed");
+    }
+
+    pub fn start_again(&mut self, member: usize) {
+        self.processes[member] = self.spawn(member);
+    }
+
+    /// Its data and its audit log.
+    pub fn folder_of(&self, member: usize) -> PathBuf {
+        self.folder.path().join(format!("m{member}"))
+    }
+
+    fn log_path(&self, member: usize) -> PathBuf {
+        self.folder_of(member).with_extension("log")
+    }
+
+    /// The output of all its starts.
+    pub fn log(&self, member: usize) -> String {
+        fs::read_to_string(self.log_path(member)).expect("the log exists")
+    }
+
+    pub fn level(&self, member: usize) -> Level {
+        Level::of(self.processes[member].0.id(), &self.folder_of(member), &self.folder.path().join("backup"))
+    }
+
+    pub fn dialer(&self, member: usize) -> Dialer {
+        Dialer { target: Target::of(&self.urls[member][0]).expect("a valid URL"), tls: self.tls.clone() }
+    }
+
+    pub fn connect(&self, member: usize) -> Channel {
+        connect(self.dialer(member))
+    }
+
+    pub async fn status(&self, member: usize) -> pb::StatusResponse {
+        let ask =
+            || async { MaintenanceClient::new(self.connect(member)).status(pb::StatusRequest {}).await };
+        repeat(ask).await.into_inner()
+    }
+
+    /// Writes the key `last`, and returns the revision when all members have applied that.
+    pub async fn write(&self, value: &str) -> i64 {
+        let put = pb::PutRequest { key: "last".into(), value: value.to_owned().into(), ..Default::default() };
+        let answer = repeat(|| async { KvClient::new(self.connect(0)).put(put.clone()).await }).await;
+        for member in self.all().skip(1) {
+            self.read(member).await;
+        }
+        answer.into_inner().header.expect("a header").revision
+    }
+
+    /// The value of the key `last`, by a linearizable read.
+    pub async fn read(&self, member: usize) -> String {
+        let range = pb::RangeRequest { key: "last".into(), ..Default::default() };
+        let answer =
+            repeat(|| async { KvClient::new(self.connect(member)).range(range.clone()).await }).await;
+        String::from_utf8_lossy(&answer.get_ref().kvs[0].decode().expect("a valid pair").value).into_owned()
+    }
+
+    /// Moves the clock ahead, and returns when the backup has a write from after that. The members' timers have fired
+    /// by then, and the short leases have expired.
+    pub async fn pass(&self, seconds: u64) {
+        self.clock.advance(seconds);
+        let revision = self.write("passed").await;
+        repeat(|| async {
+            let saved = self.backup_span()["to"]["revision"].as_i64();
+            if saved >= Some(revision) {
+                return Ok(());
+            }
+            // The backup saves every three seconds.
+            self.clock.advance(1);
+            Err(format!("the backup ends at {saved:?}, and lacks revision {revision}"))
+        })
+        .await;
+    }
+
+    /// The newest moments that the backup can restore without a gap, as `backup list` gives them.
+    pub fn backup_span(&self) -> Value {
+        let listed = self.command().args(["backup", "list", "-w", "json", "backup"]).output();
+        let report: Value =
+            serde_json::from_slice(&listed.expect("the program starts").stdout).unwrap_or_default();
+        report["timelines"][0]["spans"].as_array().and_then(|spans| spans.last().cloned()).unwrap_or_default()
+    }
+
+    /// Removes all history.
+    pub async fn compact(&self) {
+        repeat(|| async {
+            let request = pb::CompactionRequest { revision: self.write("compacted").await, physical: true };
+            KvClient::new(self.connect(0)).compact(request).await
+        })
+        .await;
+    }
+}
+
+impl Drop for Members {
+    fn drop(&mut self) {
+        for member in self.all().filter(|_| std::thread::panicking()) {
+            let log = fs::read_to_string(self.log_path(member)).unwrap_or_default();
+            let lines: Vec<_> = log.lines().collect();
+            println!("--- member {member}\n{}", lines[lines.len().saturating_sub(15)..].join("\n"));
+        }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
+}
+
+/// A channel with a connection of its own, which it opens at its first call.
+pub fn connect(dialer: Dialer) -> Channel {
+    Endpoint::from_static("http://localhost").connect_with_connector_lazy(dialer)
+}
+
+/// These ports are below those of outgoing connections, so none is taken while its member is stopped.
+fn free_port() -> u16 {
+    static NEXT: AtomicU16 = AtomicU16::new(22_000);
+    let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed));
+    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("the series has no end")
+}
+
+fn write_certificates(folder: &Path) {
+    let params = |name: &str, days: u32| {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("a valid address");
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.not_after = (SystemTime::now() + Duration::from_secs(24 * 3600) * days).into();
+        params
+    };
+    let [ca_key, key] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
+    let mut ca = params("soak CA", CA_DAYS);
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca_pem = ca.self_signed(&ca_key).expect("signed").pem();
+    let pem = params("root", 2 * CA_DAYS).signed_by(&key, &Issuer::new(ca, ca_key)).expect("signed").pem();
+    for (name, text) in [("ca.crt", ca_pem), ("root.crt", pem), ("root.key", key.serialize_pem())] {
+        fs::write(folder.join(name), text).expect("the file is written");
+    }
+}
