@@ -35,14 +35,14 @@ name=${etcd:-decklog-$version}-linux-$arch
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-mkdir -p "$work/$name/docs" "$work/$name/deploy" "$work/$name/benches/results" "$folder"
+mkdir -p "$work/$name/deploy" "$work/$name/benches/results" "$folder"
 if command -v strip >/dev/null; then strip -o "$work/$name/decklog" "$binary"; else cp "$binary" "$work/$name/decklog"; fi
 chmod 0755 "$work/$name/decklog"
 # Installers unpack or move single names. Neither a symbolic nor a hard link survives both.
 for copy in etcd etcdctl etcdutl; do cp -p "$work/$name/decklog" "$work/$name/$copy"; done
 cp "$root"/{README.md,CHANGELOG.md,SECURITY.md,LICENSE} "$work/$name/"
 "$root/deploy/notices.sh" >"$work/$name/NOTICES"
-cp "$root"/docs/*.{md,png,svg} "$work/$name/docs/"
+cp --recursive "$root/docs" "$work/$name/"
 cp "$root"/benches/results/*.{md,svg} "$work/$name/benches/results/"
 cp "$root"/deploy/{alerts.yaml,dashboard.json,compose.yaml,decklog.service,files.sh,image.sh,Dockerfile,etcd.Dockerfile} "$work/$name/deploy/"
 cp --recursive --dereference "$root/deploy/chart" "$work/$name/deploy/"

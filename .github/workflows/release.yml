@@ -24,11 +24,15 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup component add llvm-tools
       - run: deploy/release.sh
+      - run: apt-get update -qq && apt-get install -qq --yes --no-install-recommends rpm
+      - run: deploy/packages.sh target/package/*.tar.gz
+        env:
+          DECKLOG_MAINTAINER: ${{ vars.MAINTAINER }}
       - run: tests/first_session.sh target/optimized/*/dist/decklog
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.arch }}
-          path: target/package/*.tar.gz
+          path: target/package/decklog*
 
   # A maintainer adds the notes of CHANGELOG.md to the draft, and publishes it. That starts publish.yml.
   draft:
@@ -45,5 +49,5 @@ jobs:
         with:
           merge-multiple: true
       # This fails if the tag is not the version of the program.
-      - run: sha256sum "decklog-${GITHUB_REF_NAME#v}"-linux-{amd64,arm64}.tar.gz >SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*.tar.gz SHA256SUMS
+      - run: sha256sum "decklog-${GITHUB_REF_NAME#v}"-linux-{amd64,arm64}.tar.gz decklog*.deb decklog*.rpm >SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*.tar.gz ./*.deb ./*.rpm SHA256SUMS

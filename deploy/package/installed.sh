@@ -1,0 +1,41 @@
+#!/bin/sh
+# dpkg and rpm run this after each installation or upgrade. It never starts a member, because one without settings would
+# found a cluster of one. It never restarts one, because hosts often upgrade at the same time.
+set -e
+
+# Members that share a folder for their backup need the same user id, so the package prefers a fixed one.
+if ! getent passwd decklog >/dev/null; then
+  getent group decklog >/dev/null || groupadd --system decklog
+  set -- --system --gid decklog --home-dir /var/lib/decklog --no-create-home --shell /usr/sbin/nologin
+  if getent passwd 379 >/dev/null; then
+    echo "decklog: the user id 379 is taken, so the user decklog gets another. Members that share a folder for their backup need the same id." >&2
+  else
+    set -- "$@" --uid 379
+  fi
+  useradd "$@" decklog
+fi
+
+# While the unit of the archive runs, systemd may hold the name for a dynamic user. These have a range of their own.
+uid=$(id -u decklog)
+if [ "$uid" -ge 61184 ] && [ "$uid" -le 65519 ]; then
+  echo "decklog: the user decklog cannot be created while a member runs as a dynamic user. Stop it, and reinstall this package." >&2
+elif [ ! -e /etc/decklog ]; then
+  # The package does not own this folder, so a purge leaves it.
+  install -d -m 0750 -g "$(id -g decklog)" /etc/decklog
+fi
+
+for file in /usr/local/bin/decklog /etc/systemd/system/decklog.service; do
+  # A masked unit is a link to /dev/null, which is no regular file.
+  if [ -f "$file" ]; then
+    echo "decklog: $file hides the file of this package. See /usr/share/doc/decklog/docs/install.md." >&2
+  fi
+done
+
+if [ -d /run/systemd/system ]; then
+  systemctl daemon-reload || true
+  case $(systemctl is-active decklog.service) in
+    active | activating)
+      echo "decklog: the member still runs the previous program. Run 'systemctl restart decklog' on one host at a time."
+      ;;
+  esac
+fi
