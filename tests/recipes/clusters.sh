@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154,SC2034
 # A part of tests/recipes.sh: how scenarios follow a page, the clusters with which they begin, and their shared checks.
 
-values=([APP]=shop [PREFIX]=/shop/ [FILE]=saved.db [ENDPOINTS]='http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379')
+values=([OLD]=1.0.0 [NEW]=1.0.1 [TOKEN]=moved [APP]=shop [PREFIX]=/shop/ [FILE]=saved.db [ENDPOINTS]='http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379')
 backup=/mnt/backup/decklog
 with_key='--backup-key-file /etc/decklog/backup.key'
 
@@ -39,6 +39,12 @@ follow() { # follow PAGE HEADING...
   done
 }
 
+follow_on() { # follow_on HOSTS PAGE HEADING: only these hosts take the steps that are for all
+  open_fresh_shells
+  run_blocks "$(section "$2" "$3" | sed -E "s/^( *)abc\\$/\\1$1$/")"
+  echo "$2.md: $3" >>"$work/followed"
+}
+
 client() { open_fresh_shells; run '' ". client/env && $1" "${2:-}"; } # client COMMAND [EXPECTED]
 paint() { client "etcdctl put /shop/colour $1" OK; }
 check_voters() { client "etcdctl member list | grep -c ', started, .*false'" 3; }
@@ -66,10 +72,14 @@ production_cluster() {
 }
 
 # Other recipes refer to these steps, for one host.
-install_host() {
-  local text
-  text=$(section production '3. Prepare a folder for each host' && section production '4. Install')
-  run_blocks "$(sed "s/^abc\\$/$1$/; s/in a b c;/in $1;/; s/in a=[^;]*/in $1=$(address_of "$1")/" <<<"$text")"
+install_steps() { section production '3. Prepare a folder for each host' && section production '4. Install'; }
+only_for() { sed "s/^abc\\$/$1$/; s/in a b c;/in $1;/; s/in a=[^;]*/in $1=$(address_of "$1")/"; } # only_for HOST
+install_host() { run_blocks "$(install_steps | only_for "$1")"; }
+
+install_host_from_archive() {
+  run_blocks "$(section install 'Install the archive' | only_for "$1")"
+  echo 'install.md: Install the archive' >>"$work/followed"
+  run_blocks "$(install_steps | sed '/^abc\$ apt install/,+1d' | only_for "$1")"
 }
 
 # The other clusters are for recipes that lead towards the production cluster. They have only its names and URLs,
@@ -80,10 +90,11 @@ write_plain_settings() { # write_plain_settings FILE
     grep -E '^ETCD_(NAME|INITIAL_CLUSTER.*|.*_URLS)=' "$root/docs/production.md" |
       sed "s/@NAME@/$host/; s/@ADDRESS@/$(address_of "$host")/; s/https:/http:/g" | install -D -m 0644 /dev/stdin "$hosts_folder/$host$1"
   done
-  run abc 'install decklog /usr/local/bin && cp deploy/decklog.service /etc/systemd/system'
   run '' 'ln -sf original-etcdctl /usr/local/bin/etcdctl'
   run '' 'mkdir client && echo export ETCDCTL_ENDPOINTS=<ENDPOINTS> >client/env'
 }
+
+copy_archive() { run abc 'install decklog /usr/local/bin && cp deploy/decklog.service /etc/systemd/system'; }
 
 start_unit() {
   run abc "systemctl start --no-block $1"
@@ -93,11 +104,23 @@ start_unit() {
 
 plain_cluster() {
   write_plain_settings /etc/decklog/member.env
+  copy_archive
   start_unit decklog
 }
 
+# A bind mount is a volume as far as `mv` and `umount` can tell, and it outlasts a reboot.
+give_volume() { # give_volume HOSTS
+  run "$1" 'mkdir -p /volume/lost+found /var/lib/etcd && echo /volume /var/lib/etcd none bind 0 0 >>/etc/fstab && mount /var/lib/etcd'
+}
+
 etcd_cluster() {
+  local host
   write_plain_settings /etc/default/etcd
+  copy_archive
+  for host in a b c; do
+    cp "$root/tests/recipes/etcd.service" "$hosts_folder/$host/usr/lib/systemd/system"
+    record_package "$host" etcd-server 3.5
+  done
   run abc 'sed -i /STATE=auto/d /etc/default/etcd && useradd --system etcd && install -d -m 0700 -o etcd -g etcd /var/lib/etcd'
   start_unit etcd
 }
@@ -106,6 +129,7 @@ etcd_cluster() {
 # has no other reason to refuse it.
 one_ca_cluster() {
   write_plain_settings /etc/decklog/member.env
+  copy_archive
   follow production '1. Create the certificate authorities'
   run '' 'rm peer-ca.* && . ./issue.sh && for host in a=1 b=2 c=3 client=254; do issue ca ${host%=*} member IP:10.0.0.${host#*=}; done' ...
   run '' 'for host in a b c; do scp ca.crt $host/* $host:/etc/decklog; done && sed -i s/http:/https:/g client/env &&

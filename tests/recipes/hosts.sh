@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2154
-# A part of tests/recipes.sh: the hosts. Each is a container of systemd-nspawn that boots the real systemd. It has the
-# /usr of this machine, read-only, and a file system of its own for all else. The members share only /mnt/backup.
+# A part of tests/recipes.sh: the hosts. Each is a container of systemd-nspawn that boots the real systemd. It has an
+# overlay of this machine's /usr, and a file system of its own for all else. The members share only /mnt/backup.
 
 members=(a b c d)
 declare -A nspawn_ids init_ids
@@ -32,11 +32,40 @@ make_network() {
   ip -n c address add 10.0.0.5/24 dev eth0
 }
 
+# Packages write to /usr. The overlay keeps that in memory, and shows systemd none of this machine's units.
+make_usr() { # make_usr TOP
+  local layer
+  layer=$(mktemp -d /run/usr.XXXXXX)
+  mkdir "$layer"/{upper,work,units}
+  mount -t overlay -o "lowerdir=/usr,upperdir=$layer/upper,workdir=$layer/work" overlay "$1/usr"
+  mount --bind "$layer/units" "$1/usr/lib/systemd/system"
+  rm -f "$1"/usr/sbin/policy-rc.d "$1"/usr/bin/{decklog,etcd,etcdctl,etcdutl}
+}
+
+record_package() { # record_package HOST NAME VERSION: dpkg takes it for installed, without any files
+  printf '%s\n' "Package: $2" "Version: $3" 'Status: install ok installed' "Architecture: $(dpkg --print-architecture)" \
+    'Maintainer: none' 'Description: none' '' >>"$hosts_folder/$1/var/lib/dpkg/status"
+  touch "$hosts_folder/$1/var/lib/dpkg/info/$2.list"
+}
+
+# apt knows only what the tested packages depend on, and answers its own questions.
+make_apt() { # make_apt HOST
+  local top=$hosts_folder/$1 name version
+  mkdir -p "$top"/etc/apt/{apt.conf,preferences,sources.list}.d "$top"/var/{lib/apt/lists,cache/apt/archives}/partial \
+    "$top"/var/{lib/dpkg/{info,updates},log/apt}
+  printf '%s;\n' 'APT::Get::Assume-Yes true' 'APT::Get::allow-downgrades true' 'APT::Sandbox::User root' \
+    'Dpkg::Use-Pty false' 'Dpkg::Options:: --force-unsafe-io' >"$top/etc/apt/apt.conf"
+  while read -r name version; do record_package "$1" "$name" "$version"; done <"$work/base-packages"
+}
+
 make_files() { # make_files HOST
   local top=$hosts_folder/$1 link target
   local units=$top/etc/systemd/system
   mkdir -p "$top"/{usr,root/deploy,var/lib,var/log,var/tmp,mnt/backup,local/bin} "$units"
   for link in bin sbin lib lib64; do ln -s "usr/$link" "$top/$link"; done
+  make_usr "$top"
+  make_apt "$1"
+  touch "$top/etc/fstab"
   cp -a /etc/{alternatives,ld.so.cache,login.defs,pam.d,security} "$top/etc/"
   cp --parents /etc/ssl/openssl.cnf "$top"
   cp /etc/os-release "$top/etc/"
@@ -47,15 +76,15 @@ make_files() { # make_files HOST
   printf '%s: files systemd\n' passwd group >"$top/etc/nsswitch.conf"
   echo '127.0.0.1 localhost' >"$top/etc/hosts"
   ln "$work"/bin/* "$top/local/bin/"
-  # The members have only the unpacked archive, which the manual installs.
+  # The members have only the packages and the unpacked archive, which the manual installs.
   if [[ $1 == admin ]]; then ln -s decklog "$top/local/bin/etcdctl"; else mv "$top/local/bin/decklog" "$top/root/"; fi
   cp "$root/deploy/decklog.service" "$top/root/deploy"
+  ln "$work"/old/*.deb "$top/root/"
   # systemd sees only these units, so none of this machine's services starts.
   for target in sysinit basic shutdown network-online; do printf '[Unit]\nDefaultDependencies=no\n' >"$units/$target.target"; done
   printf '[Unit]\nWants=systemd-journald.service\nAfter=systemd-journald.service\n' >"$units/multi-user.target"
   ln -s multi-user.target "$units/default.target"
   cp /usr/lib/systemd/system/systemd-journald.{service,socket} "$units/"
-  cp "$root/tests/recipes/etcd.service" "$units/"
 }
 
 boot() { # boot HOST
@@ -66,8 +95,9 @@ boot() { # boot HOST
   # Without --rlimit, systemd-nspawn raises limits, which a sandbox may forbid.
   SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 exec systemd-nspawn --quiet --directory "$top" --machine "$1" --register no --keep-unit \
     --settings no --console pipe --link-journal no --resolv-conf off --timezone off \
-    --network-namespace-path "/run/netns/$1" --bind-ro /usr --bind "$top/local:/usr/local" "${share[@]}" \
-    --setenv SYSTEMD_UNIT_PATH=/etc/systemd/system --setenv SYSTEMD_GENERATOR_PATH=/etc/systemd/system-generators \
+    --network-namespace-path "/run/netns/$1" --bind "$top/local:/usr/local" "${share[@]}" \
+    --setenv SYSTEMD_UNIT_PATH=/etc/systemd/system:/usr/lib/systemd/system \
+    --setenv SYSTEMD_GENERATOR_PATH=/etc/systemd/system-generators \
     /usr/lib/systemd/systemd --log-target=console
 }
 
@@ -109,6 +139,7 @@ switch_off() { # switch_off HOST...
 
 replace_host() { # replace_host HOST: a new machine takes its name and address
   switch_off "$1"
+  umount --recursive "$hosts_folder/$1/usr"
   rm -r "${hosts_folder:?}/$1"
   make_files "$1"
   switch_on "$1"

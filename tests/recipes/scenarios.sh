@@ -4,6 +4,9 @@
 scenario_routine() {
   production_cluster
   check_sandbox 379
+  # Python 3.13 checks certificates as strictly as this.
+  run '' 'openssl verify -x509_strict -CAfile ca.crt a/member.crt client/client.crt &&
+    openssl verify -x509_strict -CAfile peer-ca.crt a/peer.crt' ...OK
   local as_shop='ETCDCTL_USER=shop:$(cat shop/password) ETCDCTL_CERT=shop/client.crt ETCDCTL_KEY=shop/client.key'
   client "$as_shop etcdctl put /shop/size large" OK
   client "! $as_shop etcdctl get /other" '...permission denied...'
@@ -11,10 +14,7 @@ scenario_routine() {
   follow tls 'Renew certificates'
   check_new_cas
   check_new_backup_key
-  # The new program differs by one byte. A repeated upgrade must not overwrite the copy of the old one.
-  run b 'mv decklog old && cp old decklog && echo >>decklog'
-  follow upgrades 'Rolling upgrade' 'Rolling upgrade' 'Roll back'
-  run b 'cmp old /usr/local/bin/decklog'
+  check_upgrade_of_package
   follow maintenance Compaction
   follow audit 'The audit log'
   client 'ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl put audited 1' OK
@@ -22,6 +22,23 @@ scenario_routine() {
   run '' 'rm root.password && sed -i s/USER=root:.*/USER=root:forgotten/ client/env'
   follow users "If root's password is lost"
   check_colour blue
+}
+
+check_upgrade_of_package() {
+  local runs='cmp /proc/$(systemctl show --value --property MainPID decklog)/exe'
+  ln "$work"/new/decklog_*.deb "$hosts_folder/b/root"
+  run b 'cp /usr/bin/decklog old && cp old new && echo >>new'
+  follow upgrades 'Rolling upgrade'
+  run b "$runs new"
+  follow upgrades 'Roll back'
+  run b "$runs old"
+}
+
+# The new program differs by one byte. A repeated upgrade must not overwrite the copy of the old one.
+check_upgrade_of_archive() {
+  run b 'mv decklog old && cp old decklog && echo >>decklog'
+  follow upgrades 'Upgrade with the archive' 'Upgrade with the archive' 'Roll back with the archive'
+  run b 'cmp old /usr/local/bin/decklog'
 }
 
 # Members return by themselves after SIGHUP, and after all hosts were off. The first host boots without a quorum.
@@ -67,7 +84,7 @@ scenario_members() {
   run b 'systemctl stop decklog && echo damaged >/var/lib/decklog/member/decklog.json'
   follow lost-member 'Empty the member'
   replace_host c
-  install_host c
+  install_host_from_archive c
   follow production '5. Start'
   check_voters
   follow cluster 'Compare the data'
@@ -246,6 +263,9 @@ scenario_from_plain_text() {
   run a 'cd /etc/decklog && decklog health --endpoints https://127.0.0.1:2379 --cacert ca.crt --cert member.crt --key member.key' '... is healthy...'
   follow users 'Turn authentication on'
   follow backup 'Turn the backup on' 'Check a backup'
+  check_upgrade_of_archive
+  follow install 'Change from the archive to the package'
+  check_sandbox 379
   check_colour blue
 }
 
@@ -271,4 +291,17 @@ scenario_from_etcd() {
   values[VERSION]=3.5
   follow migrating 'Back to etcd under systemd'
   check_colour green
+}
+
+# The cluster has moved with a copy of the program. Only host c has a volume, so that both ways are followed.
+scenario_after_the_move() {
+  give_volume c
+  etcd_cluster
+  follow migrating systemd
+  run abc 'rm /etc/systemd/system/decklog.service && apt install ./decklog_*.deb' '.../usr/local/bin/decklog hides...'
+  follow after-the-move 'Finish the move' 'Copy the settings'
+  follow_on ab after-the-move 'Move the data'
+  follow_on c after-the-move 'Or move the volume'
+  follow after-the-move 'Remove the package' 'Turn on `auto`'
+  check_colour blue
 }
