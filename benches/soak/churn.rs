@@ -1,5 +1,5 @@
-//! Three members under each kind of churn in turn. After each twentieth of a kind, the clients pause, the history is
-//! compacted, ten minutes pass, and the level of each member is taken.
+//! Three members under each kind of churn in turn. After each twentieth of a kind, the clients pause, ten minutes pass before
+//! and after a compaction, and the level of each member is taken.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,12 +23,8 @@ const WARM_UP_STEPS: u64 = 2;
 const CLIENTS: u64 = 120;
 /// Longer than a token or a cached block lives without use.
 const PAUSE_SECONDS: u64 = 600;
-/// A member may keep this much for each operation, plus the pages that its allocator holds by chance. For a million
-/// operations, that comes to under 5 bytes each, so it would find a forgotten id. For logins and connections, it is 107.
-const MAX_KEPT_BYTES: u64 = 2;
-const NOISE_BYTES: u64 = 2 * MIB;
-/// The lowest of this many levels counts, because a leak raises all of them, and chance only some.
-const COMPARED_STEPS: usize = 4;
+/// Growth is measured between the means of this many steps at the beginning and at the end.
+const COMPARED_STEPS: usize = 5;
 
 struct Churn {
     members: Members,
@@ -76,7 +72,6 @@ async fn members_keep_nothing_of_what_has_ended() {
             kept.iter().map(|bytes| format!("{:.1}", *bytes as f64 / between as f64)).collect();
         let line = format!("{count} {name}: the members keep {} bytes for each", each.join(", "));
         println!("{line}; {} s", began.elapsed().as_secs());
-        let limit = (MAX_KEPT_BYTES * between + NOISE_BYTES).cast_signed();
         for member in churn.members.all() {
             println!(
                 "  MiB of member {member}: {:?}",
@@ -85,7 +80,7 @@ async fn members_keep_nothing_of_what_has_ended() {
         }
         levels.into_iter().for_each(|levels| curves.add(levels));
         curves.draw("churn");
-        faults.extend(kept.iter().any(|bytes| *bytes > limit).then_some(line));
+        faults.extend(kept.iter().any(|bytes| *bytes > max_growth(kind).cast_signed()).then_some(line));
     }
     assert!(faults.is_empty(), "{faults:#?}");
     assert!(
@@ -132,6 +127,7 @@ impl Churn {
         self.next_number += count;
         members.pass(PAUSE_SECONDS).await;
         members.compact().await;
+        members.pass(PAUSE_SECONDS).await;
         self.levels()
     }
 
@@ -140,12 +136,22 @@ impl Churn {
     }
 }
 
+/// Resident memory also has the pages that the allocator uses only in part. For a million leases or watchers, the
+/// limit is under 6 bytes for each, so a forgotten id exceeds it. A step of keys builds and frees a large index, which
+/// leaves up to 10 MiB more of such pages. That limit is 22 bytes for each key, and thus still less than one key.
+fn max_growth(kind: Kind) -> u64 {
+    if kind == Kind::Keys { 16 * MIB } else { 4 * MIB }
+}
+
 /// The bytes by which the memory of a member has grown from the first steps to the last.
 fn growth(levels: &[Vec<Level>], member: usize) -> i64 {
-    let lowest =
-        |steps: &[Vec<Level>]| steps.iter().map(|step| step[member].memory).min().expect("there are steps");
+    // The daily check of the rows takes 20 MiB for a moment, so the highest level does not count.
+    let mean = |steps: &[Vec<Level>]| {
+        let memory = steps.iter().map(|step| step[member].memory);
+        (memory.clone().sum::<u64>() - memory.max().unwrap_or(0)) / (steps.len() as u64 - 1)
+    };
     let (first, last) = (&levels[..COMPARED_STEPS], &levels[levels.len() - COMPARED_STEPS..]);
-    lowest(last).cast_signed() - lowest(first).cast_signed()
+    mean(last).cast_signed() - mean(first).cast_signed()
 }
 
 /// Those of one member share a connection.

@@ -49,6 +49,8 @@ async fn long_leases_fit_into_little_memory() {
 
     // These seconds are saved only by the stop.
     members.clock.advance(200);
+    // Until its loop has run again, the leader takes the jump for a stall, and would save nothing.
+    members.write("before the stop").await;
     let first = leader(&members).await;
     let order: Vec<_> = members.all().cycle().skip(first).take(3).collect();
     order.iter().for_each(|member| members.stop(*member));

@@ -89,7 +89,8 @@ impl Members {
     fn command(&self) -> Command {
         let program = std::env::var_os("DECKLOG_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_decklog").into());
         let mut command = self.clock.command(&std::path::absolute(program).expect("a valid path"));
-        command.current_dir(self.folder.path());
+        // The allocator would keep freed pages until its next use after a second, which an idle member may never make.
+        command.current_dir(self.folder.path()).env("MIMALLOC_PURGE_DELAY", "0");
         command
     }
 
@@ -214,10 +215,9 @@ impl Members {
 
 impl Drop for Members {
     fn drop(&mut self) {
-        for member in self.all().filter(|_| std::thread::panicking()) {
-            let log = fs::read_to_string(self.log_path(member)).unwrap_or_default();
-            let lines: Vec<_> = log.lines().collect();
-            println!("--- member {member}\n{}", lines[lines.len().saturating_sub(15)..].join("\n"));
+        if std::thread::panicking() {
+            self.folder.disable_cleanup(true);
+            println!("the logs and the data of the members stay in {}", self.folder.path().display());
         }
     }
 }
