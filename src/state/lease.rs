@@ -254,6 +254,11 @@ impl Leases {
         true
     }
 
+    /// The last term for which `lead` has succeeded.
+    pub(crate) fn deadlines_term(&self) -> Term {
+        self.0.lock().deadlines_term
+    }
+
     /// Restarts the time of a lease. `None` if the lease does not exist or has expired.
     pub fn renew(&self, id: LeaseId, now: Instant) -> Option<RenewedLease> {
         let inner = &mut *self.0.lock();

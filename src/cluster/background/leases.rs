@@ -8,7 +8,7 @@ use futures_util::future::{Fuse, FusedFuture, FutureExt, join_all};
 use crate::base::ids::{LeaseId, Term};
 use crate::base::ticks;
 use crate::pipeline::consensus::{ConsensusError, Handle};
-use crate::state::command::{Command, Kind, Rejection};
+use crate::state::command::{Command, Kind, Outcome, Rejection};
 use crate::state::lease::Leases;
 use crate::telemetry::metrics::Metrics;
 use crate::wire::etcdserverpb as pb;
@@ -88,6 +88,23 @@ pub async fn checkpoint(leases: &Leases, consensus: &Handle, longer_than: Durati
     if !consensus.status().is_leader || consensus.progress().mixed().is_some() {
         return;
     }
+    let submit = |command: &Command| consensus.submit(command).map(|submitted| submitted.outcome());
+    if let Err(error) = checkpoint_in_term(leases, consensus.status().term, longer_than, submit).await {
+        tracing::warn!(%error, "cannot checkpoint leases");
+    }
+}
+
+/// The deadlines are right only in the term in which this member has started them. A round can outlast that term, and
+/// the next leader may renew leases meanwhile. So each of its commands has an effect only in `term`.
+async fn checkpoint_in_term<F: Future<Output = Result<Outcome, ConsensusError>>>(
+    leases: &Leases,
+    term: Term,
+    longer_than: Duration,
+    submit: impl Fn(&Command) -> Result<F, ConsensusError>,
+) -> Result<(), ConsensusError> {
+    if leases.deadlines_term() != term {
+        return Ok(());
+    }
     let ids = leases.to_checkpoint(Instant::now(), longer_than);
     for some in ids.chunks(MAX_CHECKPOINTS_PER_COMMAND) {
         let mut proposed = Vec::new();
@@ -97,21 +114,20 @@ pub async fn checkpoint(leases: &Leases, consensus: &Handle, longer_than: Durati
                 .iter()
                 .map(|(id, remaining)| pb::LeaseCheckpoint { id: id.0, remaining_ttl: *remaining });
             let request = pb::LeaseCheckpointRequest { checkpoints: checkpoints.collect() };
-            let kind = Kind::LeaseCheckpoint(request);
-            consensus.submit(&Command { only_in_term: consensus.status().term.0, ..kind.into() })
+            submit(&Command { only_in_term: term.0, ..Kind::LeaseCheckpoint(request).into() })
         });
         let outcome = match submitted {
-            Ok(submitted) => submitted.outcome().await,
+            Ok(submitted) => submitted.await,
             Err(error) => Err(error),
         };
         if let Err(error) = outcome {
-            if error.is_refusal() {
+            if error.is_refusal() || matches!(error, ConsensusError::Rejected(Rejection::OtherTerm)) {
                 leases.checkpoint_refused(&proposed);
             }
-            tracing::warn!(%error, "cannot checkpoint leases");
-            return;
+            return Err(error);
         }
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -133,5 +149,28 @@ mod tests {
         revoke_due(&leases, now, |id| ready(leases.revoke(id).map(drop).map_err(ConsensusError::Rejected)))
             .await;
         assert_eq!(leases.list(now), [LeaseId(1)]);
+    }
+
+    /// Prevents this bug: the rest of a round had the term of the next leader, and overwrote its renewals.
+    #[tokio::test]
+    async fn a_round_of_checkpoints_counts_only_in_the_term_of_its_deadlines() {
+        let (leases, began) = (Leases::default(), Instant::now().checked_sub(Duration::from_secs(5)));
+        (1..=2500).for_each(|id| assert_eq!(leases.grant(LeaseId(id), 60), Ok(60)));
+        assert!(leases.lead(Term(3), Term(3), began.expect("the machine has run that long"), Duration::ZERO));
+        let terms = std::cell::RefCell::new(Vec::new());
+        // The election comes after the first command.
+        let submit = |command: &Command| {
+            terms.borrow_mut().push(command.only_in_term);
+            let is_first = terms.borrow().len() == 1;
+            Ok(ready(if is_first {
+                Ok(Outcome::LeaseCheckpoint)
+            } else {
+                Err(ConsensusError::Rejected(Rejection::OtherTerm))
+            }))
+        };
+        assert!(checkpoint_in_term(&leases, Term(3), Duration::ZERO, submit).await.is_err());
+        assert!(checkpoint_in_term(&leases, Term(4), Duration::ZERO, submit).await.is_ok());
+        assert_eq!(*terms.borrow(), [3, 3], "the deadlines of term 4 have not started");
+        assert!(leases.renew(LeaseId(1500), Instant::now()).is_some_and(|renewed| !renewed.is_checkpointed));
     }
 }
