@@ -6,7 +6,8 @@
 set -euo pipefail
 program=$1 coredns=$2 etcdctl=$3 case=$4
 work=$(mktemp -d)
-trap 'tail -n 5 "$work"/*.log >&2; rm -rf "$work"' EXIT
+# A member that is still starting would create its directory again.
+trap 'jobs -p | xargs -r kill -9 2>/dev/null || true; wait 2>/dev/null; tail -n 5 "$work"/*.log >&2; rm -rf "$work"' EXIT
 cd "$work"
 ip link set lo up
 cat >zone <<'ZONE'
