@@ -50,7 +50,8 @@ lay_out_server() { # lay_out_server UNPACKED_ARCHIVE
   {
     echo '# The settings of the member are in /etc/decklog/member.env. To change this unit, run "systemctl edit decklog".'
     sed -n '/^\[Unit\]$/,$p' "$1/deploy/decklog.service" | sed 's|/usr/local/share/doc/decklog/|/usr/share/doc/decklog/docs/|
-      s|/usr/local/bin/|/usr/bin/|; s|^DynamicUser=yes$|DynamicUser=no\nUser=decklog|'
+      s|/usr/local/bin/|/usr/bin/|; s|^DynamicUser=yes$|DynamicUser=no\nUser=decklog|
+      s|^\[Unit\]$|&\n# Without settings, the member would found a cluster of one.\nAssertFileNotEmpty=/etc/decklog/member.env|'
   } | put "$top/usr/lib/systemd/system/decklog.service"
 }
 

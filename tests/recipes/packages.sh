@@ -132,9 +132,8 @@ scenario_debian_with_tls_and_volumes() {
   # Too early, the purge must not happen.
   run a "! { $(section after-the-move 'Remove the package' | sed -n 's/^abc\$ \(systemctl.*\)/\1/p; s/^> //p'); } && dpkg --status etcd-server" ...
   follow_on ab after-the-move 'Or move the volume'
-  run c 'printf "[Service]\nReadWritePaths=/srv/log\n" | install -D -m 0644 /dev/stdin /etc/systemd/system/decklog.service.d/log.conf &&
-    systemctl stop etcd && chown -R decklog: /srv/log'
-  follow_on c after-the-move 'Or move the volume'
+  run c 'printf "[Service]\nReadWritePaths=/srv/log\n" | install -D -m 0644 /dev/stdin /etc/systemd/system/decklog.service.d/log.conf'
+  run_blocks "$(section after-the-move 'Or move the volume' | sed 's/^abc\$/c$/; s|chown -R decklog:|& /srv/log|')"
   mount_at_boot
   purge_and_reboot
   run abc 'mountpoint --quiet /var/lib/decklog && test -e /volume/member/decklog.json'
@@ -147,6 +146,7 @@ check_life_cycle() {
   cp -al "$work"/{old,new} "$hosts_folder/a/root"
   run a "$old" ...
   run a 'systemctl is-enabled decklog; systemctl is-active decklog; id -u decklog; test ! -e /var/lib/decklog' $'disabled\ninactive\n379'
+  run a '! systemctl start decklog && test ! -e /var/lib/decklog' '...Assertion failed...'
   run a 'echo ETCD_NAME=only >/etc/decklog/member.env && systemctl --quiet enable --now decklog && etcdctl put colour blue' OK
   check_sandbox 379
   run a "$main_pid >pid"
@@ -171,12 +171,13 @@ check_other_hosts() { # check_other_hosts INSTALL REMOVE
   local host
   for host in b c; do cp -al "$work/old" "$hosts_folder/$host/root"; done
   run b "useradd --system --uid 379 other && $1" '...the user id 379 is taken...'
-  run b 'systemctl start decklog && etcdctl put colour blue' OK
+  run b 'echo ETCD_NAME=only >/etc/decklog/member.env && systemctl start decklog && etcdctl put colour blue' OK
 
+  run c 'echo ETCD_NAME=only | install -D -m 0644 /dev/stdin /etc/decklog/member.env'
   run c 'install decklog /usr/local/bin && cp deploy/decklog.service /etc/systemd/system && systemctl start decklog &&
     decklog ctl put colour blue' OK
   run c "$main_pid >pid && $1" '...dynamic user.../usr/local/bin/decklog hides.../etc/systemd/system/decklog.service hides...'
-  run c "$2 && $main_pid | cmp pid" ...
+  run c "$2 && $main_pid | cmp pid && $1" ...
   follow_on c install 'Change from the archive to the package'
   run c 'etcdctl get colour --print-value-only' blue
 }

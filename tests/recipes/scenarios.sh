@@ -302,6 +302,11 @@ scenario_after_the_move() {
   follow after-the-move 'Finish the move' 'Copy the settings'
   follow_on ab after-the-move 'Move the data'
   follow_on c after-the-move 'Or move the volume'
+  # The old unit would found an empty cluster, and the purge would delete data that was left behind.
+  run a '! systemctl start etcd' ...masked...
+  run a 'mkdir -p /var/lib/etcd/left/member && touch /var/lib/etcd/left/member/decklog.json'
+  run a "! { $(section after-the-move 'Remove the package' | sed -n 's/^abc\$ //p; s/^> //p'); } && rm -r /var/lib/etcd/left &&
+    test -e /usr/local/bin/decklog" ...
   follow after-the-move 'Remove the package' 'Turn on `auto`'
   check_colour blue
 }
