@@ -29,6 +29,7 @@ const START_LIMIT: Duration = Duration::from_secs(300);
 const DATA: u8 = 0;
 const HEADER_BLOCK: u8 = 1;
 const SETTINGS: u8 = 4;
+const WINDOW_UPDATE: u8 = 8;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
@@ -93,6 +94,8 @@ fn total(program: &Path, data: &Path, calls: Calls) -> Result<u64, Box<dyn Error
     };
     socket.set_read_timeout(Some(START_LIMIT))?;
     socket.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat())?;
+    // The answers together exceed the first window of the connection.
+    socket.write_all(&frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes()))?;
     for number in 0..calls.puts {
         call(&mut socket, "Put", number == 0, number, &cases::put(number as usize))?;
     }

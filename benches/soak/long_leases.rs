@@ -49,18 +49,23 @@ async fn long_leases_fit_into_little_memory() {
 
     // These seconds are saved only by the stop.
     members.clock.advance(200);
-    // Until its loop has run again, the leader takes the jump for a stall, and would save nothing.
-    members.write("before the stop").await;
+    let before = seconds_left(&members, id).await;
     let first = leader(&members).await;
     let order: Vec<_> = members.all().cycle().skip(first).take(3).collect();
     order.iter().for_each(|member| members.stop(*member));
     order.iter().for_each(|member| members.start_again(*member));
     members.write("started again").await;
     check_memory(&members, "after a start");
+    let after = seconds_left(&members, id).await;
+    assert!((after - before).abs() < 100, "{before} s were left before the stop, and {after} s after it");
+}
+
+async fn seconds_left(members: &Members, id: i64) -> i64 {
     let ask = LeaseTimeToLiveRequest { id, keys: false };
-    let left = repeat(|| async { LeaseClient::new(members.connect(0)).lease_time_to_live(ask).await }).await;
-    let (left, passed) = (left.get_ref().ttl, members.clock.seconds_ahead().cast_signed());
-    assert!(left > 0 && left < TTL - passed + 100, "{left} s are left after {passed} s");
+    repeat(|| async { LeaseClient::new(members.connect(0)).lease_time_to_live(ask).await })
+        .await
+        .into_inner()
+        .ttl
 }
 
 async fn leader(members: &Members) -> usize {
