@@ -24,7 +24,7 @@ async fn a_member_lives_through_a_year() {
     let (mut members, days) = (Members::start(1, &flags).await, setting("DECKLOG_SOAK_DAYS", 365));
     let (mut curves, mut values, mut first) = (Curves::default(), BTreeMap::new(), None);
     for day in 1..=days {
-        if day == 1 || day % 60 == 0 {
+        if day == 1 || (day % 60 == 0 && day + 30 < days) {
             curves.begin(&format!("day {day}"));
         }
         let count = |text| members.log(0).matches(text).count();
