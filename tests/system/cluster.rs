@@ -49,6 +49,7 @@ mod root_password;
 mod rpc_matrix;
 mod sick_tools;
 mod slow_leader;
+mod snapshot_flow;
 mod sockets;
 mod tls;
 pub mod unfit;

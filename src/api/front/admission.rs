@@ -22,11 +22,12 @@ pub const TINY_BYTES: usize = 512;
 const COPIES: usize = 3;
 /// A transaction with a longer list is checked against `--max-txn-ops` before it is decoded.
 const LONG_LIST: usize = 1024;
+pub(super) const MAX_STREAM_WINDOW_BYTES: usize = 1 << 20;
 
 /// The bytes that a client may send ahead on a stream. With less than 16 GiB of memory, it is smaller than 1 MiB. About
 /// 3000 large requests can then wait, and each needs more round trips.
 pub fn stream_window_bytes() -> usize {
-    memory::part(16 << 10, 1 << 20).max(32 << 10)
+    memory::part(16 << 10, MAX_STREAM_WINDOW_BYTES).max(32 << 10)
 }
 
 /// Charges a call that begins.

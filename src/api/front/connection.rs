@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-use super::admission::stream_window_bytes;
+use super::admission::{MAX_STREAM_WINDOW_BYTES, stream_window_bytes};
 use super::body::ResponseBody;
 use super::connection_limits::ConnectionSlot;
 use super::dispatch::{Dispatcher, HttpScope, ListenerServices, ResponseFuture};
@@ -141,7 +141,11 @@ pub async fn serve(
     let answer = move |request| dispatcher.clone().call(request, serves, &caller);
     let answer = (answer, &account);
     if protocol == DetectedProtocol::Http2 {
-        return serve_http2(stream, answer, options, close_signal).await;
+        // A whole snapshot arrives on one stream. With the window that clients get from a server with little memory, it
+        // would wait for a round trip after every few values.
+        let window_bytes =
+            if serves.peer && !is_client { MAX_STREAM_WINDOW_BYTES } else { stream_window_bytes() };
+        return serve_http2(stream, answer, (options, window_bytes), close_signal).await;
     }
     tokio::select! {
         biased;
@@ -183,7 +187,7 @@ fn charged(
 async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
     (stream, output): (BatchedStream<S>, FlushHandle<S>),
     (answer, account): (impl Fn(Request<Incoming>) -> ResponseFuture, &Account),
-    options: ConnectionOptions,
+    (options, window_bytes): (ConnectionOptions, usize),
     mut close_signal: CloseSignal<'_>,
 ) -> Result<(), BoxError> {
     let ConnectionOptions { max_concurrent_streams, keepalive_interval, keepalive_timeout } = options;
@@ -198,9 +202,9 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
         .auto_date_header(false)
         .max_concurrent_streams(max_concurrent_streams)
         .max_header_list_size(MAX_HEADER_BYTES)
-        .initial_stream_window_size(stream_window_bytes() as u32)
+        .initial_stream_window_size(window_bytes as u32)
         .initial_connection_window_size(within(memory::part(4, usize::MAX), CONNECTION_WINDOW_BYTES))
-        .max_frame_size(within(stream_window_bytes() / 2, FRAME_BYTES))
+        .max_frame_size(within(window_bytes / 2, FRAME_BYTES))
         .max_pending_accept_reset_streams(MAX_PENDING_CANCELLED_CALLS)
         .max_local_error_reset_streams(MAX_LATE_FRAMES)
         .keep_alive_interval(sends_pings.then(|| keepalive_interval.max(MIN_KEEPALIVE_INTERVAL)))

@@ -99,7 +99,8 @@ impl Peers {
         let mut why = "the member is not known".to_owned();
         for url in self.urls(to) {
             let Some((endpoint, dialer)) = endpoint(&url, &self.0.tls) else { continue };
-            match endpoint.connect_with_connector(dialer).await {
+            // A ping waits behind the pieces that are under way. On a slow link, the usual timeout would end the transfer.
+            match endpoint.keep_alive_timeout(PIECE_TIMEOUT).connect_with_connector(dialer).await {
                 Ok(channel) => return Ok(channel),
                 Err(error) => why = format!("{url}: {}", root_cause(&error)),
             }

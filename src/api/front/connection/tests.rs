@@ -55,7 +55,9 @@ fn serve_one(slot: ConnectionSlot, options: ConnectionOptions) -> Served {
         };
         let (stream, answer) = (batch_writes(stream, true), (answer, Account::internal()));
         match protocol {
-            DetectedProtocol::Http2 => serve_http2(stream, answer, options, close_signal).await,
+            DetectedProtocol::Http2 => {
+                serve_http2(stream, answer, (options, stream_window_bytes()), close_signal).await
+            }
             _ => serve_http1(stream, answer, close_signal).await,
         }
     });
