@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the static program for archives and images, guided by a profile, and prints its path. It builds twice. In between,
-# `decklog bench` trains the first build on one member, and on three with TLS. They listen only on loopback.
+# `decklog bench` and `decklog ctl` train the first build on one member, and on three with TLS. They listen only on loopback.
 #
 # It needs the llvm-profdata of rustc's LLVM: `rustup component add llvm-tools`, or conda-forge's llvm-tools in PATH.
 # Without it, this is a build of the profile `dist` alone.
@@ -52,21 +52,43 @@ with_flag() { # with_flag FLAG BUILD
 # The tools write profiles, too. Code that is missing in the profile counts as cold, and becomes slower.
 export LLVM_PROFILE_FILE=$work/%m.profraw
 
+ctl() { # ctl MEMBER ARGUMENT...
+  "$program" ctl --endpoints="$net.$1:23790" --insecure-skip-tls-verify --command-timeout=300s "${@:2}" >/dev/null
+}
+
+serve() { # serve MEMBER STATE
+  local client=$net.$1:23790 peer=$net.$1:23800
+  "$program" --name="m$1" --data-dir="$work/${net%%:*}-$1" --log-level=error --initial-cluster-state="$2" \
+    --listen-client-urls="$client" --advertise-client-urls="$client" --auto-tls --peer-auto-tls \
+    --listen-peer-urls="$peer" --initial-advertise-peer-urls="$peer" --initial-cluster="${cluster#,}" >&2 &
+  members+=($!)
+}
+
 start() { # start SCHEME MEMBERS
-  local net=127.$((RANDOM % 250 + 1)).$((RANDOM % 250)) cluster='' member
-  endpoints=()
-  for member in $(seq "$2"); do cluster+=,m$member=$1://$net.$member:23800; done
+  local member
+  net=$1://127.$((RANDOM % 250 + 1)).$((RANDOM % 250)) cluster='' endpoints=()
   for member in $(seq "$2"); do
-    local client=$1://$net.$member:23790 peer=$1://$net.$member:23800
-    endpoints+=("--endpoint=$client")
-    "$program" --name="m$member" --data-dir="$work/$1-$member" --log-level=error \
-      --listen-client-urls="$client" --advertise-client-urls="$client" --auto-tls --peer-auto-tls \
-      --listen-peer-urls="$peer" --initial-advertise-peer-urls="$peer" --initial-cluster="${cluster#,}" >&2 &
-    members+=($!)
+    cluster+=,m$member=$net.$member:23800
+    endpoints+=("--endpoint=$net.$member:23790")
   done
-  for member in "${endpoints[@]}"; do
-    "$program" ctl --endpoints="${member#*=}" --insecure-skip-tls-verify --command-timeout=60s put ready yes >/dev/null
-  done
+  for member in $(seq "$2"); do serve "$member" new; done
+  for member in $(seq "$2"); do ctl "$member" put ready yes; done
+}
+
+# An operator's work on a store with data, and logins.
+operate() {
+  ctl 1 snapshot save "$work/snapshot.db"
+  ctl 1 endpoint hashkv
+  ctl 1 defrag
+  ctl 1 member add m9 --learner --peer-urls="$net.9:23800"
+  cluster+=,m9=$net.9:23800
+  serve 9 existing
+  # The new member serves when it has received its snapshot.
+  ctl 9 get ready --consistency=s
+  ctl 1 user add root:secret
+  ctl 1 user grant-role root root
+  ctl 1 auth enable
+  for _ in $(seq 10); do ctl 1 --user=root:secret put ready yes; done
 }
 
 train() {
@@ -82,6 +104,7 @@ train() {
   # Large objects, their previous values from the disk, and compactions.
   "$program" bench kube --profile=5000 --objects=2000 --nodes=10000 --event-ttl=20 --compaction-interval=3 --allow-foreign-keys \
     "${endpoints[@]}" --insecure-skip-tls-verify --warm-up=0 --seconds=15 >/dev/null
+  operate
   # A member writes its profile when it stops.
   kill "${members[@]}"
   wait "${members[@]}"
