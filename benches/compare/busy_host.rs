@@ -18,6 +18,8 @@ const PUTS: [&str; 9] = ["put", "--clients", "100", "--rate", "500", "--keys", "
 const LOOPS_PER_CORE: usize = 2;
 const JOIN_LIMIT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The samples in a round of the two cases that vary most: the snapshot and the login.
+const NOISY_SAMPLES: usize = 10;
 const ROOT: &str = "root:secret";
 
 /// A server with data, and the figures so far.
@@ -62,7 +64,9 @@ impl Round<'_> {
         let revision = client::known_revision(&channel).await?;
         self.once("compaction", client::compact(&channel, revision)).await?;
         self.repeat("defragmentation", async || client::defragment(&channel).await).await?;
-        self.repeat("snapshot", async || ctl.run(&["snapshot", "save", &snapshot]).await).await?;
+        for _ in 0..NOISY_SAMPLES {
+            self.repeat("snapshot", async || ctl.run(&["snapshot", "save", &snapshot]).await).await?;
+        }
         let mut new = self.cluster.new_member(Machine::Shared)?;
         let id = client::add_learner(&channel, &new.peer_url).await?;
         let join = async {
@@ -82,9 +86,11 @@ impl Round<'_> {
         {
             ctl.run(args).await?;
         }
-        let began = Instant::now();
-        ctl.run(&["--user", ROOT, "get", "key"]).await?;
-        self.add("login and get", began.elapsed().as_secs_f64() * 1e3);
+        for _ in 0..NOISY_SAMPLES {
+            let began = Instant::now();
+            ctl.run(&["--user", ROOT, "get", "key"]).await?;
+            self.add("login and get", began.elapsed().as_secs_f64() * 1e3);
+        }
         Ok(())
     }
 

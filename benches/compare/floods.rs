@@ -1,8 +1,6 @@
 //! Compares servers with 512 MiB under the floods of one client. It notes their ends, and the p99 of a quiet client.
 //! It needs root for the cgroup.
 
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use serde_json::{Value, json};
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::{Case, Report, Spread};
-use crate::servers::{Cluster, Kind, Programs, round_order};
+use crate::servers::{Cluster, Kind, Machine, Programs, round_order};
 use crate::usage;
 
 const MEMORY_MIB: u32 = 512;
@@ -76,13 +74,11 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
     if options.seconds < MIN_SECONDS {
         return Err(format!("a short flood may never reach the server: use --seconds {MIN_SECONDS}"));
     }
-    let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
     let mut cases = Vec::new();
     for round in 0..options.rounds {
         for flood in FLOODS.iter().filter(|(name, ..)| options.wants(name)) {
             for kind in round_order(round) {
-                let program = limited(programs.of(kind), folder.path()).map_err(|error| error.to_string())?;
-                let result = run(&program, &programs.decklog, flood, options.seconds).await?;
+                let result = run(programs.of(kind), &programs.decklog, flood, options.seconds).await?;
                 eprintln!("round {} of {}: {kind:?}, {}: {result}", round + 1, options.rounds, flood.0);
                 Case::named(&mut cases, flood.0, "ms").add(kind, result);
             }
@@ -91,26 +87,15 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
     Ok(cases)
 }
 
-/// Writes a script that runs the program in a cgroup, and returns its path.
-fn limited(program: &str, folder: &Path) -> std::io::Result<String> {
-    let (script, runner) = (folder.join("server"), concat!(env!("CARGO_MANIFEST_DIR"), "/tests/limited.sh"));
-    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
-    let (program, runner) = (quoted(program), quoted(runner));
-    std::fs::write(
-        &script,
-        format!("#!/bin/sh\nLIMITED_MIB={MEMORY_MIB} LIMITED_PROGRAM={program} exec {runner} \"$@\"\n"),
-    )?;
-    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))?;
-    Ok(script.display().to_string())
-}
-
 async fn run(
     program: &str,
     tool: &str,
     (_, processes, command): &(&str, usize, &str),
     seconds: f64,
 ) -> Result<Value, String> {
-    let mut cluster = Cluster::start(program, 1, &["--quota-backend-bytes=8000000000"]).await?;
+    let mut cluster =
+        Cluster::start_on(Machine::Limited(MEMORY_MIB), program, 1, &["--quota-backend-bytes=8000000000"])
+            .await?;
     Load::new(&cluster, tool, &FILL).seconds(100.0).run()?;
     let (pid, url) = (cluster.first()?.running()?, cluster.first()?.endpoint());
     usage::wait_until_idle(pid).await?;

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{AUTO_TLS, Cluster, PEER_AUTO_TLS, Programs, round_order};
+use crate::servers::{AUTO_TLS, Cluster, Kind, PEER_AUTO_TLS, Programs, round_order_with};
 use crate::store::QUOTA;
 use crate::usage;
 
@@ -18,7 +18,8 @@ struct Run {
 
 /// A run with this flag has three members, with TLS on all connections.
 const SECURE: &str = "--insecure-skip-tls-verify";
-/// The steady rates of the two servers may differ by this share. One that falls behind would seem to need less CPU.
+const STEADY_CPU: &str = "/steady/server_cpu_seconds";
+/// The steady rates of the servers may differ by this share. One that falls behind would seem to need less CPU.
 const RATE_TOLERANCE: f64 = 0.03;
 
 pub const METHOD: &str = "The rows with nodes are `decklog bench kube`. Both servers carried the same rate, and no request failed.
@@ -31,7 +32,7 @@ const RUNS: [Run; 7] = [
     Run {
         args: &["kube", "--profile", "5000", "--seconds", "150", "--compaction-interval", "60"],
         figures: &[
-            ("5000 nodes, CPU in 150 s", "s", "/steady/server_cpu_seconds", 1.0),
+            ("5000 nodes, CPU in 150 s", "s", STEADY_CPU, 1.0),
             ("5000 nodes, resident memory", "MiB", "/steady/server_resident_bytes", 1.0 / usage::MIB),
             (
                 "5000 nodes, p50 of writes between compactions",
@@ -56,7 +57,7 @@ const RUNS: [Run; 7] = [
     Run {
         args: &["kube", "--nodes", "1000", "--seconds", "30"],
         figures: &[
-            ("1000 nodes in steady state, CPU in 30 s", "ms", "/steady/server_cpu_seconds", 1e3),
+            ("1000 nodes in steady state, CPU in 30 s", "ms", STEADY_CPU, 1e3),
             (
                 "1000 nodes in steady state, resident memory",
                 "MiB",
@@ -67,12 +68,7 @@ const RUNS: [Run; 7] = [
     },
     Run {
         args: &["kube", "--nodes", "1000", "--seconds", "30", SECURE],
-        figures: &[(
-            "1000 nodes on three members with TLS, CPU of all in 30 s",
-            "ms",
-            "/steady/server_cpu_seconds",
-            1e3,
-        )],
+        figures: &[("1000 nodes on three members with TLS, CPU of all in 30 s", "ms", STEADY_CPU, 1e3)],
     },
     Run {
         args: &["kube", "--objects", "200000", "--object-size", "2000", "--seconds", "1"],
@@ -131,28 +127,32 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
         if found.is_empty() {
             continue;
         }
+        let has_floor =
+            !args.contains(&SECURE) && figures.iter().any(|(_, _, pointer, _)| *pointer == STEADY_CPU);
         for round in 0..options.rounds {
             eprintln!("round {} of {}: {}", round + 1, options.rounds, args.join(" "));
             let mut rates = Vec::new();
-            for kind in round_order(round) {
+            for kind in round_order_with(has_floor, round) {
                 let cluster = match args.contains(&SECURE) {
-                    true => Cluster::start(programs.of(kind), 3, &[QUOTA, AUTO_TLS, PEER_AUTO_TLS]).await?,
-                    false => Cluster::start(programs.of(kind), 1, &[QUOTA]).await?,
+                    true => programs.start(kind, 3, &[QUOTA, AUTO_TLS, PEER_AUTO_TLS]).await?,
+                    false => programs.start(kind, 1, &[QUOTA]).await?,
                 };
                 let result = run(&cluster, &programs.decklog, args)?;
                 rates.extend(result["steady"]["operations_per_second"].as_f64().map(|rate| (kind, rate)));
                 for case in &mut found {
                     let figure = figures.iter().find(|(name, ..)| *name == case.name);
                     let (_, _, pointer, factor) = figure.ok_or("a case without a figure")?;
+                    if kind == Kind::Floor && *pointer != STEADY_CPU {
+                        continue;
+                    }
                     let number = result.pointer(pointer).and_then(Value::as_f64);
                     let number =
                         number.ok_or_else(|| format!("the output of the load tool has no {pointer}"))?;
                     case.add(kind, json!({"once": number * factor}));
                 }
             }
-            if let [(_, first), (_, second)] = rates[..]
-                && figures.iter().any(|(_, _, pointer, _)| pointer.starts_with("/steady"))
-                && (first / second - 1.0).abs() > RATE_TOLERANCE
+            if figures.iter().any(|(_, _, pointer, _)| pointer.starts_with("/steady"))
+                && rates.iter().any(|(_, rate)| (rate / rates[0].1 - 1.0).abs() > RATE_TOLERANCE)
             {
                 return Err(format!(
                     "{}: a server fell behind; requests a second: {rates:.0?}",

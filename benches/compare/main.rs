@@ -6,7 +6,8 @@
 //! cargo bench --bench compare -- --rounds 5 --seconds 4   # one member
 //! cargo bench --bench compare -- --members 3              # three members
 //! cargo bench --bench compare -- --store                  # memory, disk and restart of a full store
-//! cargo bench --bench compare -- --kubernetes             # the load of a control plane
+//! cargo bench --bench compare -- --control-plane          # a real control plane of Kubernetes
+//! cargo bench --bench compare -- --kubernetes             # an imitation of larger ones
 //! cargo bench --bench compare -- --busy-host              # long work while other programs use all cores
 //! cargo bench --bench compare -- --floods --seconds 15    # one client floods a server with little memory
 //! cargo bench --bench compare -- --limits                 # limits of Decklog itself, without etcd
@@ -20,8 +21,10 @@ mod backup;
 mod busy_host;
 mod chart;
 mod client;
+mod control_plane;
 mod disk;
 mod floods;
+mod floor;
 mod idle;
 mod kubernetes;
 mod limits;
@@ -43,11 +46,16 @@ use options::Options;
 use report::{Mode, Report};
 use servers::Programs;
 
-fn main() -> ExitCode {
-    let result = Options::parse().and_then(|options| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.map_err(|error| error.to_string())?.block_on(run(options))
-    });
+// The floor has the allocator of Decklog.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let result = match std::env::args().any(|arg| arg == floor::FLAG) {
+        true => floor::serve().await.map_err(|error| error.to_string()),
+        false => run().await,
+    };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -57,20 +65,23 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(options: Options) -> Result<(), String> {
+async fn run() -> Result<(), String> {
+    let options = Options::parse()?;
     if options.redraw {
         return report::redraw();
     }
     let measured = usage::environment(&options.decklog)?;
     // Otherwise the system would write the output of a build during a measurement.
     rustix::fs::sync();
-    let etcd = options.etcd.clone().map_or_else(servers::find_etcd, Ok)?;
+    let etcd = options.etcd.clone().map_or_else(|| servers::find_program("etcd", "tests/peers.sh"), Ok)?;
     let etcd_version = servers::etcd_version(&etcd)?;
-    let programs = Programs { etcd, decklog: options.decklog.clone() };
+    let floor = std::env::current_exe().map_err(|error| error.to_string())?.display().to_string();
+    let programs = Programs { etcd, decklog: options.decklog.clone(), floor };
     let cases = match options.mode {
         Mode::OneMember => one_member::measure(&programs, &options).await?,
         Mode::ThreeMembers => three_members::measure(&programs, &options).await?,
         Mode::Kubernetes => kubernetes::measure(&programs, &options).await?,
+        Mode::ControlPlane => control_plane::measure(&programs, &options).await?,
         Mode::BusyHost => busy_host::measure(&programs, &options).await?,
         Mode::Floods => floods::measure(&programs, &options).await?,
         Mode::Store => store::measure(&programs, &options).await?,

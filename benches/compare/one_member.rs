@@ -3,7 +3,7 @@
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{AUTO_TLS, Cluster, Programs, round_order};
+use crate::servers::{AUTO_TLS, Programs, round_order_with};
 
 /// A burst runs to its end. In a fixed time, the reading of buffered responses would hide what the server sends later.
 const BURST: &str = "--total=5000000";
@@ -64,10 +64,10 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
     for round in 0..options.rounds {
         for (case, (name, args)) in cases.iter_mut().zip(&wanted) {
             eprintln!("round {} of {}: {name}", round + 1, options.rounds);
-            for kind in round_order(round) {
-                let is_secure = args.contains(&"--insecure-skip-tls-verify");
+            let is_secure = args.contains(&"--insecure-skip-tls-verify");
+            for kind in round_order_with(args[0] == "put" && !is_secure, round) {
                 let flags: &[&str] = if is_secure { &[AUTO_TLS] } else { &[] };
-                let cluster = Cluster::start(programs.of(kind), 1, flags).await?;
+                let cluster = programs.start(kind, 1, flags).await?;
                 let seconds = if args.contains(&BURST) { MAX_BURST_SECONDS } else { options.seconds };
                 let load = Load::new(&cluster, &programs.decklog, args).seconds(seconds);
                 case.add(kind, load.run()?);

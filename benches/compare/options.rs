@@ -3,8 +3,8 @@
 use crate::disk;
 use crate::report::Mode;
 
-const KNOWN: &str = "--members 1 or 3, --store, --kubernetes, --busy-host, --floods, --limits, --large, --rounds, --seconds, --kills, \
-                     --keys, --rate, --only TEXT, --decklog PROGRAM, --etcd PROGRAM, --redraw, --write";
+const KNOWN: &str = "--members 1 or 3, --store, --control-plane, --kubernetes, --busy-host, --floods, --limits, --large, --rounds, --seconds, --kills, \
+                     --keys, --nodes, --rate, --only TEXT, --decklog PROGRAM, --etcd PROGRAM, --redraw, --write";
 
 pub struct Options {
     pub mode: Mode,
@@ -14,6 +14,8 @@ pub struct Options {
     pub kills: usize,
     /// The number of keys in a full store.
     pub keys: u64,
+    /// The number of nodes under the real control plane.
+    pub nodes: u32,
     /// Puts per second in an open loop.
     pub rate: f64,
     /// Also measure the limits with 4 GiB of data.
@@ -39,6 +41,7 @@ impl Options {
             seconds: 4.0,
             kills: 10,
             keys: 1_000_000,
+            nodes: 300,
             rate: 5000.0,
             large: false,
             only: None,
@@ -53,6 +56,7 @@ impl Options {
             match arg.as_str() {
                 "--members" => options.mode = mode_of(&value()?)?,
                 "--kubernetes" => options.mode = Mode::Kubernetes,
+                "--control-plane" => options.mode = Mode::ControlPlane,
                 "--busy-host" => options.mode = Mode::BusyHost,
                 "--floods" => options.mode = Mode::Floods,
                 "--store" => options.mode = Mode::Store,
@@ -62,6 +66,7 @@ impl Options {
                 "--seconds" => options.seconds = number(&arg, &value()?)?,
                 "--kills" => options.kills = number(&arg, &value()?)?,
                 "--keys" => options.keys = number(&arg, &value()?)?,
+                "--nodes" => options.nodes = number(&arg, &value()?)?,
                 "--rate" => options.rate = number(&arg, &value()?)?,
                 "--only" => options.only = Some(value()?),
                 "--decklog" => options.decklog = value()?,

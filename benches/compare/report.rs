@@ -23,6 +23,7 @@ pub enum Mode {
     OneMember,
     ThreeMembers,
     Store,
+    ControlPlane,
     Kubernetes,
     BusyHost,
     Floods,
@@ -32,10 +33,11 @@ pub enum Mode {
 }
 
 impl Mode {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::OneMember,
         Self::ThreeMembers,
         Self::Store,
+        Self::ControlPlane,
         Self::Kubernetes,
         Self::BusyHost,
         Self::Floods,
@@ -49,6 +51,7 @@ impl Mode {
             Self::OneMember => "one-member",
             Self::ThreeMembers => "three-members",
             Self::Store => "full-store",
+            Self::ControlPlane => "control-plane",
             Self::Kubernetes => "kubernetes",
             Self::BusyHost => "busy-host",
             Self::Floods => "floods",
@@ -66,7 +69,8 @@ impl Mode {
             Self::OneMember => "One member compared with etcd",
             Self::ThreeMembers => "Three members compared with three of etcd",
             Self::Store => "A full store compared with etcd",
-            Self::Kubernetes => "The load of a Kubernetes control plane, compared with etcd",
+            Self::ControlPlane => "A real control plane of Kubernetes, compared with etcd",
+            Self::Kubernetes => "An imitation of Kubernetes' load, compared with etcd",
             Self::BusyHost => "Long work on a busy host, compared with etcd",
             Self::Floods => "Floods from one client, compared with etcd",
             Self::Limits => "Limits of Decklog, on a disk",
@@ -84,6 +88,8 @@ pub struct Case {
     pub unit: String,
     pub etcd: Vec<Value>,
     pub decklog: Vec<Value>,
+    /// Empty unless the floor carries this load.
+    pub floor: Vec<Value>,
 }
 
 impl Case {
@@ -111,6 +117,7 @@ impl Case {
         match kind {
             Kind::Etcd => self.etcd.push(result),
             Kind::Decklog => self.decklog.push(result),
+            Kind::Floor => self.floor.push(result),
         }
     }
 
@@ -122,9 +129,14 @@ impl Case {
 
     /// Decklog's cost divided by etcd's, sample by sample, so that the range shows the noise of both.
     pub fn ratios(&self, pointer: &str) -> Spread {
-        let cost = |value| if pointer == RATE { number(value, RATE).recip() } else { number(value, pointer) };
-        Spread::of(self.etcd.iter().zip(&self.decklog).map(|(etcd, decklog)| cost(decklog) / cost(etcd)))
+        ratios(&self.decklog, &self.etcd, pointer)
     }
+}
+
+/// The costs of one server divided by those of another, sample by sample.
+pub fn ratios(samples: &[Value], others: &[Value], pointer: &str) -> Spread {
+    let cost = |value| if pointer == RATE { number(value, RATE).recip() } else { number(value, pointer) };
+    Spread::of(samples.iter().zip(others).map(|(sample, other)| cost(sample) / cost(other)))
 }
 
 /// The median with the smallest and the largest value.
@@ -157,7 +169,7 @@ pub fn ratio_text(ratio: f64) -> String {
     if ratio < 0.01 { format!("{ratio:.3}") } else { format!("{ratio:.2}") }
 }
 
-fn number(value: &Value, pointer: &str) -> f64 {
+pub fn number(value: &Value, pointer: &str) -> f64 {
     value.pointer(pointer).and_then(Value::as_f64).unwrap_or(f64::NAN)
 }
 
@@ -192,6 +204,7 @@ impl Report {
             unit: word(&case["unit"]),
             etcd: list(&case["etcd"]),
             decklog: list(&case["decklog"]),
+            floor: list(&case["floor"]),
         });
         let field = |name: &str| whole[name].as_f64().ok_or_else(|| format!("{path} has no {name}"));
         Ok(Self {
@@ -213,7 +226,7 @@ impl Report {
         let cases = self.cases.iter().map(|case| {
             json!({
                 "case": case.name, "arguments": case.arguments, "unit": case.unit,
-                "etcd": case.etcd, "decklog": case.decklog,
+                "etcd": case.etcd, "decklog": case.decklog, "floor": case.floor,
             })
         });
         let cases: Vec<Value> = cases.collect();
@@ -239,7 +252,7 @@ impl Report {
         if matches!(self.mode, Mode::Floods | Mode::Limits | Mode::LimitsInMemory) {
             return Ok(());
         }
-        let rows: Vec<_> = self.cases.iter().map(table::Row::of).collect();
+        let rows = table::rows(self);
         write(&self.mode.path("svg"), &chart::draw(&rows))
     }
 }

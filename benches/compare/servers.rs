@@ -8,11 +8,16 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
+
+use crate::{floor, usage};
+
 /// The time limit for the start of a member.
 const LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// This flag serves clients over TLS. Health and metrics stay available without TLS for the bench itself.
+/// With either of these flags, clients use TLS. Health and metrics stay available without TLS for the bench itself.
 pub const AUTO_TLS: &str = "--auto-tls";
+pub const CERT_FILE: &str = "--cert-file=";
 pub const PEER_AUTO_TLS: &str = "--peer-auto-tls";
 /// The number of log lines to print when a member ends early.
 const LAST_LINES: usize = 5;
@@ -22,12 +27,15 @@ const LAST_LINES: usize = 5;
 pub enum Kind {
     Etcd,
     Decklog,
+    /// See `floor`. Only some loads run on it.
+    Floor,
 }
 
-/// The paths of both programs.
+/// The paths of the programs.
 pub struct Programs {
     pub etcd: String,
     pub decklog: String,
+    pub floor: String,
 }
 
 impl Programs {
@@ -36,7 +44,17 @@ impl Programs {
         match kind {
             Kind::Etcd => &self.etcd,
             Kind::Decklog => &self.decklog,
+            Kind::Floor => &self.floor,
         }
+    }
+
+    /// Like `Cluster::start`, also for the floor.
+    ///
+    /// # Errors
+    /// A member does not serve in time.
+    pub async fn start(&self, kind: Kind, size: usize, flags: &[&str]) -> Result<Cluster, String> {
+        let flags = if kind == Kind::Floor { &[floor::FLAG] } else { flags };
+        Cluster::start(self.of(kind), size, flags).await
     }
 }
 
@@ -45,18 +63,26 @@ pub fn round_order(round: usize) -> [Kind; 2] {
     if round % 2 == 1 { [Kind::Decklog, Kind::Etcd] } else { [Kind::Etcd, Kind::Decklog] }
 }
 
+/// Like `round_order`, with the floor between the two if it is wanted.
+pub fn round_order_with(has_floor: bool, round: usize) -> Vec<Kind> {
+    let [first, last] = round_order(round);
+    if has_floor { vec![first, Kind::Floor, last] } else { vec![first, last] }
+}
+
 /// The machine of a member or client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Machine {
     Shared,
     /// Simulates a separate machine: idle CPU priority, and data in memory instead of the shared disk.
     Separate,
+    /// A cgroup with this many MiB of memory, as in a container. It needs root.
+    Limited(u32),
 }
 
 impl Machine {
     fn directory(self) -> PathBuf {
         match self {
-            Self::Shared => std::env::temp_dir(),
+            Self::Shared | Self::Limited(_) => std::env::temp_dir(),
             Self::Separate => PathBuf::from("/dev/shm"),
         }
     }
@@ -67,6 +93,11 @@ impl Machine {
             Self::Separate => {
                 let mut command = Command::new("chrt");
                 command.args(["--idle", "0"]).arg(program);
+                command
+            }
+            Self::Limited(mib) => {
+                let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/limited.sh"));
+                command.env("LIMITED_MIB", mib.to_string()).env("LIMITED_PROGRAM", program);
                 command
             }
         }
@@ -95,16 +126,16 @@ pub struct Cluster {
 }
 
 /// # Errors
-/// etcd is not installed.
-pub fn find_etcd() -> Result<String, String> {
+/// The program is not installed. The message names the script that fetches it.
+pub fn find_program(name: &str, script: &str) -> Result<String, String> {
     let peers = std::env::var("DECKLOG_PEERS").unwrap_or_default();
     let path = std::env::var("PATH").unwrap_or_default();
     let folders = peers.split(':').flat_map(|folder| [folder.to_owned(), format!("{folder}/bin")]);
     let mut candidates =
-        folders.chain(path.split(':').map(str::to_owned)).map(|folder| format!("{folder}/etcd"));
-    candidates.find(|candidate| PathBuf::from(candidate).is_file()).ok_or_else(|| {
-        "etcd is neither in $DECKLOG_PEERS nor in PATH; tests/peers.sh DIR fetches it".to_owned()
-    })
+        folders.chain(path.split(':').map(str::to_owned)).map(|folder| format!("{folder}/{name}"));
+    candidates
+        .find(|candidate| PathBuf::from(candidate).is_file())
+        .ok_or_else(|| format!("{name} is neither in $DECKLOG_PEERS nor in PATH; {script} DIR fetches it"))
 }
 
 /// The version of an etcd program, such as "3.7.1".
@@ -120,7 +151,7 @@ pub fn etcd_version(program: &str) -> Result<String, String> {
 }
 
 /// Two different ports. Both listeners are open at the same time.
-fn free_ports() -> std::io::Result<(u16, u16)> {
+pub fn free_ports() -> std::io::Result<(u16, u16)> {
     let (first, second) = (TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?);
     Ok((first.local_addr()?.port(), second.local_addr()?.port()))
 }
@@ -145,7 +176,7 @@ impl Member {
         ];
         args.extend_from_slice(extra_flags);
         let mut endpoint = client.clone();
-        if extra_flags.iter().any(|flag| flag == AUTO_TLS) {
+        if extra_flags.iter().any(|flag| flag == AUTO_TLS || flag.starts_with(CERT_FILE)) {
             let (port, _) = free_ports().map_err(|error| error.to_string())?;
             endpoint = format!("https://127.0.0.1:{port}");
             args.push(format!("--listen-client-urls={client},{endpoint}"));
@@ -191,10 +222,8 @@ impl Member {
     /// # Errors
     /// The process does not end in time.
     pub async fn terminate(&mut self) -> Result<(), String> {
+        self.signal(Signal::TERM)?;
         let child = self.child.as_mut().ok_or("the member was not started")?;
-        let pid = rustix::process::Pid::from_child(child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM)
-            .map_err(|error| error.to_string())?;
         let began = Instant::now();
         while child.try_wait().map_err(|error| error.to_string())?.is_none() {
             if began.elapsed() > LIMIT {
@@ -206,12 +235,40 @@ impl Member {
         Ok(())
     }
 
+    /// # Errors
+    /// The member does not run.
+    pub fn signal(&self, signal: Signal) -> Result<(), String> {
+        let pid = rustix::process::Pid::from_child(self.child.as_ref().ok_or("the member was not started")?);
+        rustix::process::kill_process(pid, signal).map_err(|error| error.to_string())
+    }
+
+    /// Kills the process, and starts it in a cgroup with this many MiB. Its files and its program leave the page cache
+    /// first, because a cgroup does not count the pages that others have loaded.
+    ///
+    /// # Errors
+    /// The process ends, or does not serve in time.
+    pub async fn restart_limited(&mut self, mib: u32) -> Result<(), String> {
+        self.kill();
+        for path in [&self.directory, &PathBuf::from(&self.program)] {
+            usage::drop_cached(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        }
+        self.machine = Machine::Limited(mib);
+        self.launch()?;
+        self.wait_until_healthy().await
+    }
+
+    /// # Errors
+    /// The member does not respond.
+    pub fn metrics_text(&self) -> Result<String, String> {
+        get(self.client_port, "/metrics").map_err(|error| format!("metrics: {error}"))
+    }
+
     /// The sum of some metrics without labels.
     ///
     /// # Errors
     /// A metric is missing.
     pub fn metrics(&self, names: &[&str]) -> Result<f64, String> {
-        let text = get(self.client_port, "/metrics").map_err(|error| format!("metrics: {error}"))?;
+        let text = self.metrics_text()?;
         let value = |name: &&str| {
             let line = text.lines().find_map(|line| line.strip_prefix(*name)?.strip_prefix(' '));
             line.and_then(|value| value.trim().parse::<f64>().ok()).ok_or_else(|| format!("no metric {name}"))
@@ -239,7 +296,7 @@ impl Member {
     /// The process ends, or does not serve in time.
     pub async fn wait_until_healthy(&mut self) -> Result<(), String> {
         let began = Instant::now();
-        while !is_healthy(self.client_port) {
+        while !self.is_healthy() {
             self.check_runs()?;
             if began.elapsed() > LIMIT {
                 return Err(format!("{} does not serve in time", self.program));
@@ -247,6 +304,14 @@ impl Member {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    fn is_healthy(&self) -> bool {
+        // The floor speaks only gRPC, and listens when it is ready.
+        if self.args.iter().any(|arg| arg == floor::FLAG) {
+            return TcpStream::connect(("127.0.0.1", self.client_port)).is_ok();
+        }
+        get(self.client_port, "/health").is_ok_and(|answer| answer.contains("\"health\":\"true\""))
     }
 
     /// # Errors
@@ -271,9 +336,22 @@ impl Cluster {
     /// # Errors
     /// A member does not serve in time.
     pub async fn start(program: &str, size: usize, extra_flags: &[&str]) -> Result<Self, String> {
+        Self::start_on(Machine::Shared, program, size, extra_flags).await
+    }
+
+    /// Like `start`, with each member on such a machine.
+    ///
+    /// # Errors
+    /// A member does not serve in time.
+    pub async fn start_on(
+        machine: Machine,
+        program: &str,
+        size: usize,
+        extra_flags: &[&str],
+    ) -> Result<Self, String> {
         let extra_flags: Vec<String> = extra_flags.iter().map(ToString::to_string).collect();
         let members =
-            (0..size).map(|place| Member::new(program, &format!("m{place}"), &extra_flags, Machine::Shared));
+            (0..size).map(|place| Member::new(program, &format!("m{place}"), &extra_flags, machine));
         let members = members.collect::<Result<_, _>>()?;
         let mut cluster =
             Self { members, started_in: Duration::ZERO, program: program.to_owned(), extra_flags };
@@ -322,15 +400,11 @@ impl Cluster {
     }
 }
 
-fn is_healthy(port: u16) -> bool {
-    get(port, "/health").is_ok_and(|answer| answer.contains("\"health\":\"true\""))
-}
-
-/// Sends an HTTP request to a server on loopback, and returns the response.
+/// Sends an HTTP request to a server on loopback, and returns the response. HTTP/1.0 keeps chunk headers out of it.
 fn get(port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(2)))?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+    write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     Ok(answer)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::report::Mode::{BusyHost, Floods, Kubernetes, OneMember, Store, ThreeMembers};
+use crate::report::Mode::{BusyHost, ControlPlane, Floods, Kubernetes, OneMember, Store, ThreeMembers};
 use crate::report::{CPU, Case, MEASURES, Mode, ONCE, P99, RATE, Report, ratio_text};
 use crate::table::figure;
 
@@ -26,17 +26,22 @@ const ROWS: &[(&str, Mode, &str, &str)] = &[
     ("three members: put p50, one client", ThreeMembers, "put, 1 client, to the leader", P50),
     ("three members: linearizable gets, 100 clients", ThreeMembers, "range, linearizable", RATE),
     ("three members: pause when the leader is killed", ThreeMembers, "leader killed", ONCE),
+    ("three members: pause when the leader falls silent", ThreeMembers, "leader falls silent", ONCE),
     ("three members: a new one copies a million keys", ThreeMembers, "new member", ONCE),
     ("three members: memory of an idle, empty one", ThreeMembers, "idle, empty member, memory", ONCE),
     ("full store: memory", Store, "resident memory", ONCE),
     ("full store: disk space", Store, "data folder", ONCE),
     ("full store: restart", Store, "restart to the first linearizable read, time", ONCE),
-    ("Kubernetes, 1000 nodes: CPU in 30 s", Kubernetes, "1000 nodes in steady state, CPU", ONCE),
-    ("Kubernetes, 1000 nodes: memory", Kubernetes, "1000 nodes in steady state, resident", ONCE),
-    ("Kubernetes, 5000 nodes: CPU in 150 s", Kubernetes, "5000 nodes, CPU", ONCE),
-    ("Kubernetes, 5000 nodes: memory", Kubernetes, "5000 nodes, resident", ONCE),
-    ("Kubernetes, 5000 nodes: usual write p99", Kubernetes, "5000 nodes, p99 of writes between", ONCE),
-    ("Kubernetes, 5000 nodes: write p99 in compactions", Kubernetes, "5000 nodes, p99 of writes in", ONCE),
+    ("Kubernetes: CPU", ControlPlane, "CPU of the store", ONCE),
+    ("Kubernetes: memory needed", ControlPlane, "memory that the store needs", ONCE),
+    ("Kubernetes: written to disk", ControlPlane, "written to disk", ONCE),
+    ("Kubernetes: the API server's p99", ControlPlane, "the API server's calls to the store, p99", ONCE),
+    ("imitation, 1000 nodes: CPU in 30 s", Kubernetes, "1000 nodes in steady state, CPU", ONCE),
+    ("imitation, 1000 nodes: memory", Kubernetes, "1000 nodes in steady state, resident", ONCE),
+    ("imitation, 5000 nodes: CPU in 150 s", Kubernetes, "5000 nodes, CPU", ONCE),
+    ("imitation, 5000 nodes: memory", Kubernetes, "5000 nodes, resident", ONCE),
+    ("imitation, 5000 nodes: usual write p99", Kubernetes, "5000 nodes, p99 of writes between", ONCE),
+    ("imitation, 5000 nodes: write p99 in compactions", Kubernetes, "5000 nodes, p99 of writes in", ONCE),
     ("written to disk for a put of 1 KiB", Kubernetes, "100 puts", ONCE),
     ("from a write to its event, p99", Kubernetes, "write to event", ONCE),
     ("busy host: put p99 during a snapshot", BusyHost, "snapshot, put p99", ONCE),
@@ -44,13 +49,14 @@ const ROWS: &[(&str, Mode, &str, &str)] = &[
 ];
 
 /// The rows in the README.
-const HEADLINES: [&str; 6] = [
+const HEADLINES: [&str; 7] = [
     "three members: puts, 1000 clients",
     "three members: put p99, 1000 clients",
     "three members: linearizable gets, 100 clients",
     "three members: pause when the leader is killed",
-    "Kubernetes, 5000 nodes: CPU in 150 s",
-    "Kubernetes, 5000 nodes: memory",
+    "three members: pause when the leader falls silent",
+    "Kubernetes: CPU",
+    "Kubernetes: memory needed",
 ];
 
 /// The table for the README. Its last row is the highest ratio of all reports.

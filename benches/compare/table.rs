@@ -1,12 +1,13 @@
 //! Formats results as Markdown tables.
 
-use crate::report::{Case, MEASURES, Mode, ONCE, Report, Spread, ratio_text};
+use crate::report::{self, CPU, Case, MEASURES, Mode, ONCE, Report, Spread, ratio_text};
 
 const RATIOS: &str = "Each ratio is Decklog's cost divided by etcd's: lower is better.";
 const STORE_METHOD: &str = "100 clients put each key once. Memory is the resident memory of the idle server. For etcd \
                             it includes the mapped part of the database file. Each of the ten reading clients has its own connection.";
 const BUSY_METHOD: &str = "100 000 keys of 500 bytes are written twice. Then two busy loops run on each core, and \
-                           clients put 500 times a second. Each put has a scheduled start, and its latency counts from then.";
+                           clients put 500 times a second. Each put has a scheduled start, and its latency counts from then. \
+                           Each round has ten samples of the snapshot and of the login.";
 const LIMITS_METHOD: &str = "- Each put has a scheduled start, and its latency counts from then. So a stall counts for all puts that it delays.
 - Puts \"during\" an activity are compared with the same puts alone, right after it and for the same time.
 - The disk probe writes and syncs a page of 4 KiB every 5 ms on the same disk.
@@ -22,7 +23,7 @@ pub struct Row {
 }
 
 impl Row {
-    pub fn of(case: &Case) -> Self {
+    fn of(case: &Case) -> Self {
         let ratios = MEASURES.map(|(_, pointer)| case.ratios(pointer));
         let sides = MEASURES.map(|(_, pointer)| case.sides(pointer));
         Self { name: case.name.clone(), unit: case.unit.clone(), ratios: ratios.into(), sides: sides.into() }
@@ -33,8 +34,14 @@ impl Row {
     }
 }
 
+/// The cases that have a ratio.
+pub fn rows(report: &Report) -> Vec<Row> {
+    let rows = report.cases.iter().map(Row::of);
+    rows.filter(|row| row.ratios.iter().any(|ratio| ratio.median.is_finite())).collect()
+}
+
 pub fn of(report: &Report) -> String {
-    let rows: Vec<Row> = report.cases.iter().map(Row::of).collect();
+    let rows = rows(report);
     let tables = match report.mode {
         Mode::Limits | Mode::LimitsInMemory => limits(report),
         Mode::Floods => crate::floods::table(report),
@@ -42,6 +49,10 @@ pub fn of(report: &Report) -> String {
             let method = if report.mode == Mode::Store { STORE_METHOD } else { BUSY_METHOD };
             format!("Median of {} rounds (smallest to largest). {RATIOS}\n\n{method}\n", report.rounds)
                 + &once(&rows)
+        }
+        Mode::ControlPlane => {
+            format!("Median of {} rounds (smallest to largest). {RATIOS}\n", report.rounds)
+                + &crate::control_plane::table(report, &once(&rows))
         }
         Mode::Kubernetes => {
             format!(
@@ -52,7 +63,7 @@ pub fn of(report: &Report) -> String {
         }
         Mode::OneMember | Mode::ThreeMembers => loads(report, &rows) + &once(&rows) + &starts(report),
     };
-    format!("Measured: {}. {tables}", report.measured)
+    format!("Measured: {}. {tables}{}", report.measured, floor(report))
 }
 
 fn loads(report: &Report, rows: &[Row]) -> String {
@@ -95,6 +106,25 @@ fn once(rows: &[Row]) -> String {
         }
     }
     text
+}
+
+/// The CPU of the cases that the floor has carried, too.
+fn floor(report: &Report) -> String {
+    let rows = report.cases.iter().filter(|case| !case.floor.is_empty()).map(|case| {
+        let (pointer, unit) = if case.unit.is_empty() { (CPU, "us") } else { (ONCE, case.unit.as_str()) };
+        let cpu = Spread::of(case.floor.iter().map(|result| report::number(result, pointer))).text(figure);
+        let of_etcd = report::ratios(&case.floor, &case.etcd, pointer).text(ratio_text);
+        let times = report::ratios(&case.decklog, &case.floor, pointer).text(ratio_text);
+        format!("| {} | {cpu} {unit} | {of_etcd} | {times} |\n", case.name)
+    });
+    let rows: String = rows.collect();
+    if rows.is_empty() {
+        return rows;
+    }
+    format!(
+        "\n[The floor](README.md#the-floor) ran in the same rounds.\n\n\
+         | case | CPU of the floor | floor / etcd | Decklog / floor |\n| --- | --- | --- | --- |\n{rows}"
+    )
 }
 
 /// The table of Decklog's own limits.

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -43,6 +44,9 @@ const CASES: &[(&str, &[&str], To)] = &[
 ];
 
 const FAILOVER: &str = "leader killed, next accepted write";
+/// SIGSTOP freezes the leader, and closes no connection. As after a failure of its network, the others only miss its
+/// heartbeats.
+const SILENCE: &str = "leader falls silent, next accepted write";
 /// The time limit for one join.
 const LIMIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -65,6 +69,7 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
     }
     let mut once = [
         Case::once(FAILOVER, "ms"),
+        Case::once(SILENCE, "ms"),
         Case::once(&format!("new member, {} keys, in sync", options.keys), "ms"),
     ];
     // There are two parts, so that each kind is first in one of them.
@@ -75,7 +80,8 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
                 eprintln!("part {} of 2, {kind:?}: {}", part + 1, case.name);
                 let program = programs.of(kind);
                 let times = match case.name.as_str() {
-                    FAILOVER => failover(program, of_part(options.kills)).await?,
+                    FAILOVER => failover(program, Signal::KILL, of_part(options.kills)).await?,
+                    SILENCE => failover(program, Signal::STOP, of_part(options.kills)).await?,
                     _ => join(program, options.keys, of_part(options.rounds)).await?,
                 };
                 for took in times {
@@ -103,8 +109,8 @@ fn milliseconds(took: Duration) -> Value {
     json!({"once": took.as_secs_f64() * 1e3})
 }
 
-/// Kills and restarts the leader several times.
-async fn failover(program: &str, kills: usize) -> Result<Vec<Duration>, String> {
+/// Sends a signal to the leader, and measures the pause. Then it kills and restarts that member, and repeats all this.
+async fn failover(program: &str, signal: Signal, kills: usize) -> Result<Vec<Duration>, String> {
     let mut cluster = Cluster::start(program, 3, FLAGS).await?;
     let mut results = Vec::new();
     for _ in 0..kills {
@@ -118,9 +124,10 @@ async fn failover(program: &str, kills: usize) -> Result<Vec<Duration>, String> 
             client::put(channel.clone(), "before").await.map_err(|status| status.to_string())?;
         }
         let began = Instant::now();
-        cluster.members[leader].kill();
+        cluster.members[leader].signal(signal)?;
         client::wait_for_write(&channels).await?;
         results.push(began.elapsed());
+        cluster.members[leader].kill();
         cluster.members[leader].launch()?;
         cluster.members[leader].wait_until_healthy().await?;
     }

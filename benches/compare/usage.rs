@@ -35,14 +35,31 @@ pub fn environment(program: &str) -> Result<String, String> {
     ))
 }
 
-/// The steal time of all cores, and their total time, since the start of the machine.
-pub fn cpu_times() -> Result<(f64, f64), String> {
+/// The times of all cores since the start of the machine: user, nice, system, idle, iowait, irq, softirq and steal.
+fn core_times() -> Result<[f64; 8], String> {
     let text = read("/proc/stat")?;
-    // The fields are user, nice, system, idle, iowait, irq, softirq and steal.
     let times: Vec<f64> =
         text.split_whitespace().skip(1).take(8).filter_map(|time| time.parse().ok()).collect();
-    let steal = times.get(7).ok_or("/proc/stat has no steal time")?;
-    Ok((*steal, times.iter().sum()))
+    times.try_into().map_err(|_too_few| "/proc/stat has no steal time".to_owned())
+}
+
+/// The steal time of all cores, and their total time.
+pub fn cpu_times() -> Result<(f64, f64), String> {
+    let times @ [.., steal] = core_times()?;
+    Ok((steal, times.iter().sum()))
+}
+
+/// The time for which the cores were not idle, and their total time.
+pub fn busy_times() -> Result<(f64, f64), String> {
+    let times @ [_, _, _, idle, iowait, ..] = core_times()?;
+    let all: f64 = times.iter().sum();
+    Ok((all - idle - iowait, all))
+}
+
+/// The share of the cores that was not idle since these times.
+pub fn busy_since((busy, all): (f64, f64)) -> Result<f64, String> {
+    let (busy_now, all_now) = busy_times()?;
+    Ok((busy_now - busy) / (all_now - all))
 }
 
 /// The share of the cores that the host has taken since these times.
@@ -110,6 +127,16 @@ pub fn directory_mib(folder: &Path) -> Result<f64, String> {
         };
     }
     Ok(total)
+}
+
+/// Removes a file, or all files below a directory, from the page cache. Pages that a process has mapped stay.
+pub fn drop_cached(path: &Path) -> std::io::Result<()> {
+    if path.is_dir() {
+        return std::fs::read_dir(path)?.try_for_each(|entry| drop_cached(&entry?.path()));
+    }
+    let file = std::fs::File::open(path)?;
+    file.sync_data()?;
+    Ok(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?)
 }
 
 /// Waits until the process is nearly idle and all written data is on the disk.

@@ -1,0 +1,270 @@
+//! Compares Decklog with etcd under a real control plane: kube-apiserver, the controller manager and the scheduler.
+//! Only the nodes are simulated. It needs root, for the cgroups that find the memory that each server needs.
+
+mod api;
+mod components;
+mod metrics;
+mod nodes;
+mod page;
+mod workload;
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::load::Load;
+use crate::options::Options;
+use crate::report::Case;
+use crate::servers::{self, AUTO_TLS, Cluster, Kind, Member, Programs, round_order};
+use crate::usage;
+use components::{Certificates, Components};
+use metrics::Metrics;
+use workload::{Size, Workload};
+
+pub use page::table;
+
+/// Kubernetes' default is five minutes. A run would then take hours.
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
+/// After a start, the load has settled within this time.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
+/// The load counts as carried if this share of its pods starts in time.
+const MIN_STARTED_SHARE: f64 = 0.85;
+/// Above this share of busy cores, the figures would mostly show the wait for a core.
+const MAX_BUSY_SHARE: f64 = 0.75;
+/// A memory limit suffices if the p99 stays within this factor of the one with plenty of memory.
+const MAX_P99_FACTOR: f64 = 2.0;
+
+/// # Errors
+/// A program is missing or fails, or the machine cannot carry the load.
+pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>, String> {
+    let (size, mut cases) = (Size::of(options.nodes), Vec::new());
+    for round in 0..options.rounds {
+        for kind in round_order(round) {
+            eprintln!("round {} of {}: {kind:?} with {} nodes", round + 1, options.rounds, size.nodes);
+            let mut add = |name: &str, unit: &str, result: Value| {
+                eprintln!("    {name}: {result}");
+                Case::named(&mut cases, name, unit).add(kind, result);
+            };
+            let mut run = Run::start(programs, kind, size).await?;
+            let real = run.observe(2).await?;
+            if real.busy_share > MAX_BUSY_SHARE {
+                let percent = 100.0 * real.busy_share;
+                return Err(format!("the cores were {percent:.0} % busy: this machine needs fewer --nodes"));
+            }
+            for (name, unit, figure) in real.figures() {
+                add(name, unit, json!({"once": figure}));
+            }
+            if options.wants(page::NEEDED_MEMORY) {
+                let (mib, with_half) = run.needed_memory(real.peak_mib).await?;
+                add(page::NEEDED_MEMORY, "MiB", json!({"once": mib, "with_half": with_half}));
+            }
+            drop(run);
+            if options.wants(page::LOAD) {
+                let imitation = page::rates(&imitate(programs, kind, size).await?);
+                let (size, busy, real) = (size.text(), real.busy_share, page::rates(&real.store));
+                add(
+                    page::LOAD,
+                    "",
+                    json!({"size": size, "busy": busy, "real": real, "imitation": imitation}),
+                );
+            }
+        }
+    }
+    Ok(cases)
+}
+
+/// A control plane on one member, with kubeadm's flags: TLS, client certificates, and frequent progress notifications.
+struct Run {
+    size: Size,
+    // Fields are dropped in this order, so the clients end before their servers.
+    workload: Workload,
+    components: Components,
+    cluster: Cluster,
+    _certificates: Certificates,
+}
+
+impl Run {
+    /// Returns when all pods run, and the next turn of the API server's compactor will remove something.
+    async fn start(programs: &Programs, kind: Kind, size: Size) -> Result<Self, String> {
+        let certificates = Certificates::create().map_err(|error| format!("certificates: {error}"))?;
+        let is_old = kind == Kind::Etcd && servers::etcd_version(&programs.etcd)?.starts_with("3.5.");
+        let progress =
+            format!("--{}watch-progress-notify-interval=5s", if is_old { "experimental-" } else { "" });
+        let tls = certificates.server_flags();
+        let flags: Vec<_> =
+            tls.iter().map(String::as_str).chain([&progress, "--snapshot-count=10000"]).collect();
+        let cluster = Cluster::start(programs.of(kind), 1, &flags).await?;
+        let components = Components::start(&cluster.first()?.endpoint(), &certificates).await?;
+        // The compactor's first turn only notes a revision.
+        let first_turn = tokio::time::Instant::now() + COMPACTION_INTERVAL;
+        let workload = Workload::start(&components.api, size).await?;
+        tokio::time::sleep(SETTLING_TIME).await;
+        tokio::time::sleep_until(first_turn).await;
+        Ok(Self { size, workload, components, cluster, _certificates: certificates })
+    }
+
+    /// Measures for this number of compactions.
+    ///
+    /// # Errors
+    /// The load was not carried: a request failed, or too few pods started.
+    async fn observe(&mut self, compactions: u32) -> Result<Observation, String> {
+        let api_before = Metrics::parse(&self.components.api.text("/metrics").await?);
+        let (before, cores) = (Counters::of(self.cluster.first()?)?, usage::busy_times()?);
+        self.workload.take_tally();
+        tokio::time::sleep(COMPACTION_INTERVAL * compactions).await;
+        let tally = self.workload.take_tally();
+        self.cluster.members[0].check_runs()?;
+        self.components.check_run()?;
+        let store = Counters::of(self.cluster.first()?)?.since(&before);
+        let busy_share = usage::busy_since(cores)?;
+        let api = Metrics::parse(&self.components.api.text("/metrics").await?).since(&api_before);
+        if let Some(failure) = tally.first_failure {
+            return Err(format!("a request failed: {failure}"));
+        }
+        let failed = api.sum("etcd_request_errors_total", "");
+        if failed > 0.0 {
+            return Err(format!("{failed} calls of the API server to the store failed"));
+        }
+        let (started, due) = (tally.started_pods, self.size.pods_per_second() * store.seconds);
+        if f64::from(started) < MIN_STARTED_SHARE * due {
+            return Err(format!("only {started} of {due:.0} pods started: this machine needs fewer --nodes"));
+        }
+        let compacted = store.metrics.sum("grpc_server_started_total", "\"Compact\"");
+        if compacted < f64::from(compactions) {
+            return Err(format!("the API server compacted {compacted} times instead of {compactions}"));
+        }
+        let (_, peak_mib) = usage::memory_mib(self.cluster.first()?.running()?)?;
+        Ok(Observation { store, api, peak_mib, busy_share })
+    }
+
+    /// The smallest limit in MiB, in steps of a factor of two, under which the server restarts and carries the load; and
+    /// what has happened with half of it. The search only goes down, because the cluster may not recover from a failure.
+    ///
+    /// # Errors
+    /// The load fails with plenty of memory, so something else is wrong.
+    async fn needed_memory(&mut self, peak_mib: f64) -> Result<(u32, String), String> {
+        let mut mib = (2 * peak_mib as u32).next_power_of_two();
+        let usual_ms =
+            self.p99_ms_with(mib, f64::INFINITY).await.map_err(|why| format!("with {mib} MiB: {why}"))?;
+        let max_ms = MAX_P99_FACTOR * usual_ms;
+        loop {
+            match self.p99_ms_with(mib / 2, max_ms).await {
+                Ok(p99_ms) if p99_ms <= max_ms => mib /= 2,
+                Ok(p99_ms) => return Ok((mib, format!("the p99 rose from {usual_ms:.0} to {p99_ms:.0} ms"))),
+                Err(why) => {
+                    // A server that the kernel has killed causes any of the other failures.
+                    let is_killed =
+                        self.cluster.members[0].check_runs().is_err_and(|end| end.contains("SIGKILL"));
+                    eprintln!("    with {} MiB: {why}", mib / 2);
+                    return Ok((mib, if is_killed { "the server was killed".to_owned() } else { why }));
+                }
+            }
+        }
+    }
+
+    /// A p99 above `max_ms` is measured once more, so that one noisy minute does not double the result.
+    async fn p99_ms_with(&mut self, limit_mib: u32, max_ms: f64) -> Result<f64, String> {
+        self.cluster.members[0].restart_limited(limit_mib).await?;
+        self.components.wait_until_ready().await?;
+        tokio::time::sleep(SETTLING_TIME).await;
+        let mut p99_ms = self.observe(1).await?.p99_ms();
+        if p99_ms > max_ms {
+            p99_ms = self.observe(1).await?.p99_ms();
+        }
+        eprintln!("    with {limit_mib} MiB: p99 {p99_ms:.1} ms");
+        Ok(p99_ms)
+    }
+}
+
+/// What the store and the API server did in a period.
+struct Observation {
+    store: StoreUsage,
+    api: Metrics,
+    peak_mib: f64,
+    /// The share of the machine's cores that all programs took.
+    busy_share: f64,
+}
+
+impl Observation {
+    const CALLS: &str = "etcd_request_duration_seconds";
+
+    fn p99_ms(&self) -> f64 {
+        self.api.quantile(Self::CALLS, 0.99) * 1e3
+    }
+
+    /// Each figure with its name and unit.
+    fn figures(&self) -> [(&'static str, &'static str, f64); 5] {
+        [
+            ("CPU of the store", "ms per s", self.store.cpu_ms_per_second()),
+            ("written to disk", "KiB per s", self.store.written_bytes / 1024.0 / self.store.seconds),
+            ("the API server's calls to the store, mean", "us", self.api.mean(Self::CALLS) * 1e6),
+            ("the API server's calls to the store, p99", "ms", self.p99_ms()),
+            ("highest resident memory", "MiB", self.peak_mib),
+        ]
+    }
+}
+
+/// The counters of a server at one moment.
+struct Counters {
+    read_at: Instant,
+    cpu_seconds: f64,
+    written_bytes: u64,
+    metrics: Metrics,
+}
+
+impl Counters {
+    fn of(member: &Member) -> Result<Self, String> {
+        let pid = member.running()?;
+        Ok(Self {
+            metrics: Metrics::parse(&member.metrics_text()?),
+            read_at: Instant::now(),
+            cpu_seconds: usage::cpu_seconds(pid)?,
+            written_bytes: usage::written_bytes(pid)?,
+        })
+    }
+
+    fn since(self, before: &Self) -> StoreUsage {
+        StoreUsage {
+            seconds: (self.read_at - before.read_at).as_secs_f64(),
+            cpu_seconds: self.cpu_seconds - before.cpu_seconds,
+            written_bytes: (self.written_bytes - before.written_bytes) as f64,
+            metrics: self.metrics.since(&before.metrics),
+        }
+    }
+}
+
+/// The growth of these counters in a period.
+struct StoreUsage {
+    seconds: f64,
+    cpu_seconds: f64,
+    written_bytes: f64,
+    metrics: Metrics,
+}
+
+impl StoreUsage {
+    fn cpu_ms_per_second(&self) -> f64 {
+        self.cpu_seconds * 1e3 / self.seconds
+    }
+}
+
+/// Runs `decklog bench kube` with as many nodes, pods and new pods, and measures one compaction interval of it.
+async fn imitate(programs: &Programs, kind: Kind, size: Size) -> Result<StoreUsage, String> {
+    let cluster = Cluster::start(programs.of(kind), 1, &[AUTO_TLS]).await?;
+    let args = format!(
+        "kube --nodes {} --objects {} --object-size {} --churn {} --compaction-interval {} --insecure-skip-tls-verify",
+        size.nodes,
+        size.pods(),
+        workload::POD_BYTES,
+        size.pods_per_second(),
+        COMPACTION_INTERVAL.as_secs()
+    );
+    let load = Load::new(&cluster, &programs.decklog, &args.split(' ').collect::<Vec<_>>());
+    let load = load.seconds((COMPACTION_INTERVAL + SETTLING_TIME).as_secs_f64()).run_in_background();
+    let observe = async {
+        tokio::time::sleep(SETTLING_TIME).await;
+        let before = Counters::of(cluster.first()?)?;
+        tokio::time::sleep(COMPACTION_INTERVAL).await;
+        Ok(Counters::of(cluster.first()?)?.since(&before))
+    };
+    tokio::try_join!(load, observe).map(|(_, usage)| usage)
+}
