@@ -22,7 +22,7 @@ const STEADY_CPU: &str = "/steady/server_cpu_seconds";
 /// The steady rates of the servers may differ by this share. One that falls behind would seem to need less CPU.
 const RATE_TOLERANCE: f64 = 0.03;
 
-pub const METHOD: &str = "The rows with nodes are `decklog bench kube`. Both servers carried the same rate, and no request failed.
+pub const METHOD: &str = "The rows with nodes are `decklog bench kube`. All servers carried the same rate, and no request failed.
 
 **5000 nodes** is [profile 5000](README.md#try-your-hardware), shortened by `--seconds 150 --compaction-interval 60`. \
 So it has two compactions, of which the first removes little. Kubernetes compacts only every five minutes, and Decklog's lead may then be smaller. \

@@ -260,7 +260,10 @@ impl Member {
     /// # Errors
     /// The member does not respond.
     pub fn metrics_text(&self) -> Result<String, String> {
-        get(self.client_port, "/metrics").map_err(|error| format!("metrics: {error}"))
+        get(self.client_port, "/metrics").map_err(|error| match error.kind() {
+            std::io::ErrorKind::WouldBlock => "the server did not answer a scrape in time".to_owned(),
+            _ => format!("a scrape of the server failed: {error}"),
+        })
     }
 
     /// The sum of some metrics without labels.
