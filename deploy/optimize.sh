@@ -75,7 +75,7 @@ start() { # start SCHEME MEMBERS
   for member in $(seq "$2"); do ctl "$member" put ready yes; done
 }
 
-# An operator's work on a store with data, and logins.
+# Trains what the loads leave out: an operator's work on a store with data, a new member (m9), and logins.
 operate() {
   ctl 1 snapshot save "$work/snapshot.db"
   ctl 1 endpoint hashkv
