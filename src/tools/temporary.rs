@@ -4,10 +4,10 @@
 mod unfinished;
 
 use std::fs::{self, File};
-use std::io::{self, Seek, Write};
+use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
+use aws_lc_rs::digest::{Context, SHA256};
 
 use crate::state::etcd_files::{self, Export};
 use crate::state::snapshot::SnapshotSource;
@@ -103,9 +103,14 @@ fn name_abandoned_folders(place: &Path, prefix: &str) {
 }
 
 fn append_digest(mut file: &File) -> io::Result<()> {
-    let mut digest = Sha256::new();
+    let (mut digest, mut buffer) = (Context::new(&SHA256), vec![0; 64 << 10]);
     file.rewind()?;
-    io::copy(&mut file, &mut digest)?;
-    file.write_all(&digest.finalize())?;
+    loop {
+        match file.read(&mut buffer)? {
+            0 => break,
+            read => digest.update(&buffer[..read]),
+        }
+    }
+    file.write_all(digest.finish().as_ref())?;
     file.sync_all()
 }

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
-use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -58,7 +58,8 @@ impl Client {
 
 fn send(export: &Export, client: &Client) -> Result<(), Error> {
     let layout = export.layout()?;
-    let mut blobs = Blobs { partial: BytesMut::new(), left: layout.bytes(), digest: Sha256::new(), client };
+    let digest = Context::new(&SHA256);
+    let mut blobs = Blobs { partial: BytesMut::new(), left: layout.bytes(), digest, client };
     blobs.push(&layout.encode())?;
     let written = export.write(&mut |pages| blobs.push(&pages))?;
     if written != layout {
@@ -71,7 +72,7 @@ struct Blobs<'a> {
     partial: BytesMut,
     /// Bytes that have not been sent.
     left: u64,
-    digest: Sha256,
+    digest: Context,
     client: &'a Client,
 }
 
@@ -91,7 +92,7 @@ impl Blobs<'_> {
         if !last.is_empty() {
             self.send(last)?;
         }
-        let digest = Bytes::copy_from_slice(&std::mem::take(&mut self.digest).finalize());
+        let digest = Bytes::copy_from_slice(self.digest.clone().finish().as_ref());
         self.send_blob(digest)
     }
 

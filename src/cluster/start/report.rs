@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use aws_lc_rs::digest::{self, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use super::history::{Force, Lineage};
 use super::notes::Rival;
@@ -328,5 +328,6 @@ impl PeerAnswer {
 }
 
 pub(super) fn digest(text: &str) -> u64 {
-    u64::from_be_bytes(Sha256::digest(text)[..8].try_into().expect("a digest has 32 bytes"))
+    let sum = digest::digest(&SHA256, text.as_bytes());
+    u64::from_be_bytes(sum.as_ref()[..8].try_into().expect("a digest has 32 bytes"))
 }

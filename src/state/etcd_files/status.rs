@@ -5,8 +5,8 @@ use std::fs;
 use std::io::Read;
 use std::path::Path;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use prost::Message;
-use sha2::{Digest, Sha256};
 
 use super::Error;
 use super::bbolt::File;
@@ -91,7 +91,7 @@ pub(crate) fn checked_digest(path: &Path, checked: &mut dyn FnMut(u64)) -> Resul
         1..DIGEST_BYTES => return Err(database.damaged("the file is truncated in its digest")),
         _ => return Err(database.damaged("it has other bytes after its digest")),
     }
-    let (mut found, mut buffer) = (Sha256::new(), vec![0; READ_BYTES]);
+    let (mut found, mut buffer) = (Context::new(&SHA256), vec![0; READ_BYTES]);
     let mut data = (&mut file).take(bytes - DIGEST_BYTES);
     loop {
         match data.read(&mut buffer).map_err(io_error)? {
@@ -100,7 +100,8 @@ pub(crate) fn checked_digest(path: &Path, checked: &mut dyn FnMut(u64)) -> Resul
         }
         checked(bytes - data.limit());
     }
-    let (mut expected, found) = ([0; 32], found.finalize().into());
+    let found: [u8; 32] = found.finish().as_ref().try_into().expect("a digest has 32 bytes");
+    let mut expected = [0; 32];
     file.read_exact(&mut expected).map_err(io_error)?;
     if expected == found { Ok(found) } else { Err(Error::WrongDigest { expected, found }) }
 }

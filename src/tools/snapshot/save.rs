@@ -6,8 +6,8 @@ use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use futures_util::stream::{self, StreamExt};
-use sha2::{Digest, Sha256};
 
 use crate::net::client::{self, EtcdClient};
 use crate::state::etcd_files;
@@ -102,7 +102,7 @@ async fn fetch_to_output(client: &EtcdClient) -> Result<(), SaveError> {
     if output.is_terminal() {
         return Err(SaveError::Terminal);
     }
-    let (mut digest, mut held) = (Sha256::new(), Vec::new());
+    let (mut digest, mut held) = (Context::new(&SHA256), Vec::new());
     let write = |blob: &[u8]| {
         held.extend_from_slice(blob);
         let data = held.drain(..held.len().saturating_sub(DIGEST_BYTES));
@@ -110,7 +110,7 @@ async fn fetch_to_output(client: &EtcdClient) -> Result<(), SaveError> {
         output.write_all(data.as_slice()).map_err(&failed)
     };
     fetch(client, write).await?;
-    if digest.finalize()[..] != held[..] {
+    if digest.finish().as_ref() != held {
         return Err(SaveError::Damaged);
     }
     output.write_all(&held).and_then(|()| output.flush()).map_err(failed)

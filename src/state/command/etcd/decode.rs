@@ -1,10 +1,10 @@
 //! Translates an entry of etcd into the command with the same effect. Pure.
 
+use aws_lc_rs::digest::{self, SHA256};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use prost::Message;
-use sha2::{Digest, Sha256};
 
 use super::{ADD_LEARNER, ADD_VOTER, EtcdEntryKind, EtcdMember, REMOVE, UPDATE, fields, names, unwrap};
 use crate::state::command::{AuthChange, Command, Kind, MemberChange};
@@ -149,8 +149,9 @@ fn hash(password: String, base64: &str, entry: &[u8]) -> Option<String> {
     if password.is_empty() {
         return Some(String::from_utf8_lossy(&BASE64_STANDARD.decode(base64).ok()?).into_owned());
     }
-    let (password, digest) = (names::unescape(password.into()), Sha256::digest(entry));
-    let hash = bcrypt::hash_with_salt(password, BCRYPT_COST, std::array::from_fn(|place| digest[place]));
+    let (password, digest) = (names::unescape(password.into()), digest::digest(&SHA256, entry));
+    let salt = std::array::from_fn(|place| digest.as_ref()[place]);
+    let hash = bcrypt::hash_with_salt(password, BCRYPT_COST, salt);
     Some(hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default())
 }
 

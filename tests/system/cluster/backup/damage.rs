@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use sha2::{Digest, Sha256};
+use aws_lc_rs::digest::{SHA256, digest};
 
 use super::{Backup, OTHER_KEY, fixture, put};
 use crate::support::server::Server;
@@ -36,8 +36,9 @@ fn rewrite(path: &Path, change: impl FnOnce(&[u8]) -> Vec<u8>) -> [String; 2] {
     let bytes = fs::read(path).expect("the object exists");
     let old = &bytes[..bytes.len() - 32];
     let new = change(old);
-    fs::write(path, [&new[..], &Sha256::digest(&new)].concat()).expect("the object can be written");
-    [old, &new].map(|object| format!("{:x}", Sha256::digest(object)))
+    fs::write(path, [&new[..], digest(&SHA256, &new).as_ref()].concat()).expect("the object can be written");
+    [old, &new]
+        .map(|object| digest(&SHA256, object).as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Changes a text in the head of an object.
