@@ -96,13 +96,13 @@ async fn unsaved_time(tool: &str) -> Result<f64, String> {
 /// The backup has a base with all keys, and one change of each.
 async fn restores(tool: &str, options: &Options, add: &mut Add<'_>) -> Result<(), String> {
     let place = Place::new(tool)?;
-    let mut cluster = place.start(1).await?;
+    let mut cluster = Cluster::start(tool, 1, &[QUOTA]).await?;
     let member = cluster.members.first_mut().ok_or("no member")?;
     let (endpoint, keys) = (member.endpoint(), options.keys.to_string());
     let fill = || Load::of(tool, &["fill", "--keys", &keys], std::slice::from_ref(&endpoint), &[]).run();
     fill()?;
     member.terminate().await?;
-    fs::remove_dir_all(place.at("backup")).map_err(|error| error.to_string())?;
+    member.args.extend(place.flags());
     member.launch()?;
     member.wait_until_healthy().await?;
     place.wait_until_saved(1).await?;
@@ -136,9 +136,13 @@ impl<'a> Place<'a> {
         self.folder.path().join(name).display().to_string()
     }
 
+    fn flags(&self) -> [String; 2] {
+        [format!("--backup-to={}", self.at("backup")), format!("--backup-key-file={}", self.at("key"))]
+    }
+
     async fn start(&self, members: usize) -> Result<Cluster, String> {
-        let flags = [QUOTA, "--backup-to", &self.at("backup"), "--backup-key-file", &self.at("key")];
-        Cluster::start(self.tool, members, &flags).await
+        let [target, key] = self.flags();
+        Cluster::start(self.tool, members, &[QUOTA, &target, &key]).await
     }
 
     /// Returns the standard output.

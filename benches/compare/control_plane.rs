@@ -46,7 +46,7 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
                 Case::named(&mut cases, name, unit).add(kind, result);
             };
             let mut run = Run::start(programs, kind, size).await?;
-            let real = run.observe(2).await?;
+            let real = run.observe().await.map_err(|why| format!("{why}; try fewer --nodes"))?;
             if real.busy_share > MAX_BUSY_SHARE {
                 let percent = 100.0 * real.busy_share;
                 return Err(format!("the cores were {percent:.0} % busy: this machine needs fewer --nodes"));
@@ -103,21 +103,34 @@ impl Run {
         Ok(Self { size, workload, components, cluster, _certificates: certificates })
     }
 
-    /// Measures for this number of compactions.
+    /// Measures the store during two compactions.
+    async fn observe(&mut self) -> Result<Observation, String> {
+        const COMPACTIONS: u32 = 2;
+        let (before, cores) = (Counters::of(self.cluster.first()?)?, usage::busy_times()?);
+        let api = self.carry_load(COMPACTION_INTERVAL * COMPACTIONS).await?;
+        let store = Counters::of(self.cluster.first()?)?.since(&before);
+        let busy_share = usage::busy_since(cores)?;
+        let compacted = store.metrics.sum("grpc_server_started_total", "\"Compact\"");
+        if compacted < f64::from(COMPACTIONS) {
+            return Err(format!("the API server compacted {compacted} times instead of {COMPACTIONS}"));
+        }
+        let (_, peak_mib) = usage::memory_mib(self.cluster.first()?.running()?)?;
+        Ok(Observation { store, api, peak_mib, busy_share })
+    }
+
+    /// Lets the load run, and returns the API server's metrics for that time. It asks the store nothing, so that only
+    /// what Kubernetes notices can count as a failure.
     ///
     /// # Errors
-    /// The load was not carried: a request failed, or too few pods started.
-    async fn observe(&mut self, compactions: u32) -> Result<Observation, String> {
-        let api_before = Metrics::parse(&self.components.api.text("/metrics").await?);
-        let (before, cores) = (Counters::of(self.cluster.first()?)?, usage::busy_times()?);
+    /// The load was not carried: a program ended, a request failed, or too few pods started.
+    async fn carry_load(&mut self, time: Duration) -> Result<Metrics, String> {
+        let before = Metrics::parse(&self.components.api.text("/metrics").await?);
         self.workload.take_tally();
-        tokio::time::sleep(COMPACTION_INTERVAL * compactions).await;
+        tokio::time::sleep(time).await;
         let tally = self.workload.take_tally();
         self.cluster.members[0].check_runs()?;
         self.components.check_run()?;
-        let store = Counters::of(self.cluster.first()?)?.since(&before);
-        let busy_share = usage::busy_since(cores)?;
-        let api = Metrics::parse(&self.components.api.text("/metrics").await?).since(&api_before);
+        let api = Metrics::parse(&self.components.api.text("/metrics").await?).since(&before);
         if let Some(failure) = tally.first_failure {
             return Err(format!("a request failed: {failure}"));
         }
@@ -125,16 +138,11 @@ impl Run {
         if failed > 0.0 {
             return Err(format!("{failed} calls of the API server to the store failed"));
         }
-        let (started, due) = (tally.started_pods, self.size.pods_per_second() * store.seconds);
+        let (started, due) = (tally.started_pods, self.size.pods_per_second() * time.as_secs_f64());
         if f64::from(started) < MIN_STARTED_SHARE * due {
-            return Err(format!("only {started} of {due:.0} pods started: this machine needs fewer --nodes"));
+            return Err(format!("only {started} of {due:.0} pods started"));
         }
-        let compacted = store.metrics.sum("grpc_server_started_total", "\"Compact\"");
-        if compacted < f64::from(compactions) {
-            return Err(format!("the API server compacted {compacted} times instead of {compactions}"));
-        }
-        let (_, peak_mib) = usage::memory_mib(self.cluster.first()?.running()?)?;
-        Ok(Observation { store, api, peak_mib, busy_share })
+        Ok(api)
     }
 
     /// The smallest limit in MiB, in steps of a factor of two, under which the server restarts and carries the load; and
@@ -149,31 +157,47 @@ impl Run {
         let max_ms = MAX_P99_FACTOR * usual_ms;
         loop {
             match self.p99_ms_with(mib / 2, max_ms).await {
-                Ok(p99_ms) if p99_ms <= max_ms => mib /= 2,
-                Ok(p99_ms) => return Ok((mib, format!("the p99 rose from {usual_ms:.0} to {p99_ms:.0} ms"))),
+                Ok(_) => mib /= 2,
                 Err(why) => {
                     // A server that the kernel has killed causes any of the other failures.
                     let is_killed =
                         self.cluster.members[0].check_runs().is_err_and(|end| end.contains("SIGKILL"));
-                    eprintln!("    with {} MiB: {why}", mib / 2);
                     return Ok((mib, if is_killed { "the server was killed".to_owned() } else { why }));
                 }
             }
         }
     }
 
-    /// A p99 above `max_ms` is measured once more, so that one noisy minute does not double the result.
+    /// Restarts the server under a limit. It has two tries, so that one noisy minute does not double the result.
+    ///
+    /// # Errors
+    /// The server does not start, or has not carried the load with a p99 of at most `max_ms`.
     async fn p99_ms_with(&mut self, limit_mib: u32, max_ms: f64) -> Result<f64, String> {
         self.cluster.members[0].restart_limited(limit_mib).await?;
         self.components.wait_until_ready().await?;
         tokio::time::sleep(SETTLING_TIME).await;
-        let mut p99_ms = self.observe(1).await?.p99_ms();
-        if p99_ms > max_ms {
-            p99_ms = self.observe(1).await?.p99_ms();
+        let mut attempt = async || {
+            self.cluster.members[0].check_runs()?;
+            let result = self.carry_load(COMPACTION_INTERVAL).await.map(|api| p99_ms(&api));
+            let outcome = result.as_ref().map_or_else(Clone::clone, |p99| format!("p99 {p99:.1} ms"));
+            eprintln!("    with {limit_mib} MiB: {outcome}");
+            match result? {
+                p99 if p99 > max_ms => Err(format!("the p99 was {p99:.0} ms, and may be {max_ms:.0} ms")),
+                p99 => Ok(p99),
+            }
+        };
+        match attempt().await {
+            Err(_first) => attempt().await,
+            carried => carried,
         }
-        eprintln!("    with {limit_mib} MiB: p99 {p99_ms:.1} ms");
-        Ok(p99_ms)
     }
+}
+
+/// The API server's histogram of its calls to the store.
+const CALLS: &str = "etcd_request_duration_seconds";
+
+fn p99_ms(api: &Metrics) -> f64 {
+    api.quantile(CALLS, 0.99) * 1e3
 }
 
 /// What the store and the API server did in a period.
@@ -186,19 +210,13 @@ struct Observation {
 }
 
 impl Observation {
-    const CALLS: &str = "etcd_request_duration_seconds";
-
-    fn p99_ms(&self) -> f64 {
-        self.api.quantile(Self::CALLS, 0.99) * 1e3
-    }
-
     /// Each figure with its name and unit.
     fn figures(&self) -> [(&'static str, &'static str, f64); 5] {
         [
             ("CPU of the store", "ms per s", self.store.cpu_ms_per_second()),
             ("written to disk", "KiB per s", self.store.written_bytes / 1024.0 / self.store.seconds),
-            ("the API server's calls to the store, mean", "us", self.api.mean(Self::CALLS) * 1e6),
-            ("the API server's calls to the store, p99", "ms", self.p99_ms()),
+            ("the API server's calls to the store, mean", "us", self.api.mean(CALLS) * 1e6),
+            ("the API server's calls to the store, p99", "ms", p99_ms(&self.api)),
             ("highest resident memory", "MiB", self.peak_mib),
         ]
     }

@@ -137,10 +137,14 @@ fn cell(rounds: &[Value]) -> String {
 }
 
 pub fn table(report: &Report) -> String {
+    let rounds = match report.rounds {
+        1 => "One round".to_owned(),
+        rounds => format!("Median of {rounds} rounds"),
+    };
     let head = format!(
-        "Median of {} rounds of {} s: the p99 of the quiet client, and the server's peak of resident memory.\n\n{METHOD}\n\n\
+        "{rounds} of {} s: the p99 of the quiet client, and the server's peak of resident memory.\n\n{METHOD}\n\n\
          | flood | etcd | Decklog |\n| --- | --- | --- |\n",
-        report.rounds, report.seconds
+        report.seconds
     );
     let row = |case: &Case| format!("| {} | {} | {} |\n", case.name, cell(&case.etcd), cell(&case.decklog));
     head + &report.cases.iter().map(row).collect::<String>()

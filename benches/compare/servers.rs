@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub const AUTO_TLS: &str = "--auto-tls";
 pub const CERT_FILE: &str = "--cert-file=";
 pub const PEER_AUTO_TLS: &str = "--peer-auto-tls";
-/// The number of log lines to print when a member ends early.
+/// The number of log lines to print when a member fails.
 const LAST_LINES: usize = 5;
 
 /// The compared servers.
@@ -107,7 +107,7 @@ impl Machine {
 /// A member's process with its settings.
 pub struct Member {
     program: String,
-    args: Vec<String>,
+    pub args: Vec<String>,
     machine: Machine,
     child: Option<Child>,
     pub directory: PathBuf,
@@ -322,14 +322,20 @@ impl Member {
     pub fn check_runs(&mut self) -> Result<(), String> {
         let child = self.child.as_mut().ok_or("the member was not started")?;
         match child.try_wait().map_err(|error| error.to_string())? {
-            Some(status) => {
-                let log = std::fs::read_to_string(self.log()).unwrap_or_default();
-                let lines: Vec<_> = log.lines().collect();
-                let last = lines[lines.len().saturating_sub(LAST_LINES)..].join("\n");
-                Err(format!("{} ended: {status}; {}\n{last}", self.program, self.args.join(" ")))
-            }
+            Some(status) => Err(format!(
+                "{} ended: {status}; {}\n{}",
+                self.program,
+                self.args.join(" "),
+                self.end_of_log()
+            )),
             None => Ok(()),
         }
+    }
+
+    pub fn end_of_log(&self) -> String {
+        let log = std::fs::read_to_string(self.log()).unwrap_or_default();
+        let lines: Vec<_> = log.lines().collect();
+        lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
     }
 }
 

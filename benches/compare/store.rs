@@ -1,4 +1,4 @@
-//! Compares memory, disk space and restart of one member with a full store, and of one of etcd.
+//! Compares memory, disk space, restart and overwrites of one member with a full store, and of one of etcd.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::usage;
 pub const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
 /// The measured figures and their units.
-const CASES: [(&str, &str); 9] = [
+const CASES: [(&str, &str); 10] = [
     ("resident memory after the load", "MiB"),
     ("highest resident memory of the load", "MiB"),
     ("data folder after the load", "MiB"),
@@ -25,6 +25,7 @@ const CASES: [(&str, &str); 9] = [
     ("highest resident memory while ten clients read everything", "MiB"),
     ("any page of 500 keys, CPU", "us"),
     ("any page of 500 keys at an older revision, CPU", "us"),
+    ("scattered overwrites, written to disk per put", "KiB"),
 ];
 /// Reads random pages in sequence.
 const PAGES: [&str; 7] = ["range-many", "--limit", "500", "--clients", "1", "--connections", "1"];
@@ -32,6 +33,11 @@ const PAGES: [&str; 7] = ["range-many", "--limit", "500", "--clients", "1", "--c
 const READERS: [&str; 9] =
     ["range-many", "--clients", "10", "--connections", "10", "--total", "10", "--warm-up", "0"];
 const READING_SECONDS: f64 = 300.0;
+/// An idle server writes less than this in a second.
+const IDLE_BYTES: u64 = 256 << 10;
+const COMPACTIONS: u64 = 4;
+/// One key in this many is overwritten before each compaction.
+const KEYS_PER_OVERWRITE: u64 = 20;
 
 /// # Errors
 /// A server or the load tool fails.
@@ -56,7 +62,9 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
             };
             // Each key has its own revision, so the number of keys is a revision near the end of the load.
             let pages = [page(&[])?, page(&["--revision", &last])?];
-            for (case, found) in cases.iter_mut().zip(found.into_iter().chain([highest]).chain(pages)) {
+            let written = overwrite(&cluster, &programs.decklog, options.keys).await?;
+            let found = found.into_iter().chain([highest]).chain(pages).chain([written]);
+            for (case, found) in cases.iter_mut().zip(found) {
                 case.add(kind, json!({"once": found}));
             }
         }
@@ -76,6 +84,33 @@ pub async fn measure_full(cluster: &mut Cluster, tool: &str, fill: &[&str]) -> R
     let folder = usage::directory_mib(&member.directory)?;
     let (cpu, time) = restart(member).await?;
     Ok([resident, highest, folder, per_put, cpu * 1e3, time.as_secs_f64() * 1e3])
+}
+
+/// Overwrites random keys and compacts, several times. Returns the KiB that the server has written for each put.
+async fn overwrite(cluster: &Cluster, tool: &str, keys: u64) -> Result<f64, String> {
+    let (pid, channel) = (cluster.first()?.running()?, client::channel(&cluster.first()?.endpoint())?);
+    wait_for_last_write(pid).await?;
+    let (before, first) = (usage::written_bytes(pid)?, client::known_revision(&channel).await?);
+    for seed in 0..COMPACTIONS {
+        let total = keys.div_ceil(KEYS_PER_OVERWRITE);
+        let args = format!("put --clients 100 --warm-up 0 --keys {keys} --total {total} --seed {seed}");
+        Load::new(cluster, tool, &Vec::from_iter(args.split(' '))).seconds(3600.0).run()?;
+        client::compact(&channel, client::known_revision(&channel).await?).await?;
+        wait_for_last_write(pid).await?;
+    }
+    let puts = client::known_revision(&channel).await? - first;
+    Ok((usage::written_bytes(pid)? - before) as f64 / 1024.0 / puts as f64)
+}
+
+/// Decklog frees space after it has answered a compaction, and may take little CPU for that.
+async fn wait_for_last_write(pid: u32) -> Result<(), String> {
+    loop {
+        let before = usage::written_bytes(pid)?;
+        usage::wait_until_idle(pid).await?;
+        if usage::written_bytes(pid)? - before < IDLE_BYTES {
+            return Ok(());
+        }
+    }
 }
 
 /// Restarts a member. Returns the CPU seconds and the time until its first linearizable read.

@@ -4,7 +4,8 @@ use crate::report::{self, CPU, Case, MEASURES, Mode, ONCE, Report, Spread, ratio
 
 const RATIOS: &str = "Each ratio is Decklog's cost divided by etcd's: lower is better.";
 const STORE_METHOD: &str = "100 clients put each key once. Memory is the resident memory of the idle server. For etcd \
-                            it includes the mapped part of the database file. Each of the ten reading clients has its own connection.";
+                            it includes the mapped part of the database file. Each of the ten reading clients has its own connection. \
+                            Finally, 5 % of the keys are overwritten at random before each of four compactions.";
 const BUSY_METHOD: &str = "100 000 keys of 500 bytes are written twice. Then two busy loops run on each core, and \
                            clients put 500 times a second. Each put has a scheduled start, and its latency counts from then. \
                            Each round has ten samples of the snapshot and of the login.";
@@ -47,17 +48,15 @@ pub fn of(report: &Report) -> String {
         Mode::Floods => crate::floods::table(report),
         Mode::Store | Mode::BusyHost => {
             let method = if report.mode == Mode::Store { STORE_METHOD } else { BUSY_METHOD };
-            format!("Median of {} rounds (smallest to largest). {RATIOS}\n\n{method}\n", report.rounds)
-                + &once(&rows)
+            format!("{}. {RATIOS}\n\n{method}\n", rounds(report, "")) + &once(&rows)
         }
         Mode::ControlPlane => {
-            format!("Median of {} rounds (smallest to largest). {RATIOS}\n", report.rounds)
-                + &crate::control_plane::table(report, &once(&rows))
+            format!("{}. {RATIOS}\n", rounds(report, "")) + &crate::control_plane::table(report, &once(&rows))
         }
         Mode::Kubernetes => {
             format!(
-                "Median of {} rounds (smallest to largest), each on fresh servers. {RATIOS}\n\n{}\n",
-                report.rounds,
+                "{}. Each load has fresh servers. {RATIOS}\n\n{}\n",
+                rounds(report, ""),
                 crate::kubernetes::METHOD
             ) + &once(&rows)
         }
@@ -66,12 +65,20 @@ pub fn of(report: &Report) -> String {
     format!("Measured: {}. {tables}{}", report.measured, floor(report))
 }
 
+/// Says what the figures of a table are. `length` describes a round.
+fn rounds(report: &Report, length: &str) -> String {
+    match report.rounds {
+        1 => format!("One round{length}"),
+        rounds => format!("Median of {rounds} rounds{length} (smallest to largest)"),
+    }
+}
+
 fn loads(report: &Report, rows: &[Row]) -> String {
     let mut text = format!(
-        "Median of {} rounds of {} s (smallest to largest). {RATIOS}\n\n\
+        "{}. {RATIOS}\n\n\
          | case | time per operation | etcd, Decklog per s | p99 | etcd, Decklog us | CPU per operation | etcd, Decklog us |\n\
          | --- | --- | --- | --- | --- | --- | --- |\n",
-        report.rounds, report.seconds
+        rounds(report, &format!(" of {} s", report.seconds))
     );
     for row in rows.iter().filter(|row| !row.is_once()) {
         text += &format!("| {} ", row.name);
@@ -130,9 +137,10 @@ fn floor(report: &Report) -> String {
 /// The table of Decklog's own limits.
 fn limits(report: &Report) -> String {
     let mut text = format!(
-        "Median of {} rounds (smallest to largest); an open loop has {} puts per second.\n\n{LIMITS_METHOD}\n\n\
+        "{}; an open loop has {} puts per second.\n\n{LIMITS_METHOD}\n\n\
          | | | measured |\n| --- | --- | --- |\n",
-        report.rounds, report.rate
+        rounds(report, ""),
+        report.rate
     );
     for case in &report.cases {
         let (_, measured) = case.sides(ONCE);

@@ -11,7 +11,7 @@ use crate::client;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
-use crate::servers::{Cluster, Machine, Member, Programs, round_order};
+use crate::servers::{Cluster, Kind, Machine, Member, Programs, round_order};
 
 /// Flags of both servers. kubeadm sets this snapshot count, too. With etcd's default of 100 000, a new member would
 /// receive the log instead of a snapshot.
@@ -82,7 +82,14 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
                 let times = match case.name.as_str() {
                     FAILOVER => failover(program, Signal::KILL, of_part(options.kills)).await?,
                     SILENCE => failover(program, Signal::STOP, of_part(options.kills)).await?,
-                    _ => join(program, options.keys, of_part(options.rounds)).await?,
+                    _ => match join(program, options.keys, of_part(options.rounds)).await {
+                        // etcd's new member sometimes does not catch up. A failure of Decklog must end the run.
+                        Err(error) if kind == Kind::Etcd => {
+                            eprintln!("    etcd gets a second attempt: {error}");
+                            join(program, options.keys, of_part(options.rounds)).await?
+                        }
+                        times => times?,
+                    },
                 };
                 for took in times {
                     case.add(kind, milliseconds(took));
@@ -171,7 +178,8 @@ pub async fn join_once(
     while client::revision(&channel).await < Some(revision) {
         new_member.check_runs()?;
         if began.elapsed() > LIMIT {
-            return Err("the new member is not in sync in time".to_owned());
+            let logs = Vec::from_iter(cluster.members.iter().chain([&new_member]).map(Member::end_of_log));
+            return Err(format!("the new member is not in sync in time\n{}", logs.join("\n")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

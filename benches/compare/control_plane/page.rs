@@ -57,7 +57,10 @@ pub fn table(report: &Report, ratios: &str) -> String {
         [etcd, decklog].map(|side| format!("{:.0}", factor * side.median))
     };
     let ([etcd_puts, our_puts], [etcd_busy, our_busy]) = (both("/real/keys put", 1.0), both("/busy", 100.0));
-    let [etcd_half, our_half] = [&memory.etcd, &memory.decklog].map(|rounds| of_first(rounds, "with_half"));
+    let [etcd_half, our_half] = [&memory.etcd, &memory.decklog].map(|rounds| {
+        // The body of a failed response would repeat its status.
+        of_first(rounds, "with_half").split(": {").next().unwrap_or_default().to_owned()
+    });
     let mut text = format!(
         "\n{METHOD}\n\nThe cluster has {}. It wrote {etcd_puts} keys a second to etcd, and {our_puts} to Decklog. \
          All programs together took {etcd_busy} and {our_busy} % of the cores.\n{ratios}\n\
