@@ -96,6 +96,7 @@ async fn unsaved_time(tool: &str) -> Result<f64, String> {
 /// The backup has a base with all keys, and one change of each.
 async fn restores(tool: &str, options: &Options, add: &mut Add<'_>) -> Result<(), String> {
     let place = Place::new(tool)?;
+    // The backup begins only after the first fill, so that its base has all keys.
     let mut cluster = Cluster::start(tool, 1, &[QUOTA]).await?;
     let member = cluster.members.first_mut().ok_or("no member")?;
     let (endpoint, keys) = (member.endpoint(), options.keys.to_string());

@@ -35,6 +35,7 @@ const READERS: [&str; 9] =
 const READING_SECONDS: f64 = 300.0;
 /// An idle server writes less than this in a second.
 const IDLE_BYTES: u64 = 256 << 10;
+const WRITING_LIMIT: Duration = Duration::from_secs(600);
 const COMPACTIONS: u64 = 4;
 /// One key in this many is overwritten before each compaction.
 const KEYS_PER_OVERWRITE: u64 = 20;
@@ -102,15 +103,18 @@ async fn overwrite(cluster: &Cluster, tool: &str, keys: u64) -> Result<f64, Stri
     Ok((usage::written_bytes(pid)? - before) as f64 / 1024.0 / puts as f64)
 }
 
-/// Decklog frees space after it has answered a compaction, and may take little CPU for that.
+/// Waits until the server has stopped writing. Idle cores do not prove that: Decklog frees space after it has answered a
+/// compaction, and may take little CPU for it.
 async fn wait_for_last_write(pid: u32) -> Result<(), String> {
-    loop {
+    let began = Instant::now();
+    while began.elapsed() < WRITING_LIMIT {
         let before = usage::written_bytes(pid)?;
         usage::wait_until_idle(pid).await?;
         if usage::written_bytes(pid)? - before < IDLE_BYTES {
             return Ok(());
         }
     }
+    Err(format!("the server still writes after {WRITING_LIMIT:?} without clients"))
 }
 
 /// Restarts a member. Returns the CPU seconds and the time until its first linearizable read.
