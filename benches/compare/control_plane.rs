@@ -122,7 +122,7 @@ impl Run {
     /// what Kubernetes notices can count as a failure.
     ///
     /// # Errors
-    /// The load was not carried: a program ended, a request failed, or too few pods started.
+    /// The load was not carried: a program ended, a request failed, or too few pods started. Or its p99 is unknown.
     async fn carry_load(&mut self, time: Duration) -> Result<Metrics, String> {
         let before = Metrics::parse(&self.components.api.text("/metrics").await?);
         self.workload.take_tally();
@@ -142,6 +142,9 @@ impl Run {
         if f64::from(started) < MIN_STARTED_SHARE * due {
             return Err(format!("only {started} of {due:.0} pods started"));
         }
+        if !p99_ms(&api).is_finite() {
+            return Err(format!("the API server's histogram {CALLS} gives no p99"));
+        }
         Ok(api)
     }
 
@@ -149,7 +152,7 @@ impl Run {
     /// what has happened with half of it. The search only goes down, because the cluster may not recover from a failure.
     ///
     /// # Errors
-    /// The load fails with plenty of memory, so something else is wrong.
+    /// The load fails with plenty of memory, or a program of Kubernetes ends. Neither shows what the server needs.
     async fn needed_memory(&mut self, peak_mib: f64) -> Result<(u32, String), String> {
         let mut mib = (2 * peak_mib as u32).next_power_of_two();
         let usual_ms =
@@ -160,9 +163,11 @@ impl Run {
                 Ok(_) => mib /= 2,
                 Err(why) => {
                     // A server that the kernel has killed causes any of the other failures.
-                    let is_killed =
-                        self.cluster.members[0].check_runs().is_err_and(|end| end.contains("SIGKILL"));
-                    return Ok((mib, if is_killed { "the server was killed".to_owned() } else { why }));
+                    if self.cluster.members[0].check_runs().is_err_and(|end| end.contains("SIGKILL")) {
+                        return Ok((mib, "the server was killed".to_owned()));
+                    }
+                    self.components.check_run()?;
+                    return Ok((mib, why));
                 }
             }
         }

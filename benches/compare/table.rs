@@ -8,7 +8,7 @@ const STORE_METHOD: &str = "100 clients put each key once. Memory is the residen
                             Finally, 5 % of the keys are overwritten at random before each of four compactions.";
 const BUSY_METHOD: &str = "100 000 keys of 500 bytes are written twice. Then two busy loops run on each core, and \
                            clients put 500 times a second. Each put has a scheduled start, and its latency counts from then. \
-                           Each round has ten samples of the snapshot and of the login.";
+                           Each round has ten samples of the snapshot and of the login, and their rows cover all samples.";
 const LIMITS_METHOD: &str = "- Each put has a scheduled start, and its latency counts from then. So a stall counts for all puts that it delays.
 - Puts \"during\" an activity are compared with the same puts alone, right after it and for the same time.
 - The disk probe writes and syncs a page of 4 KiB every 5 ms on the same disk.
@@ -129,7 +129,7 @@ fn floor(report: &Report) -> String {
         return rows;
     }
     format!(
-        "\n[The floor](README.md#the-floor) ran in the same rounds.\n\n\
+        "\n[The floor](README.md#the-floor) ran in the same rounds, as a plain build.\n\n\
          | case | CPU of the floor | floor / etcd | Decklog / floor |\n| --- | --- | --- | --- |\n{rows}"
     )
 }

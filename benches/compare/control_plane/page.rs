@@ -30,6 +30,7 @@ their leases, reports their pods' states, and sends their events. It also rolls 
 - The member has kubeadm's flags, with TLS and client certificates. etcd then serves gRPC and HTTP on one port, which takes more CPU than \
 with `--listen-client-http-urls`.
 - The measurement lasts two minutes, with two compactions. Kubernetes' default is one in five minutes, which keeps more history.
+- The cluster is only minutes old. Events live for an hour, so an older cluster has more keys, and needs more memory.
 - The API server's times include its own wait for a core. Its histogram has wide buckets, within which the p99 is interpolated. The mean is exact.
 - Resident memory counts etcd's mapped file, but not Decklog's page cache. The memory that a store *needs* counts both, and the \
 program's code. It is the smallest cgroup limit, in steps of a factor of two, under which the store restarts with an empty page cache \
