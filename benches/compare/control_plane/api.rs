@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -14,6 +15,8 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 
 pub const TOKEN: &str = "secret";
+/// While the store lacks memory, the API server may leave even a request for its metrics unanswered for minutes.
+const READ_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub struct Api(SendRequest<Full<Bytes>>);
@@ -58,7 +61,9 @@ impl Api {
     }
 
     pub async fn text(&self, path: &str) -> Result<String, String> {
-        text_of(self.send("GET", path, String::new()).await?).await
+        let read = async { text_of(self.send("GET", path, String::new()).await?).await };
+        let answer = tokio::time::timeout(READ_LIMIT, read).await;
+        answer.map_err(|_elapsed| format!("the API server did not answer GET {path} in {READ_LIMIT:?}"))?
     }
 
     /// Sends an object or a patch, and returns the object of the response.
