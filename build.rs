@@ -24,9 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rustc-env=DECKLOG_OPT_LEVEL={}", std::env::var("OPT_LEVEL")?);
     // See src/base/system.rs.
     println!("cargo:rustc-check-cfg=cfg(portable)");
-    if std::env::var("CARGO_CFG_TARGET_OS")? != "linux"
-        || std::env::var_os("CARGO_FEATURE_PORTABLE").is_some()
-    {
+    if std::env::var("CARGO_CFG_TARGET_OS")? != "linux" {
         println!("cargo:rustc-cfg=portable");
     }
     let mut compiler = protox::Compiler::new(["proto"])?;

@@ -6,7 +6,9 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 die() { echo "portable.sh: $*" >&2; exit 1; }
 
-step_tests() { cargo --config "target.'cfg(unix)'.runner = '$work/launch'" test --features portable --lib --tests; }
+portable_cargo() { RUSTC_WORKSPACE_WRAPPER=$PWD/tests/portable/rustc.sh cargo "$@"; }
+
+step_tests() { portable_cargo --config "target.'cfg(unix)'.runner = '$work/launch'" test --lib --tests; }
 
 step_tutorial() { tests/first_session.sh "$work/decklog"; tests/tutorial.sh "$work/decklog"; }
 
@@ -90,7 +92,7 @@ trap 'rm -rf "$work"' EXIT
 built=${CARGO_TARGET_DIR:-target}/debug/decklog
 # Unlike `cargo build`, these share the dependencies of `cargo test`.
 cargo test --test tidy --no-run && cp "$built" "$work/linux"
-cargo test --test tidy --no-run --features portable && cp "$built" "$work/portable"
+portable_cargo test --test tidy --no-run && cp "$built" "$work/portable"
 compile() { cc -static -Wall -Wextra -Werror tests/portable/launch.c -o "$work/$1" "${@:2}"; }
 compile launch
 compile decklog "-DPROGRAM=\"$work/portable\""
