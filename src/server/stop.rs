@@ -1,4 +1,5 @@
-//! A running server, and its shutdown: new requests are refused, open ones finish, then the stages stop in order.
+//! A running server, and its shutdown: the leases are saved, new requests are refused, open ones finish, and then the
+//! stages stop in order.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -131,7 +132,7 @@ impl RunningServer {
 
     /// Ends the remaining stages after `failed`, in a process that continues.
     pub(crate) async fn stop_after_failure(self) {
-        if let Err(error) = self.stop().await {
+        if let Err(error) = self.shut_down().await {
             tracing::debug!(%error, "another stage has failed after the first one");
         }
     }
@@ -140,12 +141,20 @@ impl RunningServer {
     ///
     /// # Errors
     /// When a stage ended with a fault.
-    pub async fn stop(mut self) -> StopResult {
+    pub async fn stop(self) -> StopResult {
+        // After a restart, leases continue with the time that they have left. Saving many leases takes seconds, so
+        // clients must be able to renew theirs meanwhile. A removed member must stop serving at once.
+        let is_removed = *self.removed.borrow();
+        if !is_removed {
+            background::leases::checkpoint(&self.leases, &self.consensus, Duration::ZERO).await;
+        }
+        self.shut_down().await
+    }
+
+    async fn shut_down(mut self) -> StopResult {
         self.front.stop.send_replace(true);
         self.front.jobs.shutdown().await;
         wait(REQUEST_GRACE, || self.front.in_flight.iter().all(|open| open.count() == 0)).await;
-        // After a restart, leases continue with the time that they have left.
-        background::leases::checkpoint(&self.leases, &self.consensus, Duration::ZERO).await;
         self.hand_over().await;
         self.stopper.stop();
         let [consensus, apply, watch, store] = <[JoinHandle<()>; 4]>::try_from(self.threads)

@@ -1,5 +1,5 @@
 //! A revoked or expired lease never returns, even with concurrent requests or after a kill. Its renewal returns TTL 0
-//! and restores nothing.
+//! and restores nothing. A clean stop does not keep clients from renewing their leases.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use decklog::wire::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
 };
+use futures_util::future::try_join_all;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -25,6 +26,9 @@ use tonic::transport::Channel;
 use crate::crash::log_files::Log;
 use crate::crash::process::{Member, Process};
 use crate::crash::seed;
+use crate::support::bad_disk;
+use crate::support::libraries::library_or_skip;
+use crate::support::until::until;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -254,6 +258,39 @@ async fn renewal_does_not_undo_a_concurrent_revoke() {
     );
     let process = member.start().await;
     assert_leases_are_gone(&process, &ids).await;
+}
+
+/// With many leases, saving them takes longer than the TTL of a session.
+#[tokio::test]
+async fn leases_are_renewed_while_a_stop_saves_them() {
+    /// A stop saves these in four commands, one after the other.
+    const LEASES: i64 = 4000;
+    let folder = tempfile::tempdir().expect("a temporary folder can be created");
+    let Some(library) = library_or_skip("renewals during a stop", "bad_disk", folder.path()) else { return };
+    let flush_is_slow = folder.path().join("met");
+    let member = Member::new(&folder.path().join("data"))
+        .with_bad_disk(&library, folder.path())
+        .with_variable("DECKLOG_BAD_DISK_MET", &flush_is_slow);
+    let mut process = member.start().await;
+    let grant = async |id| process.lease().lease_grant(LeaseGrantRequest { id, ttl: LONG_TTL }).await;
+    for ids in Vec::from_iter(1..=LEASES).chunks(500) {
+        try_join_all(ids.iter().copied().map(grant)).await.expect("the leases are granted");
+    }
+    wait_for_time_to_live(&process.channel, LEASES, |ttl| ttl < LONG_TTL - 1).await;
+    let (mut keep_alive, mut kv) = (KeepAlive::open(&process.channel).await, process.kv());
+    bad_disk::begin(folder.path(), "hanging-sync", "data/member/wal");
+    let renewal = async {
+        until("the stop waits for the first saved leases", async || flush_is_slow.exists()).await;
+        keep_alive.send(1).await;
+        // This read follows the renewal on the same connection, and needs no flush.
+        let read = RangeRequest { key: "key".into(), serializable: true, ..RangeRequest::default() };
+        kv.range(read).await.expect("the member still serves");
+        bad_disk::end(folder.path());
+        bad_disk::begin(folder.path(), "slow-sync", "data/member/wal");
+        assert_eq!(keep_alive.answer().await.ttl, LONG_TTL);
+    };
+    let (ended, ()) = tokio::join!(process.stop(), renewal);
+    assert!(ended.status.success() && !ended.log.contains("cannot checkpoint"), "{}", ended.log);
 }
 
 /// All leases are renewed while the server expires those that are due. The renewal of a due lease is refused. Any other
