@@ -30,8 +30,8 @@ pub use backup::CheckedBackup;
 pub use observer::StageObserver;
 pub use thread::ApplyThread;
 
-/// Time limit for reading out a snapshot, plus one second for each `CAPTURE_BYTES_PER_SECOND` of its size. Compactions
-/// wait for the snapshot, so there must be a limit. After it, the transfer starts again.
+/// How long compactions wait for a snapshot, plus one second for each `CAPTURE_BYTES_PER_SECOND` of its size. A slower
+/// transfer fails only if there is a newer compaction. The text of `snapshot::Error::Expired` names this speed.
 const CAPTURE_TIME: Duration = Duration::from_secs(600);
 const CAPTURE_BYTES_PER_SECOND: u64 = 1 << 20;
 

@@ -34,7 +34,10 @@ pub enum Error {
     #[error("the received snapshot is damaged: {0}")]
     Damaged(String),
     /// The receiver was too slow. Compactions may already remove the data.
-    #[error("the receiver read the snapshot too slowly")]
+    #[error(
+        "the receiver read the snapshot too slowly; while the history is being compacted, a transfer needs at least \
+         1 MiB/s"
+    )]
     Expired,
     /// The store lacks changes that the index names.
     #[error("the store has only {found} of the {named} changes in the snapshot")]
@@ -61,6 +64,9 @@ impl Error {
                 "{self}; enlarge the volume of the receiving member, or stop that member, and free the dead bytes of \
                  its old store with decklog utl defrag --data-dir DIR"
             ),
+            Self::Damaged(detail) if detail == import::INCOMPLETE => {
+                "the sender has ended the snapshot early; its log has the cause".to_owned()
+            }
             _ => self.to_string(),
         }
     }

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
@@ -17,14 +17,14 @@ use super::{Peers, endpoint};
 use crate::base::ids::{LogIndex, LogPosition, MemberId, Term};
 use crate::pipeline::consensus::{Handle, LeaderSnapshot, Message, to_wire};
 use crate::state::members::Membership;
-use crate::state::snapshot::{IncomingSnapshot, SnapshotSource};
+use crate::state::snapshot::{self, IncomingSnapshot, SnapshotSource};
 use crate::wire::peer as pb;
 use crate::wire::peer::peer_client::PeerClient;
 
 /// The most pieces between reading and sending, and between receiving and writing.
 pub(super) const MAX_QUEUED_PIECES: usize = 4;
-/// A member that neither takes nor sends a snapshot piece for this long is gone. The whole transfer has no time limit
-/// except that of the [`SnapshotSource`].
+/// A member that neither takes nor sends a snapshot piece for this long is gone. The whole transfer has no time limit,
+/// but compactions wait for it only as long as the [`SnapshotSource`] says.
 pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a finished snapshot waits for raft to send it. While it exists, it holds up compactions. Raft sends no
 /// snapshot to an unreachable member.
@@ -118,23 +118,41 @@ impl Peers {
             return self.send_snapshot_to_etcd(message, capture).await;
         }
         let channel = self.connect(to).await?;
-        let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
-        let reading = tokio::task::spawn_blocking(move || read_pieces(message, capture, &read));
         let (taken, receiver) = mpsc::channel(1);
         let request = self.request(to, ReceiverStream::new(receiver));
         let mut client = PeerClient::new(channel);
-        deliver(pieces, taken, async { client.snapshot(request).await.map(drop) }).await?;
-        // The member's refusal comes first, because it can make the reading fail, too. If the member accepts, all
-        // pieces have arrived.
-        reading.await.map_err(|error| Status::internal(error.to_string()))?
+        let answer = async { client.snapshot(request).await.map(drop) };
+        read_and_deliver(move |pieces| read_pieces(message, capture, pieces), taken, answer).await
     }
+}
+
+/// Runs `read` on a thread that may block, and delivers its pieces.
+///
+/// # Errors
+/// The error of `read` comes first, because the member can only report that pieces are missing. Then those of `deliver`.
+pub(super) async fn read_and_deliver<T: Send + 'static>(
+    read: impl FnOnce(&mpsc::Sender<T>) -> Result<(), snapshot::Error> + Send + 'static,
+    taken: mpsc::Sender<T>,
+    answer: impl Future<Output = Result<(), Status>>,
+) -> Result<(), Status> {
+    let ((queue, pieces), (report, mut failure)) = (mpsc::channel(MAX_QUEUED_PIECES), oneshot::channel());
+    // The error is reported before `queue` is dropped, and thus before the member sees the end of the pieces.
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = read(&queue)
+            && !queue.is_closed()
+        {
+            drop(report.send(error));
+        }
+    });
+    let delivered = deliver(pieces, taken, answer).await;
+    failure.try_recv().map_or(delivered, |error| Err(Status::internal(error.to_string())))
 }
 
 /// Passes on the pieces of a snapshot until the member answers.
 ///
 /// # Errors
 /// The member's refusal. `DeadlineExceeded` if it takes no piece, or gives no answer, for too long.
-pub(super) async fn deliver<T>(
+async fn deliver<T>(
     pieces: mpsc::Receiver<T>,
     taken: mpsc::Sender<T>,
     answer: impl Future<Output = Result<(), Status>>,
@@ -169,21 +187,17 @@ pub(super) async fn forward_pieces<T>(
     Ok(())
 }
 
-/// Runs on a thread that may block.
+/// Runs on a thread that may block. Ends when the receiver is gone.
 fn read_pieces(
     message: Message,
     capture: SnapshotSource,
     pieces: &mpsc::Sender<pb::SnapshotPiece>,
-) -> Result<(), Status> {
+) -> Result<(), snapshot::Error> {
     let mut message = Some(to_wire(message));
     for piece in capture.pieces() {
-        if pieces.is_closed() {
-            return Err(Status::unavailable("the connection is lost"));
-        }
-        let data = piece.map_err(|error| Status::internal(error.to_string()))?;
-        let piece = pb::SnapshotPiece { message: message.take(), data };
+        let piece = pb::SnapshotPiece { message: message.take(), data: piece? };
         if pieces.blocking_send(piece).is_err() {
-            return Err(Status::unavailable("the connection is lost"));
+            break;
         }
     }
     Ok(())
@@ -280,7 +294,7 @@ async fn next_piece(pieces: &mut Streaming<pb::SnapshotPiece>) -> Result<Option<
 pub(super) fn write_pieces(
     incoming: &mut IncomingSnapshot,
     mut waiting: mpsc::Receiver<Bytes>,
-) -> Result<(), crate::state::snapshot::Error> {
+) -> Result<(), snapshot::Error> {
     while let Some(piece) = waiting.blocking_recv() {
         incoming.write(&piece)?;
     }
@@ -351,6 +365,18 @@ mod tests {
             std::future::pending().await
         });
         assert_eq!(silent.await, (Err(Code::DeadlineExceeded), ANSWER_TIMEOUT));
+    }
+
+    /// Prevents this bug: every error of the sender was reported as a damaged snapshot.
+    #[tokio::test]
+    async fn the_error_of_the_sender_comes_before_the_refusal_that_it_causes() {
+        let (taken, mut receiver) = mpsc::channel::<()>(1);
+        let answer = async {
+            while receiver.recv().await.is_some() {}
+            Err(Status::unavailable("it is incomplete"))
+        };
+        let ended = read_and_deliver(|_| Err(snapshot::Error::Expired), taken, answer).await;
+        assert!(ended.is_err_and(|status| status.message().contains("at least 1 MiB/s")));
     }
 
     #[tokio::test(start_paused = true)]

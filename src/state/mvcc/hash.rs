@@ -74,7 +74,7 @@ impl Snapshot {
     }
 
     /// A newer compaction may have removed changes. Without a pin, the hash would depend on its progress.
-    fn has_newest_compaction(&self) -> bool {
+    pub(crate) fn has_newest_compaction(&self) -> bool {
         self.shared.view.load().compacted == self.view.compacted
     }
 

@@ -98,9 +98,10 @@ impl SnapshotSource {
         self.pin.renew(until);
     }
 
-    /// Called after the read: data that was read before the pin expired is complete.
+    /// Called after the read. The data is complete if the pin still holds, or if no newer compaction exists.
     fn unless_expired(&self, slice: ChangeSlice) -> Result<ChangeSlice, Error> {
-        if self.pin.holds(Instant::now()) { Ok(slice) } else { Err(Error::Expired) }
+        let is_complete = self.pin.holds(Instant::now()) || self.snapshot.has_newest_compaction();
+        if is_complete { Ok(slice) } else { Err(Error::Expired) }
     }
 
     /// The whole snapshot in pieces. Reads the store, so it needs a thread that may block.

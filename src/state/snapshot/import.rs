@@ -18,6 +18,8 @@ use crate::state::mvcc::Recovery;
 use crate::storage::datadir::Format;
 use crate::storage::{self, Store, StoreBatch, StoredChange, Table, TableWrite};
 
+/// The detail of `Error::Damaged` for a snapshot that lacks its end.
+pub(super) const INCOMPLETE: &str = "it is incomplete";
 /// Size of a batch for the store. Larger writes delay flushes of the log.
 const BATCH_BYTES: usize = 512 << 10;
 
@@ -119,7 +121,7 @@ impl IncomingSnapshot {
     /// `Damaged` if data is missing or invalid; I/O errors.
     pub fn finish(mut self) -> Result<ReceivedSnapshot, Error> {
         let Some(header) = self.header.filter(|_| self.is_whole && !self.has_failed) else {
-            return Err(Error::Damaged("it is incomplete".to_owned()));
+            return Err(Error::Damaged(INCOMPLETE.to_owned()));
         };
         self.batch.applied = header.position;
         self.write_batch()?;

@@ -307,6 +307,15 @@ fn a_compaction_waits_while_a_snapshot_is_sent() {
     }
 }
 
+/// Prevents this bug: on a slow link, a transfer began again for ever, although nothing was compacted.
+#[test]
+fn an_expired_snapshot_is_complete_without_a_newer_compaction() {
+    let (mut member, _) = member_with_history(2);
+    let late = member.capture(Instant::now()).pieces();
+    put_superseded_value(&mut member);
+    assert!(late.collect::<Result<Vec<_>, _>>().is_ok());
+}
+
 #[test]
 fn an_expired_snapshot_does_not_block_compactions() {
     let (mut member, _) = member_with_history(2);

@@ -9,14 +9,14 @@ use http::{Method, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::{Frame, Incoming};
 use prost::Message as _;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::super::handshake::broken;
-use super::super::snapshot_transfer::{MAX_QUEUED_PIECES, deliver};
+use super::super::snapshot_transfer::{MAX_QUEUED_PIECES, read_and_deliver};
 use super::super::{PeerService, Peers};
 use super::bodies::next_bytes;
 use super::frames::{EtcdStream, StreamDecoder};
@@ -53,14 +53,14 @@ impl Peers {
         state: SnapshotSource,
     ) -> Result<(), Status> {
         let session = self.full_session(MemberId(message.to))?;
-        let (read, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
-        let reading = tokio::task::spawn_blocking(move || read_pieces(&message, state, &read));
-        let (taken, receiver) = mpsc::channel(1);
+        let ((taken, receiver), (tell_complete, complete)) = (mpsc::channel(1), oneshot::channel());
+        let read = move |pieces: &mpsc::Sender<Bytes>| {
+            read_pieces(&message, state, pieces).map(|()| tell_complete.send(()).unwrap_or_default())
+        };
         // etcd takes any body that ends properly for a whole file. So a failed reading breaks the request.
-        let ending = futures_util::stream::once(async {
-            reading.await.map_err(|error| Status::internal(error.to_string()))?
+        let failure = futures_util::stream::once(complete).filter_map(|complete| {
+            complete.is_err().then(|| Err(Status::internal("cannot read the snapshot")))
         });
-        let failure = ending.filter_map(|ended: Result<(), Status>| ended.err().map(Err));
         let frames = ReceiverStream::new(receiver).map(|piece| Ok(Frame::data(piece))).chain(failure);
         let answer = async {
             let answer =
@@ -70,12 +70,16 @@ impl Peers {
                 status => Err(Status::unavailable(format!("etcd answered {status}"))),
             }
         };
-        deliver(pieces, taken, answer).await
+        read_and_deliver(read, taken, answer).await
     }
 }
 
 /// Runs on a thread that may block.
-fn read_pieces(message: &Message, state: SnapshotSource, pieces: &mpsc::Sender<Bytes>) -> Result<(), Status> {
+fn read_pieces(
+    message: &Message,
+    state: SnapshotSource,
+    pieces: &mpsc::Sender<Bytes>,
+) -> Result<(), snapshot::Error> {
     let metadata = etcd_files::snapshot_metadata(state.position(), state.members());
     let snapshot = Some(EtcdSnapshot { data: etcd_files::v2_store(state.members()), metadata });
     let (kind, &Message { to, from, term, .. }) = (MessageType::MsgSnapshot as u32, message);
@@ -86,15 +90,12 @@ fn read_pieces(message: &Message, state: SnapshotSource, pieces: &mpsc::Sender<B
         pieces.blocking_send(piece.split().freeze()).map_err(|_closed| snapshot::Error::Expired)
     };
     let export = Export::of_member(state);
-    let written = export.layout().and_then(|layout| {
-        piece.put_slice(&layout.encode());
-        export.write(&mut |page| {
-            piece.put_slice(&page);
-            if piece.len() < PIECE_BYTES { Ok(()) } else { send(&mut piece) }
-        })?;
-        send(&mut piece)
-    });
-    written.map_err(|error| Status::internal(error.to_string()))
+    piece.put_slice(&export.layout()?.encode());
+    export.write(&mut |page| {
+        piece.put_slice(&page);
+        if piece.len() < PIECE_BYTES { Ok(()) } else { send(&mut piece) }
+    })?;
+    send(&mut piece)
 }
 
 impl PeerService {
