@@ -26,6 +26,8 @@ pub(crate) use permit::{Permit, WritePermit};
 
 /// Requests, answers and events up to this size are small. They never wait for large ones.
 pub(crate) const SMALL_BYTES: usize = 16 << 10;
+/// The memory of a stream, or of a call that waits for events.
+pub(crate) const STREAM_BYTES: usize = 16 << 10;
 
 /// With larger pools, writes would only wait longer in the log's queue.
 const MAX_REQUESTS_BYTES: usize = 128 << 20;

@@ -93,6 +93,8 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "src/storage/store/tests/compaction.rs",
         ],
     ),
+    // A stream of the watch hub without an account escapes the memory limit.
+    ("src/api", &["hub.open()"], &[]),
     // The texts of etcd's errors come from one table.
     ("src", &["\"etcdserver:"], &["src/client_error.rs"]),
     ("src", &["#[allow", "#![allow", "#[ignore", "should_panic"], &[]),
@@ -118,6 +120,16 @@ fn the_project_is_one_package() {
         return;
     }
     assert_eq!(packages, ["Cargo.toml"]);
+}
+
+/// Packagers build with `--all-features`, which must give the same server.
+#[test]
+fn no_cargo_feature_changes_the_program() {
+    let script = fs::read_to_string("build.rs").expect("the build script is readable");
+    assert!(!script.contains("CARGO_FEATURE_"), "build.rs tests a feature");
+    for file in rust_files("src") {
+        assert!(!file.text.contains("feature = \""), "{} tests a feature", file.name);
+    }
 }
 
 #[test]

@@ -10,13 +10,12 @@ use tonic::Status;
 use super::body::{MessageStart, RequestBody};
 use super::txn_size::TxnSize;
 use super::unary_calls::take_message;
-use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
+use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, STREAM_BYTES, WritePermit};
 use crate::base::memory;
 use crate::client_error::ClientError;
 
-/// The memory of a unary call, with a request of up to `TINY_BYTES`; and that of a stream.
+/// The memory of a unary call, with a request of up to `TINY_BYTES`.
 const CALL_BYTES: usize = 4 << 10;
-const STREAM_BYTES: usize = 16 << 10;
 pub const TINY_BYTES: usize = 512;
 /// A large request exists about this many times on its way through the log.
 const COPIES: usize = 3;
@@ -30,17 +29,18 @@ pub fn stream_window_bytes() -> usize {
     memory::part(16 << 10, MAX_STREAM_WINDOW_BYTES).max(32 << 10)
 }
 
-/// Charges a call that begins.
+/// Charges a call that begins. A unary call that waits for other clients, such as Lock, holds a stream of the watch hub,
+/// so it does not count as short.
 ///
 /// # Errors
 /// If open calls fill their pool.
 pub fn open_call(
     account: &Account,
     lane: Lane,
-    is_unary: bool,
+    is_short: bool,
     header_bytes: usize,
 ) -> Result<Permit, Status> {
-    account.take_now(lane, header_bytes + if is_unary { CALL_BYTES } else { STREAM_BYTES })
+    account.take_now(lane, header_bytes + if is_short { CALL_BYTES } else { STREAM_BYTES })
 }
 
 /// The memory of a request, until its call has an answer.

@@ -18,7 +18,8 @@ const MAX_SLICE_BYTES: usize = 256 << 10;
 pub struct ChargedBody {
     inner: ResponseBody,
     account: Account,
-    is_watch: bool,
+    /// A client that stops reading such a response keeps memory of the pool for events.
+    has_events: bool,
     /// The rest of a large piece.
     rest: Bytes,
 }
@@ -26,13 +27,19 @@ pub struct ChargedBody {
 impl ChargedBody {
     /// Returns the function that wraps the body of the response to a request for `path`.
     pub fn wrapper(path: &str, account: &Account) -> impl FnOnce(ResponseBody) -> Self + use<> {
-        let (account, is_watch) = (account.clone(), path.ends_with("/Watch") || path.ends_with("/watch"));
-        move |inner| Self { inner, account, is_watch, rest: Bytes::new() }
+        let is_event_call =
+            matches!(path.rsplit('/').next(), Some("Watch" | "watch" | "Observe" | "observe"));
+        let (account, is_v2) = (account.clone(), path.starts_with("/v2/"));
+        move |inner| {
+            // In the v2 API, only a wait has a stream as its body.
+            let has_events = if is_v2 { matches!(inner, ResponseBody::Stream(_)) } else { is_event_call };
+            Self { inner, account, has_events, rest: Bytes::new() }
+        }
     }
 
     fn charge(&self, data: Bytes) -> Bytes {
         let lane = match data.len() {
-            _ if self.is_watch => Lane::Events,
+            _ if self.has_events => Lane::Events,
             ..=SMALL_BYTES => Lane::Calls,
             _ => Lane::Answers,
         };

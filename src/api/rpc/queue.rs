@@ -21,10 +21,11 @@ use tonic::{Code, Request, Status};
 use super::guard::Rule;
 use super::kv::KvService;
 use super::lease::LeaseService;
+use crate::base::budget::Account;
 use crate::base::ids::{LeaseId, Revision};
 use crate::client_error::ClientError;
 use crate::pipeline::watch::{
-    Events, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions,
+    Events, HubHandle, HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions, WatchRefusal,
 };
 use crate::state::mvcc::RangeResult;
 use crate::wire::KeyValue;
@@ -286,7 +287,7 @@ impl WaitQueues {
         wants: WatchOptions,
     ) -> Result<KeyWatcher, Status> {
         let stopped = |_| Status::from(ClientError::Stopped);
-        let (requests, answers) = self.hub.open().await.map_err(stopped)?;
+        let (requests, answers) = self.hub.open_for(Account::of(&self.extensions)).await.map_err(stopped)?;
         let range_end = if key.ends_with(b"/") { prefix_end(&key) } else { Bytes::new() };
         self.kv.guard.check_read(&self.extensions, &key, &range_end).await?;
         requests
@@ -308,13 +309,16 @@ impl KeyWatcher {
     /// The next events. An empty list means that the watcher has ended, for example after a compaction.
     ///
     /// # Errors
-    /// When the server stops.
+    /// When the server stops, or has no memory for the watcher.
     pub async fn next(&mut self) -> Result<Events, Status> {
         loop {
             match poll_fn(|context| self.answers.poll_next(context)).await.map(|queued| queued.answer) {
                 None => return Err(ClientError::Stopped.into()),
                 Some(HubResponse::Events { events, .. }) => return Ok(events),
                 Some(HubResponse::Created { .. } | HubResponse::Progress { .. }) => {}
+                Some(HubResponse::Refused { reason: WatchRefusal::NotAllowed { code, text }, .. }) => {
+                    return Err(Status::new(code, text));
+                }
                 Some(
                     HubResponse::Refused { .. }
                     | HubResponse::Canceled { .. }

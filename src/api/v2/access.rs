@@ -26,8 +26,8 @@ pub(super) struct V2User {
     users: Arc<UserDirectory>,
     /// It names the real user in the audit lines of the v3 calls.
     audited: Option<AuditedCall>,
-    /// It is charged for the v3 calls that write.
-    account: Account,
+    /// It is charged for waits, and for the v3 calls that write.
+    pub account: Account,
 }
 
 /// The kinds of node that a user may read or change at one path.

@@ -15,6 +15,7 @@ use super::read::Lookup;
 use super::request::NodeWait;
 use super::txn::{after, decode, key_at};
 use super::write::DELETION_NOTE;
+use crate::base::budget::{Lane, Permit, STREAM_BYTES};
 use crate::client_error::ClientError;
 use crate::pipeline::watch::{HubResponse, StreamRequests, StreamResponses, WatchCreate, WatchOptions};
 use crate::wire::{EncodedEvent, EventType, KeyValue};
@@ -27,6 +28,7 @@ struct Waiter {
     /// Dropping it ends the watcher.
     _requests: StreamRequests,
     responses: StreamResponses,
+    _permit: Permit,
     /// Changes of whole revisions that concern the client.
     changes: VecDeque<Change>,
 }
@@ -59,7 +61,8 @@ impl V2Api {
         let wants = WatchOptions { previous: true, ..WatchOptions::default() };
         let create = WatchCreate { key: path.file_key(), range_end, start_revision, id: 0, wants };
         let stopped = |_| ClientError::Stopped;
-        let (requests, responses) = self.hub.open().await.map_err(stopped)?;
+        let permit = user.account.take_now(Lane::Calls, STREAM_BYTES)?;
+        let (requests, responses) = self.hub.open_for(&user.account).await.map_err(stopped)?;
         requests.create(create).await.map_err(stopped)?;
         let waiter = Waiter {
             api: self,
@@ -68,6 +71,7 @@ impl V2Api {
             rights,
             _requests: requests,
             responses,
+            _permit: permit,
             changes: VecDeque::new(),
         };
         let lines = stream::unfold(Some(waiter), |waiter| async move {

@@ -36,6 +36,8 @@ pub struct HubHandle {
 pub struct HubStopped;
 
 impl HubHandle {
+    /// Opens a stream without a memory limit. Streams for clients must use `open_for`.
+    ///
     /// # Errors
     /// When the server is stopping.
     pub async fn open(&self) -> Result<(StreamRequests, StreamResponses), HubStopped> {

@@ -5,6 +5,7 @@
 mod floods;
 mod quiet;
 mod stalled;
+mod waits;
 
 use std::time::Instant;
 

@@ -224,8 +224,9 @@ impl Dispatcher {
         if options.wants_leader && self.consensus.last_known_leader() == MemberId(0) {
             return Err(Status::from(ClientError::NoLeader).into());
         }
-        let (account, is_unary) = (Account::of(request.extensions()), call.rpc.kind == RpcKind::Unary);
-        call.keep(admission::open_call(account, row.lane, is_unary, options.header_bytes)?);
+        let account = Account::of(request.extensions());
+        let is_short = call.rpc.kind == RpcKind::Unary && !row.has_no_end;
+        call.keep(admission::open_call(account, row.lane, is_short, options.header_bytes)?);
         Ok(options)
     }
 }
