@@ -11,6 +11,7 @@ mod disk_space;
 mod manifest;
 mod opening;
 mod panics;
+mod resident;
 mod retired;
 mod row_sum;
 pub(super) mod salvage;
@@ -49,6 +50,7 @@ const ROUND_ROW_BYTES: u64 = 256 << 10;
 /// A live or staged database, and the means to replace it.
 pub(super) struct Engine {
     directory: PathBuf,
+    /// The size of sled's cache if the rows do not fit into memory; see `resident`.
     cache_bytes: u64,
     live: ArcSwap<LiveDatabase>,
     writing: Mutex<Writing>,
@@ -359,12 +361,12 @@ impl Engine {
 }
 
 /// Creates an empty database. It is not durable yet, and `CURRENT` does not name it.
-fn create_database(directory: &Path, number: u64, cache_bytes: u64) -> Result<(LiveDatabase, RowSum), Error> {
+fn create_database(directory: &Path, number: u64) -> Result<(LiveDatabase, RowSum), Error> {
     let path = database(directory, number);
     if path.exists() {
         fs::remove_dir_all(&path).map_err(|source| io_error(&path, source))?;
     }
-    let db = Database::create_unsynced(&path, cache_bytes)?;
+    let db = Database::create_unsynced(&path, resident::UNLIMITED)?;
     db.write(|db| {
         db.insert(AppliedRow::KEY, AppliedRow::default().encode())?;
         db.flush()

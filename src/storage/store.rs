@@ -68,18 +68,18 @@ const MAX_TIGHT_SLICE_BYTES: u64 = 256 << 10;
 /// 512 MiB gains little.
 const CACHE_SHARE: u64 = 8;
 const CACHE_BYTES: RangeInclusive<u64> = 32 << 20..=512 << 20;
-/// The same for the pages of sled. It counts their bytes on the disk; in memory, small rows take three times as much.
-/// This is only a limit: the cache grows with the rows.
+/// The same for the pages of sled, if they do not all fit into memory. It counts their bytes on the disk; in memory,
+/// small rows take three times as much.
 const ENGINE_CACHE_SHARE: u64 = 64;
-const ENGINE_CACHE_BYTES: RangeInclusive<u64> = 4 << 20..=256 << 20;
+const ENGINE_CACHE_BYTES: RangeInclusive<u64> = 1 << 20..=256 << 20;
 
 /// Memory for reads, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskStoreOptions {
     /// Decoded blocks that are read repeatedly.
     pub cache_bytes: u64,
-    /// Pages of sled. Each of sled's 256 shards always keeps one page and rarely checks its limit. For
-    /// that reason, rows are small.
+    /// Pages of sled. This limit applies only if the rows would take over eight times as much memory when the store is
+    /// opened. Otherwise all pages stay in memory.
     pub engine_cache_bytes: u64,
 }
 

@@ -1,8 +1,9 @@
 //! Batches for sled, and what happens if one fails halfway.
 //!
-//! A batch of sled is atomic only if it succeeds. sled reads pages meanwhile, also for its own garbage collection. If
-//! such a read fails, it keeps the rows so far as single writes, and accepts further calls. No start accepts a database
-//! with half a batch. So the batch must be completed before the next flush, or that flush must never happen.
+//! A batch of sled is atomic only if it succeeds. With a limited cache, sled reads pages meanwhile, also for its own
+//! garbage collection; `resident` avoids that where it can. If such a read fails, sled keeps the rows so far as single
+//! writes, and accepts further calls. No start accepts a database with half a batch. So the batch must be completed
+//! before the next flush, or that flush must never happen.
 
 use std::path::Path;
 

@@ -15,6 +15,7 @@ use super::super::{Error, btrfs};
 use super::database::{Database, make_durable, write_back, write_through};
 use super::disk_space::check_available;
 use super::manifest::{database, number_of, write_manifest};
+use super::resident;
 use super::scratch::{copy_large_file, copy_small_files};
 
 /// The extension keeps this file out of further copies.
@@ -49,7 +50,7 @@ impl Candidate {
         copy_large_file(&source, (&file, &path), &|| ())?;
         copy_small_files(&original, &path, ReadFrom::Cache)?;
         make_durable(&path)?;
-        let opened = Database::open_engine(&path, None, cache_bytes)
+        let opened = resident::open(cache_bytes, |bytes| Database::open_engine(&path, None, bytes))
             .map_err(|error| name_original(&original, error))?;
         Ok((candidate, opened))
     }

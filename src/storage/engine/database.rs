@@ -14,6 +14,7 @@ use super::super::device::{ReadFrom, SECOND_READ_DELAY, SourceFile, count_failed
 use super::super::disk::{io_error, make_directory, make_private, sync_names};
 use super::super::{Error, btrfs};
 use super::panics::{guarded, guarded_open};
+use super::resident;
 use super::row_sum::{MARK, RowSum};
 use super::scratch::{PIECE_BYTES, ScratchCopy};
 use crate::base::system;
@@ -35,6 +36,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Database {
     db: Option<sled::Db>,
     path: PathBuf,
+    cache_bytes: u64,
     monitor: Arc<WriteMonitor>,
     watch: Option<JoinHandle<()>>,
     /// The files that sled has open instead of those in `path`.
@@ -125,7 +127,7 @@ impl Database {
             move || monitor.run(&db, &path)
         });
         let watch = Some(watch.map_err(|source| io_error(path, source))?);
-        Ok(Self { db: Some(db), path: path.to_owned(), monitor, watch, _scratch: scratch })
+        Ok(Self { db: Some(db), path: path.to_owned(), cache_bytes, monitor, watch, _scratch: scratch })
     }
 
     /// Runs a call that may write. After a failed write, every call returns the error of that write.
@@ -185,7 +187,7 @@ pub(super) fn open_existing(path: &Path, cache_bytes: u64) -> Result<(Database, 
     // sled erases all that follows a failed read. These reads are repeated if they fail, and fill the page cache for it.
     let source = SourceFile::open(&file, ReadFrom::Cache)?;
     (0..source.length()?).step_by(PIECE_BYTES).try_for_each(|at| source.read(at, PIECE_BYTES).map(drop))?;
-    let database = Database::open(path, cache_bytes)?;
+    let database = resident::open(cache_bytes, |bytes| Database::open(path, bytes))?;
     let sum = database.verified_sum()?;
     Ok((database, sum))
 }
@@ -326,6 +328,11 @@ impl LiveDatabase {
             Some(database) => database.write(call),
             None => Err(Error::Full { path: directory.display().to_string() }),
         }
+    }
+
+    /// The size of sled's cache, unless the database is closed.
+    pub fn cache_bytes(&self) -> Option<u64> {
+        self.slot.read().as_ref().map(|database| database.cache_bytes)
     }
 
     /// Whether a write has failed, so that the database accepts no more writes.

@@ -44,7 +44,7 @@ impl Engine {
         let live = self.live.load_full();
         let copy = match writing.copying.take() {
             Some(copy) => Ok(copy),
-            None => self.begin_copy(live.number),
+            None => self.begin_copy(&live),
         };
         match copy.and_then(|copy| self.copy_slice(&live, copy, bytes)) {
             Ok((copy, true)) => {
@@ -118,13 +118,14 @@ impl Engine {
         Ok((copy, has_more))
     }
 
-    fn begin_copy(&self, live: u64) -> Result<Defragmentation, Error> {
-        let number = live + 1;
+    fn begin_copy(&self, live: &LiveDatabase) -> Result<Defragmentation, Error> {
+        // The copy gets the same rows, so they fit into memory only if those of the live database do.
+        let (number, cache_bytes) = (live.number + 1, live.cache_bytes().unwrap_or(self.cache_bytes));
         // Removes the remains of a failed copy.
-        self.remove_copies(live)?;
+        self.remove_copies(live.number)?;
         let path = database(&self.directory, number);
         let db = with_ballast(&self.ballast, BallastShare::Copy, || {
-            Database::create_unsynced(&path, self.cache_bytes)
+            Database::create_unsynced(&path, cache_bytes)
         })?;
         Ok(Defragmentation { db, number, next: Vec::new() })
     }

@@ -39,7 +39,7 @@ impl Engine {
         make_directory(directory).map_err(|source| io_error(directory, source))?;
         let (live, sum) = match read_manifest(directory)? {
             Some(number) => open_in_place(directory, number, cache_bytes)?,
-            None => create(directory, cache_bytes)?,
+            None => create(directory)?,
         };
         let path = database(directory, live.number);
         let engine = Self::from_parts(directory, live, sum, cache_bytes).into_live(&path)?;
@@ -192,10 +192,10 @@ fn open_in_place(directory: &Path, number: u64, cache_bytes: u64) -> Result<(Liv
 
 /// Creates the first database of a directory. `CURRENT` names it only when it is complete. If a named database is
 /// missing, it was therefore removed.
-fn create(directory: &Path, cache_bytes: u64) -> Result<(LiveDatabase, RowSum), Error> {
+fn create(directory: &Path) -> Result<(LiveDatabase, RowSum), Error> {
     const FIRST: u64 = 1;
     refuse_foreign(directory)?;
-    let created = create_database(directory, FIRST, cache_bytes)?;
+    let created = create_database(directory, FIRST)?;
     make_durable(&database(directory, FIRST))?;
     write_manifest(directory, FIRST)?;
     Ok(created)

@@ -28,7 +28,7 @@ impl Engine {
         else {
             return Err(damaged(directory, "there is no unused number for a database".to_owned()));
         };
-        let (live, sum) = create_database(directory, number, cache_bytes)?;
+        let (live, sum) = create_database(directory, number)?;
         Ok(Self::from_parts(directory, live, sum, cache_bytes))
     }
 

@@ -1,11 +1,12 @@
-//! Single reads of sled's file fail at any moment of a running member: before a batch, within it, and while sled collects
-//! its garbage. The member must continue, and its next start must find all rows.
+//! Reads of sled's file fail while a member runs. The member must continue, and its next start must find all rows.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use decklog::wire::etcdserverpb::auth_client::AuthClient;
 use decklog::wire::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleListRequest, CompactionRequest, PutRequest,
+    AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleListRequest, CompactionRequest, DefragmentRequest,
+    PutRequest,
 };
 use futures_util::future::try_join_all;
 use rand::rngs::StdRng;
@@ -18,10 +19,11 @@ use crate::support::libraries::library_or_skip;
 use crate::support::until::until;
 use crate::support::{bad_disk, turns};
 
-/// The rows of these roles are several times as large as sled's cache, so that most batches read pages.
+/// The rows of these roles take 12 MB. They fit into their share of a memory limit of 256 MiB, but not of 64 MiB.
 const ROLES: usize = 3000;
 const NAME_BYTES: usize = 2000;
 const ROLES_PER_BATCH: usize = 100;
+const LIMITED_CACHE: &str = "do not fit into their share of the memory limit";
 const HALF_BATCH: &str = "a batch of the store has failed halfway";
 
 fn name(number: usize) -> String {
@@ -44,6 +46,17 @@ async fn toggle(process: &Process, existing: &mut BTreeSet<String>, numbers: &[u
     assert!(done.is_ok(), "{done:?}\n{}", process.log());
 }
 
+/// Roles from all pages. Three in four are never chosen, so the rows keep most of their size.
+fn some_roles(random: &mut StdRng) -> Vec<usize> {
+    (0..ROLES).step_by(4).choose_multiple(random, ROLES_PER_BATCH)
+}
+
+async fn assert_roles(process: &Process, existing: &BTreeSet<String>) {
+    let mut auth = AuthClient::new(process.channel.clone()).max_decoding_message_size(usize::MAX);
+    let found = auth.role_list(AuthRoleListRequest {}).await.expect("listed").into_inner().roles;
+    assert!(found.iter().eq(existing), "{} roles instead of {}", found.len(), existing.len());
+}
+
 #[tokio::test]
 async fn a_failed_read_in_a_running_member_damages_nothing() {
     let test = "a_failed_read_in_a_running_member_damages_nothing";
@@ -52,34 +65,68 @@ async fn a_failed_read_in_a_running_member_damages_nothing() {
     let (_turn, mut random) = (turns::busy().await, StdRng::seed_from_u64(seed(test)));
     let member = Member::new(&folder.path().join("data"))
         .with_bad_disk(&library, folder.path())
-        .with_variable("ETCD_MEMORY_LIMIT", "256MiB")
+        .with_variable("DECKLOG_BAD_DISK_MET", folder.path().join("met"))
         .with_variable("ETCD_BACKEND_BATCH_INTERVAL", "20ms");
+    let with_memory = |limit: &str| member.with_variable("ETCD_MEMORY_LIMIT", limit);
+    let existing = rows_that_fit_are_never_read(&with_memory("256MiB"), folder.path(), &mut random).await;
+    half_batches_are_completed(&with_memory("64MiB"), folder.path(), &mut random, existing).await;
+}
+
+/// Adds the roles, and changes some while all reads would fail. Returns the roles that exist afterwards.
+async fn rows_that_fit_are_never_read(
+    member: &Member,
+    folder: &Path,
+    random: &mut StdRng,
+) -> BTreeSet<String> {
     let (mut process, mut existing) = (member.start().await, BTreeSet::new());
     for numbers in Vec::from_iter(0..ROLES).chunks(ROLES_PER_BATCH) {
         toggle(&process, &mut existing, numbers).await;
     }
+    // The database is first a new one, then one that a start has opened, and then the copy of a defragmentation.
+    for is_defragmented in [false, false, true] {
+        if is_defragmented {
+            process.maintenance().defragment(DefragmentRequest {}).await.expect("defragmented");
+        }
+        bad_disk::begin(folder, "read-error", "data/member/store/db-*/db");
+        toggle(&process, &mut existing, &some_roles(random)).await;
+        let ended = process.stop().await;
+        assert!(ended.status.success() && !folder.join("met").exists(), "{}", ended.log);
+        bad_disk::end(folder);
+        process = member.start().await;
+        assert_roles(&process, &existing).await;
+    }
+    existing
+}
+
+/// With a limited cache, single reads fail at any moment: before a batch, within it, and while sled collects its garbage.
+async fn half_batches_are_completed(
+    member: &Member,
+    folder: &Path,
+    random: &mut StdRng,
+    mut existing: BTreeSet<String>,
+) {
+    let mut process = member.start().await;
     for is_killed in [true, false, true] {
+        assert!(process.log().contains(LIMITED_CACHE), "{}", process.log());
         let fault = format!("one-read-error every {}", random.random_range(20..60));
-        bad_disk::begin(folder.path(), &fault, "data/member/store/db-*/db");
+        bad_disk::begin(folder, &fault, "data/member/store/db-*/db");
         until("several batches have met a failed read", async || {
-            toggle(&process, &mut existing, &(0..ROLES).choose_multiple(&mut random, ROLES_PER_BATCH)).await;
+            toggle(&process, &mut existing, &some_roles(random)).await;
             process.log().matches(HALF_BATCH).count() >= 3
         })
         .await;
         if is_killed {
             // Until its rows are written again, the batch is only half on the disk. A kill then would be a second fault.
-            bad_disk::end(folder.path());
+            bad_disk::end(folder);
             wait_for_the_store(&process).await;
             process.kill();
         } else {
             let ended = process.stop().await;
             assert!(ended.status.success(), "{}", ended.log);
-            bad_disk::end(folder.path());
+            bad_disk::end(folder);
         }
         process = member.start().await;
-        let mut auth = AuthClient::new(process.channel.clone()).max_decoding_message_size(usize::MAX);
-        let found = auth.role_list(AuthRoleListRequest {}).await.expect("listed").into_inner().roles;
-        assert!(found.iter().eq(&existing), "{} roles instead of {}", found.len(), existing.len());
+        assert_roles(&process, &existing).await;
     }
 }
 
