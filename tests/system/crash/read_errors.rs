@@ -108,7 +108,8 @@ async fn half_batches_are_completed(
     let mut process = member.start().await;
     for is_killed in [true, false, true] {
         assert!(process.log().contains(LIMITED_CACHE), "{}", process.log());
-        let fault = format!("one-read-error every {}", random.random_range(20..60));
+        // A page has up to ten parts, and sled reads each with two calls. At a shorter interval, it is never readable.
+        let fault = format!("one-read-error every {}", random.random_range(21..60));
         bad_disk::begin(folder, &fault, "data/member/store/db-*/db");
         until("several batches have met a failed read", async || {
             toggle(&process, &mut existing, &some_roles(random)).await;
