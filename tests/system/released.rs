@@ -37,7 +37,7 @@ struct Release {
     has_backup: bool,
 }
 
-const RELEASES: [Release; 6] = [
+const RELEASES: [Release; 7] = [
     Release {
         commit: "f862fe8",
         hash_of_one: 3_824_729_120,
@@ -77,6 +77,13 @@ const RELEASES: [Release; 6] = [
         commit: "5d34dfa",
         hash_of_one: 2_659_309_397,
         clusters: &[("three-stopped", 2_029_959_482), ("moved-stopped", 1_315_002_227)],
+        has_users: true,
+        has_backup: true,
+    },
+    Release {
+        commit: "3c17404",
+        hash_of_one: 4_291_622_484,
+        clusters: &[("three-stopped", 2_323_352_647), ("moved-stopped", 2_254_940_163)],
         has_users: true,
         has_backup: true,
     },
