@@ -27,14 +27,16 @@ use crate::base::version::{RELEASE, RELEASE_OF_USERS};
 use crate::base::whole_file;
 use crate::config::{Config, InitialMember};
 use crate::storage::checksum;
-use crate::storage::disk::{make_directory, name_closed_folder, private_file};
+use crate::storage::disk::{name_closed_folder, private_file};
 
 use directory_lock::DirectoryLock;
 pub(crate) use exchange::{Exchange, Program};
 pub(crate) use exported::{keep_incarnation, kept_incarnation};
 pub use known::KnownMembers;
 pub(crate) use layout::Places;
-pub(crate) use location::{PathUse, default_directory, former_working_directory, has_name_of_etcd};
+pub(crate) use location::{
+    PathUse, default_directory, former_working_directory, full_path, has_name_of_etcd,
+};
 pub(crate) use nearby::find_nearby;
 pub(crate) use ownership::ServiceUser;
 pub(crate) use restoring::RestoreMark;
@@ -189,7 +191,7 @@ impl DataDir {
         RestoreMark::check(&places.root)?;
         places.check()?;
         if !identity.exists() {
-            places.create()?;
+            places.create_with_log()?;
         }
         let lock = lock(&places)?;
         places.keep_etcd_out()?;
@@ -323,8 +325,7 @@ pub(crate) fn prepare_first_start(config: &Config) -> Result<(), Error> {
     let places = Places::of(&config.data_dir, config.wal_dir.as_deref());
     RestoreMark::check(&places.root)?;
     places.check()?;
-    places.create()?;
-    make_directory(&places.log).map_err(|source| io_error(&places.log, source))
+    places.create_with_log()
 }
 
 /// Whether a directory already belongs to a member, of Decklog or of etcd. Changes nothing.

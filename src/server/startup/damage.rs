@@ -136,12 +136,7 @@ fn damage_of(config: &Config, error: &Error) -> Option<Damage> {
     let was_here = |id| datadir::aside_folders(&config.data_dir).iter().any(|(member, _)| *member == id);
     let cause = match error {
         Error::DamagedLog(fault) => fault.to_string(),
-        // A log at the usual place shows that `--wal-dir` is a mistake.
-        Error::DataDir(datadir::Error::LogGone { path })
-            if !Places::of(&config.data_dir, None).has_segments() =>
-        {
-            format!("the raft log in {path} is gone")
-        }
+        Error::DataDir(datadir::Error::LogGone { path }) => format!("the raft log in {path} is gone"),
         // The disk of the log was mounted only after its member had been replaced.
         Error::Log(fault @ storage::Error::ForeignLog { found, .. }) if was_here(found.member.0) => {
             fault.to_string()

@@ -8,7 +8,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::{Error, IDENTITY, LOCK, LOG, STORE, io_error, known, lost_stores, replace_file, votes};
+use super::{
+    Error, IDENTITY, LOCK, LOG, STORE, full_path, io_error, known, lost_stores, replace_file, votes,
+};
 use crate::storage::check_writable;
 use crate::storage::disk::{make_directory, make_private};
 
@@ -76,14 +78,16 @@ impl Places {
         if self.home != member && member.join(IDENTITY).exists() {
             return Err(Error::TwoMembers { path });
         }
-        if self.identity().exists() { Ok(()) } else { self.check_no_remains() }
+        if self.identity().exists() { self.check_log_was_moved() } else { self.check_no_remains() }
     }
 
     /// Creates the folders, without the log's.
     pub fn create(&self) -> Result<(), Error> {
-        [&self.root, &self.home]
-            .into_iter()
-            .try_for_each(|folder| make_directory(folder).map_err(|source| io_error(folder, source)))
+        create_folder(&self.root).and_then(|()| create_folder(&self.home))
+    }
+
+    pub(super) fn create_with_log(&self) -> Result<(), Error> {
+        self.create().and_then(|()| create_folder(&self.log))
     }
 
     /// Puts the note in place of etcd's database, unless it is there.
@@ -124,11 +128,26 @@ impl Places {
             match fs::metadata(&path) {
                 Ok(found) if source.kind() == io::ErrorKind::PermissionDenied => {
                     let (owner, user) = (found.uid(), rustix::process::geteuid().as_raw());
-                    Error::NotWritable { path: path.display().to_string(), owner, user, source }
+                    Error::NotWritable { path: full_path(&path), owner, user, source }
                 }
                 _ => io_error(&path, source),
             }
         })
+    }
+
+    /// Refuses a `--wal-dir` that was added without moving the log there. The log would otherwise count as lost, and a
+    /// repair or `--force-new-cluster` would discard the acknowledged writes that only the log has.
+    fn check_log_was_moved(&self) -> Result<(), Error> {
+        let usual = Self::of(&self.root, None);
+        if self.has_segments() || !usual.has_segments() {
+            return Ok(());
+        }
+        let (usual, given) = (full_path(&usual.log), full_path(&self.log));
+        let why = format!(
+            "its raft log is in {usual}, but --wal-dir names {given}, which has none. Move the files of the log there, \
+             or remove --wal-dir. If {usual} is only an old copy, move it away, and check that the disk of {given} is mounted"
+        );
+        Err(io_error(&self.root, io::Error::other(why)))
     }
 
     /// Without an identity, the start makes a new member. It must not take the place of one whose data is still there.
@@ -169,6 +188,26 @@ impl Places {
 
     pub fn has_segments(&self) -> bool {
         holds(&self.log, |name| name.ends_with(".wal"))
+    }
+}
+
+/// A missing permission is not reported as `NotWritable`, whose advice is a recursive `chown`. The folder above may be a
+/// shared one, such as `/var/lib`.
+fn create_folder(folder: &Path) -> Result<(), Error> {
+    let Err(source) = make_directory(folder) else { return Ok(()) };
+    let path = full_path(folder);
+    let nearest =
+        Path::new(&path).ancestors().find_map(|above| Some((above, fs::metadata(above).ok()?.uid())));
+    match nearest {
+        Some((above, owner)) if source.kind() == io::ErrorKind::PermissionDenied && !folder.exists() => {
+            let (above, user) = (above.display(), rustix::process::geteuid().as_raw());
+            let why = format!(
+                "Permission denied in {above}, which belongs to user {owner}; create the directory for user {user}, or \
+                 let that user write there"
+            );
+            Err(Error::Io { path, source: io::Error::new(source.kind(), why) })
+        }
+        _ => Err(io_error(folder, source)),
     }
 }
 

@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 
 use super::is_initialised;
 use super::layout::MEMBER;
@@ -62,4 +62,9 @@ pub(crate) fn default_directory(program: &Path, folder: &Path, name: &str) -> Pa
 pub(crate) fn former_working_directory(env: &[(OsString, OsString)]) -> Option<&Path> {
     let (_, folder) = env.iter().find(|(name, _)| name == FORMER_WORKDIR)?;
     Some(Path::new(folder)).filter(|folder| folder.is_absolute())
+}
+
+/// A path for messages. It is absolute, because the reader may not know the working directory of a service or an image.
+pub(crate) fn full_path(path: &Path) -> String {
+    absolute(path).as_deref().unwrap_or(path).display().to_string()
 }

@@ -71,6 +71,32 @@ async fn log_without_its_member_is_refused() {
     assert_eq!(put_once(&launch).await, 2);
 }
 
+/// After a crash, only the log has the last writes. No flag may start the member without it.
+#[tokio::test]
+async fn wal_dir_is_refused_until_the_log_is_moved() {
+    let mut launch = Launch::new(decklog_program(), &[]);
+    let (data, new) = (launch.data_dir(), launch.folder.path().join("log-disk"));
+    let (old, server) = (data.join("member/wal"), Server::launch(launch.clone()).await);
+    for _ in 0..20 {
+        let put = PutRequest { key: "key".into(), ..PutRequest::default() };
+        KvClient::new(server.channel.clone()).put(put).await.expect("written");
+    }
+    server.kill();
+    launch.more_flags.push(format!("--wal-dir={}", new.display()));
+    let (before, auto, force) = (content(&data), "--initial-cluster-state=auto", "--force-new-cluster");
+    let expected =
+        format!("is in {}, but --wal-dir names {}, which has none. Move", old.display(), new.display());
+    for flags in [&[][..], &[force], &[auto], &[auto, force]] {
+        let mut launch = launch.clone();
+        launch.more_flags.extend(flags.iter().map(ToString::to_string));
+        let output = run_to_end(&launch);
+        assert!(output.code == Some(1) && output.stderr_text().contains(&expected), "{flags:?}: {output:?}");
+        assert!(content(&data) == before && !new.exists(), "{flags:?} has changed the files");
+    }
+    fs::rename(old, new).expect("the log can be moved");
+    assert_eq!(put_once(&launch).await, 22);
+}
+
 #[tokio::test]
 async fn other_files_do_not_matter() {
     for is_link in [false, true] {

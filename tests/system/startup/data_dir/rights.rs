@@ -73,10 +73,19 @@ fn folder_above_needs_no_right_to_list() {
         CapturedProcess::spawn(command.args(launch.args()).args(more_flags).current_dir(folder))
     };
     start(&[]).wait_for_stderr(READY, LIMIT).expect("the server starts");
-    let output = start(&["--data-dir=closed/new", "--wal-dir=", "--log-level=error"]).end(LIMIT);
+    let outputs =
+        [["--data-dir=closed/new", "--wal-dir="], ["--data-dir=closed/data/new", "--wal-dir=closed/new"]]
+            .map(|[data, log]| start(&[data, log, "--log-level=error"]).end(LIMIT));
     set_mode(&closed, 0o700);
-    let line = "cannot use the data directory closed/new: Permission denied (os error 13) in closed";
-    assert_refused(&output.expect("the server ends"), line);
+    let (closed, owner) = (closed.display(), folder.metadata().expect("the folder exists").uid());
+    let line = format!(
+        "cannot use the data directory {closed}/new: Permission denied in {closed}, which belongs to user {owner}; \
+         create the directory for user {}, or let that user write there",
+        if is_root { NOBODY } else { owner }
+    );
+    for output in outputs {
+        assert_refused(&output.expect("the server ends"), &line);
+    }
 }
 
 #[tokio::test]
