@@ -15,6 +15,7 @@ pub(crate) mod prefix_quota;
 pub(crate) mod recent_sums;
 pub mod reply_queue;
 pub(crate) mod system;
+pub(crate) mod systemd;
 pub(crate) mod ticks;
 pub mod version;
 pub(crate) mod whole_file;

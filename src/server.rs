@@ -98,10 +98,7 @@ pub enum Error {
     Tls(#[from] net::tls::Error),
     #[error(transparent)]
     Jwt(#[from] jwt::Error),
-    #[error(
-        "cannot listen on {address}: {source}; stop the process that uses it, or choose other addresses for the \
-         --listen flags"
-    )]
+    #[error("cannot listen on {address}: {source}; {}", listen_remedy(.source))]
     Listen { address: BindAddress, source: io::Error },
     #[error(
         "cannot listen on {address} and on {all}, which includes every address; remove one of them from the --listen \
@@ -157,7 +154,7 @@ impl Error {
         use storage::Error::{Damaged, Full, Io};
         let is_of_disk = |source: &io::Error| {
             let errno = Errno::from_io_error(source);
-            matches!(errno, Some(Errno::IO | Errno::ROFS | Errno::NOSPC | Errno::DQUOT))
+            matches!(errno, Some(Errno::IO | Errno::NOSPC | Errno::DQUOT))
                 || errno.is_some_and(system::is_file_system_damage)
         };
         match self {
@@ -175,6 +172,19 @@ impl Error {
     /// Whether the store has no data worth keeping.
     fn store_is_empty(&self) -> bool {
         matches!(self, Self::StoreBehind { applied: LogIndex(0), .. })
+    }
+}
+
+fn listen_remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            "stop the process that uses it, or choose other addresses for the --listen flags"
+        }
+        io::ErrorKind::AddrNotAvailable => {
+            "no network interface of this host has that address. Use a local address or 0.0.0.0 in the --listen \
+             flags, and a public address only in the advertised URLs"
+        }
+        _ => "choose other addresses for the --listen flags",
     }
 }
 
@@ -218,6 +228,8 @@ pub(crate) async fn start_on(
     let metrics = Metrics::new(config.extensive_metrics);
     let mut startup = Startup::new(&config, &server_tls.peers, metrics.clone());
     let early = EarlyAnswers::begin(&listeners, &metrics, &startup.status, config.raft.request_timeout())?;
+    observers::log_start(&config, memory_limit);
+    startup.status.report_to_systemd(config.notify_socket.clone());
     if let Some(discovery) = &config.discovery {
         config.member = discovery::find(&config.name, &config.member, discovery).await?;
         config.listen.check_separate_addresses()?;
@@ -227,7 +239,7 @@ pub(crate) async fn start_on(
     if !opened.node.is_only_voter() {
         config.listen.check_separate_addresses()?;
     }
-    observers::log_start(&config);
+    observers::log_identity(&opened.data_dir);
     observers::log_protections(&config);
     let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers, &startup)?;
     drop(early.for_others);

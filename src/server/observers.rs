@@ -5,7 +5,7 @@ use crate::api::front::dispatch::Observers;
 use crate::base::ids::Revision;
 use crate::base::version::DECKLOG_VERSION;
 use crate::config::{Config, Url};
-use crate::storage::datadir;
+use crate::storage::datadir::{self, DataDir};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::slow_calls::SlowCalls;
 use crate::telemetry::traces::Traces;
@@ -26,10 +26,26 @@ pub(super) fn open(server: &Config) -> Result<Observers, Error> {
     Ok(Observers { slow_calls: SlowCalls::new(config.slow_request), audit: audit.transpose()?, traces })
 }
 
-pub(super) fn log_start(Config { name, member, .. }: &Config) {
+/// Precedes every step that can wait, so that the log of a waiting member shows its version and its data directory.
+pub(super) fn log_start(config: &Config, memory_limit: usize) {
     let list = |urls: &[Url]| urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
-    let (peer_urls, client_urls) = (list(&member.advertise_peer_urls), list(&member.advertise_client_urls));
-    tracing::info!(version = DECKLOG_VERSION, name, peer_urls, client_urls, "starting Decklog");
+    tracing::info!(
+        version = DECKLOG_VERSION,
+        name = config.name,
+        peer_urls = list(&config.member.advertise_peer_urls),
+        client_urls = list(&config.member.advertise_client_urls),
+        data_dir = datadir::full_path(&config.data_dir),
+        wal_dir = config.wal_dir.as_deref().map(datadir::full_path),
+        quota_bytes = config.limits.quota_bytes,
+        memory_limit,
+        "starting Decklog"
+    );
+}
+
+/// The ids come from the data directory or from the cluster, so `log_start` does not know them yet.
+pub(super) fn log_identity(data_dir: &DataDir) {
+    let (member, cluster) = (format!("{:x}", data_dir.member().0), format!("{:x}", data_dir.cluster().0));
+    tracing::info!(member, cluster, "opened the data directory");
 }
 
 /// Lets an operator see at a glance whether the settings that matter most have taken effect. Whether users are on

@@ -1,11 +1,9 @@
 //! The process around the server: panics, memory pages, the limit of open files, stop signals, and systemd.
 
-use std::os::unix::net::UnixDatagram;
-
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::base::system;
+use crate::base::{system, systemd};
 
 /// Makes every uncaught panic end the process at once, because its state may be wrong. `print_exit_reason` reports the
 /// reason.
@@ -98,16 +96,7 @@ pub fn notify_ready(socket: Option<&str>) {
     let Some(path) = socket else {
         return;
     };
-    if let Err(error) = send(path, b"READY=1") {
+    if let Err(error) = systemd::notify_ready(path) {
         tracing::warn!(%error, "cannot tell systemd that the server is ready");
     }
-}
-
-fn send(path: &str, message: &[u8]) -> std::io::Result<()> {
-    let socket = UnixDatagram::unbound()?;
-    let address = match path.strip_prefix('@') {
-        Some(name) => system::abstract_address(name)?,
-        None => std::os::unix::net::SocketAddr::from_pathname(path)?,
-    };
-    socket.send_to_addr(message, &address).map(drop)
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use crate::base::systemd;
 use crate::config::Config;
 use crate::server::{self, process, startup};
 use crate::telemetry::logging;
@@ -25,7 +26,7 @@ pub fn run(config: Config) -> ExitCode {
         }
         Err(error) => {
             logging::claim_last_lines();
-            let error = format!("{error}{}", error.downcast_ref().map_or("", server::Error::remedy));
+            let error = with_remedy(&*error);
             // The reason for the exit is printed on stderr in any case.
             if log_is_elsewhere {
                 tracing::error!(%error, "decklog cannot continue");
@@ -33,6 +34,15 @@ pub fn run(config: Config) -> ExitCode {
             logging::print_exit_reason(&format!("decklog: {error}"));
             ExitCode::FAILURE
         }
+    }
+}
+
+fn with_remedy(error: &(dyn std::error::Error + 'static)) -> String {
+    let message = error.to_string();
+    // A stage that fails while the member runs has named its remedy already.
+    match systemd::read_only_remedy(&message).filter(|_| !message.ends_with(server::CHECK_DISK)) {
+        Some(remedy) => format!("{message}; {remedy}"),
+        None => message + error.downcast_ref().map_or("", server::Error::remedy),
     }
 }
 

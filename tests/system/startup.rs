@@ -3,6 +3,7 @@
 mod data_dir;
 mod drop_in;
 mod files;
+mod hosts;
 mod ids;
 mod ignored_list;
 mod installers;
@@ -36,8 +37,17 @@ fn names_in(folder: &Path) -> Vec<String> {
     names
 }
 
-/// Expects exit code 1, one line on stderr, and nothing on stdout.
+/// The output on stderr without the log line that precedes the opening of the data directory.
+fn after_start_line(output: &Output) -> String {
+    let stderr = output.stderr_text();
+    match stderr.split_once('\n') {
+        Some((first, rest)) if first.contains(r#""msg":"starting Decklog""#) => rest.to_owned(),
+        _ => stderr,
+    }
+}
+
+/// Expects exit code 1, one line about the failure on stderr, and nothing on stdout.
 fn assert_refused(output: &Output, line: &str) {
-    assert_eq!(output.stderr_text(), format!("decklog: {line}\n"));
+    assert_eq!(after_start_line(output), format!("decklog: {line}\n"));
     assert_eq!((output.code, output.stdout_text().as_str()), (Some(1), ""));
 }

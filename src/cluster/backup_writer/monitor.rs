@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::Recorder;
 use crate::backup::Segment;
+use crate::base::systemd;
 use crate::telemetry::metrics::Metrics;
 
 /// A write that is unsaved for this many seconds gets a warning.
@@ -47,7 +48,8 @@ impl BackupMonitor {
         let mut state = self.state.lock();
         if state.logged.is_none_or(|(logged, at)| logged != what || at.elapsed() >= LOG_INTERVAL) {
             state.logged = Some((what, Instant::now()));
-            tracing::warn!(%error, "{what}");
+            let hint = systemd::read_only_remedy(&error.to_string());
+            tracing::warn!(%error, hint, "{what}");
         }
     }
 

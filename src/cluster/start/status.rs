@@ -1,4 +1,4 @@
-//! The last result of the decision, as probes and other members see it.
+//! The last result of the decision, as probes, systemd and other members see it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::inputs::StartFlags;
 use super::report::MemberReport;
 use super::survey::caller_in;
+use crate::base::systemd;
 use crate::cluster::peers::keep_callers;
 
 const STARTING: &str = "this member is opening its data, or waits for a leader and its data";
@@ -28,6 +29,26 @@ struct Shared {
     callers: BTreeSet<String>,
     revision: i64,
     written_at: Option<u64>,
+    notify_socket: Option<String>,
+}
+
+impl Shared {
+    fn reason(&self) -> Option<&str> {
+        self.reason.as_deref().or((!self.serves_clients).then_some(STARTING))
+    }
+
+    fn show_in_systemd(&self) {
+        if let Some(socket) = &self.notify_socket {
+            systemd::show_status(socket, self.reason().unwrap_or_default());
+        }
+    }
+
+    fn set_reason(&mut self, reason: Option<&str>) {
+        if self.reason.as_deref() != reason {
+            self.reason = reason.map(str::to_owned);
+            self.show_in_systemd();
+        }
+    }
 }
 
 /// Logs why a member waits, when the reason changes and each minute.
@@ -46,6 +67,13 @@ impl StartStatus {
         Self(Arc::new(Mutex::new(Shared { is_auto: fixed.is_none(), report, ..Shared::default() })))
     }
 
+    /// From now on, `systemctl status` shows why the member is not ready. `socket` is the value of `NOTIFY_SOCKET`.
+    pub fn report_to_systemd(&self, socket: Option<String>) {
+        let mut shared = self.0.lock();
+        shared.notify_socket = socket;
+        shared.show_in_systemd();
+    }
+
     pub fn is_auto(&self) -> bool {
         self.0.lock().is_auto
     }
@@ -62,8 +90,7 @@ impl StartStatus {
 
     /// Why the member is not ready, as far as the start and the other members tell.
     pub fn reason(&self) -> Option<String> {
-        let shared = self.0.lock();
-        shared.reason.clone().or_else(|| (!shared.serves_clients).then(|| STARTING.to_owned()))
+        self.0.lock().reason().map(str::to_owned)
     }
 
     pub fn is_waiting(&self) -> bool {
@@ -71,16 +98,17 @@ impl StartStatus {
     }
 
     pub fn wait_because(&self, reason: &str) {
-        self.0.lock().reason = Some(reason.to_owned());
+        self.0.lock().set_reason(Some(reason));
     }
 
     pub fn end_wait(&self) {
-        self.0.lock().reason = None;
+        self.0.lock().set_reason(None);
     }
 
     pub fn begin_to_serve(&self, revision: i64) {
         let mut shared = self.0.lock();
         (shared.serves_clients, shared.reason, shared.revision) = (true, None, revision);
+        shared.show_in_systemd();
     }
 
     /// Takes the present revision, and returns when it last rose. The replay of the log at the start does not count.

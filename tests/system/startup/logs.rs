@@ -2,10 +2,13 @@
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
-use std::time::Duration;
 
-use super::run_in;
+use decklog::wire::etcdserverpb::StatusRequest;
+use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+
+use super::{LIMIT, run_in};
 use crate::support::peers::peer_or_skip;
+use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
 
 const READY: &str = "ready to serve client requests";
@@ -14,6 +17,23 @@ const READY: &str = "ready to serve client requests";
 async fn log_of(flags: &[&str]) -> String {
     let server = Server::start(decklog_program(), flags).await;
     server.stop().await.log()
+}
+
+/// The first line of a JSON log that has this message.
+fn line_of(log: &str, message: &str) -> serde_json::Value {
+    let mut lines = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    lines.find(|line| line["msg"] == message).unwrap_or_else(|| panic!("{message:?} is missing in {log}"))
+}
+
+/// The messages that systemd would get, up to the first one that contains `text`.
+fn notifications_until(socket: &UnixDatagram, text: &str) -> Vec<String> {
+    socket.set_read_timeout(Some(LIMIT)).expect("the limit is above zero");
+    let (mut messages, mut buffer) = (Vec::<String>::new(), [0; 4096]);
+    while !messages.last().is_some_and(|last| last.contains(text)) {
+        let length = socket.recv(&mut buffer).unwrap_or_else(|error| panic!("{error} after {messages:?}"));
+        messages.push(String::from_utf8_lossy(&buffer[..length]).into_owned());
+    }
+    messages
 }
 
 #[tokio::test]
@@ -103,6 +123,18 @@ async fn unknown_variables_only_cause_warnings() {
 }
 
 #[tokio::test]
+async fn bitnami_passwords_warn_that_the_server_stays_open() {
+    let mut launch = Launch::new(decklog_program(), &[]);
+    let names = ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"];
+    launch.variables.extend(names.map(|name| (name.into(), "open-sesame".into())));
+    let log = Server::launch(launch).await.stop().await.log();
+    for name in names {
+        let warning = format!("{name}: it does not enable authentication; use --initial-root-password-file");
+        assert!(log.contains(&warning) && !log.contains("open-sesame"), "{log}");
+    }
+}
+
+#[tokio::test]
 async fn systemd_is_notified_when_ready() {
     for name in ["notify", "@"] {
         let mut launch = Launch::new(decklog_program(), &[]);
@@ -117,14 +149,49 @@ async fn systemd_is_notified_when_ready() {
             (UnixDatagram::bind(&path), path.into_os_string())
         };
         let socket = socket.expect("the socket can be bound");
-        socket.set_read_timeout(Some(Duration::from_secs(60))).expect("the limit is above zero");
         launch.variables.push(("NOTIFY_SOCKET".into(), path));
         let server = Server::launch(launch).await;
-        let mut message = [0; 64];
-        let length = socket.recv(&mut message).expect("the server notifies systemd");
-        assert_eq!(&message[..length], b"READY=1");
+        let messages = notifications_until(&socket, "READY");
+        // The status line of the start must not outlast it.
+        assert!(messages.ends_with(&["STATUS=".to_owned(), "READY=1".to_owned()]), "{messages:?}");
         server.stop().await;
     }
+}
+
+#[tokio::test]
+async fn waiting_member_logs_its_version_and_tells_systemd_why() {
+    let mut launch = Launch::new(decklog_program(), &["--initial-cluster-state=auto"]);
+    let absent = format!("http://127.0.0.1:{}", free_port());
+    launch.more_flags.push(format!("--initial-cluster=one={},two={absent}", launch.peer_url()));
+    let path = launch.folder.path().join("notify");
+    let socket = UnixDatagram::bind(&path).expect("the socket can be bound");
+    launch.variables.push(("NOTIFY_SOCKET".into(), path.into()));
+    let mut server = Server::begin(launch);
+    assert!(server.wait_for_log(r#""msg":"waiting""#).await);
+    assert_eq!(
+        line_of(&server.launch.log(), "starting Decklog")["version"],
+        decklog::version::DECKLOG_VERSION
+    );
+    let messages = notifications_until(&socket, &absent);
+    assert!(messages.iter().all(|message| message.starts_with("STATUS=")), "{messages:?}");
+}
+
+#[tokio::test]
+async fn log_names_the_data_and_the_limits() {
+    let flags =
+        ["--data-dir=data", "--wal-dir=wal", "--quota-backend-bytes=50000000", "--memory-limit=300000000"];
+    let server = Server::start(decklog_program(), &flags).await;
+    let status = MaintenanceClient::new(server.channel.clone()).status(StatusRequest {}).await;
+    let header = status.expect("the server answers").into_inner().header.expect("a header");
+    let launch = server.stop().await;
+    let start = line_of(&launch.log(), "starting Decklog");
+    for (field, name) in [("data_dir", "data"), ("wal_dir", "wal")] {
+        assert_eq!(start[field].as_str(), launch.folder.path().join(name).to_str(), "{start}");
+    }
+    assert!(start["quota_bytes"] == 50_000_000 && start["memory_limit"] == 300_000_000, "{start}");
+    let opened = line_of(&launch.log(), "opened the data directory");
+    assert_eq!(opened["member"], format!("{:x}", header.member_id));
+    assert_eq!(opened["cluster"], format!("{:x}", header.cluster_id));
 }
 
 #[test]

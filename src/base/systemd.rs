@@ -1,0 +1,44 @@
+//! What the process tells systemd, and what it tells the operator about the restrictions of a unit.
+
+use std::io;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+use rustix::io::Errno;
+
+use super::system;
+
+/// Tells systemd that the service is ready. `socket` is the value of `NOTIFY_SOCKET`.
+pub(crate) fn notify_ready(socket: &str) -> io::Result<()> {
+    send(&UnixDatagram::unbound()?, socket, "READY=1")
+}
+
+/// Sets the status line of `systemctl status`. An empty text removes the line. This never blocks: if the receiver's
+/// queue is full, the update is dropped.
+pub(crate) fn show_status(socket: &str, status: &str) {
+    let sent = UnixDatagram::unbound().and_then(|sender| {
+        sender.set_nonblocking(true)?;
+        // A line break would begin another assignment.
+        send(&sender, socket, &format!("STATUS={}", status.replace('\n', " ")))
+    });
+    if let Err(error) = sent {
+        tracing::debug!(%error, "cannot send the status to systemd");
+    }
+}
+
+/// The remedy for an error message that reports a read-only file system. With `ProtectSystem=strict`, as in the
+/// shipped unit, a healthy disk gives the same error as one that the kernel has remounted after a fault.
+///
+/// This examines the text, because many errors carry their cause only in that form.
+pub(crate) fn read_only_remedy(message: &str) -> Option<&'static str> {
+    message.contains(&io::Error::from(Errno::ROFS).to_string()).then_some(
+        "if systemd restricts the service, add the directory to ReadWritePaths= in its unit; otherwise check the disk",
+    )
+}
+
+fn send(sender: &UnixDatagram, socket: &str, message: &str) -> io::Result<()> {
+    let address = match socket.strip_prefix('@') {
+        Some(name) => system::abstract_address(name)?,
+        None => SocketAddr::from_pathname(socket)?,
+    };
+    sender.send_to_addr(message.as_bytes(), &address).map(drop)
+}
