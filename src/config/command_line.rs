@@ -9,6 +9,9 @@ use super::{Error, Tool, hint};
 
 /// `ETCD_` variables that are not flags.
 const NOT_FLAGS: [&str; 3] = ["ETCD_VERSION", "ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH"];
+/// Bitnami's scripts enable authentication with these variables. The server never reads them, so without those scripts
+/// it stays open. They are not refused, because the scripts also pass them on to the server.
+const BITNAMI_PASSWORDS: [&str; 2] = ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"];
 
 /// The result of reading the command line.
 #[derive(Debug)]
@@ -133,8 +136,12 @@ fn add_variables(
             continue;
         }
         let Some(flag) = flags::find(&flag_name(rest)) else {
+            let hint = match BITNAMI_PASSWORDS.contains(&key.as_ref()) {
+                true => ": it does not enable authentication; use --initial-root-password-file for that",
+                false => "",
+            };
             // Its value may be a secret.
-            values.warnings.push(format!("unrecognized environment variable {key}"));
+            values.warnings.push(format!("unrecognized environment variable {key}{hint}"));
             continue;
         };
         if !is_wanted(flag.name) {
