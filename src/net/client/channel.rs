@@ -31,6 +31,9 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS alert.
 const ALERT: u8 = 0x15;
 const USE_TLS: &str = "use https:// or --cacert";
+/// Docker's proxy accepts a connection to a published port, and closes it if the container does not listen there.
+const CHECK_LISTENER: &str =
+    "If it runs in a container, check that --listen-client-urls is not only loopback";
 
 #[derive(Clone)]
 pub(crate) struct ChannelOptions {
@@ -160,9 +163,13 @@ fn explain(error: io::Error, target: &Target) -> io::Error {
             | AlertDescription::CertificateRevoked),
         )) => format!("the server requires a client certificate that it trusts ({alert:?}): check --cert"),
         None if is_closed && target.is_secure() => {
-            "the server closed the connection: check --cert, or use http:// if it has no TLS".to_owned()
+            format!(
+                "the server closed the connection: check --cert, or use http:// if it has no TLS. {CHECK_LISTENER}"
+            )
         }
-        None if is_closed => format!("the server closed the connection: if it expects TLS, {USE_TLS}"),
+        None if is_closed => {
+            format!("the server closed the connection: if it expects TLS, {USE_TLS}. {CHECK_LISTENER}")
+        }
         _ => return error,
     })
 }

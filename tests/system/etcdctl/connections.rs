@@ -73,6 +73,19 @@ async fn only_reads_are_repeated_after_a_break() {
     assert_eq!(stdout(&format!("--endpoints={proxy} {PATIENT} get marker")), "marker\nvalue\n");
 }
 
+/// Docker's proxy behaves like this when the server in the container listens only on loopback.
+#[test]
+fn a_port_that_closes_at_once_suggests_the_listen_address() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("it is bound");
+    thread::spawn(move || listener.incoming().for_each(drop));
+    for scheme in ["http", "https"] {
+        let words = format!("user list --dial-timeout=30s --endpoints={scheme}://{address}");
+        let client = CapturedProcess::spawn(&mut command(&words));
+        client.wait_for_stderr("--listen-client-urls", LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
+    }
+}
+
 #[tokio::test]
 async fn a_failed_connection_names_its_cause() {
     let ((_folder, authority), (_other_folder, other)) = (authority(), authority());
