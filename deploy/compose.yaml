@@ -13,8 +13,6 @@ x-member: &member
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  healthcheck:
-    test: [CMD, etcdctl, endpoint, health]
   # A member that stops flushes its store first.
   stop_grace_period: 30s
 

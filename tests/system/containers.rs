@@ -136,6 +136,21 @@ impl Project {
         docker(&["inspect", "--format", "{{.State.Health.Status}}", &self.container(service)])
     }
 
+    /// Enables authentication, and then runs the command that Docker uses as the health check.
+    async fn check_health_with_users(&self) {
+        let (endpoint, container) = (self.endpoint("a"), self.container("a"));
+        for args in [&["user", "add", "root:secret"][..], &["auth", "enable"]] {
+            let output = self.etcdctl(&endpoint, args);
+            assert_eq!(output.code, Some(0), "{args:?}: {}", output.stderr_text());
+        }
+        let check = docker(&["inspect", "--format", "{{json .Config.Healthcheck.Test}}", &container]);
+        let check: Vec<String> = serde_json::from_str(&check).expect("CMD and the words of a command");
+        until_within(LIMIT, "the health check passes without a login", async || {
+            run(Command::new("docker").args(["exec", &container]).args(&check[1..])).code == Some(0)
+        })
+        .await;
+    }
+
     /// The log of the member so far.
     fn log(&self, service: &str) -> String {
         run(Command::new("docker").args(["logs", &self.container(service)])).stderr_text()
@@ -274,6 +289,7 @@ async fn containers_form_a_cluster() {
             ("all".into(), "yes".into())
         );
     }
+    project.check_health_with_users().await;
     project.compose(&["down", "--volumes", "--timeout", "120"]);
     let left = project.left().expect("docker can list the project");
     assert!(left.iter().all(|(_, ids)| ids.is_empty()), "docker compose down has left {left:?}");

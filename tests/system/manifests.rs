@@ -58,6 +58,8 @@ fn compose_file_forms_one_cluster_of_three() {
         assert!(
             matches!(&config.warnings[..], [only] if only.starts_with("the peer URLs need no certificate"))
         );
+        // The health check of the image needs no login, so it also passes with authentication.
+        assert!(service["healthcheck"].is_null(), "{service}");
         // The path is relative to the working directory of the image.
         assert_eq!(config.data_dir.to_str(), Some(format!("{name}.decklog").as_str()));
         assert!(text_of("Dockerfile").contains("\nWORKDIR /data\n"));
