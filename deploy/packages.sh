@@ -47,8 +47,10 @@ lay_out_server() { # lay_out_server UNPACKED_ARCHIVE
   tar -C "$1" --anchored --exclude ./decklog --exclude './etcd*' -cf - . |
     tar -C "$top/usr/share/doc/decklog" --no-same-owner -xf -
   find "$top/usr/share/doc" -type f -exec chmod 0644 {} +
+  put "$top/usr/share/decklog/member.env.example" <"$here/package/member.env.example"
   {
     echo '# The settings of the member are in /etc/decklog/member.env. To change this unit, run "systemctl edit decklog".'
+    echo '# The service can write only to /var/lib/decklog, /var/log/decklog, and directories that you add to ReadWritePaths=.'
     sed -n '/^\[Unit\]$/,$p' "$1/deploy/decklog.service" | sed 's|/usr/local/share/doc/decklog/|/usr/share/doc/decklog/docs/|
       s|/usr/local/bin/|/usr/bin/|; s|^DynamicUser=yes$|DynamicUser=no\nUser=decklog|
       s|^\[Unit\]$|&\n# Without settings, the member would found a cluster of one.\nAssertFileNotEmpty=/etc/decklog/member.env|'
@@ -146,6 +148,7 @@ $(sed '1d; s/%/%%/g' "$here/package/removing.sh")
 %files
 /usr/bin/decklog
 /usr/lib/systemd/system/decklog.service
+/usr/share/decklog
 %doc /usr/share/doc/decklog
 END
   # rpm itself refuses to overwrite the etcdctl of another package, so no conflict is declared.

@@ -22,6 +22,11 @@ if [ "$uid" -ge 61184 ] && [ "$uid" -le 65519 ]; then
 elif [ ! -e /etc/decklog ]; then
   # The package does not own this folder, so a purge leaves it.
   install -d -m 0750 -g "$(id -g decklog)" /etc/decklog
+  install -m 0644 /usr/share/decklog/member.env.example /etc/decklog
+fi
+
+if [ ! -s /etc/decklog/member.env ]; then
+  echo "decklog: the unit decklog starts only after you have written /etc/decklog/member.env. For a single member, copy /usr/share/decklog/member.env.example. For a cluster or a move from etcd, see /usr/share/doc/decklog/docs/install.md."
 fi
 
 for file in /usr/local/bin/decklog /etc/systemd/system/decklog.service; do

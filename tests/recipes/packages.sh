@@ -144,10 +144,10 @@ check_life_cycle() {
   local old=${1//@/old} new=${1//@/new} step
   local files='find /etc/decklog /var/lib/decklog -printf "%p %u %g %m\n" -type f -exec sha256sum {} + | sort; id decklog'
   cp -al "$work"/{old,new} "$hosts_folder/a/root"
-  run a "$old" ...
+  run a "$old" '...only after you have written /etc/decklog/member.env...'
   run a 'systemctl is-enabled decklog; systemctl is-active decklog; id -u decklog; test ! -e /var/lib/decklog' $'disabled\ninactive\n379'
   run a '! systemctl start decklog && test ! -e /var/lib/decklog' '...Assertion failed...'
-  run a 'echo ETCD_NAME=only >/etc/decklog/member.env && systemctl --quiet enable --now decklog && etcdctl put colour blue' OK
+  run a 'cp /etc/decklog/member.env{.example,} && systemctl --quiet enable --now decklog && etcdctl put colour blue' OK
   check_sandbox 379
   run a "$main_pid >pid"
   for step in "$new" "$old"; do
@@ -182,8 +182,18 @@ check_other_hosts() { # check_other_hosts INSTALL REMOVE
   run c 'etcdctl get colour --print-value-only' blue
 }
 
+# The unit forbids the new directory of the raft log, until it is added as the message says.
+check_move_of_the_log() {
+  run a 'systemctl stop decklog && install -d -o decklog /srv/wal && mv /var/lib/decklog/member/wal/* /srv/wal &&
+    echo ETCD_WAL_DIR=/srv/wal >>/etc/decklog/member.env && systemctl start --no-block decklog'
+  run a 'journalctl --unit decklog --output cat | grep Read-only' '.../srv/wal...ReadWritePaths=...'
+  run a 'printf "[Service]\nReadWritePaths=/srv/wal\n" | install -D -m 0644 /dev/stdin /etc/systemd/system/decklog.service.d/log.conf &&
+    systemctl daemon-reload && systemctl restart decklog && etcdctl get colour --print-value-only' blue
+}
+
 scenario_deb_life_cycle() {
   check_life_cycle 'apt install ./@/*.deb' 'apt remove decklog' 'apt purge decklog'
+  check_move_of_the_log
   check_other_hosts 'apt install ./old/*.deb' 'apt purge decklog'
 }
 
