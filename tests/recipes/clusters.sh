@@ -66,7 +66,10 @@ lose_data() { run "$1" 'systemctl stop decklog && rm -r /var/lib/decklog/*'; }
 production_cluster() {
   local steps
   mapfile -t steps < <(sed -n 's/^## \([0-9]\)/\1/p' "$root/docs/production.md")
-  follow production "${steps[@]}"
+  follow production "${steps[@]:0:2}"
+  # An editor may save the template with CRLF, and without a final newline.
+  run '' 'sed -i "s/$/\r/" member.env && truncate --size -2 member.env'
+  follow production "${steps[@]:2}"
   paint blue
   check_colour blue
 }

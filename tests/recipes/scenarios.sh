@@ -291,6 +291,22 @@ scenario_from_etcd() {
   values[VERSION]=3.5
   follow migrating 'Back to etcd under systemd'
   check_colour green
+  check_move_of_one_member
+}
+
+# Debian's default is a single member, for which the page replaces the command that waits.
+check_move_of_one_member() {
+  local steps pattern='replace `([^`]+)` with `([^`]+)`'
+  steps=$(section migrating systemd && section migrating 'Back to etcd under systemd')
+  [[ $steps =~ $pattern ]] || die 'migrating.md does not say how a single member waits'
+  steps=${steps//"${BASH_REMATCH[1]}"/"${BASH_REMATCH[2]}"}
+  run abc 'systemctl stop etcd'
+  run a 'rm -r /var/lib/etcd/default /etc/default/etcd && systemctl start etcd && decklog ctl put colour red' OK
+  values[ENDPOINTS]=http://127.0.0.1:2379
+  open_fresh_shells
+  # The page shows the output of three members, so only the exit codes are checked.
+  run_blocks "$(sed -E '/^ *([a-c]+\$ |> |```)/!d; s/abc\$/a$/; s/decklog move check/! &/; s/^( *)```$/\1...\n&/' <<<"$steps")"
+  run a 'decklog ctl get colour --print-value-only' red
 }
 
 # The cluster has moved with a copy of the program. Only host c has a volume, so that both ways are followed.
