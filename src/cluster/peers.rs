@@ -9,6 +9,7 @@ mod ask;
 mod batch;
 mod callers;
 mod etcd;
+mod failure_log;
 mod foreign;
 mod frames;
 #[doc(hidden)]
@@ -40,6 +41,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::base::ids::{ClusterId, MemberId};
 use crate::base::version::RELEASE;
+use crate::config::InitialMember;
 use crate::net::{Dialer, Target, Tls};
 use crate::pipeline::consensus::{Connections, Handle, MAX_COMMAND_BYTES};
 use crate::state::Tables;
@@ -97,6 +99,8 @@ struct Shared {
     metrics: Metrics,
     tls: Tls,
     tables: Tables,
+    /// The members that the data directory listed at the start. It has names that they have not announced yet.
+    remembered: Vec<InitialMember>,
     /// The release of each member that has been in contact.
     releases: Mutex<BTreeMap<MemberId, u32>>,
     /// A lock, because consensus changes the links while services look one up. It is held only for that.
@@ -144,6 +148,7 @@ impl Peers {
             metrics,
             tls,
             tables,
+            remembered: data_dir.remembered(),
             releases: Mutex::default(),
             links: Mutex::default(),
             streams: AtomicU64::new(0),
@@ -219,6 +224,13 @@ impl Peers {
         self.withdraw_removal(member);
         let (own, gone) = (format!("{:x}", self.0.member.0), format!("{:x}", member.0));
         self.0.metrics.forget_peer(&own, &gone);
+    }
+
+    /// Empty for a member that was added and has never started.
+    fn name(&self, member: MemberId) -> String {
+        let announced = self.0.tables.members.get(member).map(|member| member.name);
+        let remembered = || Some(self.0.remembered.iter().find(|known| known.id == member)?.name.clone());
+        announced.filter(|name| !name.is_empty()).or_else(remembered).unwrap_or_default()
     }
 
     fn urls(&self, member: MemberId) -> Vec<String> {

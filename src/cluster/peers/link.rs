@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::failure_log::FailureLog;
 use super::frames::FrameReader;
 use super::handshake::{broken, read_answer};
 use super::lanes::Lanes;
@@ -55,10 +56,10 @@ impl Link {
         let _runtime = peers.0.runtime.enter();
         let addresses = urls.iter().filter_map(|url| {
             let (endpoint, dialer) = endpoint(url, &peers.0.tls)?;
-            Some((dialer.target.clone(), endpoint.connect_with_connector_lazy(dialer)))
+            Some((url.clone(), dialer.target.clone(), endpoint.connect_with_connector_lazy(dialer)))
         });
         let addresses: Vec<_> = addresses.collect();
-        let channel = Arc::new(Mutex::new(addresses.first()?.1.clone()));
+        let channel = Arc::new(Mutex::new(addresses.first()?.2.clone()));
         let ((in_order, first), (urgent, second)) = (queue(), queue());
         let retry_now = Arc::new(Notify::new());
         let runner = LinkTask {
@@ -141,8 +142,8 @@ struct LinkTask {
     peers: Peers,
     consensus: Handle,
     member: MemberId,
-    /// The target and the channel of each URL of the member. They are tried in turn.
-    addresses: Vec<(Target, Channel)>,
+    /// Each URL of the member, with its target and its channel. They are tried in turn.
+    addresses: Vec<(String, Target, Channel)>,
     in_order: LinkWriter,
     urgent: LinkWriter,
     current: Arc<Mutex<Channel>>,
@@ -155,10 +156,9 @@ struct LinkTask {
 impl LinkTask {
     async fn run(mut self) {
         let mut back_off = FIRST_BACK_OFF;
-        // Another code means another cause, which gets its own warning.
-        let mut warned_of = None;
+        let mut failures = FailureLog::default();
         for turn in 0.. {
-            let (address, channel) = self.addresses[turn % self.addresses.len()].clone();
+            let (url, address, channel) = self.addresses[turn % self.addresses.len()].clone();
             *self.current.lock() = channel;
             let mut began = Instant::now();
             let status = match self.stream(&address).await {
@@ -169,7 +169,7 @@ impl LinkTask {
                 // Only a connection that has lasted resets the back-off. Otherwise one that always breaks would be
                 // retried without a pause.
                 if began.elapsed() > MAX_BACK_OFF {
-                    (warned_of, back_off) = (None, FIRST_BACK_OFF);
+                    (failures, back_off) = (FailureLog::default(), FIRST_BACK_OFF);
                 }
                 began = Instant::now();
                 let metrics = &self.peers.0.metrics;
@@ -180,8 +180,9 @@ impl LinkTask {
             self.count_lost(lost);
             self.peers.handle_refusal(self.member, &status, &self.consensus.progress().connections);
             // A removal is logged only when it is believed: Bitnami's scripts delete the data after that line.
-            if !says_removed(&status) && warned_of.replace(status.code()) != Some(status.code()) {
-                tracing::warn!(peer = %format!("{:x}", self.member.0), error = status.message(), "a member cannot be reached");
+            if !says_removed(&status) && failures.admits(&url, status.message()) {
+                let (peer, name) = (format!("{:x}", self.member.0), self.peers.name(self.member));
+                tracing::warn!(peer, name, url, error = status.message(), "a member cannot be reached");
             }
             // A member that connects to this one is called back at once. Otherwise a leader that fails just then
             // could not be replaced.

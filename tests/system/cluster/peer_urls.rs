@@ -1,11 +1,15 @@
 //! Peer URLs that are spelled in another way than the cluster knows them, or that lead to another program.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use crate::cluster::members::{Cluster, Options};
 use crate::cluster::membership::{add_despite_elections, add_member, check_write_and_read, list_members};
+use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::until;
 
 const REMEDY: &str = "a peer URL must lead to the peer port of a Decklog member";
 
@@ -88,4 +92,42 @@ async fn other_programs_at_peer_urls_are_named() {
             assert!(has_remedy && log.contains(cause), "{cause}, {state}: {log}");
         }
     }
+}
+
+/// Nothing listens at first. Then two TLS errors alternate.
+#[tokio::test]
+async fn a_link_logs_each_kind_of_failure_once() {
+    let port = free_port();
+    let url = format!("https://127.0.0.1:{port}");
+    let mut launch = Launch::new(decklog_program(), &["--initial-cluster-state=new"]);
+    launch.more_flags.push(format!("--initial-cluster=one={},two={url}", launch.peer_url()));
+    let member = Server::begin(launch);
+    let warnings = || -> Vec<serde_json::Value> {
+        let log = member.launch.log();
+        let lines = log.lines().filter(|line| line.contains("a member cannot be reached"));
+        lines.filter_map(|line| serde_json::from_str(line).ok()).collect()
+    };
+    let count =
+        |text: &str| warnings().iter().filter(|warning| warning["error"].to_string().contains(text)).count();
+    until("the first failure is logged", async || count("Connection refused") > 0).await;
+
+    let listener = TcpListener::bind(("127.0.0.1", port)).await.expect("the port is free");
+    let attempts = AtomicUsize::new(0);
+    let refuse = async {
+        // The alerts handshake_failure and protocol_version.
+        for alert in [40, 70].into_iter().cycle() {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            drop(stream.write_all(&[0x15, 3, 3, 0, 2, 2, alert]).await);
+            drop(stream.read_to_end(&mut Vec::new()).await);
+            attempts.fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    let kinds = ["Connection refused", "HandshakeFailure", "ProtocolVersion"];
+    let has_all = async || attempts.load(Ordering::Relaxed) >= 6 && kinds.iter().all(|kind| count(kind) > 0);
+    tokio::select! {
+        () = refuse => {}
+        () = until("the new failures are logged", has_all) => {}
+    }
+    assert_eq!(kinds.map(count), [1; 3], "{:?}", warnings());
+    assert!(warnings().iter().all(|line| line["name"] == "two" && line["url"] == url), "{:?}", warnings());
 }

@@ -1,0 +1,51 @@
+//! Decides which failures of a link are logged. A link retries every second, so each kind of failure is logged only
+//! once until the link has recovered.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Another program at a peer URL may give a different answer each time. After this many kinds, new ones are logged
+/// only once per `PAUSE`.
+const MAX_KINDS: usize = 16;
+const PAUSE: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct FailureLog {
+    /// The URL and kind of each logged failure, with its time. The newest is last.
+    logged: VecDeque<((String, String), Instant)>,
+}
+
+impl FailureLog {
+    /// Notes a failure, and returns whether to log it.
+    pub fn admits(&mut self, url: &str, error: &str) -> bool {
+        // Some errors contain the present time, such as that for an expired certificate.
+        let kind = (url.to_owned(), error.replace(|letter: char| letter.is_ascii_digit(), ""));
+        if self.logged.iter().any(|(known, _)| *known == kind) {
+            return false;
+        }
+        if self.logged.len() == MAX_KINDS {
+            if self.logged.back().is_some_and(|(_, time)| time.elapsed() < PAUSE) {
+                return false;
+            }
+            self.logged.pop_front();
+        }
+        self.logged.push_back((kind, Instant::now()));
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn endless_kinds_are_logged_once_a_minute() {
+        let mut log = FailureLog::default();
+        assert_eq!((1..100).filter(|length| log.admits("url", &"x".repeat(*length))).count(), MAX_KINDS);
+        tokio::time::advance(PAUSE).await;
+        assert!(log.admits("url", "new"));
+        assert!(!log.admits("url", "newer"));
+    }
+}
