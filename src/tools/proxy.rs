@@ -44,9 +44,10 @@ enum Error {
     Listen { flag: &'static str, address: String, source: io::Error },
     #[error("{flag} is not supported: {remedy}")]
     Refused { flag: &'static str, remedy: &'static str },
+    /// Contains the words of etcd's error for this case.
     #[error(
-        "the certificate of --cert has a non empty Common Name ({0:?}), so every caller without a token would act as \
-         that user; use a certificate without a Common Name"
+        "--cert has non empty Common Name ({0:?}), so every caller without a token would act as that user; use a \
+         certificate without a Common Name"
     )]
     CommonName(String),
     #[error(transparent)]

@@ -115,8 +115,8 @@ impl EndpointFlags {
 }
 
 impl Endpoints {
-    /// Lets all endpoints take turns. The gRPC proxy relies on that to move a client away from a member without a
-    /// quorum. With priorities, the client would return to that member every time.
+    /// Lets all endpoints take turns. With priorities, every new client would begin at the preferred member, even if
+    /// that has no quorum.
     pub(super) fn without_priorities(self) -> Self {
         let level = |endpoint: Arc<Endpoint>| {
             let endpoint = Arc::into_inner(endpoint).expect("no connection has used it yet");
@@ -129,20 +129,22 @@ impl Endpoints {
         self.0.iter().map(|endpoint| endpoint.name.as_str()).collect::<Vec<_>>().join(",")
     }
 
-    /// Tries one endpoint after the other, and returns the first success.
-    pub(super) async fn try_each<T, F>(&self, attempt: impl Fn(Arc<Endpoint>) -> F) -> Option<T>
+    /// In the order in which to try them.
+    pub(super) fn ranked(&self) -> Vec<Arc<Endpoint>> {
+        let mut all = self.0.clone();
+        all.sort_by_cached_key(|endpoint| endpoint.rank());
+        all
+    }
+
+    /// Tries to connect to one endpoint after the other, and returns the first success.
+    pub(super) async fn try_each<T, F>(&self, connect: impl Fn(Arc<Endpoint>) -> F) -> Option<T>
     where
         F: Future<Output = io::Result<T>>,
     {
-        let mut left = self.0.clone();
-        left.sort_by_cached_key(|endpoint| endpoint.rank());
-        for (place, endpoint) in left.iter().enumerate() {
-            endpoint.last.lock().attempt = Some(Instant::now());
-            let limit = if place + 1 < left.len() { PATIENCE } else { LAST_PATIENCE };
-            match timeout(limit, attempt(endpoint.clone())).await {
-                Ok(Ok(success)) => return Some(success),
-                Ok(Err(error)) => endpoint.has_failed(&error.to_string()),
-                Err(_elapsed) => endpoint.has_failed(&format!("no answer within {limit:?}")),
+        for (place, endpoint) in self.ranked().into_iter().enumerate() {
+            let limit = if place + 1 < self.0.len() { PATIENCE } else { LAST_PATIENCE };
+            if let Some(success) = endpoint.attempt(limit, connect(endpoint.clone())).await {
+                return Some(success);
             }
         }
         None
@@ -150,6 +152,21 @@ impl Endpoints {
 }
 
 impl Endpoint {
+    /// Uses this endpoint's turn, and notes a failure to connect.
+    pub(super) async fn attempt<T>(
+        &self,
+        limit: Duration,
+        connect: impl Future<Output = io::Result<T>>,
+    ) -> Option<T> {
+        self.last.lock().attempt = Some(Instant::now());
+        match timeout(limit, connect).await {
+            Ok(Ok(success)) => return Some(success),
+            Ok(Err(error)) => self.has_failed(&error.to_string()),
+            Err(_elapsed) => self.has_failed(&format!("no answer within {limit:?}")),
+        }
+        None
+    }
+
     pub(super) fn has_failed(&self, error: &str) {
         let before = self.last.lock().failure.replace(Instant::now());
         if before.is_none() {

@@ -5,6 +5,7 @@
 
 mod anonymous;
 mod call;
+mod failover;
 mod flags;
 mod link;
 mod messages;

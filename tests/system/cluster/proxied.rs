@@ -1,5 +1,7 @@
 //! Clients that reach the cluster only through two gRPC proxies, while members and proxies are killed.
 
+mod failover;
+
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 

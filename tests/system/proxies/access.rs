@@ -1,10 +1,13 @@
 //! Who gets through the gRPC proxy, and with whose rights. `cluster/users/callers.rs` compares every call with etcd.
 
 use std::fs;
+use std::time::Duration;
 
 use decklog::net::tls::TlsArguments;
 use decklog::net::{Dialer, Target};
 use decklog::wire::etcdserverpb as pb;
+use decklog::wire::v3lockpb::LockRequest;
+use decklog::wire::v3lockpb::lock_client::LockClient;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use tonic::Code;
@@ -14,6 +17,7 @@ use super::start::refusal;
 use super::{create, next, proxied, put, read, watch, with_token};
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::http_client::get;
+use crate::support::peers::peer_or_skip;
 use crate::support::proxy::Proxy;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::until;
@@ -74,12 +78,41 @@ async fn each_call_has_only_the_rights_of_its_own_token() {
     assert_eq!(next(&mut second).await.events.len(), 1);
 }
 
+/// etcd extends a token's lifetime only at the member that receives it. Here, the other member never knew the token.
+#[tokio::test]
+async fn an_abandoned_call_keeps_the_login() {
+    let Some(etcd) = peer_or_skip("an_abandoned_call_keeps_the_login", "etcd") else { return };
+    let flags = ["--bcrypt-cost=4", "--unsafe-no-fsync"];
+    let servers =
+        <[Server; 2]>::from(tokio::join!(Server::start(&etcd, &flags), Server::start(&etcd, &flags)));
+    servers.iter().for_each(enable_users);
+    let proxy = Proxy::grpc(&servers.each_ref().map(|server| server.launch.client_url()), &[]).await;
+    let channel = proxy.channel();
+    let token = log_in(&channel, "ann").await;
+    let mut leases = pb::lease_client::LeaseClient::new(channel.clone());
+    for id in [1, 2] {
+        leases
+            .lease_grant(with_token(pb::LeaseGrantRequest { id, ttl: 600 }, &token))
+            .await
+            .expect("granted");
+    }
+    let mut locks = LockClient::new(channel.clone());
+    let lock = |lease| with_token(LockRequest { name: "lock".into(), lease }, &token);
+    locks.lock(lock(1)).await.expect("the lock is free");
+    for _ in 0..3 {
+        tokio::time::timeout(Duration::from_millis(200), locks.lock(lock(2))).await.expect_err("it is taken");
+        read(&channel, &token, "a", "").await.expect("the token is still valid");
+    }
+}
+
 #[tokio::test]
 async fn a_certificate_with_a_name_is_refused_at_the_start_and_later() {
     let (_folder, authority) = authority();
     authority.sign("root", &CertificateOptions::default());
     let named = format!("--cert={} --key={}", authority.file("root.crt"), authority.file("root.key"));
-    assert!(refusal(&format!("grpc-proxy start {named}")).contains("non empty Common Name (\"root\")"));
+    assert!(
+        refusal(&format!("grpc-proxy start {named}")).contains("cert has non empty Common Name (\"root\")")
+    );
 
     let trust = format!("--trusted-ca-file={}", authority.file("ca.crt"));
     let (launch, url) =

@@ -1,6 +1,6 @@
 //! The gRPC proxy when members and clients fail. Where the frames matter, the test itself plays the member.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::server::SendResponse;
@@ -12,9 +12,10 @@ use tokio::task::JoinHandle;
 use tonic::Code;
 
 use super::{create, in_time, next, proxied, put, read, watch};
+use crate::support::peers::peer_or_skip;
 use crate::support::proxy::Proxy;
 use crate::support::server::{Server, decklog_program};
-use crate::support::until::until;
+use crate::support::until::{LIMIT, until, until_within};
 
 type Call = (Request<RecvStream>, SendResponse<Bytes>);
 
@@ -143,47 +144,6 @@ async fn a_call_that_may_have_arrived_is_not_repeated() {
     }
 }
 
-/// A learner, and a member without a quorum, still answer pings.
-#[tokio::test]
-async fn a_client_leaves_a_member_that_cannot_serve() {
-    let learner = tonic::Status::failed_precondition("etcdserver: rpc not supported for learner");
-    for refusal in [Some(tonic::Status::unavailable("etcdserver: no leader")), Some(learner), None] {
-        let unable = FakeMember(TcpListener::bind("127.0.0.1:0").await.expect("a free port"));
-        let server = Server::start(decklog_program(), &[]).await;
-        let address = unable.0.local_addr().expect("it is bound").to_string();
-        let proxy = Proxy::grpc(&[address, server.launch.client_url()], &[]).await;
-        let channel = proxy.channel();
-        let mut call = Box::pin(put(&channel, "a", "1"));
-        let (_connection, (_request, mut respond)) = tokio::select! {
-            // On a busy machine, the first member may be too slow to be chosen.
-            _ = &mut call => continue,
-            arrived = async {
-                let mut connection = unable.accept().await;
-                let call = connection.call().await;
-                (connection, call)
-            } => arrived,
-        };
-        let is_proved = refusal.is_some();
-        match refusal {
-            Some(status) => {
-                respond.send_response(status.into_http(), true).expect("the call is open");
-                call.await.expect_err("the refusal is passed on");
-            }
-            None => {
-                tokio::time::timeout(Duration::ZERO, call).await.expect_err("the client gives up");
-                in_time(std::future::poll_fn(|context| respond.poll_reset(context)))
-                    .await
-                    .expect("cancelled");
-            }
-        }
-        assert_eq!(put(&channel, "a", "2").await.expect("the other member answers").revision, 2);
-        // Otherwise, it would be the first member's turn again.
-        if is_proved {
-            put(&proxy.channel(), "a", "3").await.expect("a new client avoids the member");
-        }
-    }
-}
-
 #[tokio::test]
 async fn unfinished_requests_in_a_namespace_have_a_limit() {
     let (_server, proxy) = proxied(&["--namespace=shop/"]).await;
@@ -256,6 +216,9 @@ async fn streams_end_with_their_member_and_the_connection_goes_on() {
             == "there is no connection available"
     })
     .await;
+    let began = Instant::now();
+    put(&channel, "a", "2").await.expect_err("no member runs");
+    assert!(began.elapsed() >= Duration::from_millis(500), "Go's client would use up its 100 attempts");
     let _server = Server::launch(launch).await;
     put(&channel, "a", "3").await.expect("a failed member is tried again at once");
 }
@@ -265,7 +228,7 @@ async fn clients_leave_a_hanging_member() {
     let (first, second) =
         tokio::join!(Server::start(decklog_program(), &[]), Server::start(decklog_program(), &[]));
     let members = [first.launch.client_url(), second.launch.client_url()];
-    let proxy = Proxy::grpc(&members, &["--dial-keepalive-timeout=5s"]).await;
+    let proxy = Proxy::grpc(&members, &[]).await;
     let channel = proxy.channel();
     let id = put(&channel, "a", "1").await.expect("written").member_id;
     let hanging = if first.metric("etcd_mvcc_put_total") > 0.0 { &first } else { &second };
@@ -280,4 +243,36 @@ async fn clients_leave_a_hanging_member() {
     })
     .await;
     assert_eq!(proxy.log().matches("deactivated endpoint").count(), 1, "{}", proxy.log());
+}
+
+/// Clients renew a lease after a third of its TTL. Their own pings end at the proxy, so they rely on it to end a
+/// stream to a hanging member.
+#[tokio::test]
+async fn streams_to_a_hanging_member_end_after_15_seconds() {
+    let (server, proxy) = proxied(&[]).await;
+    let mut stream = watch(&proxy.channel(), "", vec![create("a")]).await;
+    assert!(next(&mut stream).await.created);
+    server.signal("STOP");
+    let ended = tokio::time::timeout(Duration::from_secs(20), stream.message()).await;
+    assert_eq!(ended.expect("the proxy notices in time").expect_err("it ends").code(), Code::Unavailable);
+}
+
+/// etcd closes a connection after three pings that came too early, unless it has sent data in between.
+#[tokio::test]
+async fn only_a_stricter_etcd_refuses_the_pings() {
+    let Some(etcd) = peer_or_skip("only_a_stricter_etcd_refuses_the_pings", "etcd") else { return };
+    let mut all = Vec::new();
+    for flags in [&[][..], &["--grpc-keepalive-min-time=30s"]] {
+        let server = Server::start(&etcd, flags).await;
+        let proxy = Proxy::grpc(&[server.launch.client_url()], &[]).await;
+        let mut stream = watch(&proxy.channel(), "", vec![create("a")]).await;
+        assert!(next(&mut stream).await.created);
+        all.push((server, proxy, stream));
+    }
+    let has_remedy = async || all[1].1.log().contains("set --dial-keepalive-time above");
+    until_within(2 * LIMIT, "the proxy names the remedy", has_remedy).await;
+    // The other watch has been idle for longer.
+    let (server, _, stream) = &mut all[0];
+    put(&server.channel, "a", "1").await.expect("written");
+    assert_eq!(next(stream).await.events.len(), 1);
 }

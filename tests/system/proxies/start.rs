@@ -84,6 +84,7 @@ async fn flags_without_effect_get_a_warning() {
         "--enable-pprof",
         "--experimental-enable-grpc-logging",
         "--tls-min-version=TLS1.3",
+        "--client-crl-file=/nowhere",
     ];
     let (_server, proxy) = proxied(&flags).await;
     for name in flags.iter().filter_map(|flag| flag.split('=').next()) {

@@ -6,7 +6,7 @@
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::task::{Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::server::SendResponse;
@@ -21,6 +21,8 @@ use crate::client_error::ClientError;
 
 /// By this text, etcd's Go client knows that nothing was sent. It then repeats even a write, also at another proxy.
 const NOT_SENT: &str = "there is no connection available";
+/// That client repeats a call 100 times, 25 ms apart. With this delay, its attempts outlast the restart of a member.
+const NOT_SENT_DELAY: Duration = Duration::from_millis(500);
 const MEMBER_LOST: &str = "the proxy has lost its connection to the member";
 
 /// Why a call ends without the member's status.
@@ -63,13 +65,16 @@ async fn pass_on(link: &Link, request: Request<RecvStream>, answer: &mut Answer)
         Messages::of_call(&link.proxy.flags, &link.unfinished_bytes, &mut head).map_err(Failure::Refused)?;
     let is_hidden = link.proxy.flags.has_certificate() && anonymous::hide_certificate(&mut head);
     let not_sent = || Failure::Refused(Status::unavailable(NOT_SENT));
-    let member = answer.unless_cancelled(link.member()).await?.ok_or_else(not_sent)?;
+    let Some(member) = answer.unless_cancelled(link.member()).await? else {
+        answer.unless_cancelled(tokio::time::sleep(NOT_SENT_DELAY)).await?;
+        return Err(not_sent());
+    };
     let MemberCall { requests: mut to_member, response, _is_open } =
         member.clone().call(head).ok_or_else(not_sent)?;
-    // This runs before the client gets the status, so that its next call already goes elsewhere.
+    // This runs before the client gets the status, so that its next call already waits for the check.
     let read_status = |headers: &mut HeaderMap| {
         if code_of(headers) != Code::Ok {
-            leave_if_unable(&member, headers);
+            note_error(&member, headers);
             if is_hidden {
                 anonymous::reword_refusal(headers);
             }
@@ -106,20 +111,23 @@ async fn pass_on(link: &Link, request: Request<RecvStream>, answer: &mut Answer)
         ended = download => ended,
     };
     answer.is_within_message = responses.has_passed_a_part();
-    if matches!(ended, Err(Failure::Client)) && answer.body.is_none() {
-        member.leave();
+    // Either side may reset a call at its deadline. After a response, a reset is the usual end of a stream.
+    if matches!(ended, Err(Failure::Client | Failure::Member(_))) && !responses.has_begun() {
+        member.suspect();
     }
     ended
 }
 
-/// A learner, or a member that is cut off from the others, answers pings. Only its calls show that it cannot serve.
-/// A call that the client has given up proves nothing about the member, so only that client tries the next one.
-fn leave_if_unable(member: &Member, headers: &HeaderMap) {
+/// Only a learner's refusal is proof that the member cannot serve other clients either.
+fn note_error(member: &Member, headers: &HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else { return };
-    if status.code() == Code::Unavailable || status.message() == ClientError::NotSupportedForLearner.text() {
-        member.has_failed(status.message());
-    } else if matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
-        member.leave();
+    if status.message() == ClientError::NotSupportedForLearner.text() {
+        member.endpoint.has_failed(status.message());
+        member.suspect();
+    }
+    // Locks and elections report all errors with the code `Unknown`.
+    if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown) {
+        member.suspect();
     }
 }
 

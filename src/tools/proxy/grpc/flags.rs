@@ -59,7 +59,7 @@ pub(super) struct Flags {
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = go_duration, help_heading = MEMBERS)]
     dial_keepalive_time: Duration,
     /// Time for the answer to such a ping
-    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = go_duration, help_heading = MEMBERS)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = go_duration, help_heading = MEMBERS)]
     dial_keepalive_timeout: Duration,
     /// Also ping on connections without calls
     #[arg(long, help_heading = MEMBERS)]
@@ -245,10 +245,10 @@ impl Flags {
             ("cert-file", &self.cert_file),
             ("key-file", &self.key_file),
             ("trusted-ca-file", &self.trusted_ca_file),
-            ("client-crl-file", &self.client_crl_file),
             ("auto-tls", &auto),
         ];
         let details = [
+            ("client-crl-file", &self.client_crl_file),
             ("self-signed-cert-validity", &self.self_signed_cert_validity),
             ("listen-cipher-suites", &suites),
             ("tls-min-version", &self.tls_min_version),

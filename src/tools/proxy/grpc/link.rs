@@ -1,5 +1,5 @@
-//! The connection to a member that belongs to one connection of a client. It is opened for the first call, and again
-//! for the first call after its end.
+//! The connection to a member that belongs to one connection of a client. It is opened for the first call, and
+//! replaced if it has ended or if `failover` moves the client.
 //!
 //! Clients share no connection. A member divides its memory among connections, and closes one that stops reading.
 
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use super::Proxy;
+use super::{Proxy, failover};
 use crate::api::front::batch_client_writes;
 use crate::tools::proxy::endpoints::Endpoint;
 
@@ -36,8 +36,10 @@ pub(super) const MAX_HEADER_BYTES: u32 = 256 << 10;
 const MAX_UNFINISHED_BYTES: usize = 256 << 20;
 /// Frames for closed streams, in the lifetime of a connection. They follow many cancelled calls.
 pub(super) const MAX_LATE_FRAMES: usize = 1 << 20;
+const TOO_MANY_PINGS: &str = "a member has closed a connection because of too many pings: set --dial-keepalive-time \
+                              above its --grpc-keepalive-min-time, and do not use --permit-without-stream";
 
-/// An attempt to connect. All calls that arrive meanwhile wait for the same one.
+/// An attempt to choose a member. All calls that arrive meanwhile wait for the same one.
 type Attempt = Shared<BoxFuture<'static, Option<Member>>>;
 
 pub(super) struct Link {
@@ -60,9 +62,9 @@ pub(super) struct Member {
     authority: Authority,
     /// Whether a call has begun since the last ping. Each open call holds a strong reference.
     was_used: Weak<AtomicBool>,
-    /// `None` if there is no other endpoint to go to.
-    endpoint: Option<Arc<Endpoint>>,
-    is_left: Arc<AtomicBool>,
+    pub endpoint: Arc<Endpoint>,
+    /// Whether a call has failed since `failover` last checked this member.
+    is_suspect: Arc<AtomicBool>,
 }
 
 /// A call at a member. Dropping it cancels the call.
@@ -88,19 +90,20 @@ impl Link {
     /// `None` if no member answers.
     pub(super) fn member(&self) -> impl Future<Output = Option<Member>> + use<> {
         let mut newest = self.newest.lock();
-        newest.take_if(|attempt| {
-            attempt.peek().is_some_and(|made| !made.as_ref().is_some_and(Member::is_open))
-        });
-        let attempt = newest.get_or_insert_with(|| {
-            let (proxy, alive) = (self.proxy.clone(), self.alive.subscribe());
-            let attempt =
-                async move { proxy.endpoints.try_each(|to| connect(&proxy, to, alive.clone())).await };
-            let attempt = attempt.boxed().shared();
-            // It goes on if its calls are cancelled. Otherwise an impatient client would never get past a silent member.
-            tokio::spawn(attempt.clone());
-            attempt
-        });
-        attempt.clone()
+        let suspect = match newest.as_ref().map(|attempt| (attempt, attempt.peek())) {
+            Some((running, None)) => return running.clone(),
+            Some((finished, Some(Some(member)))) if member.is_open() => {
+                if !member.is_suspect.swap(false, Ordering::Relaxed) {
+                    return finished.clone();
+                }
+                Some(member.clone())
+            }
+            _ => None,
+        };
+        let attempt = failover::choose(self.proxy.clone(), suspect, self.alive.subscribe()).boxed().shared();
+        // It goes on if its calls are cancelled. Otherwise an impatient client would never get past a silent member.
+        tokio::spawn(attempt.clone());
+        newest.insert(attempt).clone()
     }
 }
 
@@ -116,30 +119,23 @@ impl Member {
         Some(MemberCall { requests, response, _is_open: is_open })
     }
 
-    /// Lets the client's next call connect to the member whose turn it is. Open calls go on.
-    pub(super) fn leave(&self) {
-        self.is_left.store(self.endpoint.is_some(), Ordering::Relaxed);
+    /// Makes the client's next call wait until `failover` has checked this member. Open calls go on.
+    pub(super) fn suspect(&self) {
+        self.is_suspect.store(true, Ordering::Relaxed);
     }
 
-    /// The same, and all new connections try this member last.
-    pub(super) fn has_failed(&self, reason: &str) {
-        self.leave();
-        self.endpoint.iter().for_each(|endpoint| endpoint.has_failed(reason));
-    }
-
-    /// False after `leave`, after the connection has ended, and after the member has announced that.
-    fn is_open(&self) -> bool {
-        !self.is_left.load(Ordering::Relaxed)
-            && !matches!(
-                self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop())),
-                Poll::Ready(Err(_))
-            )
+    /// False after the connection has ended, and after the member has announced that.
+    pub(super) fn is_open(&self) -> bool {
+        !matches!(
+            self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop())),
+            Poll::Ready(Err(_))
+        )
     }
 }
 
 /// Succeeds only when the member has answered a ping. A stopped or sick member accepts connections, too, and a write
 /// that was sent there could not go to another one.
-async fn connect(
+pub(super) async fn connect(
     proxy: &Proxy,
     endpoint: Arc<Endpoint>,
     mut alive: watch::Receiver<()>,
@@ -175,8 +171,8 @@ async fn connect(
         scheme,
         authority,
         was_used: Arc::downgrade(&was_used),
-        endpoint: (proxy.endpoints.0.len() > 1).then(|| endpoint.clone()),
-        is_left: Arc::default(),
+        endpoint: endpoint.clone(),
+        is_suspect: Arc::default(),
     };
     let (times, pings_always) = (proxy.flags.member_keepalive(), proxy.flags.permit_without_stream);
     // etcd closes a connection that pings without calls.
@@ -185,7 +181,10 @@ async fn connect(
     tokio::spawn(async move {
         tokio::select! {
             biased;
-            _reported_by_calls = connection => {}
+            // The calls report all other errors.
+            ended = connection => if ended.is_err_and(|error| error.to_string().contains("too_many_pings")) {
+                tracing::warn!(address = endpoint.name, "{TOO_MANY_PINGS}");
+            },
             _client_has_gone = alive.changed() => {}
             () = until_silent(pings, times, is_due) => endpoint.has_failed("it does not answer pings"),
         }

@@ -22,6 +22,7 @@ pub(super) struct Messages<'a> {
     limit: (usize, &'static str),
     edit: Option<(Edit, &'a str)>,
     is_gzip: bool,
+    has_begun: bool,
     /// What has arrived of the next prefix.
     prefix: ([u8; PREFIX_BYTES], usize),
     /// The bytes that the current message still lacks.
@@ -65,6 +66,7 @@ impl<'a> Messages<'a> {
             limit,
             edit,
             is_gzip,
+            has_begun: false,
             prefix: Default::default(),
             missing: 0,
             held: BytesMut::new(),
@@ -73,6 +75,7 @@ impl<'a> Messages<'a> {
 
     /// Takes the next bytes of the stream, and returns those to send on.
     pub(super) fn pass(&mut self, received: Bytes) -> Result<Bytes, Status> {
+        self.has_begun = true;
         let (mut rest, mut changed) = (&received[..], Bytes::new());
         while !rest.is_empty() {
             let (prefix, filled) = &mut self.prefix;
@@ -109,6 +112,11 @@ impl<'a> Messages<'a> {
         Ok(if self.edit.is_some() { changed } else { received })
     }
 
+    /// Whether any data has arrived.
+    pub(super) fn has_begun(&self) -> bool {
+        self.has_begun
+    }
+
     /// Whether the receiver has the beginning of a message, and lacks its end.
     pub(super) fn has_passed_a_part(&self) -> bool {
         self.edit.is_none() && self.prefix.1 > 0
@@ -143,6 +151,11 @@ pub(super) fn change<M: Message + Default>(
     let undecodable = |error| Status::internal(format!("grpc: error unmarshalling request: {error}"));
     let mut message = M::decode(message).map_err(undecodable)?;
     edit(&mut message)?;
+    encode(&message)
+}
+
+/// A message with its prefix.
+pub(super) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     let length = message.encoded_len();
     let mut out = Vec::with_capacity(PREFIX_BYTES + length);
     put_prefix(

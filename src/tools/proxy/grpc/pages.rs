@@ -16,22 +16,16 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
 use tokio::time::timeout;
-use tonic::Code;
-use tonic::metadata::MetadataValue;
 
-use super::Proxy;
-use crate::client_error::ClientError;
+use super::{Proxy, failover};
 use crate::net::HttpConnection;
 use crate::telemetry::metrics;
-use crate::tools::proxy::endpoints::Endpoint;
-use crate::wire::etcdserverpb::RangeRequest;
-use crate::wire::etcdserverpb::kv_client::KvClient;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
-const UNHEALTHY: &str =
-    r#"{"health":"false","reason":"GET ERROR:no member answers a read; see the proxy's log"}"#;
+const UNHEALTHY: &str = r#"{"health":"false","reason":"GET ERROR:no member answers a read"}"#;
 /// The metrics of a server that the proxy counts, too.
 const OWN_METRICS: [&str; 2] = ["grpc_server_started_total", "grpc_server_handled_total"];
 const MAX_METRICS_BYTES: usize = 16 << 20;
@@ -73,11 +67,13 @@ pub(super) async fn serve_http2(
 
 async fn answer(proxy: &Proxy, request: &Request<()>) -> Response<Bytes> {
     let (status, kind, body) = match request.uri().path() {
-        "/health" | "/proxy/health" => match proxy.endpoints.try_each(|endpoint| read(proxy, endpoint)).await
-        {
-            Some(()) => (StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#.into()),
-            None => (StatusCode::SERVICE_UNAVAILABLE, JSON, UNHEALTHY.into()),
-        },
+        "/health" | "/proxy/health" => {
+            let (_open_until_dropped, alive) = watch::channel(());
+            match failover::first_serving(proxy, proxy.endpoints.ranked(), alive).await {
+                Some(_) => (StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#.into()),
+                None => (StatusCode::SERVICE_UNAVAILABLE, JSON, UNHEALTHY.into()),
+            }
+        }
         "/metrics" => match metrics_of_member(proxy).await {
             Some(text) => (StatusCode::OK, metrics::CONTENT_TYPE, text),
             None => (StatusCode::BAD_GATEWAY, TEXT, "no member has sent its metrics\n".into()),
@@ -94,22 +90,6 @@ async fn answer(proxy: &Proxy, request: &Request<()>) -> Response<Bytes> {
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response
-}
-
-/// A linearizable read, as in etcd's proxy. The proxy has no user, so a refusal counts as an answer.
-async fn read(proxy: &Proxy, endpoint: Arc<Endpoint>) -> io::Result<()> {
-    let channel = proxy.options.load_full().connect(&endpoint.target).await?;
-    let range = RangeRequest { key: "a".into(), count_only: true, ..RangeRequest::default() };
-    let mut request = tonic::Request::new(range);
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-    if let Err(status) = KvClient::new(channel).range(request).await
-        && status.code() != Code::PermissionDenied
-        && status.message() != ClientError::UserEmpty.text()
-    {
-        return Err(io::Error::other(status.message()));
-    }
-    endpoint.has_answered();
-    Ok(())
 }
 
 /// Asks in a fixed order, because counters would jump if the members took turns.
