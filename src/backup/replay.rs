@@ -17,6 +17,9 @@ use crate::base::ids::FullRevision;
 use crate::storage::{StoredChange, Table, TableWrite};
 use crate::wire::KeyValue;
 
+/// A segment with its entries.
+type ReadSegment = Result<(Segment, Vec<(Moment, Bytes)>), Error>;
+
 /// Where a replay ends. It takes every command before the first one that is beyond a bound. An unsure time is never
 /// beyond a bound.
 #[derive(Clone, Copy, Debug)]
@@ -106,11 +109,7 @@ impl Archive {
         // If a rescue needs a part that is lost only now, its pairs are missed below.
         let mut pass = |flaw| if replay.rescued.is_some() { Ok(()) } else { Err(flaw) };
         self.read_parts(&replay.base, &|| (), &mut pass, &mut offer)?;
-        let segments: Box<dyn Iterator<Item = _>> = match &replay.rescued {
-            Some(numbers) => Box::new(self.read_segments(replay.base.timeline, numbers.iter().copied())),
-            None => Box::new(self.chain(&replay.base, replay.last)),
-        };
-        for segment in segments {
+        for segment in self.applied_segments(replay) {
             let (segment, entries) = segment?;
             let name = segment.name();
             for (_, mut effects) in entries {
@@ -130,27 +129,21 @@ impl Archive {
         }
     }
 
-    /// The revision of the newest deletion of a wanted key, between the base of a replay and its moment.
-    pub fn last_deletion(
-        &self,
-        replay: &Replay,
-        is_wanted: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Option<i64>, Error> {
-        let mut last = None;
-        for segment in self.chain(&replay.base, replay.last) {
+    /// Passes each change between the base of a replay and its moment to `take`, in the order of revisions.
+    pub fn changes(&self, replay: &Replay, take: &mut dyn FnMut(StoredChange)) -> Result<(), Error> {
+        for segment in self.applied_segments(replay) {
             for (_, mut effects) in segment?.1 {
                 // The replay has checked these records, so only their end fails.
                 while let Ok(effect) = records::take_effect(&mut effects) {
-                    if let Effect::Change(StoredChange { at, tombstone: true, pair }) = effect
-                        && at.main.0 <= replay.moment.revision
-                        && KeyValue::decode(pair).is_ok_and(|pair| is_wanted(&pair.key))
+                    if let Effect::Change(change) = effect
+                        && change.at.main.0 <= replay.moment.revision
                     {
-                        last = Some(at.main.0);
+                        take(change);
                     }
                 }
             }
         }
-        Ok(last)
+        Ok(())
     }
 
     /// The `state_hash` of the result.
@@ -181,12 +174,16 @@ impl Archive {
         self.chain(base, last).try_for_each(|read| read.map(drop))
     }
 
+    /// The segments that the first pass has applied.
+    fn applied_segments<'a>(&'a self, replay: &'a Replay) -> Box<dyn Iterator<Item = ReadSegment> + 'a> {
+        match &replay.rescued {
+            Some(numbers) => Box::new(self.read_segments(replay.base.timeline, numbers.iter().copied())),
+            None => Box::new(self.chain(&replay.base, replay.last)),
+        }
+    }
+
     /// The segments after a base. Each must continue the one before it, or follow a hole without entries.
-    fn chain(
-        &self,
-        base: &Base,
-        last: u64,
-    ) -> impl Iterator<Item = Result<(Segment, Vec<(Moment, Bytes)>), Error>> {
+    fn chain(&self, base: &Base, last: u64) -> impl Iterator<Item = ReadSegment> {
         let (mut previous, run, mut log_bytes) =
             (base.header.segment.clone(), base.header.run, base.header.log_bytes);
         let mut reads = self.read_segments(base.timeline, base.number + 1..=last);

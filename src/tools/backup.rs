@@ -152,8 +152,8 @@ enum Error {
     )]
     NoKeys(Absent),
     #[error(
-        "that moment has no {what}. The last one existed at --revision {revision}. If keys were deleted one by one, \
-         decklog backup changes shows when that began"
+        "that moment has no {what}. The last one was still intact at --revision {revision}. If keys were deleted one \
+         by one, decklog backup changes shows when that began"
     )]
     DeletedEarlier { what: String, revision: i64 },
     #[error(
@@ -166,6 +166,11 @@ enum Error {
          manager finish the deletion, and then repeat the command"
     )]
     IsTerminating,
+    #[error(
+        "objects that were left out, because Kubernetes had begun to delete them and would delete them again: \
+         {objects}. To put them back, try {remedy}"
+    )]
+    LeftOut { objects: usize, remedy: String },
     #[error("{0} exists; choose another name")]
     FileExists(PathBuf),
     #[error("{0}: {1}")]

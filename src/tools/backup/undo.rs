@@ -1,6 +1,7 @@
 //! `decklog restore --into`: puts keys of an earlier moment back into a running cluster, as new writes. It deletes
 //! nothing. Each write has the condition that its key is still as the difference has shown it.
 
+mod deletions;
 mod kubernetes;
 mod selection;
 
@@ -13,9 +14,9 @@ use prost::Message;
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::Error;
 use super::restore_report::RestoreReport;
 use super::snapshot_file::SnapshotFile;
+use super::{Error, shown};
 use crate::backup::{self, Archive, Replay};
 use crate::base::ids::Revision;
 use crate::base::prefix_quota;
@@ -23,11 +24,13 @@ use crate::client_error::ClientError;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
 use crate::state::lease::{MAX_TTL, StoredLease};
 use crate::storage::{Table, TableWrite};
+use crate::tools::ctl::prefix_range;
 use crate::tools::runtime::block_on;
 use crate::tools::terminal::{self, ByteProgress};
 use crate::wire::KeyValue;
 use crate::wire::etcdserverpb::{self as pb, compare, request_op};
-use kubernetes::Phase;
+use deletions::Deletions;
+use kubernetes::{Phase, Place};
 pub(super) use selection::{Absent, Selection};
 
 const KEYS_PER_PAGE: i64 = 500;
@@ -79,7 +82,12 @@ impl Undo<'_> {
             let file = file;
             lease_ttls(file.state.rows.into_iter())
         };
-        self.run(pairs, &ttls)
+        match self.run(pairs, &ttls)?.len() {
+            0 => Ok(()),
+            objects => {
+                Err(Error::LeftOut { objects, remedy: "an earlier --revision, or an older snapshot".into() })
+            }
+        }
     }
 
     pub fn with_moment(&self, archive: &Archive, replay: &Replay) -> Result<(), Error> {
@@ -92,17 +100,27 @@ impl Undo<'_> {
             Ok(())
         })?;
         if let Some(absent) = self.selection.absent_from(&pairs) {
-            // Just before its deletion, a namespace was terminating.
-            let is_wanted = |key: &[u8]| self.selection.namespace().is_none() && self.selection.has(key);
-            return Err(match archive.last_deletion(replay, &is_wanted)? {
-                Some(deletion) => Error::DeletedEarlier { what: absent.what, revision: deletion - 1 },
+            let is_wanted = |key: &[u8]| match self.selection.namespace() {
+                Some(namespace) => namespace.is_at(key),
+                None => self.selection.has(key),
+            };
+            return Err(match Deletions::of(archive, replay, &is_wanted)?.before_last() {
+                Some(revision) => Error::DeletedEarlier { what: absent.what, revision },
                 None => Error::NoKeys(absent),
             });
         }
-        self.run(pairs, &lease_ttls(replay.rows()))
+        let left_out = self.run(pairs, &lease_ttls(replay.rows()))?;
+        if left_out.is_empty() {
+            return Ok(());
+        }
+        let deletions = Deletions::of(archive, replay, &|key| self.selection.names(key))?;
+        let revision = left_out.iter().map(|object| deletions.before(object)).fold(i64::MAX, i64::min);
+        Err(Error::LeftOut { objects: left_out.len(), remedy: format!("--revision {revision}") })
     }
 
-    fn run(&self, pairs: Vec<KeyValue>, ttls: &BTreeMap<i64, i64>) -> Result<(), Error> {
+    /// Returns the terminating objects that `--prefix` or `--only` has asked for, and that were left out. Those that only
+    /// `--namespace` selects are no failure, because the pods of an active namespace end all the time.
+    fn run(&self, pairs: Vec<KeyValue>, ttls: &BTreeMap<i64, i64>) -> Result<Vec<KeyValue>, Error> {
         for namespace in pairs.iter().filter(|pair| self.selection.is_namespace(&pair.key)) {
             if let Some(since) = self.terminating_since(namespace, "at that moment") {
                 return Err(Error::WasTerminating(since));
@@ -124,6 +142,8 @@ impl Undo<'_> {
                 })
                 .await?;
             }
+            let mut left_out = self.leave_out_terminating(&mut difference);
+            left_out.retain(|object| self.selection.names(&object.key));
             self.show(&difference);
             difference.lost.retain(|_, (_, revision)| self.overwrites || *revision == 0);
             if let Some(end) = self.unnamed_end
@@ -134,18 +154,74 @@ impl Undo<'_> {
             if let Some(namespace) = self.selection.namespace() {
                 namespace.describe(difference.lost.keys(), self.report);
             }
-            kubernetes::warn_of_encryption(difference.lost.values().map(|(pair, _)| pair), self.report);
+            let to_write = difference.lost.values().map(|(pair, _)| pair);
+            kubernetes::warn_of_encryption(to_write.clone(), self.report);
+            kubernetes::warn_of_unknown_phases(to_write, self.report);
+            self.warn_of_absent_namespaces(&client, &difference).await?;
             if self.is_dry_run {
                 let keys = difference.lost.len();
                 let text = format!("Nothing was written. Keys to put back: {keys}");
                 self.report.line("result", &text, json!({ "keys": keys, "dry_run": true }));
-                return Ok(());
+                return Ok(left_out);
             }
             let (first, rest) =
                 difference.lost.into_values().partition(|(pair, _)| self.selection.is_namespace(&pair.key));
-            put_back(self.report, &client, ttls, [first, rest]).await
+            put_back(self.report, &client, ttls, [first, rest]).await.map(|()| left_out)
         };
         block_on(work).map_err(Error::Runtime)?
+    }
+
+    /// Kubernetes would delete a terminating object again, along with all that depends on it. So such a value must
+    /// neither come back nor replace a live one.
+    fn leave_out_terminating(&self, difference: &mut Difference) -> Vec<KeyValue> {
+        let mut left_out = Vec::new();
+        difference.lost.retain(|key, (pair, _)| {
+            let Phase::Terminating(since) = Phase::of_pair(pair) else { return true };
+            self.report.key("terminating, skipped", key, Some(&format!("its deletion began at {since}")));
+            left_out.push(pair.clone());
+            false
+        });
+        left_out
+    }
+
+    /// Names each namespace that gets objects, but will be missing or terminating afterwards.
+    async fn warn_of_absent_namespaces(
+        &self,
+        client: &EtcdClient,
+        difference: &Difference,
+    ) -> Result<(), Error> {
+        let keys = || difference.lost.keys();
+        let mut absent: BTreeSet<&[u8]> = keys().filter_map(|key| Some(Place::of(key)?.namespace)).collect();
+        for restored in keys().filter_map(|key| kubernetes::namespace_at(key)) {
+            absent.remove(restored);
+        }
+        for prefix in kubernetes::namespace_prefixes() {
+            if absent.is_empty() {
+                break;
+            }
+            let read = read_range(client, prefix_range(prefix), |now| {
+                if !matches!(Phase::of(&now.value), Phase::Terminating(_)) {
+                    absent.remove(kubernetes::namespace_at(&now.key).unwrap_or_default());
+                }
+                Ok(())
+            });
+            match read.await {
+                // A user needs rights only for the selected keys.
+                Err(Error::Client(client::Error::Refused(status)))
+                    if status.code() == Code::PermissionDenied =>
+                {
+                    return Ok(());
+                }
+                read => read?,
+            }
+        }
+        for name in absent.into_iter().map(shown) {
+            self.report.note(&format!(
+                "Warning: the namespace {name} is missing or terminating in the cluster, so Kubernetes cannot use its \
+                 objects. Put it back with --namespace {name}, or create it again."
+            ));
+        }
+        Ok(())
     }
 
     /// When the deletion of a Namespace began, if it has. Warns if its value does not tell.

@@ -4,11 +4,12 @@ use std::process::Command;
 
 use serde_json::json;
 
+use super::control_plane::{create, define_custom_resource};
 use super::{Api, CONFIG_MAPS, SHARED, Store};
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
-use crate::support::until::{LIMIT, until};
+use crate::support::until::{LIMIT, until, wait_for};
 
 const TEST: &str = "deleted_objects_come_back_from_the_backup";
 
@@ -64,6 +65,70 @@ async fn deleted_objects_come_back_from_the_backup() {
     assert!(said.as_ref().is_ok_and(|said| said.contains("Keys put back: 3")), "{said:?}");
     assert_eq!(kubectl(show), before);
     kubectl("scale deployment web --replicas=3");
+
+    let into = ["restore", "--from", &backup, "--into", &store.urls.join(",")].map(str::to_owned);
+    let restore =
+        |flags: &str| run(Command::new(decklog_program()).args(&into).args(&tls).args(flags.split(' ')));
+    check_objects_with_finalizers(&api, &backup, restore).await;
+}
+
+/// The number that follows a text.
+fn number_after(said: &str, text: &str) -> Option<i64> {
+    said.split_once(text)?.1.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
+}
+
+/// Prevents this bug: these objects came back with their `deletionTimestamp`. The API server then deleted the definition
+/// again, with all its live objects.
+async fn check_objects_with_finalizers(
+    api: &Api,
+    backup: &str,
+    restore: impl Fn(&str) -> Result<String, String>,
+) {
+    const CLAIMS: &str = "/api/v1/namespaces/shop/persistentvolumeclaims";
+    const CLAIM_KEY: &str = "/registry/persistentvolumeclaims/shop/data";
+    const DEFINITION: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/things.test.example";
+    const DEFINITION_KEY: &str =
+        "/registry/apiextensions.k8s.io/customresourcedefinitions/things.test.example";
+    const THINGS: &str = "/apis/test.example/v1/namespaces/shop/things";
+    let is_intact = |path: &str| {
+        let (status, object) = api.get(path);
+        status == 200 && object["metadata"]["deletionTimestamp"].is_null()
+    };
+    let claim = format!("{CLAIMS}/data");
+    let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } });
+    create(api, CLAIMS, &json!({ "metadata": { "name": "data" }, "spec": spec }));
+    define_custom_resource(api);
+    for path in [claim.as_str(), DEFINITION] {
+        assert_eq!(api.ask("DELETE", path, &json!({})).0, 200);
+    }
+    // No controller manager runs, which would remove the finalizer of the claim.
+    assert_eq!(api.merge(&claim, &json!({ "metadata": { "finalizers": null } })), 200);
+    until("both are gone", async || api.get(&claim).0 == 404 && api.get(DEFINITION).0 == 404).await;
+    define_custom_resource(api);
+    let thing = json!({ "apiVersion": "test.example/v1", "kind": "Thing", "metadata": { "name": "live" } });
+    until("the thing exists", async || matches!(api.ask("POST", THINGS, &thing).0, 201 | 409)).await;
+
+    let deleted_at = async |key: &str| {
+        let changes =
+            || run(Command::new(decklog_program()).args(["backup", "changes", backup, "--prefix", key]));
+        let deletion = wait_for(async || {
+            number_after(changes().ok()?.lines().find(|line| line.contains("  deleted  "))?, "revision ")
+        });
+        deletion.await.expect("the backup shows the deletion")
+    };
+    let late = deleted_at(DEFINITION_KEY).await - 1;
+    let said =
+        restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {late}")).expect_err("too late");
+    assert!(is_intact(DEFINITION) && is_intact(&format!("{THINGS}/live")), "{said}");
+    let intact = number_after(&said, "try --revision ").expect(&said);
+    restore(&format!("--only {DEFINITION_KEY} --overwrite --revision {intact} --dry-run"))
+        .expect("it was intact");
+
+    deleted_at(CLAIM_KEY).await;
+    let said = restore(&format!("--only {CLAIM_KEY}")).expect_err("it is gone");
+    let intact = number_after(&said, "at --revision ").expect(&said);
+    restore(&format!("--only {CLAIM_KEY} --revision {intact}")).expect("put back");
+    until("the claim is back", async || is_intact(&claim)).await;
 }
 
 #[tokio::test]

@@ -144,6 +144,71 @@ async fn a_terminating_namespace_is_refused_on_either_side() {
 }
 
 #[tokio::test]
+async fn a_terminating_object_neither_comes_back_nor_replaces_a_live_one() {
+    // Its timestamp is the end of a grace period of 30 s.
+    const POD: &[u8] = b"k8s\0\x12\x08\x0a\x06\x4a\x02\x08\x64\x50\x1e";
+    let cluster = Cluster::start().await;
+    for (key, value) in [
+        ("/registry/namespaces/shop", ACTIVE),
+        ("/registry/pods/shop/old", POD),
+        ("/registry/pods/shop/web", ACTIVE),
+        ("/registry/example.com/things/shop/live", TERMINATING_JSON),
+        ("/registry/secrets/shop/till", &b"k8s:enc:aesgcm:v1:key:..."[..]),
+        ("/own-root/pods/shop/old", TERMINATING),
+        ("/other-program", TERMINATING_JSON),
+    ] {
+        cluster.put(key, value).await;
+    }
+    cluster.save_and_delete_all().await;
+    cluster.put("/registry/example.com/things/shop/live", b"live").await;
+    cluster.refuses("--only /registry/pods/shop/old --dry-run", "delete them again: 1.");
+    let said = cluster.run("--namespace shop");
+    for part in [
+        "terminating, skipped  /registry/pods/shop/old: its deletion began at 1970-01-01T00:01:10Z",
+        "terminating, skipped  /registry/example.com/things/shop/live: its deletion began at 1970-01-01T00:01:40Z",
+        "or in an unknown encoding: 1.",
+        "Keys put back: 3",
+    ] {
+        assert!(said.contains(part) && !said.contains("--overwrite"), "{said}");
+    }
+    cluster.refuses("--prefix / --overwrite", "delete them again: 3.");
+    let keys = cluster.keys();
+    assert!(keys.len() == 5 && keys[4] == "/other-program", "{keys:?}");
+    let live = "get /registry/example.com/things/shop/live --print-value-only";
+    assert_eq!(cluster.desk.ctl(&cluster.server.launch.client_url(), live), "live\n");
+}
+
+#[tokio::test]
+async fn an_object_without_its_namespace_gets_a_warning() {
+    const NAMESPACE: &str = "/kubernetes.io/namespaces/shop";
+    const ROUTE: &str = "/openshift.io/routes/shop/web";
+    let cluster = Cluster::start().await;
+    cluster.put(NAMESPACE, ACTIVE).await;
+    cluster.put(ROUTE, ACTIVE).await;
+    cluster.save_and_delete_all().await;
+    let warns = |flags: &str| {
+        cluster
+            .run(&format!("--only {ROUTE} {flags}"))
+            .contains("the namespace shop is missing or terminating")
+    };
+    assert!(warns("--dry-run") && !warns(&format!("--dry-run --only {NAMESPACE}")));
+    cluster.put(NAMESPACE, TERMINATING).await;
+    assert!(warns("--dry-run"));
+    cluster.put(NAMESPACE, ACTIVE).await;
+    assert!(!warns("--dry-run"));
+
+    // This user cannot read the Namespace, and needs no right to it.
+    cluster.desk.ctl(
+        &cluster.server.launch.client_url(),
+        &format!(
+            "user add root:root; user add ann:ann; role add web; user grant-role ann web; \
+             role grant-permission web readwrite {ROUTE}; auth enable"
+        ),
+    );
+    assert!(!warns("--user=ann:ann"));
+}
+
+#[tokio::test]
 async fn no_object_comes_back_if_its_namespace_is_refused() {
     let cluster = Cluster::start().await;
     let large = format!(r#"{{"metadata":{{"name":"{}"}}}}"#, "x".repeat(5000));

@@ -23,6 +23,8 @@ use crate::wire::KeyValue;
 
 /// The default of `--etcd-prefix`, and the two values that it has in OpenShift.
 const ROOTS: [&str; 3] = ["/registry/", "/kubernetes.io/", "/openshift.io/"];
+/// The beginnings of values that identify an object below any other root: protobuf, encrypted, and a custom resource.
+const MARKS: [&str; 3] = ["k8s\0", "k8s:enc:", r#"{"apiVersion":"#];
 const ADVICE: [&str; 2] = [
     "Stop every kube-controller-manager while the objects are put back. Its garbage collector would delete those whose \
      owners are not back yet.",
@@ -36,13 +38,14 @@ pub(super) struct Namespace<'a>(pub &'a str);
 
 /// The place of an object in its namespace.
 pub(super) struct Place<'k> {
+    pub namespace: &'k [u8],
     /// Such as `pods`, `services/specs` or `example.com/things`.
     pub resource: &'k [u8],
     /// The key without the object's name.
     pub folder: &'k [u8],
 }
 
-/// The state in the value of a Namespace.
+/// Whether Kubernetes has begun to delete an object.
 #[derive(Debug, PartialEq)]
 pub(super) enum Phase {
     Active,
@@ -69,6 +72,8 @@ struct Object {
 struct ObjectMeta {
     #[prost(message, optional, tag = "9")]
     deletion_timestamp: Option<Time>,
+    #[prost(int64, tag = "10")]
+    deletion_grace_period_seconds: i64,
 }
 
 #[derive(Message)]
@@ -80,25 +85,12 @@ struct Time {
 impl Namespace<'_> {
     /// Whether this is the key of the Namespace itself.
     pub fn is_at(self, key: &[u8]) -> bool {
-        below_root(key).and_then(|path| path.strip_prefix(b"namespaces/")) == Some(self.0.as_bytes())
+        namespace_at(key) == Some(self.0.as_bytes())
     }
 
     /// `None` for an event, and for all that is outside the namespace.
     pub fn place_of(self, key: &[u8]) -> Option<Place<'_>> {
-        let path = below_root(key)?;
-        let parts: Vec<&[u8]> = path.splitn(5, |byte| *byte == b'/').collect();
-        let (namespace, name) = match parts[..] {
-            // OpenShift keeps objects without a namespace in folders such as `oauth/clients`.
-            [b"events" | b"services" | b"oauth" | b"registry", _, _] => return None,
-            [resource, namespace, name] if !resource.contains(&b'.') => (namespace, name),
-            [b"services", b"specs" | b"endpoints", namespace, name] => (namespace, name),
-            [group, _, namespace, name] if group.contains(&b'.') => (namespace, name),
-            _ => return None,
-        };
-        (namespace == self.0.as_bytes()).then(|| Place {
-            resource: &path[..path.len() - name.len() - namespace.len() - 2],
-            folder: &key[..key.len() - name.len()],
-        })
+        Place::of(key).filter(|place| place.namespace == self.0.as_bytes())
     }
 
     /// Counts the objects to put back by their resource, and says what else the operator must know.
@@ -122,14 +114,63 @@ impl Namespace<'_> {
     }
 }
 
+impl<'k> Place<'k> {
+    /// `None` for an event, and for all that is outside any namespace.
+    pub fn of(key: &'k [u8]) -> Option<Self> {
+        let path = below_root(key)?;
+        let parts: Vec<&[u8]> = path.splitn(5, |byte| *byte == b'/').collect();
+        let (namespace, name) = match parts[..] {
+            // OpenShift keeps objects without a namespace in folders such as `oauth/clients`.
+            [b"events" | b"services" | b"oauth" | b"registry", _, _] => return None,
+            [resource, namespace, name] if !resource.contains(&b'.') => (namespace, name),
+            [b"services", b"specs" | b"endpoints", namespace, name] => (namespace, name),
+            [group, _, namespace, name] if group.contains(&b'.') => (namespace, name),
+            _ => return None,
+        };
+        Some(Self {
+            namespace,
+            resource: &path[..path.len() - name.len() - namespace.len() - 2],
+            folder: &key[..key.len() - name.len()],
+        })
+    }
+}
+
 impl Phase {
-    /// The API server stores a Namespace as protobuf, or as JSON if `--storage-media-type` says so.
+    /// The pairs of other programs count as active.
+    pub fn of_pair(KeyValue { key, value, .. }: &KeyValue) -> Self {
+        let is_object =
+            below_root(key).is_some() || MARKS.iter().any(|mark| value.starts_with(mark.as_bytes()));
+        if is_object { Self::of(value) } else { Self::Active }
+    }
+
+    /// The API server stores protobuf, but JSON for custom resources, or if `--storage-media-type` says so.
     pub fn of(value: &[u8]) -> Self {
         let deletion = match value.strip_prefix(b"k8s\0") {
             Some(encoded) => deletion_in_protobuf(encoded),
             None => deletion_in_json(value),
         };
         deletion.map_or(Self::Unknown, |time| time.map_or(Self::Active, Self::Terminating))
+    }
+}
+
+/// The name in the key of a Namespace.
+pub(super) fn namespace_at(key: &[u8]) -> Option<&[u8]> {
+    below_root(key)?.strip_prefix(b"namespaces/")
+}
+
+/// The prefixes of the keys of all Namespaces.
+pub(super) fn namespace_prefixes() -> [Bytes; 3] {
+    ROOTS.map(|root| format!("{root}namespaces/").into())
+}
+
+/// Counts the values that may hide a `deletionTimestamp`.
+pub(super) fn warn_of_unknown_phases<'p>(pairs: impl Iterator<Item = &'p KeyValue>, report: RestoreReport) {
+    let values = pairs.filter(|pair| Phase::of_pair(pair) == Phase::Unknown).count();
+    if values > 0 {
+        report.note(&format!(
+            "Warning: values that are encrypted, or in an unknown encoding: {values}. If Kubernetes had begun to delete \
+             such an object at that moment, it will delete it again."
+        ));
     }
 }
 
@@ -161,12 +202,21 @@ fn encryption_of(value: &[u8]) -> Option<(String, String)> {
 
 /// `None` if this is no object, and `Some(None)` if nobody has asked to delete it.
 fn deletion_in_protobuf(encoded: &[u8]) -> Option<Option<String>> {
-    let time = Envelope::decode(encoded).ok()?.object?.metadata?.deletion_timestamp;
-    let time = time.map(|time| DateTime::from_timestamp(time.seconds, 0).unwrap_or_default());
-    Some(time.map(|time| time.to_rfc3339_opts(SecondsFormat::Secs, true)))
+    let metadata = Envelope::decode(encoded).ok()?.object?.metadata?;
+    let grace_seconds = metadata.deletion_grace_period_seconds;
+    Some(metadata.deletion_timestamp.map(|time| time_of_request(time.seconds, grace_seconds)))
 }
 
 fn deletion_in_json(value: &[u8]) -> Option<Option<String>> {
     let object: Value = serde_json::from_slice(value).ok()?;
-    Some(object.get("metadata")?["deletionTimestamp"].as_str().map(|time| shown(time.as_bytes())))
+    let metadata = object.get("metadata")?;
+    let Some(time) = metadata["deletionTimestamp"].as_str() else { return Some(None) };
+    let grace_seconds = metadata["deletionGracePeriodSeconds"].as_i64().unwrap_or(0);
+    Some(Some(time_of_request(DateTime::parse_from_rfc3339(time).ok()?.timestamp(), grace_seconds)))
+}
+
+/// A `deletionTimestamp` is the end of the grace period, which begins with the request.
+fn time_of_request(timestamp_seconds: i64, grace_seconds: i64) -> String {
+    let time = DateTime::from_timestamp(timestamp_seconds.saturating_sub(grace_seconds), 0);
+    time.unwrap_or_default().to_rfc3339_opts(SecondsFormat::Secs, true)
 }

@@ -44,9 +44,12 @@ impl Selection {
     }
 
     pub(super) fn has(&self, key: &[u8]) -> bool {
-        has_prefix(&self.prefix, key)
-            || self.only.iter().any(|only| only.as_encoded_bytes() == key)
-            || self.namespace().is_some_and(|it| it.is_at(key) || it.place_of(key).is_some())
+        self.names(key) || self.namespace().is_some_and(|it| it.is_at(key) || it.place_of(key).is_some())
+    }
+
+    /// Whether `--prefix` or `--only` selects the key.
+    pub(super) fn names(&self, key: &[u8]) -> bool {
+        has_prefix(&self.prefix, key) || self.only.iter().any(|only| only.as_encoded_bytes() == key)
     }
 
     /// `pairs` are the selected ones of the moment, here and below.

@@ -161,6 +161,27 @@ async fn an_undo_without_keys_fails_and_names_a_revision() {
 }
 
 #[tokio::test]
+async fn the_named_revision_precedes_the_deletion_timestamp() {
+    const KEY: &str = "/registry/namespaces/shop";
+    let backup = Backup::in_folder();
+    let server = backup.serve(&[]).await;
+    put(&server, KEY, r#"{"metadata":{}}"#).await;
+    put(&server, "other", "value").await;
+    for _ in 0..2 {
+        put(&server, KEY, r#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#).await;
+    }
+    let request = pb::DeleteRangeRequest { key: KEY.into(), ..Default::default() };
+    KvClient::new(server.channel.clone()).delete_range(request).await.expect("deleted");
+    backup.wait_until_saved(1, 6).await;
+    let url = server.launch.client_url();
+    let undo = async |more: &[&str]| backup.restore(&[&["--into", &url], more].concat()).await;
+    undo(&["--only", KEY]).await.fails_with(&["--revision 3."]);
+    undo(&["--namespace=shop"]).await.fails_with(&["--revision 3."]);
+    undo(&["--only", KEY, "--revision=5"]).await.fails_with(&["Keys put back: 0", "try --revision 3\n"]);
+    undo(&["--only", KEY, "--revision=3"]).await.says(&["Keys put back: 1"]);
+}
+
+#[tokio::test]
 async fn a_time_after_a_recovery_needs_no_timeline() {
     let backup = Backup::in_folder();
     let mut launch = backup.launch(&[]);
