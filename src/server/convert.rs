@@ -118,7 +118,7 @@ pub(super) fn etcd_settings(config: &Config, store: &Path) -> EtcdSettings {
     EtcdSettings {
         versions: Some(EtcdVersions::next_to(store)),
         min_lease_ttl: config.raft.min_lease_ttl(),
-        max_learners: config.member.max_learners,
+        max_learners: Some(config.member.max_learners),
     }
 }
 
@@ -126,7 +126,11 @@ impl Conversion<'_> {
     /// Only a take-over has the flags of the member. Otherwise any limit for learners is possible.
     fn etcd_settings(&self, store: &Path) -> EtcdSettings {
         let settings = etcd_settings(self.config, store);
-        if self.config.take_over { settings } else { EtcdSettings { max_learners: usize::MAX, ..settings } }
+        if self.config.take_over {
+            settings
+        } else {
+            EtcdSettings { max_learners: Some(usize::MAX), ..settings }
+        }
     }
 
     /// Locks the directory, and runs `convert` if it holds data of `from`.

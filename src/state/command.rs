@@ -48,6 +48,11 @@ impl UndecodableEntry {
         Self { index, source }
     }
 
+    /// The text for such an entry has its own remedy.
+    pub(crate) fn is_of_etcd(&self) -> bool {
+        self.source.to_string().contains(ETCD_WROTE_IT)
+    }
+
     fn text(&self) -> String {
         let (index, source) = (self.index, self.source.to_string());
         match source.split_once(ETCD_WROTE_IT) {

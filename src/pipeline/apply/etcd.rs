@@ -3,7 +3,7 @@
 //! decide. Without them the entry is in doubt, and the member stops before it.
 
 use super::{Applier, Error, Failure, header, txn};
-use crate::base::ids::{LeaseId, LogPosition};
+use crate::base::ids::{LeaseId, LogPosition, MemberId};
 use crate::state::auth::{self, Authorizer, Identity};
 use crate::state::command::etcd::{EtcdPatch, Proposer};
 use crate::state::command::{
@@ -25,7 +25,8 @@ pub(crate) struct EtcdSettings {
     pub versions: Option<EtcdVersions>,
     /// In seconds.
     pub min_lease_ttl: i64,
-    pub max_learners: usize,
+    /// `None` if the list of members is not needed, as in a rescue. Then no doubt about that list stops `apply`.
+    pub max_learners: Option<usize>,
 }
 
 #[derive(Default)]
@@ -91,6 +92,7 @@ impl Applier {
         let Command { kind: Some(kind), requester, .. } = command else {
             return Ok(Err(Rejection::UnknownCommand.into()));
         };
+        self.check_members(position, &kind, bounds[0])?;
         let identity = requester.map(|by| Identity { user: by.user, revision: by.auth_revision });
         let identity = identity.unwrap_or_default();
         let checked = match proposer {
@@ -111,16 +113,6 @@ impl Applier {
         [oldest, newest]: [EtcdPatch; 2],
     ) -> Result<Result<(), Rejection>, Error> {
         let in_doubt = |why: &str| UndecodableEntry::of_etcd(position.index.0, why);
-        if let Kind::MemberChange(change) = kind
-            && oldest.has_max_learners()
-            && self.needs_more_learners(change)
-        {
-            return Err(in_doubt(
-                "it adds a second learner, which depends on --max-learners; let etcd apply it first, after decklog \
-                 export if Decklog has taken over. If etcd has refused the learner, start with --max-learners=1",
-            )
-            .into());
-        }
         let check = |etcd| self.check_as_etcd(kind, identity, etcd);
         if let Kind::Txn(txn) = kind
             && self.checks_permissions()
@@ -139,7 +131,9 @@ impl Applier {
             return Ok(verdict);
         }
         let met = self.etcd.settings.versions.as_ref().map(EtcdVersions::list).transpose();
-        let met = met.map_err(|error| in_doubt(&format!("the versions of etcd cannot be read: {error}")))?;
+        let met = met.map_err(|error| {
+            in_doubt(&format!("the versions of etcd cannot be read: {error}; check the disk"))
+        })?;
         let met = met.into_iter().flatten().map(|(minor, patch)| EtcdPatch { minor, patch });
         let mut verdicts = met.filter(|etcd| (oldest..=newest).contains(etcd)).map(check);
         match verdicts.next() {
@@ -152,11 +146,36 @@ impl Applier {
         }
     }
 
-    /// Whether a change is refused only by the default limit for learners.
-    fn needs_more_learners(&self, change: &MemberChange) -> bool {
-        let (members, limit) = (self.tables.members.now(), self.etcd.settings.max_learners as u64);
-        members.check(change) == Err(Rejection::TooManyLearners)
-            && members.check(&MemberChange { max_learners: Some(limit), ..change.clone() }).is_ok()
+    /// Fails if the list of members may differ from etcd's, because this member would then count a wrong quorum.
+    ///
+    /// The entry of a second learner does not tell etcd's `--max-learners`. If this member's flag allows that learner,
+    /// the entry is in doubt. Otherwise it is refused, and a wrong refusal shows when the learner publishes its
+    /// attributes. etcd stops at the attributes of an unknown member, too.
+    fn check_members(&self, position: LogPosition, kind: &Kind, oldest: EtcdPatch) -> Result<(), Error> {
+        let (Some(limit), members) = (self.etcd.settings.max_learners, self.tables.members.now()) else {
+            return Ok(());
+        };
+        let needs_more_learners = |change: &MemberChange| {
+            members.check(change) == Err(Rejection::TooManyLearners)
+                && members.check(&MemberChange { max_learners: Some(limit as u64), ..change.clone() }).is_ok()
+        };
+        let is_unknown = |id| !members.contains(MemberId(id)) && !members.is_removed(MemberId(id));
+        let why = match kind {
+            Kind::MemberChange(change) if oldest.has_max_learners() && needs_more_learners(change) => {
+                "it adds a second learner, which depends on --max-learners. If etcd has refused the learner, start \
+                 with --max-learners=1. Otherwise let etcd apply it first, after decklog export if Decklog has taken \
+                 over, or replace this member with one that runs etcd"
+                    .to_owned()
+            }
+            Kind::MemberAttributes(request) if is_unknown(request.member_id) => format!(
+                "it names the unknown member {:x}, so the list of members here is wrong. Probably etcd has a higher \
+                 --max-learners, and has accepted a second learner. A restart does not help: replace this member with \
+                 one that runs etcd, and take that over when no learner is left",
+                request.member_id
+            ),
+            _ => return Ok(()),
+        };
+        Err(UndecodableEntry::of_etcd(position.index.0, &why).into())
     }
 
     fn check_as_etcd(&self, kind: &Kind, identity: &Identity, etcd: EtcdPatch) -> Result<(), Rejection> {
@@ -283,7 +302,7 @@ mod tests {
         let member = |id, is_learner| pb::Member { id, is_learner, ..pb::Member::default() };
         let members = state.tables.members.clone();
         members.replace(Membership::new(vec![member(9, false)]).with_mixed(Some(version.to_owned())));
-        let settings = EtcdSettings { max_learners, ..EtcdSettings::default() };
+        let settings = EtcdSettings { max_learners: Some(max_learners), ..EtcdSettings::default() };
         let mut applier = Applier::new(state, LogPosition::default()).with_etcd(settings);
         for id in [1, 2] {
             let change = MemberChange { kind: Some(MemberKind::Add(member(id, true))), max_learners: None };

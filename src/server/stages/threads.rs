@@ -74,6 +74,14 @@ impl StageError for turn::Error {
         let Self::Apply(apply::Error::Store(fault)) = self else { return None };
         fault.into_damage()
     }
+
+    fn remedy(&self) -> &'static str {
+        if matches!(self, Self::Apply(apply::Error::Entry(entry)) if entry.is_of_etcd()) {
+            ""
+        } else {
+            CHECK_DISK
+        }
+    }
 }
 
 impl StageError for persist::Error {

@@ -213,7 +213,7 @@ impl RebuiltState {
             return Ok(());
         }
         let versions = Some(EtcdVersions::next_to(&places.store()));
-        let settings = EtcdSettings { versions, max_learners: usize::MAX, ..EtcdSettings::default() };
+        let settings = EtcdSettings { versions, max_learners: None, ..EtcdSettings::default() };
         let mut applier = self.applier()?.with_etcd(settings);
         let (mut changes, mut tables) = (Vec::new(), Vec::new());
         while let Some(entry) = log.entries.get(&(self.applied.index.0 + 1))

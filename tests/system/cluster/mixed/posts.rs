@@ -1,10 +1,11 @@
-//! Requests to `POST /raft` that etcd does not send. A lone member takes them after `decklog move back`.
+//! Requests to `POST /raft` that the installed etcd does not send. A lone member takes them after `decklog move back`.
 
 use std::io::{self, Write};
 use std::net::TcpStream;
 
 use ::decklog::wire::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
+use prost::encoding::encode_varint;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -26,8 +27,12 @@ struct MixedMember {
 
 impl MixedMember {
     async fn start() -> Self {
-        let server = Server::start(decklog_program(), &[]).await;
-        let back = decklog(&["move", "back", "--to=3.5", "--endpoints", &server.launch.client_url()]).await;
+        Self::start_with("--to=3.5", &[]).await
+    }
+
+    async fn start_with(version: &str, flags: &[&str]) -> Self {
+        let server = Server::start(decklog_program(), flags).await;
+        let back = decklog(&["move", "back", version, "--endpoints", &server.launch.client_url()]).await;
         assert!(back.0, "{}", back.1);
         let probed = http_client::get(server.launch.peer_port, "/raft/probing");
         Self {
@@ -53,6 +58,65 @@ impl MixedMember {
         let mut stream = self.begin(body.len());
         stream.write_all(body)?;
         Ok(http_client::read(&mut stream)?.status)
+    }
+
+    /// Forwards the proposal of an entry, as a follower that runs etcd does. Kind 1 changes the members.
+    async fn propose(&self, kind: u8, data: &[u8]) {
+        let (header, _) = self.members().await;
+        let mut message = vec![8, 2, 24, 7, 16];
+        encode_varint(header.member_id, &mut message);
+        message.extend(field(7, &[&[8, kind], &field(4, data)[..]].concat()));
+        // The member may stop before it answers.
+        drop(self.post(&message));
+    }
+
+    async fn propose_learner(&self, id: u8) {
+        let learner = format!(r#"{{"id":{id},"peerURLs":["unix://nowhere:{id}"],"isLearner":true}}"#);
+        self.propose(1, &[&[16, 3, 24, id], &field(4, learner.as_bytes())[..]].concat()).await;
+    }
+
+    async fn propose_attributes(&self, id: u8) {
+        self.propose(0, &field(1301, &[&[8, id], &field(2, &field(1, b"name"))[..]].concat())).await;
+    }
+
+    async fn members(&self) -> (pb::ResponseHeader, Vec<pb::Member>) {
+        let mut client = ClusterClient::new(self.server.channel.clone());
+        let list = client.member_list(pb::MemberListRequest::default()).await.expect("listed").into_inner();
+        (list.header.expect("a header"), list.members)
+    }
+}
+
+/// A field with bytes, in protobuf.
+fn field(number: u32, bytes: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    prost::encoding::bytes::encode(number, &bytes.to_vec(), &mut encoded);
+    encoded
+}
+
+/// The entries are those of an etcd 3.6 with `--max-learners=2`.
+#[tokio::test]
+async fn a_second_learner_of_etcd_stops_the_member_but_no_rescue() {
+    for (limit, cause) in [(1, "the unknown member 9"), (2, "it adds a second learner")] {
+        let mut member = MixedMember::start_with("--to=3.6", &[&format!("--max-learners={limit}")]).await;
+        member.propose_learner(8).await;
+        member.propose_attributes(8).await;
+        until("the first learner has its name", async || {
+            member.members().await.1.iter().any(|it| it.name == "name")
+        })
+        .await;
+        member.propose_learner(9).await;
+        if limit == 1 {
+            assert!(member.server.wait_for_log("too many learner members").await);
+            member.propose_attributes(9).await;
+        }
+        let (status, launch) = member.server.ended().await;
+        let log = launch.log();
+        let has_remedy = log.contains("replace this member") && !log.contains("check the disk");
+        assert!(status.code() == Some(1) && log.contains(cause) && has_remedy, "{log}");
+        let [data, saved] =
+            ["data", "saved"].map(|name| launch.folder.path().join(name).display().to_string());
+        let (is_whole, text) = decklog(&["rescue", &data, &saved]).await;
+        assert!(is_whole, "{text}");
     }
 }
 
