@@ -110,7 +110,7 @@ pub struct MemberConfig {
     /// `--initial-cluster-token`.
     pub(crate) token: String,
     pub(crate) mixes_with_untested_etcd: bool,
-    /// `--unsafe-no-fsync`, which has no effect on Linux.
+    /// `--unsafe-no-fsync`.
     pub(crate) skips_log_flushes: bool,
     pub(crate) features: FeatureConfig,
     /// Drop all other members from the cluster. Only for a data directory that already holds a member.

@@ -42,14 +42,12 @@ count_flushes() { # count_flushes PROGRAM [FLAG...]
 
 # envtest passes the flag if a line of the help begins with it.
 step_flushes() {
-  local skipped default linux listed='^\s*--unsafe-no-fsync\b'
+  local skipped default listed='^\s*--unsafe-no-fsync\b'
   grep -qE "$listed" <("$work/decklog" --help) || die "the help lacks --unsafe-no-fsync"
-  ! grep -qE "$listed" <("$work/linux" --help) || die "the help of Linux has --unsafe-no-fsync"
   skipped=$(count_flushes "$work/decklog" --unsafe-no-fsync=true)
   default=$(count_flushes "$work/decklog")
-  linux=$(count_flushes "$work/linux" --unsafe-no-fsync=true)
-  echo "flushes for 300 puts: $skipped with the flag, $default without it, and $linux with the flag on Linux"
-  ((skipped < 60 && default >= 300 && linux >= 300)) || die "expected fewer than 60, and at least 300 twice"
+  echo "flushes for 300 puts: $skipped with the flag, and $default without it"
+  ((skipped < 60 && default >= 300)) || die "expected fewer than 60, and at least 300"
 }
 
 step_habits() {

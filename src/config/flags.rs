@@ -394,7 +394,7 @@ const FEATURES: &[Flag] = &[
         "0",
         "the store is defragmented only on request",
     ),
-    honoured("max-learners", Unsigned, "1", "Maximum number of learners in the cluster"),
+    honoured("max-learners", Unsigned, "1", "Maximum number of learners; give all members the same value"),
     honoured("compaction-sleep-interval", Duration, "10ms", "Pause between two steps of a compaction"),
     ignored("downgrade-check-time", Duration, "5s", "a downgrade changes no data, so nothing is checked"),
     honoured("snapshot-catchup-entries", Unsigned, "5000", "Log entries kept for followers that are behind"),
@@ -407,14 +407,11 @@ const UNSAFE_FEATURE: &[Flag] = &[
         "false",
         "Remove all other members and continue alone with this member's data, if the quorum is lost for good",
     ),
-    // A flush takes about 18 ms on a Mac, so test frameworks look for this flag in the help.
-    #[cfg(portable)]
+    // envtest passes this flag only if the help lists it.
     honoured(
         "unsafe-no-fsync",
         Bool,
         "false",
         "Confirm writes without a flush; a power cut can then destroy the data",
     ),
-    #[cfg(not(portable))]
-    ignored("unsafe-no-fsync", Bool, "false", "Decklog always flushes writes before it confirms them"),
 ];

@@ -41,8 +41,7 @@ pub fn text() -> String {
     text
 }
 
-// The manual has the flags of Linux.
-#[cfg(all(test, not(portable)))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::config::flags::{self, Flag, Successor};

@@ -74,6 +74,9 @@ enum Opening {
 impl Startup {
     pub fn new(config: &Config, tls: &Tls, metrics: Metrics) -> Self {
         let flags = flags::of(config);
+        // `decklog doctor` cannot read flags, so it learns of these two from the metrics.
+        metrics.internal().max_learners.set(i64::try_from(config.member.max_learners).unwrap_or(i64::MAX));
+        metrics.internal().unsafe_no_fsync.set(config.member.skips_log_flushes.into());
         Self {
             status: StartStatus::new(&flags),
             decider: Decider::new(flags, new_id()),

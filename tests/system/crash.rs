@@ -32,6 +32,7 @@ mod recording;
 mod recovery_check;
 mod slow_reads;
 mod trace;
+mod unflushed;
 mod workload;
 mod writer;
 
@@ -65,7 +66,10 @@ async fn killed_server_keeps_acknowledged_writes() {
     let (seed, kills) =
         (seed("killed_server_keeps_acknowledged_writes"), number_variable("DECKLOG_KILLS").unwrap_or(KILLS));
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    let member = Member::new(&folder.path().join("data"));
+    kill_under_load(&Member::new(&folder.path().join("data")), seed, kills).await;
+}
+
+async fn kill_under_load(member: &Member, seed: u64, kills: u64) {
     let mut workload = Workload::new(WRITERS, seed);
     let began = Instant::now();
     let mut process = member.start().await;

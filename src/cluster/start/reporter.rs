@@ -64,7 +64,8 @@ impl Reporter {
         let reason = self.status.is_auto().then(|| self.status.reason())?;
         reason.or_else(|| match self.members.get(self.identity.member) {
             Some(own) if own.is_learner => {
-                Some("this member is a learner, and will vote when it is in sync".to_owned())
+                let text = "this member is a learner, and will vote when it is in sync, unless --promote-when-ready=false";
+                Some(text.to_owned())
             }
             Some(_) => None,
             None => Some("this member was removed".to_owned()),

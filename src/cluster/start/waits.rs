@@ -209,10 +209,11 @@ pub(crate) enum Wait {
     )]
     NameTaken { name: String, urls: String, id: u64 },
     #[error(
-        "the cluster takes no further learner until {0} votes. A learner that stays silent is removed. If it is \
-        meant to stay a learner, raise --max-learners on all members"
+        "the cluster takes no further learner until {names} votes. A learner that stays silent is removed. If it is \
+        meant to stay a learner, stop it, and run etcdctl member remove {id:x}, which needs no restart of a voter. \
+        Raise --max-learners on all members before you add it again"
     )]
-    TooManyLearners(String),
+    TooManyLearners { names: String, id: u64 },
     #[error(
         "the data directory has no room for the cluster's {mebibytes} MiB and a log. Enlarge its volume{folders}"
     )]

@@ -4,7 +4,12 @@ use super::Kind::{Bool, Text};
 use super::{Flag, honoured};
 
 pub(super) const HEALING: &[Flag] = &[
-    honoured("promote-when-ready", Bool, "false", "Promote this learner to a voter as soon as it is in sync"),
+    honoured(
+        "promote-when-ready",
+        Bool,
+        "false",
+        "Promote this learner to a voter once it is in sync; with auto, the default is true",
+    ),
     honoured(
         "rejoin",
         Bool,

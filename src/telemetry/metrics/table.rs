@@ -82,6 +82,8 @@ table! {
     audit_log_failing: Gauge = "decklog_audit_log_failing", "1 while the audit log cannot be written", [], ();
     backup_enabled: Gauge = "decklog_backup_enabled", "1 when this member has a continuous backup", [], ();
     backup_last_save: Gauge = "decklog_backup_last_save_timestamp_seconds", "Time of the newest restorable moment that this member wrote", [], ();
+    max_learners: Gauge = "decklog_max_learners", "The value of --max-learners", [], ();
+    unsafe_no_fsync: Gauge = "decklog_unsafe_no_fsync", "1 with --unsafe-no-fsync", [], ();
     peer_lag: GaugeVec = "decklog_peer_lag_entries", "Committed entries that a peer lacks; only the leader has this metric", ["To"], ();
     prefix_keys: GaugeVec = "decklog_prefix_keys", "Keys with a prefix", ["prefix"], ();
     prefix_bytes: GaugeVec = "decklog_prefix_bytes", "Stored bytes with a prefix, live or history", ["prefix", "kind"], ();

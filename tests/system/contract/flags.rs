@@ -112,6 +112,23 @@ fn an_explicit_default_changes_nothing() {
     }
 }
 
+#[test]
+fn auto_changes_only_the_default_of_promote_when_ready() {
+    let promotes = |flags: &[&str]| {
+        let flags = ["--initial-cluster-state=auto"].iter().chain(flags).map(ToString::to_string);
+        outcome(&flags.collect::<Vec<_>>(), &[]).contains("promote_when_ready: true")
+    };
+    assert!(promotes(&[]) && promotes(&["--promote-when-ready"]));
+    assert!(!promotes(&["--promote-when-ready=false"]));
+}
+
+/// envtest passes the flag only if a line of the help begins with it.
+#[test]
+fn the_help_lists_unsafe_no_fsync() {
+    let help = Command::new(decklog_program()).arg("--help").output().expect("the program runs").stdout;
+    assert!(String::from_utf8_lossy(&help).lines().any(|line| line.trim().starts_with("--unsafe-no-fsync ")));
+}
+
 /// Prevents this bug: 0 was refused, or meant "as often as possible".
 #[test]
 fn zero_means_the_default_as_in_etcd() {

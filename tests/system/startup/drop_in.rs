@@ -109,7 +109,7 @@ async fn variables_of_packages_start_a_server() {
     let log = Server::launch(launch).await.stop().await.log();
     let warnings: Vec<&str> = log.lines().filter(|line| line.contains("\"warn\"")).collect();
     assert_eq!(warnings.len(), 1, "{log}");
-    assert!(warnings[0].contains("ETCD_UNSAFE_NO_FSYNC has no effect"), "{log}");
+    assert!(warnings[0].contains("--unsafe-no-fsync is set"), "{log}");
 }
 
 /// The shortest TTL is one and a half election timeouts, in whole heartbeats.

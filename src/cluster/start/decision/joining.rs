@@ -132,7 +132,10 @@ fn add_learner(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     let names: Vec<_> = learners.iter().map(|learner| learner.label()).collect();
     let step = match silent.iter().find(|(_, since)| facts.round.uptime >= **since + facts.flags.patience) {
         Some((id, _)) => request(JoinRequest::Remove(*id)),
-        None => NextStep::Wait(Wait::TooManyLearners(names.join(" or "))),
+        None => NextStep::Wait(Wait::TooManyLearners {
+            names: names.join(" or "),
+            id: learners.first().map_or(0, |learner| learner.id),
+        }),
     };
     step.after([Change::SilentSince(silent)])
 }

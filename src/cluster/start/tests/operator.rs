@@ -109,7 +109,10 @@ impl World {
         {
             self.count("addresses updated", host);
             self.propose(leader, LoggedCommand::Move(id, self.hosts[host].address));
-        } else if let Some((id, leader)) = id("member remove ").zip(leader) {
+        } else if let Some((id, leader)) = id("member remove ").zip(leader)
+            // No simulated learner is meant to stay one, so a joining member must remove a silent one by itself.
+            && !text.contains("meant to stay a learner")
+        {
             self.propose(leader, LoggedCommand::Remove(id));
         } else if let Some(own) =
             self.running(0).filter(|it| it.seats.len() == 1 && it.seats[0].address != self.hosts[0].address)

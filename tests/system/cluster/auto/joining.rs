@@ -75,6 +75,31 @@ async fn a_dead_learner_does_not_block_several_joiners() {
 }
 
 #[tokio::test]
+async fn a_learner_stays_one_if_told_to_and_the_log_says_how_to_make_room() {
+    let mut hosts = Hosts::founded(4, &[FAST]).await;
+    let id = hosts.add_learner(3).await;
+    hosts.launches[3].more_flags.push("--promote-when-ready=false".to_owned());
+    hosts.start(&[3]);
+    hosts.until_logged(3, "ready to serve client requests").await;
+    // The return of this voter takes several changes of members, during which the learner could be promoted.
+    hosts.lose_data(&[2]);
+    hosts.start(&[2]);
+    hosts.until_waiting(2, &format!("etcdctl member remove {id:x}, which needs no restart")).await;
+    assert!(hosts.members(0).await.1.iter().any(|member| member.id == id && member.is_learner));
+    assert!(!hosts.launches[3].log().contains("promoted"), "{}", hosts.logs());
+
+    hosts.kill(&[3]);
+    let mut client = ClusterClient::new(channel(&hosts.launches[0].client_url()));
+    until("the learner is removed", async || {
+        drop(client.member_remove(pb::MemberRemoveRequest { id }).await);
+        hosts.members(0).await.1.iter().all(|member| member.id != id)
+    })
+    .await;
+    hosts.until_ready(&[2]).await;
+    hosts.check(&[0, 1, 2], &["first"]).await;
+}
+
+#[tokio::test]
 async fn added_members_keep_their_id_and_namesakes_wait() {
     let mut hosts = Hosts::founded(5, &[FAST]).await;
     let id = hosts.add_learner(3).await;

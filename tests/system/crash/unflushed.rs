@@ -1,0 +1,57 @@
+//! `--unsafe-no-fsync`: writes wait for no flush, and still survive a crash of the process.
+
+use std::collections::BTreeSet;
+
+use decklog::wire::etcdserverpb::PutRequest;
+
+use super::process::Member;
+use super::recording::with_trace;
+use super::trace::{self, Action, WrittenBytes};
+use super::{kill_under_load, seed};
+use crate::support::libraries::library_or_skip;
+
+const VARIABLE: &str = "ETCD_UNSAFE_NO_FSYNC";
+const PUTS: usize = 20;
+const KILLS: u64 = 5;
+
+/// The flushes of the log during puts that follow each other. `None` if the test cannot run.
+async fn count_flushes(skips_flushes: &str) -> Option<usize> {
+    let folder = tempfile::tempdir().expect("a temporary folder can be created");
+    let library = library_or_skip("the_log_is_not_flushed", "trace", folder.path())?;
+    let (root, trace) = (folder.path().join("root"), folder.path().join("trace"));
+    std::fs::create_dir(&root).expect("the folder is new");
+    let member = Member::new(&root.join("data")).with_variable(VARIABLE, skips_flushes);
+    let process = with_trace(&member, &library, &root, &trace).start().await;
+    let before = trace::length(&trace);
+    for _ in 0..PUTS {
+        process.kv().put(PutRequest { key: "key".into(), ..Default::default() }).await.expect("put");
+    }
+    process.kill();
+    // Another thread prepares the next segment. It flushes that file, but writes only zeros.
+    let (mut with_data, mut flushes) = (BTreeSet::new(), 0);
+    for record in trace::read(&trace).into_iter().filter(|record| record.position >= before) {
+        match record.action {
+            Action::Write { bytes: WrittenBytes::Zeros(_), .. } => {}
+            Action::Write { file, .. } => _ = with_data.insert(file),
+            Action::SyncEnd { path, file, .. } if path.starts_with(member.data.join("member/wal")) => {
+                flushes += usize::from(with_data.contains(&file));
+            }
+            _ => {}
+        }
+    }
+    Some(flushes)
+}
+
+#[tokio::test]
+async fn the_log_is_not_flushed() {
+    let Some(usual) = count_flushes("false").await else { return };
+    assert!(usual >= PUTS, "{usual} flushes without the flag");
+    assert_eq!(count_flushes("true").await, Some(0));
+}
+
+#[tokio::test]
+async fn a_kill_loses_no_unflushed_write() {
+    let folder = tempfile::tempdir().expect("a temporary folder can be created");
+    let member = Member::new(&folder.path().join("data")).with_variable(VARIABLE, "true");
+    kill_under_load(&member, seed("a_kill_loses_no_unflushed_write"), KILLS).await;
+}
