@@ -20,30 +20,47 @@ struct Distribution {
     folder: &'static str,
     /// For `FLAGS`, below the folder.
     files: [&'static str; 3],
+    /// Where etcd serves its metrics, if its client port does not.
+    metrics_url: Option<&'static str>,
 }
 
 const RANCHER_FILES: [&str; 3] = ["tls/etcd/server-ca.crt", "tls/etcd/client.crt", "tls/etcd/client.key"];
+const RANCHER_METRICS: Option<&str> = Some("http://127.0.0.1:2381");
 const DISTRIBUTIONS: [Distribution; 3] = [
     Distribution {
         name: "kubeadm",
         folder: "/etc/kubernetes/pki/etcd",
         files: ["ca.crt", "healthcheck-client.crt", "healthcheck-client.key"],
+        metrics_url: None,
     },
-    Distribution { name: "k3s", folder: "/var/lib/rancher/k3s/server", files: RANCHER_FILES },
-    Distribution { name: "RKE2", folder: "/var/lib/rancher/rke2/server", files: RANCHER_FILES },
+    Distribution {
+        name: "k3s",
+        folder: "/var/lib/rancher/k3s/server",
+        files: RANCHER_FILES,
+        metrics_url: RANCHER_METRICS,
+    },
+    Distribution {
+        name: "RKE2",
+        folder: "/var/lib/rancher/rke2/server",
+        files: RANCHER_FILES,
+        metrics_url: RANCHER_METRICS,
+    },
 ];
 
 /// `program` and `args` are the command that has failed.
 pub(super) fn suggest(program: &Path, args: &[OsString]) {
     let words = [program.as_os_str()].into_iter().chain(args.iter().map(OsString::as_os_str));
     let Some(words) = words.map(|word| word.to_str()).collect::<Option<Vec<_>>>() else { return };
-    for Distribution { name, folder, files } in DISTRIBUTIONS {
+    let needs_metrics =
+        words.get(1) == Some(&"doctor") && !words.iter().any(|word| word.starts_with("--metrics-urls"));
+    for Distribution { name, folder, files, metrics_url } in DISTRIBUTIONS {
         let files = files.map(|file| format!("{folder}/{file}"));
         let rights = files.each_ref().map(|file| access(file, Access::READ_OK));
         let is_here =
             Path::new(folder).exists() && rights.iter().all(|it| matches!(it, Ok(()) | Err(Errno::ACCESS)));
         let sudo = if rights.iter().all(Result::is_ok) { "" } else { "sudo " };
-        let command = with_variables(std::env::vars_os()) + &with_files(&words, &files);
+        let mut command = with_variables(std::env::vars_os()) + &with_files(&words, &files);
+        command.extend(metrics_url.filter(|_| needs_metrics).map(|url| format!(" --metrics-urls={url}")));
         let is_given = |file: &String| {
             words.iter().any(|word| word.ends_with(file))
                 || std::env::vars_os().any(|(_, value)| value == file.as_str())

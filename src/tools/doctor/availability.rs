@@ -35,6 +35,9 @@ pub(super) fn check_cluster(examination: &Examination, report: &mut Report) {
         let text = "The cluster has two voters, so it stops if either of them fails.";
         report.add("quorum", Finding::warning(text, "Add a third voter: see docs/cluster.md."), None);
     }
+    if let Some(finding) = no_room_for_learner(examination) {
+        report.add("quorum", finding, None);
+    }
     broken_links(examination, report);
 }
 
@@ -53,11 +56,7 @@ pub(super) fn unreachable(
                     && !is_out_of_reach(other, examination)
             };
             let urls = joined(examination.servers.iter().filter(has_cause).map(|other| &other.url));
-            let remedy = match cause.ends_with("has expired") {
-                true => "Renew it.",
-                false => "Start it, or read its log. If it has another address from here, name that in --endpoints.",
-            };
-            (format!("{urls}: {cause}."), remedy.to_owned())
+            (format!("{urls}: {cause}."), connection_remedy(cause).to_owned())
         }
         Err(Failure::Silent) => (
             "It accepts connections, but gives no answer in time. Either it hangs, or it is etcd, which serves clients \
@@ -85,6 +84,19 @@ pub(super) fn unreachable(
     };
     found.push(Finding::problem(text, remedy));
     Some(())
+}
+
+/// A server that has answered the TLS handshake is running, so starting it is no remedy.
+fn connection_remedy(cause: &str) -> &'static str {
+    if cause.ends_with("has expired") {
+        "Renew it."
+    } else if cause.contains("not valid for name") {
+        "Add that name to its certificate, or give --endpoints a name that the certificate has: see docs/tls.md."
+    } else if cause.contains("certificate") || cause.contains("does not speak TLS") {
+        "Compare its TLS flags and certificates with those of this command: see docs/tls.md."
+    } else {
+        "Start it, or read its log. If it has another address from here, name that in --endpoints."
+    }
 }
 
 fn silence_remedy(server: &Server, examination: &Examination) -> String {
@@ -218,6 +230,30 @@ fn absent(member: &pb::Member, examination: &Examination) -> Option<(&'static st
             ("quorum", Finding::problem("This voter has never started, but counts for the quorum.", remedy))
         }
     })
+}
+
+/// A voter that has lost its data returns as a learner, so it needs a free place under `--max-learners`. With fewer than
+/// three voters, that loss ends the quorum anyway. A learner that is down or lags has a finding of its own.
+fn no_room_for_learner(examination: &Examination) -> Option<Finding> {
+    // Any voter may lead, and apply its own limit. etcd and older releases do not report theirs.
+    let limits: Option<Vec<_>> = examination.serving().map(|it| it.metric("decklog_max_learners")).collect();
+    let limit = limits?.into_iter().reduce(f64::min)?;
+    let is_in_sync = |server: &Server| {
+        server.state().is_some() && !server.lacks_leader() && goal_of_laggard(server, examination).is_none()
+    };
+    let learners = examination.members.values().filter(|member| member.is_learner);
+    let learners: Vec<_> =
+        learners.filter(|it| examination.server_of(it.id).is_some_and(is_in_sync)).collect();
+    let text = format!(
+        "Learners take all places that --max-learners allows: {}. A voter that loses its data cannot join again.",
+        joined(learners.iter().map(|learner| name_of(learner)))
+    );
+    let remedy = format!(
+        "Run `etcdctl member promote {:x}`. If it is meant to stay a learner, raise --max-learners on all members.",
+        learners.first()?.id
+    );
+    (examination.voters().count() >= 3 && learners.len() as f64 >= limit)
+        .then(|| Finding::warning(text, remedy))
 }
 
 /// Followers serve without a link to each other, but cannot elect one of them when the leader fails.

@@ -119,6 +119,14 @@ fn split(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -
 fn disk(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<()> {
     let (metrics, remedy) =
         (server.metrics()?, "Check the disk, and what else uses it. A member needs an SSD.");
+    if metrics.sum("decklog_unsafe_no_fsync") > Some(0.0) {
+        let text =
+            "It does not flush its log, so a power cut can lose acknowledged writes, or destroy its data.";
+        found.push(Finding::warning(
+            text,
+            "Unless it serves only tests, restart it without --unsafe-no-fsync.",
+        ));
+    }
     if metrics.sum("decklog_disk_full") > Some(0.0) {
         found.push(Finding::problem("Its disk is full.", "Enlarge the volume: see docs/full-disk.md."));
     } else if let Some(fault) = metrics.series("decklog_unfit_to_lead").find(|series| series.value > 0.0) {

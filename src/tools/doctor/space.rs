@@ -22,6 +22,8 @@ struct StoreBytes {
     counted: f64,
     used: f64,
     quota: f64,
+    /// The quota is unknown, and the size of the file stands in for it.
+    is_quota_assumed: bool,
 }
 
 impl StoreBytes {
@@ -37,9 +39,12 @@ impl StoreBytes {
             ),
         };
         // The status of etcd 3.5 lacks the quota. A negative one means that there is none.
-        let quota = if quota == 0.0 { server.metric("etcd_server_quota_backend_bytes")? } else { quota };
+        let known = if quota == 0.0 { server.metric("etcd_server_quota_backend_bytes") } else { Some(quota) };
+        // NOSPACE shows that the file has reached the quota, even if the member serves no metrics.
+        let quota = known.or(has_no_space(server).then_some(file))?;
         let quota = if quota > 0.0 { quota } else { f64::INFINITY };
-        Some(Self { counted: if server.is_etcd() { file } else { used }, used, quota })
+        let counted = if server.is_etcd() { file } else { used };
+        Some(Self { counted, used, quota, is_quota_assumed: known.is_none() })
     }
 
     fn share(&self) -> f64 {
@@ -56,6 +61,10 @@ pub(super) fn fullest(servers: &[Server]) -> Option<&Server> {
 
 fn alarms(server: &Server) -> Option<impl Iterator<Item = &str>> {
     Some(server.state()?.status.errors.iter().filter_map(|error| Some(error.split_once("alarm:")?.1.trim())))
+}
+
+fn has_no_space(server: &Server) -> bool {
+    alarms(server).is_some_and(|mut kinds| kinds.any(|kind| kind == "NOSPACE"))
 }
 
 pub(super) fn alarm(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
@@ -94,7 +103,7 @@ fn full_store(
     examination: &Examination,
     found: &mut Vec<Finding>,
 ) -> Option<()> {
-    let has_alarm = examination.servers.iter().filter_map(alarms).flatten().any(|kind| kind == "NOSPACE");
+    let has_alarm = examination.servers.iter().any(has_no_space);
     if StoreBytes::of(server)?.share() > NEARLY_FULL
         && !has_alarm
         && let Some((_, text, remedy)) = diagnosis(examination).filter(|(name, ..)| *name == check)
@@ -108,18 +117,27 @@ fn full_store(
 fn diagnosis(examination: &Examination) -> Option<(&'static str, String, String)> {
     let server = fullest(&examination.servers)?;
     let bytes = StoreBytes::of(server)?;
-    let full =
-        format!("The store takes {:.0}% of its quota of {}", 100.0 * bytes.share(), size(bytes.quota as u64));
-    if bytes.used / bytes.quota <= NEARLY_FULL {
-        let text = format!("{full}, but only {} are in use.", size(bytes.used as u64));
-        return Some(("space", text, format!("Run {DEFRAG}.")));
-    }
+    let quota = size(bytes.quota as u64);
+    let full = match bytes.is_quota_assumed {
+        true => format!("The store takes {quota}"),
+        false => format!("The store takes {:.0}% of its quota of {quota}", 100.0 * bytes.share()),
+    };
     let revision = server.state().map_or("REVISION".to_owned(), |state| state.header().revision.to_string());
     let then = if server.is_etcd() { format!(", and then {DEFRAG}") } else { String::new() };
     let compact = format!(
         "run `etcdctl compaction --physical {revision}`{then}. To keep it small, set or shorten \
          --auto-compaction-retention on all members."
     );
+    if bytes.used / bytes.quota <= NEARLY_FULL {
+        let text = format!("{full}, but only {} are in use.", size(bytes.used as u64));
+        // The file may have grown beyond the real quota, so the part in use may still be too large.
+        let more = if bytes.is_quota_assumed {
+            format!(" If that frees too little, {compact}")
+        } else {
+            String::new()
+        };
+        return Some(("space", text, format!("Run {DEFRAG}.{more}")));
+    }
     // A user sees only the keys that it may read, and a small part says nothing about the whole.
     let usage =
         server.usage.as_ref().map(|all| (all.live_bytes.unsigned_abs(), all.history_bytes.unsigned_abs()));

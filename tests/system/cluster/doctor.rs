@@ -170,6 +170,11 @@ async fn start(program: &Path, size: usize, flags: &[&str]) -> (Cluster, String)
     (cluster, url)
 }
 
+/// The flags that leave a place for a returning voter beside a learner. etcd 3.5 has no such flag, and gets no warning.
+fn room_for_a_learner(program: &Path) -> &'static [&'static str] {
+    if program == decklog_program() { &["--max-learners=2"] } else { &[] }
+}
+
 async fn add_learner(cluster: &mut Cluster) -> usize {
     add(cluster, true).await
 }
@@ -230,7 +235,8 @@ async fn a_hundred_runs_find_nothing_in_a_healthy_cluster() {
     for program in programs() {
         let memory = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
         let data_dir = |member: usize| format!("--data-dir={}/{member}", memory.path().display());
-        let options = Options { program, ..Options::with_flags(&["--strict-reconfig-check=false"]) };
+        let flags = [&["--strict-reconfig-check=false"], room_for_a_learner(&program)].concat();
+        let options = Options { program, ..Options::with_flags(&flags) };
         let mut cluster =
             Cluster::start_customized(3, options, |member, launch| launch.more_flags.push(data_dir(member)))
                 .await;

@@ -38,7 +38,7 @@ async fn an_endpoint_that_is_no_etcd_gets_one_line() {
 #[tokio::test]
 async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
     join_all(programs().map(async |program| {
-        let (mut cluster, url) = start(&program, 3, &[]).await;
+        let (mut cluster, url) = start(&program, 3, room_for_a_learner(&program)).await;
         let learner = add_learner(&mut cluster).await;
         cluster.launch(learner).await;
         finds(&url, &[]).await;
@@ -255,5 +255,23 @@ async fn a_ca_that_expires_first_is_reported() {
         .says("--cert expires in 6.0 days")
         .says("renew the intermediate or the CA");
         until("the log names the CA", async || !is_decklog || launch.log().contains("renew that CA")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_member_with_a_wrong_certificate_is_not_called_down() {
+    let good = Server::start(decklog_program(), &[]).await;
+    let mut launch = Launch::new(decklog_program(), &["--cert-file=server.crt", "--key-file=server.key"]);
+    let authority = Authority::new(launch.folder.path());
+    authority.sign("server", &CertificateOptions { hosts: &["other.invalid"], ..Default::default() });
+    let url = format!("https://127.0.0.1:{}", launch.client_port);
+    launch.more_flags.extend(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={url}")));
+    let _process = launch.spawn();
+    let endpoints = format!("{},{url}", good.launch.client_url());
+    let trusting = format!("{endpoints} --cacert={}", authority.file("ca.crt"));
+    for (words, remedy) in
+        [(trusting, "Add that name to its certificate"), (endpoints, "Compare its TLS flags")]
+    {
+        assert!(!until_report(&words, |report| report.has(remedy)).await.has("Start it"));
     }
 }

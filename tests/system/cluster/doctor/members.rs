@@ -66,6 +66,16 @@ async fn a_learner_that_does_not_catch_up_is_found() {
 }
 
 #[tokio::test]
+async fn a_learner_that_takes_the_last_place_is_found() {
+    let (mut cluster, url) = start(decklog_program(), 3, &[]).await;
+    let learner = add_learner(&mut cluster).await;
+    cluster.launch(learner).await;
+    let report = finds(&url, &["warning quorum"]).await.says("--max-learners allows: m3.");
+    report.follow(&url, "etcdctl member promote").await;
+    finds(&url, &[]).await;
+}
+
+#[tokio::test]
 async fn frequent_elections_are_found() {
     for program in programs() {
         let (cluster, url) = start(&program, 3, &[]).await;

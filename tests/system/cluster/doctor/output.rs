@@ -10,6 +10,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 use super::*;
 use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::peers::skip_on_this_machine;
+use crate::support::ports::free_port;
 use crate::support::server::{Launch, Process, Server};
 
 async fn on_terminal(url: &str, columns: u16, no_color: &str) -> String {
@@ -61,6 +62,7 @@ async fn on_host(root: &Path, script: &str) -> Output {
 
 #[tokio::test]
 async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
+    const RANCHER_METRICS: &str = "http://127.0.0.1:2381";
     let rancher = ["server-ca.crt", "client.crt", "client.key"];
     let hosts = [
         (
@@ -86,6 +88,8 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
         let flags =
             "--cert-file=server.crt --key-file=server.key --trusted-ca-file=ca.crt --client-cert-auth";
         launch.more_flags.extend(flags.split(' ').map(str::to_owned));
+        let metrics = format!("http://127.0.0.1:{}", free_port());
+        launch.more_flags.push(format!("--listen-metrics-urls={metrics}"));
         let _process = launch.spawn();
         let files = ["ca.crt", "client.crt", "client.key"].map(|name| authority.file(name));
         let own = format!("{address} --cacert={} --cert={} --key={}", files[0], files[1], files[2]);
@@ -115,7 +119,13 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
                     refused.code == Some(1) && text.contains(&format!("certificates of {name}")),
                     "{refused:?}"
                 );
-                let followed = on_host(root, text.lines().last().expect("it has lines")).await;
+                let command = text.lines().last().expect("it has lines");
+                assert_eq!(
+                    command.ends_with(&format!(" --metrics-urls={RANCHER_METRICS}")),
+                    name != "kubeadm"
+                );
+                // That port may belong to another program on this machine.
+                let followed = on_host(root, &command.replace(RANCHER_METRICS, &metrics)).await;
                 // One member cannot move without a stop, and etcd leaves du to a snapshot.
                 let text = followed.stdout_text() + &followed.stderr_text();
                 let has_connected = followed.code == Some(0)

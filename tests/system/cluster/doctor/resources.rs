@@ -5,6 +5,8 @@ use std::fs;
 use super::*;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
+use crate::support::ports::free_port;
+use crate::support::server::Server;
 
 /// Fills 85 % of a quota of 4 MB.
 async fn fill(cluster: &Cluster, key: impl Fn(usize) -> String) -> i64 {
@@ -133,4 +135,31 @@ async fn a_full_prefix_and_different_quotas_are_found() {
     assert_eq!(report.remedy(), "Give all members the same --prefix-quota.");
     restart(&mut cluster, 2, &["--prefix-quota=app/*/=50keys"]).await;
     finds(&url, &[]).await;
+}
+
+/// As under k3s, the client port serves no metrics, which alone have the quota of etcd 3.5.
+#[tokio::test]
+async fn a_full_store_without_metrics_gets_a_remedy_that_works() {
+    let Some(etcd) = peer_or_skip("a_full_store_without_metrics_gets_a_remedy_that_works", "etcd") else {
+        return;
+    };
+    let http = format!("--listen-client-http-urls=http://127.0.0.1:{}", free_port());
+    let server = Server::start(&etcd, &[&http, "--quota-backend-bytes=2000000"]).await;
+    let url = server.launch.client_url();
+    let put = format!("put key {}", "x".repeat(100_000));
+    until("a write is refused", async || {
+        decklog(&format!("ctl --endpoints={url} {put}")).await.stderr_text().contains("space exceeded")
+    })
+    .await;
+    let report =
+        finds(&url, &["problem alarm", "skipped"]).await.says("compaction --physical").says("defrag");
+    report.follow(&url, "etcdctl").await;
+    ctl(&url, &put).await;
+    finds(&url, &["skipped"]).await;
+}
+
+#[tokio::test]
+async fn a_member_that_does_not_flush_is_found() {
+    let server = Server::start(decklog_program(), &["--unsafe-no-fsync"]).await;
+    finds(&server.launch.client_url(), &["warning disk"]).await.says("without --unsafe-no-fsync");
 }
