@@ -1,7 +1,9 @@
 //! The time of consensus and of its log. A server uses the system's clock, and a simulation turns its own.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 /// The default is the system's monotonic clock. A manual one has its start, and the nanoseconds since then. Clones show
@@ -15,6 +17,19 @@ impl Clock {
             None => Instant::now(),
             Some((start, nanoseconds)) => *start + Duration::from_nanos(nanoseconds.load(Ordering::Relaxed)),
         }
+    }
+
+    /// A manual clock has no timer, so its sleep asks to be polled again until the time has passed.
+    pub async fn sleep(&self, time: Duration) {
+        if self.0.is_none() {
+            return tokio::time::sleep(time).await;
+        }
+        let until = self.now() + time;
+        let has_passed = poll_fn(|context| {
+            context.waker().wake_by_ref();
+            if self.now() < until { Poll::Pending } else { Poll::Ready(()) }
+        });
+        has_passed.await;
     }
 }
 

@@ -6,7 +6,7 @@ mod etcd_renewals;
 mod reconfiguration;
 mod shrinking;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tonic::Status;
 
@@ -70,7 +70,10 @@ impl Leader {
             tokio::select! {
                 biased;
                 confirmed = self.confirm(term) => confirmed?,
-                () = self.confirm_while_logs_hang(term) => {}
+                () = self.confirm_without_barrier(term, ids, &ttls) => {
+                    self.metrics.lease_renewed.inc_by(ids.len() as u64);
+                    return Ok(ttls);
+                }
             }
             // Now this member knows every grant and revocation that was acknowledged before this call.
             let granted: Vec<i64> = ids.iter().map(|id| self.leases.granted_ttl(*id).unwrap_or(0)).collect();
@@ -79,7 +82,7 @@ impl Leader {
                 return Ok(granted);
             }
             // A lease was not known yet, or it has expired and is not revoked yet. A new leader may still extend it.
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.consensus.progress().sleep(CHECK_INTERVAL).await;
         }
     }
 
@@ -91,7 +94,7 @@ impl Leader {
         let term = self.term()?;
         self.confirm(term).await?;
         self.check_lead(term)?;
-        let found = self.leases.time_to_live(id, keys, Instant::now());
+        let found = self.leases.time_to_live(id, keys, self.consensus.progress().now());
         let (header, id) = (None, id.0);
         Ok(match found {
             Some(lease) => pb::LeaseTimeToLiveResponse {
@@ -128,7 +131,12 @@ impl Leader {
     pub fn lead(&self, term: Term) -> bool {
         let alone = self.members.now().voters().len() == 1;
         let extension = if alone { Duration::ZERO } else { self.extension };
-        self.leases.lead(term, self.consensus.status().applied.term, Instant::now(), extension)
+        self.leases.lead(
+            term,
+            self.consensus.status().applied.term,
+            self.consensus.progress().now(),
+            extension,
+        )
     }
 
     /// Confirms with a read barrier that this member still leads in `term`.
@@ -138,13 +146,28 @@ impl Leader {
         if status.is_leader && status.term == term { Ok(()) } else { Err(ClientError::NotLeader.into()) }
     }
 
-    /// A barrier needs the consensus loops, and so waits while all logs hang. Renewals need no disk, and their clients
-    /// would give up their leases. So `background/hanging_loop` gives the same confirmation by asking every member.
-    async fn confirm_while_logs_hang(&self, term: Term) {
-        let (began, mut moments) = (Instant::now(), self.consensus.progress().nobody_went_on.subscribe());
-        let leads = || self.term().is_ok_and(|present| present == term) && self.lead(term);
-        let confirmed = moments.wait_for(|moment| *moment >= Some(began) && leads()).await;
-        drop(confirmed.expect("this leader holds the sender"));
+    /// Returns if renewals that gave these `ttls` are valid without a read barrier, and otherwise never. A barrier needs
+    /// the consensus loops, so it waits while all logs hang. Renewals need no disk, and their clients would give up their
+    /// leases meanwhile.
+    ///
+    /// If a majority is still in this term after the renewal, no newer leader exists, and this member's log has every
+    /// committed entry. `background/hanging_loop` asks for that. But another member may have applied more of those
+    /// entries. So a lease that is unknown here, or that the log may revoke, needs the barrier.
+    async fn confirm_without_barrier(&self, term: Term, ids: &[LeaseId], ttls: &[i64]) {
+        let progress = self.consensus.progress();
+        if self.members.now().voters() != [self.own.0] {
+            let (began, mut confirmations) = (progress.now(), progress.confirmed_term.subscribe());
+            let confirmed =
+                confirmations.wait_for(|last| last.is_some_and(|(of, at)| of == term && at > began));
+            drop(confirmed.await.expect("this leader holds the sender"));
+        }
+        // In this order: a revocation that is applied by now has left the table of leases.
+        let lives = |(id, ttl): (&LeaseId, &i64)| {
+            *ttl > 0 && !progress.may_revoke(*id) && self.leases.granted_ttl(*id) == Some(*ttl)
+        };
+        if !(self.term().is_ok_and(|present| present == term) && ids.iter().zip(ttls).all(lives)) {
+            std::future::pending::<()>().await;
+        }
     }
 
     /// Starts the lease deadlines after a barrier. That fails only if there is a newer leader.
@@ -169,7 +192,7 @@ impl Leader {
 
     /// Restarts leases, and clears their checkpoints with one command. Returns the TTLs that they had before that.
     async fn restart_leases(&self, ids: &[LeaseId]) -> Result<Vec<i64>, ConsensusError> {
-        let (now, mut checkpoints) = (Instant::now(), Vec::new());
+        let (now, mut checkpoints) = (self.consensus.progress().now(), Vec::new());
         let restart = |id: &LeaseId| {
             let Some(renewed) = self.leases.renew(*id, now) else { return 0 };
             if renewed.is_checkpointed {

@@ -1,6 +1,6 @@
 //! Consensus: one loop owns raft and its log. All other modules hold a [`Handle`]. Owns the order and the durability of
-//! commands. It reads three things of a command: membership changes, whether it frees space on a full disk, and in a
-//! mixed cluster which lease it revokes. `apply` interprets everything else.
+//! commands. It reads four things of a command: membership changes, whether it frees space on a full disk, whether it
+//! is bound to a term, and which lease it revokes. `apply` interprets everything else.
 //! `docs/internals/consensus.md` defines the words, and lists the invariants.
 
 mod additions;

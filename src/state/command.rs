@@ -6,6 +6,7 @@ pub(crate) mod etcd;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::base::ids::LeaseId;
 use crate::state::mvcc::UnreadRanges;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::log;
@@ -77,6 +78,27 @@ pub fn decode(index: u64, data: &Bytes) -> Result<Batch, UndecodableEntry> {
             )),
         },
     }
+}
+
+/// The revocations of a `Batch`. All other fields are skipped, which is cheap.
+#[derive(Message)]
+struct BatchRevocations {
+    #[prost(message, repeated, tag = "3")]
+    commands: Vec<CommandRevocation>,
+}
+
+#[derive(Message)]
+struct CommandRevocation {
+    #[prost(message, optional, tag = "6")]
+    lease_revoke: Option<pb::LeaseRevokeRequest>,
+}
+
+/// The leases that the data of an entry revokes, in Decklog's form or in etcd's.
+pub(crate) fn revoked_leases(data: &Bytes) -> impl Iterator<Item = LeaseId> + use<> {
+    // An entry that cannot be decoded revokes nothing, because `apply` stops at it.
+    let batch = BatchRevocations::decode(&data[..]).unwrap_or_default();
+    let native = batch.commands.into_iter().filter_map(|command| Some(LeaseId(command.lease_revoke?.id)));
+    native.chain(etcd::revoked_lease(data))
 }
 
 /// The name of commands that raise or clear alarms.

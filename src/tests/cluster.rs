@@ -22,6 +22,8 @@ use crate::tests::support::setting;
 use simulation::{INCIDENTS, Simulation};
 
 const DEFAULT_CLUSTERS: u64 = 30;
+/// The voters and learners with which clusters begin.
+const SIZES: [(u64, u64); 8] = [(3, 0), (5, 0), (1, 0), (3, 0), (2, 0), (5, 0), (1, 1), (3, 0)];
 /// From this number on, the runs cover every event often.
 const MANY_CLUSTERS: u64 = 2000;
 /// The default number of clusters has each of these dozens of times.
@@ -39,6 +41,8 @@ const FREQUENT_EVENTS: &[&str] = &[
     "lease renewed",
     "checkpoint cleared",
     "lease expired",
+    "lease gone",
+    "links broken",
     "login",
     "token ended",
     "token write",
@@ -64,6 +68,7 @@ fn clusters_keep_their_promises_and_recover() {
         assert!(coverage.faults() > 20 * clusters && coverage.count_of("snapshot received") > 2 * clusters);
         assert!(coverage.count_of("read index asked all") > clusters);
         assert!(coverage.count_of("log read") > clusters, "{coverage:?}");
+        assert!(coverage.count_of("renewed while the log hangs") > clusters / 20, "{coverage:?}");
         assert!(coverage.count_of("heavy entry") > clusters / 2, "{coverage:?}");
         let in_reads = ["power cut in a log read", "leadership lost in a log read"];
         assert!(in_reads.iter().all(|event| coverage.count_of(event) > clusters / 50), "{coverage:?}");
@@ -100,6 +105,7 @@ fn clusters_serve_their_clients_during_one_incident() {
     }
     if clusters >= MANY_CLUSTERS {
         assert!(coverage.count_of("sick") > clusters / 8, "{coverage:?}");
+        assert!(coverage.count_of("renewed while the log hangs") > clusters / 20, "{coverage:?}");
     }
 }
 
@@ -115,7 +121,8 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 fn with_random_faults(seed: u64) -> (u64, Coverage) {
-    let mut simulation = Simulation::new(seed, [3, 5, 1, 3][(seed % 4) as usize]);
+    let (voters, learners) = SIZES[(seed % SIZES.len() as u64) as usize];
+    let mut simulation = Simulation::new(seed, voters, learners);
     (simulation.run(), simulation.coverage)
 }
 

@@ -1,5 +1,5 @@
 //! Stands in for the consensus loop while that waits for its disk. The loop then reads no messages, so this job asks
-//! the other members for their status: has a leader gone on without this member, or has nobody?
+//! the other members for their status: does another member lead now, or is a majority still in this term?
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +9,10 @@ use futures_util::stream::FuturesUnordered;
 use crate::base::ids::{LogIndex, MemberId, Term};
 use crate::base::ticks;
 use crate::cluster::peers::Peers;
-use crate::pipeline::consensus::{Handle, OtherLeader};
+use crate::pipeline::consensus::{Handle, OtherLeader, Progress};
 use crate::state::members::Members;
 use crate::wire::console::MemberStatus;
-use crate::wire::etcdserverpb::Member;
+use crate::wire::etcdserverpb::{Member, StatusResponse};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -32,26 +32,55 @@ pub(crate) async fn run(consensus: Handle, peers: Peers, members: Members) {
     }
 }
 
-/// The first member that says that it leads in this term or a later one. A leader whose own loop waits does not say so.
-///
-/// If instead every member is still in this term, and none has applied more than this one, then there is no new leader,
-/// and this member knows all that was acknowledged. That confirms renewals of leases while all logs hang.
 async fn find_leader(consensus: &Handle, peers: &Peers, members: &Members) -> Option<OtherLeader> {
-    let (asked_at, own) = (Instant::now(), consensus.status());
+    let mut survey = Survey::begin(consensus, members);
     let ask = |member: Member| async move { (member.id, peers.status_of(MemberId(member.id)).await) };
     let mut answers: FuturesUnordered<_> = members.list().into_iter().map(ask).collect();
-    // This member has no link to itself, so one question always fails.
-    let mut unconfirmed = answers.len().saturating_sub(1);
     while let Some((id, answer)) = answers.next().await {
-        let Ok(MemberStatus { status: Some(status), .. }) = answer else { continue };
-        let (term, applied) = (Term(status.raft_term), LogIndex(status.raft_applied_index));
-        if status.leader == id && term >= own.term {
-            return Some(OtherLeader { id: MemberId(id), term, applied });
+        if let Ok(MemberStatus { status: Some(status), .. }) = answer
+            && let Some(leader) = survey.hear(MemberId(id), &status)
+        {
+            return Some(leader);
         }
-        unconfirmed = unconfirmed.saturating_sub((term == own.term && applied <= own.applied.index).into());
-    }
-    if unconfirmed == 0 {
-        consensus.progress().nobody_went_on.send_replace(Some(asked_at));
     }
     None
+}
+
+/// One round of questions to the other members. The simulation of clusters runs it, too.
+pub(crate) struct Survey<'a> {
+    progress: &'a Progress,
+    began: Instant,
+    term: Term,
+    voters: Vec<u64>,
+    /// The answers of other voters that a confirmation of the term still needs.
+    missing: usize,
+}
+
+impl<'a> Survey<'a> {
+    /// Call this before the first question is sent.
+    pub fn begin(consensus: &'a Handle, members: &Members) -> Self {
+        let (progress, own) = (&**consensus.progress(), consensus.status());
+        // Once a leader has applied an entry of its term, its log has at most one membership change that it has not
+        // applied. A majority of the voters that it knows then overlaps with every majority that could elect another.
+        let voters = if own.applied.term == own.term { members.now().voters() } else { Vec::new() };
+        Self { progress, began: progress.now(), term: own.term, missing: voters.len() / 2, voters }
+    }
+
+    /// Takes the status of another member. Returns that member if it leads in this term or a later one. A leader whose
+    /// own loop waits does not say so.
+    ///
+    /// As soon as a majority is in this term, that is published. It confirms a leader's renewals of leases.
+    pub fn hear(&mut self, id: MemberId, status: &StatusResponse) -> Option<OtherLeader> {
+        let (term, applied) = (Term(status.raft_term), LogIndex(status.raft_applied_index));
+        if status.leader == id.0 && term >= self.term {
+            return Some(OtherLeader { id, term, applied });
+        }
+        if term == self.term && self.voters.contains(&id.0) {
+            self.missing = self.missing.saturating_sub(1);
+            if self.missing == 0 {
+                self.progress.confirmed_term.send_replace(Some((term, self.began)));
+            }
+        }
+        None
+    }
 }

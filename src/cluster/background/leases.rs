@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{Fuse, FusedFuture, FutureExt, join_all};
 
-use crate::base::ids::{LeaseId, Term};
+use crate::base::ids::{LeaseId, LogIndex, Term};
 use crate::base::ticks;
 use crate::pipeline::consensus::{ConsensusError, Handle};
 use crate::state::command::{Command, Kind, Outcome, Rejection};
@@ -16,6 +16,8 @@ use crate::wire::etcdserverpb as pb;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The most revocations that are proposed together. The next ones wait until these are applied, so clients get a turn.
 const MAX_REVOKES_IN_FLIGHT: usize = 256;
+/// The pause before an expired lease is checked again, if the log may already revoke it.
+const REVOCATION_WAIT: Duration = Duration::from_millis(10);
 /// How often the remaining time of leases is written to the log.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_CHECKPOINTS_PER_COMMAND: usize = 1000;
@@ -36,8 +38,8 @@ pub async fn run(leases: Leases, consensus: Handle, metrics: Metrics, lead: impl
         if !status.is_leader || !lead(status.term) {
             continue;
         }
+        expire(&leases, &consensus, &metrics, status.term).await;
         let now = Instant::now();
-        revoke_due(&leases, now, |id| revoke(id, status.term, &consensus, &metrics)).await;
         if now >= next_checkpoint && round.is_terminated() {
             next_checkpoint = now + CHECKPOINT_INTERVAL;
             round.set(checkpoint(&leases, &consensus, CHECKPOINT_INTERVAL).fuse());
@@ -45,32 +47,65 @@ pub async fn run(leases: Leases, consensus: Handle, metrics: Metrics, lead: impl
     }
 }
 
-/// Revokes all leases that have expired by `now`, as fast as the log takes them. Ends at the first failure. That lease
-/// is still due, so the next check tries again.
-async fn revoke_due<F>(leases: &Leases, now: Instant, revoke: impl Fn(LeaseId) -> F)
-where
+/// Revokes the leases that have expired, as the leader of `term`.
+///
+/// A client may grant an id again as soon as its lease is revoked, and a second revocation would end that new lease. So
+/// an expiry has no timeout after which it could be repeated. It waits for its outcome while the term lasts, and in a
+/// later term it has no effect.
+pub(crate) async fn expire(leases: &Leases, consensus: &Handle, metrics: &Metrics, term: Term) {
+    let progress = consensus.progress();
+    let term_ends = async {
+        while consensus.status().term == term {
+            progress.sleep(CHECK_INTERVAL).await;
+        }
+    };
+    let revoke = |id, applied| revoke((id, applied), term, consensus, metrics);
+    tokio::select! {
+        biased;
+        () = revoke_due(leases, || (progress.now(), progress.applied().index), revoke) => {}
+        () = term_ends => {}
+    }
+}
+
+/// Revokes the expired leases, as fast as the log takes them. Ends at the first failure. That lease is still due, so the
+/// next check tries again.
+///
+/// `observe` returns the time and the applied index, and `revoke` gets that index. The time must be fresh for each batch:
+/// `Leases::due` also starts the leases that were granted during the previous one, which may have taken seconds.
+async fn revoke_due<F>(
+    leases: &Leases,
+    observe: impl Fn() -> (Instant, LogIndex),
+    revoke: impl Fn(LeaseId, LogIndex) -> F,
+) where
     F: Future<Output = Result<(), ConsensusError>>,
 {
     loop {
+        let (now, applied) = observe();
         let due = leases.due(now, MAX_REVOKES_IN_FLIGHT);
-        if due.is_empty() {
-            return;
-        }
-        if let Some(error) = join_all(due.into_iter().map(&revoke)).await.into_iter().find_map(Result::err) {
+        let results = join_all(due.iter().map(|id| revoke(*id, applied))).await;
+        if let Some(error) = results.into_iter().find_map(Result::err) {
             return tracing::debug!(%error, "cannot revoke an expired lease");
+        }
+        if due.len() < MAX_REVOKES_IN_FLIGHT {
+            return;
         }
     }
 }
 
 async fn revoke(
-    id: LeaseId,
+    (id, applied): (LeaseId, LogIndex),
     term: Term,
     consensus: &Handle,
     metrics: &Metrics,
 ) -> Result<(), ConsensusError> {
+    // The client may have revoked this lease and granted its id again, at a member that has applied more than this one.
+    if consensus.progress().may_revoke_after(id, applied) {
+        consensus.progress().sleep(REVOCATION_WAIT).await;
+        return Ok(());
+    }
     let kind = Kind::LeaseRevoke(pb::LeaseRevokeRequest { id: id.0 });
     // A deposed leader may not know it yet. The term stops it from revoking leases.
-    match consensus.propose(Command { only_in_term: term.0, ..kind.into() }).await {
+    match consensus.propose_once(Command { only_in_term: term.0, ..kind.into() }).await {
         Ok(_) => {
             metrics.lease_expired.inc();
             metrics.lease_revoked.inc();
@@ -144,10 +179,10 @@ mod tests {
         }
         assert!(leases.lead(Term(1), Term(1), began, Duration::ZERO));
         let now = began + Duration::from_secs(5);
-        revoke_due(&leases, now, |_| ready(Err(ConsensusError::TooManyRequests))).await;
+        revoke_due(&leases, || (now, LogIndex(0)), |_, _| ready(Err(ConsensusError::TooManyRequests))).await;
         assert_eq!(leases.list(now).len(), 6001);
-        revoke_due(&leases, now, |id| ready(leases.revoke(id).map(drop).map_err(ConsensusError::Rejected)))
-            .await;
+        let revoke = |id, _| ready(leases.revoke(id).map(drop).map_err(ConsensusError::Rejected));
+        revoke_due(&leases, || (now, LogIndex(0)), revoke).await;
         assert_eq!(leases.list(now), [LeaseId(1)]);
     }
 

@@ -272,6 +272,8 @@ impl Loop {
         let threshold = (!self.node.is_only_voter()).then_some(self.options.election_timeout);
         self.progress.stall_detector.set_threshold(threshold);
         self.members_changed_at = self.node.committed().index;
+        // Before the next step, which sends entries to a new member.
+        self.check_reads();
     }
 
     /// Steps the node until nothing is left to flush or to pass on.
@@ -288,6 +290,7 @@ impl Loop {
             let step = self.node.step(&mut ReportingNetwork {
                 transport: &mut *self.transport,
                 health: &self.health,
+                stall_detector: &self.progress.stall_detector,
                 refusals: &mut self.refusals,
                 disks: self.disks.own,
             })?;
@@ -349,6 +352,9 @@ impl Loop {
             if let LoopEvent::Proposal(proposal) | LoopEvent::Change(proposal) = &event {
                 iteration_bytes += proposal.command.len();
                 self.progress.queued_proposals.0.remove(proposal.command.len());
+                if proposal.is_abandoned() {
+                    continue;
+                }
             }
             match event {
                 LoopEvent::Proposal(proposal) if keeps_running => proposals.push(proposal),
@@ -389,12 +395,13 @@ impl Loop {
         Ok(keeps_running)
     }
 
-    /// Lets reads skip the ReadIndex round while this leader is the only voter. Nobody can replace it, and it applies
-    /// each write before it acknowledges it. But it must first apply what was acknowledged before its restart, or by
-    /// members that have since been removed. An applied entry of its own term proves the first, and
-    /// `members_changed_at` the second.
+    /// Lets reads skip the ReadIndex round while this leader is the only member. Nobody can replace it, and clients see
+    /// only what it has applied. That does not hold beside a learner, which may apply an entry first.
+    ///
+    /// It must also have applied what clients saw before its restart, or at members that have since been removed. An
+    /// applied entry of its own term proves the first, and `members_changed_at` the second.
     fn check_reads(&self) {
-        let alone = self.node.is_only_voter() && self.node.is_leader();
+        let alone = self.node.is_only_member() && self.node.is_leader();
         let applied = self.progress.applied();
         let none = alone && applied.term == self.node.term() && applied.index >= self.members_changed_at;
         if none != self.progress.reads_need_no_round() {

@@ -83,7 +83,7 @@ impl Handle {
     /// # Errors
     /// See `ConsensusError`. After the timeouts, `LeaderChanged` and `Stopped` the outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ConsensusError> {
-        let began = Instant::now();
+        let began = self.progress.now();
         let mut result;
         loop {
             result = match self.submit(&command) {
@@ -93,27 +93,44 @@ impl Handle {
             if !self.must_retry(&result, began) {
                 break;
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            self.progress.sleep(RETRY_INTERVAL).await;
         }
-        let has_outcome = matches!(result, Ok(_) | Err(ConsensusError::Rejected(_)));
+        self.observe(&command, &result, began);
+        result
+    }
+
+    /// Proposes a command once, and waits for its outcome without a time limit. The caller must stop waiting when the
+    /// term ends.
+    pub(crate) async fn propose_once(&self, command: Command) -> Result<Outcome, ConsensusError> {
+        let began = self.progress.now();
+        let mut submitted = self.submit(&command)?;
+        let result = (&mut submitted.outcome).await.unwrap_or(Err(ConsensusError::Stopped));
+        submitted.has_outcome = has_outcome(&result);
+        self.observe(&command, &result, began);
+        result
+    }
+
+    fn observe(&self, command: &Command, result: &Result<Outcome, ConsensusError>, began: Instant) {
+        let has_outcome = has_outcome(result);
         let success = if has_outcome { "true" } else { "false" };
-        let find = || self.seconds.with_label_values(&[command::name(&command), success]);
-        let took = began.elapsed().as_secs_f64();
+        let find = || self.seconds.with_label_values(&[command::name(command), success]);
+        let took = (self.progress.now() - began).as_secs_f64();
         match command.kind {
             Some(Kind::Put(_)) if has_outcome => self.usual_seconds[0].get_or_init(find).observe(took),
             Some(Kind::Txn(_)) if has_outcome => self.usual_seconds[1].get_or_init(find).observe(took),
             _ => find().observe(took),
         }
-        result
     }
 
     /// Whether a request has found a queue full, and has time left. Clients treat "too many requests" as final, so the
     /// server retries for them. That is safe, because a refused command is in no log.
     fn must_retry<T>(&self, result: &Result<T, ConsensusError>, began: Instant) -> bool {
-        matches!(result, Err(ConsensusError::TooManyRequests)) && began.elapsed() < self.request_timeout
+        matches!(result, Err(ConsensusError::TooManyRequests))
+            && self.progress.now() - began < self.request_timeout
     }
 
-    /// Queues a command for the log without waiting. It comes after all commands that were queued earlier.
+    /// Queues a command for the log without waiting. It comes after all commands that were queued earlier. If the result
+    /// is dropped before raft has taken the command, it has no effect, unless it is bound to a term.
     ///
     /// # Errors
     /// `TooLarge`, `TooManyRequests`, `Stopped`.
@@ -178,19 +195,19 @@ impl Handle {
         if self.progress.reads_need_no_round() {
             return Ok(());
         }
-        let began = Instant::now();
+        let began = self.progress.now();
         let mut result;
         loop {
             result = self.wait_for_round().await;
             if !self.must_retry(&result, began) {
                 break;
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            self.progress.sleep(RETRY_INTERVAL).await;
         }
         if result.is_err() {
             self.progress.failed_reads.fetch_add(1, Ordering::Relaxed);
         }
-        if began.elapsed() > SLOW_READ {
+        if self.progress.now() - began > SLOW_READ {
             self.progress.slow_reads.fetch_add(1, Ordering::Relaxed);
         }
         result
@@ -351,6 +368,10 @@ fn is_essential(command: &Command) -> bool {
     }
 }
 
+fn has_outcome(result: &Result<Outcome, ConsensusError>) -> bool {
+    matches!(result, Ok(_) | Err(ConsensusError::Rejected(_)))
+}
+
 fn queue_error(refused: Refused) -> ConsensusError {
     match refused {
         Refused::Full => ConsensusError::TooManyRequests,
@@ -383,7 +404,7 @@ impl SubmittedCommand<'_> {
             }
             Err(_elapsed) => Err(self.handle.timed_out(self.began)),
         };
-        self.has_outcome = matches!(result, Ok(_) | Err(ConsensusError::Rejected(_)));
+        self.has_outcome = has_outcome(&result);
         result
     }
 }

@@ -84,6 +84,7 @@ pub(super) struct Verdict {
     pub lets_others_campaign: bool,
     pub is_sick: bool,
     slow_until: Duration,
+    hands_over_until: Duration,
 }
 
 impl Fitness {
@@ -97,18 +98,21 @@ pub(super) fn judge(facts: &Facts, before: &Verdict) -> Verdict {
     let Facts { now, election_timeout, disks, .. } = *facts;
     let recovery = RECOVERY_TIMEOUTS * election_timeout;
     let fault = disks.fault(MIN_HANG_TIME.max(HANG_TIMEOUTS * election_timeout));
-    let slow_until = if fault.is_some() || disks.has_waited { now + recovery } else { before.slow_until };
     // This threshold is far below that of a hang. If a shared disk hangs, the followers are therefore slow before the
     // leader is unfit, and it keeps leading.
     let goes_on = disks.store_wait < election_timeout;
+    let is_held_up = fault.is_some() || disks.has_waited || !goes_on;
+    let slow_until = if is_held_up { now + recovery } else { before.slow_until };
     let fitness = match fault {
         Some(DiskFault::StoreFull) => Fitness::UnfitAndFull,
         Some(fault) if fault.stops_writes() => Fitness::Unfit,
-        _ if now < slow_until || !goes_on || facts.apply_is_behind => Fitness::Slow,
+        _ if now < slow_until || facts.apply_is_behind => Fitness::Slow,
         _ => Fitness::Fit,
     };
-    // After a long wait, the next flush may take as long.
-    let hands_over = fitness.is_unfit() || disks.has_waited;
+    // After a long wait, the next flush may take as long. The followers need some time to report whether they have
+    // waited, too.
+    let hands_over_until = if disks.has_waited { now + election_timeout } else { before.hands_over_until };
+    let hands_over = fitness.is_unfit() || now < hands_over_until;
     let lets_others_campaign =
         fitness.is_unfit() && now < facts.had_leader_at + RESTRAINT_TIMEOUTS * election_timeout;
 
@@ -119,7 +123,16 @@ pub(super) fn judge(facts: &Facts, before: &Verdict) -> Verdict {
     let is_full = disks.store_is_full || disks.log_shortage.is_some();
     // The clients of a learner have chosen it.
     let is_sick = !facts.is_learner && (is_behind || is_full && facts.others_suffice);
-    Verdict { fault, fitness, hands_over, goes_on, lets_others_campaign, is_sick, slow_until }
+    Verdict {
+        fault,
+        fitness,
+        hands_over,
+        goes_on,
+        lets_others_campaign,
+        is_sick,
+        slow_until,
+        hands_over_until,
+    }
 }
 
 impl DiskFacts {

@@ -41,8 +41,6 @@ use crate::state::command::Rejection;
 use crate::state::members::Membership;
 use crate::storage;
 
-/// A member campaigns after this many ticks without a message from a leader whose link broke.
-const LOST_LEADER_TICKS: u64 = 2;
 /// The most proposals that wait for a leader, and the most reads that wait for a round. More are refused.
 const MAX_QUEUED: usize = 16 * 1024;
 /// The most bytes of proposals that wait for a leader, unless a single one is larger.
@@ -160,6 +158,8 @@ pub struct Node {
     leader_lost_since: Option<u64>,
     /// The tick at which this member campaigns if there is no leader.
     campaign_at: Option<u64>,
+    /// The tick at which the present term began, until its leader is known.
+    election_since: Option<u64>,
     /// A complete snapshot that raft has not accepted yet.
     received: Option<LeaderSnapshot>,
     dispute: Option<Dispute>,
@@ -213,6 +213,7 @@ impl Node {
             snapshot_pauses: SnapshotPauses::default(),
             leader_lost_since: None,
             campaign_at: None,
+            election_since: None,
             received: None,
             dispute: None,
             reports: BTreeMap::new(),
@@ -225,6 +226,10 @@ impl Node {
     pub fn is_only_voter(&self) -> bool {
         let voters = self.raw.raft.prs().conf().voters().ids();
         voters.len() == 1 && voters.contains(self.id.0)
+    }
+
+    pub(super) fn is_only_member(&self) -> bool {
+        self.is_only_voter() && self.raw.raft.prs().conf().learners().is_empty()
     }
 
     pub fn is_leader(&self) -> bool {
@@ -271,12 +276,9 @@ impl Node {
         self.forget_old_fitness();
         self.pending.forget_closed();
         self.reads.forget_closed();
-        self.queued.retain(|proposal| !proposal.reply.is_closed());
-        self.changes.retain(|proposal| !proposal.reply.is_closed());
-        let is_lost = self.leader_lost_since.is_some_and(|since| self.ticks == since + LOST_LEADER_TICKS);
-        if is_lost || self.leader() == MemberId(INVALID_ID) && self.campaign_at == Some(self.ticks) {
-            self.campaign_early();
-        }
+        self.queued.retain(|proposal| !proposal.is_abandoned());
+        self.changes.retain(|proposal| !proposal.is_abandoned());
+        self.campaign_early();
         self.after_raft_call();
     }
 
@@ -314,6 +316,7 @@ impl Node {
             return Ok(());
         }
         self.note_fitness(&message);
+        self.forget_lost_leader(&message);
         if self.receive_change(&message) {
             return Ok(());
         }
@@ -425,7 +428,7 @@ impl Node {
     pub fn start_queued(&mut self) {
         if !self.queued.is_empty() && self.can_propose() {
             let queued = std::mem::take(&mut self.queued);
-            self.propose_now(queued.into_iter().filter(|proposal| !proposal.reply.is_closed()));
+            self.propose_now(queued.into_iter().filter(|proposal| !proposal.is_abandoned()));
         }
         self.propose_next_change();
         self.begin_round();
@@ -437,6 +440,8 @@ impl Node {
     fn after_raft_call(&mut self) {
         let now = (self.raw.raft.term, self.raw.raft.leader_id);
         if now != self.last_seen {
+            let is_new_term = now.0 != self.last_seen.0;
+            self.election_since = (is_new_term && now.1 == INVALID_ID).then_some(self.ticks);
             self.last_seen = now;
             self.leader_lost_since = None;
             self.reads.drop_rounds();

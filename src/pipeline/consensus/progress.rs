@@ -45,8 +45,8 @@ pub struct Progress {
     log_full: AtomicBool,
     /// Committed entries that are not applied take too much memory.
     pub(super) apply_is_behind: AtomicBool,
-    /// This member is the leader and the only voter, and it has applied everything that was acknowledged. So a
-    /// linearizable read needs no ReadIndex round.
+    /// This member is the only one, and it has applied everything that a client may have seen. So a linearizable read
+    /// needs no ReadIndex round.
     reads_need_no_round: AtomicBool,
     /// Proposals that wait for their outcome.
     pub(super) pending: CachePadded<AtomicU64>,
@@ -70,8 +70,8 @@ pub struct Progress {
     pub(super) applies_directly: AtomicBool,
     /// The leader that another thread has found while the loop waits for its disk, or 0.
     leader_elsewhere: AtomicU64,
-    /// The last moment of such a wait at which no other member had a later term, or had applied more.
-    pub(crate) nobody_went_on: watch::Sender<Option<Instant>>,
+    /// A term, and a time during such a wait. A majority of the voters was still in that term after that time.
+    pub(crate) confirmed_term: watch::Sender<Option<(Term, Instant)>>,
     /// The forwarded proposals that full queues have dropped. Behind a lock, which is taken then and once per tick.
     pub(super) dropped_proposals: Mutex<Vec<ProposalOrigin>>,
     /// The fitness of the members that had reported it at the last tick. Behind a lock, like `lags`.
@@ -123,7 +123,12 @@ impl Progress {
 
     /// The time on the loop's clock.
     pub(crate) fn now(&self) -> Instant {
-        self.stall_detector.now()
+        self.stall_detector.clock().now()
+    }
+
+    /// Sleeps on the loop's clock, so that a simulation can run the caller.
+    pub(crate) async fn sleep(&self, time: Duration) {
+        self.stall_detector.clock().sleep(time).await;
     }
 
     /// Called once, at the start.
@@ -152,9 +157,15 @@ impl Progress {
         self.members.get()?.now().mixed().map(str::to_owned)
     }
 
-    /// Whether the log of a mixed cluster may revoke this lease in an entry that is not applied yet.
+    /// Whether the log may revoke this lease in an entry that is not applied yet. Only a leader that has applied an
+    /// entry of its term knows that.
     pub(crate) fn may_revoke(&self, lease: LeaseId) -> bool {
-        self.revocations.newest(lease) > self.applied().index
+        self.may_revoke_after(lease, self.applied().index)
+    }
+
+    /// The same for the entries after `index`.
+    pub(crate) fn may_revoke_after(&self, lease: LeaseId, index: LogIndex) -> bool {
+        self.revocations.newest(lease) > index
     }
 
     /// Called by apply: everything through `position` is visible.
@@ -207,7 +218,8 @@ impl Progress {
         if leader == MemberId(0) {
             tracing::warn!(before = %format!("{before:x}"), "no leader");
         } else {
-            tracing::info!(leader = %format!("{:x}", leader.0), "elected leader");
+            let name = self.members.get().and_then(|members| members.get(leader)).map(|member| member.name);
+            tracing::info!(leader = %format!("{:x}", leader.0), name, "elected leader");
             self.leader_changes.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -2,13 +2,14 @@
 //! an entry is a `command::Batch`, made of commands that are already encoded.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::oneshot;
 
 use super::ConsensusError;
 use crate::base::ids::MemberId;
 use crate::base::reply_queue::{Outbox, ReplyQueue};
-use crate::state::command::{CommandResult, Outcome};
+use crate::state::command::{Command, CommandResult, Outcome};
 
 /// An entry with this many bytes of commands is full, and the next one begins.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -29,6 +30,16 @@ pub struct Proposal {
 }
 
 impl Proposal {
+    /// Whether the caller has given up, so that the command must not reach the log any more. The client may have repeated
+    /// it at another member long ago, and a late Unlock, for example, would then release a newer lock.
+    ///
+    /// The leader's checkpoints and expiries, which are bound to its term, are never abandoned. The lease table counts
+    /// each proposed checkpoint until it is applied.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.reply.is_closed()
+            && Command::decode(self.command.clone()).ok().is_none_or(|command| command.only_in_term == 0)
+    }
+
     pub(super) fn fail(self, error: &ConsensusError) {
         drop(self.reply.send(Err(error.clone())));
     }

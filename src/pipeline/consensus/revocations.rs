@@ -1,6 +1,6 @@
-//! Where the log of a mixed cluster revokes leases. A leader announces a commit before it applies the entry, so a
+//! The positions at which a leader's log revokes leases. A leader announces a commit before it applies the entry, so a
 //! follower may acknowledge a revocation while the leader still has the lease. The loop notes each revocation before
-//! any message about it leaves. A renewal without a barrier looks it up.
+//! any message about it leaves. Expiries, and renewals without a read barrier, look it up.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -28,8 +28,8 @@ impl StallDetector {
         Self { created: clock.now(), clock, began: AtomicU64::new(0), threshold: AtomicU64::new(0) }
     }
 
-    pub(super) fn now(&self) -> Instant {
-        self.clock.now()
+    pub(super) fn clock(&self) -> &Clock {
+        &self.clock
     }
 
     /// A longer iteration is a stall. `None` for a single voter: no other member could lead.
@@ -55,7 +55,7 @@ impl StallDetector {
     pub(super) fn busy_for(&self) -> Duration {
         match self.began.load(Ordering::Acquire) {
             0 => Duration::ZERO,
-            began => Duration::from_millis(self.milliseconds(self.now()).saturating_sub(began)),
+            began => Duration::from_millis(self.milliseconds(self.clock.now()).saturating_sub(began)),
         }
     }
 

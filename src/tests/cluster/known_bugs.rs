@@ -1,9 +1,12 @@
 //! One short test for each bug of a cluster that was found.
 
+use tokio::sync::oneshot::error::TryRecvError;
+
 use super::process::ELECTION_TICKS;
 use super::script::Script;
+use crate::base::ids::{LeaseId, MemberId};
 use crate::pipeline::consensus::{ConsensusError, Message, MessageType};
-use crate::state::command::Kind;
+use crate::state::command::{Command, Kind};
 use crate::wire::etcdserverpb as pb;
 
 /// Simulated clusters, seed 1: raft searched the members in vain for the removed leader, and panicked.
@@ -47,7 +50,7 @@ fn a_removed_leader_first_informs_the_remaining_members() {
     let mut script = Script::new(2);
     script.lead(1);
     let index = script.process(1).applied().index.0 + 1;
-    drop(script.remove(1, 2));
+    let _removal = script.remove(1, 2);
     // Member 2 receives the entry, but its answer is lost.
     script.settle(|message| message.from == 1);
     for _ in 0..4 * ELECTION_TICKS {
@@ -74,7 +77,7 @@ fn a_member_can_campaign_right_after_a_snapshot() {
     script.process(3).runner.idle().expect("no turn is running").limit_kept_log(0, false);
     for _ in 0..20 {
         let put = pb::PutRequest { key: "a".into(), value: vec![0; 1000].into(), ..Default::default() };
-        drop(script.process(3).propose(&Kind::Put(put).into()));
+        let _answer = script.process(3).propose(&Kind::Put(put).into());
         script.settle(|message| message.to != 1);
     }
     script.process(3).persist();
@@ -90,4 +93,162 @@ fn a_member_can_campaign_right_after_a_snapshot() {
     (0..2 * ELECTION_TICKS).for_each(|_| script.process(1).node().tick());
     let kinds: Vec<_> = script.run(1).iter().map(Message::get_msg_type).collect();
     assert!(kinds.contains(&MessageType::MsgRequestPreVote), "member 1 does not campaign: {kinds:?}");
+}
+
+fn put() -> Kind {
+    Kind::Put(pb::PutRequest { key: "a".into(), ..Default::default() })
+}
+
+fn grant(ttl: i64) -> Kind {
+    Kind::LeaseGrant(pb::LeaseGrantRequest { id: 5, ttl })
+}
+
+fn revoke() -> Kind {
+    Kind::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 })
+}
+
+fn write(script: &mut Script, id: u64, kind: Kind) {
+    let mut answer = script.process(id).propose(&kind.into());
+    script.settle(|_| true);
+    assert!(matches!(answer.try_recv(), Ok(Ok(_))));
+}
+
+/// Lets these ticks pass for these members.
+fn pass(script: &mut Script, ids: &[u64], ticks: usize, mut passes: impl FnMut(&Message) -> bool) {
+    for _ in 0..ticks {
+        ids.iter().for_each(|id| script.tick(*id));
+        script.settle(&mut passes);
+    }
+}
+
+/// A single voter read without a barrier, although its learner had applied more.
+#[test]
+fn a_single_voter_waits_for_what_its_learner_has_applied() {
+    let mut script = Script::with_learners(1, 1);
+    script.lead(1);
+    write(&mut script, 1, grant(60));
+    script.late = Some(1);
+    write(&mut script, 2, revoke());
+    let (mut read, mut renewal) = (script.process(1).read(), script.process(1).renew(LeaseId(5)));
+    script.settle(|_| true);
+    assert_eq!(read.try_recv(), Err(TryRecvError::Empty));
+    assert!(matches!(renewal.try_recv(), Err(TryRecvError::Empty)));
+    script.late = None;
+    script.settle(|_| true);
+    assert_eq!(read.try_recv(), Ok(Ok(())));
+    assert!(matches!(renewal.try_recv(), Ok(Ok(Ok(0)))));
+}
+
+/// After a stall, the loop proposed commands whose clients had given up long before.
+#[test]
+fn only_commands_of_the_leader_outlive_their_callers() {
+    let mut script = Script::new(1);
+    script.lead(1);
+    write(&mut script, 1, grant(60));
+    let process = script.process(1);
+    let (revision, only_in_term) = (process.reader.revision(), process.handle.status().term.0);
+    drop(process.propose(&put().into()));
+    drop(process.propose(&Command { only_in_term, ..revoke().into() }));
+    script.settle(|_| true);
+    assert_eq!(script.process(1).reader.revision(), revision);
+    assert!(!script.process(1).leases.exists(LeaseId(5)));
+}
+
+/// A client revoked its lease at a follower, and granted the id again. The leader had applied neither, and expired it.
+#[test]
+fn the_expiry_of_a_revoked_lease_spares_a_new_one_with_its_id() {
+    let mut script = Script::new(3);
+    script.lead(1);
+    write(&mut script, 1, grant(1));
+    let term = script.process(1).handle.status().term;
+    assert!(script.process(1).leader.lead(term));
+    pass(&mut script, &[1], 3 * ELECTION_TICKS, |_| true);
+    script.late = Some(1);
+    write(&mut script, 2, revoke());
+    write(&mut script, 2, grant(600));
+    let mut expiry = script.process(1).expire(term);
+    script.settle(|_| true);
+    script.late = None;
+    pass(&mut script, &[1], 1, |_| true);
+    assert_eq!(expiry.try_recv(), Ok(Ok(())));
+    assert!(script.process(1).leases.exists(LeaseId(5)));
+}
+
+/// An expiry waited for `apply`. The job then started a lease that was granted meanwhile at the time at which its own
+/// wait had begun, so that lease ended early.
+#[test]
+fn a_lease_that_is_granted_during_a_slow_expiry_gets_its_full_time() {
+    let mut script = Script::new(3);
+    script.lead(1);
+    write(&mut script, 1, grant(1));
+    let term = script.process(1).handle.status().term;
+    assert!(script.process(1).leader.lead(term));
+    pass(&mut script, &[1], 3 * ELECTION_TICKS, |_| true);
+    script.late = Some(1);
+    let mut expiry = script.process(1).expire(term);
+    pass(&mut script, &[1], 5 * ELECTION_TICKS, |_| true);
+    write(&mut script, 2, grant(4));
+    script.late = None;
+    script.settle(|_| true);
+    assert_eq!(expiry.try_recv(), Ok(Ok(())));
+    let process = script.process(1);
+    let left = process.leases.time_to_live(LeaseId(5), false, process.handle.progress().now());
+    assert_eq!(left.map(|lease| lease.remaining), Some(4));
+}
+
+/// A stopping leader chose the follower with the higher id, although that had reported a slow store.
+#[test]
+fn a_slow_member_is_the_second_choice_for_a_handover() {
+    for (slow, fit) in [(2, 3), (3, 2)] {
+        // Raft forgets once per election timeout which members it has heard.
+        for ticks in 2 * ELECTION_TICKS..3 * ELECTION_TICKS {
+            let mut script = Script::new(3);
+            script.lead(1);
+            script.process(slow).handle.progress().store_thread.begin_piece();
+            pass(&mut script, &[1, 2, 3], ticks, |_| true);
+            script.process(slow).handle.progress().store_thread.rest();
+            pass(&mut script, &[1, 2, 3], 3, |_| true);
+            pass(&mut script, &[1], 1, |_| false);
+            script.process(1).handle.transfer_leadership(None);
+            script.settle(|_| true);
+            assert!(script.process(fit).is_leader(), "member {slow} is slow for {ticks} ticks");
+        }
+    }
+}
+
+/// Both followers campaigned in the same tick after the loss of their leader, and split the vote.
+#[test]
+fn followers_of_a_lost_leader_campaign_one_after_the_other() {
+    for (behind, winner, ticks) in [(3, 2, 2), (2, 3, 4)] {
+        let mut script = Script::new(3);
+        script.lead(1);
+        let term = script.process(1).handle.status().term.0;
+        let _answer = script.process(1).propose(&put().into());
+        script.settle(|message| message.to != behind);
+        script.crash(1);
+        [2, 3].into_iter().for_each(|id| script.process(id).handle.unreachable(MemberId(1)));
+        script.settle(|_| true);
+        let mut candidates = Vec::new();
+        pass(&mut script, &[2, 3], ticks, |message| {
+            candidates
+                .extend((message.get_msg_type() == MessageType::MsgRequestPreVote).then_some(message.from));
+            true
+        });
+        candidates.dedup();
+        assert_eq!(candidates, (2..=winner).collect::<Vec<_>>());
+        let status = script.process(winner).handle.status();
+        assert_eq!((status.is_leader, status.term.0), (true, term + 1));
+    }
+}
+
+/// A link came up at a member that had just voted. It campaigned before it heard the winner, and deposed it.
+#[test]
+fn a_member_does_not_campaign_just_after_its_vote() {
+    let mut script = Script::new(3);
+    let is_no_append = |message: &Message| message.get_msg_type() != MessageType::MsgAppend;
+    script.process(3).handle.reachable(MemberId(1));
+    script.lead_while(3, is_no_append);
+    script.process(1).handle.reachable(MemberId(2));
+    script.settle(is_no_append);
+    pass(&mut script, &[1], ELECTION_TICKS - 1, |message| panic!("a voter sends {message:?}"));
 }

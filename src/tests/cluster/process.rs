@@ -1,6 +1,6 @@
 //! The process of a simulated member, from a start to a crash. The loop with its `Handle`, raft, log, apply with its
-//! turns, key space, leases, members, users, persistence and watch hub are the real ones. The simulation takes the
-//! place of their threads. Their disk and store lose unsynced data in a crash.
+//! turns, key space, leases with their renewal and expiry, members, users, persistence and watch hub are the real ones.
+//! The simulation takes the place of their threads. Their disk and store lose unsynced data in a crash.
 
 mod calls;
 mod runner;
@@ -19,6 +19,7 @@ use crate::base::clock::Clock;
 use crate::base::ids::{ClusterId, LogPosition, MemberId, Revision};
 use crate::base::inbox::Receiver;
 use crate::base::reply_queue::Outbox;
+use crate::cluster::leader::Leader;
 use crate::pipeline::apply::Applier;
 use crate::pipeline::consensus::{
     Committed, FinishedLogRead, Handle, LogRead, Loop, LoopOptions, LoopParts, Message, MessageType, Network,
@@ -39,7 +40,7 @@ use crate::tests::support::METRICS;
 use crate::wire::etcdserverpb as pb;
 use runner::{LogDisk, Runner};
 
-pub use calls::{Answer, Call, Read};
+pub use calls::{Answer, Call, Read, Renewed};
 pub use runner::{Turn, TurnResult};
 pub use stages::{Applied, SnapshotInTransit};
 
@@ -107,6 +108,9 @@ pub struct Process {
     pub runner: Runner,
     pub handle: Handle,
     pub stopper: Stopper,
+    pub leader: Leader,
+    /// The running pass of the expiry job.
+    pub expiry: Option<Call<()>>,
     outgoing: Arc<Mutex<Outgoing>>,
     committed: Receiver<Committed>,
     /// Work that `apply` has taken, with the time at which it is due.
@@ -178,6 +182,8 @@ impl Process {
         let (hub, input, watches) = connect(reader.clone(), options);
         Ok(Self {
             runner: Runner::new(consensus),
+            leader: leader(id, &handle, &leases, &members),
+            expiry: None,
             handle,
             stopper,
             outgoing,
@@ -230,6 +236,19 @@ impl Process {
     pub fn hash(&self) -> (u32, i64, Revision) {
         let hash = self.reader.hash_kv(0).expect("no fault is injected here");
         (hash.hash, hash.revision.0, self.reader.compacted())
+    }
+}
+
+fn leader(own: MemberId, consensus: &Handle, leases: &Leases, members: &Members) -> Leader {
+    Leader {
+        own,
+        consensus: consensus.clone(),
+        leases: leases.clone(),
+        members: members.clone(),
+        metrics: METRICS.clone(),
+        extension: LOOP_OPTIONS.election_timeout,
+        strict: false,
+        max_learners: 1,
     }
 }
 

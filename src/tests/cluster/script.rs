@@ -20,15 +20,25 @@ pub struct Script {
     starts: u64,
     /// Snapshots that leaders have sent. The test delivers them.
     pub snapshots: Vec<SnapshotInTransit>,
+    /// The member whose `apply` waits.
+    pub late: Option<u64>,
 }
 
 impl Script {
     pub fn new(size: u64) -> Self {
-        let members: Vec<_> = (1..=size).map(|id| pb::Member { id, ..pb::Member::default() }).collect();
+        Self::with_learners(size, 0)
+    }
+
+    /// The learners have the last ids.
+    pub fn with_learners(voters: u64, learners: u64) -> Self {
+        let size = voters + learners;
+        let member = |id| pb::Member { id, is_learner: id > voters, ..pb::Member::default() };
+        let members: Vec<_> = (1..=size).map(member).collect();
         let disks = members.iter().map(|_| Disks::default()).collect();
         let clocks = members.iter().map(|_| Clock::manual()).collect();
         let processes = members.iter().map(|_| None).collect();
-        let mut script = Self { members, disks, clocks, processes, starts: 0, snapshots: Vec::new() };
+        let mut script =
+            Self { members, disks, clocks, processes, starts: 0, snapshots: Vec::new(), late: None };
         (1..=size).for_each(|id| script.start(id));
         script
     }
@@ -68,7 +78,9 @@ impl Script {
         loop {
             process.runner.run(Loop::turn_by_hand).expect("no fault is injected here");
             process.take_committed(0);
-            process.apply_due(0);
+            if self.late != Some(id) {
+                process.apply_due(0);
+            }
             self.snapshots.append(&mut process.take_snapshots());
             if !process.runner.idle().is_some_and(|consensus| consensus.has_events()) {
                 return process.take_messages();

@@ -3,9 +3,9 @@
 //! Checks during the run:
 //! - Each term has one leader.
 //! - All members apply the same entry with the same outcomes at each index.
-//! - A write gets a higher revision than everything acknowledged before its request.
+//! - A write gets a higher revision than everything that any member had applied before its request.
 //! - A write is applied at most once, and never if it was refused.
-//! - A read is at least as new as everything acknowledged before its request.
+//! - A read is at least as new as everything that any member had applied before its request.
 //! - `leases`, `tokens` and `watches` list the checks of these.
 //!
 //! Checks after the end of all faults:
@@ -81,6 +81,8 @@ struct Machine {
     paused_until: u64,
     /// When it starts again if it is stopped. A machine that was never a member has `u64::MAX`.
     restart_at: u64,
+    /// From then on, the others find its ports closed. That is `None` while it runs, and after a power cut.
+    refuses_at: Option<u64>,
     trouble: Option<Trouble>,
     trouble_ends: u64,
     /// The end of the flush for which its loop waits.
@@ -119,8 +121,8 @@ pub struct Simulation {
     /// The values of the puts that were applied, or refused so that the server may repeat them.
     decided_puts: BTreeSet<u64>,
     leaders: BTreeMap<u64, MemberId>,
-    acknowledged: i64,
     key_revisions: [i64; KEYS],
+    /// The revisions of the acknowledged puts.
     revisions: BTreeSet<i64>,
     leases: LeaseClients,
     tokens: TokenClients,
@@ -143,6 +145,7 @@ impl Machine {
             clock,
             paused_until: 0,
             restart_at: random.random_range(0..TICK),
+            refuses_at: None,
             trouble: None,
             trouble_ends: 0,
             flush_ends: None,
@@ -164,11 +167,8 @@ fn index_of(id: u64) -> usize {
 }
 
 impl Simulation {
-    pub fn new(seed: u64, size: u64) -> Self {
-        Self::with_members(seed, (1..=size).map(|id| member(id, 0, false)).collect())
-    }
-
-    fn with_members(seed: u64, initial_members: Vec<pb::Member>) -> Self {
+    pub fn new(seed: u64, voters: u64, learners: u64) -> Self {
+        let initial_members: Vec<_> = (1..=voters + learners).map(|id| member(id, 0, id > voters)).collect();
         let mut random = SmallRng::seed_from_u64(seed);
         let machines = initial_members.iter().map(|member| Machine::new(member.id, &mut random)).collect();
         Self {
@@ -189,7 +189,6 @@ impl Simulation {
             puts: 0,
             decided_puts: BTreeSet::new(),
             leaders: BTreeMap::new(),
-            acknowledged: 1,
             key_revisions: [0; KEYS],
             revisions: BTreeSet::new(),
             leases: LeaseClients::default(),
@@ -218,14 +217,14 @@ impl Simulation {
             self.step();
         }
         self.end_faults();
-        let before = self.acknowledged;
+        let before = self.revisions.len();
         self.run_until("the cluster accepts no write without faults", QUIET_UNITS, |cluster| {
             // Two voters need each other's disk. A late removal may have left only two.
             if cluster.committed.voters().len() <= 2 {
                 cluster.end_troubles();
             }
             cluster.send_single_write();
-            cluster.acknowledged > before
+            cluster.revisions.len() > before
         });
         self.end_troubles();
         self.settle();
@@ -281,6 +280,7 @@ impl Simulation {
             self.deliver_snapshot(&snapshot);
         }
         for index in 0..self.machines.len() {
+            self.break_links(index);
             self.advance(index);
         }
         self.load();

@@ -8,6 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::super::additions::{DiskTimes, FollowerReport, LeaderProgress, LeaderReport};
 use super::super::health::{DiskFacts, Fitness, Verdict};
 use super::super::node::{Network, RefusalLog};
+use super::super::stall_detector::StallDetector;
 use super::{Loop, Transport};
 use crate::base::ids::{LogIndex, MemberId};
 use crate::storage::HangDetector;
@@ -34,6 +35,7 @@ pub(super) struct LoopHealth {
 pub(super) struct ReportingNetwork<'a> {
     pub transport: &'a mut dyn Transport,
     pub health: &'a LoopHealth,
+    pub stall_detector: &'a StallDetector,
     pub disks: DiskTimes,
     pub refusals: &'a mut RefusalLog,
 }
@@ -43,7 +45,9 @@ impl Network for ReportingNetwork<'_> {
         let LoopHealth { verdict, applied, dispensable, .. } = self.health;
         match message.get_msg_type() {
             MessageType::MsgHeartbeatResponse if !self.refusals.count(&message) => {
-                FollowerReport { fitness: verdict.fitness, disks: self.disks }.add_to(&mut message);
+                // The verdict is older than this turn, whose flush may have taken long.
+                let best = self.stall_detector.stalled_for().map_or(Fitness::Fit, |_| Fitness::Slow);
+                FollowerReport { fitness: verdict.fitness.max(best), disks: self.disks }.add_to(&mut message);
             }
             MessageType::MsgHeartbeat => {
                 let progress =
@@ -91,6 +95,11 @@ impl Loop {
                 record.hear_leader(applied, others_suffice);
             }
         });
+        // Only after the first of several waits in a row. Otherwise a leader whose every flush is slow would never
+        // believe a report.
+        if disks.has_waited && !self.health.verdict.hands_over {
+            self.node.doubt_reports();
+        }
         (self.health.verdict, self.health.applied) = (verdict, applied);
         self.health.dispensable =
             if verdict.fitness.is_unfit() { Vec::new() } else { self.node.dispensable() };

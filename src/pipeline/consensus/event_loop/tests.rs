@@ -212,8 +212,10 @@ fn queued_proposals_use_segments_of_the_usual_size() {
     consensus.node.campaign_if_alone().expect("campaigned");
     consensus.step_until_idle().expect("it leads");
     let before = consensus.progress.status().committed.index.0;
+    let mut answers = Vec::new();
     for _ in 0..50 {
-        let (reply, _) = oneshot::channel();
+        let (reply, answer) = oneshot::channel();
+        answers.push(answer);
         let command = vec![0; 1 << 20].into();
         let proposal =
             Proposal { command, allowed_when_full: false, reply, reply_queue: ReplyQueue::current() };

@@ -15,7 +15,7 @@ const DEFERRED_TICKS: u32 = 2;
 impl Loop {
     pub(super) fn wake_at(&self) -> Instant {
         // `apply` and the reader of the log do not wake the loop, so it polls while it waits for one of them.
-        let is_settling = self.node.is_only_voter() && !self.progress.reads_need_no_round();
+        let is_settling = self.node.is_only_member() && !self.progress.reads_need_no_round();
         let unsettled =
             !self.backlog.is_empty() || self.intake.is_waiting() || self.log_reader.is_busy() || is_settling;
         let soon = unsettled.then(|| self.progress.now() + APPLY_RETRY_INTERVAL);

@@ -116,3 +116,15 @@ fn a_leader_that_hands_over_is_not_fit_itself() {
     (1..5).for_each(|seconds| assert_eq!(hang(seconds), (Fitness::Slow, false)));
     (5..15).for_each(|seconds| assert_eq!(hang(seconds), (Fitness::Unfit, true)));
 }
+
+/// Prevents this bug: a member with a slow store counted as fit between two flushes, and was chosen as the next leader.
+#[test]
+fn a_member_stays_slow_after_a_wait_for_its_store() {
+    let mut member = Member::new();
+    let mut second =
+        |store_wait| member.second(0, |record| record.facts.disks.store_wait = store_wait).fitness;
+    assert_eq!(second(SECOND / 2), Fitness::Fit);
+    assert_eq!(second(SECOND), Fitness::Slow);
+    (0..9).for_each(|_| assert_eq!(second(Duration::ZERO), Fitness::Slow));
+    assert_eq!(second(Duration::ZERO), Fitness::Fit);
+}

@@ -1,9 +1,16 @@
 //! Campaigns that do not wait for raft's election timeout, and transfers of leadership.
 
-use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_ID, StateRole};
 
 use super::{Error, Node};
 use crate::base::ids::MemberId;
+
+/// The first voter campaigns after this many ticks without a message from a leader whose link broke.
+const LOST_LEADER_TICKS: u64 = 2;
+/// Voters campaign in the order of their ids, which avoids split votes. The ticks of different members are not
+/// synchronized, so a distance of two ticks is needed to leave at least one tick between two campaigns.
+const CAMPAIGN_SPACING_TICKS: u64 = 2;
 
 impl Node {
     /// Campaigns at once if this member is the only voter.
@@ -29,18 +36,24 @@ impl Node {
     pub(crate) fn has_just_heard_leader(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state == StateRole::Follower
-            && raft.leader_id != raft::INVALID_ID
+            && raft.leader_id != INVALID_ID
             && raft.election_elapsed == 0
             && self.leader_lost_since.is_none()
     }
 
-    /// Campaigns before the election timeout, in one of two cases. The link to the leader broke and no message
-    /// followed, or leaderless members can reach each other again. Pre-vote makes this harmless: members that hear a
-    /// leader refuse.
+    /// Called at each tick. Campaigns before the election timeout, in one of two cases. The link to the leader broke and
+    /// no message followed, or leaderless members can reach each other again. Pre-vote makes this harmless: members that
+    /// hear a leader refuse.
+    ///
+    /// During an election nobody hears a leader yet, so a pre-vote would pass and depose the winner. A new term therefore
+    /// gets a whole election timeout to find its leader.
     pub(super) fn campaign_early(&mut self) {
         let raft = &self.raw.raft;
+        let due = if raft.leader_id == INVALID_ID { self.campaign_at } else { self.turn_after_lost_leader() };
+        let is_electing =
+            self.election_since.is_some_and(|since| self.ticks < since + self.election_ticks as u64);
         let is_idle = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);
-        if raft.pre_vote && is_idle && raft.promotable() {
+        if due == Some(self.ticks) && !is_electing && is_idle && raft.pre_vote && raft.promotable() {
             tracing::info!("no message from a leader: starting an election");
             if let Err(error) = self.raw.campaign() {
                 tracing::debug!(%error, "raft refused to campaign");
@@ -48,17 +61,42 @@ impl Node {
         }
     }
 
-    /// A peer is reachable again. If there is no leader, the voters campaign one tick after the other, which avoids
-    /// split votes.
+    /// Raft ignores a pre-vote for an election timeout after the leader's last message. If the link to that leader has
+    /// broken here, too, this voter forgets the leader and answers at once. It keeps its own turn to campaign, because
+    /// the candidate's log may be too short to win.
+    pub(super) fn forget_lost_leader(&mut self, message: &Message) {
+        let raft = &self.raw.raft;
+        if message.get_msg_type() == MessageType::MsgRequestPreVote
+            && message.term > raft.term
+            && raft.pre_vote
+            && let Some(turn) = self.turn_after_lost_leader()
+        {
+            self.campaign_at = Some(turn);
+            self.raw.raft.leader_id = INVALID_ID;
+        }
+    }
+
+    /// The tick at which this voter campaigns, if the link to its leader has broken.
+    fn turn_after_lost_leader(&self) -> Option<u64> {
+        Some(self.leader_lost_since? + LOST_LEADER_TICKS + self.campaign_delay(self.leader())?)
+    }
+
+    /// The ticks that this voter leaves to those before it, of which `skipped` will not campaign. `None` for a learner.
+    fn campaign_delay(&self, skipped: MemberId) -> Option<u64> {
+        let voters = self.members.voters();
+        let before = voters.iter().filter(|id| **id < self.id.0 && **id != skipped.0).count();
+        voters.contains(&self.id.0).then_some(CAMPAIGN_SPACING_TICKS * before as u64)
+    }
+
+    /// A peer is reachable again. If there is no leader, the voters campaign one after the other.
     pub fn reachable(&mut self, peer: MemberId) {
         // A snapshot for this peer may have failed for lack of space. It may have restarted with more, so its pause
         // ends.
         self.snapshot_pauses.failed.remove(&peer);
-        let mut voters = self.members.voters();
-        voters.sort_unstable();
-        let place = voters.iter().position(|voter| *voter == self.id.0);
-        if let Some(place) = place.filter(|_| voters.contains(&peer.0)) {
-            self.campaign_at = Some(self.ticks + 1 + place as u64);
+        if self.members.voters().contains(&peer.0)
+            && let Some(delay) = self.campaign_delay(MemberId(INVALID_ID))
+        {
+            self.campaign_at = Some(self.ticks + 1 + delay);
         }
     }
 

@@ -7,7 +7,6 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::super::proposal::{ProposalBatch, Replies};
 use super::Node;
-use crate::base::ids::{LeaseId, LogIndex};
 use crate::state::command::etcd::{self, EtcdEntryKind};
 use crate::state::command::{self, Command, Kind};
 
@@ -29,14 +28,6 @@ impl Node {
     pub(super) fn is_of_other_term(&self, batch: &ProposalBatch) -> bool {
         let term = self.only_command(batch).map_or(0, |command| command.only_in_term);
         term != 0 && !(self.is_leader() && term == self.raw.raft.term)
-    }
-
-    /// The revocations among the entries that the next step writes. No other member has heard of them from this one.
-    pub(in crate::pipeline::consensus) fn new_revocations(
-        &self,
-    ) -> impl Iterator<Item = (LeaseId, LogIndex)> {
-        let entries = if self.is_mixed() { self.raw.raft.raft_log.unstable_entries() } else { &[] };
-        entries.iter().filter_map(|entry| Some((etcd::revoked_lease(&entry.data)?, LogIndex(entry.index))))
     }
 
     fn only_command(&self, batch: &ProposalBatch) -> Option<Command> {

@@ -5,7 +5,8 @@ use raft::eraftpb::Entry;
 use super::super::log::is_change;
 use super::super::message::join_appends;
 use super::{CommittedEntry, Error, Network, Node, Step};
-use crate::base::ids::{LogIndex, LogPosition, Term};
+use crate::base::ids::{LeaseId, LogIndex, LogPosition, Term};
+use crate::state::command;
 
 impl Node {
     /// Whether `step` has something to do.
@@ -13,6 +14,14 @@ impl Node {
         self.raw.has_ready()
             || !self.responses.is_empty()
             || self.withheld.front().is_some_and(|entry| self.may_hand_out(entry))
+    }
+
+    /// The revocations among the entries that a leader's next step writes. No other member has heard of them yet.
+    pub(crate) fn new_revocations(&self) -> impl Iterator<Item = (LeaseId, LogIndex)> {
+        let entries = if self.is_leader() { self.raw.raft.raft_log.unstable_entries() } else { &[] };
+        entries.iter().flat_map(|entry| {
+            command::revoked_leases(&entry.data).map(|lease| (lease, LogIndex(entry.index)))
+        })
     }
 
     /// Flushes what raft wants durable, then hands out the committed entries. A leader's messages leave before its own

@@ -14,16 +14,22 @@ use crate::state::members::size::is_wanted;
 const MAX_LAG: u64 = 100;
 
 impl Node {
-    /// The best voter for a transfer of leadership. Of those heard recently, it is the one with the most log entries.
-    /// An unfit one is the last choice.
+    /// The best voter for a transfer of leadership. If none is ready to take over, it is the one with the most log
+    /// entries. An unfit voter is then the second choice, and a silent one the last.
     pub fn best_successor(&self) -> Option<MemberId> {
-        let progress = self.raw.raft.prs();
+        if let Some(&(ready, _)) = self.ready_successors(Fitness::Slow).first() {
+            return Some(ready);
+        }
+        let (progress, unfit) = (self.raw.raft.prs(), self.unfit_members());
         let voters = progress.conf().voters().ids();
         let others = progress.iter().filter(|(id, _)| **id != self.id.0 && voters.contains(**id));
-        let heard = others.filter(|(_, progress)| progress.recent_active);
-        let unfit = self.unfit_members();
-        let ranks = heard.map(|(id, progress)| (!unfit.contains(&MemberId(*id)), progress.matched, *id));
-        ranks.max().map(|(.., id)| MemberId(id))
+        let ranks = others.map(|(id, of)| {
+            let id = MemberId(*id);
+            // Raft clears `recent_active` once per election timeout.
+            let is_heard = of.recent_active || self.reports.contains_key(&id);
+            (is_heard, !unfit.contains(&id), of.matched, id)
+        });
+        ranks.max().map(|(.., id)| id)
     }
 
     /// The voters that could take over now, and whose fitness is `worst` or better. The best comes first.
@@ -78,6 +84,14 @@ impl Node {
     pub(super) fn note_fitness(&mut self, response: &Message) {
         if response.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader() {
             self.reports.insert(MemberId(response.from), (FollowerReport::of(response), self.ticks));
+        }
+    }
+
+    /// Reports age by ticks, and those stop while the loop waits for its disk. If the members share that disk, the
+    /// followers have waited, too. So each counts as slow until its next report.
+    pub(crate) fn doubt_reports(&mut self) {
+        for (report, _) in self.reports.values_mut() {
+            report.fitness = report.fitness.max(Fitness::Slow);
         }
     }
 

@@ -1,23 +1,29 @@
-//! Calls of the real `Handle`, which the simulation polls itself.
+//! Calls of the real `Handle`, `Leader` and expiry job, which the simulation polls itself.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot::error::TryRecvError;
+use tonic::Status;
 
 use super::Process;
+use crate::base::ids::{LeaseId, Term};
+use crate::cluster::background::leases::expire;
+use crate::cluster::leader::Leader;
 use crate::pipeline::consensus::ConsensusError;
 use crate::state::command::{Command, MemberChange, Outcome};
 
 thread_local! {
-    /// The timers of a `Handle` need a runtime. It never runs, so none of them fires. Simulated clients have their own
-    /// timeouts.
+    /// The timeouts of a `Handle` need a runtime. It never runs, so none of them fires. Simulated clients have their own
+    /// timeouts. Pauses follow the clock of the machine.
     static TIMERS: Runtime = Builder::new_current_thread().enable_time().build().expect("a runtime is built");
 }
 
 pub type Answer = Call<Outcome>;
 pub type Read = Call<()>;
+/// The TTL of a renewed lease.
+pub type Renewed = Call<Result<i64, Status>>;
 
 pub struct Call<T> {
     future: Pin<Box<dyn Future<Output = Result<T, ConsensusError>>>>,
@@ -52,7 +58,7 @@ impl<T> Call<T> {
 }
 
 impl Process {
-    /// Proposes a command once. `Handle::propose` would repeat it after a real pause.
+    /// Proposes a command once. `Handle::propose` would hide its refusals from the checks.
     pub fn propose(&self, command: &Command) -> Answer {
         let (handle, command) = (self.handle.clone(), command.clone());
         Call::new(async move { handle.submit(&command)?.outcome().await })
@@ -61,6 +67,19 @@ impl Process {
     pub fn propose_change(&self, change: MemberChange) -> Answer {
         let handle = self.handle.clone();
         Call::new(async move { handle.change_members(change).await })
+    }
+
+    pub fn renew(&self, id: LeaseId) -> Renewed {
+        let leader = self.leader.clone();
+        Call::new(async move { Ok(leader.renew_lease(id).await) })
+    }
+
+    pub fn expire(&self, term: Term) -> Call<()> {
+        let Leader { leases, consensus, metrics, .. } = self.leader.clone();
+        Call::new(async move {
+            expire(&leases, &consensus, &metrics, term).await;
+            Ok(())
+        })
     }
 
     pub fn read(&self) -> Read {

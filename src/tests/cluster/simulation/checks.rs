@@ -13,8 +13,8 @@ impl Simulation {
         let found = revision_of(process, key);
         let seed = self.seed;
         assert!(
-            snapshot.revision().0 >= request.acknowledged,
-            "seed {seed}: a read at a revision older than an acknowledged one, at {}: {}",
+            snapshot.revision().0 >= request.visible,
+            "seed {seed}: a read at a revision older than one that a member had applied, at {}: {}",
             self.machines[request.machine].id,
             self.description()
         );

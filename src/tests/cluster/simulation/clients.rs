@@ -1,4 +1,5 @@
-//! Clients that write and read. Each answer is compared with everything acknowledged before its request.
+//! Clients that write and read. Each answer is compared with everything that any member had applied before its request,
+//! because a reply, a read or a watch event may have shown that to a client.
 
 use std::hash::Hash;
 
@@ -28,10 +29,6 @@ pub(super) enum PendingAnswer {
         id: i64,
         answer: Answer,
     },
-    Revoke {
-        id: i64,
-        answer: Answer,
-    },
     Change {
         answer: Answer,
     },
@@ -46,7 +43,6 @@ impl PendingAnswer {
     /// Whether the request can fail with this error.
     fn can_fail_with(&self, error: &ConsensusError) -> bool {
         let rejections: &[Rejection] = match self {
-            Self::Revoke { .. } => &[Rejection::LeaseNotFound],
             Self::Change { .. } => CHANGE_REJECTIONS,
             Self::Other { rejections, .. } => rejections,
             // A grant has a new lease id, and a read waits for the next leader.
@@ -68,8 +64,9 @@ impl PendingAnswer {
 pub(super) struct PendingRequest {
     pub sent_at: u64,
     pub machine: usize,
-    /// The highest revision acknowledged before the request, in total and for the key.
-    pub acknowledged: i64,
+    /// The highest revision that any member had applied before the request.
+    pub visible: i64,
+    /// The highest revision of the key that was acknowledged before the request.
     pub key_revision: i64,
     pub pending: PendingAnswer,
 }
@@ -115,34 +112,18 @@ impl Simulation {
         self.run_machine(index);
     }
 
-    /// A learner refuses writes. A single voter relies on that when it reads without a round.
+    /// Learners get writes, too, as they do through the v2 API.
     pub(super) fn send_request(
         &mut self,
         index: usize,
         key: usize,
         send: impl FnOnce(&mut super::Process) -> PendingAnswer,
     ) {
-        if !self.committed.members.get(&self.machines[index].id.0).is_some_and(|member| member.is_learner) {
-            self.send_to_any_member(index, key, send);
-        }
-    }
-
-    fn send_to_any_member(
-        &mut self,
-        index: usize,
-        key: usize,
-        send: impl FnOnce(&mut super::Process) -> PendingAnswer,
-    ) {
-        let (acknowledged, key_revision, sent_at) = (self.acknowledged, self.key_revisions[key], self.now);
+        let (visible, key_revision, sent_at) =
+            (self.committed.naive.revision(), self.key_revisions[key], self.now);
         if let Some(process) = self.running_process(index) {
             let pending = send(process);
-            self.requests.push(PendingRequest {
-                sent_at,
-                machine: index,
-                acknowledged,
-                key_revision,
-                pending,
-            });
+            self.requests.push(PendingRequest { sent_at, machine: index, visible, key_revision, pending });
         }
     }
 
@@ -160,7 +141,7 @@ impl Simulation {
 
     pub(super) fn read(&mut self, index: usize) {
         let key = self.random.random_range(0..KEYS);
-        self.send_to_any_member(index, key, |process| PendingAnswer::Read { key, granted: process.read() });
+        self.send_request(index, key, |process| PendingAnswer::Read { key, granted: process.read() });
     }
 
     pub(super) fn propose(&mut self, index: usize, kind: Kind, rejections: &'static [Rejection]) {
@@ -230,7 +211,6 @@ impl Simulation {
             }
             let (PendingAnswer::Put { answer, .. }
             | PendingAnswer::Grant { answer, .. }
-            | PendingAnswer::Revoke { answer, .. }
             | PendingAnswer::Change { answer }
             | PendingAnswer::Other { answer, .. }) = &mut request.pending
             else {
@@ -287,15 +267,14 @@ impl Simulation {
         let (seed, revision) = (self.seed, header.expect("each response has a header").revision);
         (self.now, revision).hash(&mut self.trace);
         let min_revision = match request.pending {
-            PendingAnswer::Put { .. } => request.acknowledged + 1,
-            _ => request.acknowledged,
+            PendingAnswer::Put { .. } => request.visible + 1,
+            _ => request.visible,
         };
         assert!(
             revision >= min_revision,
-            "seed {seed}: revision {revision} after the acknowledged {}",
-            request.acknowledged
+            "seed {seed}: revision {revision} after the visible {}",
+            request.visible
         );
-        self.acknowledged = self.acknowledged.max(revision);
         match &request.pending {
             PendingAnswer::Put { key, .. } => {
                 self.coverage.count("write");
@@ -303,7 +282,6 @@ impl Simulation {
                 self.key_revisions[*key] = self.key_revisions[*key].max(revision);
             }
             PendingAnswer::Grant { id, .. } => self.granted(*id, request.sent_at),
-            PendingAnswer::Revoke { id, .. } => self.revoked(*id),
             _ => self.coverage.count("other write"),
         }
     }

@@ -1,10 +1,12 @@
 //! The only contact of the simulation with the rules of health. The loop judges by itself, except while it hangs.
 
 use super::{SECOND, Simulation};
+use crate::cluster::background::hanging_loop::Survey;
 use crate::pipeline::consensus::OtherLeader;
+use crate::wire::etcdserverpb::StatusResponse;
 
 impl Simulation {
-    /// Like `background::hanging_loop`. Each machine has its own moment in the second.
+    /// Takes the place of the timer in `background::hanging_loop`. Each machine has its own moment in the second.
     pub(super) fn watch_loop(&self, index: usize) {
         let machine = &self.machines[index];
         if (self.now + 17 * machine.id.0).is_multiple_of(SECOND)
@@ -24,13 +26,21 @@ impl Simulation {
     }
 
     fn find_other_leader(&self, asker: usize) -> Option<OtherLeader> {
-        let ask = |index: usize| {
-            let (from, id) = (self.machines[asker].id, self.machines[index].id);
+        let (from, process) = (self.machines[asker].id, self.machines[asker].process.as_ref()?);
+        let mut survey = Survey::begin(&process.handle, &process.members);
+        let members = process.members.now();
+        (0..self.machines.len()).find_map(|index| {
+            let id = self.machines[index].id;
             let is_cut = [(from.0, id.0), (id.0, from.0)].iter().any(|link| self.cut_links.contains(link));
-            let status = self.machines[index].process.as_ref()?.handle.status();
-            let leader = OtherLeader { id, term: status.term, applied: status.applied.index };
-            (status.is_leader && self.is_running(index) && !is_cut).then_some(leader)
-        };
-        (0..self.machines.len()).filter_map(ask).max_by_key(|leader| leader.term)
+            let answers = index != asker && members.contains(id) && self.is_running(index) && !is_cut;
+            let status = self.machines[index].process.as_ref().filter(|_| answers)?.handle.status();
+            let status = StatusResponse {
+                leader: status.leader.0,
+                raft_term: status.term.0,
+                raft_applied_index: status.applied.index.0,
+                ..StatusResponse::default()
+            };
+            survey.hear(id, &status)
+        })
     }
 }

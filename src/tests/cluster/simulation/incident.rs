@@ -3,10 +3,12 @@
 //!
 //! - Only a voter with a trouble is ever sick. So without a fault nobody is.
 //! - If all members have a trouble at the same time, nobody is sick. Nor after a stall that is shorter than the request timeout.
+//! - The leader always accepts clients.
 //! - A voter that stays behind a working leader, or whose store is full, becomes sick, and only once.
 //! - A member with a full store keeps applying entries, so that its watches continue.
 //! - With one faulty voter, a client with all endpoints is served again within `MAX_OUTAGE`.
 //! - A leader without a trouble keeps leading. One with a lasting trouble is replaced, and leadership does not circle.
+//! - A leader whose connections break is replaced by a single election, before the election timeout.
 //! - Afterwards all members serve again, and are equal.
 
 use std::hash::{Hash, Hasher};
@@ -16,7 +18,7 @@ use rand::seq::IndexedRandom;
 
 use super::failover::FailoverClient;
 use super::troubles::Trouble;
-use super::{QUIET_UNITS, REQUEST_TIMEOUT, SECOND, Simulation, index_of, member};
+use super::{ELECTION_UNITS, QUIET_UNITS, REQUEST_TIMEOUT, SECOND, Simulation, TICK, index_of};
 
 /// The worst case is a leader whose store hangs. It hands over after 5 s, and is sick a request timeout later. The rest
 /// is for the drift of clocks, and for the pauses of the client.
@@ -55,12 +57,17 @@ struct Incident {
     machine: usize,
     began: u64,
     units: u64,
+    /// Only the leader dies, and the others notice it.
+    breaks_links_of_leader: bool,
 }
 
 /// What has happened since the start of the incident.
 #[derive(Default)]
 struct Record {
     terms_before: usize,
+    term_before: u64,
+    /// The units for which a leader has been sick without a break.
+    sick_leader: u64,
     is_sick: bool,
     was_sick: bool,
     /// The committed index at the last full second.
@@ -150,17 +157,16 @@ impl Incident {
 impl Simulation {
     /// The cluster for `run_incident`.
     pub fn for_incident(seed: u64) -> Self {
-        let learner = (victim_of(seed) == Victim::Learner).then(|| member(4, 0, true));
-        let voters = (1..=3).map(|id| member(id, 0, false));
-        Self { has_good_network: true, ..Self::with_members(seed, voters.chain(learner).collect()) }
+        Self { has_good_network: true, ..Self::new(seed, 3, (victim_of(seed) == Victim::Learner).into()) }
     }
 
     /// Returns a hash of all events.
     pub fn run_incident(&mut self) -> u64 {
-        self.run_until("no leader is elected", QUIET_UNITS, |cluster| cluster.acknowledged > 10);
+        self.run_until("no leader is elected", QUIET_UNITS, |cluster| cluster.revisions.len() > 5);
         let incident = self.begin_incident();
         let mut client = FailoverClient::new(incident.machine % 3, self.now, incident.hovers());
-        let mut record = Record { terms_before: self.leaders.len(), ..Record::default() };
+        let term_before = *self.leaders.last_key_value().expect("a member has led").0;
+        let mut record = Record { terms_before: self.leaders.len(), term_before, ..Record::default() };
         let ends = incident.began + incident.units;
         while self.now < ends + 3 * SECOND || client.served_at < ends || record.is_sick {
             // If all are late, a burden would leave one member further behind than the others.
@@ -207,7 +213,8 @@ impl Simulation {
                 Fault::Trouble(trouble) => self.begin_trouble(index, trouble.clone(), units),
             }
         }
-        Incident { fault, victim, machine, began: self.now, units }
+        let breaks_links_of_leader = victim == Victim::Leader && self.machines[machine].refuses_at.is_some();
+        Incident { fault, victim, machine, began: self.now, units, breaks_links_of_leader }
     }
 
     fn choose_fault(&mut self, victim: Victim) -> Fault {
@@ -232,6 +239,11 @@ impl Simulation {
     }
 
     fn check_sickness(&mut self, incident: &Incident, record: &mut Record) {
+        let leads = |index: &usize| self.machines[*index].process.as_ref().is_some_and(|it| it.is_leader());
+        let has_sick_leader = (0..self.machines.len()).filter(leads).any(|index| self.is_sick(index));
+        record.sick_leader = if has_sick_leader { record.sick_leader + 1 } else { 0 };
+        // A sick member can win an election. It judges its health again at its next tick.
+        self.require(record.sick_leader <= 2 * TICK, "the leader refuses its clients", incident);
         if incident.hits_all_in_turn() {
             return;
         }
@@ -264,9 +276,11 @@ impl Simulation {
 
     fn check_leadership(&self, incident: &Incident, record: &Record) {
         let new_leaders = self.leaders.len() - record.terms_before;
-        // An election may be repeated: a voter can campaign in the moment before it hears the winner.
-        let allowed = incident.max_new_leaders() + usize::from(incident.max_new_leaders() > 0);
-        self.require(new_leaders <= allowed, "leadership moves without need", incident);
+        self.require(new_leaders <= incident.max_new_leaders(), "leadership moves without need", incident);
+        if incident.breaks_links_of_leader && self.now == incident.began + ELECTION_UNITS {
+            let term = self.leaders.last_key_value().map(|(term, _)| *term);
+            self.require(term == Some(record.term_before + 1), "one early election is not enough", incident);
+        }
         if self.now == incident.began + incident.units && incident.must_replace_leader() {
             self.require(new_leaders > 0, "a faulty leader is not replaced", incident);
         }

@@ -1,19 +1,19 @@
-//! Clients with leases, and the expiry job of every member on its own clock. The members behave as in `leader` and
-//! `background::leases`.
+//! Clients with leases, and the expiry job of every member on its own clock. Renewals and expiries run the real code of
+//! `leader` and `background::leases`.
 //!
 //! - No lease ends before the time promised to its client, whatever the drift of the clocks.
 //! - Only the leader of the entry's term ends a lease.
+//! - A renewal fails if any member had applied the end of its lease before, and finds every lease that has not ended.
 //! - Without renewals all leases end.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use rand::Rng;
 use rand::seq::IteratorRandom;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::super::committed::AppliedCommand;
-use super::super::process::{Answer, Read};
+use super::super::process::Renewed;
 use super::clients::{PendingAnswer, put};
 use super::tokens::by_root;
 use super::{ELECTION_UNITS, QUIET_UNITS, REQUEST_TIMEOUT, SECOND, Simulation, TICK, UNIT, index_of};
@@ -24,7 +24,6 @@ use crate::wire::etcdserverpb as pb;
 const MAX_SECONDS: i64 = 6;
 const LEASE_CHECK_UNITS: u64 = 5 * TICK;
 const CHECKPOINT_UNITS: u64 = 15 * TICK;
-const MAX_DUE_PER_CHECK: usize = 3;
 /// The longest life of a lease without renewals: an election, its full time on the slowest clock, and the proposal.
 pub(super) const MAX_LEASE_UNITS: u64 =
     QUIET_UNITS + (MAX_SECONDS as u64 * SECOND + ELECTION_UNITS) * 11 / 10 + 2 * LEASE_CHECK_UNITS;
@@ -36,8 +35,6 @@ struct Lease {
     promised_until: u64,
     /// A client has sent a revoke request.
     has_revoke_request: bool,
-    /// The revoke request has been answered.
-    is_revoke_answered: bool,
     /// The time at which a leader expired the lease.
     expired_at: Option<u64>,
 }
@@ -46,10 +43,8 @@ struct Lease {
 struct Renewal {
     id: i64,
     sent_at: u64,
-    /// The client sent it after the answer to the revoke request.
-    is_after_revoke: bool,
-    /// The client sent it after an answer had shown that the lease exists.
-    is_after_grant: bool,
+    /// A member had applied the end of the lease when the client sent it. A watch could have shown that.
+    is_after_end: bool,
     via: usize,
     leader: usize,
     stage: Stage,
@@ -59,22 +54,11 @@ enum Stage {
     ToLeader {
         arrives: u64,
     },
-    /// The leader, in this start and term, did not know the lease yet. Or the lease has expired, but is not revoked.
-    Again {
+    /// The leader works on it since this time, and in this start of its machine.
+    AtLeader {
+        since: u64,
         starts: u64,
-        term: u64,
-    },
-    ClearCheckpoint {
-        starts: u64,
-        term: u64,
-        answer: Answer,
-        seconds: i64,
-    },
-    Confirm {
-        starts: u64,
-        term: u64,
-        granted: Read,
-        seconds: i64,
+        renewed: Renewed,
     },
     ToClient {
         arrives: u64,
@@ -86,6 +70,8 @@ enum Stage {
 pub(super) struct LeaseClients {
     leases: BTreeMap<i64, Lease>,
     renewals: Vec<Renewal>,
+    /// The lease that has ended last.
+    last_ended: Option<i64>,
 }
 
 /// The shortest life of a lease in true time, on the fastest clock.
@@ -133,16 +119,8 @@ impl Simulation {
         {
             self.leases.leases.get_mut(&id).expect("the lease is known").has_revoke_request = true;
             let command = by_root(Kind::LeaseRevoke(pb::LeaseRevokeRequest { id }));
-            self.send_request(index, 0, |process| PendingAnswer::Revoke {
-                id,
-                answer: process.propose(&command),
-            });
+            self.propose_command(index, &command, &[Rejection::LeaseNotFound]);
         }
-    }
-
-    pub(super) fn revoked(&mut self, id: i64) {
-        self.coverage.count("lease revoked");
-        self.leases.leases.get_mut(&id).expect("the lease is known").is_revoke_answered = true;
     }
 
     /// Records a promise to a client. The time of the lease begins with the client's request.
@@ -164,6 +142,14 @@ impl Simulation {
     /// Checks a command when the first member has applied it.
     pub(super) fn check_applied(&mut self, applied: &AppliedCommand) {
         let seed = self.seed;
+        if let Some(Kind::LeaseRevoke(request)) = &applied.command.kind {
+            self.leases.last_ended = Some(request.id);
+            // The leader may not have applied the revocation yet. Random renewals would seldom meet that moment.
+            if !self.is_quiet {
+                let via = self.random_machine();
+                self.send_renewal(via, request.id);
+            }
+        }
         match &applied.command.kind {
             Some(Kind::MemberChange(change)) => self.follow_member_change(change),
             Some(Kind::LeaseRevoke(request)) if applied.command.only_in_term != 0 => {
@@ -184,81 +170,62 @@ impl Simulation {
                     self.now
                 );
             }
+            Some(Kind::LeaseRevoke(_)) => self.coverage.count("lease revoked"),
+            Some(Kind::LeaseCheckpoint(_)) if applied.command.only_in_term == 0 => {
+                self.coverage.count("checkpoint cleared");
+            }
             Some(Kind::Compact(_)) => self.coverage.count("compaction"),
             _ => {}
         }
     }
 
-    /// Like the expiry job: starts the deadlines of a new leader, revokes expired leases and proposes checkpoints.
+    /// Takes the place of the timer in the expiry job, and proposes checkpoints far more often than a server does.
     pub(super) fn check_leases(&mut self, index: usize) {
-        if self.machines[index].next_lease_check > self.now {
+        let (now, clock, machine) = (self.now, self.clock(index), &mut self.machines[index]);
+        let Some(process) = &mut machine.process else { return };
+        process.expiry.take_if(|expiry| expiry.try_recv() != Err(TryRecvError::Empty));
+        if process.expiry.is_some() || machine.next_lease_check > now {
             return;
         }
-        self.machines[index].next_lease_check = self.now + LEASE_CHECK_UNITS;
-        let is_leader = self.machines[index].process.as_ref().is_some_and(|process| process.is_leader());
-        if !is_leader || !self.lead(index) {
+        machine.next_lease_check = now + LEASE_CHECK_UNITS;
+        let status = process.handle.status();
+        if !status.is_leader || !process.leader.lead(status.term) {
             return;
         }
-        let clock = self.clock(index);
-        let checkpoints = self.machines[index].next_checkpoint <= self.now;
-        if checkpoints {
-            self.machines[index].next_checkpoint = self.now + CHECKPOINT_UNITS;
-        }
-        let Some(process) = &mut self.machines[index].process else { return };
-        let term = process.handle.status().term.0;
-        for id in process.leases.due(clock, MAX_DUE_PER_CHECK) {
-            let kind = Kind::LeaseRevoke(pb::LeaseRevokeRequest { id: id.0 });
-            drop(process.propose(&Command { only_in_term: term, ..kind.into() }));
-        }
-        if checkpoints {
-            let leases = process.leases.clone();
-            let mut long = leases.to_checkpoint(clock, UNIT * 100);
-            // The order of a hash map would differ between two runs of a seed.
-            long.sort_unstable();
-            leases.propose_checkpoint(&long, clock, |left| {
+        process.expiry = Some(process.expire(status.term));
+        if machine.next_checkpoint <= now {
+            machine.next_checkpoint = now + CHECKPOINT_UNITS;
+            let long = process.leases.to_checkpoint(clock, UNIT * 100);
+            process.leases.propose_checkpoint(&long, clock, |left| {
                 if !left.is_empty() {
                     self.coverage.count("checkpoint");
-                    drop(process.propose(&Command { only_in_term: term, ..checkpoint(left).into() }));
+                    drop(
+                        process.propose(&Command { only_in_term: status.term.0, ..checkpoint(left).into() }),
+                    );
                 }
             });
         }
         self.run_machine(index);
     }
 
-    /// Like `lead` of `src/cluster/leader.rs`.
-    fn lead(&mut self, index: usize) -> bool {
-        let clock = self.clock(index);
-        let Some(process) = &self.machines[index].process else { return false };
-        let extension = if process.members.now().voters().len() == 1 {
-            Duration::ZERO
-        } else {
-            UNIT * u32::try_from(ELECTION_UNITS).expect("the timeout fits")
-        };
-        process.leases.lead(process.handle.status().term, process.applied().term, clock, extension)
+    /// Renews a lease that lives, or the one that has ended last.
+    pub(super) fn renew(&mut self, via: usize) {
+        let id = if self.random.random_ratio(1, 4) { self.leases.last_ended } else { self.random_lease() };
+        id.into_iter().for_each(|id| self.send_renewal(via, id));
     }
 
     /// Sends a renewal through any member.
-    pub(super) fn renew(&mut self, via: usize) {
-        let Some(id) = self.random_lease() else { return };
+    fn send_renewal(&mut self, via: usize, id: i64) {
         let Some(process) = self.running_process(via) else { return };
-        let leader = process.handle.status().leader.0;
+        let leader = process.handle.last_known_leader().0;
         let from = self.machines[via].id.0;
         if leader == 0 || (leader != from && self.is_lost(from, leader)) {
             return;
         }
         let delay = if leader == from { 0 } else { self.random.random_range(1..30) };
-        let is_after_revoke = self.leases.leases[&id].is_revoke_answered;
-        let is_after_grant = self.leases.leases[&id].promised_until > 0;
+        let is_after_end = !self.committed.naive.leases.contains_key(&id);
         let (stage, leader) = (Stage::ToLeader { arrives: self.now + delay }, index_of(leader));
-        self.leases.renewals.push(Renewal {
-            id,
-            sent_at: self.now,
-            is_after_revoke,
-            is_after_grant,
-            via,
-            leader,
-            stage,
-        });
+        self.leases.renewals.push(Renewal { id, sent_at: self.now, is_after_end, via, leader, stage });
     }
 
     pub(super) fn step_renewals(&mut self) {
@@ -275,100 +242,53 @@ impl Simulation {
 
     /// Advances a renewal by one step. Returns `None` at its end.
     fn step_renewal(&mut self, mut renewal: Renewal) -> Option<Renewal> {
-        let (now, index, id) = (self.now, renewal.leader, renewal.id);
-        let starts = self.machines[index].starts;
-        let still_runs = |began: u64| began == starts && self.machines[index].process.is_some();
-        renewal.stage = match renewal.stage {
-            Stage::ToLeader { arrives } | Stage::ToClient { arrives, .. } if arrives > now => {
-                return Some(renewal);
-            }
-            Stage::ToClient { seconds, .. } => {
+        let (now, index) = (self.now, renewal.leader);
+        let present_start = self.machines[index].process.as_ref().map(|_| self.machines[index].starts);
+        match &mut renewal.stage {
+            Stage::ToLeader { arrives } | Stage::ToClient { arrives, .. } if *arrives > now => {}
+            &mut Stage::ToClient { seconds, .. } => {
                 self.check_renewal(&renewal, seconds);
                 return None;
             }
             Stage::ToLeader { .. } => {
-                let process = self.running_process(index).filter(|process| process.is_leader())?;
-                let term = process.handle.status().term.0;
-                self.restart_lease(index, id, starts, term)?
+                let renewed = self.running_process(index)?.renew(LeaseId(renewal.id));
+                renewal.stage = Stage::AtLeader { since: now, starts: present_start?, renewed };
+                self.run_machine(index);
             }
-            Stage::Again { starts, .. }
-            | Stage::ClearCheckpoint { starts, .. }
-            | Stage::Confirm { starts, .. }
-                if !still_runs(starts) =>
-            {
-                return None;
-            }
-            _ if !self.is_running(index) => return Some(renewal),
-            Stage::Again { starts, term } => self.restart_lease(index, id, starts, term)?,
-            Stage::ClearCheckpoint { starts, term, mut answer, seconds } => match answer.try_recv() {
-                Ok(Ok(_)) => {
-                    self.coverage.count("checkpoint cleared");
-                    let granted = self.machines[index].process.as_mut()?.read();
-                    self.run_machine(index);
-                    Stage::Confirm { starts, term, granted, seconds }
-                }
-                Err(TryRecvError::Empty) => Stage::ClearCheckpoint { starts, term, answer, seconds },
-                _ => return None,
-            },
-            Stage::Confirm { starts, term, mut granted, seconds } => match granted.try_recv() {
-                Ok(Ok(())) => {
-                    let process = self.machines[index].process.as_ref()?;
-                    if !process.is_leader() || process.handle.status().term.0 != term {
-                        return None;
-                    }
-                    let seconds = match process.leases.time_to_live(LeaseId(id), false, self.clock(index)) {
-                        None => 0,
-                        Some(lease) if lease.granted == seconds => seconds,
-                        Some(_) => return Some(Renewal { stage: Stage::Again { starts, term }, ..renewal }),
-                    };
+            Stage::AtLeader { starts, .. } if Some(*starts) != present_start => return None,
+            Stage::AtLeader { .. } if !self.is_running(index) => {}
+            Stage::AtLeader { since, renewed, .. } => match renewed.try_recv() {
+                Err(TryRecvError::Empty) => {}
+                answer => {
+                    let seconds = answer.ok()?.ok()?.ok()?;
+                    let stall =
+                        self.machines[index].process.as_ref()?.handle.progress().stall_detector.stalled_for();
+                    let waited = UNIT * u32::try_from(now - *since + TICK).expect("the time fits");
+                    self.coverage
+                        .count_many("renewed while the log hangs", (stall > Some(2 * waited)).into());
                     let (from, to) = (self.machines[index].id.0, self.machines[renewal.via].id.0);
                     if from != to && self.is_lost(from, to) {
                         return None;
                     }
-                    Stage::ToClient { arrives: now + self.random.random_range(1..30), seconds }
+                    renewal.stage =
+                        Stage::ToClient { arrives: now + self.random.random_range(1..30), seconds };
                 }
-                Err(TryRecvError::Empty) => Stage::Confirm { starts, term, granted, seconds },
-                _ => return None,
             },
-        };
+        }
         Some(renewal)
     }
 
-    /// Like the first half of `renew_leases` in `src/cluster/leader.rs`.
-    fn restart_lease(&mut self, index: usize, id: i64, starts: u64, term: u64) -> Option<Stage> {
-        let is_leader = self.machines[index].process.as_ref()?.is_leader();
-        let (leads, clock) = (is_leader && self.lead(index), self.clock(index));
-        let process = self.machines[index].process.as_mut()?;
-        let renewed = if leads { process.leases.renew(LeaseId(id), clock) } else { None };
-        let stage = match renewed {
-            Some(renewed) if renewed.is_checkpointed => {
-                let answer = process.propose(&Command::from(checkpoint(&[(LeaseId(id), 0)])));
-                Stage::ClearCheckpoint { starts, term, answer, seconds: renewed.ttl }
-            }
-            renewed => {
-                let seconds = renewed.map_or(0, |renewed| renewed.ttl);
-                Stage::Confirm { starts, term, granted: process.read(), seconds }
-            }
-        };
-        self.run_machine(index);
-        Some(stage)
-    }
-
-    /// Checks the answer to a renewal.
+    /// Checks the answer to a renewal. Its lease was granted before the client sent it.
     fn check_renewal(&mut self, renewal: &Renewal, seconds: i64) {
-        let (seed, id, now) = (self.seed, renewal.id, self.now);
+        let (seed, id) = (self.seed, renewal.id);
         if seconds > 0 {
             self.coverage.count("lease renewed");
-            assert!(!renewal.is_after_revoke, "seed {seed}: lease {id} is renewed after its revocation");
+            assert!(!renewal.is_after_end, "seed {seed}: lease {id} is renewed after its revocation");
             return self.promise(id, renewal.sent_at, seconds);
         }
         self.coverage.count("lease gone");
-        let lease = &self.leases.leases[&id];
-        assert!(
-            lease.has_revoke_request || lease.promised_until <= now || !renewal.is_after_grant,
-            "seed {seed}: lease {id} is reported as expired at {now}, but was promised until {}",
-            lease.promised_until
-        );
+        let lives = self.committed.naive.leases.contains_key(&id);
+        assert!(!lives, "seed {seed}: lease {id} is reported as expired at {}, but lives", self.now);
     }
 
     pub(super) fn has_no_leases(&self) -> bool {

@@ -5,9 +5,12 @@ use std::hash::Hash;
 use rand::Rng;
 
 use super::super::process::{InitialCluster, Process, SnapshotInTransit, StartError};
-use super::{Simulation, index_of};
+use super::{Machine, Simulation, index_of};
 use crate::base::ids::MemberId;
 use crate::pipeline::consensus::{Loop, Message, MessageType};
+
+/// The units that a message takes at most, unless the network delays it.
+const MAX_USUAL_DELAY: u64 = 3;
 
 impl Simulation {
     pub(super) fn start(&mut self, index: usize) {
@@ -21,7 +24,7 @@ impl Simulation {
         };
         match Process::start(machine.id, &initial_cluster, &machine.disks, &machine.clock, seed) {
             Ok(process) => {
-                machine.process = Some(process);
+                (machine.process, machine.refuses_at) = (Some(process), None);
                 self.show_trouble(index);
                 self.turn(index, Loop::start_by_hand);
             }
@@ -30,7 +33,8 @@ impl Simulation {
         }
     }
 
-    /// Simulates a power cut. Unsynced data may be lost.
+    /// Simulates a crash, in which unsynced data may be lost. In half of the cases the machine falls silent, as after a
+    /// power cut. Otherwise its connections break.
     pub(super) fn crash(&mut self, index: usize) {
         let pick = self.random.random();
         if self.machines.iter().filter_map(|machine| machine.process.as_ref()).any(Process::is_reading_log) {
@@ -38,6 +42,9 @@ impl Simulation {
         }
         self.end_process(index);
         self.machines[index].disks.crash(pick);
+        if self.random.random() {
+            self.machines[index].refuses_at = None;
+        }
     }
 
     /// Ends the process, and chooses the time of its restart.
@@ -48,6 +55,18 @@ impl Simulation {
         machine.flush_ends = None;
         machine.unknown_peers.clear();
         machine.restart_at = self.now + delay;
+        machine.refuses_at = Some(self.now + MAX_USUAL_DELAY + 1);
+    }
+
+    /// Tells the others that their links to this machine have broken, after its last messages.
+    pub(super) fn break_links(&mut self, index: usize) {
+        let Machine { id, refuses_at, .. } = self.machines[index];
+        if refuses_at == Some(self.now) {
+            self.coverage.count("links broken");
+            for process in self.machines.iter().filter_map(|machine| machine.process.as_ref()) {
+                process.handle.unreachable(id);
+            }
+        }
     }
 
     /// Stops a removed member for good.
@@ -81,7 +100,8 @@ impl Simulation {
 
     pub(super) fn send(&mut self, index: usize, message: Message) {
         let (from, to) = (message.from, message.to);
-        let has_link = self.has_link(index, to);
+        let is_refused = self.machines[index_of(to)].refuses_at.is_some_and(|at| at <= self.now);
+        let has_link = self.has_link(index, to) && !is_refused;
         if !has_link || self.is_lost(from, to) {
             self.coverage.count("lost");
             let is_noticed = !has_link || self.random.random_ratio(1, 4);
@@ -97,7 +117,7 @@ impl Simulation {
             let delay = if !self.has_good_network && self.random.random_ratio(1, 20) {
                 self.random.random_range(1..200)
             } else {
-                self.random.random_range(1..4)
+                self.random.random_range(1..=MAX_USUAL_DELAY)
             };
             self.sent += 1;
             self.messages.insert((self.now + delay, self.sent), message.clone());
