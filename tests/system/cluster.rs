@@ -24,6 +24,7 @@ mod force_new_cluster;
 mod full_disk;
 mod isolated_leader;
 mod joined;
+mod killed_leader;
 mod large_values;
 mod leadership;
 mod learners;

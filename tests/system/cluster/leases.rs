@@ -52,7 +52,7 @@ pub async fn grant(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
     retry_until_answered(async || client.lease_grant(request).await).await.into_inner().id
 }
 
-fn delay_all_links(cluster: &Cluster, delay: Duration) {
+pub fn delay_all_links(cluster: &Cluster, delay: Duration) {
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         cluster.network.set(from, to, Link { delay, ..Link::default() });
     }

@@ -1,6 +1,7 @@
 //! A member whose disk is full or hangs does not lead while another one can.
 
 mod clients;
+mod late;
 mod slow;
 
 use std::time::Duration;

@@ -51,7 +51,7 @@ async fn run(mut command: Command) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn lock(cluster: &Cluster, member: usize, lease: i64) -> JoinHandle<Result<(), Status>> {
+pub fn lock(cluster: &Cluster, member: usize, lease: i64) -> JoinHandle<Result<(), Status>> {
     let mut locks = LockClient::new(channel(&cluster.urls()[member]));
     tokio::spawn(async move { locks.lock(LockRequest { name: "lock".into(), lease }).await.map(drop) })
 }

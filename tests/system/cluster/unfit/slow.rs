@@ -15,13 +15,16 @@ use tonic::Request;
 
 use super::clients::{SICK, grant, unlock, wait_for_lock};
 use super::{put, stall, stallable_cluster, stallable_cluster_with};
-use crate::cluster::members::channel;
+use crate::cluster::leases::Renewals;
+use crate::cluster::members::{Cluster, channel};
 use crate::support::bad_disk;
-use crate::support::until::{LIMIT, until};
+use crate::support::until::{LIMIT, until, wait_for_within};
 
 const HANG: Duration = Duration::from_secs(5);
 /// The request timeout is then 8 s, which leaves a busy machine time to end the hang.
 const ELECTION_TIMEOUT: &str = "--election-timeout=1500";
+/// A busy machine does not cause an election or an earlier stall of this length.
+const LONG_ELECTION_TIMEOUT: &str = "--election-timeout=3000";
 const SHORT_LEASE: i64 = 4;
 
 fn with_leader<T>(message: T) -> Request<T> {
@@ -81,6 +84,40 @@ async fn a_short_hang_of_one_log_ends_nothing() {
 #[tokio::test]
 async fn a_short_hang_of_all_logs_ends_nothing() {
     check_short_hang(&[0, 1, 2]).await;
+}
+
+/// Returns when the loops of these members have all stalled in the flush of one write.
+async fn hang_logs(cluster: &Cluster, members: &[usize]) {
+    members.iter().for_each(|member| stall(cluster, *member, "wal"));
+    until("all logs hang", async || {
+        drop(timeout(HANG / 5, put(cluster, 1, "hang", 1)).await);
+        members.iter().all(|member| cluster.log(*member).contains("consensus waits for the disk"))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_majority_with_hanging_logs_renews_leases() {
+    let Some(mut cluster) = stallable_cluster_with(3, &[LONG_ELECTION_TIMEOUT]).await else { return };
+    cluster.transfer_leadership_to(1).await;
+    grant(&cluster, 7, 600).await;
+    cluster.kill(2);
+    hang_logs(&cluster, &[0, 1]).await;
+    for member in [0, 1] {
+        assert_eq!(Renewals::open(&cluster, member).await.renew(&[7]).await, [600]);
+    }
+}
+
+#[tokio::test]
+async fn a_hang_of_all_logs_does_not_move_the_leadership() {
+    let Some(cluster) = stallable_cluster_with(3, &[LONG_ELECTION_TIMEOUT]).await else { return };
+    cluster.transfer_leadership_to(1).await;
+    hang_logs(&cluster, &[0, 1, 2]).await;
+    (0..3).for_each(|member| bad_disk::end(cluster.folder(member)));
+    cluster.wait_for_log(1, "consensus stalled longer").await;
+    let hands_over = async || cluster.log(1).contains("a disk holds up this leader").then_some(());
+    assert_eq!(wait_for_within(HANG, hands_over).await, None);
+    cluster.put_at(1, "after", "value").await;
 }
 
 #[tokio::test]
