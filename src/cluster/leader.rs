@@ -165,7 +165,7 @@ impl Leader {
         let lives = |(id, ttl): (&LeaseId, &i64)| {
             *ttl > 0 && !progress.may_revoke(*id) && self.leases.granted_ttl(*id) == Some(*ttl)
         };
-        if !(self.term().is_ok_and(|present| present == term) && ids.iter().zip(ttls).all(lives)) {
+        if !(ids.iter().zip(ttls).all(lives) && self.term().is_ok_and(|present| present == term)) {
             std::future::pending::<()>().await;
         }
     }

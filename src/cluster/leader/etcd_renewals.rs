@@ -36,6 +36,7 @@ impl Leader {
         if last.covers(term, now, self.extension)
             && self.lead(term)
             && !self.consensus.progress().may_revoke(id)
+            && self.term()? == term
             && let Some(renewed) = self.leases.renew(id, now).filter(|renewed| !renewed.is_checkpointed)
         {
             self.metrics.lease_renewed.inc();

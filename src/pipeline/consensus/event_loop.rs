@@ -419,6 +419,7 @@ impl Loop {
         let led = self.progress.is_leader.swap(self.node.is_leader(), Ordering::AcqRel);
         if led && !self.node.is_leader() {
             self.transport.stopped_leading();
+            self.progress.revocations.clear();
         }
         self.progress.is_learner.store(self.node.is_learner(), Ordering::Release);
         if let Some(committed) = committed {

@@ -158,7 +158,7 @@ impl Progress {
     }
 
     /// Whether the log may revoke this lease in an entry that is not applied yet. Only a leader that has applied an
-    /// entry of its term knows that.
+    /// entry of its term knows that, so the caller must check afterwards that it still leads.
     pub(crate) fn may_revoke(&self, lease: LeaseId) -> bool {
         self.may_revoke_after(lease, self.applied().index)
     }

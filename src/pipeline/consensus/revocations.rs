@@ -24,6 +24,12 @@ impl Revocations {
         self.slot(lease).fetch_max(index.0, Ordering::Release);
     }
 
+    /// Called when the leadership ends. The next leader may remove noted entries from the log, and a lease would then wait
+    /// for an index that nobody writes.
+    pub fn clear(&self) {
+        self.0.iter().for_each(|slot| slot.store(0, Ordering::Release));
+    }
+
     /// No noted entry after this one revokes the lease.
     pub fn newest(&self, lease: LeaseId) -> LogIndex {
         LogIndex(self.slot(lease).load(Ordering::Acquire))

@@ -5,6 +5,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::process::ELECTION_TICKS;
 use super::script::Script;
 use crate::base::ids::{LeaseId, MemberId};
+use crate::cluster::background::hanging_loop::Survey;
 use crate::pipeline::consensus::{ConsensusError, Message, MessageType};
 use crate::state::command::{Command, Kind};
 use crate::wire::etcdserverpb as pb;
@@ -139,6 +140,23 @@ fn a_single_voter_waits_for_what_its_learner_has_applied() {
     assert!(matches!(renewal.try_recv(), Ok(Ok(Ok(0)))));
 }
 
+/// Renewals without a barrier needed an answer from every member. Here no message arrives, so no barrier ends.
+#[test]
+fn a_majority_of_voters_in_the_term_confirms_a_renewal() {
+    for (answering, later_terms, is_confirmed) in [(2, 0, true), (2, 1, false), (4, 0, false)] {
+        let mut script = Script::with_learners(3, 1);
+        script.lead(1);
+        write(&mut script, 1, grant(60));
+        let mut renewal = script.process(1).renew(LeaseId(5));
+        script.tick(1);
+        let leader = script.process(1);
+        let raft_term = leader.handle.status().term.0 + later_terms;
+        let status = pb::StatusResponse { raft_term, ..Default::default() };
+        Survey::begin(&leader.handle, &leader.members).hear(MemberId(answering), &status);
+        assert_eq!(matches!(renewal.try_recv(), Ok(Ok(Ok(60)))), is_confirmed, "member {answering}");
+    }
+}
+
 /// After a stall, the loop proposed commands whose clients had given up long before.
 #[test]
 fn only_commands_of_the_leader_outlive_their_callers() {
@@ -172,6 +190,32 @@ fn the_expiry_of_a_revoked_lease_spares_a_new_one_with_its_id() {
     pass(&mut script, &[1], 1, |_| true);
     assert_eq!(expiry.try_recv(), Ok(Ok(())));
     assert!(script.process(1).leases.exists(LeaseId(5)));
+}
+
+/// A leader's revocation was lost with its leadership. When it led again, the expiry of that lease waited for the index
+/// of the lost entry, which an idle cluster never reached.
+#[test]
+fn a_revocation_that_was_never_committed_delays_no_expiry() {
+    let mut script = Script::new(3);
+    script.lead(1);
+    write(&mut script, 1, grant(1));
+    for kind in std::iter::repeat_with(put).take(5).chain([revoke()]) {
+        let _answer = script.process(1).propose(&kind.into());
+        script.settle(|_| false);
+    }
+    for next in [2, 1] {
+        let leader = 3 - next;
+        script.process(next).handle.unreachable(MemberId(leader));
+        script.process(3).handle.unreachable(MemberId(leader));
+        script.lead_while(next, |message| message.from != leader && message.to != leader);
+        pass(&mut script, &[next], 2, |_| true);
+    }
+    let term = script.process(1).handle.status().term;
+    assert!(script.process(1).leader.lead(term));
+    pass(&mut script, &[1], 3 * ELECTION_TICKS, |_| true);
+    let _expiry = script.process(1).expire(term);
+    script.settle(|_| true);
+    assert!(!script.process(1).leases.exists(LeaseId(5)));
 }
 
 /// An expiry waited for `apply`. The job then started a lease that was granted meanwhile at the time at which its own
