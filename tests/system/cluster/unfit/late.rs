@@ -56,32 +56,39 @@ async fn a_single_voter_reads_nothing_older_than_its_learner_has_shown() {
 }
 
 #[tokio::test]
-async fn lock_calls_that_ended_at_a_stalled_member_have_no_effect() {
+async fn an_unlock_that_was_given_up_at_a_stalled_member_frees_no_later_lock() {
     let Some(cluster) = stallable_cluster(3).await else { return };
     cluster.transfer_leadership_to(1).await;
-    for id in [1, 2] {
-        grant(&cluster, id, 600).await;
-    }
+    grant(&cluster, 1, 600).await;
     lock(&cluster, 1, 1).await.expect("no panic").expect("the lock is free");
     stall(&cluster, 0, "wal");
     cluster.put_at(1, "the member", "stalls").await;
     cluster.wait_for_log(0, "consensus waits for the disk").await;
 
     let mut stalled = LockClient::new(channel(&cluster.urls()[0]));
-    let late_unlock =
-        tokio::spawn(async move { stalled.unlock(UnlockRequest { key: "lock/1".into() }).await });
-    let late_lock = lock(&cluster, 0, 2);
-    wait_for_pending_proposals(&cluster, 0, 2.0).await;
-    late_unlock.abort();
-    late_lock.abort();
+    let late = tokio::spawn(async move { stalled.unlock(UnlockRequest { key: "lock/1".into() }).await });
+    wait_for_pending_proposals(&cluster, 0, 1.0).await;
+    late.abort();
+    wait_for_pending_proposals(&cluster, 0, 0.0).await;
     unlock(&cluster, "lock/1").await;
     until("the holder locks again", async || lock(&cluster, 1, 1).await.expect("no panic").is_ok()).await;
-    wait_for_pending_proposals(&cluster, 0, 0.0).await;
 
     bad_disk::end(cluster.folder(0));
     until("the member writes again", async || put(&cluster, 0, "after", 1).await.is_ok()).await;
     assert_eq!(cluster.count_at(1, "lock/1").await, 1, "the late Unlock has released the lock");
-    assert_eq!(cluster.count_at(1, "lock/2").await, 0, "the late Lock has left a key");
+}
+
+#[tokio::test]
+async fn a_lock_call_that_timed_out_in_a_stall_leaves_no_key() {
+    let Some(cluster) = stallable_cluster(1).await else { return };
+    let mut leases = LeaseClient::new(channel(&cluster.urls()[0]));
+    leases.lease_grant(pb::LeaseGrantRequest { id: 1, ttl: 600 }).await.expect("the lease is granted");
+    stall(&cluster, 0, "wal");
+    timeout(Duration::from_secs(2), put(&cluster, 0, "key", 1)).await.expect_err("the log hangs");
+    lock(&cluster, 0, 1).await.expect("no panic").expect_err("the log hangs");
+    bad_disk::end(cluster.folder(0));
+    cluster.put_at(0, "after", "value").await;
+    assert_eq!(cluster.count_at(0, "lock/1").await, 0);
 }
 
 #[tokio::test]
