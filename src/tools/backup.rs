@@ -152,7 +152,7 @@ enum Error {
     )]
     NoKeys(Absent),
     #[error(
-        "that moment has no {what}. The last one was still intact at --revision {revision}. If keys were deleted one \
+        "that moment has no {what}. The last one existed at --revision {revision}. If keys were deleted one \
          by one, decklog backup changes shows when that began"
     )]
     DeletedEarlier { what: String, revision: i64 },
@@ -168,7 +168,7 @@ enum Error {
     IsTerminating,
     #[error(
         "objects that were left out, because Kubernetes had begun to delete them and would delete them again: \
-         {objects}. To put them back, try {remedy}"
+         {objects}. To put them back, select just these keys with --only, and try {remedy}"
     )]
     LeftOut { objects: usize, remedy: String },
     #[error("{0} exists; choose another name")]

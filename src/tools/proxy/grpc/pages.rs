@@ -71,7 +71,10 @@ async fn answer(proxy: &Proxy, request: &Request<()>) -> Response<Bytes> {
             let (_open_until_dropped, alive) = watch::channel(());
             match failover::first_serving(proxy, proxy.endpoints.ranked(), alive).await {
                 Some(_) => (StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#.into()),
-                None => (StatusCode::SERVICE_UNAVAILABLE, JSON, UNHEALTHY.into()),
+                None => {
+                    tracing::warn!("the health check has failed: no member answers a linearizable read");
+                    (StatusCode::SERVICE_UNAVAILABLE, JSON, UNHEALTHY.into())
+                }
             }
         }
         "/metrics" => match metrics_of_member(proxy).await {
