@@ -60,9 +60,10 @@ async fn on_host(root: &Path, script: &str) -> Output {
     run(command).await
 }
 
+const RANCHER_METRICS: &str = "http://127.0.0.1:2381";
+
 #[tokio::test]
 async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
-    const RANCHER_METRICS: &str = "http://127.0.0.1:2381";
     let rancher = ["server-ca.crt", "client.crt", "client.key"];
     let hosts = [
         (
