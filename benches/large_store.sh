@@ -43,7 +43,7 @@ gigabytes() { du -s --block-size=1MB "$1" | awk '{ printf "%.1f GB", $1 / 1000 }
 drop_page_cache() { find "$1" -type f -exec dd if={} iflag=nocache count=0 status=none \; ; } # drop_page_cache DIR
 
 launch() { # launch MEMBER MIB PROGRAM DATA_DIR FLAGS...
-  LIMITED_MIB=$2 LIMITED_PROGRAM=$3 "$root/tests/limited.sh" --name "m$1" --data-dir "$4" \
+  LIMITED_MIB=$2 LIMITED_PROGRAM=$3 "$root/tests/support/limited.sh" --name "m$1" --data-dir "$4" \
     --quota-backend-bytes $((40 << 30)) --listen-client-urls "$(client "$1")" --advertise-client-urls "$(client "$1")" \
     --listen-peer-urls "$(peer "$1")" --initial-advertise-peer-urls "$(peer "$1")" "${@:5}" >>"$4.log" 2>&1 &
   pids[$1]=$!

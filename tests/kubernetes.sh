@@ -3,7 +3,7 @@
 #
 #   tests/kubernetes.sh DIR      writes them to DIR/bin, unless they are there and run
 #
-# Then: DECKLOG_PEERS=DIR cargo test --test system kubernetes, or DECKLOG_PEERS=DIR tests/kubeadm.sh BINARY.
+# Then: DECKLOG_PEERS=DIR cargo test --test system kubernetes, or DECKLOG_PEERS=DIR tests/deploy/kubeadm.sh BINARY.
 # Needs micromamba. VERSION selects another version.
 set -euo pipefail
 

@@ -45,7 +45,7 @@ jobs:
         if: matrix.job != 'test'
         uses: actions/cache@v4
         with:
-          key: programs-${{ matrix.job }}-${{ hashFiles('.ci/run', 'tests/peers.sh', 'tests/kubernetes.sh', 'tests/old_clients.sh', 'tests/s3.sh', 'tests/console/install.sh') }}
+          key: programs-${{ matrix.job }}-${{ hashFiles('.ci/run', 'tests/peers.sh', 'tests/kubernetes.sh', 'tests/old_clients.sh', 'tests/s3.sh', 'tests/clients/console/install.sh') }}
           path: |
             target/actionlint
             target/linters

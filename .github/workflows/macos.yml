@@ -19,4 +19,4 @@ jobs:
       - run: brew install bash openssl@3
       - run: echo "$(brew --prefix openssl@3)/bin" >>"$GITHUB_PATH"
       - run: cargo test --locked
-      - run: '"$(brew --prefix)/bin/bash" tests/first_session.sh'
+      - run: '"$(brew --prefix)/bin/bash" tests/manual/first_session.sh'

@@ -28,7 +28,7 @@ jobs:
       - run: deploy/packages.sh target/package/*.tar.gz
         env:
           DECKLOG_MAINTAINER: ${{ vars.MAINTAINER }}
-      - run: tests/first_session.sh target/optimized/*/dist/decklog
+      - run: tests/manual/first_session.sh target/optimized/*/dist/decklog
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.arch }}

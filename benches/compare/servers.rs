@@ -96,7 +96,7 @@ impl Machine {
                 command
             }
             Self::Limited(mib) => {
-                let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/limited.sh"));
+                let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited.sh"));
                 command.env("LIMITED_MIB", mib.to_string()).env("LIMITED_PROGRAM", program);
                 command
             }

@@ -1,5 +1,5 @@
 //! `decklog gateway` and `decklog grpc-proxy`. The large suites also run through them: see `compat/proxied.rs`,
-//! `cluster/proxied.rs`, `cluster/users/callers.rs`, `kubernetes.rs` and `tests/patroni.sh`. Partitions are in
+//! `cluster/proxied.rs`, `cluster/users/callers.rs`, `kubernetes.rs` and `tests/clients/patroni.sh`. Partitions are in
 //! `cluster/proxied/failover.rs`.
 
 mod access;

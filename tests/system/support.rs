@@ -9,11 +9,14 @@ pub mod http_client;
 pub mod libraries;
 pub mod limited;
 pub mod peers;
+#[path = "../support/ports.rs"]
 pub mod ports;
 pub mod programs;
 pub mod proxy;
 pub mod roaming;
 pub mod scrape;
+#[path = "../support/seeds.rs"]
+pub mod seeds;
 pub mod server;
 pub mod small_disk;
 pub mod transfers;

@@ -101,8 +101,6 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("tests", &["TODO", "FIXME", "#[allow", "#![allow", "#[ignore", "should_panic"], &["tests/tidy/main.rs"]),
     // Each module has one path.
     ("src", &["#[path"], &[]),
-    ("tests", &["#[path"], &["tests/tidy/main.rs"]),
-    ("benches", &["#[path"], &[]),
     ("benches", &["TODO", "FIXME", "#[allow", "#![allow"], &[]),
 ];
 

@@ -231,7 +231,7 @@ async fn check_cuts_in_recovery(recording: &Recording, library: &Path, cut_files
 
 /// Checks the writes of the store's engine. Returns whether the file system supports the synchronous files that it uses.
 fn check_engine_writes(recording: &Recording, folder: &Path) -> bool {
-    // tests/portable.sh shows what cuts do to a program that has no such files.
+    // tests/platforms/portable.sh shows what cuts do to a program that has no such files.
     if std::env::var_os("DECKLOG_PORTABLE_PROGRAM").is_some() {
         return false;
     }

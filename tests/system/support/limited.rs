@@ -6,7 +6,7 @@ use super::peers::skip_on_this_machine;
 use super::server::Launch;
 
 pub const MEMORY_BYTES: usize = 512 << 20;
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/limited.sh");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited.sh");
 
 /// Puts the server into a cgroup. If this process may not create one, the server only gets the flag for its memory.
 pub fn limit(launch: &mut Launch) {

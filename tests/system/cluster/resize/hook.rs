@@ -1,4 +1,4 @@
-//! `decklog resize` as the hook of the chart. tests/kubeadm.sh runs it with the chart's own records.
+//! `decklog resize` as the hook of the chart. tests/deploy/kubeadm.sh runs it with the chart's own records.
 
 use serde_json::{Value, json};
 

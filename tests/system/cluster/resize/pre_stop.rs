@@ -1,4 +1,4 @@
-//! The command that a pod of the chart runs before it stops. tests/kubeadm.sh runs it in real pods.
+//! The command that a pod of the chart runs before it stops. tests/deploy/kubeadm.sh runs it in real pods.
 
 use std::time::{Duration, Instant};
 

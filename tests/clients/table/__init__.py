@@ -1,0 +1,1 @@
+"""Real clients under disk faults, with etcd and with Decklog. tests/clients/table.sh runs it."""

@@ -1,1 +1,0 @@
-"""The console in a real browser. tests/console.sh runs these tests."""

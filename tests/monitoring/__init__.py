@@ -1,1 +1,0 @@
-"""The files for Prometheus and Grafana in deploy/. tests/monitoring.sh runs these tests."""
