@@ -1,49 +1,25 @@
 //! Runs Decklog, or any other program with etcd's flags, on free loopback ports. Dropping a server ends its process.
 //! A stopped server can start again on its data.
 
-use std::ffi::OsString;
-use std::fs::{self, File};
+#[expect(dead_code, reason = "the benches use the rest")]
+#[path = "../../support/launch.rs"]
+mod launch;
+
 use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, LazyLock};
+use std::path::Path;
+use std::process::{Command, ExitStatus};
 
 use decklog::wire::etcdserverpb::StatusRequest;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
+pub use self::launch::{Launch, Process, decklog_program};
 use super::captured::CapturedProcess;
-use super::http_client;
-use super::ports::free_port;
 use super::until::{LIMIT, wait_for, wait_for_sync};
+use super::{http_client, ports};
 
 const LAST_LINES: usize = 40;
 const SIGTERM: i32 = 15;
-
-/// `DECKLOG_PROGRAM` names another build than that of the tests.
-pub fn decklog_program() -> &'static Path {
-    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
-        std::env::var_os("DECKLOG_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_decklog").into()).into()
-    });
-    &PROGRAM
-}
-
-/// The program, flags, ports and folder of a server. The same member can start again with them.
-#[derive(Clone)]
-pub struct Launch {
-    pub program: PathBuf,
-    /// These follow the usual flags and override them.
-    pub more_flags: Vec<String>,
-    pub variables: Vec<(OsString, OsString)>,
-    /// The working directory of the process. It holds the log and, unless a flag says otherwise, the data.
-    pub folder: Arc<TempDir>,
-    pub client_port: u16,
-    pub peer_port: u16,
-}
-
-/// A process that ends when this is dropped.
-pub struct Process(pub Child);
 
 /// A running server.
 pub struct Server {
@@ -54,35 +30,6 @@ pub struct Server {
 }
 
 impl Launch {
-    pub fn new(program: &Path, more_flags: &[&str]) -> Self {
-        Self {
-            program: program.to_owned(),
-            more_flags: more_flags.iter().map(ToString::to_string).collect(),
-            variables: Vec::new(),
-            folder: Arc::new(tempfile::tempdir().expect("a temporary folder")),
-            client_port: free_port(),
-            peer_port: free_port(),
-        }
-    }
-
-    pub fn client_url(&self) -> String {
-        url(self.client_port)
-    }
-
-    pub fn peer_url(&self) -> String {
-        url(self.peer_port)
-    }
-
-    pub fn data_dir(&self) -> PathBuf {
-        self.folder.path().join("data")
-    }
-
-    /// The server's stdout and stderr since its last start.
-    pub fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log"))
-            .unwrap_or_else(|error| format!("the log cannot be read: {error}"))
-    }
-
     /// The output of `decklog inspect` for the data directory.
     pub fn inspect(&self) -> String {
         let output = CapturedProcess::run(
@@ -94,59 +41,9 @@ impl Launch {
         assert_eq!(output.code, Some(0), "{output:?}");
         output.stdout_text()
     }
-
-    /// All flags of the server.
-    pub fn args(&self) -> Vec<String> {
-        let (client_url, peer_url) = (self.client_url(), self.peer_url());
-        let mut args = vec![
-            "--name=one".to_owned(),
-            format!("--data-dir={}", self.data_dir().display()),
-            format!("--listen-client-urls={client_url}"),
-            format!("--advertise-client-urls={client_url}"),
-            format!("--listen-peer-urls={peer_url}"),
-            format!("--initial-advertise-peer-urls={peer_url}"),
-            format!("--initial-cluster=one={peer_url}"),
-        ];
-        args.extend_from_slice(&self.more_flags);
-        args
-    }
-
-    /// Starts the process without waiting for it to serve.
-    pub fn spawn(&self) -> Process {
-        let log = File::create(self.folder.path().join("log")).expect("a log file");
-        let child = Command::new(&self.program)
-            .args(self.args())
-            .envs(self.variables.iter().map(|(name, value)| (name, value)))
-            .current_dir(self.folder.path())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a second handle of the log file"))
-            .stderr(log)
-            .spawn()
-            .unwrap_or_else(|error| panic!("cannot start {}: {error}", self.program.display()));
-        Process(child)
-    }
-}
-
-fn url(port: u16) -> String {
-    format!("http://127.0.0.1:{port}")
 }
 
 impl Process {
-    pub fn id(&self) -> u32 {
-        self.0.id()
-    }
-
-    /// Sends a signal, such as `INT`.
-    pub fn signal(&self, name: &str) {
-        let sent = Command::new("kill").arg(format!("-{name}")).arg(self.id().to_string()).status();
-        assert!(sent.as_ref().is_ok_and(ExitStatus::success), "cannot signal {}: {sent:?}", self.id());
-    }
-
-    /// The exit status, once the process has ended.
-    pub fn status(&mut self) -> Option<ExitStatus> {
-        self.0.try_wait().expect("a child of this process")
-    }
-
     /// Waits for the process to end. Returns `None` after the time limit.
     pub async fn ended(&mut self) -> Option<ExitStatus> {
         wait_for_sync(|| self.status()).await
@@ -243,16 +140,5 @@ impl Server {
         let text = http_client::get(self.launch.client_port, "/metrics").body;
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("/metrics lacks {name}")).parse().expect("a metric's value is a number")
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // This fails when the process has already ended.
-        if self.0.kill().is_ok()
-            && let Err(error) = self.0.wait()
-        {
-            eprintln!("cannot end process {}: {error}", self.0.id());
-        }
     }
 }
