@@ -3,19 +3,19 @@
 #
 #   tests/clients/console.sh BINARY [-k PATTERN]
 #
-# The programs come into $DECKLOG_PEERS, or else target/peers. The test with kube-apiserver needs tests/kubernetes.sh.
 # DECKLOG_CONSOLE_KEYS sets the size of the large store.
 set -euo pipefail
-DECKLOG=$(realpath "${1:?usage: tests/clients/console.sh BINARY [-k PATTERN]}")
-cd "$(dirname "$0")"
-export DECKLOG DECKLOG_PEERS=${DECKLOG_PEERS:-$PWD/../target/peers} PYTHONDONTWRITEBYTECODE=1
-./peers.sh "$DECKLOG_PEERS" >/dev/null
-console/install.sh "$DECKLOG_PEERS"
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
+DECKLOG_PROGRAM=$(realpath "${1:?usage: tests/clients/console.sh BINARY [-k PATTERN]}")
+export DECKLOG_PROGRAM PYTHONPATH=$root/tests/support PYTHONDONTWRITEBYTECODE=1
+"$root/tests/support/fetch.sh" console kubernetes
+cd "$root/tests/clients"
 
 web=$DECKLOG_PEERS/web
 if [[ -x $web/bin/biome ]]; then
-  "$web/bin/node" "$web/lib/node_modules/typescript/bin/tsc" --project ../src/api/ui
-  (cd ../src/api/ui && "$web/bin/biome" ci --error-on-warnings --colors=off .)
+  "$web/bin/node" "$web/lib/node_modules/typescript/bin/tsc" --project "$root/src/api/ui"
+  (cd "$root/src/api/ui" && "$web/bin/biome" ci --error-on-warnings --colors=off .)
 else
   echo "SKIPPED types and style of the console: micromamba is missing"
 fi

@@ -4,14 +4,11 @@
 #
 #   tests/clients/table.sh BINARY [NAME...]      names of faults and clients, by default all; `BINARY --help` lists them
 #
-# The whole table takes about ten minutes. Needs root. The programs come into $DECKLOG_PEERS, or else target/peers.
-# The logs of members and clients stay in target/table.
+# The whole table takes about ten minutes. Needs root. The logs of members and clients stay in target/table.
 set -euo pipefail
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
 binary=$(realpath --canonicalize-existing "${1:?usage: tests/clients/table.sh BINARY [NAME...]}")
-root=$(cd "$(dirname "$0")/../.." && pwd)
-DECKLOG_PEERS=$(realpath --canonicalize-missing "${DECKLOG_PEERS:-$root/target/peers}")
-export DECKLOG_PEERS PYTHONDONTWRITEBYTECODE=1
-[[ $(id -u) == 0 ]] || { echo "SKIPPED the table of clients and faults: root is required"; exit 0; }
-"$root/tests/peers.sh" "$DECKLOG_PEERS" >/dev/null
-cd "$root/tests"
+[[ $(id -u) == 0 ]] || skip "the table of clients and faults: root is required"
+export PYTHONPATH=$root/tests/clients:$root/tests/support PYTHONDONTWRITEBYTECODE=1
 exec python3 -m table --logs "$root/target/table" "$binary" "${@:2}"

@@ -3,14 +3,14 @@
 # rules and of deploy/dashboard.json.
 #
 #   tests/deploy/monitoring.sh BINARY
-#
-# The programs come into $DECKLOG_PEERS, or else target/peers.
 set -euo pipefail
-DECKLOG=$(realpath "${1:?usage: tests/deploy/monitoring.sh BINARY}")
-cd "$(dirname "$0")"
-export DECKLOG DECKLOG_PEERS=${DECKLOG_PEERS:-$PWD/../target/peers} PYTHONDONTWRITEBYTECODE=1
-console/install.sh "$DECKLOG_PEERS"
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
+DECKLOG_PROGRAM=$(realpath "${1:?usage: tests/deploy/monitoring.sh BINARY}")
+export DECKLOG_PROGRAM PYTHONPATH=$root/tests/support PYTHONDONTWRITEBYTECODE=1
+"$root/tests/support/fetch.sh" prometheus
+cd "$root/tests/deploy"
 
-"$DECKLOG_PEERS/bin/promtool" check rules ../deploy/alerts.yaml
+"$DECKLOG_PEERS/bin/promtool" check rules "$root/deploy/alerts.yaml"
 "$DECKLOG_PEERS/bin/promtool" test rules monitoring/alerts.yaml
 exec python3 -m unittest discover --verbose -s monitoring -t .

@@ -2,30 +2,28 @@
 # Moves a container of real etcd to Decklog and back, by the commands of docs/migrating.md. Then changes only
 # the image of containers without --data-dir.
 #
-#   tests/manual/container_move.sh BINARY      needs a Docker engine, and etcd in $DECKLOG_PEERS or target/peers
+#   tests/manual/container_move.sh BINARY      needs a Docker engine
 #
 # Everything that the script creates has its process id in the name, and is removed at the end. No port is published.
 set -euo pipefail
-root=$(cd "$(dirname "$0")/../.." && pwd)
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
 binary=$(realpath "${1:?usage: tests/manual/container_move.sh BINARY}")
-peers=${DECKLOG_PEERS:-$root/target/peers}
-docker version >/dev/null 2>&1 || { echo "SKIPPED the move of a container: the Docker engine does not answer"; exit 0; }
-"$root/tests/peers.sh" "$peers" >/dev/null
+docker version >/dev/null 2>&1 || skip "the move of a container: the Docker engine does not answer"
+"$root/tests/support/fetch.sh" etcd
 
 name=decklog-move-$$
 export old=$name-old new=$name-new image=localhost/$name/etcd flags='--name one --data-dir /etcd-data'
-work=$(mktemp -d)
-clean() {
-  local status=$? container
+use_work_directory
+clean_up() {
+  local container
   for container in "$new" "$old"; do
-    ((status == 0)) || docker logs --tail 10 "$container" >&2 || true
-    docker rm --force --volumes "$container" >/dev/null 2>&1 || true
+    ((status == 0)) || docker logs --tail 10 "$container" >&2
+    docker rm --force --volumes "$container" >/dev/null 2>&1
   done
-  docker volume rm "$name" >/dev/null 2>&1 || true
-  docker image rm "$image" "$name" >/dev/null 2>&1 || true
-  rm -rf "$work"
+  docker volume rm "$name" >/dev/null 2>&1
+  docker image rm "$image" "$name" >/dev/null 2>&1
 }
-trap clean EXIT
 ln -s "$binary" "$work/decklog"
 follow() {
   local commands
@@ -33,13 +31,13 @@ follow() {
   (cd "$root" && PATH=$work:$PATH bash -ec "$commands" >/dev/null)
 }
 ask() { docker exec "$1" etcdctl --dial-timeout 60s --command-timeout 60s "${@:2}"; } # ask CONTAINER ARGUMENTS...
-expect() { [[ $1 == "$2" ]] || { echo "container_move: expected '$2', but got '$1'" >&2; exit 1; }; }
+expect() { [[ $1 == "$2" ]] || die "expected '$2', but got '$1'"; }
 has_decklog() { docker exec "$1" etcd --version | grep -ci decklog || true; }
 
 # The stand-in for etcd's image has the real programs in the same place.
 mkdir -p "$work/etcd/usr/local/bin"
-cp "$peers"/bin/{etcd,etcdctl} "$work/etcd/usr/local/bin"
-ldd "$peers/bin/etcd" | grep -o '/[^ ]*' | while read -r library; do install -D "$library" "$work/etcd$library"; done || true
+cp "$DECKLOG_PEERS"/bin/{etcd,etcdctl} "$work/etcd/usr/local/bin"
+ldd "$DECKLOG_PEERS/bin/etcd" | grep -o '/[^ ]*' | while read -r library; do install -D "$library" "$work/etcd$library"; done || true
 tar -C "$work/etcd" -c . | docker import --change 'ENV PATH=/usr/local/bin' - "$name" >/dev/null
 docker run --detach --name "$old" --network none --volume /etcd-data "$name" etcd $flags >/dev/null
 expect "$(ask "$old" put colour blue) $(has_decklog "$old")" 'OK 0'

@@ -4,30 +4,26 @@
 # Unlike the tutorial, this needs no namespaces, so it also runs in the container that builds a release.
 # With an argument, it installs that binary instead of building one.
 set -euo pipefail
-root=$(cd "$(dirname "$0")/../.." && pwd)
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
 # shellcheck source=tests/manual/recipes/pages.sh
 . "$root/tests/manual/recipes/pages.sh"
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-programs=$folder/.cargo/bin
+use_work_directory
+programs=$work/.cargo/bin
 if [[ $# == 0 ]]; then
-  cargo install --quiet --locked --path "$root" --root "$folder/.cargo"
+  cargo install --quiet --locked --path "$root" --root "$work/.cargo"
 else
   mkdir -p "$programs" && install "$1" "$programs/decklog"
 fi
 ln -s "$(command -v ln)" "$programs"
 
-cd "$folder"
-"$programs/decklog" >log 2>&1 &
-server=$!
-trap 'kill "$server" 2>/dev/null || true; rm -rf "$folder"' EXIT
+cd "$work"
+start server "$programs/decklog"
 
-execute() { output=$(env -i HOME="$folder" PATH="$programs" "$BASH" --norc -c "$2" 2>&1 </dev/null); }
-may_repeat() { [[ $1 == *'<log'* ]] && kill -0 "$server"; }
-show_logs() { cat log; }
+execute() { output=$(env -i HOME="$work" PATH="$programs" "$BASH" --norc -c "$2" 2>&1 </dev/null); }
+may_repeat() { [[ $1 == *'<server.log'* ]] && kill -0 "${pids[server]}"; }
 
-run '' 'echo "$(<log)"' '...ready to serve client requests...'
+run '' 'echo "$(<server.log)"' '...ready to serve client requests...'
 run_blocks "$(<"$root/README.md")"
-kill "$server"
-wait "$server"
+stop_cleanly server
 report 'the first session of the README'

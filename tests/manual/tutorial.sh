@@ -4,35 +4,25 @@
 #   tests/manual/tutorial.sh BINARY      needs ip, python3 with venv, and root or user namespaces
 #
 # The commands run in namespaces, so the page's ports are free and its servers end with the script. There is no network
-# in them, so the client library is first fetched into $DECKLOG_PEERS, or else target/peers.
+# in them, so the client library is fetched first.
 set -euo pipefail
-root=$(cd "$(dirname "$0")/../.." && pwd)
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
 # shellcheck source=tests/manual/recipes/pages.sh
 . "$root/tests/manual/recipes/pages.sh"
-library=etcd3gw==2.8.0
 total_seconds=600
 
 if [[ ${1:-} != inside ]]; then
   binary=$(realpath "${1:?usage: tests/manual/tutorial.sh BINARY}")
   namespaces=(unshare --net --pid --fork --mount-proc --kill-child)
   [[ $(id -u) == 0 ]] || namespaces+=(--map-root-user)
-  if ! "${namespaces[@]}" true 2>/dev/null; then
-    echo "SKIPPED the tutorial: it requires root or user namespaces"
-    exit 0
-  fi
-  work=$(mktemp -d)
-  trap 'rm -rf "$work"' EXIT
-  wheels=$(realpath -m "${DECKLOG_PEERS:-$root/target/peers}/wheels/$library-$(python3 --version | tr -d ' ')")
-  if [[ ! -e $wheels/complete ]]; then
-    python3 -m venv "$work/fetch"
-    "$work/fetch/bin/pip" wheel --quiet --disable-pip-version-check --wheel-dir "$wheels" "$library"
-    touch "$wheels/complete"
-  fi
+  "${namespaces[@]}" true 2>/dev/null || skip "the tutorial: it requires root or user namespaces"
+  "$root/tests/support/fetch.sh" wheels
+  use_work_directory
   mkdir "$work/bin" "$work/folder"
   ln -s "$binary" "$work/bin/decklog"
   # The reader has neither proxies nor variables of etcd.
-  env -i --chdir "$work/folder" HOME="$HOME" PATH="$work/bin:$PATH" \
-    PIP_NO_INDEX=1 PIP_FIND_LINKS="$wheels" \
+  env -i --chdir "$work/folder" HOME="$HOME" PATH="$work/bin:$PATH" PIP_NO_INDEX=1 PIP_FIND_LINKS="$DECKLOG_PEERS/wheels" \
     timeout --foreground --verbose --signal KILL "$total_seconds" "${namespaces[@]}" "$root/tests/manual/tutorial.sh" inside
   exit
 fi

@@ -5,6 +5,7 @@
 #   die TEXT, skip TEXT               end the script with a failure, or with "SKIPPED TEXT"
 #   use_work_directory [DIR]          sets $work to a temporary directory, or to DIR, which stays. At its exit, the script
 #                                     prints the logs if it has failed, calls its own `clean_up`, and stops its jobs.
+#                                     `clean_up` runs without `set -e`, and has the exit status in $status.
 #   free_ports VARIABLE...            sets each variable to a port, which is reserved until the script and its jobs end
 #   wait_for SECONDS COMMAND...       repeats the command until it succeeds, or dies with its last output
 #   certificate NAME SUBJECT [OPT...] writes NAME.crt and NAME.key; "${signed[@]}" lets `ca` sign it

@@ -5,12 +5,13 @@ import functools
 import shutil
 import unittest
 
+from members import until
 from selenium import webdriver
 from selenium.common.exceptions import StaleElementReferenceException
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
 
-from .servers import Machine, until
+from .servers import ConsoleMachine
 
 
 @functools.cache
@@ -40,7 +41,7 @@ class PageTest(unittest.TestCase):
     """A test also fails if a script throws an error, or the content policy refuses something."""
 
     def setUp(self) -> None:
-        self.machine = self.enterContext(Machine())
+        self.machine = self.enterContext(ConsoleMachine())
         self.driver = chromium()
 
     def tearDown(self) -> None:

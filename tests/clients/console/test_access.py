@@ -5,8 +5,9 @@ import socket
 import subprocess
 from typing import Any
 
+from members import DECKLOG, ETCD, Member, encoded, fetch, free_port, until
+
 from .browser import PageTest
-from .servers import DECKLOG, PEERS, Member, encoded, fetch, free_port, until
 
 PUT = {"success": [{"request_put": {"key": encoded("planted")}}]}
 
@@ -196,7 +197,7 @@ class Access(PageTest):
         self.assertEqual(refused(), ["LeaseLeases"])
 
     def test_ui_renews_its_login_on_etcd(self) -> None:
-        [member] = self.machine.cluster("a", "--bcrypt-cost=4", program=PEERS / "etcd")
+        [member] = self.machine.cluster("a", "--bcrypt-cost=4", program=ETCD)
         add_users(member)
         self.driver.get(self.machine.ui(member))
         self.see("Start decklog ui again with --user")

@@ -4,16 +4,17 @@ import json
 import re
 import subprocess
 import unittest
-from pathlib import Path
 
-from .servers import Machine, encoded, until
+from members import ROOT, encoded, until
 
-MANUAL = Path(__file__).parents[2] / "docs" / "audit.md"
+from .servers import ConsoleMachine
+
+MANUAL = ROOT / "docs" / "audit.md"
 
 
 class Query(unittest.TestCase):
     def test_the_query_finds_each_change_of_a_key(self) -> None:
-        machine = self.enterContext(Machine())
+        machine = self.enterContext(ConsoleMachine())
         audit, key = machine.folder / "audit.log", "/п1"
         member = machine.member(f"--audit-log={audit}")
         exact = key.encode()

@@ -3,8 +3,9 @@
 import re
 import signal
 
+from members import ETCD, Member, encoded, fetch, until
+
 from .browser import PageTest
-from .servers import PEERS, Member, encoded, fetch, until
 
 
 def is_leader(member: Member) -> bool:
@@ -57,7 +58,7 @@ class ClusterPage(PageTest):
         until("lag", lambda: leader.try_put("key", "value") and rows(rf"unreachable {lost.url} .* [1-9][\d,]* entr"))
 
     def test_a_hanging_etcd_is_not_up(self) -> None:
-        members = self.machine.cluster("abc", program=PEERS / "etcd")
+        members = self.machine.cluster("abc", program=ETCD)
         leader = until("leader", lambda: next(filter(is_leader, members), None))
         hanging = next(member for member in members if member is not leader)
         self.driver.get(self.machine.ui(leader))
@@ -93,7 +94,7 @@ class ClusterPage(PageTest):
         self.see("In progress members may run etcd 3.5.0", ".tile")
 
     def test_all_pages_work_on_etcd(self) -> None:
-        members = self.machine.cluster("ab", "--enable-grpc-gateway=false", program=PEERS / "etcd")
+        members = self.machine.cluster("ab", "--enable-grpc-gateway=false", program=ETCD)
         for key, value in [("app/colour", "blue"), ("app/colour", "red"), ("app/size", "1"), ("other", "1")]:
             members[0].ctl("put", key, value)
         lease = members[0].ctl("lease", "grant", "600").split()[1]

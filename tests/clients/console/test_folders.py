@@ -4,8 +4,9 @@ import base64
 import json
 from pathlib import Path
 
+from members import ETCD, Member, encoded, until
+
 from .browser import PageTest
-from .servers import PEERS, Member, encoded, until
 from .test_access import add_users
 
 # The page awaits `hook(body)` before each of its requests.
@@ -106,7 +107,7 @@ class Folders(PageTest):
         self.round_trip(member, member.page)
 
     def test_a_folder_survives_on_etcd(self) -> None:
-        [member] = self.machine.cluster("a", "--max-txn-ops=20", program=PEERS / "etcd")
+        [member] = self.machine.cluster("a", "--max-txn-ops=20", program=ETCD)
         self.round_trip(member, self.machine.ui(member))
 
     def test_rights_limit_the_work_on_folders(self) -> None:

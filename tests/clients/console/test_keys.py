@@ -3,10 +3,10 @@
 import os
 from urllib.parse import quote
 
+from members import encoded, until
 from selenium.webdriver import ActionChains, Keys
 
 from .browser import PageTest
-from .servers import encoded, until
 
 
 class KeysPage(PageTest):

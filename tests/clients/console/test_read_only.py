@@ -2,12 +2,12 @@
 
 import json
 import re
-from pathlib import Path
+
+from members import ROOT, encoded, fetch
 
 from .browser import PageTest
-from .servers import encoded, fetch, relayed
+from .servers import relayed
 
-SOURCES = Path(__file__).parents[2]
 KEY = encoded("app/colour")
 PUT = {"request_put": {"key": KEY}}
 # The only calls that may reach the cluster. None of them can write.
@@ -34,9 +34,9 @@ READS = {
 
 def all_paths() -> list[str]:
     """Each path of the JSON gateway and of gRPC. They come from the sources, so that a new one is tested, too."""
-    table = (SOURCES / "src/api/front/gateway/paths.rs").read_text()
+    table = (ROOT / "src/api/front/gateway/paths.rs").read_text()
     paths = [f"/{version}/{path}" for path in re.findall(r'\("([\w/-]+)",', table) for version in ("v3", "v3beta")]
-    for file in (SOURCES / "proto").glob("*.proto"):
+    for file in (ROOT / "proto").glob("*.proto"):
         [package] = re.findall(r"^package (\S+);", text := file.read_text(), re.MULTILINE)
         for service, body in re.findall(r"^service (\w+)(.*?)^}", text, re.MULTILINE | re.DOTALL):
             paths += [f"/{package}.{service}/{method}" for method in re.findall(r"rpc (\w+) ?\(", body)]

@@ -5,8 +5,10 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+from members import ETCD, Answer, Member, encoded, fetch
+
 from .browser import PageTest
-from .servers import PEERS, Answer, Member, encoded, fetch, relayed
+from .servers import relayed
 from .test_access import add_users
 
 PATH = "/v3/console/search"
@@ -91,7 +93,7 @@ class Search(PageTest):
             self.assertEqual(steps(send, b"web", b"shared/", limit=1), [last])
 
     def test_ui_searches_etcd_within_the_rights(self) -> None:
-        [member] = self.machine.cluster("a", *FLAGS, program=PEERS / "etcd")
+        [member] = self.machine.cluster("a", *FLAGS, program=ETCD)
         fill(member)
         link = self.machine.ui(member, "--user=ann:sesame")
         self.driver.get(link)

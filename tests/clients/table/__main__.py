@@ -9,12 +9,12 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+from members import ETCD, PEERS, ROOT
+
 from .clients import CLIENTS
-from .cluster import ETCD, PEERS
 from .faults import FAULTS
 from .verdict import Cell, Outcome, differences, is_accepted
 
-HERE = Path(__file__).parent
 ATTEMPTS = 3
 # By client, the cells of Decklog and of etcd.
 Row = dict[str, tuple[Cell, Cell]]
@@ -26,7 +26,7 @@ def begin_trial(program: Path, fault: str, clients: list[str], logs: Path) -> su
     command = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc"]
     command += [sys.executable, "-B", "-m", "table.trial", f"{program}", fault, *clients]
     # Other variables, such as those for proxies or for etcd, must not reach members and clients.
-    variables = {"PATH": os.environ["PATH"], "DECKLOG_PEERS": f"{PEERS}", "PYTHONPATH": f"{HERE.parent}"}
+    variables = {"PATH": os.environ["PATH"], "DECKLOG_PEERS": f"{PEERS}", "PYTHONPATH": os.environ["PYTHONPATH"]}
     with open(logs / "trial.log", "w") as log:
         # In a session of its own, the trial outlives even a kill of this group. It sees its input end, and thaws its disks.
         pipe = subprocess.PIPE
@@ -80,7 +80,9 @@ def main() -> None:
         parser.error(f"there is no fault or client {', '.join(unknown)}")
     faults = [name for name in FAULTS if name in arguments.names] or list(FAULTS)
     clients = [name for name in CLIENTS if name in arguments.names] or list(CLIENTS)
-    subprocess.run([HERE / "install.sh", PEERS, *{it for name in clients for it in CLIENTS[name].programs}], check=True)
+    programs = {it for name in clients for it in CLIENTS[name].programs}
+    subprocess.run([ROOT / "tests/support/fetch.sh", "basics", "file-systems", "etcd", *programs], check=True)
+    (PEERS / "table").mkdir(exist_ok=True)
 
     lines, passes = [["fault", "calls", *clients], ["---"] * (2 + len(clients))], []
     for fault in faults:

@@ -13,7 +13,9 @@ from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import NamedTuple
 
-from .cluster import ENDPOINTS, FAULTY, HOSTS, NO_ANSWER, PEERS, WORK, ask, run
+from members import PEERS
+
+from .cluster import ENDPOINTS, FAULTY, HOSTS, NO_ANSWER, WORK, ask, run
 
 PROGRAMS = WORK / "programs"
 # Debian's Python, for which the packages were fetched.
@@ -219,7 +221,7 @@ class Kubernetes(Client):
 
 class Column(NamedTuple):
     start: Callable[[str], Client]
-    # The arguments of install.sh.
+    # The arguments of tests/support/fetch.sh.
     programs: list[str]
 
 

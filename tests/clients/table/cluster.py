@@ -4,7 +4,6 @@ This runs in the namespaces of one trial. So addresses and paths are fixed, and 
 """
 
 import json
-import os
 import re
 import subprocess
 import time
@@ -14,12 +13,13 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
-PEERS = Path(os.environ["DECKLOG_PEERS"])
-ETCD = PEERS / "bin/etcd"
+from members import ETCD, Member, spawn
+
 WORK = Path("/mnt")
 # Clients begin at the first member. The test itself works through the second.
 HOSTS = FAULTY, HEALTHY, THIRD = "127.0.0.11", "127.0.0.12", "127.0.0.13"
 ENDPOINTS = [f"{host}:2379" for host in HOSTS]
+MEMBERS = {host: Member(host, host=host) for host in HOSTS}
 NO_ANSWER = OSError, HTTPException
 
 
@@ -69,20 +69,8 @@ def mount(path: Path) -> None:
 
 
 def start_member(host: str, program: Path, *flags: str) -> subprocess.Popen[bytes]:
-    clients, peers = f"http://{host}:2379", f"http://{host}:2380"
-    command = [
-        f"{program}",
-        f"--name={host}",
-        f"--data-dir={disk(host, 'store')}/data",
-        f"--wal-dir={disk(host, 'log')}/wal",
-        f"--listen-client-urls={clients}",
-        f"--advertise-client-urls={clients}",
-        f"--listen-peer-urls={peers}",
-        f"--initial-advertise-peer-urls={peers}",
-        "--initial-cluster=" + ",".join(f"{it}=http://{it}:2380" for it in HOSTS),
-    ]
-    with open(f"{host}.log", "a") as log:
-        return subprocess.Popen([*command, *flags], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    placed = MEMBERS[host].flags(disk(host, "store") / "data", MEMBERS.values())
+    return spawn(Path(f"{host}.log"), program, *placed, f"--wal-dir={disk(host, 'log')}/wal", *flags)
 
 
 def await_health() -> None:

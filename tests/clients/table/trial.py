@@ -17,9 +17,11 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
+from members import PEERS
+
 from . import cluster
 from .clients import CLIENTS, PROGRAMS, Client
-from .cluster import HEALTHY, PEERS, WORK, run, status, until
+from .cluster import HEALTHY, WORK, run, status, until
 from .faults import FAULTS, Fault
 from .verdict import CALLS_PER_SECOND, Cell, Outcome
 

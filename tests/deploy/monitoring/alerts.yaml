@@ -1,5 +1,5 @@
 # For `promtool test rules`: each alert fires on the faulty member, and none on the healthy one.
-rule_files: [../../deploy/alerts.yaml]
+rule_files: [../../../deploy/alerts.yaml]
 tests:
   - name: a faulty member
     interval: 1m

@@ -3,13 +3,12 @@
 import json
 import re
 import unittest
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from console.servers import PEERS, Machine, encoded, fetch, free_port, until
+from members import PEERS, ROOT, Machine, encoded, fetch, free_port, until
 
-DEPLOY = Path(__file__).parents[2] / "deploy"
+DEPLOY = ROOT / "deploy"
 SELECTOR = re.compile(r"\b(?:etcd|decklog|grpc_server|process)_\w+(?:\{[^}]*\})?")
 VARIABLES = {"$job": "decklog", "$instance": ".*", "$__rate_interval": "1m"}
 
@@ -31,7 +30,7 @@ class Queries(unittest.TestCase):
         self.address = f"127.0.0.1:{free_port()}"
         machine.start(
             "prometheus",
-            PEERS / "prometheus",
+            PEERS / "bin/prometheus",
             f"--config.file={machine.folder / 'prometheus.yaml'}",
             f"--storage.tsdb.path={machine.folder / 'prometheus'}",
             f"--web.listen-address={self.address}",

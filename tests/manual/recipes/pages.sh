@@ -6,17 +6,17 @@
 # `<NAME>`, as a reader would copy it. A test puts the values that a reader would choose into `values`.
 # A block that opens with `file=NAME` is saved under that name.
 #
-# The script that includes this file defines these functions:
+# The script that includes this file has included tests/support/members.sh, and defines these functions:
 #   execute HOST COMMAND                  sets `output`, and returns the command's exit code
 #   may_repeat COMMAND                    whether to try again, because a script is faster than a reader
-#   show_logs                             prints what explains a failure
+#   show_logs                             optional: prints what explains a failure
 
 declare -A values
 count=0
 # The seconds that a command may take. A survivor watches the backup for 70 of them before it continues alone.
 limit=150
 
-die() { echo "${0##*/}${scenario:+ ($scenario)}: $*" >&2; exit 1; }
+show_logs() { :; }
 report() { echo "$1: $count commands in $SECONDS s, all with the expected output"; }
 
 fits() { # fits EXPECTED ACTUAL
