@@ -23,10 +23,12 @@
 #   start_cluster 'NAME...' COMMAND...  starts and awaits the members of a new cluster
 #   initial_cluster NAME...           prints the value of --initial-cluster, for members that have URLs
 #   endpoints NAME...                 prints their client URLs, with commas
+#
+# tests/manual/first_session.sh also runs on macOS, so the work directory, `start` and `stop` use no options of GNU's tools.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-DECKLOG_PEERS=$(realpath --canonicalize-missing "${DECKLOG_PEERS:-${XDG_CACHE_HOME:-$HOME/.cache}/decklog/peers}")
-export DECKLOG_PEERS
+export DECKLOG_PEERS=${DECKLOG_PEERS:-${XDG_CACHE_HOME:-$HOME/.cache}/decklog/peers}
+[[ $DECKLOG_PEERS == /* ]] || DECKLOG_PEERS=$PWD/$DECKLOG_PEERS
 declare -A pids=() client_url=() peer_url=()
 patience=120 scheme=http
 signed=(-extensions usr_cert -CA ca.crt -CAkey ca.key)
@@ -36,14 +38,14 @@ skip() { echo "SKIPPED $*"; exit 0; }
 
 use_work_directory() {
   kept_directory=${1:-}
-  work=$(realpath "${1:-$(mktemp -d)}")
+  work=$(cd "${1:-$(mktemp -d)}" && pwd)
   trap finish_script EXIT
 }
 
 finish_script() {
   local status=$? running
   set +e
-  ((status == 0)) || tail --verbose --lines 20 "$work"/*.log >&2 2>/dev/null
+  ((status == 0)) || tail -n 20 "$work"/*.log >&2 2>/dev/null
   if declare -F clean_up >/dev/null; then clean_up; fi
   mapfile -t running < <(jobs -p)
   patience=20 end_processes TERM "${running[@]}"
