@@ -38,7 +38,8 @@ skip() { echo "SKIPPED $*"; exit 0; }
 
 use_work_directory() {
   kept_directory=${1:-}
-  work=$(cd "${1:-$(mktemp -d)}" && pwd)
+  work=${1:-$(mktemp -d)} || die "cannot create a temporary directory"
+  [[ $work == /* ]] || work=$PWD/$work
   trap finish_script EXIT
 }
 
