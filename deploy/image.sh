@@ -11,7 +11,7 @@
 # Every image has the commands `decklog`, `etcd`, `etcdctl` and `etcdutl`.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-binary=${1:-$here/../target/release/decklog}
+binary=${1:-${CARGO_TARGET_DIR:-$here/../target}/release/decklog}
 tag=${2:-decklog:latest}
 
 die() { echo "image.sh: $*" >&2; exit 1; }

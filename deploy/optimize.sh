@@ -7,7 +7,8 @@
 #
 # If DECKLOG_DYNAMIC_COPY names a file, the same code is also linked dynamically into it, for tests that preload libraries.
 set -euo pipefail
-root=$(cd "$(dirname "$0")/.." && pwd)
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../tests/support/members.sh"
 target=${CARGO_TARGET_DIR:-$root/target}
 say() { echo "optimize.sh: $*" >&2; }
 build() { "$root/deploy/static.sh" --bin decklog --profile dist "$@" >/dev/null; }
@@ -36,9 +37,7 @@ if [[ -z $profdata ]]; then
   exit
 fi
 
-work=$(mktemp -d)
-members=()
-trap 'kill "${members[@]}" 2>/dev/null || true; wait; rm -rf "$work"' EXIT
+use_work_directory
 mkdir -p "$target/optimized"
 target=$(cd "$target/optimized" && pwd)
 program=$target/$host/dist/decklog
@@ -52,47 +51,30 @@ with_flag() { # with_flag FLAG BUILD
 # The tools write profiles, too. Code that is missing in the profile counts as cold, and becomes slower.
 export LLVM_PROFILE_FILE=$work/%m.profraw
 
-ctl() { # ctl MEMBER ARGUMENT...
-  "$program" ctl --endpoints="$net.$1:23790" --insecure-skip-tls-verify --command-timeout=300s "${@:2}" >/dev/null
-}
+server=("$program" --log-level=error --auto-tls --peer-auto-tls)
+ctl() { "$program" ctl --endpoints="${client_url[$1]}" --insecure-skip-tls-verify --command-timeout=300s "${@:2}" >/dev/null; }
+member_is_ready() { ctl "$1" put ready yes; }
 
-serve() { # serve MEMBER STATE
-  local client=$net.$1:23790 peer=$net.$1:23800
-  "$program" --name="m$1" --data-dir="$work/${net%%:*}-$1" --log-level=error --initial-cluster-state="$2" \
-    --listen-client-urls="$client" --advertise-client-urls="$client" --auto-tls --peer-auto-tls \
-    --listen-peer-urls="$peer" --initial-advertise-peer-urls="$peer" --initial-cluster="${cluster#,}" >&2 &
-  members+=($!)
-}
-
-start() { # start SCHEME MEMBERS
-  local member
-  net=$1://127.$((RANDOM % 250 + 1)).$((RANDOM % 250)) cluster='' endpoints=()
-  for member in $(seq "$2"); do
-    cluster+=,m$member=$net.$member:23800
-    endpoints+=("--endpoint=$net.$member:23790")
-  done
-  for member in $(seq "$2"); do serve "$member" new; done
-  for member in $(seq "$2"); do ctl "$member" put ready yes; done
-}
-
-# Trains what the loads leave out: an operator's work on a store with data, a new member (m9), and logins.
-operate() {
-  ctl 1 snapshot save "$work/snapshot.db"
-  ctl 1 endpoint hashkv
-  ctl 1 defrag
-  ctl 1 member add m9 --learner --peer-urls="$net.9:23800"
-  cluster+=,m9=$net.9:23800
-  serve 9 existing
+# Trains what the loads leave out: an operator's work on a store with data, a new member, and logins.
+operate() { # operate NEW_MEMBER MEMBER...
+  ctl "$2" snapshot save "$work/snapshot.db"
+  ctl "$2" endpoint hashkv
+  ctl "$2" defrag
+  assign_urls "$1"
+  ctl "$2" member add "$1" --learner --peer-urls="${peer_url[$1]}"
+  start_member "$1" "${server[@]}" --initial-cluster-state=existing --initial-cluster="$(initial_cluster "$@")"
   # The new member serves when it has received its snapshot.
-  ctl 9 get ready --consistency=s
-  ctl 1 user add root:secret
-  ctl 1 user grant-role root root
-  ctl 1 auth enable
-  for _ in $(seq 10); do ctl 1 --user=root:secret put ready yes; done
+  await "$1" ctl "$1" get ready --consistency=s
+  ctl "$2" user add root:secret
+  ctl "$2" user grant-role root root
+  ctl "$2" auth enable
+  for _ in $(seq 10); do ctl "$2" --user=root:secret put ready yes; done
 }
 
-train() {
-  local load
+train() { # train MEMBER...
+  local load member endpoints=()
+  start_cluster "$*" "${server[@]}"
+  for member; do endpoints+=("--endpoint=${client_url[$member]}"); done
   for load in 'put --clients=1' 'put --clients=1000 --connections=100' 'txn-put' 'mixed --fill' 'range --clients=1000' \
     'range-many --clients=4 --limit=500' 'lease-keepalive' 'watch-latency --clients=1' \
     'watch-keys --clients=1000 --streams=10 --writers=50' 'watch-fanout --clients=1000 --streams=10' \
@@ -104,19 +86,15 @@ train() {
   # Large objects, their previous values from the disk, and compactions.
   "$program" bench kube --profile=5000 --objects=2000 --nodes=10000 --event-ttl=20 --compaction-interval=3 --allow-foreign-keys \
     "${endpoints[@]}" --insecure-skip-tls-verify --warm-up=0 --seconds=15 >/dev/null
-  operate
+  operate "$1-learner" "$@"
   # A member writes its profile when it stops.
-  kill "${members[@]}"
-  wait "${members[@]}"
-  members=()
+  stop_cleanly "$@" "$1-learner"
 }
 
 with_flag -Cprofile-generate build
 say "training"
-start http 1
-train
-start https 3
-train
+scheme=http train single
+scheme=https train m1 m2 m3
 "$profdata" merge --output="$work/merged" "$work"/*.profraw
 # Cargo sees only the name of the profile, so the name follows the content.
 profile=$target/$(sha256sum <"$work/merged" | cut -c1-16).profdata

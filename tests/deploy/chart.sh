@@ -2,18 +2,13 @@
 # Checks the Helm chart without a cluster: its lints, what its values give, and which values it refuses.
 # tests/deploy/kubeadm.sh runs it in Kubernetes.
 #
-#   tests/deploy/chart.sh       tests/kubernetes.sh fetches helm into $DECKLOG_PEERS or target/peers, if it is missing
+#   tests/deploy/chart.sh
 set -euo pipefail
-root=$(cd "$(dirname "$0")/../.." && pwd)
-chart=$root/deploy/chart
-peers=${DECKLOG_PEERS:-$root/target/peers}
-helm=$peers/bin/helm
-
-die() { echo "chart.sh: $*" >&2; exit 1; }
-if [[ ! -x $helm ]]; then
-  command -v micromamba >/dev/null || { echo "SKIPPED chart: micromamba is missing"; exit 0; }
-  "$root/tests/kubernetes.sh" "$peers" >/dev/null
-fi
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
+chart=$root/deploy/chart helm=$DECKLOG_PEERS/bin/helm
+"$root/tests/support/fetch.sh" helm
+[[ -x $helm ]] || skip "chart: helm is missing"
 
 gives() { # gives VALUES TEXT...: the chart passes the lints, and has each text; or lacks it, if it begins with !
   local said text
@@ -114,9 +109,8 @@ own='tls: {existingSecret: a}, auth: {existingSecret: b}'
 gives "{deployedBy: kubectl, size: 1, pods: 3, $own}" 'replicas: 3' 'DECKLOG_SIZE: "1"' '!helm.sh/hook' '!activeDeadline' '!kind: Secret'
 gives "{deployedBy: argocd, $own}" pre-upgrade '!kind: Secret'
 
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-PATH=$peers/bin:$PATH "$root/deploy/chart.sh" registry.example/decklog "$work" >/dev/null
+use_work_directory
+PATH=$DECKLOG_PEERS/bin:$PATH "$root/deploy/chart.sh" registry.example/decklog "$work" >/dev/null
 chart=$work/decklog-$version.tgz gives '{monitoring: {alerts: true}}' "registry.example/decklog:$version" DecklogHasNoLeader
 
 # `helm upgrade --reuse-values` renders with the defaults of the installed chart.

@@ -1,19 +1,14 @@
 #!/usr/bin/env bash
 # Makes the packages from a release archive, and checks them. It installs them only in roots and hosts of its own.
 #
-#   tests/deploy/packages.sh ARCHIVE [CHECK...]      some of: files, lints, empty_root, hosts
-#
-# It needs root, rpm, lintian and rpmlint, and what tests/manual/recipes.sh needs. `.ci/nightly packages` provides them.
+#   tests/deploy/packages.sh ARCHIVE [CHECK...]      some of: files, lints, empty_root, hosts; needs root
 set -euo pipefail
-root=$(cd "$(dirname "$0")/../.." && pwd)
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
 archive=$(realpath "${1:?usage: tests/deploy/packages.sh ARCHIVE [CHECK...]}")
 name=$(basename "$archive" .tar.gz)
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-[[ -z ${DECKLOG_PEERS:-} ]] || DECKLOG_PEERS=$(realpath "$DECKLOG_PEERS")
+use_work_directory
 cd "$work"
-
-die() { echo "packages.sh: $*" >&2; exit 1; }
 
 pack_in() { # pack_in FOLDER
   mkdir "$1"
@@ -72,6 +67,7 @@ check_hosts() {
 shift
 (($# > 0)) || set -- files lints empty_root hosts
 for check; do declare -F "check_$check" >/dev/null || die "there is no check '$check'"; done
+"$root/tests/support/fetch.sh" basics packaging
 tar -xzf "$archive"
 pack_in first
 for check; do

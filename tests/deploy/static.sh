@@ -2,40 +2,35 @@
 # Runs a static program in a root that has nothing else, not even /dev or /proc. It must serve with TLS, and find hosts and
 # SRV records there. The DNS server is CoreDNS, in namespaces that end with the script.
 #
-#   tests/deploy/static.sh BINARY      needs root, a C compiler, ip, and coredns in $DECKLOG_PEERS or target/peers
+#   tests/deploy/static.sh BINARY      needs root and a C compiler
 set -euo pipefail
-root=$(cd "$(dirname "$0")/../.." && pwd)
-coredns=${DECKLOG_PEERS:-$root/target/peers}/bin/coredns
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
+coredns=$DECKLOG_PEERS/bin/coredns
 
 if [[ ${1:-} != inside ]]; then
   binary=$(realpath "${1:?usage: tests/deploy/static.sh BINARY}")
   namespaces=(unshare --net --pid --fork --kill-child)
-  skip() { echo "SKIPPED the static program: $*"; exit 0; }
-  "${namespaces[@]}" true 2>/dev/null || skip "namespaces require root"
-  [[ -x $coredns ]] || skip "coredns is missing; tests/old_clients.sh fetches it"
-  work=$(mktemp -d)
-  trap 'rm -rf "$work"' EXIT
+  "${namespaces[@]}" true 2>/dev/null || skip "the static program: namespaces require root"
+  "$root/tests/support/fetch.sh" basics coredns
+  [[ -x $coredns ]] || skip "the static program: coredns is missing"
+  use_work_directory
   install -D "$binary" "$work/empty/decklog"
   "${namespaces[@]}" "$0" inside "$work"
   exit
 fi
-coredns=$(realpath "$coredns")
-cd "$2"
+work=$2
+cd "$work"
 ip link set lo up
 
-die() { echo "static: $*" >&2; tail -n 5 ./*.log >&2; exit 1; }
-decklog() { chroot empty /decklog "$@"; }
-prints() { # prints TEXT ARGUMENT...: waits until etcdctl prints that text
-  local said deadline=$((SECONDS + 60))
-  until said=$(decklog ctl "${@:2}" 2>&1) && [[ $said == *"$1"* ]]; do
-    ((SECONDS < deadline)) || die "etcdctl ${*:2} prints: $said"
-    sleep 0.2
-  done
-}
+decklog=(chroot empty /decklog)
+answers() { local said; said=$("${decklog[@]}" ctl "${@:2}" 2>&1) && [[ $said == *"$1"* ]] || { echo "$said"; false; }; }
+prints() { wait_for 60 answers "$@"; } # prints TEXT ARGUMENT...: waits until etcdctl prints that text
 
-decklog >default.log 2>&1 &
+# `start_member` would create a path for the data in the empty root, and cannot advertise a name.
+start default "${decklog[@]}"
 prints OK put colour blue
-decklog --name tls --auto-tls --{listen,advertise}-client-urls=https://127.0.0.9:2379 --listen-peer-urls=http://127.0.0.9:2380 >tls.log 2>&1 &
+start tls "${decklog[@]}" --name tls --auto-tls --{listen,advertise}-client-urls=https://127.0.0.9:2379 --listen-peer-urls=http://127.0.0.9:2380
 prints OK --endpoints https://127.0.0.9:2379 --insecure-skip-tls-verify put colour red
 
 mkdir empty/etc
@@ -53,13 +48,14 @@ _etcd-client._tcp 60 IN SRV 0 0 2379 b
 single 60 IN A 127.0.0.1
 END
 printf '%s\n' 'test:53 {' 'bind 127.0.0.53' 'file zone' '}' >Corefile
-"$coredns" -conf Corefile >dns.log 2>&1 &
+start dns "$coredns" -conf Corefile
 printf '%s\n' 'nameserver 127.0.0.53' 'search test' >empty/etc/resolv.conf
 prints blue --endpoints single:2379 get colour
 for member in a=127.0.0.2 b=127.0.0.3; do
   name=${member%=*} address=${member#*=}
-  decklog --name "$name" --discovery-srv test --listen-peer-urls "http://$address:2380" --listen-client-urls "http://$address:2379" \
-    --initial-advertise-peer-urls "http://$name.test:2380" --advertise-client-urls "http://$name.test:2379" >"$name.log" 2>&1 &
+  start "$name" "${decklog[@]}" --name "$name" --discovery-srv test \
+    --listen-peer-urls "http://$address:2380" --listen-client-urls "http://$address:2379" \
+    --initial-advertise-peer-urls "http://$name.test:2380" --advertise-client-urls "http://$name.test:2379"
 done
 prints OK --endpoints a.test:2379 put colour green
 prints green --discovery-srv test get colour

@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
-# Fuzzes the parsers with cargo-fuzz, one after the other. It needs `cargo install cargo-fuzz` and a C++ compiler.
+# Fuzzes the parsers with cargo-fuzz, one after the other.
 #
 #   tests/fuzz/run.sh [TARGET...]   all targets, or these
 #
 # DECKLOG_FUZZ_SECONDS is the time for each target. Logs, corpora and failing inputs stay in target/fuzz.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
+cd "$root"
+tests/support/fetch.sh cargo-fuzz
 work=$PWD/target/fuzz
 mkdir -p "$work"
 
@@ -44,7 +47,7 @@ cp Cargo.lock "$work"
 
 # Sanitizers need nightly Rust. Without unsafe code, they would find little.
 options=(--fuzz-dir "$work" --dev --sanitizer none fuzzer)
-cargo fuzz build "${options[@]}"
+"$DECKLOG_PEERS/bin/cargo-fuzz" build "${options[@]}"
 
 targets=("$@")
 [[ $# -gt 0 ]] || mapfile -t targets < <(basename --suffix=.rs tests/fuzz/targets/*.rs)
@@ -52,8 +55,8 @@ failed=0
 for target in "${targets[@]}"; do
   mkdir -p "$work/corpus/$target"
   limits=(-max_total_time="${DECKLOG_FUZZ_SECONDS:-300}" -timeout=30 -rss_limit_mb=1024)
-  if DECKLOG_FUZZ_TARGET=$target DECKLOG_FUZZ_CORPUS=$work/corpus/$target cargo fuzz run "${options[@]}" \
-    "$work/corpus/$target" -- "${limits[@]}" -artifact_prefix="$work/$target-" >"$work/$target.log" 2>&1; then
+  if DECKLOG_FUZZ_TARGET=$target DECKLOG_FUZZ_CORPUS=$work/corpus/$target "$DECKLOG_PEERS/bin/cargo-fuzz" run \
+    "${options[@]}" "$work/corpus/$target" -- "${limits[@]}" -artifact_prefix="$work/$target-" >"$work/$target.log" 2>&1; then
     echo "$target: $(grep -w DONE "$work/$target.log")"
   else
     echo "$target FAILED: see $work/$target.log"

@@ -4,10 +4,11 @@
 #   tests/platforms/macos.sh check    clippy for Apple's target, with the tests of `cargo test`
 #   tests/platforms/macos.sh link     compiles and links the program, with the C compiler of Zig
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
+cd "$root"
 # shellcheck source=tests/platforms/cross.sh
 . tests/platforms/cross.sh
-die() { echo "macos.sh: $*" >&2; exit 1; }
 target=aarch64-apple-darwin
 
 use_c_compiler() { # use_c_compiler NAME SCRIPT
@@ -24,8 +25,8 @@ check() {
 }
 
 link() {
-  local zig=${DECKLOG_PEERS:-$PWD/target/peers}/zig-0.14.1 frameworks=$CARGO_TARGET_DIR/frameworks name program symbols
-  [[ -e $zig/ziglang/zig ]] || pip3 install --quiet --disable-pip-version-check --target "$zig" "ziglang==${zig##*-}"
+  local zig=$DECKLOG_PEERS/zig frameworks=$CARGO_TARGET_DIR/frameworks name program symbols
+  tests/support/fetch.sh zig llvm
   # Zig knows the symbols of macOS's C library, but not those of other libraries. Empty ones take their place.
   for name in Security.framework/Security CoreFoundation.framework/CoreFoundation libiconv; do
     printf '%s\n' '--- !tapi-tbd' 'tbd-version: 4' 'targets: [ arm64-macos ]' "install-name: '/$name'" \

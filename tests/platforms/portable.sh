@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Tests the code for other systems than Linux (src/base/system.rs) on Linux, in the surroundings of portable/launch.c.
 #
-#   tests/platforms/portable.sh [STEP...]     tests, tutorial, flushes, habits, kills, cuts; needs root, ip, curl and strace
+#   tests/platforms/portable.sh [STEP...]     tests, tutorial, flushes, habits, kills, cuts; needs root
 set -euo pipefail
-cd "$(dirname "$0")/../.."
-die() { echo "portable.sh: $*" >&2; exit 1; }
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../support/members.sh"
+cd "$root"
+export DECKLOG_SCALE=${DECKLOG_SCALE:-1}
 
 portable_cargo() { RUSTC_WORKSPACE_WRAPPER=$PWD/tests/platforms/portable/rustc.sh cargo "$@"; }
 
@@ -22,10 +24,10 @@ step_cuts() {
 }
 
 serve() { # serve COMMAND...: starts a server with the flags of envtest
-  local flags=(--data-dir "$work/data" --listen-peer-urls http://localhost:0 --{listen,advertise}-client-urls=http://127.0.0.1:2379)
-  "$@" "${flags[@]}" 2>"$work/log" &
-  server=$!
-  curl --silent --fail --retry 60 --retry-delay 1 --retry-all-errors 127.0.0.1:2379/health >/dev/null || die "$(<"$work/log")"
+  client_url[server]=http://127.0.0.1:2379
+  rm -f "$work/server.log"
+  start server "$@" --data-dir "$work/data" --listen-peer-urls http://localhost:0 --{listen,advertise}-client-urls="${client_url[server]}"
+  await_member server
 }
 
 # Prints the flushes during 300 puts, one after the other, if each flush takes 18 ms.
@@ -37,7 +39,7 @@ count_flushes() { # count_flushes PROGRAM [FLAG...]
   curl --silent --fail --data '{"key": "YQ==", "value": "Yg=="}' '127.0.0.1:2379/v3/kv/put?[1-300]' >/dev/null
   echo $(($(grep -c 'sync(' "$work/calls") - before))
   [[ $("$work/linux" ctl get a -w fields) == *'"Version" : 300'* ]] || die "some puts have failed"
-  kill "$server" && wait "$server"
+  stop_cleanly server
 }
 
 # envtest passes the flag if a line of the help begins with it.
@@ -54,10 +56,10 @@ step_habits() {
   local copy status=0
   rm -rf "$work/data"
   serve "$work/decklog" --unsafe-no-fsync --backup-to "$work/backup"
-  [[ $(grep -c 'only for development' "$work/log") == 1 ]] || die "the start must say once that it is for development"
+  [[ $(grep -c 'only for development' "$work/server.log") == 1 ]] || die "the start must say once that it is for development"
   ! grep -E '^(process|os_fd)_' <(curl --silent 127.0.0.1:2379/metrics) || die "these metrics have no source"
   "$work/decklog" ctl put a b >/dev/null
-  kill -KILL "$server" && { wait "$server" || true; } 2>/dev/null
+  crash server
 
   # The Finder leaves this file in the folders that it shows. The directory also moves between the systems.
   for copy in linux decklog; do
@@ -65,7 +67,7 @@ step_habits() {
     serve "$work/$copy"
     [[ $("$work/decklog" ctl get a) == $'a\nb' ]] || die "$copy has lost the key"
     "$work/decklog" ctl snapshot save "$work/snapshot" >/dev/null 2>&1
-    kill "$server" && wait "$server"
+    stop_cleanly server
   done
 
   # `nohup` keeps a hangup from ending a tool. Without it, the tool removes its copy, and ends.
@@ -84,9 +86,9 @@ if [[ ${1:-} == inside ]]; then
   exit
 fi
 
-[[ $(id -u) == 0 ]] || { echo "SKIPPED the portable code: it requires root"; exit 0; }
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+[[ $(id -u) == 0 ]] || skip "the portable code: it requires root"
+tests/support/fetch.sh basics etcd strace
+use_work_directory
 built=${CARGO_TARGET_DIR:-target}/debug/decklog
 # Unlike `cargo build`, these share the dependencies of `cargo test`.
 cargo test --test tidy --no-run && cp "$built" "$work/linux"

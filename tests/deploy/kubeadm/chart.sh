@@ -43,7 +43,7 @@ add_image() { # add_image NAME BINARY [PROGRAM...]
 add_release() { # add_release COMMIT TAG: adds the image of that release, and sets $released to the path of its chart
   mkdir "$work/shared/$1"
   git -C "$root" archive "$1" deploy | tar --extract --directory "$work/shared/$1"
-  xz --decompress <"${DECKLOG_RELEASED:-$peers/released}/$1/decklog.xz" >"$work/$1"
+  xz --decompress <"${DECKLOG_RELEASED:-$DECKLOG_PEERS/released}/$1/decklog.xz" >"$work/$1"
   chmod +x "$work/$1"
   add_image "decklog:$2" "$work/$1"
   released=/shared/$1/deploy/chart

@@ -24,5 +24,5 @@ restarts() {
 has_restarted() { [[ $(restarts) -ge 1 ]]; }
 wait_for 120 has_restarted
 wait_for 180 all_ready 1
-[[ $(restarts) == 1 ]] || { echo "kubeadm: the store has restarted $(restarts) times instead of once" >&2; exit 1; }
+[[ $(restarts) == 1 ]] || die "the store has restarted $(restarts) times instead of once"
 say "the node is Ready, and so are all parts of Kubernetes"

@@ -103,7 +103,7 @@ all_run() { [[ $(of_pods '.spec.containers[0].image' | xargs -n 1 | sort -u) == 
 container_of() { # container_of POD: the id of its member's container
   on 1 kubectl get pod "$1" --output 'jsonpath={.status.containerStatuses[0].containerID}' | sed 's|.*/||'
 }
-fail() { echo "kubeadm: $story: $*" >&2; exit 1; }
+fail() { die "$story: $*"; }
 
 # The writer gets no answer meanwhile, so it adds no line.
 forgive_since() { # forgive_since TIME: later writes may be lost
