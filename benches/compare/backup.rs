@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
-use crate::load::{Load, cpu_per_operation};
+use crate::load::{Load, cpu_per_operation, output_of};
 use crate::options::Options;
 use crate::servers::Cluster;
 use crate::store::QUOTA;
@@ -103,8 +103,8 @@ async fn restores(tool: &str, options: &Options, add: &mut Add<'_>) -> Result<()
     let fill = || Load::of(tool, &["fill", "--keys", &keys], std::slice::from_ref(&endpoint), &[]).run();
     fill()?;
     member.terminate().await?;
-    member.args.extend(place.flags());
-    member.launch()?;
+    member.settings.more_flags.extend(place.flags());
+    member.launch();
     member.wait_until_healthy().await?;
     place.wait_until_saved(1).await?;
     fill()?;
@@ -148,11 +148,7 @@ impl<'a> Place<'a> {
 
     /// Returns the standard output.
     fn run(&self, args: &[&str]) -> Result<String, String> {
-        let output = Command::new(self.tool).args(args).current_dir(self.folder.path()).output();
-        match output.map_err(|error| format!("{}: {error}", self.tool))? {
-            output if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            output => Err(format!("{}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr))),
-        }
+        output_of(Command::new(self.tool).args(args).current_dir(self.folder.path()))
     }
 
     /// The seconds that a restore takes.

@@ -54,7 +54,7 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
 impl Round<'_> {
     async fn run(mut self) -> Result<(), String> {
         let member = self.cluster.first()?;
-        let (endpoint, snapshot) = (member.endpoint(), member.directory.join("snapshot.db"));
+        let (endpoint, snapshot) = (member.endpoint(), member.settings.data_dir().join("snapshot.db"));
         let ctl = Etcdctl { program: Path::new(&self.programs.etcd).with_file_name("etcdctl"), endpoint };
         let channel = client::channel(&ctl.endpoint)?;
         let (list, snapshot) = (["get", "", "--prefix", "-w", "protobuf"], snapshot.to_string_lossy());
@@ -68,9 +68,9 @@ impl Round<'_> {
             self.repeat("snapshot", async || ctl.run(&["snapshot", "save", &snapshot]).await).await?;
         }
         let mut new = self.cluster.new_member(Machine::Shared)?;
-        let id = client::add_learner(&channel, &new.peer_url).await?;
+        let id = client::add_learner(&channel, &new.peer_url()).await?;
         let join = async {
-            new.launch()?;
+            new.launch();
             let (new_channel, began) = (client::channel(&new.endpoint())?, Instant::now());
             while client::revision(&new_channel).await < Some(revision) {
                 if began.elapsed() > JOIN_LIMIT {

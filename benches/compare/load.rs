@@ -17,6 +17,7 @@ pub struct Load {
     args: String,
     /// The start time of the members.
     start_ms: f64,
+    allows_errors: bool,
 }
 
 /// The servers' CPU time per operation in us, from the output of the load tool.
@@ -27,6 +28,17 @@ pub fn cpu_per_operation(result: &Value) -> Result<f64, String> {
     result["server_cpu_us_per_operation"]
         .as_f64()
         .ok_or_else(|| "the load tool has printed no CPU time".to_owned())
+}
+
+/// Runs a command to its end, and returns its standard output.
+///
+/// # Errors
+/// The command fails.
+pub fn output_of(command: &mut Command) -> Result<String, String> {
+    match command.output().map_err(|error| format!("{command:?}: {error}"))? {
+        output if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        output => Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr))),
+    }
 }
 
 impl Load {
@@ -51,13 +63,19 @@ impl Load {
         for pid in pids {
             command.args(["--pid", &pid.to_string()]);
         }
-        Self { command, args: args.join(" "), start_ms: f64::NAN }
+        Self { command, args: args.join(" "), start_ms: f64::NAN, allows_errors: false }
     }
 
     #[must_use]
     pub fn seconds(mut self, seconds: f64) -> Self {
         self.command.args(["--seconds", &seconds.to_string()]);
         self
+    }
+
+    /// Failed requests do not fail the load.
+    #[must_use]
+    pub fn allowing_errors(self) -> Self {
+        Self { allows_errors: true, ..self }
     }
 
     /// Selects the machine of the load tool.
@@ -118,7 +136,7 @@ impl Load {
         let mut result: Value = serde_json::from_str(&text).map_err(|error| {
             format!("{}: {error}: {text}{}", self.args, String::from_utf8_lossy(&output.stderr))
         })?;
-        if let Some(errors) = find_errors(&result) {
+        if let Some(errors) = find_errors(&result).filter(|_| !self.allows_errors) {
             return Err(format!("{}: requests failed: {errors}", self.args));
         }
         result["start_ms"] = json!(self.start_ms);

@@ -13,6 +13,8 @@
 //! cargo bench --bench compare -- --limits                 # limits of Decklog itself, without etcd
 //! ```
 //!
+//! `--compaction`, `--open`, `--rejoin`, `--disk-faults` and `--proxies` only print their figures; see `other.rs`.
+//!
 //! The servers have their data below `$TMPDIR`. If that is in memory, `--limits` measures only those that a slow disk
 //! would dominate. `--etcd PROGRAM` chooses any version of etcd; by default it is in `$DECKLOG_PEERS` or PATH.
 
@@ -27,10 +29,16 @@ mod floods;
 mod floor;
 mod idle;
 mod kubernetes;
+#[expect(dead_code, reason = "the tests use the rest")]
+#[path = "../../tests/support/launch.rs"]
+mod launch;
 mod limits;
 mod load;
 mod one_member;
 mod options;
+mod other;
+#[path = "../../tests/support/ports.rs"]
+mod ports;
 mod report;
 mod servers;
 mod stopped_watchers;
@@ -73,7 +81,11 @@ async fn run() -> Result<(), String> {
     let measured = usage::environment(&options.decklog)?;
     // Otherwise the system would write the output of a build during a measurement.
     rustix::fs::sync();
-    let etcd = options.etcd.clone().map_or_else(|| servers::find_program("etcd", "tests/peers.sh"), Ok)?;
+    if let Some(other) = options.other {
+        println!("Measured: {measured}.\n");
+        return other.measure(&options).await;
+    }
+    let etcd = options.etcd()?;
     let etcd_version = servers::etcd_version(&etcd)?;
     let floor = std::env::current_exe().map_err(|error| error.to_string())?.display().to_string();
     let programs = Programs { etcd, decklog: options.decklog.clone(), floor };

@@ -1,19 +1,25 @@
 //! The command line.
 
-use crate::disk;
+use crate::other::Other;
 use crate::report::Mode;
+use crate::{disk, servers};
 
-const KNOWN: &str = "--members 1 or 3, --store, --control-plane, --kubernetes, --busy-host, --floods, --limits, --large, --rounds, --seconds, --kills, \
-                     --keys, --nodes, --rate, --only TEXT, --decklog PROGRAM, --etcd PROGRAM, --redraw, --write";
+const KNOWN: &str = "--members 1 or 3, --store, --control-plane, --kubernetes, --busy-host, --floods, --limits, --large, \
+                     --compaction, --open, --rejoin, --disk-faults, --proxies, --rounds, --seconds, --kills, --keys, \
+                     --megabytes, --nodes, --rate, --only TEXT, --decklog PROGRAM, --etcd PROGRAM, --redraw, --write";
 
 pub struct Options {
     pub mode: Mode,
+    /// Measure this instead of the mode.
+    pub other: Option<Other>,
     pub rounds: usize,
     pub seconds: f64,
     /// The number of killed leaders.
     pub kills: usize,
     /// The number of keys in a full store.
     pub keys: u64,
+    /// The size of the store for `--compaction`, `--open` and `--rejoin`. Each has its own default.
+    pub megabytes: Option<u64>,
     /// The number of nodes under the real control plane.
     pub nodes: u32,
     /// Puts per second in an open loop.
@@ -37,10 +43,12 @@ impl Options {
     pub fn parse() -> Result<Self, String> {
         let mut options = Self {
             mode: Mode::OneMember,
+            other: None,
             rounds: 5,
             seconds: 4.0,
             kills: 10,
             keys: 1_000_000,
+            megabytes: None,
             nodes: 300,
             rate: 5000.0,
             large: false,
@@ -66,16 +74,20 @@ impl Options {
                 "--seconds" => options.seconds = number(&arg, &value()?)?,
                 "--kills" => options.kills = number(&arg, &value()?)?,
                 "--keys" => options.keys = number(&arg, &value()?)?,
+                "--megabytes" => options.megabytes = Some(number(&arg, &value()?)?),
                 "--nodes" => options.nodes = number(&arg, &value()?)?,
                 "--rate" => options.rate = number(&arg, &value()?)?,
                 "--only" => options.only = Some(value()?),
-                "--decklog" => options.decklog = value()?,
-                "--etcd" => options.etcd = Some(value()?),
+                "--decklog" => options.decklog = servers::absolute(value()?)?,
+                "--etcd" => options.etcd = Some(servers::absolute(value()?)?),
                 "--redraw" => options.redraw = true,
                 "--write" => options.write = true,
                 // Cargo passes this to every bench.
                 "--bench" => {}
-                _ => return Err(format!("unknown argument {arg}: use {KNOWN}")),
+                _ => {
+                    options.other =
+                        Some(Other::of(&arg).ok_or(format!("unknown argument {arg}: use {KNOWN}"))?)
+                }
             }
         }
         if !options.redraw && disk::is_memory(&std::env::temp_dir())? {
@@ -88,6 +100,12 @@ impl Options {
             options.mode = Mode::LimitsInMemory;
         }
         Ok(options)
+    }
+
+    /// # Errors
+    /// No etcd is chosen or installed.
+    pub fn etcd(&self) -> Result<String, String> {
+        self.etcd.clone().map_or_else(|| servers::find_program("etcd", "etcd"), Ok)
     }
 
     /// Whether to measure the case with this name.

@@ -1,15 +1,15 @@
 //! Members with fresh directories and free loopback ports. A dropped member ends its process.
 
 use std::ffi::OsStr;
-use std::fs::File;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
-
+use crate::launch::{Launch, Process};
+use crate::ports::free_port;
 use crate::{floor, usage};
 
 /// The time limit for the start of a member.
@@ -96,7 +96,8 @@ impl Machine {
                 command
             }
             Self::Limited(mib) => {
-                let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited.sh"));
+                let mut command =
+                    Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited.sh"));
                 command.env("LIMITED_MIB", mib.to_string()).env("LIMITED_PROGRAM", program);
                 command
             }
@@ -104,16 +105,12 @@ impl Machine {
     }
 }
 
-/// A member's process with its settings.
+/// A member's process with its settings. The process is dropped before its directory.
 pub struct Member {
-    program: String,
-    pub args: Vec<String>,
+    process: Option<Process>,
+    pub settings: Launch,
     machine: Machine,
-    child: Option<Child>,
-    pub directory: PathBuf,
-    client_port: u16,
     endpoint: String,
-    pub peer_url: String,
 }
 
 /// Members that started together.
@@ -121,21 +118,35 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// The time from the start of the processes until all members were healthy.
     pub started_in: Duration,
-    program: String,
     extra_flags: Vec<String>,
 }
 
 /// # Errors
-/// The program is not installed. The message names the script that fetches it.
-pub fn find_program(name: &str, script: &str) -> Result<String, String> {
-    let peers = std::env::var("DECKLOG_PEERS").unwrap_or_default();
-    let path = std::env::var("PATH").unwrap_or_default();
+/// The program is not installed. The message says how to fetch `package`, which has it.
+pub fn find_program(name: &str, package: &str) -> Result<String, String> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")? + "/.cache"));
+    let peers = variable("DECKLOG_PEERS").or_else(|| Some(cache? + "/decklog/peers")).unwrap_or_default();
+    let path = variable("PATH").unwrap_or_default();
     let folders = peers.split(':').flat_map(|folder| [folder.to_owned(), format!("{folder}/bin")]);
     let mut candidates =
         folders.chain(path.split(':').map(str::to_owned)).map(|folder| format!("{folder}/{name}"));
-    candidates
-        .find(|candidate| PathBuf::from(candidate).is_file())
-        .ok_or_else(|| format!("{name} is neither in $DECKLOG_PEERS nor in PATH; {script} DIR fetches it"))
+    absolute(candidates.find(|candidate| Path::new(candidate).is_file()).ok_or_else(|| {
+        format!(
+            "{name} is neither in $DECKLOG_PEERS nor in PATH; `tests/support/fetch.sh {package}` fetches it"
+        )
+    })?)
+}
+
+/// Members run in their own directories, so the path of a program must be absolute. A plain name stays as it is.
+///
+/// # Errors
+/// There is no working directory.
+pub fn absolute(program: String) -> Result<String, String> {
+    if !program.contains('/') {
+        return Ok(program);
+    }
+    Ok(std::path::absolute(program).map_err(|error| error.to_string())?.display().to_string())
 }
 
 /// The version of an etcd program, such as "3.7.1".
@@ -150,71 +161,29 @@ pub fn etcd_version(program: &str) -> Result<String, String> {
     version.map(str::to_owned).ok_or_else(|| format!("{program} --version names no version of etcd"))
 }
 
-/// Two different ports. Both listeners are open at the same time.
-pub fn free_ports() -> std::io::Result<(u16, u16)> {
-    let (first, second) = (TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?);
-    Ok((first.local_addr()?.port(), second.local_addr()?.port()))
-}
-
 impl Member {
     /// Prepares a member without starting it, because its cluster is not known yet.
-    fn new(program: &str, name: &str, extra_flags: &[String], machine: Machine) -> Result<Self, String> {
-        let (client_port, peer_port) = free_ports().map_err(|error| error.to_string())?;
-        let scheme = if extra_flags.iter().any(|flag| flag == PEER_AUTO_TLS) { "https" } else { "http" };
-        let (client, peer) =
-            (format!("http://127.0.0.1:{client_port}"), format!("{scheme}://127.0.0.1:{peer_port}"));
-        let folder = format!("decklog-compare-{}-{client_port}", std::process::id());
-        let directory = machine.directory().join(folder);
-        let mut args = vec![
-            format!("--name={name}"),
-            "--log-level=error".to_owned(),
-            format!("--data-dir={}", directory.display()),
-            format!("--listen-client-urls={client}"),
-            format!("--advertise-client-urls={client}"),
-            format!("--listen-peer-urls={peer}"),
-            format!("--initial-advertise-peer-urls={peer}"),
-        ];
-        args.extend_from_slice(extra_flags);
-        let mut endpoint = client.clone();
+    fn new(program: &Path, extra_flags: &[String], machine: Machine) -> Result<Self, String> {
+        let folder = tempfile::tempdir_in(machine.directory()).map_err(|error| error.to_string())?;
+        let mut settings =
+            Launch { folder: Arc::new(folder), ..Launch::new(program, &["--log-level=error"]) };
+        settings.more_flags.extend_from_slice(extra_flags);
+        let mut endpoint = settings.client_url();
         if extra_flags.iter().any(|flag| flag == AUTO_TLS || flag.starts_with(CERT_FILE)) {
-            let (port, _) = free_ports().map_err(|error| error.to_string())?;
-            endpoint = format!("https://127.0.0.1:{port}");
-            args.push(format!("--listen-client-urls={client},{endpoint}"));
+            endpoint = format!("https://127.0.0.1:{}", free_port());
+            settings.more_flags.push(format!("--listen-client-urls={},{endpoint}", settings.client_url()));
         }
-        let program = program.to_owned();
-        Ok(Self { program, args, machine, child: None, directory, client_port, endpoint, peer_url: peer })
+        Ok(Self { process: None, settings, machine, endpoint })
     }
 
     /// Starts the process without waiting until it serves.
-    ///
-    /// # Errors
-    /// The process cannot be started.
-    pub fn launch(&mut self) -> Result<(), String> {
-        let log = File::create(self.log()).map_err(|error| format!("cannot create the log file: {error}"))?;
-        let child = self
-            .machine
-            .command(&self.program)
-            .args(&self.args)
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .map_err(|error| format!("{}: {error}", self.program))?;
-        self.child = Some(child);
-        Ok(())
-    }
-
-    /// The log file, next to the data directory.
-    fn log(&self) -> PathBuf {
-        self.directory.with_extension("log")
+    pub fn launch(&mut self) {
+        self.process = Some(self.settings.spawn_with(self.machine.command(&self.settings.program)));
     }
 
     /// Ends the process with SIGKILL.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take()
-            && let Err(error) = child.kill().and_then(|()| child.wait())
-        {
-            eprintln!("compare: cannot end a server: {error}");
-        }
+        self.process = None;
     }
 
     /// Ends the process with SIGTERM, and waits for its end.
@@ -222,24 +191,23 @@ impl Member {
     /// # Errors
     /// The process does not end in time.
     pub async fn terminate(&mut self) -> Result<(), String> {
-        self.signal(Signal::TERM)?;
-        let child = self.child.as_mut().ok_or("the member was not started")?;
+        let mut process = self.process.take().ok_or("the member was not started")?;
+        process.signal("TERM");
         let began = Instant::now();
-        while child.try_wait().map_err(|error| error.to_string())?.is_none() {
+        while process.status().is_none() {
             if began.elapsed() > LIMIT {
-                return Err(format!("{} does not end in time", self.program));
+                return Err(format!("{} does not end in time", self.settings.program.display()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        self.child = None;
         Ok(())
     }
 
     /// # Errors
     /// The member does not run.
-    pub fn signal(&self, signal: Signal) -> Result<(), String> {
-        let pid = rustix::process::Pid::from_child(self.child.as_ref().ok_or("the member was not started")?);
-        rustix::process::kill_process(pid, signal).map_err(|error| error.to_string())
+    pub fn signal(&self, name: &str) -> Result<(), String> {
+        self.process.as_ref().ok_or("the member was not started")?.signal(name);
+        Ok(())
     }
 
     /// Kills the process, and starts it in a cgroup with this many MiB. Its files and its program leave the page cache
@@ -249,18 +217,18 @@ impl Member {
     /// The process ends, or does not serve in time.
     pub async fn restart_limited(&mut self, mib: u32) -> Result<(), String> {
         self.kill();
-        for path in [&self.directory, &PathBuf::from(&self.program)] {
+        for path in [&self.settings.data_dir(), &self.settings.program] {
             usage::drop_cached(path).map_err(|error| format!("{}: {error}", path.display()))?;
         }
         self.machine = Machine::Limited(mib);
-        self.launch()?;
+        self.launch();
         self.wait_until_healthy().await
     }
 
     /// # Errors
     /// The member does not respond.
     pub fn metrics_text(&self) -> Result<String, String> {
-        get(self.client_port, "/metrics").map_err(|error| match error.kind() {
+        get(self.settings.client_port, "/metrics").map_err(|error| match error.kind() {
             std::io::ErrorKind::WouldBlock => "the server did not answer a scrape in time".to_owned(),
             _ => format!("a scrape of the server failed: {error}"),
         })
@@ -283,8 +251,12 @@ impl Member {
         self.endpoint.clone()
     }
 
-    pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+    pub fn peer_url(&self) -> String {
+        self.settings.flag("--initial-advertise-peer-urls").expect("each member has this flag")
+    }
+
+    fn pid(&self) -> Option<u32> {
+        self.process.as_ref().map(Process::id)
     }
 
     /// The id of the running process.
@@ -292,7 +264,7 @@ impl Member {
     /// # Errors
     /// The member does not run.
     pub fn running(&self) -> Result<u32, String> {
-        self.pid().ok_or_else(|| format!("{} does not run", self.program))
+        self.pid().ok_or_else(|| format!("{} does not run", self.settings.program.display()))
     }
 
     /// # Errors
@@ -302,7 +274,7 @@ impl Member {
         while !self.is_healthy() {
             self.check_runs()?;
             if began.elapsed() > LIMIT {
-                return Err(format!("{} does not serve in time", self.program));
+                return Err(format!("{} does not serve in time", self.settings.program.display()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -311,29 +283,23 @@ impl Member {
 
     fn is_healthy(&self) -> bool {
         // The floor speaks only gRPC, and listens when it is ready.
-        if self.args.iter().any(|arg| arg == floor::FLAG) {
-            return TcpStream::connect(("127.0.0.1", self.client_port)).is_ok();
+        if self.settings.more_flags.iter().any(|arg| arg == floor::FLAG) {
+            return TcpStream::connect(("127.0.0.1", self.settings.client_port)).is_ok();
         }
-        get(self.client_port, "/health").is_ok_and(|answer| answer.contains("\"health\":\"true\""))
+        get(self.settings.client_port, "/health").is_ok_and(|answer| answer.contains("\"health\":\"true\""))
     }
 
     /// # Errors
     /// The process has ended.
     pub fn check_runs(&mut self) -> Result<(), String> {
-        let child = self.child.as_mut().ok_or("the member was not started")?;
-        match child.try_wait().map_err(|error| error.to_string())? {
-            Some(status) => Err(format!(
-                "{} ended: {status}; {}\n{}",
-                self.program,
-                self.args.join(" "),
-                self.end_of_log()
-            )),
-            None => Ok(()),
-        }
+        let process = self.process.as_mut().ok_or("the member was not started")?;
+        let Some(status) = process.status() else { return Ok(()) };
+        let (program, args) = (self.settings.program.display(), self.settings.args().join(" "));
+        Err(format!("{program} ended: {status}; {args}\n{}", self.end_of_log()))
     }
 
     pub fn end_of_log(&self) -> String {
-        let log = std::fs::read_to_string(self.log()).unwrap_or_default();
+        let log = self.settings.log();
         let lines: Vec<_> = log.lines().collect();
         lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
     }
@@ -358,39 +324,52 @@ impl Cluster {
         size: usize,
         extra_flags: &[&str],
     ) -> Result<Self, String> {
-        let extra_flags: Vec<String> = extra_flags.iter().map(ToString::to_string).collect();
-        let members =
-            (0..size).map(|place| Member::new(program, &format!("m{place}"), &extra_flags, machine));
-        let members = members.collect::<Result<_, _>>()?;
-        let mut cluster =
-            Self { members, started_in: Duration::ZERO, program: program.to_owned(), extra_flags };
-        let initial = cluster.initial();
-        let began = Instant::now();
-        for member in &mut cluster.members {
-            member.args.push(format!("--initial-cluster={initial}"));
-            member.launch()?;
-        }
-        for member in &mut cluster.members {
-            member.wait_until_healthy().await?;
-        }
-        cluster.started_in = began.elapsed();
-        Ok(cluster)
+        Self::prepare(machine, program, size, extra_flags)?.launch().await
     }
 
-    fn initial(&self) -> String {
-        let named = self.members.iter().enumerate();
-        named.map(|(place, member)| format!("m{place}={}", member.peer_url)).collect::<Vec<_>>().join(",")
+    /// Like `start_on`, but the members are still stopped.
+    ///
+    /// # Errors
+    /// A directory cannot be created.
+    pub fn prepare(
+        machine: Machine,
+        program: &str,
+        size: usize,
+        extra_flags: &[&str],
+    ) -> Result<Self, String> {
+        let extra_flags: Vec<String> = extra_flags.iter().map(ToString::to_string).collect();
+        let members = (0..size).map(|_| Member::new(Path::new(program), &extra_flags, machine));
+        let mut members = members.collect::<Result<Vec<_>, _>>()?;
+        Launch::form_cluster(
+            members.iter_mut().map(|member| &mut member.settings),
+            peer_scheme(&extra_flags),
+        );
+        Ok(Self { members, started_in: Duration::ZERO, extra_flags })
+    }
+
+    /// Starts the prepared members, and waits until all are healthy.
+    ///
+    /// # Errors
+    /// A member does not serve in time.
+    pub async fn launch(mut self) -> Result<Self, String> {
+        let began = Instant::now();
+        self.members.iter_mut().for_each(Member::launch);
+        for member in &mut self.members {
+            member.wait_until_healthy().await?;
+        }
+        self.started_in = began.elapsed();
+        Ok(self)
     }
 
     /// A new member for this cluster, not started yet.
     ///
     /// # Errors
-    /// There is no free port.
+    /// Its directory cannot be created.
     pub fn new_member(&self, machine: Machine) -> Result<Member, String> {
-        let name = format!("m{}", self.members.len());
-        let mut member = Member::new(&self.program, &name, &self.extra_flags, machine)?;
-        member.args.push("--initial-cluster-state=existing".to_owned());
-        member.args.push(format!("--initial-cluster={},{name}={}", self.initial(), member.peer_url));
+        let mut member = Member::new(&self.first()?.settings.program, &self.extra_flags, machine)?;
+        let mut others: Vec<_> = self.members.iter().map(|other| other.settings.clone()).collect();
+        Launch::form_cluster(others.iter_mut().chain([&mut member.settings]), peer_scheme(&self.extra_flags));
+        member.settings.more_flags.push("--initial-cluster-state=existing".to_owned());
         Ok(member)
     }
 
@@ -409,29 +388,16 @@ impl Cluster {
     }
 }
 
+fn peer_scheme(flags: &[String]) -> &'static str {
+    if flags.iter().any(|flag| flag == PEER_AUTO_TLS) { "https" } else { "http" }
+}
+
 /// Sends an HTTP request to a server on loopback, and returns the response. HTTP/1.0 keeps chunk headers out of it.
-fn get(port: u16, path: &str) -> std::io::Result<String> {
+pub fn get(port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(2)))?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     Ok(answer)
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.kill();
-        let removed = [
-            (self.directory.clone(), std::fs::remove_dir_all(&self.directory)),
-            (self.log(), std::fs::remove_file(self.log())),
-        ];
-        for (path, result) in removed {
-            if let Err(error) = result
-                && error.kind() != std::io::ErrorKind::NotFound
-            {
-                eprintln!("compare: cannot remove {}: {error}", path.display());
-            }
-        }
-    }
 }

@@ -82,7 +82,7 @@ pub async fn measure_full(cluster: &mut Cluster, tool: &str, fill: &[&str]) -> R
     let pid = member.running()?;
     usage::wait_until_idle(pid).await?;
     let (resident, highest) = usage::memory_mib(pid)?;
-    let folder = usage::directory_mib(&member.directory)?;
+    let folder = usage::directory_mib(&member.settings.data_dir())?;
     let (cpu, time) = restart(member).await?;
     Ok([resident, highest, folder, per_put, cpu * 1e3, time.as_secs_f64() * 1e3])
 }
@@ -121,7 +121,7 @@ async fn wait_for_last_write(pid: u32) -> Result<(), String> {
 async fn restart(member: &mut Member) -> Result<(f64, Duration), String> {
     member.terminate().await?;
     let began = Instant::now();
-    member.launch()?;
+    member.launch();
     client::first_read(member).await?;
     let took = began.elapsed();
     Ok((usage::cpu_seconds(member.running()?)?, took))

@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -80,8 +79,8 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
                 eprintln!("part {} of 2, {kind:?}: {}", part + 1, case.name);
                 let program = programs.of(kind);
                 let times = match case.name.as_str() {
-                    FAILOVER => failover(program, Signal::KILL, of_part(options.kills)).await?,
-                    SILENCE => failover(program, Signal::STOP, of_part(options.kills)).await?,
+                    FAILOVER => failover(program, "KILL", of_part(options.kills)).await?,
+                    SILENCE => failover(program, "STOP", of_part(options.kills)).await?,
                     _ => match join(program, options.keys, of_part(options.rounds)).await {
                         // etcd's new member sometimes does not catch up. A failure of Decklog must end the run.
                         Err(error) if kind == Kind::Etcd => {
@@ -117,7 +116,7 @@ fn milliseconds(took: Duration) -> Value {
 }
 
 /// Sends a signal to the leader, and measures the pause. Then it kills and restarts that member, and repeats all this.
-async fn failover(program: &str, signal: Signal, kills: usize) -> Result<Vec<Duration>, String> {
+async fn failover(program: &str, signal: &str, kills: usize) -> Result<Vec<Duration>, String> {
     let mut cluster = Cluster::start(program, 3, FLAGS).await?;
     let mut results = Vec::new();
     for _ in 0..kills {
@@ -135,7 +134,7 @@ async fn failover(program: &str, signal: Signal, kills: usize) -> Result<Vec<Dur
         client::wait_for_write(&channels).await?;
         results.push(began.elapsed());
         cluster.members[leader].kill();
-        cluster.members[leader].launch()?;
+        cluster.members[leader].launch();
         cluster.members[leader].wait_until_healthy().await?;
     }
     Ok(results)
@@ -170,11 +169,11 @@ pub async fn join_once(
 ) -> Result<(Duration, Member), String> {
     let revision = client::known_revision(leader).await?;
     let mut new_member = cluster.new_member(machine)?;
-    let id = client::add_learner(leader, &new_member.peer_url).await?;
+    let id = client::add_learner(leader, &new_member.peer_url()).await?;
     client::wait_until_known(&cluster.endpoints(), id).await?;
     let channel = client::channel(&new_member.endpoint())?;
     let began = Instant::now();
-    new_member.launch()?;
+    new_member.launch();
     while client::revision(&channel).await < Some(revision) {
         new_member.check_runs()?;
         if began.elapsed() > LIMIT {

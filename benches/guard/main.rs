@@ -15,6 +15,11 @@
 
 mod cases;
 mod counter;
+#[expect(dead_code, reason = "the tests use the rest")]
+#[path = "../../tests/support/launch.rs"]
+mod launch;
+#[path = "../../tests/support/ports.rs"]
+mod ports;
 mod valgrind;
 mod whole_call;
 
@@ -43,9 +48,7 @@ fn main() -> ExitCode {
         [] => compare(),
         ["--write"] => write(),
         ["--profile", case] => profile(case),
-        ["--whole-put", program] => directory()
-            .and_then(|directory| whole_call::count(Path::new(program), directory.path()))
-            .map(|counts| print(&counts)),
+        ["--whole-put", program] => whole_call::count(Path::new(program)).map(|counts| print(&counts)),
         ["--counts", program] => counts_with(Path::new(program)).map(|counts| print(&counts)),
         _ => Err(format!(
             "unknown arguments {args:?}: use --write, --profile CASE, --whole-put PROGRAM or --counts PROGRAM"
@@ -117,7 +120,7 @@ fn counts() -> Result<Vec<Count>, String> {
 /// The cases of this program, and whole calls in `server`.
 fn counts_with(server: &Path) -> Result<Vec<Count>, String> {
     let mut counts = valgrind::count(&[ALL], directory()?.path())?;
-    counts.extend(whole_call::count(server, directory()?.path())?);
+    counts.extend(whole_call::count(server)?);
     Ok(counts)
 }
 

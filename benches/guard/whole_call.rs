@@ -3,22 +3,26 @@
 
 use std::error::Error;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use decklog::bench::baseline::Count;
 use decklog::wire::etcdserverpb::RangeRequest;
 use prost::Message;
 
+use crate::launch::Launch;
 use crate::{cases, valgrind};
 
 /// The calls of the first run. Each other run adds `COUNTED` of one kind.
 const BASE: Calls = Calls { puts: 200, gets: 200 };
 const COUNTED: u32 = 1000;
-/// Long intervals keep timers out of the count. The store is written at the stop.
-const FLAGS: [&str; 4] = [
+/// Long intervals keep timers out of the count. The store is written at the stop. The advertised URL is fixed,
+/// because the ids in each response are derived from it, and their encoded length varies.
+const FLAGS: [&str; 7] = [
+    "--name=default",
+    "--initial-advertise-peer-urls=http://localhost:2380",
+    "--initial-cluster=default=http://localhost:2380",
     "--heartbeat-interval=5000",
     "--election-timeout=50000",
     "--backend-batch-interval=1h",
@@ -39,20 +43,13 @@ struct Calls {
     gets: u32,
 }
 
-/// A server that ends when this is dropped.
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
-    }
-}
-
 /// # Errors
 /// The server fails under valgrind.
-pub fn count(program: &Path, directory: &Path) -> Result<Vec<Count>, String> {
+pub fn count(program: &Path) -> Result<Vec<Count>, String> {
+    let program = std::path::absolute(program).map_err(|error| error.to_string())?;
     let total = |name, calls| {
-        total(program, &directory.join(name), calls).map_err(|error| format!("{name}: {error}"))
+        let launch = Launch::new(&program, &FLAGS);
+        total(&launch, calls).map_err(|error| format!("{name}: {error}\n{}", launch.log()))
     };
     let base = total("whole-call", BASE)?;
     let runs = [
@@ -65,28 +62,19 @@ pub fn count(program: &Path, directory: &Path) -> Result<Vec<Count>, String> {
     runs.into_iter().map(count).collect()
 }
 
-fn total(program: &Path, data: &Path, calls: Calls) -> Result<u64, Box<dyn Error>> {
-    let addresses =
-        [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?].map(|port| port.local_addr());
-    let ([client, peer], out) = (addresses, data.with_extension("out"));
-    let (client, peer) = (client?, peer?);
+fn total(launch: &Launch, calls: Calls) -> Result<u64, Box<dyn Error>> {
+    let out = launch.folder.path().join("counts");
     let mut command = valgrind::command(&out);
     // At its start, sled's threads spin while one of them initializes a value. Valgrind runs one thread at a time, so
     // without fair turns a spinning thread can starve that one.
     command.args(["--toggle-collect=*sled::lazy*", "--collect-atstart=yes", "--fair-sched=yes"]);
-    command
-        .arg(program)
-        .args(FLAGS)
-        .arg("--data-dir")
-        .arg(data)
-        .arg(format!("--listen-peer-urls=http://{peer}"));
-    command.args(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls=http://{client}")));
-    let mut server = Server(command.stdout(Stdio::null()).spawn()?);
+    command.arg(&launch.program);
+    let mut server = launch.spawn_with(command);
     let began = Instant::now();
     let mut socket = loop {
-        match TcpStream::connect(client) {
+        match TcpStream::connect(("127.0.0.1", launch.client_port)) {
             Ok(socket) => break socket,
-            Err(error) if began.elapsed() > START_LIMIT || server.0.try_wait()?.is_some() => {
+            Err(error) if began.elapsed() > START_LIMIT || server.status().is_some() => {
                 return Err(error.into());
             }
             Err(_) => std::thread::park_timeout(Duration::from_millis(100)),
@@ -105,7 +93,7 @@ fn total(program: &Path, data: &Path, calls: Calls) -> Result<u64, Box<dyn Error
         call(&mut socket, "Range", number == 0, calls.puts + number, &get)?;
     }
     drop(socket);
-    Command::new("kill").arg(server.0.id().to_string()).status()?;
+    server.signal("TERM");
     server.0.wait()?;
     let counted = std::fs::read_to_string(out)?;
     Ok(counted

@@ -12,10 +12,15 @@
 mod chart;
 mod churn;
 mod clock;
+#[expect(dead_code, reason = "the tests use the rest")]
+#[path = "../../tests/support/launch.rs"]
+mod launch;
 mod level;
 mod long_leases;
 mod members;
 mod operations;
+#[path = "../../tests/support/ports.rs"]
+mod ports;
 mod year;
 
 use std::time::{Duration, Instant};

@@ -1,10 +1,9 @@
 //! Members on loopback ports, with TLS, users, a backup and an audit log. Clients are root by their certificate.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use decklog::net::tls::TlsArguments;
@@ -18,6 +17,7 @@ use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::clock::FastClock;
+use crate::launch::{Launch, Process, decklog_program};
 use crate::level::Level;
 use crate::repeat;
 
@@ -44,31 +44,40 @@ const FLAGS: [&str; 14] = [
 /// The processes are dropped before their folder.
 pub struct Members {
     processes: Vec<Process>,
-    /// For clients, and for peers.
-    urls: Vec<[String; 2]>,
-    flags: Vec<String>,
+    launches: Vec<Launch>,
     tls: Tls,
     pub clock: FastClock,
-    folder: TempDir,
+    /// The working directory of all members.
+    folder: Arc<TempDir>,
 }
-
-struct Process(Child);
 
 impl Members {
     pub async fn start(size: usize, flags: &[&str]) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = Arc::new(tempfile::tempdir().expect("a temporary folder"));
         write_certificates(folder.path());
         let [cacert, cert, key] =
             ["ca.crt", "root.crt", "root.key"].map(|name| Some(folder.path().join(name)));
         let tls = TlsArguments { cacert, cert, key, ..TlsArguments::default() }.load().expect("valid files");
-        let urls =
-            (0..size).map(|_| [(); 2].map(|()| format!("https://127.0.0.1:{}", free_port()))).collect();
-        let (flags, clock) = (flags.iter().map(ToString::to_string).collect(), FastClock::new(folder.path()));
-        let mut members = Self { processes: Vec::new(), urls, flags, tls, clock, folder };
+        let prepare = |member| {
+            let mut launch = Launch::new(decklog_program(), &[&FLAGS, flags].concat());
+            launch.folder = folder.clone();
+            let client = format!("https://127.0.0.1:{}", launch.client_port);
+            launch.more_flags.extend([
+                format!("--listen-client-urls={client}"),
+                format!("--advertise-client-urls={client}"),
+                format!("--data-dir=m{member}/data"),
+                format!("--audit-log=m{member}/audit.log"),
+            ]);
+            launch
+        };
+        let mut launches: Vec<_> = (0..size).map(prepare).collect();
+        Launch::form_cluster(&mut launches, "https");
+        let clock = FastClock::new(folder.path());
+        let mut members = Self { processes: Vec::new(), launches, tls, clock, folder };
         members.processes = members.all().map(|member| members.spawn(member)).collect();
         members.write("first").await;
         let ctl =
-            format!("ctl --endpoints={} --cacert=ca.crt --cert=root.crt --key=root.key", members.urls[0][0]);
+            format!("ctl --endpoints={} --cacert=ca.crt --cert=root.crt --key=root.key", members.url(0));
         for words in [&format!("user add root:{PASSWORD}"), "user grant-role root root", "auth enable"] {
             members.run(&format!("{ctl} {words}"));
         }
@@ -76,7 +85,11 @@ impl Members {
     }
 
     pub fn all(&self) -> std::ops::Range<usize> {
-        0..self.urls.len()
+        0..self.launches.len()
+    }
+
+    fn url(&self, member: usize) -> String {
+        self.launches[member].flag("--advertise-client-urls").expect("each member has this flag")
     }
 
     /// Runs a command of Decklog in the members' folder, and returns its output.
@@ -87,8 +100,7 @@ impl Members {
     }
 
     fn command(&self) -> Command {
-        let program = std::env::var_os("DECKLOG_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_decklog").into());
-        let mut command = self.clock.command(&std::path::absolute(program).expect("a valid path"));
+        let mut command = self.clock.command(&std::path::absolute(decklog_program()).expect("a valid path"));
         // The allocator would keep freed pages until its next use after a second, which an idle member may never make.
         command.current_dir(self.folder.path()).env("MIMALLOC_PURGE_DELAY", "0");
         command
@@ -96,27 +108,20 @@ impl Members {
 
     /// The flags that a start shares with a restore.
     pub fn member_flags(&self, member: usize) -> String {
-        let all: Vec<_> = self.all().map(|member| format!("m{member}={}", self.urls[member][1])).collect();
-        let (all, own) = (all.join(","), &self.urls[member][1]);
-        format!(
-            "--name=m{member} --data-dir=m{member}/data --initial-cluster={all} --initial-advertise-peer-urls={own}"
-        )
+        let flag = |name| format!("{name}={}", self.launches[member].flag(name).expect("each member has it"));
+        ["--name", "--data-dir", "--initial-cluster", "--initial-advertise-peer-urls"].map(flag).join(" ")
     }
 
     fn spawn(&self, member: usize) -> Process {
         fs::create_dir_all(self.folder_of(member)).expect("the folder is created");
         let log = File::options().create(true).append(true).open(self.log_path(member));
-        let [client, peer] = &self.urls[member];
         let mut command = self.command();
-        command.args(self.member_flags(member).split(' ')).args(FLAGS).args(&self.flags);
-        command.args(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={client}")));
-        command.args([format!("--listen-peer-urls={peer}"), format!("--audit-log=m{member}/audit.log")]);
-        Process(command.stderr(log.expect("a log file")).spawn().expect("the program starts"))
+        command.args(self.launches[member].args());
+        Process::spawn(command, log.expect("a log file"))
     }
 
     pub fn signal(&self, member: usize, name: &str) {
-        let pid = self.processes[member].0.id().to_string();
-        assert!(Command::new("kill").args(["-s", name, &pid]).status().is_ok_and(|status| status.success()));
+        self.processes[member].signal(name);
     }
 
     pub fn stop(&mut self, member: usize) {
@@ -143,11 +148,11 @@ impl Members {
     }
 
     pub fn level(&self, member: usize) -> Level {
-        Level::of(self.processes[member].0.id(), &self.folder_of(member), &self.folder.path().join("backup"))
+        Level::of(self.processes[member].id(), &self.folder_of(member), &self.folder.path().join("backup"))
     }
 
     pub fn dialer(&self, member: usize) -> Dialer {
-        Dialer { target: Target::of(&self.urls[member][0]).expect("a valid URL"), tls: self.tls.clone() }
+        Dialer { target: Target::of(&self.url(member)).expect("a valid URL"), tls: self.tls.clone() }
     }
 
     pub fn connect(&self, member: usize) -> Channel {
@@ -216,28 +221,15 @@ impl Members {
 impl Drop for Members {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.folder.disable_cleanup(true);
+            std::mem::forget(self.folder.clone());
             println!("the logs and the data of the members stay in {}", self.folder.path().display());
         }
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
     }
 }
 
 /// A channel with a connection of its own, which it opens at its first call.
 pub fn connect(dialer: Dialer) -> Channel {
     Endpoint::from_static("http://localhost").connect_with_connector_lazy(dialer)
-}
-
-/// These ports are below those of outgoing connections, so none is taken while its member is stopped.
-fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(22_000);
-    let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed));
-    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("the series has no end")
 }
 
 fn write_certificates(folder: &Path) {

@@ -56,11 +56,12 @@ impl Launch {
     }
 
     /// Names the members `m0`, `m1`, ..., and gives each the peer URLs of all.
-    pub fn form_cluster(members: &mut [Self], peer_scheme: &str) {
+    pub fn form_cluster<'a>(members: impl IntoIterator<Item = &'a mut Self>, peer_scheme: &str) {
+        let members = Vec::from_iter(members);
         let url = |member: &Self| format!("{peer_scheme}://127.0.0.1:{}", member.peer_port);
         let named = members.iter().enumerate().map(|(index, member)| format!("m{index}={}", url(member)));
         let all = named.collect::<Vec<_>>().join(",");
-        for (index, member) in members.iter_mut().enumerate() {
+        for (index, member) in members.into_iter().enumerate() {
             let own = url(member);
             let flags = [
                 format!("--name=m{index}"),

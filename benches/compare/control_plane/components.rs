@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::fs::File;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
@@ -11,6 +11,8 @@ use tempfile::TempDir;
 
 use super::COMPACTION_INTERVAL;
 use super::api::{Api, TOKEN};
+use crate::launch::Process;
+use crate::ports::free_port;
 use crate::servers;
 
 const START_LIMIT: Duration = Duration::from_secs(120);
@@ -55,31 +57,24 @@ impl Certificates {
 /// A process that ends when this is dropped.
 struct Component {
     name: &'static str,
-    child: Child,
+    process: Process,
     log: String,
 }
 
 impl Component {
     fn start(name: &'static str, flags: &[String], files: &Certificates) -> Result<Self, String> {
-        let program = servers::find_program(name, "tests/kubernetes.sh")?;
+        let program = servers::find_program(name, "kubernetes")?;
         let log = files.file(&format!("{name}.log"));
         let output = File::create(&log).map_err(|error| format!("{log}: {error}"))?;
-        let child = Command::new(&program).args(flags).stdout(Stdio::null()).stderr(output).spawn();
-        Ok(Self { name, child: child.map_err(|error| format!("{program}: {error}"))?, log })
+        let mut command = Command::new(program);
+        command.args(flags);
+        Ok(Self { name, process: Process::spawn(command, output), log })
     }
 
     fn check_runs(&mut self) -> Result<(), String> {
-        let Some(status) = self.child.try_wait().map_err(|error| error.to_string())? else { return Ok(()) };
+        let Some(status) = self.process.status() else { return Ok(()) };
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         Err(format!("{} ended: {status}; {}", self.name, log.lines().last().unwrap_or_default()))
-    }
-}
-
-impl Drop for Component {
-    fn drop(&mut self) {
-        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("compare: cannot end {}: {error}", self.name);
-        }
     }
 }
 
@@ -91,7 +86,7 @@ pub struct Components {
 impl Components {
     /// Returns when pods can be created.
     pub async fn start(store: &str, files: &Certificates) -> Result<Self, String> {
-        let (port, _) = servers::free_ports().map_err(|error| error.to_string())?;
+        let port = free_port();
         write_credentials(port, files).map_err(|error| format!("credentials: {error}"))?;
         let mut server = Component::start("kube-apiserver", &api_server_flags(store, port, files), files)?;
         let began = Instant::now();

@@ -1,0 +1,170 @@
+//! Compares `decklog grpc-proxy` and `decklog gateway` with those of etcd, in front of members of Decklog. Each case
+//! gets a new proxy. benches/results/proxies.md describes the cases.
+
+use std::fs::{self, File};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use futures_util::future::try_join_all;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::time::sleep;
+
+use super::put_keys;
+use crate::client;
+use crate::launch::Process;
+use crate::load::{Load, output_of};
+use crate::options::Options;
+use crate::ports::free_port;
+use crate::report::{CPU, RATE, number};
+use crate::servers::{Cluster, etcd_version};
+
+const MEMORY: &str = "/server_resident_bytes";
+const WATCHERS: &str = "watch-fanout --clients 1000 --streams 10";
+/// This case measures the member. All others measure the proxy.
+const OF_MEMBER: &str = "the same: the member's CPU per event (µs)";
+/// The name, the JSON pointer to the figure, and the arguments of `decklog bench`.
+const COSTS: [(&str, &str, &str); 8] = [
+    ("CPU per put, 1 client (µs)", CPU, "put --clients 1 --connections 1"),
+    ("CPU per put, 100 clients (µs)", CPU, "put"),
+    ("CPU per get, 1 client (µs)", CPU, "range --clients 1 --connections 1"),
+    ("CPU per get, 100 clients (µs)", CPU, "range"),
+    ("CPU per serializable get, which etcd caches (µs)", CPU, "range --serializable"),
+    ("memory with 1,000 busy connections (MB)", MEMORY, "range --clients 1000 --connections 1000"),
+    ("1,000 watchers on one key: CPU per event (µs)", CPU, WATCHERS),
+    (OF_MEMBER, CPU, WATCHERS),
+];
+/// With few tasks, those of healthy connections would take over the others' share. With more, they would end too late.
+const CONNECTED: &str = "put --connections 6 --clients 240 --rate 30 --command-timeout 1s";
+const PUTS_PER_SECOND: f64 = 30.0;
+const NEW_CLIENTS: usize = 9;
+const START_LIMIT: Duration = Duration::from_secs(30);
+
+struct Proxy {
+    process: Process,
+    address: String,
+}
+
+pub async fn measure(options: &Options) -> Result<(), String> {
+    let (etcd, maximum) = (options.etcd()?, getrlimit(Resource::Nofile).maximum);
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_err(|error| error.to_string())?;
+    costs(&etcd, options).await?;
+    hanging_member(&etcd, &options.decklog).await
+}
+
+async fn costs(etcd: &str, options: &Options) -> Result<(), String> {
+    let cluster = Cluster::start(&options.decklog, 1, &[]).await?;
+    put_keys(&cluster, options, "fill --keys 1000")?;
+    println!("| `grpc-proxy` | etcd {} | Decklog | ratio |\n| --- | --- | --- | --- |", etcd_version(etcd)?);
+    for (name, pointer, words) in COSTS {
+        let cost = async |program: &str| {
+            let proxy = Proxy::start(program, "grpc-proxy", &cluster).await?;
+            let pid = if name == OF_MEMBER { cluster.first()?.running()? } else { proxy.process.id() };
+            let load = proxy.load(&options.decklog, &format!("{words} --keys 1000"), &[pid]);
+            let figure = number(&load.seconds(options.seconds).run()?, pointer);
+            Ok::<_, String>(if pointer == MEMORY { figure / 1e6 } else { figure })
+        };
+        let (theirs, ours) = (cost(etcd).await?, cost(&options.decklog).await?);
+        println!("| {name} | {theirs:.2} | {ours:.2} | {:.2} |", ours / theirs);
+    }
+    Ok(())
+}
+
+/// The follower stops at second 9. The early clients are measured from then on, and the late ones from second 43.
+async fn hanging_member(etcd: &str, tool: &str) -> Result<(), String> {
+    let cluster = Cluster::start(tool, 3, &[]).await?;
+    let follower = &cluster.members[if client::leader(&cluster.endpoints()).await? == 2 { 1 } else { 2 }];
+    let (mut names, mut proxies) = (Vec::new(), Vec::new());
+    for (name, program) in [("etcd", etcd), ("decklog", tool)] {
+        for command in ["grpc-proxy", "gateway"] {
+            names.push(format!("{name} {command}"));
+            proxies.push(Proxy::start(program, command, &cluster).await?);
+        }
+    }
+    // The two groups connect one after the other, so that each is spread evenly over the members.
+    let connected = async |delay, times| {
+        sleep(Duration::from_secs(delay)).await;
+        try_join_all(proxies.iter().map(|proxy| proxy.failed_percent(tool, times))).await
+    };
+    let new = async {
+        sleep(Duration::from_secs(9)).await;
+        follower.signal("STOP")?;
+        try_join_all(proxies.iter().map(|proxy| proxy.new_clients(tool))).await
+    };
+    let (late, early, new) = tokio::try_join!(
+        connected(0, "--warm-up 43 --seconds 10"),
+        connected(4, "--warm-up 5 --seconds 30"),
+        new
+    )?;
+    println!(
+        "\n| one of three members hangs | failed puts in the first 30 s | afterwards | failed new clients | \
+         slowest other new client |\n| --- | --- | --- | --- | --- |"
+    );
+    for (place, name) in names.iter().enumerate() {
+        println!("| `{name}` | {} % | {} % | {} |", early[place], late[place], new[place]);
+    }
+    Ok(())
+}
+
+impl Proxy {
+    async fn start(program: &str, kind: &str, cluster: &Cluster) -> Result<Self, String> {
+        let (address, folder) =
+            (format!("127.0.0.1:{}", free_port()), cluster.first()?.settings.folder.path());
+        let endpoints = cluster.endpoints().join(",").replace("http://", "");
+        let mut command = Command::new(program);
+        command
+            .args([kind, "start", "--listen-addr", &address, "--endpoints", &endpoints])
+            .current_dir(folder);
+        if kind == "grpc-proxy" {
+            command.args(["--advertise-client-url", &address]);
+        }
+        let (log, began) = (folder.join(&address), Instant::now());
+        let mut process = Process::spawn(command, File::create(&log).map_err(|error| error.to_string())?);
+        // A probe would take a turn in the gateway's choice of members.
+        loop {
+            let text = fs::read_to_string(&log).map_err(|error| error.to_string())?;
+            if text.contains("ready to proxy client requests") || text.contains("started gRPC proxy") {
+                return Ok(Self { process, address });
+            }
+            if process.status().is_some() || began.elapsed() > START_LIMIT {
+                return Err(format!("{program} {kind} does not serve:\n{text}"));
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    fn load(&self, tool: &str, words: &str, pids: &[u32]) -> Load {
+        Load::of(tool, &Vec::from_iter(words.split(' ')), std::slice::from_ref(&self.address), pids)
+    }
+
+    /// The count of errors includes the warm-up, so this counts the missing successes, in steps of 5 %.
+    async fn failed_percent(&self, tool: &str, times: &str) -> Result<u32, String> {
+        let load = self.load(tool, &format!("{CONNECTED} {times}"), &[]).allowing_errors();
+        let failed = 1.0 - number(&load.run_in_background().await?, RATE) / PUTS_PER_SECOND;
+        Ok(5 * (20.0 * failed).round() as u32)
+    }
+
+    /// The cells with the failed clients, and with the slowest other one.
+    async fn new_clients(&self, tool: &str) -> Result<String, String> {
+        let mut put = Command::new(tool);
+        put.args([
+            "ctl",
+            "put",
+            "a",
+            "b",
+            "--dial-timeout=5s",
+            "--command-timeout=5s",
+            "--endpoints",
+            &self.address,
+        ]);
+        let times = tokio::task::spawn_blocking(move || {
+            let time = |_| {
+                let began = Instant::now();
+                output_of(&mut put).ok().map(|_| began.elapsed().as_millis())
+            };
+            Vec::from_iter((0..NEW_CLIENTS).filter_map(time))
+        });
+        let times = times.await.map_err(|error| error.to_string())?;
+        let slowest = times.iter().max().unwrap_or(&0);
+        Ok(format!("{} of {NEW_CLIENTS} | {slowest} ms", NEW_CLIENTS - times.len()))
+    }
+}
