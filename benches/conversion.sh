@@ -1,35 +1,26 @@
 #!/usr/bin/env bash
 # Measures `decklog import` and `export` against `decklog snapshot restore`, on data that real etcd has written.
 #
-#   benches/conversion.sh BINARY [ROUNDS]      needs etcd in $DECKLOG_PEERS or target/peers, and 10 GiB in $TMPDIR
+#   benches/conversion.sh BINARY [ROUNDS]      needs etcd in $DECKLOG_PEERS, and 10 GiB in $TMPDIR
 #
 # The same keys have first 256 MiB of values, and then 1 GiB. The figures are medians. The script fails if a conversion
 # of 1 GiB takes more than twice the CPU time of the restore, or if its memory grows by a tenth of the added values.
 set -euo pipefail
-root=$(cd "$(dirname "$0")/.." && pwd)
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../tests/support/members.sh"
 decklog=$(realpath "${1:?usage: benches/conversion.sh BINARY [ROUNDS]}") rounds=${2:-3}
-etcd=$(realpath "${DECKLOG_PEERS:-$root/target/peers}/bin/etcd")
-[[ -x /usr/bin/time ]] || { echo "conversion.sh: /usr/bin/time is missing: install the package time" >&2; exit 1; }
+[[ -x /usr/bin/time ]] || die "/usr/bin/time is missing: install the package time"
 keys=131072 small=256 large=1024
 
-work=$(mktemp -d)
-trap 'jobs -p | xargs --no-run-if-empty kill; rm -rf "$work"' EXIT
+use_work_directory
 cd "$work"
 
 fill() { # fill MEBIBYTES: writes the directory `etcd`, and its snapshot
-  local client=unix://client:1 peer=unix://peer:1
   rm -rf etcd snapshot
-  "$etcd" --name one --data-dir etcd --quota-backend-bytes $((8 << 30)) --snapshot-count 10000 \
-    --listen-client-urls $client --advertise-client-urls $client \
-    --listen-peer-urls $peer --initial-advertise-peer-urls $peer --initial-cluster one=$peer >etcd.log 2>&1 &
-  until "$decklog" health --endpoint $client >/dev/null 2>&1; do
-    kill -0 $! 2>/dev/null || { tail etcd.log >&2; exit 1; }
-    sleep 0.2
-  done
-  "$decklog" bench fill --endpoint $client --keys $keys --value-size $((($1 << 20) / keys)) >/dev/null
-  "$decklog" snapshot save snapshot --endpoints $client >/dev/null
-  kill $!
-  wait $! 2>/dev/null || true
+  start_cluster etcd "$DECKLOG_PEERS/bin/etcd" --quota-backend-bytes $((8 << 30)) --snapshot-count 10000
+  "$decklog" bench fill --endpoint "$(endpoints etcd)" --keys $keys --value-size $((($1 << 20) / keys)) >/dev/null
+  "$decklog" snapshot save snapshot --endpoints "$(endpoints etcd)" >/dev/null
+  stop etcd
 }
 
 measure() { # measure FILE ARGUMENTS...: adds a line to the file

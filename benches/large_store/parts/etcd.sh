@@ -4,11 +4,12 @@ for program in "$etcd" "$server"; do
   name=compared-$([[ $program == "$etcd" ]] && echo etcd || echo decklog)
   echo "-- $("$program" --version | sed -n '1,2p' | xargs)"
   rm -rf "$name"
-  launch 1 8192 "$program" "$name" --initial-cluster "m1=$(peer 1)"
-  await_read 1
-  kube 5000 "$name.json" --endpoint "$(client 1)" --pid "${pids[1]}" --seconds 660
+  assign_urls "$name"
+  launch "$name" 8192 "$program" --initial-cluster "$(initial_cluster "$name")"
+  await_member "$name"
+  kube 5000 "$name.json" --endpoint "${client_url[$name]}" --pid "${pids[$name]}" --seconds 660
   describe "$name.json"
-  stop 1
+  stop "$name"
   rm -rf "$name"
 done
 jq --raw-output --slurp 'map(.steady) | def ratio(field): (.[1] | field) / (.[0] | field) * 100 | round / 100;

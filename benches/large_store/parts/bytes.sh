@@ -2,22 +2,22 @@
 # The bytes that a store of 10 KB values moves on the disk: after a start, and when 2 % of the values are overwritten at
 # random between compactions. The page cache is emptied before each step, as if the store were far larger than the memory.
 keys=$((${BYTES_MB:-2000} * 100))
-io() { awk -v name="$1:" '$1 == name { print $2 }' "/proc/${pids[1]}/io"; }
+io() { awk -v name="$1:" '$1 == name { print $2 }' "/proc/${pids[bytes]}/io"; }
 times() { awk -v bytes="$1" -v values="$2" 'BEGIN { printf "%.2f", bytes / values / 10000 }'; } # times BYTES VALUES
-load() { "$decklog" bench "$@" --endpoint "$(client 1)" --keys "$keys" --value-size 10000 --warm-up 0 --seconds 3600 >/dev/null; }
-compact() { ctl 1 compaction --physical "$(status 1 Revision)" >/dev/null; }
+load() { "$decklog" bench "$@" --endpoint "${client_url[bytes]}" --keys "$keys" --value-size 10000 --warm-up 0 --seconds 3600 >/dev/null; }
+compact() { ctl bytes compaction --physical "$(status bytes Revision)" >/dev/null; }
 overwrite() { load put --total $((keys / 50)) --rate 1500 --seed "$1"; } # overwrite SEED
 
 rm -rf bytes bytes.log
-launch 1 1024 "$server" bytes
-await_read 1
+launch bytes 1024 "$server"
+await_member bytes
 load fill --clients 50
 overwrite 0
-stop 1
+stop bytes
 drop_page_cache bytes
 : >bytes.log
-launch 1 1024 "$server" bytes
-await_log 1 bytes.log 'verified all data'
+launch bytes 1024 "$server"
+await_log bytes 'verified all data'
 drop_page_cache bytes
 compact
 echo "a start, its verification and the first compaction: the values are read $(times "$(io read_bytes)" "$keys") times"
@@ -34,5 +34,5 @@ for round in $(seq "${BYTES_ROUNDS:-100}"); do
   echo "overwrites, rounds 1 to $round: the clients' bytes are written $(times $(($(io write_bytes) - written)) $values) times," \
     "and read $(times $(($(io read_bytes) - read)) $values) times"
 done
-stop 1
+stop bytes
 rm -rf bytes

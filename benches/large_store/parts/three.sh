@@ -4,29 +4,30 @@
 # They share one disk, so they get a longer election timeout.
 keys=$((${THREE_MB:-8000} * 100))
 member() { # member NUMBER FLAGS...
-  launch "$1" 1024 "$server" "three-$1" --initial-cluster "m1=$(peer 1),m2=$(peer 2),m3=$(peer 3)" \
+  launch "three-$1" 1024 "$server" --initial-cluster "$(initial_cluster three-{1,2,3})" \
     --election-timeout 3000 --auto-compaction-mode periodic --auto-compaction-retention 30s "${@:2}"
 }
 snapshots() {
   local sent='etcd_network_snapshot_send_(success|failures)'
-  echo $(($(metric 1 "$sent") + $(metric 2 "$sent")))
+  echo $(($(metric three-1 "$sent") + $(metric three-2 "$sent")))
 }
 catch_up() { # catch_up CASE FLAGS...: ends when the member answers a linearizable read within a second
   local began=$SECONDS before
   before=$(snapshots)
   member 3 "${@:2}"
-  await_read 3
-  echo "$1: in sync after $((SECONDS - began)) s, with $(($(snapshots) - before)) snapshots and at most $(peak_mib 3) MiB"
+  await_member three-3
+  echo "$1: in sync after $((SECONDS - began)) s, with $(($(snapshots) - before)) snapshots and at most $(peak_mib three-3) MiB"
 }
 
 rm -rf three-? three-?.log
+assign_urls three-{1,2,3}
 for number in 1 2 3; do member $number; done
-await_read 1
-ctl 1 --endpoints "$(client 2),$(client 3)" move-leader "$(printf %x "$(status 1 MemberID)")" >/dev/null
-load=("$decklog" bench --json --endpoint "$(client 1)" --keys "$keys" --value-size 10000 --seconds 3600)
+await_member three-1
+ctl three-1 --endpoints "$(endpoints three-2 three-3)" move-leader "$(printf %x "$(status three-1 MemberID)")" >/dev/null
+load=("$decklog" bench --json --endpoint "$(endpoints three-1)" --keys "$keys" --value-size 10000 --seconds 3600)
 "${load[@]}" fill --clients 50 >three-fill.json
 echo "fill: $(jq '.seconds | round' three-fill.json) s"
-term=$(status 1 RaftTerm)
+term=$(status three-1 RaftTerm)
 # The load ends with its input.
 "${load[@]}" put --rate 1500 --steered >three.json < <(echo && until [[ -e three-done || ! -e /proc/$$ ]]; do sleep 1; done) &
 loading=$!
@@ -38,10 +39,10 @@ for _ in $(seq "${THREE_STEADY:-6}"); do
 done
 echo "compactions: $(cat three-?.log | jq --raw-output --raw-input 'fromjson? | select(.msg == "finished compaction").took' | xargs)"
 
-stop 3
+stop three-3
 sleep 60
 catch_up "away for 60 s"
-stop 3 KILL
+crash three-3
 rm -rf three-3
 catch_up wiped --rejoin --promote-when-ready
 
@@ -49,6 +50,6 @@ touch three-done
 wait "$loading"
 rm three-done
 jq --raw-output '"\(.operations_per_second | round) puts a second, p99 \(.latency_us.p99 / 1000 | round) ms, errors: \(.errors)"' three.json
-echo "elections: $(($(status 1 RaftTerm) - term)); highest memory: $(peak_mib 1), $(peak_mib 2) and $(peak_mib 3) MiB; the leader's directory: $(gigabytes three-1)"
-for number in 1 2 3; do stop $number; done
+echo "elections: $(($(status three-1 RaftTerm) - term)); highest memory: $(peak_mib three-1), $(peak_mib three-2) and $(peak_mib three-3) MiB; the leader's directory: $(gigabytes three-1)"
+stop three-{1,2,3}
 rm -rf three-?

@@ -2,23 +2,23 @@
 # The continuous backup of the store of `one`, under the same load. The restored store replaces it.
 await_base() { # await_base NUMBER: sets base_seconds and base_end
   local line
-  await_log 1 one.log "wrote a base" "$1"
+  await_log one "wrote a base" "$1"
   line=$(grep "wrote a base" one.log | sed -n "$1p")
   base_seconds=$(jq '.took | (rtrimstr("s") | tonumber? | round) // 1' <<<"$line")
   base_end=$(date --date "$(jq --raw-output .ts <<<"$line")" +%s)
   echo "base $1: $(jq '.bytes / 1e8 | round / 10' <<<"$line") GB in $base_seconds s"
 }
-leases() { metric 1 etcd_debugging_lease_granted_total; }
+leases() { metric one etcd_debugging_lease_granted_total; }
 
 rm -rf backup one.log
-launch 1 8192 "$server" one --backup-to "$PWD/backup"
+launch one 8192 "$server" --backup-to "$PWD/backup"
 # The first base has no load. Later ones take longer, so a measurement of this length fits into them.
 await_base 1
 seconds=$base_seconds
-await_log 1 one.log "verified all data"
+await_log one "verified all data"
 for round in $(seq "${BACKUP_ROUNDS:-1}"); do
   granted=$(leases)
-  kube 100000 backup.json --endpoint "$(client 1)" --pid "${pids[1]}" --no-lists --warm-up 11 --seconds "$seconds" &
+  kube 100000 backup.json --endpoint "${client_url[one]}" --pid "${pids[one]}" --no-lists --warm-up 11 --seconds "$seconds" &
   loading=$!
   # The warm-up begins with a lease for events. The member finds the request within 10 s.
   while (($(leases) == granted)); do kill -0 "$loading"; sleep 0.2; done
@@ -32,25 +32,25 @@ for round in $(seq "${BACKUP_ROUNDS:-1}"); do
   echo "the base began $before s before the measurement, and ended $after s after it"
   ((before >= 0 && after >= 0)) || echo "INVALID: these latencies include time without a base; choose fewer --seconds"
 done
-echo "gaps: $(metric 1 decklog_backup_gaps_total); failures: $(metric 1 decklog_backup_failures_total)"
+echo "gaps: $(metric one decklog_backup_gaps_total); failures: $(metric one decklog_backup_failures_total)"
 
 # Events expire all the time, and a restored store has no history. This hash is that of the keys at one new write.
-revision=$(ctl 1 put "marker-$SRANDOM" here -w fields | sed -n 's/^"Revision" : //p')
-ctl 1 compaction $((revision - 1)) >/dev/null
-hash() { ctl 1 endpoint hashkv --rev "$1" -w json | jq '.[0].HashKV.hash'; }
+revision=$(ctl one put "marker-$SRANDOM" here -w fields | sed -n 's/^"Revision" : //p')
+ctl one compaction $((revision - 1)) >/dev/null
+hash() { ctl one endpoint hashkv --rev "$1" -w json | jq '.[0].HashKV.hash'; }
 original=$(hash "$revision")
-stop 1
+stop one
 echo "backup: $(gigabytes backup)"
 "$decklog" backup list backup
 rm -rf one
 
-timed restore restore --from backup --revision "$revision" --data-dir one --name m1 \
-  --initial-cluster "m1=$(peer 1)" --initial-advertise-peer-urls "$(peer 1)"
-launch 1 8192 "$server" one
-await_read 1
+timed restore restore --from backup --revision "$revision" --data-dir one --name one \
+  --initial-cluster "$(initial_cluster one)" --initial-advertise-peer-urls "${peer_url[one]}"
+launch one 8192 "$server"
+await_member one
 raised=$(sed -n 's/.* continues at revision \([0-9]*\)\./\1/p' restore.log)
 restored=$(hash "$raised")
-stop 1
+stop one
 
 # A restore raises the revision. Its mark adds 17 bytes to the CRC32C: the revision, "_", and eight zeros.
 crc=$((original ^ 0xffffffff))

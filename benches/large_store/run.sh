@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures a large store under the load of `decklog bench kube --profile`. Needs root, for the memory limits, and jq.
 #
-#   benches/large_store.sh BINARY DIR PART...
+#   benches/large_store/run.sh BINARY DIR PART...
 #
 #   one       one member with 8 GiB at profile 100000, then a start after kill -9; 35 minutes, 40 GB
 #   backup    the store of `one` during bases of the backup (BACKUP_ROUNDS), and its restore; 25 minutes, 70 GB
@@ -13,57 +13,43 @@
 #
 # DIR keeps data, logs and the load tool's results. PROFILE chooses another profile, and KUBE_FLAGS has more flags for
 # the load tool, for example "--seconds 60". RIVAL is the path of any etcd, or of an earlier Decklog; by default etcd is
-# in $DECKLOG_PEERS or target/peers. SERVER measures another Decklog under the load of BINARY.
-# shellcheck disable=SC2034 # The parts in benches/large_store use the variables.
+# in $DECKLOG_PEERS. SERVER measures another Decklog under the load of BINARY.
+# shellcheck disable=SC2034 # The parts use the variables.
 set -euo pipefail
-root=$(cd "$(dirname "$0")/.." && pwd)
-(($# >= 3)) || { echo "usage: benches/large_store.sh BINARY DIR one|backup|files|three|bytes|space|etcd..." >&2; exit 2; }
+# shellcheck source=tests/support/members.sh
+. "$(dirname "$0")/../../tests/support/members.sh"
+(($# >= 3)) || die "usage: benches/large_store/run.sh BINARY DIR one|backup|files|three|bytes|space|etcd..."
 for program in jq curl ip /usr/bin/time; do
-  command -v $program >/dev/null || { echo "large_store.sh: $program is missing: install its package" >&2; exit 1; }
+  command -v $program >/dev/null || die "$program is missing: install its package"
 done
 # A network of its own has no firewall rules, which would cost CPU.
 [[ -n ${LARGE_STORE_NETWORK:-} ]] || LARGE_STORE_NETWORK=own exec unshare --net "$0" "$@"
 ip link set lo up
 decklog=$(realpath "$1")
-etcd=$(realpath --canonicalize-missing "${RIVAL:-${DECKLOG_PEERS:-$root/target/peers}/bin/etcd}")
+etcd=$(realpath --canonicalize-missing "${RIVAL:-$DECKLOG_PEERS/bin/etcd}")
 server=$(realpath "${SERVER:-$1}")
 mkdir -p "$2"
-cd "$2"
-trap 'jobs -p | xargs --no-run-if-empty kill -9' EXIT
+use_work_directory "$2"
+cd "$work"
 read -ra kube_flags <<<"${KUBE_FLAGS:-}"
-declare -a pids
+patience=7200
+# The store of this member outlives the script, so its URLs are fixed.
+client_url[one]=http://127.0.0.1:23790 peer_url[one]=http://127.0.0.1:23800
 
-client() { echo "http://127.0.0.$1:23790"; }
-peer() { echo "http://127.0.0.$1:23800"; }
-ctl() { "$decklog" ctl --endpoints "$(client "$1")" --command-timeout 1h "${@:2}"; } # ctl MEMBER ARGUMENTS...
+ctl() { "$decklog" ctl --endpoints "${client_url[$1]}" --command-timeout 1h "${@:2}"; } # ctl MEMBER ARGUMENTS...
 status() { ctl "$1" endpoint status -w fields | sed -n "/^\"$2\" : /{s///p;q}"; } # status MEMBER FIELD
-metric() { curl --silent "$(client "$1")/metrics" | awk "/^$2/ { sum += \$2 } END { print sum + 0 }"; }
+metric() { curl --silent "${client_url[$1]}/metrics" | awk "/^$2/ { sum += \$2 } END { print sum + 0 }"; }
 peak_mib() { awk '/VmHWM/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
 gigabytes() { du -s --block-size=1MB "$1" | awk '{ printf "%.1f GB", $1 / 1000 }'; }
 drop_page_cache() { find "$1" -type f -exec dd if={} iflag=nocache count=0 status=none \; ; } # drop_page_cache DIR
 
-launch() { # launch MEMBER MIB PROGRAM DATA_DIR FLAGS...
-  LIMITED_MIB=$2 LIMITED_PROGRAM=$3 "$root/tests/support/limited.sh" --name "m$1" --data-dir "$4" \
-    --quota-backend-bytes $((40 << 30)) --listen-client-urls "$(client "$1")" --advertise-client-urls "$(client "$1")" \
-    --listen-peer-urls "$(peer "$1")" --initial-advertise-peer-urls "$(peer "$1")" "${@:5}" >>"$4.log" 2>&1 &
-  pids[$1]=$!
+launch() { # launch MEMBER MIB PROGRAM FLAGS...
+  start_member "$1" env LIMITED_MIB="$2" LIMITED_PROGRAM="$3" "$root/tests/support/limited.sh" \
+    --quota-backend-bytes $((40 << 30)) "${@:4}"
 }
-pause_while_alive() { # pause_while_alive MEMBER
-  kill -0 "${pids[$1]}" || { echo "large_store.sh: the server has ended; see its log in $PWD" >&2; exit 1; }
-  sleep 0.1
-}
-await_read() { # await_read MEMBER
-  until ctl "$1" get probe --command-timeout 1s --dial-timeout 200ms >/dev/null 2>&1; do
-    pause_while_alive "$1"
-  done
-}
-await_log() { # await_log MEMBER FILE TEXT [TIMES]
-  until [[ $(grep --no-messages --count "$3" "$2") -ge ${4:-1} ]]; do pause_while_alive "$1"; done
-}
-stop() { # stop MEMBER [SIGNAL]
-  kill "-${2:-TERM}" "${pids[$1]}"
-  wait "${pids[$1]}" 2>/dev/null || true
-}
+member_is_ready() { ctl "$1" get probe --command-timeout 1s --dial-timeout 200ms; }
+has_logged() { [[ $(grep --count "$2" "$1.log") -ge ${3:-1} ]]; }
+await_log() { await "$1" has_logged "$@"; } # await_log MEMBER TEXT [TIMES]
 
 kube() { # kube PROFILE RESULT FLAGS...: later flags replace earlier ones
   "$decklog" bench kube --allow-foreign-keys --json --profile "${PROFILE:-$1}" "${@:3}" "${kube_flags[@]}" >"$2"
@@ -89,5 +75,5 @@ timed() { # timed NAME ARGUMENTS...: runs a command of Decklog
 for part in "${@:3}"; do
   echo "== $part"
   # shellcheck source=/dev/null
-  . "$root/benches/large_store/$part.sh"
+  . "$root/benches/large_store/parts/$part.sh"
 done

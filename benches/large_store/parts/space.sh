@@ -2,10 +2,10 @@
 # Counts what it costs to free space: 5 % of the values are overwritten at random between compactions, and then the member
 # restarts. It counts system calls on files and their bytes, so the figures depend little on the machine or the build.
 # SPACE_MEMORY_MIB is the memory of the member, which decides the size of its caches.
-io() { awk -v name="$1:" '$1 == name { print $2 }' "/proc/${pids[1]}/io"; }
-cpu_seconds() { awk -v ticks="$(getconf CLK_TCK)" '{ print ($14 + $15) / ticks }' "/proc/${pids[1]}/stat"; }
-load() { "$decklog" bench "$@" --endpoint "$(client 1)" --keys "$keys" --value-size "$size" --warm-up 0 --seconds 3600 >/dev/null; }
-compact() { ctl 1 compaction --physical "$(status 1 Revision)" >/dev/null; }
+io() { awk -v name="$1:" '$1 == name { print $2 }' "/proc/${pids[space]}/io"; }
+cpu_seconds() { awk -v ticks="$(getconf CLK_TCK)" '{ print ($14 + $15) / ticks }' "/proc/${pids[space]}/stat"; }
+load() { "$decklog" bench "$@" --endpoint "${client_url[space]}" --keys "$keys" --value-size "$size" --warm-up 0 --seconds 3600 >/dev/null; }
+compact() { ctl space compaction --physical "$(status space Revision)" >/dev/null; }
 # The cleaner may remove a file meanwhile.
 disk_bytes() { { du -s --block-size=1 "$1" 2>/dev/null || true; } | cut -f1; }
 await_rest() {
@@ -20,8 +20,8 @@ await_rest() {
 for size in ${SPACE_VALUES:-10000 500}; do
   keys=$((${SPACE_MB:-1000} * 1000000 / size))
   rm -rf space space.log
-  launch 1 "${SPACE_MEMORY_MIB:-1024}" "$server" space
-  await_read 1
+  launch space "${SPACE_MEMORY_MIB:-1024}" "$server"
+  await_member space
   load fill --clients 50
   compact
   await_rest
@@ -30,7 +30,7 @@ for size in ${SPACE_VALUES:-10000 500}; do
     read=$(io rchar) written=$(io wchar)
     load put --total $((keys / 20)) --seed "$round"
     compact
-    sizes="$(status 1 DBSizeInUse) $(disk_bytes space/member/store/blocks-0) $(disk_bytes space)"
+    sizes="$(status space DBSizeInUse) $(disk_bytes space/member/store/blocks-0) $(disk_bytes space)"
     await_rest
     echo "$(($(io rchar) - read)) $(($(io wchar) - written)) $sizes"
   done >"space-$size.rounds"
@@ -43,11 +43,11 @@ for size in ${SPACE_VALUES:-10000 500}; do
       "  the bytes of clients are written \((map(.[1]) | add) / length / $put | short) times, and read \((map(.[0]) | add) / length / $put | short) times",
       "  the most work of a compaction with its cleaning: \($work[-1] / $work[length / 2 | floor] | short) times the median"' "space-$size.rounds"
   echo "  sled's file at the end: $(($(disk_bytes "$(echo space/member/store/db-*)") / 1000000)) MB"
-  stop 1
+  stop space
   : >space.log
-  launch 1 "${SPACE_MEMORY_MIB:-1024}" "$server" space
-  await_log 1 space.log 'ready to serve'
-  echo "  a start: $(io syscr) read calls, $(cpu_seconds) s of CPU, $(peak_mib 1) MiB"
-  stop 1
+  launch space "${SPACE_MEMORY_MIB:-1024}" "$server"
+  await_log space 'ready to serve'
+  echo "  a start: $(io syscr) read calls, $(cpu_seconds) s of CPU, $(peak_mib space) MiB"
+  stop space
 done
 rm -rf space
