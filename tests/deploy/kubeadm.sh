@@ -48,7 +48,7 @@ kubeconfig=/etc/kubernetes/admin.conf
 on() { docker exec --env "KUBECONFIG=$kubeconfig" "$name-$1" "${@:2}"; } # on NODE COMMAND...
 clean_up() {
   jobs -p | xargs --no-run-if-empty kill 2>/dev/null
-  if [[ ! -e $work/passed ]]; then
+  if ((status != 0)); then
     on 1 kubectl get pods --all-namespaces --output wide
     on 1 kubectl get events --all-namespaces --field-selector type=Warning
     on 1 tail -n 5 /var/log/kubelet.log
@@ -77,4 +77,3 @@ for part in nodes "${stories[@]}"; do
   # shellcheck source=/dev/null
   . "$root/tests/deploy/kubeadm/$part.sh"
 done
-touch "$work/passed"

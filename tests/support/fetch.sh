@@ -191,7 +191,7 @@ update_entry() {
   local stamp="$peers $source ${arguments[*]} ${results[*]}"
   [[ ! -v inputs[$name] ]] || stamp+=" $(sha256sum <"${inputs[$name]}")"
   case $source in
-    venv | wheels) stamp+=" $(python3 -c 'import sys; print(sys.base_prefix, sys.version_info[:2])')" ;;
+    venv | wheels) stamp+=" ${python:=$(python3 -c 'import sys; print(sys.base_prefix, sys.version_info[:2])')}" ;;
     pip) stamp+=" $(realpath /usr/bin/python3)" ;;
   esac
   ! is_current "$stamp" || return 0
