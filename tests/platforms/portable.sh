@@ -91,8 +91,10 @@ tests/support/fetch.sh basics etcd strace
 use_work_directory
 built=${CARGO_TARGET_DIR:-target}/debug/decklog
 # Unlike `cargo build`, these share the dependencies of `cargo test`.
-cargo test --test tidy --no-run && cp "$built" "$work/linux"
-portable_cargo test --test tidy --no-run && cp "$built" "$work/portable"
+cargo test --test tidy --no-run
+cp "$built" "$work/linux"
+portable_cargo test --test tidy --no-run
+cp "$built" "$work/portable"
 compile() { cc -static -Wall -Wextra -Werror tests/platforms/portable/launch.c -o "$work/$1" "${@:2}"; }
 compile launch
 compile decklog "-DPROGRAM=\"$work/portable\""
