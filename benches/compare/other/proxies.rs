@@ -60,7 +60,8 @@ async fn costs(etcd: &str, options: &Options) -> Result<(), String> {
             let proxy = Proxy::start(program, "grpc-proxy", &cluster).await?;
             let pid = if name == OF_MEMBER { cluster.first()?.running()? } else { proxy.process.id() };
             let load = proxy.load(&options.decklog, &format!("{words} --keys 1000"), &[pid]);
-            let figure = number(&load.seconds(options.seconds).run()?, pointer);
+            let result = load.seconds(options.seconds).run();
+            let figure = number(&result.map_err(|error| format!("through {program}: {error}"))?, pointer);
             Ok::<_, String>(if pointer == MEMORY { figure / 1e6 } else { figure })
         };
         let (theirs, ours) = (cost(etcd).await?, cost(&options.decklog).await?);
