@@ -1,22 +1,30 @@
 //! Ports for servers that a test starts, stops and starts again.
 
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// These ports are below those of outgoing connections. No such connection takes one between two starts of a server.
 /// They are above the fixed ports in the data of released versions.
 const PORTS: std::ops::Range<u16> = 24_000..32_000;
 
 /// Returns an unused port. The same port comes again only after all others, because its server may be down for a while.
+///
+/// Under cargo-nextest, each running test has a slot, and takes only the ports of that slot: 666 with 12 threads.
 pub fn free_port() -> u16 {
-    static COUNT: AtomicU16 = AtomicU16::new(0);
-    // Test processes that run at the same time begin at different ports.
+    static COUNT: AtomicUsize = AtomicUsize::new(0);
+    let slot = number("NEXTEST_TEST_GLOBAL_SLOT");
+    let share = slot.map_or(PORTS.len(), |_| {
+        PORTS.len() / number("NEXTEST_TEST_THREADS").expect("cargo-nextest sets the number of threads")
+    });
+    let lowest = usize::from(PORTS.start) + slot.unwrap_or(0) * share;
+    // Separate runs on one machine begin at different ports.
     let first = std::process::id() as usize * 997;
-    loop {
-        let index = first + usize::from(COUNT.fetch_add(1, Ordering::Relaxed));
-        let port = PORTS.start + (index % PORTS.len()) as u16;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
+    let mut ports =
+        (0..share).map(|_| (lowest + (first + COUNT.fetch_add(1, Ordering::Relaxed)) % share) as u16);
+    let free = ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+    free.unwrap_or_else(|| panic!("all {share} ports from {lowest} are in use"))
+}
+
+fn number(variable: &str) -> Option<usize> {
+    std::env::var(variable).ok().map(|text| text.parse().expect("the variable is a number"))
 }

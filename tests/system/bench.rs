@@ -6,7 +6,6 @@ use serde_json::Value;
 
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::server::{Server, decklog_program};
-use crate::support::turns;
 use crate::support::until::{LIMIT, until};
 
 const PUTS: &str = "etcd_mvcc_put_total";
@@ -33,7 +32,6 @@ fn run(server: &Server, args: &[&str]) -> Value {
 
 #[tokio::test]
 async fn all_cases_run_without_errors() {
-    let _turn = turns::busy().await;
     let server = Server::start(decklog_program(), &[]).await;
     let small = ["--clients", "20", "--keys", "20", "--fill", "--total", "40", "--warm-up", "0"];
     let cases: [&[&str]; 10] = [
@@ -98,7 +96,6 @@ async fn steered_run_follows_standard_input() {
 
 #[tokio::test]
 async fn kubernetes_load_runs_without_errors() {
-    let _turn = turns::busy().await;
     let server = Server::start(decklog_program(), &[]).await;
     let (url, pid) = (server.launch.client_url(), server.process.id().to_string());
     let mut command = Command::new(decklog_program());

@@ -14,7 +14,6 @@ use tokio::net::TcpStream;
 
 use crate::http2::{self, DATA, END_HEADERS, END_STREAM, HEADERS, RESET, frame, grpc_headers, ping};
 use crate::support::server::{Server, decklog_program};
-use crate::support::turns;
 use crate::support::until::LIMIT;
 
 /// More than clients send at once, and more than h2 queues in the server by default.
@@ -81,7 +80,6 @@ async fn send_burst(server: &Server, path: &str, messages: impl Iterator<Item = 
 
 #[tokio::test]
 async fn burst_of_new_watches_is_answered() {
-    let _turn = turns::busy().await;
     let server = Server::start(decklog_program(), &[]).await;
     let create = |number: usize| {
         let create = pb::WatchCreateRequest { key: format!("key {number}").into(), ..Default::default() };
@@ -92,7 +90,6 @@ async fn burst_of_new_watches_is_answered() {
 
 #[tokio::test]
 async fn burst_of_lease_renewals_is_answered() {
-    let _turn = turns::busy().await;
     let server = Server::start(decklog_program(), &[]).await;
     let renew = |number: usize| {
         framed(&pb::LeaseKeepAliveRequest { id: i64::try_from(number).expect("a small number") + 1 })

@@ -4,7 +4,6 @@
 //! have equal data, and the recorded history must be valid. Each other file tests one subject, some of them in
 //! comparison with etcd.
 //!
-//! `DECKLOG_CLUSTER_RUNS` and `DECKLOG_CLUSTER_SEED` set the number of runs and the first seed.
 //! `DECKLOG_CLUSTER_FAULTS` names the faults.
 
 mod alarms;
@@ -59,18 +58,15 @@ mod users;
 use std::time::Duration;
 
 use crate::checker;
+use crate::support::seeds::{seed, seeds};
 use faults::Fault;
 use load::Load;
 use members::{Cluster, Options};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-const DEFAULT_RUNS: u64 = 1;
+const RUNS: u64 = 1;
 const FAULTS_PER_RUN: usize = 3;
-
-fn number_from_env(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().expect("the variable holds a number"))
-}
 
 /// Leaves the cluster alone for this time.
 async fn let_time_pass(time: Duration) {
@@ -79,10 +75,7 @@ async fn let_time_pass(time: Duration) {
 
 #[tokio::test]
 async fn a_cluster_keeps_etcds_guarantees_under_faults() {
-    let first_seed = number_from_env("DECKLOG_CLUSTER_SEED").unwrap_or_else(rand::random);
-    for run in 0..number_from_env("DECKLOG_CLUSTER_RUNS").unwrap_or(DEFAULT_RUNS) {
-        let seed = first_seed.wrapping_add(run);
-        println!("DECKLOG_CLUSTER_RUNS=1 DECKLOG_CLUSTER_SEED={seed}");
+    for seed in seeds(RUNS) {
         run_with_faults(seed).await;
     }
 }
@@ -131,8 +124,7 @@ fn choose_faults(random: &mut SmallRng) -> Vec<Fault> {
 /// for it among the members.
 #[tokio::test]
 async fn busy_leaders_can_be_replaced() {
-    let seed = rand::random();
-    println!("seed {seed}");
+    let seed = seed();
     let mut cluster = Cluster::start_with(3, Options::without_reconfig_check(seed)).await;
     let load = Load::begin(&cluster, seed);
     for _ in 0..3 {

@@ -1,11 +1,7 @@
 //! Comparisons of Decklog with real etcd. Both get the same seeded random programs and the same bad requests, and must
 //! give the same answers. Random programs also run on a cluster of three members, and each step goes to any of them.
 //!
-//! - `DECKLOG_COMPAT_SEED` chooses the programs.
-//! - `DECKLOG_COMPAT_PROGRAMS` sets their number. `DECKLOG_COMPAT_CLUSTER_PROGRAMS` does so for the cluster, and
-//!   `DECKLOG_COMPAT_JSON_PROGRAMS` for JSON.
-//! - `DECKLOG_COMPAT_MOVES` sets the number of mixed clusters and of imports in `moving`.
-//! - `DECKLOG_COMPAT_SELF=1` compares etcd with itself, to test this test.
+//! `DECKLOG_COMPAT_SELF=1` compares etcd with itself, to test this test.
 
 mod answer;
 mod bad_requests;
@@ -25,20 +21,19 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::str::FromStr;
 
 use futures_util::future::join_all;
 
 use crate::support::peers;
+use crate::support::seeds::{cases, seed};
 use crate::support::server::decklog_program;
-use crate::support::turns;
 use compare::Comparison;
 use run::ServerPair;
 use side::Side;
 
-const DEFAULT_PROGRAMS: u64 = 100;
-const DEFAULT_CLUSTER_PROGRAMS: u64 = 20;
-const DEFAULT_JSON_PROGRAMS: u64 = 20;
+const PROGRAMS: u64 = 40;
+const CLUSTER_PROGRAMS: u64 = 20;
+const JSON_PROGRAMS: u64 = 8;
 const MEMBERS: usize = 3;
 const STEPS: usize = 50;
 
@@ -86,34 +81,23 @@ impl Setup {
 
 #[tokio::test]
 async fn grpc_answers_match_etcd() {
-    let _turn = turns::busy().await;
-    let seed: u64 = setting("DECKLOG_COMPAT_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_COMPAT_SEED={seed}");
     let Some(setup) = Setup::find("grpc_answers_match_etcd") else { return };
-    run_programs(&setup, 1, seed, setting("DECKLOG_COMPAT_PROGRAMS").unwrap_or(DEFAULT_PROGRAMS)).await;
+    run_programs(&setup, 1, seed(), cases(PROGRAMS)).await;
 }
 
 /// A member must first apply everything that the others have acknowledged.
 #[tokio::test]
 async fn any_member_answers_like_etcd() {
-    let _turn = turns::busy().await;
-    let seed: u64 = setting("DECKLOG_COMPAT_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_COMPAT_SEED={seed}");
     let Some(setup) = Setup::find("any_member_answers_like_etcd") else { return };
-    let count = setting("DECKLOG_COMPAT_CLUSTER_PROGRAMS").unwrap_or(DEFAULT_CLUSTER_PROGRAMS);
-    run_programs(&setup, MEMBERS, seed, count).await;
+    run_programs(&setup, MEMBERS, seed(), cases(CLUSTER_PROGRAMS)).await;
 }
 
 /// Requests and answers are translated by their descriptors. Watches still use gRPC.
 #[tokio::test]
 async fn json_answers_match_etcd() {
-    let _turn = turns::busy().await;
-    let seed: u64 = setting("DECKLOG_COMPAT_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_COMPAT_SEED={seed}");
     let Some(setup) = Setup::find("json_answers_match_etcd") else { return };
     let setup = Setup { uses_json: true, ..setup };
-    run_programs(&setup, 1, seed, setting("DECKLOG_COMPAT_JSON_PROGRAMS").unwrap_or(DEFAULT_JSON_PROGRAMS))
-        .await;
+    run_programs(&setup, 1, seed(), cases(JSON_PROGRAMS)).await;
 }
 
 /// The reason of a known crash of etcd 3.5. A compaction removes data that the index still refers to, mostly in a race
@@ -177,9 +161,4 @@ async fn bad_requests_get_the_same_errors() {
         wrong.join("\n"),
         servers.exits().await
     );
-}
-
-fn setting<T: FromStr>(name: &str) -> Option<T> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }

@@ -1,11 +1,8 @@
 //! Crash tests with real processes. Every acknowledged write survives a crash or damaged files, or the next start is
-//! refused. Seeds are printed, and taken from `DECKLOG_CRASH_SEED`.
+//! refused.
 //!
 //! After a kill, the system still has all written data in memory. So `trace.c` records every write, rename and sync of
 //! the server. From this trace, a test builds the disk after a power cut: all synced bytes, and any part of the rest.
-//!
-//! These variables set the number of cases: `DECKLOG_KILLS`, `DECKLOG_CUTS` (or `all`), `DECKLOG_RECOVERY_EVERY`,
-//! `DECKLOG_RECEIVED_CUTS`, `DECKLOG_FLIPS` and `DECKLOG_CONVERSION_CUTS`.
 
 mod conversion;
 mod damaged_files;
@@ -36,9 +33,9 @@ mod unflushed;
 mod workload;
 mod writer;
 
-use std::env;
 use std::time::{Duration, Instant};
 
+use crate::support::seeds::{cases, seed};
 use process::Member;
 use rand::Rng;
 use workload::Workload;
@@ -48,25 +45,11 @@ const WRITERS: usize = 4;
 /// Duration of the load before a kill, in milliseconds.
 const LOAD_MILLIS: std::ops::Range<u64> = 20..300;
 
-/// Returns `DECKLOG_CRASH_SEED` or a new seed, and prints it, so that a failure can be replayed.
-fn seed(test: &str) -> u64 {
-    let seed = number_variable("DECKLOG_CRASH_SEED").unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
-    println!("{test}: DECKLOG_CRASH_SEED={seed}");
-    seed
-}
-
-fn number_variable(name: &str) -> Option<u64> {
-    let text = env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|error| panic!("{name}={text}: {error}")))
-}
-
-/// Kills the server under load `DECKLOG_KILLS` times (20 by default), and checks all data after each start.
+/// Kills the server under load repeatedly, and checks all data after each start.
 #[tokio::test]
 async fn killed_server_keeps_acknowledged_writes() {
-    let (seed, kills) =
-        (seed("killed_server_keeps_acknowledged_writes"), number_variable("DECKLOG_KILLS").unwrap_or(KILLS));
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
-    kill_under_load(&Member::new(&folder.path().join("data")), seed, kills).await;
+    kill_under_load(&Member::new(&folder.path().join("data")), seed(), cases(KILLS)).await;
 }
 
 async fn kill_under_load(member: &Member, seed: u64, kills: u64) {

@@ -64,7 +64,7 @@ async fn a_member_of_a_larger_cluster_is_refused() {
     EmbeddedMember::start(alone.data_dir()).expect("a single member starts").stop().expect("it stops");
 }
 
-/// This test runs itself in a new process, because other tests change the state that it observes.
+/// This test runs itself in a new process, because under `cargo test` other tests change the state that it observes.
 #[tokio::test]
 async fn a_member_leaves_its_process_as_it_was() {
     const IS_ALONE: &str = "DECKLOG_TEST_IS_ALONE";

@@ -13,7 +13,6 @@ use tokio::net::TcpStream;
 
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
-use crate::support::turns;
 
 const KEYS: i64 = 2000;
 const VALUE_BYTES: usize = 32 << 10;
@@ -71,7 +70,6 @@ fn delete_key(key: &'static str) -> pb::RequestOp {
 
 #[tokio::test]
 async fn large_answers_take_little_memory_and_survive_compaction() {
-    let _turn = turns::busy().await;
     let server = Server::start(decklog_program(), &[]).await;
     let mut kv = KvClient::new(server.channel.clone());
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);

@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use crate::support::captured::CapturedProcess;
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
-use crate::support::turns;
 use crate::support::until::{LIMIT, until};
 
 /// Runs a profile with 250 pods and 2000 old events. Checks that no request fails.
@@ -45,7 +44,6 @@ async fn assert_profile_runs(program: &Path, list: &str) -> Server {
 
 #[tokio::test]
 async fn a_profile_streams_lists_and_fills_only_once() {
-    let _turn = turns::busy().await;
     let server = assert_profile_runs(decklog_program(), "list stream").await;
     assert_eq!(run_profile(&server, "1")["fill"]["operations"], 0);
 }
@@ -53,7 +51,6 @@ async fn a_profile_streams_lists_and_fills_only_once() {
 #[tokio::test]
 async fn a_profile_lists_etcd_in_pages() {
     let Some(etcd) = peer_or_skip("a_profile_lists_etcd_in_pages", "etcd") else { return };
-    let _turn = turns::busy().await;
     assert_profile_runs(&etcd, "list page").await;
 }
 
@@ -135,7 +132,6 @@ async fn compactions_read_and_write_only_what_they_drop() {
 async fn large_values_take_little_memory() {
     const VALUES: u64 = 300_000;
     const MAX_BYTES_PER_VALUE: u64 = 650;
-    let _turn = turns::quiet().await;
     let peak_bytes = |server: &Server| -> u64 {
         let text = std::fs::read_to_string(format!("/proc/{}/status", server.process.id())).expect("it runs");
         let kibibytes = text.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);

@@ -2,10 +2,16 @@
 //! requests where that is possible. `cluster`, `compat`, `contract` and `crash` are larger suites, described at their
 //! top. `checker` judges the histories that clusters leave.
 //!
-//! The tests run concurrently in one process. So they take free ports from `support`, and change no environment
-//! variables. A test that fails when delayed begins with `turns::quiet().await`. One that keeps the processors busy for
-//! seconds begins with `turns::busy().await`. Also name them in `.ci/quiet-tests` or `.ci/busy-tests`, because those
-//! locks do not hold back the other tests.
+//! `cargo nextest run --test system` runs each test in its own process. If a test fails when it is delayed, keeps the
+//! machine busy, or takes too long for the gate, name it in `.config/nextest.toml`.
+//!
+//! `cargo test --test system NAME` ignores that schedule, and runs the selected tests as threads of one process. Tests
+//! must work in both ways: they take their ports from `free_port`, change no environment variables, and share nothing
+//! through statics.
+//!
+//! - `DECKLOG_PROGRAM` names the binary under test, if it is not the one that Cargo has built.
+//! - `DECKLOG_SEED` and `DECKLOG_SCALE` control the random tests. See `tests/support/seeds.rs`.
+//! - A test that lacks a program or a privilege prints SKIPPED, and passes. See `support/peers.rs`.
 
 mod support;
 
@@ -46,11 +52,13 @@ mod proxies;
 mod quiet_member;
 mod range_stream;
 mod released;
+mod schedule;
 mod snapshots;
 mod startup;
 mod targets;
 mod tls;
 mod traces;
+mod upgrades;
 mod usage;
 mod v2;
 mod watch;

@@ -8,6 +8,7 @@ use rand::{Rng, SeedableRng};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::support::seeds::seed;
 use crate::support::server::{Server, decklog_program};
 
 const KEYS: u32 = 3000;
@@ -78,10 +79,7 @@ fn random_request(random: &mut SmallRng, revision: i64) -> pb::RangeRequest {
 
 #[tokio::test]
 async fn streamed_messages_equal_the_answer_of_range() {
-    let chosen = std::env::var("DECKLOG_STREAM_SEED").map(|seed| seed.parse().expect("a number"));
-    let seed: u64 = chosen.unwrap_or_else(|_unset| rand::random());
-    println!("DECKLOG_STREAM_SEED={seed}");
-    let mut random = SmallRng::seed_from_u64(seed);
+    let mut random = SmallRng::seed_from_u64(seed());
     let server = Server::start(decklog_program(), &[]).await;
     let mut kv = KvClient::new(server.channel.clone()).max_decoding_message_size(usize::MAX);
     let mut revision = 0;

@@ -20,5 +20,4 @@ pub mod seeds;
 pub mod server;
 pub mod small_disk;
 pub mod transfers;
-pub mod turns;
 pub mod until;

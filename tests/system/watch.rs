@@ -8,7 +8,6 @@ use decklog::wire::etcdserverpb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 
 use crate::support::server::{Server, decklog_program};
-use crate::support::turns;
 use crate::support::until::until;
 
 const OPEN_STREAMS: &str = "etcd_debugging_mvcc_watch_stream_total";
@@ -84,7 +83,6 @@ async fn watchers_that_replay_together_get_their_own_events() {
 /// The interval is exact. A check once a second would delay the notifications.
 #[tokio::test]
 async fn progress_arrives_at_the_configured_interval() {
-    let _turn = turns::quiet().await;
     const NOTIFICATIONS: u32 = 20;
     let server = Server::start(decklog_program(), &["--watch-progress-notify-interval=200ms"]).await;
     let create = pb::WatchCreateRequest { key: "key".into(), progress_notify: true, ..Default::default() };

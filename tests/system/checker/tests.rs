@@ -1,6 +1,4 @@
 //! Tests of the history checker. It must accept the histories of correct clusters, and refuse every kind of corruption.
-//!
-//! `DECKLOG_CHECK_SEED` and `DECKLOG_CHECK_RUNS` set the first seed and the number of seeds.
 
 mod brute_force;
 mod corruptions;
@@ -9,27 +7,16 @@ mod watching;
 
 use super::check;
 use super::history::{History, Operation, Outcome, Request};
+use crate::support::seeds::{scale, seed, seeds};
 use generate::{SMALL, Size, generate};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-const DEFAULT_RUNS: u64 = 80;
-
-fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().expect("the variable is a number"))
-}
-
-/// Prints the seeds of this run, and calls `test` with each.
-fn for_seeds(mut test: impl FnMut(u64)) {
-    let first = setting("DECKLOG_CHECK_SEED").unwrap_or_else(rand::random);
-    let runs = setting("DECKLOG_CHECK_RUNS").unwrap_or(DEFAULT_RUNS);
-    println!("DECKLOG_CHECK_RUNS={runs} DECKLOG_CHECK_SEED={first}");
-    (0..runs).for_each(|run| test(first.wrapping_add(run)));
-}
+const RUNS: u64 = 80;
 
 fn assert_accepted(history: &History, seed: u64, name: &str) {
     if let Err(violation) = check(history) {
-        panic!("DECKLOG_CHECK_RUNS=1 DECKLOG_CHECK_SEED={seed}: {name} was refused, {violation}");
+        panic!("seed {seed}: {name} was refused, {violation}");
     }
 }
 
@@ -42,7 +29,7 @@ fn history_keeps_its_content_in_json() {
 #[test]
 fn histories_of_correct_clusters_are_accepted() {
     let mut sum = super::Summary::default();
-    for_seeds(|seed| {
+    for seed in seeds(RUNS) {
         let history = generate(seed, SMALL).history;
         match check(&history) {
             Ok(summary) => {
@@ -51,11 +38,11 @@ fn histories_of_correct_clusters_are_accepted() {
                 sum.by_expired_leases += summary.by_expired_leases;
                 sum.events += summary.events;
             }
-            Err(violation) => panic!("DECKLOG_CHECK_RUNS=1 DECKLOG_CHECK_SEED={seed}: {violation}"),
+            Err(violation) => panic!("seed {seed}: {violation}"),
         }
-    });
+    }
     println!("{sum:?}");
-    if setting("DECKLOG_CHECK_RUNS").is_none() {
+    if scale() >= 1.0 {
         assert!(
             sum.by_unknown_writes > 0 && sum.by_expired_leases > 0 && sum.events > 0,
             "a kind of revision or the events are missing: {sum:?}"
@@ -66,7 +53,7 @@ fn histories_of_correct_clusters_are_accepted() {
 /// Missing answers and watches contradict nothing.
 #[test]
 fn incomplete_histories_are_accepted() {
-    for_seeds(|seed| {
+    for seed in seeds(RUNS) {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut history = generate(seed, SMALL).history;
         let forget = |operation: &mut Operation| operation.outcome = Outcome::Unknown;
@@ -74,16 +61,13 @@ fn incomplete_histories_are_accepted() {
         assert_accepted(&history, seed, "a history with missing answers");
         history.watchers.truncate(1);
         assert_accepted(&history, seed, "a history with one watch");
-    });
+    }
 }
 
-#[tokio::test]
-async fn large_histories_are_accepted() {
-    let _turn = crate::support::turns::busy().await;
-    let seed = setting("DECKLOG_CHECK_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_CHECK_SEED={seed}");
+#[test]
+fn large_histories_are_accepted() {
     let size = Size { clients: 20, operations: 100_000, keys: 20 };
-    let history = generate(seed, size).history;
+    let history = generate(seed(), size).history;
     let started = std::time::Instant::now();
     let summary = check(&history);
     println!("{:?} for {summary:?}", started.elapsed());

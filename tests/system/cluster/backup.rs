@@ -1,5 +1,5 @@
 //! The continuous backup, proven by restoring it: a server starts on each restored directory, and is asked for its
-//! state. This file has the parts that the tests share. `DECKLOG_BACKUP_SEED` repeats the random ones.
+//! state. This file has the parts that the tests share.
 
 mod clocks;
 mod copies;

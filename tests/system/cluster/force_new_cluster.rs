@@ -11,8 +11,8 @@ use rand::{Rng, SeedableRng};
 use crate::cluster::lost_store::put_several;
 use crate::cluster::members::{Acknowledged, Cluster, Options};
 use crate::cluster::membership::{add_member, check_write_and_read, list_members};
-use crate::cluster::number_from_env;
 use crate::support::peers::peer_or_skip;
+use crate::support::seeds::seed;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::wait_for;
 
@@ -24,9 +24,7 @@ const SLOW_STORE: &str = "--backend-batch-interval=1h";
 /// without the flag completes it. Removed members cannot return, and new ones can join.
 #[tokio::test]
 async fn one_of_three_voters_continues_alone() {
-    let seed = number_from_env("DECKLOG_CLUSTER_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_CLUSTER_SEED={seed}");
-    let mut random = SmallRng::seed_from_u64(seed);
+    let mut random = SmallRng::seed_from_u64(seed());
     let mut cluster = Cluster::start(3).await;
     let mut acknowledged = Acknowledged::new();
     put_several(&cluster, 0, "of three", &mut acknowledged).await;

@@ -4,13 +4,11 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::leases::delay_all_links;
 use crate::cluster::members::Cluster;
-use crate::support::turns;
 
 const KILLS: usize = 20;
 
 #[tokio::test]
 async fn distant_members_replace_a_killed_leader_by_one_election() {
-    let _turn = turns::quiet().await;
     let mut cluster = Cluster::start(3).await;
     delay_all_links(&cluster, Duration::from_millis(25));
     let mut elections = Vec::new();

@@ -12,7 +12,6 @@ use tonic::Streaming;
 
 use crate::cluster::members::{Cluster, channel, retry_until_answered};
 use crate::cluster::network::Link;
-use crate::support::turns;
 use crate::support::until::{LIMIT, until};
 
 const MANY: usize = 3000;
@@ -74,7 +73,6 @@ async fn renewals_on_one_stream_share_their_round_trips() {
 
 #[tokio::test]
 async fn a_lease_outlasts_a_frozen_leader() {
-    let _turn = turns::quiet().await;
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let mut stream = Renewals::open(&cluster, (leader + 1) % 3).await;

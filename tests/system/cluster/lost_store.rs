@@ -9,10 +9,10 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::cluster::members::{Acknowledged, Cluster, Options};
-use crate::cluster::number_from_env;
 use crate::support::bad_disk;
 use crate::support::folders::copy_tree;
 use crate::support::libraries::library_or_skip;
+use crate::support::seeds::seed;
 use crate::support::small_disk::SmallDisk;
 use crate::support::until::{LIMIT, until};
 
@@ -187,9 +187,7 @@ async fn a_lost_store_is_restored_without_a_leader() {
 /// next interruption comes sooner.
 #[tokio::test]
 async fn an_interrupted_restore_starts_again() {
-    let seed = number_from_env("DECKLOG_CLUSTER_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_CLUSTER_SEED={seed}");
-    let mut random = SmallRng::seed_from_u64(seed);
+    let mut random = SmallRng::seed_from_u64(seed());
     let mut cluster = Cluster::start_with(3, Options::with_flags(&[NO_CATCH_UP])).await;
     let mut acknowledged = Acknowledged::new();
     write_until_logs_are_cut(&cluster, &mut acknowledged).await;

@@ -17,7 +17,7 @@ use futures_util::future::try_join_all;
 use super::members::{Cluster, Options, channel};
 use crate::support::scrape::Scrape;
 use crate::support::until::until;
-use crate::support::{http_client, limited, turns};
+use crate::support::{http_client, limited};
 use floods::{FLOODS, RunningFlood};
 use quiet::{Operator, QuietClient};
 
@@ -67,7 +67,6 @@ async fn wait_for_empty_pools(cluster: &Cluster) {
 }
 
 async fn check_floods(size: usize) {
-    let _turn = turns::quiet().await;
     let mut cluster = start(size).await;
     fill(&cluster).await;
     assert_eq!(scrape(&cluster, 0).total("decklog_memory_limit_bytes"), limited::MEMORY_BYTES as f64);

@@ -14,6 +14,7 @@ use serde_json::Value;
 use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
 use crate::cluster::network::Link;
 use crate::prefix_quotas::{delete, du, full, put, txn, write};
+use crate::support::seeds::seed;
 use crate::support::until::until;
 
 /// Member 0 leads. The long timeout keeps a busy machine from causing elections, which would fail writes.
@@ -69,10 +70,7 @@ async fn a_flood_through_all_members_stops_only_its_own_prefix() {
 /// `du` blocks its thread, so the network between the members needs another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_sums_match_a_scan_on_every_member() {
-    let seed = std::env::var("DECKLOG_CLUSTER_SEED")
-        .map_or_else(|_| rand::random(), |seed| seed.parse().expect("a number"));
-    println!("DECKLOG_CLUSTER_SEED={seed}");
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut random = StdRng::seed_from_u64(seed());
     let mut cluster =
         start(&["--prefix-quota=/*/=1GB,/*/=99999keys,/=1GB", "--strict-reconfig-check=false"]).await;
     let leader = channel(&cluster.urls()[0]);

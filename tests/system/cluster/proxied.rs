@@ -5,16 +5,16 @@ mod failover;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
+use super::check_after_faults;
 use super::faults::{self, Fault};
 use super::load::Load;
 use super::members::{Cluster, Options};
-use super::{check_after_faults, number_from_env};
 use crate::support::proxy::Proxy;
+use crate::support::seeds::seed;
 
 #[tokio::test]
 async fn histories_through_two_proxies_are_linearizable() {
-    let seed = number_from_env("DECKLOG_CLUSTER_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_CLUSTER_SEED={seed}");
+    let seed = seed();
     let mut random = SmallRng::seed_from_u64(seed);
     let mut cluster = Cluster::start_with(3, Options { seed, ..Options::default() }).await;
     let mut proxies = [Proxy::grpc(cluster.urls(), &[]).await, Proxy::grpc(cluster.urls(), &[]).await];

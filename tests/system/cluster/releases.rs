@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use crate::cluster::leases::{Renewals, grant};
 use crate::cluster::members::{Cluster, Options, channel};
 use crate::cluster::membership;
-use crate::support::peers::skip_on_this_machine;
+use crate::support::peers::{peers_directory, skip_on_this_machine};
 use crate::support::programs::write_program;
 
 /// The program of the first release, if this machine has it.
@@ -19,13 +19,17 @@ pub fn first_release(directory: &Path) -> Option<PathBuf> {
     released_program("f862fe8", directory)
 }
 
-/// Unpacks the program that was released from this commit. `tests/released.sh` builds it.
+/// The directory with `COMMIT/decklog.xz` for each release. `tests/support/fetch.sh released` builds these.
+pub fn releases_directory() -> PathBuf {
+    std::env::var_os("DECKLOG_RELEASED").map_or_else(|| peers_directory().join("released"), PathBuf::from)
+}
+
+/// Unpacks the program that was released from this commit.
 pub fn released_program(commit: &str, directory: &Path) -> Option<PathBuf> {
-    let peers = PathBuf::from(std::env::var_os("DECKLOG_PEERS").unwrap_or("target/peers".into()));
-    let releases = std::env::var_os("DECKLOG_RELEASED").map_or_else(|| peers.join("released"), PathBuf::from);
-    let archive = releases.join(commit).join("decklog.xz");
+    let archive = releases_directory().join(commit).join("decklog.xz");
     if !archive.exists() {
-        let reason = format!("there is no {}; tests/released.sh builds it", archive.display());
+        let reason =
+            format!("there is no {}; `tests/support/fetch.sh released` builds it", archive.display());
         skip_on_this_machine("members of an earlier release", &reason);
         return None;
     }

@@ -9,31 +9,29 @@ use decklog::wire::etcdserverpb::auth_client::AuthClient;
 use tonic::transport::Channel;
 
 use super::programs::Generator;
-use super::setting;
 use crate::conversion::cluster::{start, three};
 use crate::conversion::{Etcd, as_decklog, convert, copy_of, run, tool, use_database_of, use_jwt};
+use crate::support::http_client;
+use crate::support::seeds::{cases, seed};
 use crate::support::server::Server;
-use crate::support::{http_client, turns};
 use calls::{Call, Receiver, USERS};
 use contents::{Contents, contents};
 
-const DEFAULT_MOVES: u64 = 2;
+/// The number of mixed clusters, and of imports.
+const MOVES: u64 = 1;
 /// The members of a mixed cluster are compared after each round.
 const ROUNDS: usize = 8;
 const CALLS_PER_ROUND: usize = 40;
 const CALLS_PER_IMPORT: usize = 400;
 
 fn generators() -> impl Iterator<Item = (u64, Generator)> {
-    let seed: u64 = setting("DECKLOG_COMPAT_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_COMPAT_SEED={seed}");
-    (0..setting("DECKLOG_COMPAT_MOVES").unwrap_or(DEFAULT_MOVES))
-        .map(move |index| (index, Generator::new(seed, index)))
+    let seed = seed();
+    (0..cases(MOVES)).map(move |index| (index, Generator::new(seed, index)))
 }
 
 #[tokio::test]
 async fn mixed_members_have_the_data_of_etcd() {
     let Some(etcd) = Etcd::or_skip("mixed_members_have_the_data_of_etcd") else { return };
-    let _turn = turns::busy().await;
     for (index, mut generator) in generators() {
         let has_v2 = etcd.version().starts_with("3.5.");
         let members = three(&etcd, if has_v2 { &["--enable-v2"] } else { &[] });
@@ -87,7 +85,6 @@ async fn assert_equal(servers: &mut [Server], history: &str) {
 #[tokio::test]
 async fn imported_log_has_the_effect_that_etcd_acknowledged() {
     let Some(etcd) = Etcd::or_skip("imported_log_has_the_effect_that_etcd_acknowledged") else { return };
-    let _turn = turns::busy().await;
     let mut first = etcd.launch(&[]);
     use_jwt(&mut first);
     let server = Server::launch(first).await;

@@ -9,27 +9,18 @@ use super::compare::Comparison;
 use super::programs::{self, Step};
 use super::run::ServerPair;
 use super::side::Side;
-use super::{STEPS, Setup, bad_requests, member, run_programs, setting};
+use super::{PROGRAMS, STEPS, Setup, bad_requests, member, run_programs};
+use crate::support::seeds::{cases, scale, seed};
 use crate::support::server::decklog_program;
-use crate::support::turns;
 
-const DEFAULT_PROGRAMS: u64 = 30;
 /// The neighbours of the namespace `shop/`, and keys that the programs use within it.
 const OUTSIDE: [&str; 8] = ["\0", "p0/a", "p1/b", "shop", "shop/", "shop0", "shop0a", "z"];
 
-/// The seed, and the number of programs.
-fn choose_programs() -> (u64, u64) {
-    let seed = setting("DECKLOG_COMPAT_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_COMPAT_SEED={seed}");
-    (seed, setting("DECKLOG_COMPAT_PROGRAMS").unwrap_or(DEFAULT_PROGRAMS))
-}
-
 #[tokio::test]
 async fn answers_through_the_proxy_match_etcd() {
-    let _turn = turns::busy().await;
     let Some(setup) = Setup::find("answers_through_the_proxy_match_etcd") else { return };
-    let (setup, (seed, count)) = (Setup { has_proxy: true, ..setup }, choose_programs());
-    run_programs(&setup, 1, seed, count).await;
+    let setup = Setup { has_proxy: true, ..setup };
+    run_programs(&setup, 1, seed(), cases(PROGRAMS)).await;
     let wrong = bad_requests::wrong_answers(&mut setup.start().await).await;
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
@@ -37,8 +28,7 @@ async fn answers_through_the_proxy_match_etcd() {
 /// Both stores get the same keys first, so that their revisions are equal. Only the one with the namespace keeps them.
 #[tokio::test]
 async fn a_namespace_behaves_like_an_empty_store() {
-    let _turn = turns::busy().await;
-    let (seed, count) = choose_programs();
+    let seed = seed();
     let start = || member::start(decklog_program(), &["--unsafe-no-fsync"], (1, false));
     let (empty, mut shared) = tokio::join!(start(), start());
     let direct = shared[0].server.channel.clone();
@@ -61,7 +51,7 @@ async fn a_namespace_behaves_like_an_empty_store() {
         side.any_member().kv.put(inside.clone()).await.expect("written");
         side.clean_up().await.expect("the side is emptied");
     }
-    for index in 0..count {
+    for index in 0..cases(PROGRAMS) {
         let mut program = programs::program(seed, index, STEPS);
         // The hash covers the whole store.
         program.retain(|step| !matches!(step, Step::HashKv(_)));
@@ -75,7 +65,9 @@ async fn a_namespace_behaves_like_an_empty_store() {
         }
     }
     assert_eq!((before.len(), all_pairs(&direct).await), (OUTSIDE.len(), before));
-    assert!(servers.answer_counts.contains_key("Txn"), "{:?}", servers.answer_counts);
+    if scale() >= 1.0 {
+        assert!(servers.answer_counts.contains_key("Txn"), "{:?}", servers.answer_counts);
+    }
 }
 
 /// A transaction must not put a key that it also deletes. As in etcd, that check overlooks a deletion without an end.

@@ -13,11 +13,10 @@ use rand::seq::SliceRandom;
 
 use super::disk_model::{DiskModel, KeptChanges};
 use super::trace::{self, Action};
-use super::{number_variable, seed};
 use crate::conversion::{Etcd, as_decklog, convert, names_in, run, tool};
 use crate::support::libraries::library_or_skip;
+use crate::support::seeds::{cases, seed};
 use crate::support::server::{Launch, Server};
-use crate::support::turns;
 use crate::support::until::wait_for;
 
 /// Random cuts in each conversion, in addition to those around the exchange.
@@ -25,7 +24,7 @@ const CUTS: u64 = 2;
 const KEPT: [KeptChanges; 3] =
     [KeptChanges::None, KeptChanges::All, KeptChanges::Some { piece_bytes: 512, probability: 0.5 }];
 
-/// `DECKLOG_CONVERSION_CUTS=1000` cuts at every step.
+/// `DECKLOG_SCALE=500` cuts at every step.
 #[tokio::test]
 async fn cut_conversion_leaves_exactly_one_program() {
     const TEST: &str = "cut_conversion_leaves_exactly_one_program";
@@ -34,7 +33,7 @@ async fn cut_conversion_leaves_exactly_one_program() {
     else {
         return;
     };
-    let (_turn, mut random) = (turns::busy().await, StdRng::seed_from_u64(seed(TEST)));
+    let mut random = StdRng::seed_from_u64(seed());
     // A log outside the data directory needs more steps than one inside.
     let server = Server::launch(etcd.launch(&["--wal-dir=log-disk"])).await;
     etcd.ctl(&server.launch, "put key kept");
@@ -72,9 +71,7 @@ fn choose_cuts(actions: &[Action], random: &mut StdRng) -> Vec<(usize, KeptChang
     let mut cuts: Vec<_> =
         (0..actions.len()).filter(is_step).map(|number| (number, KEPT[number % KEPT.len()])).collect();
     cuts.shuffle(random);
-    cuts.truncate(
-        usize::try_from(number_variable("DECKLOG_CONVERSION_CUTS").unwrap_or(CUTS)).expect("few cuts"),
-    );
+    cuts.truncate(cases(CUTS) as usize);
     // The first sync after the exchange makes it durable, with nothing that was not synced before.
     cuts.extend([(exchange, KeptChanges::None), (exchange + 2, KeptChanges::None)]);
     cuts

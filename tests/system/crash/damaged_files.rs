@@ -14,15 +14,14 @@ use tempfile::TempDir;
 
 use crate::crash::process::{EndedProcess, Member};
 use crate::crash::workload::Workload;
-use crate::crash::{number_variable, seed};
 use crate::support::folders::copy_tree;
+use crate::support::seeds::{cases, seed};
 
 /// Minimum duration of the load before its files are damaged.
 const LOAD: Duration = Duration::from_millis(1500);
 const CUT_DEADLINE: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const WRITERS: usize = 4;
-/// Default of `DECKLOG_FLIPS`.
 const FLIPS: u64 = 8;
 
 /// A data directory after a crash, and the workload that wrote it.
@@ -147,7 +146,7 @@ pub fn assert_refused_start(ended: &EndedProcess, named: &str) {
 
 #[tokio::test]
 async fn garbage_after_the_log_is_ignored() {
-    let mut crashed = CrashedMember::new(seed("garbage_after_the_log_is_ignored"), false).await;
+    let mut crashed = CrashedMember::new(seed(), false).await;
     let (records, end) = crashed.record_positions();
     let segment = Path::new("member/wal").join(&end.segment);
     let segment_bytes = fs::read(crashed.data_dir().join(&segment)).expect("the last segment can be read");
@@ -187,11 +186,11 @@ async fn garbage_after_the_log_is_ignored() {
 
 #[tokio::test]
 async fn bit_flips_in_log_are_harmless_or_refused() {
-    let mut crashed = CrashedMember::new(seed("bit_flips_in_log_are_harmless_or_refused"), true).await;
+    let mut crashed = CrashedMember::new(seed(), true).await;
     let (mut records, end) = crashed.record_positions();
     records.push(end);
     let mut refused = 0;
-    let flips = number_variable("DECKLOG_FLIPS").unwrap_or(FLIPS);
+    let flips = cases(FLIPS);
     for _ in 0..flips {
         let number = crashed.random.random_range(0..records.len() - 2);
         let (record, next) = (&records[number], &records[number + 1]);
@@ -212,9 +211,9 @@ async fn bit_flips_in_log_are_harmless_or_refused() {
 
 #[tokio::test]
 async fn bit_flips_in_store_are_harmless_or_refused() {
-    let mut crashed = CrashedMember::new(seed("bit_flips_in_store_are_harmless_or_refused"), true).await;
+    let mut crashed = CrashedMember::new(seed(), true).await;
     let mut refused = 0;
-    let flips = number_variable("DECKLOG_FLIPS").unwrap_or(FLIPS);
+    let flips = cases(FLIPS);
     for _ in 0..flips {
         let mut description = String::new();
         let damage = |copy: &Path, random: &mut StdRng| {

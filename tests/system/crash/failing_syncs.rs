@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use crate::crash::process::Member;
-use crate::crash::seed;
 use crate::crash::workload::Workload;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
+use crate::support::seeds::seed;
 
 /// Duration of the load before the disk fails.
 const LOAD: Duration = Duration::from_millis(700);
@@ -14,7 +14,7 @@ const WRITERS: usize = 4;
 
 #[tokio::test]
 async fn failed_fsync_stops_the_server() {
-    let seed = seed("failed_fsync_stops_the_server");
+    let seed = seed();
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
     let Some(library) = library_or_skip("failed_fsync_stops_the_server", "bad_disk", folder.path()) else {
         return;

@@ -25,9 +25,9 @@ use tonic::transport::Channel;
 
 use crate::crash::log_files::Log;
 use crate::crash::process::{Member, Process};
-use crate::crash::seed;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
+use crate::support::seeds::seed;
 use crate::support::until::until;
 
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -220,7 +220,7 @@ fn positions_in_log(log: &Log, lease: i64) -> (usize, Option<usize>) {
 /// A lease can be revoked while its renewal waits for a checkpoint. etcd 3.5.23 fixed the same bug.
 #[tokio::test]
 async fn renewal_does_not_undo_a_concurrent_revoke() {
-    let seed = seed("renewal_does_not_undo_a_concurrent_revoke");
+    let seed = seed();
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
     let member = Member::new(&folder.path().join("data"));
     let mut process = member.start().await;
@@ -297,7 +297,7 @@ async fn leases_are_renewed_while_a_stop_saves_them() {
 /// lease gets its full TTL.
 #[tokio::test]
 async fn renewal_during_expiry_is_refused_or_complete() {
-    let seed = seed("renewal_during_expiry_is_refused_or_complete");
+    let seed = seed();
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
     let member = Member::new(&folder.path().join("data"));
     let process = member.start().await;

@@ -3,8 +3,9 @@
 //! Among three members, no acknowledged write is lost, no answer is wrong, and the healthy members accept writes. A
 //! client with all endpoints continues. A single member is right, or stops with cause and remedy. `cell` has the steps.
 //!
-//! `DECKLOG_CELLS` is the size of a random sample, `all`, or parts of names with commas between them, such as
-//! `hanging/segment/leader,/blocks/`. `DECKLOG_CELLS_AT_ONCE` of them run at the same time.
+//! The test runs a random sample of the cells, and all of them at `DECKLOG_SCALE=125`. `DECKLOG_CELLS` selects cells by
+//! parts of their names instead, such as `hanging/segment/leader,/blocks/`. `DECKLOG_CELLS_AT_ONCE` of them run at the
+//! same time.
 
 mod cell;
 mod contents;
@@ -22,13 +23,13 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use crate::crash::{number_variable, seed};
 use crate::support::libraries::library_or_skip;
+use crate::support::seeds::{cases, seed};
 use cell::{Cell, Fault, Need, Place, Role};
 use files::Damage;
 use site::Site;
 
-const SAMPLE: usize = 6;
+const SAMPLE: u64 = 6;
 const AT_ONCE: u64 = 3;
 
 const FAULTS: [(&str, Fault); 13] = [
@@ -86,7 +87,7 @@ fn no_disk_fault_loses_or_changes_data() {
     let test = "no_disk_fault_loses_or_changes_data";
     let folder = tempfile::tempdir().expect("a temporary folder");
     let Some(library) = library_or_skip(test, "bad_disk", folder.path()) else { return };
-    let cells = chosen_cells(seed(test));
+    let cells = chosen_cells(seed());
     let (one, three) = block_on(async { tokio::join!(Site::prepared(1), Site::prepared(3)) });
     run_all(cells, |cell| {
         block_on(cell.run(if cell.role == Role::Single { &one } else { &three }, &library))
@@ -104,14 +105,12 @@ fn chosen_cells(seed: u64) -> Vec<(String, Cell)> {
         }
     }
     cells.shuffle(&mut StdRng::seed_from_u64(seed));
-    let wanted = std::env::var("DECKLOG_CELLS").unwrap_or(SAMPLE.to_string());
-    match wanted.parse() {
-        Ok(count) => cells.truncate(count),
-        Err(_) => {
-            cells.retain(|(name, _)| wanted == "all" || wanted.split(',').any(|part| name.contains(part)))
-        }
+    if let Ok(wanted) = std::env::var("DECKLOG_CELLS") {
+        cells.retain(|(name, _)| wanted.split(',').any(|part| name.contains(part)));
+        assert!(!cells.is_empty(), "DECKLOG_CELLS={wanted} names no cell");
+    } else {
+        cells.truncate(cases(SAMPLE) as usize);
     }
-    assert!(!cells.is_empty(), "DECKLOG_CELLS={wanted} names no cell");
     cells
 }
 
@@ -126,8 +125,10 @@ fn run_all<T: Send>(cases: Vec<(String, T)>, run: impl Fn(T) -> &'static str + S
             outcomes.lock().entry(outcome).or_default().push(name);
         }
     };
+    let at_once = std::env::var("DECKLOG_CELLS_AT_ONCE")
+        .map_or(AT_ONCE, |text| text.parse().expect("DECKLOG_CELLS_AT_ONCE is a number"));
     std::thread::scope(|scope| {
-        for _ in 0..number_variable("DECKLOG_CELLS_AT_ONCE").unwrap_or(AT_ONCE) {
+        for _ in 0..at_once {
             scope.spawn(work);
         }
     });

@@ -10,7 +10,7 @@ use decklog::storage::wal::{Owner, WalEntry};
 
 use crate::crash::damaged_files::{CrashedMember, assert_refused_start};
 use crate::crash::log_files::Log;
-use crate::crash::seed;
+use crate::support::seeds::seed;
 use crate::support::server::decklog_program;
 
 /// Segment size of a replaced log.
@@ -124,7 +124,7 @@ fn spares(data: &Path) -> Vec<std::path::PathBuf> {
 
 #[tokio::test]
 async fn missing_or_damaged_files_are_named() {
-    let mut crashed = CrashedMember::new(seed("missing_or_damaged_files_are_named"), true).await;
+    let mut crashed = CrashedMember::new(seed(), true).await;
     for (description, damage, error_text) in DIRECTORY_CHANGES {
         let started = crashed.start_damaged_copy(|copy, _| damage(copy)).await;
         match (started, error_text) {
@@ -193,7 +193,7 @@ const LOG_CHANGES: &[LogChange] = &[
 
 #[tokio::test]
 async fn foreign_or_old_log_is_refused() {
-    let seed = seed("foreign_or_old_log_is_refused");
+    let seed = seed();
     let mut crashed = CrashedMember::new(seed, true).await;
     crashed.start_and_stop().await;
     for (description, change, error_text) in LOG_CHANGES {
@@ -228,7 +228,7 @@ async fn foreign_or_old_log_is_refused() {
 /// A start without flushed records is refused. The zeros after them may be missing.
 #[tokio::test]
 async fn truncated_log_records_are_detected() {
-    let mut crashed = CrashedMember::new(seed("truncated_log_records_are_detected"), true).await;
+    let mut crashed = CrashedMember::new(seed(), true).await;
     let log = Log::of(&crashed.data_dir());
     let end = *log.last_offsets.last().expect("the log has an end");
     let records = &log.last_offsets[..log.last_offsets.len() - 1];
@@ -256,7 +256,7 @@ async fn truncated_log_records_are_detected() {
 /// The log has many segments. A start without one of them, or without its end, is refused.
 #[tokio::test]
 async fn missing_or_truncated_segments_are_detected() {
-    let mut crashed = CrashedMember::new(seed("missing_or_truncated_segments_are_detected"), false).await;
+    let mut crashed = CrashedMember::new(seed(), false).await;
     let data = crashed.data_dir();
     let mut log = Log::of(&data);
     // The log is too short after a slow run, or if the server has just cut it.

@@ -19,16 +19,14 @@ use crate::crash::process::Member;
 use crate::crash::recording::{Load, RecordedRun, Recording, file_kind, record, with_trace};
 use crate::crash::recovery_check::check_recovery;
 use crate::crash::trace::{self, Action, Record};
-use crate::crash::{number_variable, seed};
 use crate::support::libraries::{library_or_skip, skip};
-use crate::support::turns;
+use crate::support::seeds::{cases, seed};
 
 /// Servers that are checked at the same time.
 const CONCURRENT_CHECKS: usize = 3;
-/// Default of `DECKLOG_CUTS`.
-const CUTS: usize = 40;
-/// Default of `DECKLOG_RECOVERY_EVERY`, the interval between cuts with further cuts in their recovery. These come in
-/// each of its syncs, some 20.
+/// At least one cut of each kind is checked, whatever the scale.
+const CUTS: u64 = 40;
+/// The interval between cuts with further cuts in their recovery. These come in each of its syncs, some 20.
 const RECOVERY_CUT_INTERVAL: u64 = 20;
 /// Starts between two reports of progress. All cuts take at least a quarter of an hour.
 const REPORT_INTERVAL: usize = 500;
@@ -112,15 +110,6 @@ fn all_cuts(recording: &Recording, random: &mut StdRng) -> Vec<Cut> {
     cuts
 }
 
-/// Selects as many of the cuts as `DECKLOG_CUTS` requests.
-fn select_cuts(all: Vec<Cut>, random: &mut StdRng) -> Vec<Cut> {
-    match std::env::var("DECKLOG_CUTS").as_deref() {
-        Ok("all") => all,
-        Ok(number) => sample(all, number.parse().expect("DECKLOG_CUTS is `all` or a number"), random),
-        Err(_) => sample(all, CUTS, random),
-    }
-}
-
 /// Selects some cuts of each kind.
 pub fn sample(mut cuts: Vec<Cut>, count: usize, random: &mut StdRng) -> Vec<Cut> {
     cuts.shuffle(random);
@@ -144,7 +133,6 @@ pub fn sample(mut cuts: Vec<Cut>, count: usize, random: &mut StdRng) -> Vec<Cut>
 /// Creates the files of each cut, a few cuts ahead of the checks.
 fn create_files(recording: &Recording, cuts: Vec<Cut>, folder: &Path, out: &mpsc::Sender<CutFiles>) {
     let mut model = recording.before.clone();
-    let recovery_cut_interval = number_variable("DECKLOG_RECOVERY_EVERY").unwrap_or(RECOVERY_CUT_INTERVAL);
     let mut done = 0;
     for (number, cut) in (0..).zip(cuts) {
         for record in &recording.records[done..cut.record] {
@@ -153,7 +141,7 @@ fn create_files(recording: &Recording, cuts: Vec<Cut>, folder: &Path, out: &mpsc
         done = cut.record;
         let cut_folder = folder.join(format!("cut-{number}"));
         model.write_files_after_cut(&cut_folder, cut.kept_changes, &mut StdRng::seed_from_u64(cut.seed));
-        let cuts_recovery = number % recovery_cut_interval == 0;
+        let cuts_recovery = number % RECOVERY_CUT_INTERVAL == 0;
         if out.blocking_send(CutFiles { folder: cut_folder, cut, cuts_recovery }).is_err() {
             return; // the test has stopped after failed checks
         }
@@ -248,24 +236,20 @@ fn check_engine_writes(recording: &Recording, folder: &Path) -> bool {
 /// The recovered state is an exact prefix of the history, with every acknowledged write.
 #[tokio::test]
 async fn power_cuts_lose_no_acknowledged_write() {
-    let seed = seed("power_cuts_lose_no_acknowledged_write");
+    let seed = seed();
     let mut random = StdRng::seed_from_u64(seed);
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
     let Some(library) = library_or_skip("power_cuts_lose_no_acknowledged_write", "trace", folder.path())
     else {
         return;
     };
-    // Compactions have a low priority. On a busy machine, there would be too few of them for this test.
-    let quiet = turns::quiet().await;
     let began = Instant::now();
     let recording = Arc::new(record(folder.path(), &library, seed, &RUNS).await);
     println!("recorded in {:?}: {}", began.elapsed(), recording.workload.summary());
-    drop(quiet);
-    let _turn = turns::busy().await;
     let synchronous = check_engine_writes(&recording, folder.path());
     let all = all_cuts(&recording, &mut random);
     let possible = all.len();
-    let cuts = select_cuts(all, &mut random);
+    let cuts = sample(all, cases(CUTS) as usize, &mut random);
     println!("{} of {possible} cuts in {} records", cuts.len(), recording.records.len());
     let (out, mut cut_files) = mpsc::channel(1);
     let files = folder_for_cuts();

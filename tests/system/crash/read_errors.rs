@@ -14,10 +14,10 @@ use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
 use crate::crash::process::{Member, Process};
-use crate::crash::seed;
+use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
+use crate::support::seeds::seed;
 use crate::support::until::until;
-use crate::support::{bad_disk, turns};
 
 /// The rows of these roles take 12 MB. They fit into their share of a memory limit of 256 MiB, but not of 64 MiB.
 const ROLES: usize = 3000;
@@ -62,7 +62,7 @@ async fn a_failed_read_in_a_running_member_damages_nothing() {
     let test = "a_failed_read_in_a_running_member_damages_nothing";
     let folder = tempfile::tempdir().expect("a temporary folder");
     let Some(library) = library_or_skip(test, "bad_disk", folder.path()) else { return };
-    let (_turn, mut random) = (turns::busy().await, StdRng::seed_from_u64(seed(test)));
+    let mut random = StdRng::seed_from_u64(seed());
     let member = Member::new(&folder.path().join("data"))
         .with_bad_disk(&library, folder.path())
         .with_variable("DECKLOG_BAD_DISK_MET", folder.path().join("met"))

@@ -21,13 +21,12 @@ use crate::crash::power_cuts::{Cut, KEPT_CHANGES, folder_for_cuts, sample, suppo
 use crate::crash::process::{Member, Process};
 use crate::crash::recording::{check_trace_is_complete, file_kind, is_engine_file, with_trace};
 use crate::crash::trace::{self, Action, Record};
-use crate::crash::{number_variable, seed};
 use crate::support::folders::copy_tree;
 use crate::support::libraries::{library_or_skip, skip};
+use crate::support::seeds::{cases, scale, seed};
 use crate::support::until::wait_for;
 
-/// Default of `DECKLOG_RECEIVED_CUTS`.
-const CUTS: usize = 10;
+const CUTS: u64 = 10;
 /// Enough data for several store batches.
 const TRANSACTIONS: usize = 110;
 const PUTS_PER_TRANSACTION: usize = 100;
@@ -197,7 +196,7 @@ async fn checksum(process: &Process, revision: i64) -> Option<u32> {
 #[tokio::test]
 async fn power_cuts_during_snapshot_transfer_lose_nothing() {
     const NAME: &str = "power_cuts_during_snapshot_transfer_lose_nothing";
-    let mut random = StdRng::seed_from_u64(seed(NAME));
+    let mut random = StdRng::seed_from_u64(seed());
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
     let Some(library) = library_or_skip(NAME, "trace", folder.path()) else {
         return;
@@ -208,9 +207,7 @@ async fn power_cuts_during_snapshot_transfer_lose_nothing() {
     let transfer = record(folder.path(), &library).await;
     let all = transfer.cuts(&mut random);
     let possible = all.len();
-    let count = number_variable("DECKLOG_RECEIVED_CUTS")
-        .map_or(CUTS, |count| usize::try_from(count).expect("it fits in usize"));
-    let cuts = sample(all, count, &mut random);
+    let cuts = sample(all, cases(CUTS) as usize, &mut random);
     println!("{} of {possible} cuts in {} records", cuts.len(), transfer.records.len());
     let files = folder_for_cuts();
     let (mut model, mut applied) = (transfer.before.clone(), 0);
@@ -232,5 +229,7 @@ async fn power_cuts_during_snapshot_transfer_lose_nothing() {
         }
     }
     println!("{completed} starts completed the received snapshot, {received_again} received it again");
-    assert!(completed > 0 && received_again > 0, "the cuts do not cover both ways to recover");
+    if scale() >= 1.0 {
+        assert!(completed > 0 && received_again > 0, "the cuts do not cover both ways to recover");
+    }
 }

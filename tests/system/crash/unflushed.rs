@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use decklog::wire::etcdserverpb::PutRequest;
 
+use super::kill_under_load;
 use super::process::Member;
 use super::recording::with_trace;
 use super::trace::{self, Action, WrittenBytes};
-use super::{kill_under_load, seed};
 use crate::support::libraries::library_or_skip;
+use crate::support::seeds::seed;
 
 const VARIABLE: &str = "ETCD_UNSAFE_NO_FSYNC";
 const PUTS: usize = 20;
@@ -53,5 +54,5 @@ async fn the_log_is_not_flushed() {
 async fn a_kill_loses_no_unflushed_write() {
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
     let member = Member::new(&folder.path().join("data")).with_variable(VARIABLE, "true");
-    kill_under_load(&member, seed("a_kill_loses_no_unflushed_write"), KILLS).await;
+    kill_under_load(&member, seed(), KILLS).await;
 }

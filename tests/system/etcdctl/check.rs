@@ -6,14 +6,12 @@ use std::time::Duration;
 use crate::support::captured::{CapturedProcess, Output};
 use crate::support::peers::peer_or_skip;
 use crate::support::server::{Server, decklog_program};
-use crate::support::turns;
 
 /// `check perf` writes for 60 s with any `--load`.
 const LIMIT: Duration = Duration::from_secs(120);
 
 async fn check(test: &str, args: &[&str]) -> Option<(Output, String)> {
     let etcdctl = peer_or_skip(test, "etcdctl")?;
-    let _turn = turns::busy().await;
     let server = Server::start(decklog_program(), &[]).await;
     let mut command = Command::new(etcdctl);
     command.arg(format!("--endpoints=127.0.0.1:{}", server.launch.client_port)).arg("check").args(args);

@@ -12,6 +12,7 @@ use tonic::transport::Channel;
 use crate::http2::{PREFACE, frame, session};
 use crate::support::http_client;
 use crate::support::programs::write_program;
+use crate::support::seeds::seed;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
@@ -119,10 +120,7 @@ async fn assert_accepts_connections(server: &Server) {
 
 #[tokio::test]
 async fn invalid_input_does_not_harm_others() {
-    let seed: u64 = std::env::var("DECKLOG_HTTP_SEED")
-        .map_or_else(|_| rand::random(), |seed| seed.parse().expect("a number"));
-    println!("DECKLOG_HTTP_SEED={seed}");
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut random = StdRng::seed_from_u64(seed());
     let server = Server::start(decklog_program(), &[]).await;
     let port = server.launch.client_port;
     let mut kv = KvClient::new(server.channel.clone());

@@ -16,7 +16,7 @@ use super::control_plane::component;
 use super::{Api, CONFIG_MAPS, Store};
 use crate::support::peers::peer_or_skip;
 use crate::support::until::{LIMIT, until, until_within};
-use crate::support::{http_client, limited, turns};
+use crate::support::{http_client, limited};
 
 const TEST: &str = "endless_lists_cost_no_leadership";
 const OBJECTS: usize = 20_000;
@@ -60,7 +60,6 @@ async fn endless_lists_cost_no_leadership() {
     let programs =
         ["kube-apiserver", "kubectl", "kube-controller-manager"].map(|name| peer_or_skip(TEST, name));
     let [Some(api_server), Some(kubectl), Some(controllers)] = &programs else { return };
-    let _turn = turns::quiet().await;
     let store = Store::start_customized(limited::limit).await;
     let api = Api::start((api_server, kubectl), &store, &["--watch-cache=false"]);
     api.wait_until_ready().await;

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::{Desk, grant, is_refused, output, succeeds};
 use crate::support::peers::peer_or_skip;
+use crate::support::seeds::seed;
 use crate::support::server::{Server, decklog_program};
 use crate::support::until::until;
 
@@ -106,10 +107,7 @@ async fn a_database_without_keys_points_to_the_v2_api() {
 
 #[tokio::test]
 async fn random_moments_equal_the_recorded_reads_in_the_shell_of_a_member() {
-    let seed = std::env::var("DECKLOG_OPEN_SEED")
-        .map_or_else(|_| rand::random(), |seed| seed.parse().expect("a number"));
-    println!("DECKLOG_OPEN_SEED={seed}");
-    let (mut random, desk) = (StdRng::seed_from_u64(seed), Desk::new());
+    let (mut random, desk) = (StdRng::seed_from_u64(seed()), Desk::new());
     let backup = desk.path("backup");
     let server = Server::start(decklog_program(), &[&format!("--backup-to={}", backup.display())]).await;
     let url = server.launch.client_url();

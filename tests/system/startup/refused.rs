@@ -3,6 +3,7 @@
 
 mod mistakes;
 
+use std::fs::File;
 use std::path::Path;
 
 use decklog::wire::etcdserverpb as pb;
@@ -51,9 +52,9 @@ fn assert_decklog_refuses(args: &[&str], variables: &[(&str, &str)], line: &str)
 }
 
 fn assert_etcd_refuses(etcd: &Path, args: &[&str], variables: &[(&str, &str)], text: &str) {
-    // etcd binds its default ports before it finds some mistakes.
-    static DEFAULT_PORTS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-    let _alone = DEFAULT_PORTS.lock();
+    // etcd binds its default ports before it finds some mistakes. A file lock also excludes tests in other processes.
+    let lock = File::open(etcd).expect("the binary is readable");
+    lock.lock().expect("the binary can be locked");
     let folder = tempfile::tempdir().expect("a temporary folder");
     let output = run_in(folder.path(), etcd, args, variables);
     let stderr = output.stderr_text();

@@ -24,7 +24,6 @@ use crate::support::bad_disk;
 use crate::support::http_client;
 use crate::support::libraries::library_or_skip;
 use crate::support::server::{Launch, Server, decklog_program};
-use crate::support::turns;
 use crate::support::until::until;
 
 const PUTS_BEGUN: &str =
@@ -126,7 +125,6 @@ async fn an_open_request_finishes_before_the_stop() {
 
 #[tokio::test]
 async fn open_streams_do_not_delay_the_stop() {
-    let _turn = turns::quiet().await;
     let server = Server::start(decklog_program(), &[]).await;
     let (sender, requests) = tokio::sync::mpsc::channel(1);
     let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
@@ -183,7 +181,6 @@ fn without_answer<T>(answer: Result<T, Status>) -> Result<(), (Code, String)> {
 /// The connections have sent nothing, half a request, or a request that is already answered.
 #[tokio::test]
 async fn idle_connections_do_not_delay_the_stop() {
-    let _turn = turns::quiet().await;
     use std::io::Write;
     let server = Server::start(decklog_program(), &[]).await;
     let port = server.launch.client_port;

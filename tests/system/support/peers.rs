@@ -1,43 +1,60 @@
-//! Finds programs that tests need, such as etcdctl. `tests/peers.sh` and `tests/kubernetes.sh` install them.
+//! Finds programs that tests need, such as etcdctl, and reports the tests that are skipped.
+//!
+//! - `DECKLOG_PEERS` is the directory into which `tests/support/fetch.sh` installs the programs.
+//! - `DECKLOG_SKIPS` names a file that gets a line for each skip, because cargo-nextest hides the output of passed tests.
+//! - `DECKLOG_REQUIRE_PEERS=1` makes a test fail if it lacks something that the gate can provide on every machine.
 
 use std::env;
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-/// Finds the program `name` in `$DECKLOG_PEERS`, in its folder `bin`, or in `PATH`. Without it, `test` is skipped.
-///
-/// # Panics
-/// `DECKLOG_REQUIRE_PEERS=1` forbids the skip, so that the gate cannot pass without the programs.
+/// Prefixes of the programs that can only be fetched with micromamba.
+const FROM_CONDA: [&str; 4] = ["coredns", "grpcurl", "kube", "weed"];
+
+/// `$DECKLOG_PEERS`, with the same default as in `tests/support/fetch.sh`.
+pub fn peers_directory() -> PathBuf {
+    let cache =
+        || path_in("XDG_CACHE_HOME").unwrap_or_else(|| env::home_dir().unwrap_or_default().join(".cache"));
+    path_in("DECKLOG_PEERS").unwrap_or_else(|| cache().join("decklog/peers"))
+}
+
+/// Finds the program `name` in `$DECKLOG_PEERS`, in its directory `bin`, or in `PATH`. Without it, `test` is skipped.
 pub fn peer_or_skip(test: &str, name: &str) -> Option<PathBuf> {
-    let found = folders().into_iter().map(|folder| folder.join(name)).find(|path| path.is_file());
+    let (peers, path) = (peers_directory(), env::var_os("PATH").unwrap_or_default());
+    let directories = [peers.clone(), peers.join("bin")].into_iter().chain(env::split_paths(&path));
+    let found = directories.map(|directory| directory.join(name)).find(|path| path.is_file());
     if found.is_none() {
-        skip(
-            test,
-            &format!("{name} is neither in $DECKLOG_PEERS nor in PATH (see docs/internals/testing.md)"),
-        );
+        let reason =
+            format!("{name} is neither in {} nor in PATH; see tests/support/fetch.sh", peers.display());
+        if FROM_CONDA.iter().any(|prefix| name.starts_with(prefix)) {
+            skip_on_this_machine(test, &format!("{reason}, which needs micromamba for it"));
+        } else {
+            skip(test, &reason);
+        }
     }
     found
 }
 
-/// Prints that a test is skipped. Panics when `DECKLOG_REQUIRE_PEERS=1` forbids that.
+/// Reports that a test is skipped. Panics when `DECKLOG_REQUIRE_PEERS=1` forbids that.
 pub fn skip(test: &str, reason: &str) {
     assert!(env::var("DECKLOG_REQUIRE_PEERS").as_deref() != Ok("1"), "{test} must not be skipped: {reason}");
     skip_on_this_machine(test, reason);
 }
 
-/// Prints that a test is skipped for something that the gate cannot fetch, such as root. The harness hides the output
-/// of `eprintln!` when a test passes, so this writes to stderr itself.
+/// Reports that a test is skipped for something that the gate cannot fetch, such as root.
 pub fn skip_on_this_machine(test: &str, reason: &str) {
-    io::stderr().write_all(format!("SKIPPED {test}: {reason}\n").as_bytes()).expect("stderr is open");
+    let line = format!("SKIPPED {test}: {reason}\n");
+    // `cargo test` would hide the output of `eprintln!`.
+    io::stderr().write_all(line.as_bytes()).expect("stderr is open");
+    if let Some(path) = path_in("DECKLOG_SKIPS") {
+        // A single appending write keeps the lines of concurrent tests apart.
+        let file = File::options().append(true).create(true).open(path);
+        file.and_then(|mut file| file.write_all(line.as_bytes())).expect("$DECKLOG_SKIPS is writable");
+    }
 }
 
-fn folders() -> Vec<PathBuf> {
-    let mut folders = Vec::new();
-    if let Some(peers) = env::var_os("DECKLOG_PEERS").map(PathBuf::from) {
-        folders.extend([peers.clone(), peers.join("bin")]);
-    }
-    if let Some(path) = env::var_os("PATH") {
-        folders.extend(env::split_paths(&path));
-    }
-    folders
+/// An empty variable counts as unset, as in the scripts.
+fn path_in(variable: &str) -> Option<PathBuf> {
+    env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

@@ -14,7 +14,6 @@ use crate::support::certificates::{Authority, CertificateOptions};
 use crate::support::peers::peer_or_skip;
 use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
-use crate::support::turns;
 use crate::support::until::{LIMIT, until};
 
 /// The flags of the listeners: gRPC, HTTP, metrics and peers.
@@ -117,7 +116,6 @@ async fn listeners_accept_only_valid_certificates() {
 /// In etcd, unfinished handshakes blocked all other clients until it had a deadline.
 #[tokio::test]
 async fn silent_clients_do_not_block_others() {
-    let _turn = turns::quiet().await;
     let (_folder, authority) = authority();
     let (launch, url) = with_tls(decklog_program(), &authority, &[]);
     let server = Server::launch(launch).await;
@@ -138,7 +136,6 @@ async fn silent_clients_do_not_block_others() {
 /// The server waits for a limited number of handshakes.
 #[tokio::test]
 async fn slowest_handshake_ends_at_the_limit() {
-    let _turn = turns::quiet().await;
     let (_folder, authority) = authority();
     let (launch, url) = with_tls(decklog_program(), &authority, &[]);
     let server = Server::launch(launch).await;

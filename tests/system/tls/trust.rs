@@ -32,8 +32,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::{authority, with_tls};
 use crate::support::certificates::Authority;
 use crate::support::peers::peer_or_skip;
+use crate::support::seeds::{cases, seed};
 use crate::support::server::{Launch, Server, decklog_program};
-use crate::support::turns;
 use crate::support::until::LIMIT;
 use chains::Chain;
 
@@ -62,16 +62,13 @@ const CAUSES: [&str; 7] = [
 const PLACES: [&str; 3] = ["the client port", "the peer port", "a called server"];
 /// etcd calls each member 20 times per second. With this many, the test hardly waits.
 const CALLED_MEMBERS: usize = 16;
+/// Chains with several random changes, in addition to the systematic ones.
+const MIXTURES: u64 = 100;
 
 #[tokio::test]
 async fn chains_are_judged_as_in_etcd() {
     let Some(etcd) = peer_or_skip("chains_are_judged_as_in_etcd", "etcd") else { return };
-    let _turn = turns::busy().await;
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let seed = number("DECKLOG_TRUST_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_TRUST_SEED={seed}");
-    let mixtures = number("DECKLOG_TRUST_MIXTURES").unwrap_or(100);
-    let chains = chains::generate(&mut StdRng::seed_from_u64(seed), mixtures as usize);
+    let chains = chains::generate(&mut StdRng::seed_from_u64(seed()), cases(MIXTURES) as usize);
     let (_folder, authority) = authority();
     write_files(&authority, &chains);
 

@@ -8,7 +8,8 @@ use crate::checker::history::{
     Compare, History, Keys, Operation, Outcome, Pair, RangeRequest, Relation, Request, Response, Target,
 };
 use crate::checker::state::State;
-use crate::checker::tests::for_seeds;
+use crate::checker::tests::RUNS;
+use crate::support::seeds::{scale, seeds};
 
 /// The number of histories for each seed.
 const HISTORIES: usize = 40;
@@ -171,7 +172,7 @@ fn corrupt_pair(pair: &mut Pair, random: &mut SmallRng) {
 #[test]
 fn checker_agrees_with_brute_force() {
     let (mut accepted, mut refused) = (0, 0);
-    for_seeds(|seed| {
+    for seed in seeds(RUNS) {
         let mut random = SmallRng::seed_from_u64(seed);
         for _ in 0..HISTORIES {
             let mut history = small_history(&mut random);
@@ -184,14 +185,14 @@ fn checker_agrees_with_brute_force() {
             assert_eq!(
                 verdict.is_ok(),
                 found,
-                "DECKLOG_CHECK_RUNS=1 DECKLOG_CHECK_SEED={seed}: {verdict:?} for {}",
+                "seed {seed}: {verdict:?} for {}",
                 history.operations.iter().map(|operation| format!("\n  {operation}")).collect::<String>()
             );
             if found { accepted += 1 } else { refused += 1 }
         }
-    });
+    }
     println!("{accepted} accepted, {refused} refused");
-    if crate::checker::tests::setting("DECKLOG_CHECK_RUNS").is_none() {
+    if scale() >= 1.0 {
         assert!(
             accepted > 500 && refused > 500,
             "{accepted} accepted and {refused} refused histories are not enough"

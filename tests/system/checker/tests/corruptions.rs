@@ -10,8 +10,9 @@ use rand::{Rng, SeedableRng};
 
 use crate::checker::check;
 use crate::checker::report::Rule;
-use crate::checker::tests::for_seeds;
+use crate::checker::tests::RUNS;
 use crate::checker::tests::generate::{Run, SMALL, generate};
+use crate::support::seeds::{scale, seeds};
 
 /// Corrupts a history. Returns `false` when the history has no place for it.
 type Corruption = fn(&mut Run, &mut SmallRng) -> bool;
@@ -25,7 +26,7 @@ fn choose<T: Copy>(places: &[T], random: &mut SmallRng) -> Option<T> {
 fn every_kind_of_corruption_is_refused() {
     let corruptions: Vec<(&str, Corruption)> = operations::ALL.iter().chain(watches::ALL).copied().collect();
     let mut refused: BTreeMap<&str, BTreeMap<Rule, u64>> = BTreeMap::new();
-    for_seeds(|seed| {
+    for seed in seeds(RUNS) {
         for (name, corrupt) in &corruptions {
             let mut run = generate(seed, SMALL);
             let mut random = SmallRng::seed_from_u64(seed);
@@ -33,15 +34,15 @@ fn every_kind_of_corruption_is_refused() {
                 continue;
             }
             let rule = match check(&run.history) {
-                Ok(_) => panic!("DECKLOG_CHECK_RUNS=1 DECKLOG_CHECK_SEED={seed}: {name} was accepted"),
+                Ok(_) => panic!("seed {seed}: {name} was accepted"),
                 Err(violation) => violation.rule,
             };
-            assert_ne!(rule, Rule::Undecided, "DECKLOG_CHECK_RUNS=1 DECKLOG_CHECK_SEED={seed}: {name}");
+            assert_ne!(rule, Rule::Undecided, "seed {seed}: {name}");
             *refused.entry(name).or_default().entry(rule).or_default() += 1;
         }
-    });
+    }
     refused.iter().for_each(|(name, rules)| println!("{name}: {rules:?}"));
-    if crate::checker::tests::setting("DECKLOG_CHECK_RUNS").is_none() {
+    if scale() >= 1.0 {
         let missing: Vec<_> = corruptions.iter().filter(|(name, _)| !refused.contains_key(name)).collect();
         assert!(missing.is_empty(), "no history has a place for {missing:?}");
     }

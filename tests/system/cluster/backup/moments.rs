@@ -11,9 +11,9 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use super::{Backup, KEY, OTHER_KEY, State, pairs_at};
+use crate::cluster::let_time_pass;
 use crate::cluster::members::{Cluster, Options, channel};
-use crate::cluster::{let_time_pass, number_from_env};
-use crate::support::turns;
+use crate::support::seeds::seed;
 use crate::support::until::{until, wait_for};
 
 const WRITERS: u64 = 12;
@@ -28,10 +28,7 @@ async fn random_moments_restore_from_a_folder() {
 }
 
 pub(super) async fn check_random_moments(mut backup: Backup) {
-    let _turn = turns::busy().await;
-    let seed = number_from_env("DECKLOG_BACKUP_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_BACKUP_SEED={seed}");
-    let mut random = SmallRng::seed_from_u64(seed);
+    let mut random = SmallRng::seed_from_u64(seed());
     backup.set_keys([KEY, OTHER_KEY].join("\n"));
     let mut cluster =
         Cluster::start_customized(3, Options::default(), |_, launch| backup.switch_on(launch)).await;

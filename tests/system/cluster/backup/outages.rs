@@ -10,7 +10,6 @@ use rand::RngCore;
 use super::{Backup, GAPS, UNSAVED, put, s3, state_of};
 use crate::support::server::Server;
 use crate::support::small_disk::SmallDisk;
-use crate::support::turns;
 use crate::support::until::until;
 
 const FAILURES: &str = "decklog_backup_failures_total";
@@ -46,7 +45,7 @@ async fn an_outage_is_reported_and_leaves_no_gap() {
 /// The writes exceed the buffer of this memory limit, so the server must drop some.
 #[tokio::test]
 async fn a_long_outage_leaves_a_gap() {
-    let (_turn, backup) = (turns::busy().await, Backup::in_folder());
+    let backup = Backup::in_folder();
     let server = backup.serve(&["--memory-limit=1GiB"]).await;
     let before = put(&server, "key", "before").await;
     backup.wait_until_saved(1, before).await;

@@ -1,4 +1,4 @@
-//! The oldest etcd that may mix. `tests/peers.sh` installs it as `etcd-oldest`.
+//! The oldest etcd that may mix. `tests/support/fetch.sh` installs it as `etcd-oldest`.
 
 use decklog::wire::etcdserverpb as pb;
 

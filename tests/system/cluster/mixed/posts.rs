@@ -12,7 +12,6 @@ use tokio::net::TcpListener;
 use super::decklog;
 use crate::support::http_client;
 use crate::support::server::{Server, decklog_program};
-use crate::support::turns;
 use crate::support::until::until;
 
 /// An append of member 7 without entries, in protobuf.
@@ -163,7 +162,7 @@ async fn a_member_converted_while_dialled_is_recognized() {
 #[tokio::test]
 async fn unfinished_requests_share_one_limit() {
     const MEBIBYTES: usize = 260;
-    let (member, _turn) = (MixedMember::start().await, turns::quiet().await);
+    let member = MixedMember::start().await;
     let piece = vec![0; 1 << 20];
     let mut open: Vec<_> = (0..3).map(|_| member.begin((MEBIBYTES + 1) << 20)).collect();
     for _ in 0..MEBIBYTES {

@@ -16,7 +16,8 @@ use crate::cluster::faults::{self, Fault};
 use crate::cluster::leases::grant;
 use crate::cluster::load::Load;
 use crate::cluster::members::channel;
-use crate::cluster::{check_after_faults, let_time_pass, number_from_env};
+use crate::cluster::{check_after_faults, let_time_pass};
+use crate::support::seeds::seed;
 
 const LEASE_SECONDS: i64 = 10;
 
@@ -46,8 +47,7 @@ async fn a_round_trip_under_faults_keeps_etcds_guarantees() {
 }
 
 pub(super) async fn check_round_trip(mut mixed: Mixed) {
-    let seed = number_from_env("DECKLOG_CLUSTER_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_CLUSTER_SEED={seed}");
+    let seed = seed();
     let mut random = SmallRng::seed_from_u64(seed);
     let load = Load::begin(&mixed.cluster, seed);
     load.recorder.has_etcd.store(true, Ordering::Relaxed);

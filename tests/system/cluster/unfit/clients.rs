@@ -28,7 +28,6 @@ use crate::support::peers::peer_or_skip;
 use crate::support::roaming::{self, RoamingClient};
 use crate::support::scrape::Scrape;
 use crate::support::server::{Process, decklog_program};
-use crate::support::turns;
 use crate::support::until::{LIMIT, until};
 
 pub const SICK: &str = "sends its clients to the other members";
@@ -79,7 +78,6 @@ pub async fn wait_for_lock(cluster: &Cluster) -> JoinHandle<Result<(), Status>> 
 
 #[tokio::test]
 async fn no_write_fails_while_one_member_fills_up() {
-    let _turn = turns::quiet().await;
     let Some(etcdctl) = peer_or_skip("no_write_fails_while_one_member_fills_up", "etcdctl") else { return };
     let Some(tight) = TightCluster::start("--data-dir", 1).await else { return };
     let (cluster, urls) = (&tight.cluster, tight.cluster.urls());

@@ -13,10 +13,10 @@ use tonic::{Code, Status};
 use super::{MAX_WRITES, NO_SPACE, RECOVERY_DEADLINE, RETRY_INTERVAL, SmallDisk};
 use crate::crash::history::{LARGE_VALUE_INTERVAL, value_of};
 use crate::crash::process::{Member, Process};
-use crate::crash::seed;
 use crate::crash::workload::Workload;
 use crate::support::bad_disk;
 use crate::support::libraries::library_or_skip;
+use crate::support::seeds::seed;
 
 const WRITERS: usize = 4;
 const ROUNDS: usize = 8;
@@ -97,7 +97,7 @@ fn check_reserved_space(data: &Path) {
 #[tokio::test]
 async fn repeatedly_full_disk_loses_nothing() {
     let test = "repeatedly_full_disk_loses_nothing";
-    let seed = seed(test);
+    let seed = seed();
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
     let Some(disk) = SmallDisk::mount(test, &folder.path().join("small"), 480) else { return };
     let member = Member::new(&disk.path.join("data"));
@@ -141,7 +141,7 @@ async fn repeatedly_full_disk_loses_nothing() {
 /// Makes the store's writes fail in the middle, by `bad_disk.c`. In every other run, only those of its engine fail, which
 /// is then reopened. A store batch without space for its blocks never reaches the engine.
 async fn fail_writes_of_the_store(test: &str, fault: &str, read_meanwhile: impl AsyncFn(&Process)) {
-    let seed = seed(test);
+    let seed = seed();
     let folder = tempfile::tempdir().expect("a temporary folder can be created");
     let Some(library) = library_or_skip(test, "bad_disk", folder.path()) else { return };
     let member = Member::new(&folder.path().join("data")).with_bad_disk(&library, folder.path());

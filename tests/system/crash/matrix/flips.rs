@@ -1,4 +1,4 @@
-//! Random bit flips in the store of a single member with leases and users. `DECKLOG_STORE_FLIPS` is their number.
+//! Random bit flips in the store of a single member with leases and users.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -7,7 +7,7 @@ use rand::seq::IndexedRandom;
 use super::files::{self, Damage};
 use super::site::{PREPARED_ROUNDS, Site};
 use super::{block_on, contents, rescue, run_all};
-use crate::crash::{number_variable, seed};
+use crate::support::seeds::{cases, seed};
 
 const FLIPS: u64 = 8;
 /// After a refusal, the directory of one flip in this many is also rescued and restored.
@@ -24,9 +24,9 @@ const TARGETS: [(&str, u32); 6] = [
 
 #[test]
 fn no_flipped_bit_changes_keys_leases_or_users() {
-    let seed = seed("no_flipped_bit_changes_keys_leases_or_users");
+    let seed = seed();
     let prepared = block_on(aged_member());
-    let seeds = seed..seed + number_variable("DECKLOG_STORE_FLIPS").unwrap_or(FLIPS);
+    let seeds = seed..seed + cases(FLIPS);
     run_all(seeds.map(|seed| (format!("flip {seed}"), seed)).collect(), |seed| {
         block_on(flip(prepared.copy(), seed))
     });
