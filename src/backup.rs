@@ -9,6 +9,7 @@ mod base;
 mod catalog;
 mod choice;
 mod dates;
+mod destination;
 mod key;
 mod log;
 mod names;
@@ -19,7 +20,6 @@ mod prune;
 pub(crate) mod records;
 mod replay;
 mod survey;
-mod target;
 mod times;
 
 use std::io;
@@ -37,6 +37,8 @@ pub(crate) use choice::{
     BackupSummary, RestoreCandidate, RestoreChoice, TimelineEnd, TimelineOrigin, TimelineSummary,
 };
 pub(crate) use dates::{described, distance, shown_time};
+use destination::ArchiveTarget;
+pub(crate) use destination::block_on;
 use key::BackupKeys;
 pub(crate) use log::{FetchedSegment, Segment, SegmentAuthor, SegmentHeader};
 pub(crate) use object::MAX_OBJECT_BYTES;
@@ -46,8 +48,6 @@ pub(crate) use objects::ObjectTarget;
 pub(crate) use point::{MAX_BUMP, MAX_FILE_BUMP, MAX_KNOWN_REVISION, REVISION_STEP, RestorePoint};
 pub(crate) use records::Moment;
 pub(crate) use replay::{Bounds, Replay};
-use target::ArchiveTarget;
-pub(crate) use target::block_on;
 pub(crate) use times::{CLOCK_TOLERANCE, SegmentTimes, Setback};
 
 /// The object that shows whether the target lets only one writer create an object.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Error;
-use super::target::ArchiveTarget;
+use super::destination::ArchiveTarget;
 
 pub(crate) type EachObject<'a> = Box<dyn Iterator<Item = Result<Bytes, Error>> + 'a>;
 

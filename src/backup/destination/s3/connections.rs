@@ -24,8 +24,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 
+use crate::backup::destination::MAX_AT_ONCE;
 use crate::backup::object::MAX_OBJECT_BYTES;
-use crate::backup::target::MAX_AT_ONCE;
 use crate::net::{HttpConnection, Target, Tls};
 
 /// A request fails when none of its bytes has moved for this time.
