@@ -1,12 +1,12 @@
 //! The gRPC services for clients, and the table with one row for each of their calls.
 
 mod row;
+mod tonic_streams;
 
 use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codec::Streaming;
-use tower_service::Service;
 
 use super::body::RequestBody;
 use super::streamed_body;
@@ -20,14 +20,14 @@ use crate::wire::console::overview_server::Overview;
 use crate::wire::console::quotas_server::Quotas;
 use crate::wire::etcdserverpb::auth_server::Auth;
 use crate::wire::etcdserverpb::cluster_server::Cluster;
-use crate::wire::etcdserverpb::kv_server::{Kv, KvServer};
-use crate::wire::etcdserverpb::lease_server::{Lease, LeaseServer};
-use crate::wire::etcdserverpb::maintenance_server::{Maintenance, MaintenanceServer};
-use crate::wire::health::health_server::{Health, HealthServer};
+use crate::wire::etcdserverpb::kv_server::Kv;
+use crate::wire::etcdserverpb::lease_server::Lease;
+use crate::wire::etcdserverpb::maintenance_server::Maintenance;
+use crate::wire::health::health_server::Health;
 use crate::wire::moving::move_server::Move;
 use crate::wire::size::size_server::Size;
 use crate::wire::usage::usage_server::Usage;
-use crate::wire::v3electionpb::election_server::{Election, ElectionServer};
+use crate::wire::v3electionpb::election_server::Election;
 use crate::wire::v3lockpb::lock_server::Lock;
 use Effect::{Administers, Exports, OfAlarm, OfTxn, Reads, Writes};
 pub(super) use row::{Effect, RpcHandler, RpcRow, StreamHandler};
@@ -70,13 +70,10 @@ macro_rules! confirmed {
 
 /// A handler that leaves a stream to tonic.
 macro_rules! by_tonic {
-    ($server:ident, $service:ident) => {
+    ($direction:ident, $service:ident.$method:ident) => {
         |services, request| {
-            // `RequestBody` already limits the size of messages, with the error of Go's gRPC.
-            let mut server = $server::new(services.$service.clone()).max_decoding_message_size(usize::MAX);
-            Box::pin(async move {
-                let Ok(response) = server.call(request.map(Body::new)).await;
-                response
+            tonic_streams::$direction(request, services.$service.clone(), |service, request| {
+                Box::pin(async move { service.$method(request).await })
             })
         }
     };
@@ -90,8 +87,8 @@ const CALLS: &[RpcRow] = &[
     call("/etcdserverpb.KV/Txn", ByRequest, OfTxn, |services, message| Box::pin(async move { services.kv.answer_txn(message.decode()?).await })),
     call("/etcdserverpb.KV/DeleteRange", ByRequest, Writes, by_service!(kv.delete_range)),
     stream("/etcdserverpb.Watch/Watch", ByRequest, Reads, |services, request| Box::pin(services.watch(request))).without_end(),
-    stream("/etcdserverpb.Lease/LeaseKeepAlive", ByRequest, Writes, by_tonic!(LeaseServer, lease)).essential().without_end(),
-    stream("/etcdserverpb.KV/RangeStream", ByRequest, Reads, by_tonic!(KvServer, kv)),
+    stream("/etcdserverpb.Lease/LeaseKeepAlive", ByRequest, Writes, by_tonic!(both_ways, lease.lease_keep_alive)).essential().without_end(),
+    stream("/etcdserverpb.KV/RangeStream", ByRequest, Reads, by_tonic!(from_server, kv.range_stream)),
     call("/etcdserverpb.KV/Compact", Admin, Writes, confirmed!(Admin, kv.compact)).essential(),
     call("/etcdserverpb.Lease/LeaseGrant", User, Writes, confirmed!(User, lease.lease_grant)),
     call("/etcdserverpb.Lease/LeaseRevoke", ByRequest, Writes, by_service!(lease.lease_revoke)),
@@ -107,7 +104,7 @@ const CALLS: &[RpcRow] = &[
     call("/etcdserverpb.Maintenance/Defragment", Admin, Administers, by_service!(maintenance.defragment)).at_learners(),
     call("/etcdserverpb.Maintenance/Hash", Admin, Reads, by_service!(maintenance.hash)).at_learners(),
     call("/etcdserverpb.Maintenance/HashKV", Admin, Reads, by_service!(maintenance.hash_kv)).at_learners(),
-    stream("/etcdserverpb.Maintenance/Snapshot", Admin, Exports, by_tonic!(MaintenanceServer, maintenance)).at_learners(),
+    stream("/etcdserverpb.Maintenance/Snapshot", Admin, Exports, by_tonic!(from_server, maintenance.snapshot)).at_learners(),
     call("/etcdserverpb.Maintenance/MoveLeader", Admin, Administers, by_service!(maintenance.move_leader)),
     call("/etcdserverpb.Maintenance/Downgrade", Admin, Administers, confirmed!(Admin, maintenance.downgrade)),
     call("/etcdserverpb.Auth/AuthEnable", Admin, Administers, by_service!(auth.auth_enable)),
@@ -132,7 +129,7 @@ const CALLS: &[RpcRow] = &[
     call("/v3electionpb.Election/Campaign", ByRequest, Writes, by_service!(election.campaign)).without_end(),
     call("/v3electionpb.Election/Proclaim", ByRequest, Writes, by_service!(election.proclaim)),
     call("/v3electionpb.Election/Leader", ByRequest, Reads, by_service!(election.leader)),
-    stream("/v3electionpb.Election/Observe", ByRequest, Reads, by_tonic!(ElectionServer, election)).without_end(),
+    stream("/v3electionpb.Election/Observe", ByRequest, Reads, by_tonic!(from_server, election.observe)).without_end(),
     call("/v3electionpb.Election/Resign", ByRequest, Writes, by_service!(election.resign)),
     call("/decklogmove.Move/MoveStatus", User, Reads, by_service!(cluster.move_status)).at_learners(),
     call("/decklogmove.Move/SetMixed", Admin, Administers, confirmed!(Admin, cluster.set_mixed)),
@@ -145,7 +142,7 @@ const CALLS: &[RpcRow] = &[
     call("/decklogconsole.Overview/MemberStatuses", User, Reads, by_service!(maintenance.member_statuses)),
     call("/grpc.health.v1.Health/Check", Public, Reads, by_service!(health.check)).essential(),
     call("/grpc.health.v1.Health/List", Public, Reads, by_service!(health.list)),
-    stream("/grpc.health.v1.Health/Watch", Public, Reads, by_tonic!(HealthServer, health)).without_end(),
+    stream("/grpc.health.v1.Health/Watch", Public, Reads, by_tonic!(from_server, health.watch)).without_end(),
 ];
 
 pub(super) fn row_of(path: &str) -> Option<&'static RpcRow> {

@@ -1,0 +1,73 @@
+//! Serves one streaming method with tonic. A generated server would also compile the code for all other methods of its
+//! service, which the front answers itself.
+
+use std::task::{Context, Poll};
+
+use futures_util::Stream;
+use futures_util::future::BoxFuture;
+use prost::Message;
+use tonic::body::Body;
+use tonic::server::Grpc;
+use tonic::{Request, Response, Status, Streaming};
+use tower_service::Service;
+
+use crate::api::front::body::RequestBody;
+use crate::wire::MessageCodec;
+
+type Opening<S> = BoxFuture<'static, Result<Response<S>, Status>>;
+
+/// One request, and a stream of responses.
+pub(super) fn from_server<T, R, A, S>(
+    request: http::Request<RequestBody>,
+    service: T,
+    open: fn(T, Request<R>) -> Opening<S>,
+) -> BoxFuture<'static, http::Response<Body>>
+where
+    T: Clone + Send + 'static,
+    R: Message + Default + 'static,
+    A: Message + 'static,
+    S: Stream<Item = Result<A, Status>> + Send + 'static,
+{
+    let method = Method { service, open };
+    Box::pin(async move { grpc::<A, R>().server_streaming(method, request.map(Body::new)).await })
+}
+
+/// A stream of requests, and a stream of responses.
+pub(super) fn both_ways<T, R, A, S>(
+    request: http::Request<RequestBody>,
+    service: T,
+    open: fn(T, Request<Streaming<R>>) -> Opening<S>,
+) -> BoxFuture<'static, http::Response<Body>>
+where
+    T: Clone + Send + 'static,
+    R: Message + Default + 'static,
+    A: Message + 'static,
+    S: Stream<Item = Result<A, Status>> + Send + 'static,
+{
+    let method = Method { service, open };
+    Box::pin(async move { grpc::<A, R>().streaming(method, request.map(Body::new)).await })
+}
+
+/// `RequestBody` already limits the size of messages, with the error of Go's gRPC.
+fn grpc<A: Message + 'static, R: Message + Default + 'static>() -> Grpc<MessageCodec<A, R>> {
+    Grpc::new(MessageCodec::default()).max_decoding_message_size(usize::MAX)
+}
+
+struct Method<T, R, S> {
+    service: T,
+    open: fn(T, Request<R>) -> Opening<S>,
+}
+
+impl<T: Clone, R, S> Service<Request<R>> for Method<T, R, S> {
+    type Response = Response<S>;
+    type Error = Status;
+    type Future = Opening<S>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<R>) -> Opening<S> {
+        (self.open)(self.service.clone(), request)
+    }
+}
