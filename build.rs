@@ -20,7 +20,7 @@ const PROTO_FILES: [&str; 13] = [
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    // The guard's baseline and the CPU limits of tests depend on the optimization.
+    // An unoptimized server warns. The guard's baseline and the CPU limits of tests depend on the level, too.
     println!("cargo:rustc-env=DECKLOG_OPT_LEVEL={}", std::env::var("OPT_LEVEL")?);
     // See src/base/system.rs.
     println!("cargo:rustc-check-cfg=cfg(portable)");

@@ -241,6 +241,7 @@ pub(crate) async fn start_on(
     }
     observers::log_identity(&opened.data_dir);
     observers::log_protections(&config);
+    observers::log_build();
     let stages = stages::start(&config, opened, (server_tls, tokens, backup), observers, &startup)?;
     drop(early.for_others);
     let limits = ConnectionLimits::within(max_open_files, memory_limit);

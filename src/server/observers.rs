@@ -42,6 +42,15 @@ pub(super) fn log_start(config: &Config, memory_limit: usize) {
     );
 }
 
+/// `cargo run` builds without optimization, and nobody should judge or operate Decklog by such a build.
+pub(super) fn log_build() {
+    if env!("DECKLOG_OPT_LEVEL") == "0" {
+        tracing::warn!(
+            "this binary is not optimized and is several times slower; for real use, build it with cargo install"
+        );
+    }
+}
+
 /// The ids come from the data directory or from the cluster, so `log_start` does not know them yet.
 pub(super) fn log_identity(data_dir: &DataDir) {
     let (member, cluster) = (format!("{:x}", data_dir.member().0), format!("{:x}", data_dir.cluster().0));
