@@ -1,4 +1,6 @@
 //! Rules that neither the compiler nor clippy checks: module uses, file lengths, banned words.
+//!
+//! This test uses only the standard library, so that `.ci/run tidy` can run it before anything else is built.
 
 mod manual;
 mod modules;
@@ -7,8 +9,6 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-use decklog::bench::baseline::Baseline;
 
 /// The longest allowed file, in lines. Generated files are in the build directory and do not count.
 const MAX_LINES: usize = 500;
@@ -99,8 +99,8 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("src", &["\"etcdserver:"], &["src/client_error.rs"]),
     ("src", &["#[allow", "#![allow", "#[ignore", "should_panic"], &[]),
     ("tests", &["TODO", "FIXME", "#[allow", "#![allow", "#[ignore", "should_panic"], &["tests/tidy/main.rs"]),
-    // Each module has one path.
-    ("src", &["#[path"], &[]),
+    // Each module has one path. Only the files of `tests/support` are part of several crates.
+    ("src", &["#[path"], &["src/tests.rs"]),
     ("benches", &["TODO", "FIXME", "#[allow", "#![allow"], &[]),
 ];
 
@@ -256,12 +256,9 @@ fn committed_baselines_are_complete() {
     assert!(files.iter().any(|path| path.ends_with("x86_64.txt")), "x86_64.txt is missing: {files:?}");
     for path in files {
         let text = fs::read_to_string(&path).expect("the baseline is readable");
-        let baseline = Baseline::parse(&text).expect("the baseline is valid");
-        assert!(
-            baseline.counts.len() > 10 && !baseline.compiler.is_empty(),
-            "{} is incomplete",
-            path.display()
-        );
+        let is_count = |line: &&str| line.split_whitespace().nth(1).is_some_and(|n| n.parse::<u64>().is_ok());
+        let counts = text.lines().filter(is_count).count();
+        assert!(counts > 10 && text.contains("rustc "), "{} is incomplete", path.display());
     }
 }
 
