@@ -4,4 +4,6 @@
 mod cluster;
 mod coverage;
 mod model;
+#[path = "../tests/support/seeds.rs"]
+pub(crate) mod seeds;
 mod support;

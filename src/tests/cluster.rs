@@ -2,8 +2,6 @@
 //! also in one direction. Machines pause, have drifting clocks, and crash at any call with the loss of unsynced data.
 //! Their disks are full, slow or hang, and `apply` falls behind. Members are added and removed meanwhile. `simulation`
 //! lists the checks.
-//!
-//! `DECKLOG_SIM_CLUSTERS` and `DECKLOG_SIM_SEED` choose the number of clusters and the first seed.
 
 mod committed;
 mod disks;
@@ -18,15 +16,15 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use super::coverage::{Coverage, FAULTS};
-use crate::tests::support::setting;
+use super::seeds::{cases, seed, seeds};
 use simulation::{INCIDENTS, Simulation};
 
-const DEFAULT_CLUSTERS: u64 = 30;
+const CLUSTERS: u64 = 30;
 /// The voters and learners with which clusters begin.
 const SIZES: [(u64, u64); 8] = [(3, 0), (5, 0), (1, 0), (3, 0), (2, 0), (5, 0), (1, 1), (3, 0)];
 /// From this number on, the runs cover every event often.
 const MANY_CLUSTERS: u64 = 2000;
-/// The default number of clusters has each of these dozens of times.
+/// The clusters of the gate have each of these dozens of times.
 const FREQUENT_EVENTS: &[&str] = &[
     "write",
     "read",
@@ -57,9 +55,9 @@ type Run = fn(u64) -> (u64, Coverage);
 
 #[test]
 fn clusters_keep_their_promises_and_recover() {
-    let clusters = setting("DECKLOG_SIM_CLUSTERS").unwrap_or(DEFAULT_CLUSTERS);
+    let clusters = cases(CLUSTERS);
     let coverage = run_seeds(clusters, with_random_faults);
-    if clusters >= DEFAULT_CLUSTERS {
+    if clusters >= CLUSTERS {
         coverage.require(&FAULTS);
         coverage.require(FREQUENT_EVENTS);
     }
@@ -90,7 +88,7 @@ fn clusters_keep_their_promises_and_recover() {
 
 #[test]
 fn clusters_serve_their_clients_during_one_incident() {
-    let clusters = setting("DECKLOG_SIM_CLUSTERS").unwrap_or(INCIDENTS);
+    let clusters = cases(INCIDENTS);
     let coverage = run_seeds(clusters, with_one_incident);
     if clusters >= INCIDENTS {
         coverage.require(&[
@@ -111,9 +109,7 @@ fn clusters_serve_their_clients_during_one_incident() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let seed = setting("DECKLOG_SIM_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_SIM_SEED={seed}");
-    for seed in seed..seed.saturating_add(4) {
+    for seed in seeds(4) {
         for run in [with_random_faults, with_one_incident] {
             assert_eq!(run(seed).0, run(seed).0, "two runs of seed {seed} differ");
         }
@@ -133,15 +129,14 @@ fn with_one_incident(seed: u64) -> (u64, Coverage) {
 
 /// Runs the seeds on all cores. They are taken in order, and the first failure ends the test.
 fn run_seeds(clusters: u64, run: Run) -> Coverage {
-    let first = setting("DECKLOG_SIM_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_SIM_SEED={first}");
+    let first = seed();
     let (began, next, coverage) = (Instant::now(), AtomicU64::new(0), Mutex::new(Coverage::default()));
     let take = || Some(next.fetch_add(1, Ordering::Relaxed)).filter(|number| *number < clusters);
     let run_share = || {
         for seed in std::iter::from_fn(take).map(|number| first.wrapping_add(number)) {
             let Ok((_, events)) = std::panic::catch_unwind(|| run(seed)) else {
                 next.store(clusters, Ordering::Relaxed);
-                panic!("repeat with DECKLOG_SIM_CLUSTERS=1 DECKLOG_SIM_SEED={seed}");
+                panic!("repeat with DECKLOG_SEED={seed} DECKLOG_SCALE=0");
             };
             coverage.lock().add(&events);
         }

@@ -1,7 +1,5 @@
 //! Random programs on the state machine, the leases and the watch hub. The expected results come from naive models.
 //! `sim` simulates a whole member in one thread.
-//!
-//! `DECKLOG_MODEL_RUNS` sets the number of runs, and `DECKLOG_MODEL_SEED` the seed of the first one.
 
 mod checks;
 mod installing;

@@ -1,4 +1,4 @@
-//! Shared by the models and simulations: settings from the environment, seeds, copies of directories.
+//! Shared by the models and simulations: metrics, and copies of directories.
 
 use std::fs;
 use std::path::Path;
@@ -8,24 +8,6 @@ use crate::telemetry::metrics::Metrics;
 
 /// For all members of all tests, because creating them takes longer than many a run. Nothing here reads them.
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics::new(false));
-
-/// The value of a numeric environment variable.
-pub fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().expect("the variable is a number"))
-}
-
-/// A seed for each run. Each is printed, so that a failure can be repeated.
-pub fn seeds(default: u64) -> impl Iterator<Item = u64> {
-    let first = setting("DECKLOG_MODEL_SEED").unwrap_or_else(rand::random);
-    let runs = setting("DECKLOG_MODEL_RUNS").unwrap_or(default);
-    println!("DECKLOG_MODEL_SEED={first}");
-    (0..runs).map(move |run| {
-        let seed = first.wrapping_add(run);
-        // After a failure, the last printed line repeats it.
-        println!("DECKLOG_MODEL_RUNS=1 DECKLOG_MODEL_SEED={seed}");
-        seed
-    })
-}
 
 /// Copies a directory with its content.
 pub fn copy_directory(from: &Path, to: &Path) {

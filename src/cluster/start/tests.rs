@@ -2,7 +2,7 @@
 //! process is an event of its own, and opening data takes seconds. `faults` has the failures and the mistakes that come
 //! between them, `promises` the checks, and `operator` ends each wait by the words of its message.
 //!
-//! `DECKLOG_AUTO_RUNS` and `DECKLOG_AUTO_SEED` set the number of runs and the first seed. A single run prints its events.
+//! A single run, as with `DECKLOG_SCALE=0`, prints its events.
 
 mod backup;
 mod faults;
@@ -23,17 +23,18 @@ use rand::{Rng, SeedableRng};
 
 use super::inputs::AsideFolder;
 use super::notes::StartNotes;
+use crate::tests::seeds::{cases, seed};
 use process::SimulatedProcess;
 use replica::Replica;
 
 /// Production has up to five hosts. The last one is for a second cluster.
 const HOSTS: usize = 6;
 const SPARE: usize = HOSTS - 1;
-const DEFAULT_RUNS: u64 = 100;
+const RUNS: u64 = 100;
 /// With this many runs, each kind of event must have happened.
 const RUNS_FOR_COVERAGE: u64 = 2000;
 const KINDS_OF_EVENTS: usize = 33;
-/// The default number of runs has each of these dozens of times.
+/// The runs of the gate have each of these dozens of times.
 const FREQUENT_EVENTS: &[&str] = &[
     "foundings",
     "lost volumes",
@@ -138,19 +139,17 @@ fn url(address: usize) -> String {
 
 #[test]
 fn one_cluster_keeps_its_promises() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let first = number("DECKLOG_AUTO_SEED").unwrap_or_else(rand::random);
-    let runs = number("DECKLOG_AUTO_RUNS").unwrap_or(DEFAULT_RUNS);
+    let (first, runs) = (seed(), cases(RUNS));
     let mut coverage = BTreeMap::new();
     for seed in (0..runs).map(|run| first.wrapping_add(run)) {
         let run = std::panic::catch_unwind(|| World { prints: runs == 1, ..World::new(seed) }.run());
-        let counts = run.unwrap_or_else(|_printed| panic!("DECKLOG_AUTO_RUNS=1 DECKLOG_AUTO_SEED={seed}"));
+        let counts = run.unwrap_or_else(|_printed| panic!("DECKLOG_SEED={seed} DECKLOG_SCALE=0"));
         counts.into_iter().for_each(|(event, count)| *coverage.entry(event).or_insert(0) += count);
     }
-    let summary = format!("DECKLOG_AUTO_RUNS={runs} DECKLOG_AUTO_SEED={first}: {coverage:?}\n");
+    let summary = format!("{runs} runs from seed {first}: {coverage:?}\n");
     std::io::stderr().write_all(summary.as_bytes()).expect("stderr is open");
     let missing: Vec<_> = FREQUENT_EVENTS.iter().filter(|event| !coverage.contains_key(*event)).collect();
-    assert!(runs < DEFAULT_RUNS || missing.is_empty(), "this never happened: {missing:?}");
+    assert!(runs < RUNS || missing.is_empty(), "this never happened: {missing:?}");
     assert!(runs < RUNS_FOR_COVERAGE || coverage.len() >= KINDS_OF_EVENTS, "some events never happened");
 }
 

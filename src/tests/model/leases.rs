@@ -14,6 +14,7 @@ use crate::state::command::Rejection;
 use crate::state::lease::Leases;
 use crate::state::mvcc::Attachment;
 use crate::storage::{MemoryStore, Store, StoreBatch};
+use crate::tests::seeds::{scale, seeds};
 
 const STEPS: usize = 400;
 const LEASES: i64 = 6;
@@ -22,14 +23,12 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 #[test]
 fn leases_match_the_model_and_never_expire_early() {
     let mut counts = RunCounts::default();
-    for seed in crate::tests::support::seeds(2000) {
+    for seed in seeds(2000) {
         counts.add(&Run::new(seed).run());
     }
     println!("{counts:?}");
-    assert!(
-        counts.expired > 0 && counts.renewed > 0 && counts.cleared > 0 && counts.recovered > 0,
-        "{counts:?}"
-    );
+    let required = [counts.expired, counts.renewed, counts.cleared, counts.recovered];
+    assert!(scale() < 1.0 || required.iter().all(|count| *count > 0), "{counts:?}");
 }
 
 /// Counts of tested cases. A count of 0 means that the runs have missed a case.

@@ -7,8 +7,6 @@
 //! - Watchers continue without a gap or a repeat, and have seen no event that was lost.
 //!
 //! `tests::cluster` also runs single members, but with a few kinds of commands, and with no failing store.
-//!
-//! `DECKLOG_SIM_RUNS` and `DECKLOG_SIM_SEED` choose the number of runs and the first seed.
 
 mod known_bugs;
 mod member;
@@ -18,14 +16,14 @@ pub mod subscriber;
 
 use crate::storage::disk::Fault;
 use crate::tests::coverage::Coverage;
-use crate::tests::support::setting;
+use crate::tests::seeds::{cases, seed, seeds};
 use simulation::{PlannedFault, Simulation};
 
-const DEFAULT_RUNS: u64 = 100;
+const RUNS: u64 = 100;
 /// From this number on, the runs cover every event that the simulation knows.
 const MANY_RUNS: u64 = 300;
 const STARTS: usize = 6;
-/// What must happen in the default number of runs. With `RARE_EVENTS`, that is a fault in every kind of call that writes.
+/// What must happen in the runs of the gate. With `RARE_EVENTS`, that is a fault in every kind of call that writes.
 const EVENTS: &[&str] = &[
     "unanswered kept",
     "unanswered lost",
@@ -53,14 +51,9 @@ const RARE_EVENTS: &[&str] =
 
 #[test]
 fn a_member_that_crashes_keeps_its_promises() {
-    let first = setting("DECKLOG_SIM_SEED").unwrap_or_else(rand::random);
-    let runs = setting("DECKLOG_SIM_RUNS").unwrap_or(DEFAULT_RUNS);
-    println!("DECKLOG_SIM_SEED={first}");
+    let runs = cases(RUNS);
     let mut coverage = Coverage::default();
-    for run in 0..runs {
-        let seed = first.wrapping_add(run);
-        // After a failure, the last of these lines has the failed seed.
-        println!("DECKLOG_SIM_RUNS=1 DECKLOG_SIM_SEED={seed}");
+    for seed in seeds(RUNS) {
         let mut simulation = Simulation::new(seed);
         for _ in 0..STARTS {
             let planned = simulation.random_fault();
@@ -69,7 +62,7 @@ fn a_member_that_crashes_keeps_its_promises() {
         simulation.add_to(&mut coverage);
     }
     println!("{coverage:#?}");
-    if runs >= DEFAULT_RUNS {
+    if runs >= RUNS {
         coverage.require(EVENTS);
     }
     if runs >= MANY_RUNS {
@@ -80,8 +73,7 @@ fn a_member_that_crashes_keeps_its_promises() {
 /// The machine stops at each call of its second run in turn. In the third run it stops at a random call.
 #[test]
 fn promises_survive_a_stop_at_any_call() {
-    let seed = setting("DECKLOG_SIM_SEED").unwrap_or_else(rand::random);
-    println!("DECKLOG_SIM_SEED={seed}");
+    let seed = seed();
     let calls_of = |simulation: &mut Simulation| {
         simulation.run_member(PlannedFault::None);
         let before = simulation.calls();

@@ -11,6 +11,7 @@ use crate::tests::model::naive::{Event, NaiveModel, Pin};
 use crate::tests::model::programs::Programs;
 use crate::tests::model::test_member::{StorePlace, TestMember};
 use crate::tests::model::transfer::Transfer;
+use crate::tests::seeds::{scale, seeds};
 use crate::wire::etcdserverpb as pb;
 
 const STEPS: usize = 150;
@@ -20,18 +21,16 @@ const KEPT_HASHES: usize = 10;
 
 #[test]
 fn state_in_the_memory_store_matches_the_model() {
-    let transferred: u64 =
-        crate::tests::support::seeds(60).map(|seed| Run::new(seed, StorePlace::memory()).run(STEPS)).sum();
+    let transferred: u64 = seeds(60).map(|seed| Run::new(seed, StorePlace::memory()).run(STEPS)).sum();
     println!("{transferred} snapshots were transferred");
-    assert!(transferred > 0, "no snapshot was transferred");
+    assert!(scale() < 1.0 || transferred > 0, "no snapshot was transferred");
 }
 
 #[test]
 fn state_in_the_disk_store_matches_the_model() {
-    let transferred: u64 =
-        crate::tests::support::seeds(12).map(|seed| Run::new(seed, StorePlace::disk()).run(STEPS)).sum();
+    let transferred: u64 = seeds(12).map(|seed| Run::new(seed, StorePlace::disk()).run(STEPS)).sum();
     println!("{transferred} snapshots were transferred");
-    assert!(transferred > 0, "no snapshot was transferred");
+    assert!(scale() < 1.0 || transferred > 0, "no snapshot was transferred");
 }
 
 fn all_keys_at(revision: i64) -> pb::RangeRequest {

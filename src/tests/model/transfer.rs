@@ -15,6 +15,7 @@ use crate::tests::model::checks::HeldSnapshot;
 use crate::tests::model::naive::{NaiveModel, Pin};
 use crate::tests::model::programs::Programs;
 use crate::tests::model::test_member::{StorePlace, TestMember};
+use crate::tests::seeds::seeds;
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::{AlarmRequest, PutRequest};
 
@@ -204,7 +205,7 @@ fn content(pieces: &[Bytes]) -> Vec<u8> {
 /// The progress of store writes and compactions must not matter.
 #[test]
 fn members_at_the_same_entry_send_equal_snapshots() {
-    for seed in crate::tests::support::seeds(20) {
+    for seed in seeds(20) {
         let (mut member, mut programs) = member_with_history(seed);
         let mut other = member.follower(StorePlace::memory(), member.entries());
         other.publish();
@@ -222,7 +223,7 @@ fn members_at_the_same_entry_send_equal_snapshots() {
 
 #[test]
 fn damaged_pieces_are_refused_and_discarded() {
-    for seed in crate::tests::support::seeds(10) {
+    for seed in seeds(10) {
         let (mut member, mut programs) = member_with_history(seed);
         // Enough for more than one piece after any compaction.
         disarm_alarms(&mut member);
@@ -282,7 +283,7 @@ fn a_dropped_snapshot_allows_the_next_one() {
 
 #[test]
 fn a_compaction_waits_while_a_snapshot_is_sent() {
-    for seed in crate::tests::support::seeds(20) {
+    for seed in seeds(20) {
         let (mut member, _) = member_with_history(seed);
         member.settle();
         put_superseded_value(&mut member);

@@ -16,6 +16,7 @@ use crate::pipeline::watch::{HubHandle, HubInput, HubLimits, HubOptions, HubThre
 use crate::tests::model::naive::NaiveModel;
 use crate::tests::model::programs::Programs;
 use crate::tests::model::test_member::{StorePlace, TestMember};
+use crate::tests::seeds::{scale, seeds};
 use client::{Client, Counts};
 
 const STEPS: usize = 500;
@@ -25,7 +26,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 #[test]
 fn every_watcher_receives_exactly_its_events() {
     let mut counts = Counts::default();
-    for seed in crate::tests::support::seeds(150) {
+    for seed in seeds(150) {
         counts.add(&Run::new(seed).run());
     }
     println!("{counts:?}");
@@ -40,7 +41,7 @@ fn every_watcher_receives_exactly_its_events() {
         counts.canceled,
         counts.installed,
     ];
-    assert!(required.iter().all(|count| *count > 0), "{counts:?}");
+    assert!(scale() < 1.0 || required.iter().all(|count| *count > 0), "{counts:?}");
 }
 
 struct Run {
