@@ -5,9 +5,16 @@ work=$(mktemp -d)
 chmod 0755 "$work"
 declare -A job_ids
 trap 'kill "${job_ids[@]}" 2>/dev/null || true; rm -rf "$work"' EXIT
-export DECKLOG_PEERS=${DECKLOG_PEERS:-$PWD/target/peers} DECKLOG_REQUIRE_PEERS=1
-# A build that nobody edits is faster without the records for the next one, and without lines in backtraces.
-[[ -z ${CI:-} ]] || export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
+
+# The cache outlives the clone. It only saves time, and can be deleted whenever no check runs.
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/decklog
+export DECKLOG_PEERS=${DECKLOG_PEERS:-$cache/peers} DECKLOG_REQUIRE_PEERS=1
+bin=$DECKLOG_PEERS/bin
+# A fresh clone keeps its build in the cache. Nobody edits it, so it needs neither incremental builds nor debug info.
+[[ -z ${CI:-} ]] || export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target} CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
+
+[[ ! -d ../shared/released ]] || : "${DECKLOG_RELEASED:=$PWD/../shared/released}"
+export DECKLOG_RELEASED=${DECKLOG_RELEASED:-$DECKLOG_PEERS/released}
 
 die() { echo "$0: $*" >&2; exit 1; }
 
@@ -46,53 +53,16 @@ finish() { # finish NAME
   return "$status"
 }
 
-need_package() { # need_package NAME [PROGRAM]: a Debian package with a program, by default of that name
-  local as_root=()
-  type -P "${2:-$1}" >/dev/null && return
-  [[ $(id -u) == 0 ]] || as_root=(sudo)
-  "${as_root[@]}" apt-get update -qq
-  "${as_root[@]}" apt-get install -qq --yes --no-install-recommends "$1"
-}
+fetch() { tests/support/fetch.sh "$@"; }
 
-need_file_systems() {
-  need_package bindfs
-  need_package btrfs-progs mkfs.btrfs
-  need_package xfsprogs mkfs.xfs
-  need_package e2fsprogs mkfs.ext4
-}
-
-# Scripts and tests use these throughout, but a container may lack them.
-need_basics() {
-  need_package curl
-  need_package iproute2 ip
-  need_package openssl
-  need_package procps pgrep
-  need_package xz-utils xz
-  need_package zip
-  need_package zstd
-}
-
-need_peers() {
-  [[ ! -e $work/has-peers ]] || return 0
-  need_basics
-  tests/peers.sh "$DECKLOG_PEERS"
-  if command -v micromamba >/dev/null; then
-    tests/kubernetes.sh "$DECKLOG_PEERS"
-    tests/old_clients.sh "$DECKLOG_PEERS"
-    tests/s3.sh "$DECKLOG_PEERS"
-  fi
-  touch "$work/has-peers"
-}
-
-# The guard's baseline depends on how the library is divided for the compiler, so that stays as on a developer's machine.
+# The guard's baseline depends on how the compiler divides the library, so the environment must not change that.
 optimized() { env -u CARGO_INCREMENTAL cargo --config .cargo/optimized.toml "$@"; }
 
-# Servers run an optimized program. It is a copy, because each build replaces the one in the target folder.
+# Servers run an optimized binary. It is a copy, because each build replaces the one in the target directory.
 decklog=$work/decklog
 need_program() {
   [[ ! -e $decklog ]] || return 0
-  # Unlike `cargo build`, this shares the dependencies of `cargo test`.
-  optimized test --bench guard --no-run
+  optimized build
   cp "${CARGO_TARGET_DIR:-target}/debug/decklog" "$decklog"
 }
 
@@ -104,17 +74,19 @@ need_static_program() {
   local program
   [[ ! -e $static_decklog ]] || return 0
   need_program
-  # There are no examples. Asking for them gives the dependencies the features of `cargo test`, so none is built again.
-  program=$(link_static --bin decklog --examples)
+  program=$(link_static --bin decklog)
   install -D "$program" "$static_decklog"
 }
 
-# A seed that is already set has priority.
-set_seeds() { # set_seeds NUMBER
-  local name
-  for name in DECKLOG_{AUTO,BACKUP,CHECK,COMPAT,SIM,CLUSTER,MODEL,CRASH,HTTP,OPEN,STREAM,TRUST}_SEED PROPTEST_RNG_SEED; do
-    export "$name=${!name:-$1}"
-  done
+# Runs system tests by the schedule in .config/nextest.toml. nextest hides the output of passed tests, so their skips
+# come from a file.
+system_tests() { # system_tests NEXTEST_ARGUMENT...
+  local status=0
+  fetch nextest
+  : >"$work/skipped-tests"
+  DECKLOG_SKIPS=$work/skipped-tests "$bin/cargo-nextest" nextest run --test system "$@" || status=$?
+  cat "$work/skipped-tests"
+  return "$status"
 }
 
-listed_tests() { grep '^[^#]' ".ci/$1-tests"; } # listed_tests long|quiet|busy
+upgrade_tests() { DECKLOG_PROGRAM=$decklog system_tests --ignore-default-filter -E 'test(upgrades::)'; }

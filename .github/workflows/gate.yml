@@ -40,16 +40,13 @@ jobs:
           key: cargo-${{ matrix.job }}-${{ steps.rust.outputs.version }}-${{ hashFiles('Cargo.*', '.cargo/*', '.ci/common.sh') }}
           path: |
             ${{ steps.rust.outputs.home }}/registry
-            target/debug
+            ~/.cache/decklog/target/debug
       - name: Cache the fetched programs
         if: matrix.job != 'test'
         uses: actions/cache@v4
         with:
-          key: programs-${{ matrix.job }}-${{ hashFiles('.ci/run', 'tests/peers.sh', 'tests/kubernetes.sh', 'tests/old_clients.sh', 'tests/s3.sh', 'tests/clients/console/install.sh') }}
-          path: |
-            target/actionlint
-            target/linters
-            target/peers
+          key: programs-${{ matrix.job }}-${{ hashFiles('tests/support/fetch.sh') }}
+          path: ~/.cache/decklog/peers
       - name: Cache the program of the newest release
         if: matrix.job == 'rest'
         uses: actions/cache@v4
@@ -59,14 +56,15 @@ jobs:
       # So no change is merged that breaks a rolling upgrade.
       - if: matrix.job == 'rest'
         run: |
-          tests/released.sh target newest
-          echo "DECKLOG_RELEASED=$PWD/target/released" >>"$GITHUB_ENV"
+          export DECKLOG_RELEASED=$PWD/target/released
+          tests/support/fetch.sh newest-release
+          echo "DECKLOG_RELEASED=$DECKLOG_RELEASED" >>"$GITHUB_ENV"
       - run: .ci/run --job ${{ matrix.job }}
       # A part that is named fails if it has to skip.
       - if: matrix.job == 'rest'
         run: .ci/run chart
       # Each run compiles Decklog itself again, so it would only fill the cache.
-      - run: cargo clean --package decklog
+      - run: cargo clean --package decklog --target-dir ~/.cache/decklog/target
 
   oldest-rust:
     runs-on: ubuntu-24.04

@@ -9,11 +9,21 @@ permissions:
   contents: read
 
 jobs:
+  list:
+    runs-on: ubuntu-24.04
+    outputs:
+      parts: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "parts=$(.ci/nightly --list | jq --raw-input . | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
+
   nightly:
+    needs: list
     strategy:
       fail-fast: false
       matrix:
-        part: [long, soak, upgrades, clients, patroni, table, container, packages, macos, portable, arm, random, starts, disks, kubeadm, conversion, shipped, linking, bugs, fuzz, advisories]
+        part: ${{ fromJSON(needs.list.outputs.parts) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
@@ -28,7 +38,7 @@ jobs:
       - if: failure() || matrix.part == 'soak'
         uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.part }}
+          name: job-${{ strategy.job-index }}
           if-no-files-found: ignore
           path: |
             target/bugs/logs
