@@ -1,7 +1,7 @@
 //! What differs between Linux and other systems. `linux` and `portable` have the same items, and the first describes
 //! them. No other module of the server uses a call or a path that only Linux has; `tests/tidy` checks that.
 //!
-//! `build.rs` sets `cfg(portable)` for other systems, and `tests/portable.sh` sets it to test their code on Linux. No
+//! `build.rs` sets `cfg(portable)` for other systems, and `.ci/nightly portable` sets it to test them on Linux. No
 //! Cargo feature may set it: `--all-features` would then build a Linux server whose store a power cut can damage.
 
 #[cfg(not(portable))]
