@@ -19,12 +19,21 @@ export DECKLOG_RELEASED=${DECKLOG_RELEASED:-$DECKLOG_PEERS/released}
 die() { echo "$0: $*" >&2; exit 1; }
 
 timed() { # timed NAME COMMAND...
-  local began=$SECONDS
-  printf '\n== %s (after %d s)\n' "$1" "$began"
-  "${@:2}"
-  printf '== %s took %d s\n' "$1" $((SECONDS - began)) | tee --append "$work/times"
+  local TIMEFORMAT="== $1 took %0R s (CPU: %0U s user, %0S s system)"
+  printf '\n== %s (after %d s)\n' "$1" "$SECONDS"
+  # The subshell keeps the CPU time of background jobs out of the result.
+  (time "${@:2}" 2>&3 3>&-) 3>&2 2>"$work/$1.time"
+  tee --append "$work/times" <"$work/$1.time"
 }
 run() { timed "$1" "part_$1"; } # run PART
+
+# Cargo compares the times of files, so it would take another clone's newer build in the cache for one of this clone.
+distrust_builds_of_other_clones() {
+  [[ -n ${CI:-} && $(cat "$CARGO_TARGET_DIR/clone" 2>/dev/null) != "$PWD" ]] || return 0
+  find build.rs proto src tests benches -type f -exec touch {} +
+  mkdir -p "$CARGO_TARGET_DIR"
+  echo "$PWD" >"$CARGO_TARGET_DIR/clone"
+}
 
 # Tests and scripts print SKIPPED if the machine lacks something. Here that is a failure.
 run_completely() { # run_completely PART...
@@ -34,6 +43,7 @@ run_completely() { # run_completely PART...
     echo "$0: there is no part '$part': use $(compgen -A function part_ | sed 's/^part_//' | xargs)" >&2
     exit 2
   done
+  distrust_builds_of_other_clones
   for part; do
     run "$part" 2>&1 | tee "$work/output"
     if grep --text SKIPPED "$work/output" >&2; then die "the part '$part' could not run completely"; fi

@@ -90,10 +90,9 @@ fi
 tests/support/fetch.sh basics etcd strace
 use_work_directory
 built=${CARGO_TARGET_DIR:-target}/debug/decklog
-# Unlike `cargo build`, these share the dependencies of `cargo test`.
-cargo test --test tidy --no-run
+cargo build
 cp "$built" "$work/linux"
-portable_cargo test --test tidy --no-run
+portable_cargo build
 cp "$built" "$work/portable"
 compile() { cc -static -Wall -Wextra -Werror tests/platforms/portable/launch.c -o "$work/$1" "${@:2}"; }
 compile launch

@@ -35,10 +35,17 @@ fn three_members_survive_a_killed_leader_and_a_restart() {
     let leader = leader_of(&members);
     let follower = &members[(leader + 1) % members.len()];
     let events = follower.folder.path().join("events");
-    let output = File::create(&events).expect("the file is created");
-    let _watch = Process::spawn(command(follower, "watch app/ --prefix --rev=1"), output);
-    let await_events = |expected: &str| {
+    let start_watch = || {
+        let output = File::create(&events).expect("the file is created");
+        Process::spawn(command(follower, "watch app/ --prefix --rev=1"), output)
+    };
+    let mut watch = start_watch();
+    let mut await_events = |expected: &str| {
         until(follower, || {
+            // As in etcd, a slow election cancels the watch.
+            if watch.status().is_some() {
+                watch = start_watch();
+            }
             let seen = fs::read_to_string(&events).expect("the file is readable");
             if seen.contains(expected) { Ok(()) } else { Err(format!("the watch printed {seen:?}")) }
         });

@@ -51,3 +51,8 @@ fn assert_refused(output: &Output, line: &str) {
     assert_eq!(after_start_line(output), format!("decklog: {line}\n"));
     assert_eq!((output.code, output.stdout_text().as_str()), (Some(1), ""));
 }
+
+/// The warnings in a server's log, except the one that every unoptimized build logs.
+fn warnings(log: &str) -> Vec<&str> {
+    log.lines().filter(|line| line.contains("\"warn\"") && !line.contains("is not optimized")).collect()
+}

@@ -99,24 +99,16 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("src", &["\"etcdserver:"], &["src/client_error.rs"]),
     ("src", &["#[allow", "#![allow", "#[ignore", "should_panic"], &[]),
     ("tests", &["TODO", "FIXME", "#[allow", "#![allow", "#[ignore", "should_panic"], &["tests/tidy/main.rs"]),
-    // Each module has one path. Only the files of `tests/support` are part of several crates.
-    ("src", &["#[path"], &["src/tests.rs"]),
     ("benches", &["TODO", "FIXME", "#[allow", "#![allow"], &[]),
 ];
 
 /// With several packages, `cargo install --git URL` needs a package name.
 #[test]
 fn the_project_is_one_package() {
-    let listed =
-        Command::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard"]).output();
+    let Some(mut git) = git_or_skip("the_project_is_one_package") else { return };
+    let listed = git.args(["ls-files", "--cached", "--others", "--exclude-standard"]).output();
     let listed = String::from_utf8(listed.expect("git starts").stdout).expect("file names are UTF-8");
     let packages: Vec<&str> = listed.lines().filter(|name| name.ends_with("Cargo.toml")).collect();
-    if listed.is_empty() {
-        // The harness would hide the output of `eprintln!`.
-        let line = b"SKIPPED the_project_is_one_package: not a git checkout\n";
-        io::stderr().write_all(line).expect("stderr is open");
-        return;
-    }
     assert_eq!(packages, ["Cargo.toml"]);
 }
 
@@ -167,6 +159,16 @@ fn sources_contain_no_banned_words() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// Each module has one path. Only the files of `tests/support` are part of several crates.
+#[test]
+fn only_shared_test_support_is_included_by_path() {
+    for file in ["src", "tests", "benches"].into_iter().flat_map(rust_files) {
+        for line in file.text.lines().filter(|line| line.trim_start().starts_with("#[path")) {
+            assert!(line.contains("/support/"), "{}: {line}", file.name);
+        }
+    }
 }
 
 /// The sources contain each message of the server that the manual explains. `...` is a placeholder.
@@ -239,7 +241,8 @@ fn known_bug_patches_apply() {
         }
         assert!(text.contains(&format!("bug({number})")), "{name} does not use bug({number})");
     }
-    let applied = Command::new("git").args(["apply", "--check"]).args(&patches).current_dir(root).output();
+    let Some(mut git) = git_or_skip("known_bug_patches_apply") else { return };
+    let applied = git.args(["apply", "--check"]).args(&patches).current_dir(root).output();
     let applied = applied.expect("git starts");
     assert!(applied.status.success(), "a patch does not apply: {}", String::from_utf8_lossy(&applied.stderr));
 }
@@ -260,6 +263,16 @@ fn committed_baselines_are_complete() {
         let counts = text.lines().filter(is_count).count();
         assert!(counts > 10 && text.contains("rustc "), "{} is incomplete", path.display());
     }
+}
+
+/// `cargo test` must also pass without git, and in an unpacked archive of the sources.
+fn git_or_skip(test: &str) -> Option<Command> {
+    if Command::new("git").arg("rev-parse").output().is_ok_and(|output| output.status.success()) {
+        return Some(Command::new("git"));
+    }
+    // The harness would hide the output of `eprintln!`.
+    writeln!(io::stderr(), "SKIPPED {test}: not a git checkout, or git is missing").expect("stderr is open");
+    None
 }
 
 /// The cells of the first column, in the table where it has this title.

@@ -109,6 +109,7 @@ fn chosen_cells(seed: u64) -> Vec<(String, Cell)> {
         cells.retain(|(name, _)| wanted.split(',').any(|part| name.contains(part)));
         assert!(!cells.is_empty(), "DECKLOG_CELLS={wanted} names no cell");
     } else {
+        assert!(cells.len() as u64 <= 125 * SAMPLE, "`.ci/nightly disks` needs a higher scale for all cells");
         cells.truncate(cases(SAMPLE) as usize);
     }
     cells

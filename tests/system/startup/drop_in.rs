@@ -107,7 +107,7 @@ async fn variables_of_packages_start_a_server() {
         launch.variables.push((name.into(), value.into()));
     }
     let log = Server::launch(launch).await.stop().await.log();
-    let warnings: Vec<&str> = log.lines().filter(|line| line.contains("\"warn\"")).collect();
+    let warnings = super::warnings(&log);
     assert_eq!(warnings.len(), 1, "{log}");
     assert!(warnings[0].contains("--unsafe-no-fsync is set"), "{log}");
 }

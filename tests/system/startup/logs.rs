@@ -115,7 +115,7 @@ async fn unknown_variables_only_cause_warnings() {
     launch.variables.push(("ETCD_SERVICE_HOST".into(), "10.0.0.1".into()));
     launch.variables.push(("ETCD_MAX_TXN_OPS".into(), "64".into()));
     let log = Server::launch(launch).await.stop().await.log();
-    let warnings: Vec<&str> = log.lines().filter(|line| line.contains("\"warn\"")).collect();
+    let warnings = super::warnings(&log);
     assert!(
         warnings.len() == 1 && warnings[0].contains("unrecognized environment variable ETCD_SERVICE_HOST"),
         "{log}"

@@ -27,7 +27,8 @@ pub fn peer_or_skip(test: &str, name: &str) -> Option<PathBuf> {
     if found.is_none() {
         let reason =
             format!("{name} is neither in {} nor in PATH; see tests/support/fetch.sh", peers.display());
-        if FROM_CONDA.iter().any(|prefix| name.starts_with(prefix)) {
+        let has_micromamba = env::split_paths(&path).any(|directory| directory.join("micromamba").is_file());
+        if !has_micromamba && FROM_CONDA.iter().any(|prefix| name.starts_with(prefix)) {
             skip_on_this_machine(test, &format!("{reason}, which needs micromamba for it"));
         } else {
             skip(test, &reason);

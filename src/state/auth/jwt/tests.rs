@@ -1,5 +1,6 @@
 //! Tokens of every signing method, with keys from openssl.
 
+use std::io::Write;
 use std::process::Command;
 
 use super::*;
@@ -9,6 +10,19 @@ fn openssl(folder: &std::path::Path, args: &str) {
     let output =
         Command::new("openssl").args(args.split(' ')).current_dir(folder).output().expect("openssl runs");
     assert!(output.status.success(), "openssl {args}: {output:?}");
+}
+
+/// `cargo test` must pass without other programs. The gate installs OpenSSL, and reports each skip.
+fn has_openssl() -> bool {
+    let version =
+        Command::new("openssl").arg("version").output().map(|output| output.stdout).unwrap_or_default();
+    let found = version.strip_prefix(b"OpenSSL ").is_some_and(|number| !number.starts_with(b"1."));
+    if !found {
+        std::io::stderr()
+            .write_all(b"SKIPPED a test of JWT keys: OpenSSL 3 is missing\n")
+            .expect("stderr is open");
+    }
+    found
 }
 
 /// Creates the key files of a method: `private` and `public`.
@@ -52,6 +66,9 @@ fn reload_twice(jwt: &Jwt) -> Result<bool, Error> {
 
 #[test]
 fn tokens_of_every_signing_method_are_verified() {
+    if !has_openssl() {
+        return;
+    }
     for method in SIGNING_METHODS {
         let folder = tempfile::tempdir().expect("a folder");
         make_keys(folder.path(), method.name);
@@ -82,6 +99,9 @@ fn tokens_of_every_signing_method_are_verified() {
 
 #[test]
 fn the_label_of_a_key_does_not_matter() {
+    if !has_openssl() {
+        return;
+    }
     // PKCS#8, PKCS#1, SEC1, and PKCS#8 of the other algorithms.
     let names = ["RS256", "RS384", "ES384", "ES256", "EdDSA"];
     for method in SIGNING_METHODS.into_iter().filter(|method| names.contains(&method.name)) {
@@ -102,6 +122,9 @@ fn the_label_of_a_key_does_not_matter() {
 /// Users stay logged in when the keys change.
 #[test]
 fn previous_keys_stay_valid_after_a_reload() {
+    if !has_openssl() {
+        return;
+    }
     let folder = tempfile::tempdir().expect("a folder");
     let method = SIGNING_METHODS.into_iter().find(|method| method.name == "ES256").expect("a known method");
     make_keys(folder.path(), method.name);
