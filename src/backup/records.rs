@@ -174,6 +174,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn damaged_records_never_cause_a_panic(place in 0_usize..70, byte: u8, length in 1_usize..70) {
             let mut entry = Vec::new();

@@ -93,6 +93,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn parsed_durations_never_overflow_the_clock(text in "[-+0-9.hmsnuµ ]{0,24}|\\PC{0,12}") {
             if let Some(time) = parse(&text) {

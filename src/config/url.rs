@@ -235,6 +235,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn any_text_is_a_url_or_not(text in "(https?|unixs?|HTTP|x)?(://|:|/)?[\\[\\]a-z0-9.:%/ ]{0,20}|\\PC{0,20}") {
             if let Ok(url) = Url::parse(&text) {

@@ -114,6 +114,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn sealed_bytes_are_read_unchanged(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
             let mut sealed = seal(&bytes);

@@ -134,6 +134,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn quoted_bytes_are_read_back(bytes in any::<Vec<u8>>(), text in any::<String>()) {
             for bytes in [bytes, text.into_bytes()] {

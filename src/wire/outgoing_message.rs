@@ -352,6 +352,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn a_range_in_pieces_equals_the_encoded_message(
             range in range(),

@@ -177,6 +177,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn the_fields_equal_those_of_prost(
             lengths in proptest::collection::vec(

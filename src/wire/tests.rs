@@ -44,6 +44,8 @@ fn damaged(mut whole: Vec<u8>, at: prop::sample::Index, change: u8, cut: usize) 
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     #[test]
     fn encoded_pairs_are_sent_like_decoded_ones(kvs in proptest::collection::vec(pair(), 0..5), more in any::<bool>()) {
         let decoded = DecodedRange { kvs: kvs.clone(), more, count: 3 };

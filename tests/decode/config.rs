@@ -42,7 +42,8 @@ fn load(args: Vec<OsString>, env: &[(OsString, OsString)]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1500))]
+    #![proptest_config(crate::seeds::properties(1500))]
+
     #[test]
     fn any_command_line_is_accepted_or_refused(
         args in proptest::collection::vec(arg(), 0..5),

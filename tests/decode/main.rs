@@ -6,6 +6,9 @@ mod config;
 mod directory;
 mod etcd_file;
 mod log;
+#[path = "../support/seeds.rs"]
+#[expect(dead_code, reason = "other suites use more of it")]
+mod seeds;
 mod snapshot_pieces;
 mod state;
 

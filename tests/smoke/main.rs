@@ -127,6 +127,7 @@ fn until<T>(member: &Launch, mut attempt: impl FnMut() -> Result<T, String>) -> 
             Ok(value) => return value,
             Err(error) => assert!(Instant::now() < deadline, "{error}\n{}", member.log()),
         }
+        #[expect(clippy::disallowed_methods, reason = "the pause between two checks of a condition")]
         thread::sleep(POLL_INTERVAL);
     }
 }

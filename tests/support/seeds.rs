@@ -7,6 +7,8 @@
 use std::env::{self, VarError};
 use std::str::FromStr;
 
+use proptest::test_runner::{Config, RngSeed};
+
 const DEFAULT_SCALE: f64 = 0.1;
 
 fn setting<T: FromStr>(name: &str) -> Option<T> {
@@ -43,4 +45,9 @@ pub fn seeds(in_gate: u64) -> impl Iterator<Item = u64> {
     (0..cases(in_gate))
         .map(move |case| first.wrapping_add(case))
         .inspect(|seed| println!("DECKLOG_SEED={seed} DECKLOG_SCALE=0"))
+}
+
+/// The configuration of a property test that has `in_gate` cases at scale 1.
+pub fn properties(in_gate: u64) -> Config {
+    Config { rng_seed: RngSeed::Fixed(seed()), ..Config::with_cases(cases(in_gate) as u32) }
 }

@@ -30,6 +30,8 @@ fn layers_use_only_lower_layers() {
     wrong.retain(|((user, _), (used, _))| match (user.as_str(), used.as_str()) {
         // These files export the layers, and `backup` exports an item under its released path.
         ("lib" | "main" | "renamed", _) | ("backup", "renamed") => false,
+        // The compiler allows this only in the tests at the end of a file.
+        (_, "tests") => false,
         _ => depth(user).zip(depth(used)).is_none_or(|(user, used)| used < user),
     });
     assert!(wrong.is_empty(), "these modules use a higher layer, or a path without its layer: {wrong:?}");

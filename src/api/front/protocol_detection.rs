@@ -156,6 +156,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         /// For any first bytes, in chunks of any size, the protocol is detected and every byte is read again.
         #[test]
         fn any_first_bytes_are_detected_and_kept(

@@ -82,6 +82,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn any_bytes_are_counted(bytes in proptest::collection::vec(prop_oneof![0u8..5, Just(0x12), Just(0x22), any::<u8>()], 0..60)) {
             let size = TxnSize::of(&bytes);

@@ -173,6 +173,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         /// The first message is found in frames of any size, and an incomplete one is an error.
         #[test]
         fn a_message_is_taken_from_any_frames(

@@ -123,6 +123,8 @@ async fn a_cancelled_write_keeps_its_permit_briefly() {
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     /// Calls begin, change their size, and end or are cancelled in any order.
     #[test]
     fn all_waiters_are_served_and_memory_returns(

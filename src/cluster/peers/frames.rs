@@ -180,6 +180,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn messages_are_read_from_any_pieces(
             sizes in proptest::collection::vec(prop_oneof![0usize..200, 2700usize..2800], 0..20),

@@ -180,6 +180,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn the_index_matches_a_full_scan(ranges in ranges(), removed in 0usize..40, key in proptest::collection::vec(0u8..4, 0..3)) {
             let mut index = WatcherIndex::default();

@@ -108,6 +108,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn a_range_needs_permission_for_each_key(
             granted in proptest::collection::vec((key(), end(), 0..3), 0..6),

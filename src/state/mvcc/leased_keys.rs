@@ -228,6 +228,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         /// A step attaches a key, or removes a lease if it has no key.
         #[test]
         fn leased_keys_agree_with_a_map(

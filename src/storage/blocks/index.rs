@@ -173,6 +173,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         /// Each step inserts or removes a run of blocks.
         #[test]
         fn agrees_with_a_map(

@@ -21,6 +21,8 @@ pub fn is_opening(engine: &Engine) -> bool {
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     #[test]
     fn any_bytes_are_an_applied_entry_or_damaged(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
         let sealed = checksum::seal(&bytes);

@@ -114,7 +114,7 @@ fn read_ascending(store: &DiskStore, wanted: &[FullRevision]) -> Vec<Option<Byte
 
 #[test]
 fn random_operations_match_the_memory_store() {
-    for seed in 0..6 {
+    for seed in 0..crate::tests::seeds::cases(6) {
         let directory = tempfile::tempdir().expect("a directory");
         let (mut sled, memory) = (open(directory.path()), MemoryStore::new());
         let mut random = SmallRng::seed_from_u64(seed);
@@ -352,7 +352,7 @@ fn a_batch_is_written_before_the_next_one() {
 
 #[test]
 fn the_file_of_sled_stays_in_its_allocated_space() {
-    for seed in 0..3 {
+    for seed in 0..crate::tests::seeds::cases(3) {
         let directory = tempfile::tempdir().expect("a directory");
         let store = DiskStore::open(directory.path(), &DiskStoreOptions::default()).expect("opened");
         let mut random = SmallRng::seed_from_u64(seed);

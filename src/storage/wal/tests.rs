@@ -93,7 +93,7 @@ fn work(wal: &mut Wal, random: &mut SmallRng, model: &mut Model, steps: usize) -
 
 #[test]
 fn flushed_records_survive_a_crash_at_any_call() {
-    for seed in 0..60 {
+    for seed in 0..crate::tests::seeds::cases(60) {
         for stop_at in 0..60 {
             crash_at(SMALL, seed, stop_at);
             crash_at(SOME_PAGES, seed, stop_at);
@@ -340,6 +340,8 @@ fn real_files_are_reused_and_read_back() {
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     #[test]
     fn any_bytes_decode_without_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300), offset in 0usize..320) {
         let bytes = Bytes::from(bytes);

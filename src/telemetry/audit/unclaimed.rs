@@ -80,6 +80,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         /// Writes begin, are applied, are offered and end in any order. Some end without their outcome.
         #[test]
         fn each_revision_gets_exactly_one_line(steps in proptest::collection::vec((0..5, 0..8usize), 0..200)) {

@@ -83,7 +83,9 @@ fn promises_survive_a_stop_at_any_call() {
     let (log, store) = calls_of(&mut Simulation::new(seed));
     let mut coverage = Coverage::default();
     let in_log = (0..log).map(|call| PlannedFault::LogAtStart(call, Fault::Stop));
-    for planned in in_log.chain((0..store).map(|call| PlannedFault::Store(call, Fault::Stop))) {
+    let all = in_log.chain((0..store).map(|call| PlannedFault::Store(call, Fault::Stop)));
+    // Below scale 1, only a sample of the calls is tried.
+    for planned in all.step_by((log + store).div_ceil(cases(log + store)).max(1) as usize) {
         let mut simulation = Simulation::new(seed);
         simulation.run_member(PlannedFault::None);
         simulation.run_member(planned);

@@ -280,6 +280,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn messages_are_taken_from_any_frames(
             messages in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 0..6),

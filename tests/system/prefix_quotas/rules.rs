@@ -2,9 +2,8 @@
 
 use decklog::config::{self, Invocation};
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
-use crate::support::seeds::{cases, seed};
+use crate::support::seeds::properties;
 
 /// The whole configuration as text, or its error.
 fn load(flag: &str, variables: &[(&str, &str)]) -> Result<String, String> {
@@ -75,12 +74,8 @@ fn compact_when_full_needs_a_time_and_a_quota() {
     assert!(config.contains("ETCD_COMPACT_WHEN_FULL has no effect"), "{config}");
 }
 
-fn settings() -> ProptestConfig {
-    ProptestConfig { rng_seed: RngSeed::Fixed(seed()), ..ProptestConfig::with_cases(cases(256) as u32) }
-}
-
 proptest! {
-    #![proptest_config(settings())]
+    #![proptest_config(properties(256))]
     #[test]
     fn any_text_gives_rules_or_one_line(rules in "([/*%2aä \n]{0,6}=?[0-9._ä-]{0,3}(keys|MiB|b|i)?,?){0,3}") {
         let error = load(&format!("--prefix-quota={rules}"), &[]).err();

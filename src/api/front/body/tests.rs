@@ -47,6 +47,8 @@ fn a_stopping_server_closes_streams_with_an_error() {
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     #[test]
     fn messages_are_found_in_any_pieces(sizes in proptest::collection::vec(0usize..40, 0..20), piece in 1usize..50) {
         let mut bytes = Vec::new();

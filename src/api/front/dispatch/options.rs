@@ -126,6 +126,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         /// Only the forms above are accepted, and no text causes a panic.
         #[test]
         fn invalid_timeouts_are_refused(text in "[ -~]{0,12}|[0-9+ -]{0,8}[HMSmuns]") {

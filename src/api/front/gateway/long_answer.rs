@@ -156,7 +156,8 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(64))]
+        #![proptest_config(crate::tests::seeds::properties(64))]
+
         #[test]
         fn pieces_equal_the_whole_text(txn in txn(), piece in prop_oneof![1usize..9, 1000usize..200_000]) {
             let pool = DescriptorPool::decode(DESCRIPTORS).expect("descriptors come from the build");

@@ -170,6 +170,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn values_are_found_in_any_pieces(piece in 1usize..40) {
             let text = " {\"key\":\"Zm9v\"}\n{\"value\":null,\"new\":{\"a\":[\"}\\\"}\"]}} {}\n";

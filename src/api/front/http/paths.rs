@@ -97,6 +97,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         /// For any path, a redirect leads to a path that is not redirected again.
         #[test]
         fn a_redirect_is_followed_once(path in "/[a./%2eé\"<&]{0,12}") {

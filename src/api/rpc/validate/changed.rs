@@ -87,6 +87,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn a_key_is_deleted_if_any_deletion_contains_it(one in deletions(), other in deletions()) {
             let gather = |deletions: &[(Bytes, Bytes)]| {

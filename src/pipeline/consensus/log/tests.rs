@@ -58,7 +58,8 @@ fn index_at(part: u8, first: u64, last: u64) -> u64 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(100))]
+    #![proptest_config(crate::tests::seeds::properties(100))]
+
     #[test]
     fn the_log_matches_rafts_memory_storage(steps in proptest::collection::vec(step(), 1..60)) {
         let disk = MemoryDisk::default();

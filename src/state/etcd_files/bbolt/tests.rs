@@ -112,6 +112,8 @@ fn repeated_pages_are_damage() {
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     /// Damage causes an error, or changes only keys and values. The reader never panics.
     #[test]
     fn any_bytes_are_pairs_or_an_error(flips in proptest::collection::vec((0.0..1.0, any::<u8>()), 1..8), length in 0.0..1.2) {

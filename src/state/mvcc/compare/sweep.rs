@@ -179,6 +179,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::tests::seeds::properties(256))]
+
         #[test]
         fn a_sweep_agrees_with_single_compares(
             stored in proptest::collection::btree_map(0..8_u8, [0..3_i64, 0..3, 0..3, 0..3, 0..3], 0..6),

@@ -149,7 +149,7 @@ fn the_census_passes_keys_without_history() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(32))]
+    #![proptest_config(crate::tests::seeds::properties(32))]
 
     #[test]
     fn skipping_digests_changes_no_result(seed: u64) {

@@ -119,7 +119,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(crate::tests::seeds::properties(48))]
+
     #[test]
     fn trees_and_their_clones_match_a_map(steps in proptest::collection::vec(step(), 1..1500)) {
         let (mut tree, mut model) = (Tree::default(), Model::new());

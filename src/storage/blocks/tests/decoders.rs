@@ -34,6 +34,8 @@ fn changes(lengths: &[usize]) -> Vec<BlockEntry> {
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     #[test]
     fn a_decoded_block_has_all_changes(lengths in proptest::collection::vec(0usize..500, 1..30)) {
         let changes = changes(&lengths);

@@ -70,7 +70,7 @@ fn invalid_keys_are_damage() {
 #[test]
 fn random_rows_are_read_or_damage() {
     let (mut read, mut reported) = (0, 0);
-    for seed in 0..60 {
+    for seed in 0..crate::tests::seeds::cases(60) {
         let mut random = SmallRng::seed_from_u64(seed);
         let found = with_rows(|store| {
             for _ in 0..random.random_range(1..4) {
@@ -94,5 +94,8 @@ fn random_rows_are_read_or_damage() {
             Err(error) => panic!("seed {seed}: {error}"),
         }
     }
-    assert!(read > 5 && reported > 5, "{read} read, {reported} reported");
+    assert!(
+        crate::tests::seeds::scale() < 1.0 || (read > 5 && reported > 5),
+        "{read} read, {reported} reported"
+    );
 }

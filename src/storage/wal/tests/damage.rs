@@ -236,6 +236,8 @@ fn length() -> impl Strategy<Value = u32> {
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     /// The payloads are random, but their checksums are valid.
     #[test]
     fn a_payload_is_decoded_exactly_or_refused(

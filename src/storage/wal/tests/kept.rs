@@ -35,6 +35,8 @@ fn check_reads(wal: &Wal, written: &BTreeMap<u64, WalEntry>, commit: u64) {
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     #[test]
     fn kept_entries_equal_the_committed_ones(seed: u64) {
         let (mut random, disk) = (SmallRng::seed_from_u64(seed), MemoryDisk::default());

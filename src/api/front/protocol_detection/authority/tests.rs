@@ -302,6 +302,8 @@ fn an_endless_header_block_is_not_buffered() {
 }
 
 proptest! {
+    #![proptest_config(crate::tests::seeds::properties(256))]
+
     /// Several calls on one connection. Their fields use the encoder's table at random, and the bytes are split
     /// anywhere.
     #[test]
