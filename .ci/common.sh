@@ -12,6 +12,8 @@ export DECKLOG_PEERS=${DECKLOG_PEERS:-$cache/peers} DECKLOG_REQUIRE_PEERS=1
 bin=$DECKLOG_PEERS/bin
 # A fresh clone keeps its build in the cache. Nobody edits it, so it needs neither incremental builds nor debug info.
 [[ -z ${CI:-} ]] || export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target} CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
+# With the level of .cargo/optimized.toml, one build of the dependencies serves both the tests and the optimized binary.
+[[ -z ${CI:-} ]] || export CARGO_PROFILE_DEV_OPT_LEVEL=1
 
 [[ ! -d ../shared/released ]] || : "${DECKLOG_RELEASED:=$PWD/../shared/released}"
 export DECKLOG_RELEASED=${DECKLOG_RELEASED:-$DECKLOG_PEERS/released}

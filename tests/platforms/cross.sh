@@ -8,5 +8,5 @@ use_cross_rust() { # use_cross_rust PURPOSE
   [[ -z $skipped ]] || skip "$1: micromamba is missing"
   # Two compilers in one folder would replace each other's build scripts.
   export PATH=$cross/bin:$PATH CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}/cross
-  export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
+  export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_OPT_LEVEL=0
 }
