@@ -20,6 +20,8 @@ use crate::support::seeds::seed;
 
 const WRITERS: usize = 4;
 const ROUNDS: usize = 8;
+/// The engine may write nothing while the disk is briefly full. More rounds follow until one has reached it.
+const MAX_ROUNDS: usize = 10 * ROUNDS;
 /// The unit of `st_blocks` on any file system.
 const BLOCK_BYTES: u64 = 512;
 /// Starts on a full disk, each with a kill immediately after it.
@@ -147,7 +149,11 @@ async fn fail_writes_of_the_store(test: &str, fault: &str, read_meanwhile: impl 
     let member = Member::new(&folder.path().join("data")).with_bad_disk(&library, folder.path());
     let mut workload = Workload::new(WRITERS, seed);
     let mut reopened = 0;
-    for place in ["data/member/store/*/db", "data/member/store"].into_iter().cycle().take(ROUNDS) {
+    let places = ["data/member/store/*/db", "data/member/store"].into_iter().cycle();
+    for (round, place) in places.take(MAX_ROUNDS).enumerate() {
+        if round >= ROUNDS && reopened > 0 {
+            break;
+        }
         let process = member.start().await;
         workload.check(&process).await;
         let (load, full) =
@@ -172,7 +178,10 @@ async fn fail_writes_of_the_store(test: &str, fault: &str, read_meanwhile: impl 
                     () = reads => unreachable!("the loop has no end"),
                 }
                 read(&process).await;
-                reopened += process.log().matches("was reopened").count();
+                let log = process.log();
+                let troubles = log.lines().filter(|line| line.contains("space") || line.contains("full"));
+                println!("{place} was full for {full} ms: {:#?}", Vec::from_iter(troubles));
+                reopened += log.matches("was reopened").count();
                 process.kill();
             })
             .await;
