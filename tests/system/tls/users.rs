@@ -83,7 +83,9 @@ async fn certificate_name_is_the_user() {
     let (Some(etcd), Some(etcdctl)) = (peer_or_skip(test, "etcd"), peer_or_skip(test, "etcdctl")) else {
         return;
     };
-    let (expected, found) = tokio::join!(run_calls(&etcd, &etcdctl), run_calls(decklog_program(), &etcdctl));
+    // The calls of etcdctl block this thread. In a join, they could stall the other side's handshake until it times out.
+    let expected = run_calls(&etcd, &etcdctl).await;
+    let found = run_calls(decklog_program(), &etcdctl).await;
     assert_eq!(found, expected);
     let found = found[PREPARATIONS.len()..].join("\n");
     assert!(found.starts_with("put own 1: OK\n\nget own: own\n1\n\nget other: Error: "), "{found}");
