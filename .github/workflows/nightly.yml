@@ -18,8 +18,25 @@ jobs:
       - id: list
         run: echo "parts=$(.ci/nightly --list | jq --raw-input . | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
 
+  # Several parts need the binary of every release. Building them takes longer than a shard, so all jobs share them.
+  released:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the commits of the releases
+      - uses: actions/cache@v4
+        with:
+          key: all-released-${{ hashFiles('tests/system/released/*/flags.txt') }}
+          restore-keys: all-released-
+          path: ~/.cache/decklog/peers/released
+      - run: |
+          git config --global --add safe.directory "$PWD"
+          tests/support/fetch.sh released
+
   nightly:
-    needs: list
+    needs: [list, released]
     strategy:
       fail-fast: false
       matrix:
@@ -33,6 +50,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the commits of the releases
+      - uses: actions/cache/restore@v4
+        with:
+          key: all-released-${{ hashFiles('tests/system/released/*/flags.txt') }}
+          path: ~/.cache/decklog/peers/released
       - uses: ./.github/actions/prepare
       - run: .ci/nightly ${{ matrix.part }}
       - if: failure() || matrix.part == 'soak'

@@ -57,7 +57,7 @@ impl Curves {
         for (place, (title, measure)) in MEASURES.into_iter().enumerate() {
             svg += &self.panel(title, measure, TOP + (TITLE + PLOT) * (place + 1) as f64);
         }
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("soak");
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/soak");
         let written = fs::create_dir_all(&folder)
             .and_then(|()| fs::write(folder.join(name).with_extension("svg"), svg + "\n</svg>\n"));
         written.expect("the chart is written");

@@ -25,7 +25,7 @@ fn restores_on_bad_days_are_right_or_refused() {
 
 #[test]
 fn restores_on_good_days_are_never_refused() {
-    let outcomes = run_seeds(Day::Good, 4);
+    let outcomes = run_seeds(Day::Good, 5);
     assert!(outcomes.refused.is_empty(), "{outcomes:?}");
     assert!(scale() < 1.0 || outcomes.right > 0, "no restore has succeeded: {outcomes:?}");
 }
