@@ -49,5 +49,8 @@ pub fn seeds(in_gate: u64) -> impl Iterator<Item = u64> {
 
 /// The configuration of a property test that has `in_gate` cases at scale 1.
 pub fn properties(in_gate: u64) -> Config {
-    Config { rng_seed: RngSeed::Fixed(seed()), ..Config::with_cases(cases(in_gate) as u32) }
+    let config = Config::with_cases(cases(in_gate) as u32);
+    // proptest limits the total of rejected inputs, which grows with the number of cases.
+    let max_global_rejects = config.max_global_rejects.max(cases(config.max_global_rejects.into()) as u32);
+    Config { rng_seed: RngSeed::Fixed(seed()), max_global_rejects, ..config }
 }
