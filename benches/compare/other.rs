@@ -8,6 +8,8 @@ mod rejoin;
 
 use std::time::Instant;
 
+use tokio::signal::unix::{SignalKind, signal};
+
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Spread;
@@ -49,10 +51,14 @@ impl Other {
                 Self::Proxies => proxies::measure(options).await,
             }
         };
-        // An interrupt drops the measurement, which thaws and unmounts its disk, and ends its stopped member.
+        let listen = |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
+        let (mut terminate, mut hangup) = (listen(SignalKind::terminate())?, listen(SignalKind::hangup())?);
+        // A signal drops the measurement, which thaws and unmounts its disk, and ends its stopped member.
         tokio::select! {
             biased;
             _ = tokio::signal::ctrl_c() => Err("interrupted".to_owned()),
+            _ = terminate.recv() => Err("terminated".to_owned()),
+            _ = hangup.recv() => Err("the terminal was closed".to_owned()),
             result = measure => result,
         }
     }
