@@ -18,7 +18,7 @@ cd "$work"
 certificate ca /CN=ca
 certificate member /CN=a "${signed[@]}" -addext subjectAltName=IP:127.0.0.1
 chmod a+rX . ca.crt member.*
-"$root/tests/manual/block.sh" install.md 'The health check' 1 >variables
+"$root/tests/manual/block.sh" install.md 'Container health check' 1 >variables
 
 has_health() { # has_health HEALTH CONTAINER
   [[ $(docker inspect --format '{{.State.Status}} {{.State.Health.Status}}' "$2") != "running $1" ]] || return 0

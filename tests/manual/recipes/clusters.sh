@@ -75,7 +75,7 @@ production_cluster() {
 }
 
 # Other recipes refer to these steps, for one host.
-install_steps() { section production '3. Prepare a folder for each host' && section production '4. Install'; }
+install_steps() { section production '3. Prepare a directory for each host' && section production '4. Install'; }
 only_for() { sed "s/^abc\\$/$1$/; s/in a b c;/in $1;/; s/in a=[^;]*/in $1=$(address_of "$1")/"; } # only_for HOST
 install_host() { run_blocks "$(install_steps | only_for "$1")"; }
 

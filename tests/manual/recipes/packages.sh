@@ -86,12 +86,12 @@ scenario_debian_without_a_stop() {
   start_writer
   install_beside_etcd
   follow migrating systemd
-  follow after-the-move 'Finish the move' 'Copy the settings' 'Move the data'
+  follow after-the-move 'Finalize the migration' 'Copy the settings' 'Move the data'
   purge_and_reboot
   run a 'grep ^ETCD_INITIAL_CLUSTER= /etc/decklog/member.env' ETCD_INITIAL_CLUSTER=a=http://10.0.0.1:2380
-  follow after-the-move 'Turn on `auto`'
+  follow after-the-move 'Enable automatic member recovery'
   check_that_the_first_member_founds_nothing
-  follow backup 'Turn the backup on' 'Check a backup'
+  follow backup 'Enable continuous backup' 'Verify a backup'
 }
 
 # The keys are in the home of the user etcd, which the purge deletes. The files of both ports have the same names.
@@ -128,12 +128,12 @@ scenario_debian_with_tls_and_volumes() {
   run abc 'systemctl stop etcd'
   run abc 'systemctl daemon-reload && systemctl start --no-block etcd'
   run abc 'export ETCDCTL_ENDPOINTS=<ENDPOINTS> && systemctl start etcd && decklog move status' '...The next member may stop.'
-  follow after-the-move 'Finish the move' 'Copy the settings'
+  follow after-the-move 'Finalize the migration' 'Copy the settings'
   # Too early, the purge must not happen.
   run a "! { $(section after-the-move 'Remove the package' | sed -n 's/^abc\$ \(systemctl.*\)/\1/p; s/^> //p'); } && dpkg --status etcd-server" ...
-  follow_on ab after-the-move 'Or move the volume'
+  follow_on ab after-the-move 'Move a dedicated volume'
   run c 'printf "[Service]\nReadWritePaths=/srv/log\n" | install -D -m 0644 /dev/stdin /etc/systemd/system/decklog.service.d/log.conf'
-  run_blocks "$(section after-the-move 'Or move the volume' | sed 's/^abc\$/c$/; s|chown -R decklog:|& /srv/log|')"
+  run_blocks "$(section after-the-move 'Move a dedicated volume' | sed 's/^abc\$/c$/; s|chown -R decklog:|& /srv/log|')"
   mount_at_boot
   purge_and_reboot
   run abc 'mountpoint --quiet /var/lib/decklog && test -e /volume/member/decklog.json'
@@ -178,7 +178,7 @@ check_other_hosts() { # check_other_hosts INSTALL REMOVE
     decklog ctl put colour blue' OK
   run c "$main_pid >pid && $1" '...dynamic user.../usr/local/bin/decklog hides.../etc/systemd/system/decklog.service hides...'
   run c "$2 && $main_pid | cmp pid && $1" ...
-  follow_on c install 'Change from the archive to the package'
+  follow_on c install 'Switch from the archive to the package'
   run c 'etcdctl get colour --print-value-only' blue
 }
 

@@ -20,7 +20,7 @@ scenario_routine() {
   client 'ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl put audited 1' OK
   run a 'grep audited /var/log/decklog/audit.log' '{..."call":"Put",..."user":"root"...}'
   run '' 'rm root.password && sed -i s/USER=root:.*/USER=root:forgotten/ client/env'
-  follow users "If root's password is lost"
+  follow users "Reset a lost root password"
   check_colour blue
 }
 
@@ -63,7 +63,7 @@ check_new_cas() {
   check_colour blue
 }
 
-# The steps of "Change the encryption key" in backup.md. The new key alone restores new writes, but `verify` must still
+# The steps of "Rotate the encryption key" in backup.md. The new key alone restores new writes, but `verify` must still
 # ask for the old one.
 check_new_backup_key() {
   local keys with_key='--backup-key-file /root/new.key'
@@ -74,15 +74,15 @@ check_new_backup_key() {
   done
   paint blue
   wait_for_backup
-  follow backup 'Check a backup'
+  follow backup 'Verify a backup'
   run a "! decklog backup verify $backup $with_key" '...which is not in the key file...'
 }
 
 scenario_members() {
   production_cluster
-  follow disasters 'Ask each member'
+  follow disasters 'Check each member'
   run b 'systemctl stop decklog && echo damaged >/var/lib/decklog/member/decklog.json'
-  follow lost-member 'Empty the member'
+  follow lost-member 'Wipe the member'
   replace_host c
   install_host_from_archive c
   follow production '5. Start'
@@ -113,7 +113,7 @@ scenario_quorum_loss() {
   # Member b is back with an empty disk, and c is silent.
   lose_data bc
   run b 'systemctl start --no-block decklog'
-  follow quorum-loss 'Continue with one survivor'
+  follow quorum-loss 'Recover from one survivor'
   # Hosts that were powered off have joined by the time of step 4, as b and c have now. It must leave them their data.
   run_blocks "$(sed -n '/^4\. Start the other members/,/^5\./p' "$root/docs/quorum-loss.md")"
   run bc 'test -e /var/lib/decklog/member/decklog.json'
@@ -138,14 +138,14 @@ stage_split_brain() {
 
 scenario_split_brain() {
   stage_split_brain
-  follow split-brain 'Keep a side that serves'
+  follow split-brain 'Keep a running side'
   check_voters
   check_colour blue
 }
 
 scenario_resume() {
   stage_split_brain
-  follow split-brain 'Resume a side that has stopped'
+  follow split-brain 'Resume a stopped side'
   check_voters
   check_colour red
 }
@@ -156,7 +156,7 @@ scenario_restores() {
   client 'etcdctl put /shop/later kept' OK
   follow deleted-keys 'Undo a deletion'
   client 'etcdctl get --prefix /shop/ --print-value-only' $'blue\nkept'
-  follow backup 'Check a backup' 'Save a snapshot'
+  follow backup 'Verify a backup' 'Save a snapshot'
 
   # A time is refused if an election has made the times near it unsure, so this looks for one that is not.
   for _ in {1..10}; do
@@ -202,7 +202,7 @@ damage_backup() { # damage_backup [COMMAND...]: the command runs just before the
 scenario_damaged_backup() {
   production_cluster
   damage_backup
-  follow restore 'The cluster still runs'
+  follow restore 'If the cluster is still running'
   damage_backup lose_data abc
   run abc 'echo ETCD_RESTORE_FROM_BACKUP=true >>/etc/decklog/member.env && systemctl start --no-block decklog'
   follow restore 'The backup is in doubt'
@@ -221,12 +221,12 @@ scenario_space() {
   run d 'install decklog /usr/local/bin'
   values+=([KEY_FILE]=backup.key [PASSWORD_FILE]=root.password)
   wait_for_backup
-  follow backup 'Rehearse a restore'
+  follow backup 'Test a restore'
 
   local large_put='head -c 1000000 /dev/urandom | etcdctl put large'
   set_on abc ETCD_QUOTA_BACKEND_BYTES=8000000
   client "until $large_put 2>&1 | grep 'database space exceeded'; do :; done" ...
-  follow full-disk 'The quota is reached'
+  follow full-disk 'Quota exceeded'
   paint green
 
   # Member b gets a small disk, which another program fills.
@@ -259,12 +259,12 @@ scenario_from_plain_text() {
   plain_cluster
   check_sandbox 6
   follow production '1. Create the certificate authorities'
-  follow tls 'Switch from plain text to TLS' 'Check both ports'
+  follow tls 'Enable TLS on a running cluster' 'Check both ports'
   run a 'cd /etc/decklog && decklog health --endpoints https://127.0.0.1:2379 --cacert ca.crt --cert member.crt --key member.key' '... is healthy...'
-  follow users 'Turn authentication on'
-  follow backup 'Turn the backup on' 'Check a backup'
+  follow users 'Enable authentication on a running cluster'
+  follow backup 'Enable continuous backup' 'Verify a backup'
   check_upgrade_of_archive
-  follow install 'Change from the archive to the package'
+  follow install 'Switch from the archive to the package'
   check_sandbox 379
   check_colour blue
 }
@@ -274,11 +274,11 @@ scenario_from_one_ca() {
   local asks_peer='curl -s --cacert ca.crt --cert client/member.crt --key client/member.key https://10.0.0.1:2380/version || echo refused'
   one_ca_cluster
   run '' "$asks_peer" '...etcdserver...'
-  follow tls 'The quick way'
+  follow tls 'Restrict peer Common Names'
   paint red
   run '' "$asks_peer" refused
   follow production '1. Create the certificate authorities'
-  follow tls 'The full way' 'Check both ports'
+  follow tls 'Create a separate peer CA' 'Check both ports'
   paint green
   check_colour green
 }
@@ -289,7 +289,7 @@ scenario_from_etcd() {
   check_colour blue
   paint green
   values[VERSION]=3.5
-  follow migrating 'Back to etcd under systemd'
+  follow migrating 'Roll back under systemd'
   check_colour green
   check_move_of_one_member
 }
@@ -297,7 +297,7 @@ scenario_from_etcd() {
 # Debian's default is a single member, for which the page replaces the command that waits.
 check_move_of_one_member() {
   local steps pattern='replace `([^`]+)` with `([^`]+)`'
-  steps=$(section migrating systemd && section migrating 'Back to etcd under systemd')
+  steps=$(section migrating systemd && section migrating 'Roll back under systemd')
   [[ $steps =~ $pattern ]] || die 'migrating.md does not say how a single member waits'
   steps=${steps//"${BASH_REMATCH[1]}"/"${BASH_REMATCH[2]}"}
   run abc 'systemctl stop etcd'
@@ -315,14 +315,14 @@ scenario_after_the_move() {
   etcd_cluster
   follow migrating systemd
   run abc 'rm /etc/systemd/system/decklog.service && apt install ./decklog_*.deb' '.../usr/local/bin/decklog hides...'
-  follow after-the-move 'Finish the move' 'Copy the settings'
+  follow after-the-move 'Finalize the migration' 'Copy the settings'
   follow_on ab after-the-move 'Move the data'
-  follow_on c after-the-move 'Or move the volume'
+  follow_on c after-the-move 'Move a dedicated volume'
   # The old unit would found an empty cluster, and the purge would delete data that was left behind.
   run a '! systemctl start etcd' ...masked...
   run a 'mkdir -p /var/lib/etcd/left/member && touch /var/lib/etcd/left/member/decklog.json'
   run a "! { $(section after-the-move 'Remove the package' | sed -n 's/^abc\$ //p; s/^> //p'); } && rm -r /var/lib/etcd/left &&
     test -e /usr/local/bin/decklog" ...
-  follow after-the-move 'Remove the package' 'Turn on `auto`'
+  follow after-the-move 'Remove the package' 'Enable automatic member recovery'
   check_colour blue
 }

@@ -28,7 +28,7 @@ const LABELS: &str = "
 | `certificate` | the name of the flag that gives the certificate |
 | `check` | `start`, `periodic` or `compaction`: [when the members compared their data](cluster.md#compare-the-data) |
 | `kind` | `live` or `history` for bytes; `read` or `write` for calls |
-| `pool` | one of the [pools of memory](sizing.md#the-pools) |
+| `pool` | one of the [pools of memory](sizing.md#memory-pools) |
 | `prefix` | a child of `--metrics-prefix`. [Without that flag](prefix-quotas.md#api-and-metrics), these metrics are absent |
 | `To` | the id of a member, in hexadecimal |
 

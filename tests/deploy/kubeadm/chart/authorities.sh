@@ -12,9 +12,9 @@ ask_peer_port store-tls 0
 refused 'both CAs' 'helm upgrade store $chart --reuse-values --set tls.peerSecret=store-members'
 
 page=helm-certificates.md
-manual 'Give the members their own CA' 1
+manual 'Switch to a separate peer CA' 1
 for pod in store-{0,1,2}; do wait_for 300 waits_for "$pod" 'changed certificate files are in use'; done
-manual 'Give the members their own CA' 2
+manual 'Switch to a separate peer CA' 2
 has_two_cas store-members
 kill_pods 1
 check 3 "the change of the members' CA"

@@ -11,8 +11,8 @@ before=$(members | cut -d, -f1-4)
 
 refused 'no claim data-other-0' 'helm install other $chart --set takeOver=true,tls.clientCertificates=false'
 refused tls.clientCertificates 'helm install other $chart --set extraArgs={--take-over},auth.enabled=false'
-manual Move 1
-manual Move 2
+manual Migrate 1
+manual Migrate 2
 check 3 "the move from etcd"
 [[ $(members | cut -d, -f1-4) == "$before" ]] || fail "the move has changed the members"
 run 'kubectl get events --field-selector reason=FailedPreStopHook | grep shop-etcd'

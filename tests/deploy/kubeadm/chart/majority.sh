@@ -8,7 +8,7 @@ lost=$EPOCHSECONDS
 lose_volumes 0 2
 wait_for 300 waits_for store-0 --continue-alone=store-1:
 forgive_since "$lost"
-manual 'A lost majority' 1
+manual 'Quorum loss' 1
 check 3 "the loss of the majority"
 
 run 'kubectl exec store-0 -- etcdctl put colour blue'

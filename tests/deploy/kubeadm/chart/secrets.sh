@@ -13,7 +13,7 @@ is_served() { # is_served HOST:PORT SECRET: whether that port has the certificat
   [[ $(on 1 bash -c "openssl s_client -connect $1 </dev/null 2>/dev/null | openssl x509") == "$(certificate "$2")" ]]
 }
 old=$(certificate store-tls) old_peer=$(certificate store-tls-peers) pods=$(of_pods .metadata.uid)
-manual "Root's password" 1
+manual "Change the root password" 1
 run "kubectl get secret store-root --output 'jsonpath={.data.password}' | base64 -d >$writer/password"
 manual Certificates 1
 [[ $(certificate store-tls) != "$old" && $(certificate store-tls-peers) != "$old_peer" ]] || fail "a certificate is not new"
