@@ -2,6 +2,7 @@
 //! its space back by a deletion, a compaction and a defragmentation.
 
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
@@ -24,7 +25,11 @@ pub(super) fn fill(disk: &SmallDisk) {
     while rustix::fs::fallocate(&file, FallocateFlags::empty(), end, piece).is_ok() {
         end += piece;
     }
-    disk.fill();
+    // The rest goes into the same file, because XFS may now lack the space to create another one.
+    let block = vec![0xaa; 64 << 10];
+    while file.write_all_at(&block, end).is_ok() {
+        end += block.len() as u64;
+    }
 }
 
 async fn free_space(process: &Process) -> Result<(), tonic::Status> {
