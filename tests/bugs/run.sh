@@ -71,8 +71,9 @@ if [[ $mode == run ]]; then
   mkdir -p "$logs"
   git worktree prune
   [[ -e $tree/.git ]] || git worktree add --quiet --detach --force "$tree" HEAD
-  git -C "$tree" checkout --quiet --force --detach "$(git rev-parse HEAD)"
-  git -C "$tree" apply "$root"/tests/bugs/*.patch
+  # Only files whose patched content has changed are written, so another run or shard reuses the build.
+  patched=$(export GIT_INDEX_FILE=$tree.index && git read-tree HEAD && git apply --cached tests/bugs/*.patch && git write-tree)
+  git -C "$tree" read-tree --reset -u "$patched"
   (cd "$tree" && "${cargo_test[@]}" --lib --no-run)
 fi
 
