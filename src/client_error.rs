@@ -193,6 +193,13 @@ impl From<ConsensusError> for ClientError {
     }
 }
 
+/// The refusal of a standby to serve data that differs from the voters'.
+pub(crate) fn standby_diverged() -> Status {
+    Status::data_loss(
+        "decklog: the data of this standby differs from the voters'; see docs/standby.md#if-its-data-diverges",
+    )
+}
+
 /// Three errors had the code Unavailable before etcd 3.6. A Go client skips a learner only if the error has the code
 /// of its own version.
 pub(crate) fn with_code_of_etcd_3_5(status: Status) -> Status {

@@ -103,6 +103,10 @@ pub struct MemberConfig {
     pub rejoins: bool,
     /// A learner asks to be promoted when it is in sync.
     pub promote_when_ready: bool,
+    /// `--standby`. A voter ignores it.
+    pub(crate) is_standby: bool,
+    /// `--avoid-leading`.
+    pub(crate) avoids_leading: bool,
     /// Set with `--initial-cluster-state=auto`. Then `initial` need not have this member, and both ids are not used.
     pub(crate) auto: Option<AutoConfig>,
     /// Set if the data directory holds a member already, so that `initial` lacks the others that the flag names.

@@ -116,6 +116,9 @@ impl BackupWriter {
     /// Saves the rest, unless that takes long. Then it is kept for the next start.
     pub fn finish(&self) {
         self.recorder.buffer.close();
+        if self.recorder.host.has_diverged() {
+            return;
+        }
         if self.ended.recv_timeout(STOP_LIMIT) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!("stopping before the backup is complete");
         }

@@ -4,6 +4,8 @@
 //!
 //! For keys, only one comparison has consequences: fresh hashes of present data, at equal revision and compaction. A
 //! member that cannot give such a hash has no vote. So no delay, restart or older release causes an alarm.
+//!
+//! A standby has no vote either. It compares itself with the voters, and only its own difference has consequences.
 
 mod compactions;
 mod comparison;
@@ -89,7 +91,7 @@ impl CorruptionChecks {
         for (gate, is_on) in [("InitialCorruptCheck", at_start), ("CompactHashCheck", after_compactions)] {
             self.metrics.features.with_label_values(&[gate, "ALPHA"]).set(is_on.into());
         }
-        if (at_start || self.is_mixed())
+        if self.checks_at_start()
             && let Err(differs) = self.check(Occasion::Start, || may_serve.notify_one()).await
         {
             return differs;
@@ -102,9 +104,19 @@ impl CorruptionChecks {
         }
     }
 
+    fn checks_at_start(&self) -> bool {
+        if self.is_standby() && self.is_mixed() && !self.is_small() {
+            tracing::info!(
+                "skipping the hash check at startup, because etcd would pause its writes to hash a large store"
+            );
+            return false;
+        }
+        self.config.at_start || self.checks_itself()
+    }
+
     async fn check_periodically(&self) -> DataDiffers {
         if self.config.interval.is_zero() {
-            let is_cheap = || self.is_mixed() && self.reader.sizes().in_use <= MAX_MIXED_BYTES;
+            let is_cheap = || self.checks_itself() && self.is_small();
             return self.repeat(MIXED_INTERVAL, is_cheap).await;
         }
         self.repeat(self.config.interval, || self.is_responsible()).await
@@ -171,6 +183,10 @@ impl CorruptionChecks {
         let (check, hashes) = (occasion.name(), comparison.to_string());
         tracing::error!(check, hashes, "the members have different data");
         let is_outvoted = suspects.contains(&self.own);
+        if self.is_standby() {
+            let remedy = "replace this standby; see docs/standby.md#if-its-data-diverges";
+            return if is_outvoted { Err(DataDiffers { hashes, remedy }) } else { Ok(()) };
+        }
         let must_stop = match self.is_mixed() {
             true => is_outvoted,
             // As in etcd, a member that may be the wrong one does not start.
@@ -225,13 +241,28 @@ impl CorruptionChecks {
         self.metrics.corruption_checks.with_label_values(&[occasion.name(), result]).inc();
     }
 
+    /// The members to compare this one with.
     fn others(&self) -> Vec<Member> {
-        self.members.list().into_iter().filter(|member| member.id != self.own.0).collect()
+        let counts =
+            |member: &Member| if self.is_standby() { !member.is_learner } else { !member.is_standby() };
+        self.members.list().into_iter().filter(|member| member.id != self.own.0 && counts(member)).collect()
     }
 
-    /// In a mixed cluster, the leader may run etcd.
     fn is_responsible(&self) -> bool {
-        self.is_mixed() || self.consensus.status().is_leader
+        self.checks_itself() || self.consensus.status().is_leader
+    }
+
+    /// The leader does not check a standby, and in a mixed cluster it may run etcd.
+    fn checks_itself(&self) -> bool {
+        self.is_mixed() || self.is_standby()
+    }
+
+    fn is_standby(&self) -> bool {
+        self.consensus.progress().is_standby()
+    }
+
+    fn is_small(&self) -> bool {
+        self.reader.sizes().in_use <= MAX_MIXED_BYTES
     }
 
     fn is_mixed(&self) -> bool {

@@ -234,8 +234,12 @@ impl Leader {
             // A new leader may not have applied the addition of this member yet.
             self.consensus.read_barrier().await.map_err(ClientError::from)?;
         }
-        if self.members.get(MemberId(id)).is_none() {
-            return Err(ClientError::MemberNotFound.into());
+        let member = self.members.get(MemberId(id)).ok_or(ClientError::MemberNotFound)?;
+        if member.is_standby() {
+            return Err(Status::failed_precondition(format!(
+                "decklog: member {} is a standby: restart it without --standby before you promote it",
+                member.name
+            )));
         }
         self.check_is_wanted(MemberId(id))?;
         let percent = self.consensus.percent_of_log(MemberId(id)).await.map_err(ClientError::from)?;
@@ -253,7 +257,7 @@ impl Leader {
             change.kind.iter().try_for_each(change::check_for_etcd)?;
         }
         self.check_quorum(&change)?;
-        change.max_learners = Some(self.max_learners as u64);
+        change.max_learners = Some(members.learner_limit(self.max_learners) as u64);
         // An entry of etcd has no field for this limit. Its members would apply their flag, and Decklog the default.
         if members.mixed().is_some() && self.max_learners > 1 {
             change.max_learners = Some(1);

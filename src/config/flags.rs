@@ -120,6 +120,7 @@ pub const GROUPS: &[Group] = &[
     Group { name: "Features", flags: FEATURES },
     Group { name: "Unsafe feature", flags: UNSAFE_FEATURE },
     Group { name: HEALING_GROUP, flags: own::HEALING },
+    Group { name: "Member roles (not in etcd)", flags: own::ROLES },
     Group { name: "Continuous backup (not in etcd)", flags: own::BACKUP },
     Group { name: "Access (not in etcd)", flags: own::ACCESS },
     Group { name: "Audit log (not in etcd)", flags: own::AUDIT },

@@ -28,6 +28,7 @@ impl IgnoredList {
 /// # Errors
 /// See `Error`.
 pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> Result<MemberConfig, Error> {
+    let is_standby = is_standby(values)?;
     let advertise_peer_urls = values.urls("initial-advertise-peer-urls");
     if advertise_peer_urls.is_empty() {
         return Err(Error::Empty(values.setting("initial-advertise-peer-urls")));
@@ -65,8 +66,10 @@ pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> 
         features: features::build(values)?,
         promote_when_ready: match values.is_given("promote-when-ready") {
             true => values.bool("promote-when-ready"),
-            false => auto.is_some(),
+            false => auto.is_some() && !is_standby,
         },
+        is_standby,
+        avoids_leading: values.bool("avoid-leading"),
         auto,
         ignored_list,
         token: token.to_owned(),
@@ -76,6 +79,25 @@ pub fn build(values: &Values, name: &str, ignored_list: Option<IgnoredList>) -> 
         advertise_peer_urls,
         advertise_client_urls,
     })
+}
+
+/// Reads `--standby`, and refuses the flags that would make this member a voter.
+fn is_standby(values: &Values) -> Result<bool, Error> {
+    if !values.bool("standby") {
+        return Ok(false);
+    }
+    let standby = values.setting("standby");
+    if values.bool("promote-when-ready") {
+        let what = format!("it contradicts {standby}, because a standby never votes; remove one of them");
+        return Err(values.wrong("promote-when-ready", what));
+    }
+    let forces = [
+        ("force-new-cluster", values.bool("force-new-cluster")),
+        ("continue-alone", !values.text("continue-alone").trim().is_empty()),
+    ];
+    let Some((flag, _)) = forces.into_iter().find(|(_, is_set)| *is_set) else { return Ok(true) };
+    let what = format!("it contradicts {standby}; remove one of them, and see docs/standby.md#fail-over");
+    Err(values.wrong(flag, what))
 }
 
 /// The peer URLs of this member. With `auto`, also the text of an error that counts only without a member's data.

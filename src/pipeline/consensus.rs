@@ -21,6 +21,7 @@ mod read_queue;
 mod recovery;
 mod revocations;
 mod stall_detector;
+mod standby;
 mod timer;
 
 pub use raft::eraftpb::{Message, MessageType};

@@ -6,6 +6,7 @@ mod presence;
 mod readiness;
 mod root_user;
 mod services;
+mod standby;
 mod threads;
 
 use std::collections::BTreeSet;
@@ -59,6 +60,7 @@ use crate::storage::Store;
 use crate::storage::datadir::DataDir;
 use crate::telemetry::metrics::Metrics;
 use missing_members::MissingMembers;
+use readiness::ReadinessCheck;
 use threads::StageThreads;
 
 pub(super) use root_user::check_root_password_file;
@@ -227,6 +229,10 @@ fn consensus(
             None => outbound,
         }
     });
+    if config.member.is_standby {
+        parts.handle.progress().standby.enable(data_dir.member());
+    }
+    metrics.internal().avoid_leading.set(config.member.avoids_leading.into());
     Ok((peer_thread, peers, ConsensusThread::new(consensus_loop)?, parts))
 }
 
@@ -322,6 +328,9 @@ impl Stages {
     fn begin_early_jobs(&self, config: &Config, startup: Startup) -> JoinSet<()> {
         let mut jobs = JoinSet::new();
         jobs.spawn(MissingMembers::of(self).run());
+        if config.member.is_standby {
+            jobs.spawn(standby::run(self.consensus.clone(), ReadinessCheck::of(self, config)));
+        }
         jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
         jobs.spawn(startup.watch(self.reporter(config, &self.consensus), self.peers.clone()));
         jobs

@@ -34,6 +34,14 @@ pub(crate) const SIZE_KEY: &[u8] = b"s";
 /// The version of an etcd cluster until its first leader has determined it.
 const FIRST_ETCD_VERSION: &str = "3.0.0";
 
+impl Member {
+    /// A standby is a learner that has published its name, but no client URL. Applying an entry must never depend on
+    /// this, because etcd and earlier releases see an ordinary learner.
+    pub(crate) fn is_standby(&self) -> bool {
+        self.is_learner && !self.name.is_empty() && self.client_ur_ls.is_empty()
+    }
+}
+
 /// The members by id, and the ids of removed members, which may never return.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Membership {
@@ -110,6 +118,16 @@ impl Membership {
     /// The ids of the learners, for raft.
     pub fn learners(&self) -> Vec<u64> {
         self.members.values().filter(|member| member.is_learner).map(|member| member.id).collect()
+    }
+
+    pub(crate) fn standbys(&self) -> usize {
+        self.members.values().filter(|member| member.is_standby()).count()
+    }
+
+    /// The limit to propose with a new learner. Standbys do not count against `--max-learners`, so a voter can still be
+    /// replaced. In a mixed cluster they do, because etcd's entries cannot carry a limit.
+    pub(crate) fn learner_limit(&self, max_learners: usize) -> usize {
+        if self.mixed.is_some() { max_learners } else { max_learners.saturating_add(self.standbys()) }
     }
 
     /// Every member, by id.

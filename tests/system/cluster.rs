@@ -9,6 +9,7 @@
 mod alarms;
 mod audit;
 mod auto;
+mod avoid_leading;
 mod backup;
 mod calls;
 mod cancelled_lock;
@@ -51,6 +52,7 @@ mod sick_tools;
 mod slow_leader;
 mod snapshot_flow;
 mod sockets;
+pub mod standby;
 mod tls;
 pub mod unfit;
 mod users;

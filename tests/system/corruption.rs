@@ -1,6 +1,7 @@
 //! Members compare their data. A difference is planted by restoring one member from a snapshot with another value.
 //! The members use peer TLS. `cluster/no_false_alarm.rs` has the clusters without a difference.
 
+mod standby;
 mod tables;
 mod with_etcd;
 

@@ -2,6 +2,7 @@
 //! cluster. One answers most requests from its cache, and the other one sends all reads to the store.
 
 mod control_plane;
+mod faulty_standby;
 mod kubelets;
 mod lists;
 mod namespace;
@@ -34,14 +35,14 @@ use crate::tls;
 
 const TEST: &str = "kubernetes_runs_on_three_members";
 const MEMBERS: [&str; 3] = ["a", "b", "c"];
-const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const EVENTS: &str = "/api/v1/namespaces/default/events";
 const SHARED: &str = "/api/v1/namespaces/default/configmaps/shared";
 /// The leader is killed after this number of changes. The test ends after three times as many.
 const CHANGES: usize = 20;
 
 /// An API server, with a proxy that offers it over plain HTTP on loopback.
-struct Api {
+pub struct Api {
     server: CapturedProcess,
     _proxy: CapturedProcess,
     /// The port of the proxy.
@@ -54,11 +55,23 @@ struct Api {
 
 impl Api {
     /// Starts kube-apiserver and its proxy, kubectl, without waiting until they are ready.
-    fn start((api_server, kubectl): (&Path, &Path), store: &Store, more_flags: &[&str]) -> Self {
+    fn start(programs: (&Path, &Path), store: &Store, more_flags: &[&str]) -> Self {
+        Self::start_on(programs, &store.urls, &store.authority, more_flags)
+    }
+
+    /// The same for any members with these client URLs.
+    pub fn start_on(
+        (api_server, kubectl): (&Path, &Path),
+        urls: &[String],
+        authority: &Authority,
+        more_flags: &[&str],
+    ) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let secure_port = free_port();
         let server = CapturedProcess::spawn(
-            Command::new(api_server).args(flags(store, folder.path(), secure_port)).args(more_flags),
+            Command::new(api_server)
+                .args(flags(urls, authority, folder.path(), secure_port))
+                .args(more_flags),
         );
         let mut proxy = Command::new(kubectl);
         proxy.args(["proxy", "--port=0", "--token=secret", "--insecure-skip-tls-verify"]);
@@ -91,14 +104,14 @@ impl Api {
     }
 
     /// The status and the object of the answer. Without an answer, the status is 0.
-    fn ask(&self, method: &str, path: &str, object: &Value) -> (u16, Value) {
+    pub fn ask(&self, method: &str, path: &str, object: &Value) -> (u16, Value) {
         match self.send(method, path, &object.to_string()) {
             Ok(answer) => (answer.status, serde_json::from_str(&answer.body).unwrap_or_default()),
             Err(_) => (0, Value::Null),
         }
     }
 
-    fn get(&self, path: &str) -> (u16, Value) {
+    pub fn get(&self, path: &str) -> (u16, Value) {
         self.ask("GET", path, &Value::Null)
     }
 
@@ -107,7 +120,7 @@ impl Api {
         self.ask("PATCH", path, fields).0
     }
 
-    async fn wait_until_ready(&self) {
+    pub async fn wait_until_ready(&self) {
         let is_ready = wait_for(async || (self.get("/readyz").0 == 200).then_some(())).await;
         assert!(is_ready.is_some(), "the API server is not ready; {}", self.server.output_so_far());
     }
@@ -160,7 +173,7 @@ impl Api {
     }
 }
 
-fn version_of(object: &Value) -> String {
+pub fn version_of(object: &Value) -> String {
     object["metadata"]["resourceVersion"].as_str().expect("an object has a version").to_owned()
 }
 
@@ -169,14 +182,14 @@ fn field_count(object: &Value) -> usize {
 }
 
 /// The flags of an API server with its files in `folder`.
-fn flags(store: &Store, folder: &Path, port: u16) -> Vec<String> {
+fn flags(urls: &[String], authority: &Authority, folder: &Path, port: u16) -> Vec<String> {
     let at = |name: &str| folder.join(name).display().to_string();
     std::fs::write(at("tokens"), "secret,admin,1,\"system:masters\"\n").expect("the file can be written");
     vec![
-        format!("--etcd-servers={}", store.urls.join(",")),
-        format!("--etcd-cafile={}", store.authority.file("ca.crt")),
-        format!("--etcd-certfile={}", store.authority.file("client.crt")),
-        format!("--etcd-keyfile={}", store.authority.file("client.key")),
+        format!("--etcd-servers={}", urls.join(",")),
+        format!("--etcd-cafile={}", authority.file("ca.crt")),
+        format!("--etcd-certfile={}", authority.file("client.crt")),
+        format!("--etcd-keyfile={}", authority.file("client.key")),
         format!("--secure-port={port}"),
         "--bind-address=127.0.0.1".to_owned(),
         // Nothing connects to this address, but it must not be a loopback address.
@@ -266,7 +279,7 @@ async fn place_of_leader(members: &[Server]) -> Option<usize> {
     None
 }
 
-fn config_map(name: &str) -> Value {
+pub fn config_map(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}})
 }
 

@@ -13,7 +13,7 @@ use super::body::gzip;
 use crate::base::ids::MemberId;
 use crate::base::long_work;
 use crate::base::version::{CLUSTER_VERSION, reported_version};
-use crate::client_error::ClientError;
+use crate::client_error::{ClientError, standby_diverged};
 use crate::pipeline::consensus::Handle;
 use crate::state::alarm::Alarms;
 use crate::state::mvcc::Reader;
@@ -190,7 +190,10 @@ impl HttpEndpoints {
     }
 
     async fn checks(&self, kind: &str, checks: &[Check], query: &Query<'_>) -> HttpResponse {
-        let excluded: Vec<&str> = query.values("exclude").collect();
+        let mut excluded: Vec<&str> = query.values("exclude").collect();
+        if checks == READY_CHECKS && self.consensus.progress().is_standby() {
+            excluded.push(Check::NonLearner.name());
+        }
         let has_disk = checks == READY_CHECKS && !excluded.contains(&"disk");
         let (disk, mut failed) = has_disk.then(|| self.disk_check()).flatten().unwrap_or_default();
         if failed {
@@ -234,6 +237,12 @@ impl HttpEndpoints {
         match check {
             Check::DataCorruption if self.alarms.is_active(AlarmType::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
+            }
+            // The liveness check still passes, because a restart would not repair the data.
+            Check::DataCorruption | Check::LinearizableRead
+                if self.consensus.progress().standby.has_diverged() =>
+            {
+                Err(standby_diverged().message().to_owned())
             }
             Check::DataCorruption => Ok(()),
             Check::NonLearner if self.consensus.status().is_learner => {

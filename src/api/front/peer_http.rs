@@ -63,7 +63,7 @@ fn json_answer(cluster: ClusterId, body: &str) -> HttpResponse {
     answer
 }
 
-/// Leaves out empty fields.
+/// Leaves out empty fields, except the client URLs of a standby: Patroni requires that field.
 fn to_json(member: Member) -> Value {
     let mut fields = Map::new();
     fields.insert("id".to_owned(), json!(member.id));
@@ -74,7 +74,7 @@ fn to_json(member: Member) -> Value {
     if !member.name.is_empty() {
         fields.insert("name".to_owned(), json!(member.name));
     }
-    if !member.client_ur_ls.is_empty() {
+    if !member.client_ur_ls.is_empty() || member.is_standby() {
         fields.insert("clientURLs".to_owned(), json!(member.client_ur_ls));
     }
     Value::Object(fields)

@@ -17,7 +17,7 @@ use super::writes::{self, Admission};
 use super::{moving, range_stream, reads, usage, validate};
 use crate::base::budget::{Account, Lane, Permit, SMALL_BYTES, WritePermit};
 use crate::base::ids::Revision;
-use crate::client_error::{ClientError, wrong_outcome};
+use crate::client_error::{ClientError, standby_diverged, wrong_outcome};
 use crate::pipeline::consensus::Handle;
 use crate::state::command::{Kind, Outcome};
 use crate::state::mvcc::{MayLoad, Operations, ReadCost, Reader, Snapshot, TxnPath};
@@ -58,6 +58,9 @@ impl KvService {
     }
 
     pub(super) async fn barrier(&self, serializable: bool) -> Result<(), Status> {
+        if self.consensus.progress().standby.has_diverged() {
+            return Err(standby_diverged());
+        }
         if serializable {
             return Ok(());
         }

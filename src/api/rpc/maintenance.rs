@@ -15,7 +15,7 @@ use super::snapshot;
 use crate::base::ids::{MemberId, Revision};
 use crate::base::long_work;
 use crate::base::version::{CLUSTER_VERSION, DOWNGRADE_VERSION, RELEASE_OF_USERS, reported_version};
-use crate::client_error::{ClientError, UNKNOWN_METHOD, read_error_status, wrong_outcome};
+use crate::client_error::{ClientError, UNKNOWN_METHOD, read_error_status, standby_diverged, wrong_outcome};
 use crate::cluster::peers::Peers;
 use crate::pipeline::consensus::Handle;
 use crate::pipeline::persist::Mailbox;
@@ -162,6 +162,9 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         log_administration(&request, "Snapshot");
+        if self.consensus.progress().standby.has_diverged() {
+            return Err(standby_diverged());
+        }
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_all_taken| {
             let most = snapshot::MAX_SNAPSHOTS;
             Status::resource_exhausted(format!("decklog: {most} snapshots are being read: try again later"))

@@ -33,6 +33,10 @@ pub(crate) trait BackupHost: Send + Sync {
     /// The note about this target, from before the start.
     fn read_note(&self) -> Option<BackupNote>;
     fn write_note(&self, note: &BackupNote) -> io::Result<()>;
+    /// Whether this member is a standby whose data is known to be wrong. It must not write the backup.
+    fn has_diverged(&self) -> bool {
+        false
+    }
     /// Runs long work, while the writer continues.
     fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 }
@@ -93,6 +97,10 @@ impl BackupHost for ServerHost {
 
     fn write_note(&self, note: &BackupNote) -> io::Result<()> {
         self.note.write(note)
+    }
+
+    fn has_diverged(&self) -> bool {
+        self.consensus.progress().standby.has_diverged()
     }
 
     fn spawn(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {

@@ -145,6 +145,9 @@ impl SegmentWriter {
     }
 
     fn change_phase(&mut self, work: impl FnOnce(&mut Self, Phase) -> Result<Phase, Error>) {
+        if self.recorder.host.has_diverged() {
+            return self.upkeep.resign();
+        }
         // After a failure, the segment may exist or not, and others may have continued. So the member looks again.
         let after_failure = match self.phase {
             Phase::Untested => Phase::Untested,

@@ -79,13 +79,23 @@ impl CorruptionChecks {
         if !different.is_empty() {
             let members: Vec<_> = different.iter().map(|member| format!("{member:x}")).collect();
             let members = members.join(",");
+            if self.is_standby() && 2 * different.len() <= self.others().len() {
+                // Only a majority of the voters can outvote a standby, so their present data would decide nothing.
+                tracing::warn!(
+                    revision,
+                    members,
+                    "some voters have another hash of a compaction; compare them with etcdctl endpoint hashkv --cluster"
+                );
+                return Ok(());
+            }
             tracing::warn!(
                 revision,
                 members,
                 "the hashes of a compaction differ: comparing the present data"
             );
-            // A difference that is still there raises the alarm again after a disarm.
-            if self.check(Occasion::Compaction, || ()).await? {
+            // A difference that is still there raises the alarm again after a disarm. A standby raises none, so
+            // it makes the voters hash all their data at most once for each compaction.
+            if self.check(Occasion::Compaction, || ()).await? || self.is_standby() {
                 check.done.extend(different);
             }
         } else if skipped.is_empty() {

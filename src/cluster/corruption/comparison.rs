@@ -72,6 +72,8 @@ pub(super) struct Comparison {
     pub votes: BTreeMap<MemberId, Vote>,
     /// For each member without a vote, its id and the reason.
     pub skipped: Vec<String>,
+    /// This member, if it is a standby. It can be outvoted, but is no part of a majority.
+    standby: Option<MemberId>,
 }
 
 impl Comparison {
@@ -80,8 +82,9 @@ impl Comparison {
         if self.votes.values().min() == self.votes.values().max() {
             return VoteResult::Equal;
         }
-        let all = self.votes.len() + self.skipped.len();
-        let is_majority = |vote: &&Vote| 2 * self.votes.values().filter(|other| other == vote).count() > all;
+        let counted = || self.votes.iter().filter(|(id, _)| Some(**id) != self.standby).map(|(_, vote)| vote);
+        let all = counted().count() + self.skipped.len();
+        let is_majority = |vote: &&Vote| 2 * counted().filter(|other| other == vote).count() > all;
         let Some(majority) = self.votes.values().find(is_majority) else { return VoteResult::NoMajority };
         let others = self.votes.iter().filter(|(_, vote)| *vote != majority);
         VoteResult::Outvoted(others.map(|(member, _)| *member).collect())
@@ -112,6 +115,12 @@ impl fmt::Display for Comparison {
 }
 
 impl CorruptionChecks {
+    /// A comparison that has only this member's vote so far.
+    pub(super) fn begin_comparison(&self, subject: Subject, own: Vote) -> Comparison {
+        let (votes, standby) = (BTreeMap::from([(self.own, own)]), self.is_standby().then_some(self.own));
+        Comparison { subject, votes, skipped: Vec::new(), standby }
+    }
+
     /// `confirmed` is called once a majority has this member's hash, without waiting for the other answers.
     pub(super) async fn compare(&self, confirmed: impl Fn()) -> Result<Comparison, Error> {
         for _ in 1..ATTEMPTS {
@@ -152,8 +161,7 @@ impl CorruptionChecks {
         }
         // After the barrier, this member has applied all entries that any answer includes.
         self.consensus.read_barrier().await?;
-        let votes = BTreeMap::from([(self.own, Vote::Hash(own.hash))]);
-        let mut comparison = Comparison { subject: Subject::Keys(own), votes, skipped: Vec::new() };
+        let mut comparison = self.begin_comparison(Subject::Keys(own), Vote::Hash(own.hash));
         for (member, answer) in answers {
             match answer.map_err(|error| error.to_string()).and_then(|answer| self.vote(answer, own)) {
                 Ok(vote) => drop(comparison.votes.insert(member, vote)),

@@ -1,8 +1,6 @@
 //! The comparison of leases, users and roles, which HashKV does not cover. They have no revisions, so members compare
 //! their sums after the same entry of the log. That reads no data.
 
-use std::collections::BTreeMap;
-
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
@@ -66,8 +64,7 @@ impl CorruptionChecks {
         let ask =
             async |member| (member, route::ask_for_sums(self.cluster, member, index, &self.tls, time).await);
         let mut calls: FuturesUnordered<_> = others.iter().map(ask).collect();
-        let votes = BTreeMap::from([(self.own, Vote::Tables(own))]);
-        let mut comparison = Comparison { subject: Subject::Tables(index), votes, skipped: Vec::new() };
+        let mut comparison = self.begin_comparison(Subject::Tables(index), Vote::Tables(own));
         let (mut equal, mut earlier_releases) = (1_usize, 0_usize);
         while let Some((member, answer)) = calls.next().await {
             match answer {

@@ -71,7 +71,7 @@ impl Leader {
     fn has_unwanted(&self) -> bool {
         let members = self.members.now();
         let size = members.wanted_size();
-        size.is_some() && members.list().iter().any(|member| !size::is_wanted(&member.name, size))
+        size.is_some() && members.list().iter().any(|member| !size::is_member_wanted(member, size))
     }
 
     /// A member with a stalled disk may stay connected, so its progress counts, too.

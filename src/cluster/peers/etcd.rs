@@ -16,6 +16,7 @@ mod frames;
 mod messages;
 mod routes;
 mod session;
+mod snapshot_pause;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -44,6 +45,7 @@ pub(super) use client::version_at;
 pub(super) use frames::fuzz;
 pub(crate) use routes::{DECKLOG_HEADER, is_etcd_route};
 use session::Session;
+use snapshot_pause::SnapshotPause;
 
 const AUTHENTICATION_IS_ON: &str = "etcd cannot mix with Decklog: authentication is on; disable it at the leader, or \
                                     convert all members to the same program";
@@ -61,6 +63,8 @@ pub(super) struct EtcdMembers {
     has_joined: bool,
     /// Holds a snapshot from etcd until it is converted.
     snapshot_file: PathBuf,
+    /// Only a standby pauses.
+    snapshot_pause: SnapshotPause,
     versions: EtcdVersions,
     requests: RequestRoom,
     confirmation: LastConfirmation,
@@ -75,6 +79,7 @@ impl EtcdMembers {
             allows_untested: AtomicBool::new(false),
             has_joined: data_dir.initial().is_none(),
             snapshot_file: data_dir.store().with_file_name("received.db"),
+            snapshot_pause: SnapshotPause::default(),
             versions: EtcdVersions::next_to(&data_dir.store()),
             requests: RequestRoom::new(),
             confirmation: LastConfirmation::default(),
@@ -111,6 +116,9 @@ impl Peers {
         let count = messages.len();
         if self.only_follows_etcd() {
             messages.retain(|message| FROM_FOLLOWER.contains(&message.kind));
+        }
+        if self.0.etcd.snapshot_pause.is_active() {
+            messages.clear();
         }
         let is_complete = messages.len() == count;
         Some(session.push(messages).and(is_complete.then_some(()).ok_or_else(Vec::new)))

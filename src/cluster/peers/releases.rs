@@ -34,7 +34,7 @@ impl Peers {
         self.all_know(RELEASE)
     }
 
-    /// Checks that all members are connected and run a Decklog that can mix with etcd.
+    /// Checks that all members except standbys are connected and run a Decklog that can mix with etcd.
     ///
     /// # Errors
     /// `FailedPrecondition`, `Unavailable`: which member prevents it, and what to do.
@@ -42,6 +42,7 @@ impl Peers {
         for member in self.0.tables.members.list().iter().filter(|member| member.id != self.0.member.0) {
             let (id, name) = (MemberId(member.id), &member.name);
             let why = match consensus.progress().connections.since(id) {
+                None if member.is_standby() => continue,
                 None => "is not connected: start it, or remove it",
                 Some(_) if self.runs_etcd(id) => "runs etcd: convert it first",
                 Some(_) => continue,
@@ -57,7 +58,7 @@ impl Peers {
     }
 
     /// Like `all_know`, but members that are to be removed need not have connected. They may have an older release, and
-    /// would then be refused. So the others must be a quorum.
+    /// would then be refused. So the others must be a quorum. A standby never needs to have connected.
     pub(crate) fn all_staying_know(&self, needed: u32, stays: impl Fn(&str) -> bool) -> Result<(), Status> {
         if self.0.tables.needed_release() >= needed {
             return Ok(());
@@ -76,7 +77,7 @@ impl Peers {
                     );
                     return Err(Status::failed_precondition(text));
                 }
-                None if knows_quorum && !stays(name) => {}
+                None if knows_quorum && (!stays(name) || member.is_standby()) => {}
                 None => {
                     let text = format!(
                         "decklog: member {id:x} ({name}) has not connected yet, and may not support this request: \

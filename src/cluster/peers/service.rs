@@ -16,6 +16,7 @@ use super::{
     SENDER_RELEASE, TO,
 };
 use crate::base::ids::{LeaseId, MemberId};
+use crate::client_error::standby_diverged;
 use crate::cluster::leader::{Leader, MAX_RENEWALS};
 use crate::pipeline::consensus::{Handle, Message};
 use crate::state::command::MemberChange;
@@ -258,6 +259,9 @@ impl Peer for PeerService {
 
     async fn state(&self, request: Request<pb::StateRequest>) -> Result<Response<Self::StateStream>, Status> {
         let to = self.caller(request.metadata()).await?.id;
+        if self.consensus.progress().standby.has_diverged() {
+            return Err(standby_diverged());
+        }
         let pieces = self.provide_snapshot(to, request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(pieces))))
     }

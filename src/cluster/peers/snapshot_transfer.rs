@@ -31,7 +31,7 @@ pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const OFFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time from the last piece to the answer. Meanwhile the receiver gets the pieces under way, makes the snapshot
 /// durable, and recovers from it.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Peers {
     /// Keeps a finished snapshot for a member. It is sent if raft asks for it within `OFFER_TIMEOUT`.

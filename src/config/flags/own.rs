@@ -61,6 +61,21 @@ pub(super) const HEALING: &[Flag] = &[
     ),
 ];
 
+pub(super) const ROLES: &[Flag] = &[
+    honoured(
+        "standby",
+        Bool,
+        "false",
+        "Stay a learner: keep a full copy, but never vote or publish client URLs",
+    ),
+    honoured(
+        "avoid-leading",
+        Bool,
+        "false",
+        "Transfer leadership to a healthy voter that does not have this flag",
+    ),
+];
+
 pub(super) const BACKUP: &[Flag] = &[
     honoured("backup-to", Text, "", "Save every change in this directory, or in s3://BUCKET/PREFIX"),
     honoured("backup-keep", Text, "7d", "How long each moment can be restored from the backup"),

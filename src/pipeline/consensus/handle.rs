@@ -151,6 +151,10 @@ impl Handle {
         command: &Command,
         event: fn(Proposal) -> LoopEvent,
     ) -> Result<SubmittedCommand<'_>, ConsensusError> {
+        // A standby may have wrong data or flags, so it changes nothing in the cluster but its own name.
+        if self.progress.is_standby() && !matches!(command.kind, Some(Kind::MemberAttributes(_))) {
+            return Err(ConsensusError::NotLeader);
+        }
         let (allowed_when_full, is_essential) = (command::allowed_when_full(command), is_essential(command));
         let status = self.progress.status();
         let is_behind = status.committed.index.0 > status.applied.index.0 + MAX_APPLY_BACKLOG

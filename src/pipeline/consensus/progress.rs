@@ -17,6 +17,7 @@ use super::node::ProposalOrigin;
 use super::read_index::GrantedReads;
 use super::revocations::Revocations;
 use super::stall_detector::StallDetector;
+use super::standby::StandbyState;
 use crate::base::clock::Clock;
 use crate::base::ids::{LeaseId, LogIndex, LogPosition, MemberId, Term};
 use crate::base::reply_queue::Outbox;
@@ -64,6 +65,7 @@ pub struct Progress {
     pub connections: Connections,
     pub stall_detector: StallDetector,
     pub(crate) health: Health,
+    pub(crate) standby: StandbyState,
     pub(crate) store_thread: WatchedThread,
     pub(crate) apply_thread: WatchedThread,
     /// The loop runs a turn of `apply`, which may read the store.
@@ -155,6 +157,14 @@ impl Progress {
     /// See `Membership::mixed`.
     pub(crate) fn mixed(&self) -> Option<String> {
         self.members.get()?.now().mixed().map(str::to_owned)
+    }
+
+    /// Whether this member has `--standby`, and is a learner or still joining. Raft's configuration counts, too, because
+    /// etcd before 3.5.31 may list a learner as a voter.
+    pub(crate) fn is_standby(&self) -> bool {
+        let Some(own) = self.standby.member.get() else { return false };
+        let lists_voter = |members: &Members| members.now().get(*own).is_some_and(|it| !it.is_learner);
+        self.is_learner.load(Ordering::Acquire) || !self.members.get().is_some_and(lists_voter)
     }
 
     /// Whether the log may revoke this lease in an entry that is not applied yet. Only a leader that has applied an

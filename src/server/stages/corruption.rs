@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 
 use super::super::Error;
 use super::super::stop::StageEnd;
-use super::Stages;
+use super::{Stages, standby};
 use crate::cluster::corruption::CorruptionChecks;
 use crate::config::Config;
 
@@ -35,6 +35,17 @@ impl Stages {
         let passed = may_serve.clone();
         jobs.spawn(async move {
             let reason = checks.run(&may_serve).await.to_string();
+            // A standby does not exit, because each restart would make the voters hash their data again. If it is
+            // promoted later, it stops like any voter with wrong data.
+            let progress = checks.consensus.progress();
+            if progress.is_standby() {
+                progress.standby.mark_diverged();
+                tracing::error!(reason, "this standby has stopped its backup, and refuses reads");
+                may_serve.notify_one();
+                while progress.is_standby() {
+                    tokio::time::sleep(standby::CHECK_INTERVAL).await;
+                }
+            }
             // The receiver is gone when the process ends.
             drop(tell.try_send(Error::Stage { stage: "this member", reason }));
         });

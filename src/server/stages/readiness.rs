@@ -15,10 +15,11 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 
 /// The handles that the wait needs.
-struct ReadinessCheck<'a> {
+pub(super) struct ReadinessCheck {
     own: MemberId,
-    consensus: &'a Handle,
-    members: &'a Members,
+    consensus: Handle,
+    members: Members,
+    attributes: Attributes,
 }
 
 impl Stages {
@@ -29,10 +30,10 @@ impl Stages {
     pub(super) async fn become_ready(&mut self, config: &Config) -> Result<(), Error> {
         let (mut removed, mut lost_data) = (self.peers.removed(), self.peers.lost_data());
         let own = self.data_dir.member();
-        let check = ReadinessCheck { own, consensus: &self.consensus, members: &self.tables.members };
+        let check = ReadinessCheck::of(self, config);
         let root = RootSetup::of(self, config);
         let prepare = async {
-            check.until_ready(config).await.map_err(Error::NotReady)?;
+            check.until_ready().await.map_err(Error::NotReady)?;
             if let Some(root) = root { root.run().await } else { Ok(()) }
         };
         let ready = tokio::select! {
@@ -51,34 +52,47 @@ impl Stages {
     }
 }
 
-impl ReadinessCheck<'_> {
+impl ReadinessCheck {
+    pub fn of(stages: &Stages, config: &Config) -> Self {
+        let mut client_urls: Vec<String> =
+            config.member.advertise_client_urls.iter().map(ToString::to_string).collect();
+        // etcd lists them in this order.
+        client_urls.sort_unstable();
+        Self {
+            own: stages.data_dir.member(),
+            consensus: stages.consensus.clone(),
+            members: stages.tables.members.clone(),
+            attributes: Attributes { name: config.name.clone(), client_urls },
+        }
+    }
+
     /// Waits for a read barrier. It ends when there is a leader, and this member has applied everything acknowledged so
     /// far.
-    async fn until_ready(&self, config: &Config) -> Result<(), ConsensusError> {
+    pub async fn until_ready(&self) -> Result<(), ConsensusError> {
         while let Err(error) = self.consensus.read_barrier().await {
             if !error.is_timeout() {
                 return Err(error);
             }
         }
-        self.announce(config).await
+        self.announce().await
     }
 
     /// Proposes the name and the client URLs, so that every member knows them. Does nothing when they have not changed.
-    async fn announce(&self, config: &Config) -> Result<(), ConsensusError> {
-        let mut client_urls: Vec<String> =
-            config.member.advertise_client_urls.iter().map(ToString::to_string).collect();
-        // etcd lists them in this order.
-        client_urls.sort_unstable();
-        let attributes = Attributes { name: config.name.clone(), client_urls };
+    async fn announce(&self) -> Result<(), ConsensusError> {
         loop {
+            let mut attributes = self.attributes.clone();
+            if self.consensus.progress().is_standby() {
+                // Clients such as Patroni use every listed URL, and a learner refuses their requests.
+                attributes.client_urls.clear();
+            }
             let known = self.members.get(self.own);
             let is_known = |known: &pb::Member| {
-                known.name == config.name && known.client_ur_ls == attributes.client_urls
+                known.name == attributes.name && known.client_ur_ls == attributes.client_urls
             };
             if known.as_ref().is_some_and(is_known) {
                 return Ok(());
             }
-            let member_attributes = Some(attributes.clone());
+            let member_attributes = Some(attributes);
             let request = ClusterMemberAttrSetRequest { member_id: self.own.0, member_attributes };
             match self.consensus.propose(Kind::MemberAttributes(request).into()).await {
                 Ok(_) => return Ok(()),

@@ -59,6 +59,13 @@ impl RootSetup {
     /// Returns when clients may be served. The caller has passed a read barrier.
     pub(super) async fn run(&self) -> Result<(), Error> {
         if next_step(&self.tables.auth.now(), "").is_some() {
+            if self.consensus.progress().is_standby() {
+                tracing::warn!(
+                    "authentication is OFF, and a standby cannot turn it on: set {} on the voters",
+                    self.file.setting
+                );
+                return Ok(());
+            }
             self.set_up().await?;
         }
         if !self.tables.auth.is_enabled() {

@@ -48,6 +48,11 @@ pub(crate) fn is_wanted(name: &str, size: Option<u32>) -> bool {
     number_of(name).zip(size).is_none_or(|(number, size)| number < u64::from(size))
 }
 
+/// The size does not apply to a standby, whatever its name is.
+pub(crate) fn is_member_wanted(member: &Member, size: Option<u32>) -> bool {
+    member.is_standby() || is_wanted(&member.name, size)
+}
+
 /// The membership change that stores a size. `None` clears it.
 pub(crate) fn change_to(size: Option<u32>) -> MemberChange {
     let name = format!("{SIZE_PREFIX}{}", size.unwrap_or(0));
@@ -64,7 +69,7 @@ pub(crate) fn set_by(change: &Change) -> Option<u32> {
 /// Checks a new size. Names that count from 1, or that end in a part of an address, must not cost a cluster its voters.
 pub(crate) fn check(members: &[Member], size: u32) -> Result<(), SizeRefusal> {
     let mut names = BTreeMap::new();
-    for member in members.iter().filter(|member| !member.name.is_empty()) {
+    for member in members.iter().filter(|member| !member.name.is_empty() && !member.is_standby()) {
         let name = member.name.clone();
         match number_of(&name) {
             None if member.is_learner => {}
@@ -96,7 +101,7 @@ pub(crate) fn next_step(
 ) -> Option<SizeStep> {
     let is_sound = |member: &Member| member.id == leader.0 || is_sound(MemberId(member.id));
     let order = |one: &&Member| (one.is_learner, one.id != leader.0, !is_sound(one), number_of(&one.name));
-    let next = members.iter().filter(|member| !is_wanted(&member.name, size)).max_by_key(order)?;
+    let next = members.iter().filter(|member| !is_member_wanted(member, size)).max_by_key(order)?;
     if next.is_learner {
         return Some(SizeStep::Remove(MemberId(next.id)));
     }

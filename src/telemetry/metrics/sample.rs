@@ -45,6 +45,7 @@ impl GaugeSources {
     /// Sets every gauge.
     pub fn take(&self, metrics: &Metrics) {
         self.consensus(metrics);
+        self.standby(metrics);
         self.store(metrics);
         self.watches(metrics);
         memory(metrics);
@@ -96,6 +97,14 @@ impl GaugeSources {
         for (peer, entries) in progress.lags() {
             peer_lag.with_label_values(&[format!("{:x}", peer.0)]).set(signed(entries));
         }
+    }
+
+    fn standby(&self, metrics: &Metrics) {
+        let (progress, metrics) = (self.consensus.progress(), metrics.internal());
+        let lag = progress.is_standby().then(|| progress.standby.lag(progress.now()));
+        metrics.standby.set(i64::from(lag.is_some()));
+        metrics.standby_lag.set(lag.unwrap_or_default().as_secs_f64());
+        metrics.standby_diverged.set(i64::from(progress.standby.has_diverged()));
     }
 
     fn store(&self, metrics: &Metrics) {

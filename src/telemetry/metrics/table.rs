@@ -90,6 +90,10 @@ table! {
     prefix_calls: GaugeVec = "decklog_prefix_recent_calls", "Reads and writes of a prefix in the last minute", ["prefix", "kind"], ();
     prefix_quota_refusals: Counter = "decklog_prefix_quota_refusals_total", "Writes that a prefix quota has refused", [], ();
     split_brain: Gauge = "decklog_split_brain", "1 during a split brain: another cluster answers in the place of this one, or has stopped this member", [], ();
+    standby: Gauge = "decklog_standby", "1 while this member is a standby", [], ();
+    standby_lag: FloatGauge = "decklog_standby_lag_seconds", "How long this standby last took to catch up with the leader, or has been trying to", [], ();
+    standby_diverged: Gauge = "decklog_standby_diverged", "1 if the data of this standby differs from the voters'", [], ();
+    avoid_leading: Gauge = "decklog_avoid_leading", "1 with --avoid-leading", [], ();
     refuses_clients: Gauge = "decklog_refuses_clients", "1 while the member is sick, and looks dead to clients", [], ();
     unfit_to_lead: GaugeVec = "decklog_unfit_to_lead", "1 while this fault of a disk makes the member unfit to lead", ["disk", "cause"], ();
     log_kept_bytes: Gauge = "decklog_log_kept_bytes", "Bytes of the log on disk that only lagging members need", [], ();

@@ -13,6 +13,7 @@ mod pruning;
 mod rescue;
 mod restoring;
 mod s3;
+mod standby;
 mod undo;
 mod upgrade;
 mod uploaders;

@@ -31,6 +31,8 @@ const OUR_FLAGS: &[(&str, &str)] = &[
     ("restore-point", ""),
     ("continue-alone", ""),
     ("resume", ""),
+    ("standby", "false"),
+    ("avoid-leading", "false"),
     ("backup-to", ""),
     ("backup-keep", "7d"),
     ("backup-key-file", ""),

@@ -38,6 +38,13 @@ pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceSer
     if request.headers().get(CLUSTER_HEADER).is_some_and(|id| !id.is_empty() && *id != id_header(cluster.0)) {
         return plain(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n");
     }
+    // One peer with another hash fails etcd's InitialCorruptCheck. etcd and Decklog both skip a peer with this status.
+    if service.consensus.progress().is_standby() {
+        return plain(
+            StatusCode::NOT_FOUND,
+            "decklog: a standby takes no part in the voters' corruption checks\n",
+        );
+    }
     let body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
     let Ok(Ok(body)) = timeout(BODY_TIMEOUT, body).await else { return refuse("error reading body") };
     match number_in(&body.to_bytes(), if asks_for_sums { "index" } else { "revision" }) {

@@ -62,11 +62,12 @@ impl Peers {
     fn version_to_restore(&self, consensus: &Handle) -> Option<String> {
         let members = self.0.tables.members.now();
         let present = members.mixed().and_then(etcd_cluster_version)?;
-        if members.downgrade().is_some() || self.only_follows_etcd() {
+        if members.downgrade().is_some() || self.only_follows_etcd() || consensus.progress().is_standby() {
             return None;
         }
         let mut versions = Vec::new();
-        for id in members.list().iter().map(|member| MemberId(member.id)).filter(|id| *id != self.0.member) {
+        let needed = members.list().into_iter().filter(|member| !member.is_standby());
+        for id in needed.map(|member| MemberId(member.id)).filter(|id| *id != self.0.member) {
             consensus.progress().connections.since(id)?;
             if let Some(session) = self.session(id) {
                 let ReportedVersions { server, cluster } = &session.versions;

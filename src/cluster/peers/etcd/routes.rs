@@ -138,7 +138,12 @@ impl PeerService {
             }
             (Method::POST, SNAPSHOT, _) => {
                 let from = self.sender(&head.headers, StatusCode::FORBIDDEN)?;
+                let pause = &self.peers.0.etcd.snapshot_pause;
+                let attempt = self.consensus.progress().is_standby().then(|| pause.attempt());
                 self.accept_snapshot(from, self.import_from_etcd(from, body)).await?;
+                if let Some(attempt) = attempt {
+                    attempt.succeed();
+                }
                 Ok(no_content())
             }
             // The other calls are for a leader.

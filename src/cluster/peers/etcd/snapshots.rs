@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{Method, StatusCode};
@@ -16,7 +17,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::super::handshake::broken;
-use super::super::snapshot_transfer::{MAX_QUEUED_PIECES, read_and_deliver};
+use super::super::snapshot_transfer::{ANSWER_TIMEOUT, MAX_QUEUED_PIECES, PIECE_TIMEOUT, read_and_deliver};
 use super::super::{PeerService, Peers};
 use super::bodies::next_bytes;
 use super::frames::{EtcdStream, StreamDecoder};
@@ -124,22 +125,36 @@ impl PeerService {
             return Err(Status::invalid_argument("its message is not for this member"));
         }
         tracing::info!(from = %format!("{:x}", from.0), "receiving a snapshot from a member");
-        // The importer allows one snapshot at a time, which also reserves the file.
-        let incoming = self.importer.begin().map_err(|error| Status::unavailable(error.to_string()))?;
+        let importer = self.importer.clone();
         let (path, (queue, waiting)) =
             (self.peers.0.etcd.snapshot_file.clone(), mpsc::channel(MAX_QUEUED_PIECES));
-        let converting = tokio::task::spawn_blocking(move || convert(&path, waiting, incoming, &snapshot));
+        // The importer allows one snapshot at a time, which also reserves the file.
+        let converting =
+            tokio::task::spawn_blocking(move || convert(&path, waiting, importer.begin()?, &snapshot));
         let mut next = Some(decoder.received.freeze());
         // The converting thread returns the error if it takes no more.
-        while queue.send(next.clone()).await.is_ok() && next.is_some() {
+        while self.wait_for_disk(PIECE_TIMEOUT, queue.send(next.clone())).await?.is_ok() && next.is_some() {
             next = next_bytes(&mut body).await?;
         }
-        let received = converting.await.map_err(|error| Status::internal(error.to_string()))?;
+        let received = self.wait_for_disk(ANSWER_TIMEOUT, converting).await?;
+        let received = received.map_err(|error| Status::internal(error.to_string()))?;
         let received = received.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut for_raft = Message::default();
         (for_raft.from, for_raft.to, for_raft.term) = (message.from, message.to, message.term);
         let (position, members) = (received.position(), Membership::clone(&received.members()));
         Ok(LeaderSnapshot { message: for_raft, position, members, snapshot: Box::new(received) })
+    }
+
+    /// etcd's leader has no timeout for a transfer, and cannot compact its log meanwhile. So a standby with a hanging
+    /// disk gives up after `limit`. Other members keep waiting.
+    async fn wait_for_disk<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Result<T, Status> {
+        if !self.consensus.progress().is_standby() {
+            return Ok(work.await);
+        }
+        let finished = tokio::time::timeout(limit, work).await;
+        finished.map_err(|_elapsed| {
+            Status::unavailable("the disk of this standby is too slow to store the snapshot")
+        })
     }
 }
 

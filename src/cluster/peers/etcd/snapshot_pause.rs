@@ -1,0 +1,76 @@
+//! Limits the snapshots that a faulty standby draws from etcd. After a failed transfer, etcd's leader sends its whole
+//! database again as soon as the member answers a heartbeat. So the standby answers nothing for a growing time.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(600);
+
+/// The start and the length of the last pause. A lock, because a request sets it and consensus reads it.
+#[derive(Default)]
+pub(super) struct SnapshotPause(Mutex<Option<(Instant, Duration)>>);
+
+/// A transfer. It counts as failed unless it ends with `succeed`, because a broken connection drops its request.
+pub(super) struct SnapshotAttempt<'a> {
+    pause: &'a SnapshotPause,
+    has_succeeded: bool,
+}
+
+impl SnapshotPause {
+    pub fn is_active(&self) -> bool {
+        self.0.lock().is_some_and(|(start, length)| start.elapsed() < length)
+    }
+
+    pub fn attempt(&self) -> SnapshotAttempt<'_> {
+        SnapshotAttempt { pause: self, has_succeeded: false }
+    }
+}
+
+impl SnapshotAttempt<'_> {
+    pub fn succeed(mut self) {
+        self.has_succeeded = true;
+    }
+}
+
+impl Drop for SnapshotAttempt<'_> {
+    fn drop(&mut self) {
+        let mut pause = self.pause.0.lock();
+        let length = pause.take().map_or(FIRST_PAUSE, |(_, length)| (2 * length).min(MAX_PAUSE));
+        if !self.has_succeeded {
+            *pause = Some((Instant::now(), length));
+            tracing::warn!(
+                seconds = length.as_secs(),
+                "this standby waits before it requests another snapshot from etcd"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn seconds_after_a_failure(pause: &SnapshotPause) -> u64 {
+        drop(pause.attempt());
+        let began = Instant::now();
+        while pause.is_active() {
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        began.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pause_doubles_until_a_snapshot_succeeds() {
+        let pause = SnapshotPause::default();
+        for expected in [5, 10, 20, 40, 80, 160, 320, 600, 600] {
+            assert_eq!(seconds_after_a_failure(&pause).await, expected);
+        }
+        drop(pause.attempt());
+        pause.attempt().succeed();
+        assert!(!pause.is_active());
+        assert_eq!(seconds_after_a_failure(&pause).await, 5);
+    }
+}

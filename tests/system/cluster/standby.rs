@@ -1,0 +1,186 @@
+//! `--standby`, with peer TLS: its place in the member list, its lag, and what it must not propose. The tests of its
+//! failover, backup and corruption checks are with those subjects.
+
+use std::path::Path;
+use std::process::Command;
+
+use decklog::wire::etcdserverpb as pb;
+use decklog::wire::etcdserverpb::cluster_client::ClusterClient;
+use decklog::wire::etcdserverpb::kv_client::KvClient;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::cluster::doctor::{ctl, programs};
+use crate::cluster::elections::STEADY;
+use crate::cluster::members::retry_until_answered;
+use crate::cluster::membership::retry_while_unhealthy;
+use crate::cluster::tls::{authority, certificates};
+use crate::support::captured::CapturedProcess;
+use crate::support::http_client;
+use crate::support::peers::peer_or_skip;
+use crate::support::server::{Launch, Server, decklog_program};
+use crate::support::until::{LIMIT, until};
+
+pub const LAG: &str = "decklog_standby_lag_seconds";
+
+/// Starts voters with peer TLS. The directory holds their certificates.
+pub async fn start_voters(program: &Path, count: usize, flags: &[&str]) -> (Vec<Server>, TempDir) {
+    let (directory, authority) = authority();
+    let flags = [&[STEADY, "--strict-reconfig-check=false"], flags].concat();
+    let mut launches: Vec<_> = (0..count).map(|_| Launch::new(program, &flags)).collect();
+    launches.iter_mut().for_each(|launch| launch.more_flags.extend(certificates(&authority)));
+    Launch::form_cluster(&mut launches, "https");
+    let mut voters: Vec<_> = launches.into_iter().map(Server::begin).collect();
+    for voter in &mut voters {
+        voter.wait_until_it_serves().await;
+    }
+    (voters, directory)
+}
+
+/// Adds the learner `dr` through a voter, and returns its settings as a standby with that voter's peer certificates.
+pub async fn add_standby(voter: &Server, flags: &[&str]) -> Launch {
+    let mut launch = Launch::new(decklog_program(), flags);
+    let tls: Vec<_> = voter.launch.args().into_iter().filter(|flag| flag.starts_with("--peer-")).collect();
+    let url = format!("{}://127.0.0.1:{}", if tls.is_empty() { "http" } else { "https" }, launch.peer_port);
+    let request = pb::MemberAddRequest { peer_ur_ls: vec![url.clone()], is_learner: true };
+    let mut client = ClusterClient::new(voter.channel.clone());
+    retry_while_unhealthy(async || client.member_add(request.clone()).await).await;
+    let voters = voter.launch.flag("--initial-cluster").expect("each member has this flag");
+    launch.more_flags.extend(tls);
+    launch.more_flags.extend([
+        "--name=dr".to_owned(),
+        format!("--listen-peer-urls={url}"),
+        format!("--initial-advertise-peer-urls={url}"),
+        format!("--initial-cluster={voters},dr={url}"),
+        "--initial-cluster-state=existing".to_owned(),
+        "--standby".to_owned(),
+    ]);
+    launch
+}
+
+/// Writes this many values of this size, over at most 100 keys.
+pub async fn write_many(voter: &Server, count: usize, bytes: usize) {
+    let writers = (0..count.min(100)).map(async |writer| {
+        let (key, value) = (format!("key{writer}").into(), vec![7; bytes].into());
+        let (put, mut kv) =
+            (pb::PutRequest { key, value, ..Default::default() }, KvClient::new(voter.channel.clone()));
+        for _ in 0..count.div_ceil(100) {
+            kv.put(put.clone()).await.expect("the voters take every write");
+        }
+    });
+    futures_util::future::join_all(writers).await;
+}
+
+pub fn probe(server: &Server, path: &str) -> u16 {
+    http_client::get(server.launch.client_port, path).status
+}
+
+async fn listed(voter: &Server) -> pb::Member {
+    let (mut client, request) =
+        (ClusterClient::new(voter.channel.clone()), pb::MemberListRequest { linearizable: true });
+    let members = retry_until_answered(async || client.member_list(request).await).await.into_inner().members;
+    members.into_iter().find(|member| member.name == "dr").expect("the standby has published its name")
+}
+
+async fn promote(voter: &Server) -> Result<(), tonic::Status> {
+    let request = pb::MemberPromoteRequest { id: listed(voter).await.id };
+    ClusterClient::new(voter.channel.clone()).member_promote(request).await.map(drop)
+}
+
+#[test]
+fn contradictory_flags_change_no_file() {
+    for flag in ["--promote-when-ready", "--force-new-cluster", "--continue-alone=one:0123abcd"] {
+        let launch = Launch::new(decklog_program(), &["--standby", "--initial-cluster-state=auto", flag]);
+        let output = CapturedProcess::run(Command::new(decklog_program()).args(launch.args()), "", LIMIT)
+            .expect("it ends");
+        let (error, name) = (output.stderr_text(), flag.split('=').next().unwrap_or_default());
+        assert!(error.contains(name) && error.contains("contradicts --standby"), "{error}");
+        assert!(output.code != Some(0) && error.lines().count() == 1, "{output:?}");
+        assert!(!launch.data_dir().exists());
+    }
+}
+
+#[tokio::test]
+async fn a_standby_is_ready_without_client_urls_and_shows_its_lag() {
+    for program in programs() {
+        let (voters, _certificates) = start_voters(&program, 1, &[]).await;
+        let standby = Server::launch(add_standby(&voters[0], &[]).await).await;
+        let member = listed(&voters[0]).await;
+        assert!(member.is_learner && member.client_ur_ls.is_empty(), "{member:?}");
+        assert_eq!([probe(&standby, "/readyz"), probe(&standby, "/readyz/non_learner")], [200, 503]);
+        assert_eq!(standby.metric("decklog_standby"), 1.0);
+        voters[0].signal("STOP");
+        until("the lag grows without a leader", async || standby.metric(LAG) > 2.0).await;
+        voters[0].signal("CONT");
+        until("the lag falls", async || standby.metric(LAG) < 1.0).await;
+    }
+}
+
+#[tokio::test]
+async fn only_a_restart_without_the_flag_allows_a_promotion() {
+    let voter = Server::start(decklog_program(), &[]).await;
+    let standby = Server::launch(add_standby(&voter, &[]).await).await;
+    let refusal = promote(&voter).await.expect_err("it is a standby");
+    assert!(refusal.message().contains("restart it without --standby"), "{refusal}");
+    let members = http_client::get(voter.launch.peer_port, "/members").body;
+    let members: Vec<Value> = serde_json::from_str(&members).expect("the list is JSON");
+    assert!(members.iter().any(|it| it["name"] == "dr" && it["clientURLs"] == json!([])), "{members:?}");
+
+    let with_flag = standby.stop().await;
+    let mut without_flag = with_flag.clone();
+    without_flag.more_flags.retain(|flag| flag != "--standby");
+    let learner = Server::launch(without_flag).await;
+    until("the learner is promoted", async || promote(&voter).await.is_ok()).await;
+    learner.stop().await;
+    check_ignores_the_flag(&voter, Server::launch(with_flag).await).await;
+}
+
+#[tokio::test]
+async fn a_standby_that_etcd_promotes_becomes_an_ordinary_voter() {
+    let Some(etcd) = peer_or_skip("a standby that etcd promotes", "etcd") else { return };
+    let (voters, _certificates) = start_voters(&etcd, 1, &[]).await;
+    let standby = Server::launch(add_standby(&voters[0], &[]).await).await;
+    until("etcd promotes the standby", async || promote(&voters[0]).await.is_ok()).await;
+    check_ignores_the_flag(&voters[0], standby).await;
+}
+
+async fn check_ignores_the_flag(voter: &Server, mut promoted: Server) {
+    assert!(promoted.wait_for_log("ignoring --standby").await, "{}", promoted.launch.log());
+    let url = promoted.launch.client_url();
+    until("it publishes its client URL", async || listed(voter).await.client_ur_ls == [url.as_str()]).await;
+    ctl(&url, "put key value").await;
+    assert_eq!([promoted.metric("decklog_standby"), promoted.metric(LAG)], [0.0; 2]);
+}
+
+#[tokio::test]
+async fn a_dead_standby_blocks_neither_users_nor_a_learner() {
+    let voter = Server::start(decklog_program(), &[]).await;
+    Server::launch(add_standby(&voter, &[]).await).await.kill();
+    // The restart makes the voter forget the standby's release.
+    let voter = Server::launch(voter.stop().await).await;
+    ctl(&voter.launch.client_url(), "user add reader --no-password").await;
+    let add_learner = async || {
+        let peer_ur_ls = vec![Launch::new(decklog_program(), &[]).peer_url()];
+        ClusterClient::new(voter.channel.clone())
+            .member_add(pb::MemberAddRequest { peer_ur_ls, is_learner: true })
+            .await
+    };
+    add_learner().await.expect("the standby does not count against --max-learners");
+    let refusal = add_learner().await.expect_err("the limit holds for other learners");
+    assert_eq!(refusal.message(), "etcdserver: too many learner members in cluster");
+}
+
+#[tokio::test]
+async fn a_standby_proposes_neither_a_root_user_nor_a_write() {
+    let voter = Server::start(decklog_program(), &["--enable-v2"]).await;
+    let launch = add_standby(&voter, &["--initial-root-password-file=password", "--enable-v2"]).await;
+    std::fs::write(launch.folder.path().join("password"), "classified").expect("the file is written");
+    let mut standby = Server::launch(launch).await;
+    assert!(standby.wait_for_log("a standby cannot turn it on").await);
+    // Unlike gRPC, the v2 API of an ordinary learner forwards writes.
+    let create = |server: &Server| {
+        http_client::ask(server.launch.client_port, "PUT", "/v2/keys/key?value=1&prevExist=false").status
+    };
+    assert!(create(&standby) >= 400);
+    assert_eq!(create(&voter), 201, "the key is new, and needs no login");
+}
