@@ -11,7 +11,7 @@ const README: &str = "README.md";
 const MAX_WORDS_OF_README: usize = 700;
 const MAX_WORDS_OF_PAGE: usize = 2_000;
 /// All pages in `docs` together, without `docs/internals`.
-const MAX_WORDS_FOR_USERS: usize = 43_000;
+const MAX_WORDS_FOR_USERS: usize = 44_000;
 const GENERATED: [&str; 3] = ["docs/commands.md", "docs/flags.md", "docs/metrics.md"];
 
 /// Pages that have moved, and only say where to.
@@ -38,6 +38,8 @@ const NAMED_BY_RELEASES: &[&str] = &[
     "restore.md",
     "self-managing.md",
     "split-brain.md",
+    "standby-etcd.md",
+    "standby.md#fail-over",
     "tls.md",
     "troubleshooting.md",
     "users.md",

@@ -4,8 +4,7 @@
 
 count=$3
 mapfile -t nodes < <(seq "$count")
-etcd_version=$("$kube/etcd" --version | sed -n 's/^etcd Version: //p')
-etcd=${etcd%:*}:$etcd_version-0
+use_real_etcd
 image=localhost/$name/etcd:$etcd_version-0
 
 # The numbers of the blocks in the manual.
@@ -58,7 +57,6 @@ edit_manifests() { # edit_manifests BLOCK PROGRAM: one node after the other
 cp "$binary" "$work/shared/decklog"
 ln -s "$root/deploy" "$work/shared"
 (cd "$work/shared" && PATH=$PWD:$PATH image=$image bash -ec "$(block "$build")" >/dev/null)
-tags+=("$name/kubernetes=$etcd")
 prepare
 init "$etcd"
 for node in "${nodes[@]:1}"; do join "$node"; done

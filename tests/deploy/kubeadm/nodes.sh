@@ -34,6 +34,12 @@ build_kubernetes_image() {
     --change 'CMD ["-f", "/dev/null"]' - "$name/kubernetes" >/dev/null
 }
 
+use_real_etcd() {
+  etcd_version=$("$kube/etcd" --version | sed -n 's/^etcd Version: //p')
+  etcd=${etcd%:*}:$etcd_version-0
+  tags+=("$name/kubernetes=$etcd")
+}
+
 # A node is a container with the /usr of this machine, read-only.
 build_node_image() {
   local folder link

@@ -24,11 +24,6 @@ show_logs() {
   ps -L -o pid,comm,wchan:32 -C decklog || true
 }
 
-section() { # section PAGE HEADING: its text, up to the next heading of any level
-  awk -v heading="$2" 'sub(/^##+ /, "") { inside = $0 == heading } inside { print; found = 1 } END { exit !found }' \
-    "$root/docs/$1.md" || die "$1.md has no section '$2'"
-}
-
 # A reader may begin at any section, so each gets fresh shells, and must set its own variables.
 follow() { # follow PAGE HEADING...
   local heading
@@ -55,9 +50,9 @@ check_colour() { # check_colour VALUE [HOST...]: each of these members has it
   done
 }
 
-wait_for_backup() {
+wait_for_backup() { # wait_for_backup [HOST]
   client 'etcdctl get any -w fields' '..."Revision" : <SAVED>...'
-  run a "decklog restore --from $backup $with_key --revision <SAVED> --dry-run" "...Found:  revision ${values[SAVED]} ..."
+  run "${1:-a}" "decklog restore --from $backup $with_key --revision <SAVED> --dry-run" "...Found:  revision ${values[SAVED]} ..."
 }
 
 set_on() { run "$1" "echo $2 >>/etc/decklog/member.env && systemctl restart decklog"; } # set_on HOSTS SETTING

@@ -2,7 +2,6 @@
 # A part of tests/manual/recipes.sh: the hosts. Each is a container of systemd-nspawn that boots the real systemd. It has an
 # overlay of this machine's /usr, and a file system of its own for all else. The members share only /mnt/backup.
 
-members=(a b c d)
 declare -A nspawn_ids init_ids
 
 address_of() { echo "10.0.0.$(($(printf '%d' "'$1") - 96))"; }
@@ -15,21 +14,14 @@ make_cgroup() {
   cgroup=$(mktemp -d "/sys/fs/cgroup$(sed -n 's/^0:://p' /proc/self/cgroup)/recipes.XXXXXX")
 }
 
-make_network() {
-  local host
-  ip link add hosts type bridge
-  ip link set hosts up
-  for host in admin "${members[@]}"; do
-    ip netns add "$host"
-    ip link add name "to-$host" type veth peer name eth0 netns "$host"
-    ip link set dev "to-$host" master hosts up
-    ip -n "$host" link set lo up
-    ip -n "$host" link set eth0 up
-  done
-  ip -n admin address add 10.0.0.254/24 dev eth0
-  for host in "${members[@]}"; do ip -n "$host" address add "$(address_of "$host")/24" dev eth0; done
-  # In cluster.md, host c moves to another address.
-  ip -n c address add 10.0.0.5/24 dev eth0
+add_host() { # add_host HOST [ADDRESS]: it stays switched off
+  ip netns add "$1"
+  ip link add name "to-$1" type veth peer name eth0 netns "$1"
+  ip link set dev "to-$1" master hosts up
+  ip -n "$1" link set lo up
+  ip -n "$1" link set eth0 up
+  ip -n "$1" address add "${2:-$(address_of "$1")}/24" dev eth0
+  make_files "$1"
 }
 
 # Packages write to /usr. The overlay keeps that in memory, and shows systemd none of this machine's units.
@@ -105,9 +97,11 @@ start_hosts() {
   local host
   mount -t tmpfs tmpfs /run
   make_cgroup
-  make_network
+  ip link add hosts type bridge
+  ip link set hosts up
   mkdir -p "$hosts_folder/share"
-  for host in admin "${members[@]}"; do make_files "$host"; done
+  add_host admin 10.0.0.254
+  for host in a b c d; do add_host "$host"; done
   # Few scenarios need the spare host d, so these switch it on themselves.
   switch_on admin a b c
 }

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# Runs the console blocks of the manual, for first_session.sh, tutorial.sh and recipes.sh. Each command must succeed,
+# Runs the console blocks of the manual, for the scripts in tests/manual and tests/deploy. Each command must succeed,
 # and its output must match the page.
 #
 # In the expected output, `...` matches any text, and `<NAME>` matches a word. Later commands get that word for their
@@ -18,6 +18,11 @@ limit=150
 
 show_logs() { :; }
 report() { echo "$1: $count commands in $SECONDS s, all with the expected output"; }
+
+section() { # section PAGE HEADING: its text, up to the next heading of any level
+  awk -v heading="$2" 'sub(/^##+ /, "") { inside = $0 == heading } inside { print; found = 1 } END { exit !found }' \
+    "$root/docs/$1.md" || die "$1.md has no section '$2'"
+}
 
 fits() { # fits EXPECTED ACTUAL
   local pattern rest=$1 name names=() group=0
@@ -64,9 +69,9 @@ run_blocks() { # run_blocks TEXT
   while IFS= read -r line; do
     line=${line#"$indent"}
     if [[ -z $block ]]; then
-      [[ ! $line =~ ^\ *[a-d]*\$\  ]] || die "this command is in no console block: $line"
+      [[ ! $line =~ ^\ *[a-f]*\$\  ]] || die "this command is in no console block: $line"
       [[ ! $line =~ ^(\ *)\`\`\`(console|.*\ file=.*)$ ]] || indent=${BASH_REMATCH[1]} block=${BASH_REMATCH[2]}
-    elif [[ $line == '```' || $line =~ ^[a-d]*\$\  ]]; then
+    elif [[ $line == '```' || $line =~ ^[a-f]*\$\  ]]; then
       [[ $block == console ]] || run '' "printf %s ${text@Q} >${block#*file=}"
       [[ -z $command ]] || run "$prompt" "$command" "${text%$'\n'}"
       prompt=${line%%\$*} command=${line#*$ } text=''

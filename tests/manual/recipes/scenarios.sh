@@ -93,6 +93,7 @@ scenario_members() {
   check_that_clients_cannot_join
   follow cluster 'Add a member'
   run d 'grep -rq colour /var/lib/decklog/'
+  ip -n c address add 10.0.0.5/24 dev eth0
   follow cluster 'Remove a member' "Change a member's address"
   check_voters
 }
