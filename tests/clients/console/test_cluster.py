@@ -51,7 +51,7 @@ class ClusterPage(PageTest):
         def rows(pattern: str) -> int:
             return sum(bool(re.search(pattern, text)) for text in self.texts("tr"))
 
-        until("full rows", lambda: rows(r" up \S+ Decklog [\d.]+ [\d.]+ \w*B \d+ entr") == 3)
+        until("full rows", lambda: rows(r" up \S+ Decklog [\d.]+ [\d.,]+ \w*B \d+ entr") == 3)
         self.assertEqual(fetch(f"{own.peer_url}/decklog/status").status, 403)
         self.assertEqual(fetch(f"{own.url}/decklog/status").status, 404)
         self.machine.kill(lost.name)
