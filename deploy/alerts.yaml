@@ -10,13 +10,18 @@ groups:
         annotations:
           summary: "Prometheus cannot reach {{ $labels.instance }}."
       - alert: DecklogHasNoLeader
-        expr: etcd_server_has_leader == 0
+        expr: etcd_server_has_leader == 0 unless on (job, instance) decklog_standby == 1
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has no leader, so it serves no writes. Check the other members."
       - alert: DecklogMemberIsLost
-        expr: etcd_network_active_peers == 0
+        # Links from and to a standby do not affect the quorum. DecklogMemberIsDown and DecklogStandbyIsBehind cover them.
+        expr: >-
+          etcd_network_active_peers == 0 unless on (job, instance) decklog_standby == 1
+          unless on (job, Remote) label_replace(
+          last_over_time(etcd_server_id[1d]) and on (job, instance) last_over_time(decklog_standby[1d]) == 1,
+          "Remote", "$1", "server_id", "(.+)")
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -33,15 +38,32 @@ groups:
         annotations:
           summary: "Writes keep failing on {{ $labels.instance }}."
       - alert: DecklogAlarmIsActive
-        expr: max by (job, alarm_type) (etcd_debugging_server_alarms) == 1
+        # A standby that is cut off does not learn that an alarm has ended.
+        expr: >-
+          max by (job, alarm_type)
+          (etcd_debugging_server_alarms unless on (job, instance) decklog_standby_lag_seconds > 30) == 1
         labels: { severity: critical }
         annotations:
           summary: "The alarm {{ $labels.alarm_type }} is active, and writes are refused."
       - alert: DecklogMembersDiffer
-        expr: decklog_corruption_checks_total{result="different"} > 0
+        expr: >-
+          decklog_corruption_checks_total{result="different"} > 0
+          unless on (job, instance) decklog_standby_diverged == 1
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has found a member with other data. Compare them, and replace it."
+      - alert: DecklogStandbyIsBehind
+        expr: decklog_standby_lag_seconds > 30
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The standby {{ $labels.instance }} lags by {{ $value | humanizeDuration }}. Check its disk and network."
+      - alert: DecklogStandbyHasDiverged
+        expr: decklog_standby_diverged == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The data of the standby {{ $labels.instance }} differs from the voters'. Do not fail over to it."
+          description: "It refuses reads and writes no backup. See 'If its data diverges' in docs/standby.md."
       - alert: DecklogSplitBrain
         expr: decklog_split_brain == 1
         for: 1m
@@ -68,7 +90,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses writes to a prefix that has reached its quota. Run decklog du."
       - alert: DecklogDiskIsFull
-        expr: decklog_disk_full == 1
+        expr: decklog_disk_full == 1 unless on (job, instance) decklog_standby == 1
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, and writes are refused."

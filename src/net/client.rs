@@ -41,7 +41,7 @@ pub(crate) use calls::{NamedMessage, StreamedCall, UnaryCall};
 pub(crate) use channel::ChannelOptions;
 pub(crate) use error::{DEADLINE_EXCEEDED, Error, is_old_token};
 use error::{Fate, cause};
-pub(crate) use hashes::{READ_ALL_LIMIT, comparable_hashes};
+pub(crate) use hashes::{DataHash, READ_ALL_LIMIT, comparable_hashes, standby_hash};
 pub(crate) use members::{MemberAnswer, MemberClients, Reach};
 pub(crate) use readiness::{NotReady, printable};
 pub(crate) use trust::Trusted;

@@ -1,7 +1,7 @@
 //! `decklog doctor`: names the problems of a running cluster of Decklog or etcd, each with its remedy.
 //!
 //! `collect` finds the members, and takes two samples of each. `cluster_checks` and `member_checks` are pure functions
-//! that turn the samples into findings, with the help of `availability` and `space`. `report` prints those.
+//! that turn the samples into findings, with the help of `availability`, `space` and `standby`. `report` prints those.
 
 mod availability;
 mod cluster_checks;
@@ -11,8 +11,8 @@ mod layout;
 mod member_checks;
 mod report;
 mod sample;
-mod scrape;
 mod space;
+mod standby;
 #[cfg(test)]
 mod tests;
 
@@ -39,7 +39,7 @@ struct Arguments {
     /// Also exit with 1 for a warning or a skipped check.
     #[arg(long)]
     strict: bool,
-    /// Also compare the data of the voters. They read all of it, and etcd pauses its writes meanwhile.
+    /// Also compare the data of the voters and standbys. They read all of it, and etcd pauses its writes meanwhile.
     #[arg(long)]
     hash: bool,
     /// The members' --listen-metrics-urls, if their client ports serve no metrics.

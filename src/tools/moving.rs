@@ -27,6 +27,7 @@ const HIDDEN_V2_DATA: &str = "This check cannot see data of the v2 API while tha
                               take-over refuses and changes nothing; then start etcd again.\n";
 const NOT_COMPARED: &str =
     "The data was not compared, because etcd pauses its writes for that. Add --hash to do it.\n";
+const NO_VOTER: &str = "a standby does not list the members: add a voter to --endpoints";
 /// How long the members get to apply a change of the mode.
 const CHANGE_LIMIT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -130,6 +131,11 @@ impl Step {
 
     async fn take(&self, client: &EtcdClient, survey: &mut Survey) -> Result<Verdict, Error> {
         let text = match self {
+            Self::Check(_) | Self::Status { .. } if survey.members.is_empty() => {
+                let text = format!("{}Stop no member now:\n- {NO_VOTER}\n", members_table(survey));
+                return Ok(Verdict { text, obstacles: vec![NO_VOTER.to_owned()] });
+            }
+            _ if survey.members.is_empty() => return Err(Error::NotReady(vec![NO_VOTER.to_owned()])),
             Self::Check(_) => return check(survey).await,
             Self::Status { hash, mix_with_untested_etcd, .. } => {
                 let compares_data = *hash || !survey.hashing_pauses_writes();
@@ -268,28 +274,34 @@ async fn set_mixed(client: &EtcdClient, survey: &mut Survey, mixed: &str) -> Res
 }
 
 fn members_table(survey: &Survey) -> String {
-    let rows = survey.members.iter().map(|member| {
+    let rows = survey.with_standbys().map(|member| {
         let state = member.state.as_ref().ok();
         let program = state.map(MemberState::program);
         let program = program.map_or("no answer".to_owned(), |(name, version)| format!("{name} {version}"));
-        let hash = state.and_then(|state| state.hash).map_or(String::new(), |hash| hash.to_string());
+        let hash = state.and_then(|state| state.hash).map_or(String::new(), |hash| hash.value.to_string());
         vec![member.name.clone(), format!("{:x}", member.id), program, member.role().to_owned(), hash]
     });
     table::render(&["NAME", "ID", "PROGRAM", "ROLE", "HASH"], &rows.collect::<Vec<_>>())
+        + &survey.standby_notes()
 }
 
 fn members_json(survey: &Survey) -> Value {
-    let members = survey.members.iter().map(|member| {
+    let members = survey.with_standbys().map(|member| {
         let state = member.state.as_ref().ok();
         let (program, version) = state.map(MemberState::program).unzip();
-        json!({
+        let mut fields = json!({
             "name": member.name,
             "id": format!("{:x}", member.id),
             "program": program,
             "version": version,
             "role": member.role(),
-            "hash": state.and_then(|state| state.hash),
-        })
+            "hash": state.and_then(|state| state.hash).map(|hash| hash.value),
+        });
+        if member.is_standby {
+            fields["lag_seconds"] = json!(state.and_then(|state| Some(state.standby_health?.lag_seconds)));
+            fields["diverged"] = json!(state.and_then(|state| survey.has_diverged(state)));
+        }
+        fields
     });
     members.collect()
 }

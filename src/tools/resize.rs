@@ -16,7 +16,7 @@ use tonic::Code;
 
 use crate::config::parse_command_time;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
-use crate::state::members::size::{is_wanted, number_of};
+use crate::state::members::size::{is_member_wanted, number_of};
 use crate::tools::{runtime, terminal};
 use crate::wire::etcdserverpb::Member;
 use crate::wire::size::{GetSizeRequest, SetSizeRequest, SizeResponse};
@@ -181,7 +181,7 @@ impl Resize {
     fn remaining_work(&self, answer: &SizeResponse) -> Option<String> {
         let size = self.size.filter(|_| self.wait != WaitFor::None)?;
         let members = &answer.members;
-        let unwanted = || members.iter().filter(|member| !is_wanted(&member.name, Some(size)));
+        let unwanted = || members.iter().filter(|member| !is_member_wanted(member, Some(size)));
         if unwanted().next().is_some() {
             let own = answer.header.as_ref().map(|header| header.member_id);
             let hint = match unwanted().any(|member| Some(member.id) == own) {

@@ -177,3 +177,15 @@ class Machine(ExitStack):
         for member in members:
             self.wait_for_line(member.name, "ready to serve client requests")
         return members
+
+    def standby(self, name: str, voters: list[Member], *flags: str) -> Member:
+        member = Member(name)
+        request = {"peerURLs": [member.peer_url], "isLearner": True}
+        until("new learner", lambda: fetch(f"{voters[0].url}/v3/cluster/member/add", request).status == 200)
+        # It may ask any voter when it joins, so all must have applied the change.
+        for voter in voters:
+            voter.get("key")
+        own = member.flags(self.folder / name, [*voters, member])
+        self.start(name, DECKLOG, *own, "--standby", "--initial-cluster-state=existing", *flags)
+        until("ready standby", lambda: fetch(f"{member.url}/readyz").status == 200)
+        return member

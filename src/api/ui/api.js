@@ -11,7 +11,7 @@ export const UNAUTHENTICATED = 16;
 const NEEDS_LOGIN = /(user name is empty|invalid auth token|revision of auth store is old)$/;
 /** The errors of a member's login when most members are down. */
 const NO_QUORUM = /no leader|request timed out/;
-const QUORUM_HINT = "A new login needs a quorum, so most members must run.";
+const QUORUM_HINT = "A new login needs a quorum, so most members must run. Run decklog doctor to see which do.";
 
 export class ApiError extends Error {
   /** @param {string} message */
@@ -102,7 +102,7 @@ export async function survey(signal) {
     call("console/members", {}, signal).catch(unless(UNIMPLEMENTED)),
   ]);
   for (const [id, answer] of Object.entries(passed?.members ?? {})) {
-    if (answer.status || !answers[id]) answers[id] = answer;
+    if (answer.status || !answers[id]) answers[id] = { ...answer, standby: answers[id]?.standby };
   }
   return answers;
 }

@@ -8,7 +8,8 @@ import { Scrape } from "./metrics.js";
 
 /**
  * @typedef {object} Cluster
- * @property {Member[]} members
+ * @property {Member[]} members Without the standbys, which do not affect the health of the cluster.
+ * @property {Member[]} standbys
  * @property {MemberStatus} own The status of the member that answers.
  * @property {MoveStatus | undefined} move Missing for etcd.
  * @property {Survey} answers
@@ -18,6 +19,7 @@ import { Scrape } from "./metrics.js";
 // The limits of the alert rules in deploy/.
 const QUOTA_WARNING = 0.8;
 const BACKUP_WARNING_SECONDS = 60;
+const STANDBY_WARNING_SECONDS = 30;
 const CERTIFICATE_WARNING_SECONDS = 14 * 86400;
 
 const REQUEST_SECONDS = "etcd_server_request_duration_seconds";
@@ -25,6 +27,7 @@ const ALARMS = new Map([
   ["NOSPACE", "Writes are refused. Delete keys, compact, and run etcdctl alarm disarm."],
   ["CORRUPT", "The members' data differs. Compare it, and replace the member that differs."],
 ]);
+const DIVERGED = `differs from the voters', so it writes no backup. See "If its data diverges" in docs/standby.md.`;
 
 /** The charts keep their points while other pages are shown. @type {import("./chart.js").Point[]} */
 let points = [];
@@ -34,8 +37,10 @@ let previous;
 /** @type {Page} */
 export function showCluster(_params, signal) {
   const draw = async () => {
-    const [{ members = [] }, own, move, answers, text] = await Promise.all([
-      call("cluster/member/list", {}, signal),
+    // A standby refuses this call. `decklog ui` then turns to a voter, which also gets the calls below.
+    const list = await call("cluster/member/list", {}, signal).catch((error) => new Error(messageOf(error)));
+    if (list instanceof Error) return standbyPage(list, signal);
+    const [own, move, answers, text] = await Promise.all([
       call("maintenance/status", {}, signal).catch(unless(DENIED)),
       call("move/status", {}, signal).catch(unless(UNIMPLEMENTED)),
       survey(signal),
@@ -45,11 +50,15 @@ export function showCluster(_params, signal) {
     const scrape = new Scrape(typeof text === "string" ? text : "");
     const ownId = own.header.member_id ?? "";
     answers[ownId] = { lags: answers[ownId]?.lags, status: own, move };
-    const cluster = { members, own, move, answers, scrape };
+    const all = (list.members ?? []).toSorted((a, b) => (a.name ?? "").localeCompare(b.name ?? ""));
+    const [members, standbys] = [all.filter((member) => !isStandby(member)), all.filter(isStandby)];
+    const cluster = { members, standbys, own, move, answers, scrape };
     const name = nameOf(cluster, own.header.member_id);
+    const diverged = standbys.filter((member) => hasDiverged(answers[member.ID]));
+    const problems = [...faults(cluster), ...diverged.map(({ name }) => `The data of the standby ${name} ${DIVERGED}`)];
     return [
       heading("Cluster", h("span", "muted", `${hexId(own.header.cluster_id)}, as member ${name} sees it`)),
-      h("div", "stack fault", ...faults(cluster).map(problem)),
+      h("div", "stack fault", ...problems.map(problem)),
       h("div", "tiles", ...[health, keys, quota, backup, certificate, moving].map((draw) => draw(cluster))),
       typeof text === "string" ? charts(scrape) : note(text.message),
       memberTable(cluster),
@@ -58,14 +67,61 @@ export function showCluster(_params, signal) {
   return { view: polled(signal, 2000, draw) };
 }
 
+/** @param {Member} member */
+const isStandby = ({ isLearner, name, clientURLs }) => Boolean(isLearner && name && !clientURLs?.length);
+
+/** @param {Survey[string] | undefined} answer */
+const hasDiverged = (answer) => Boolean(answer?.standby?.has_diverged);
+
+/** What a standby says about itself. For any other member, the error stands. @param {Error} error @param {AbortSignal} signal */
+async function standbyPage(error, signal) {
+  const scrape = new Scrape(await metricsText(signal).catch(() => ""));
+  if (!scrape.sum("decklog_standby")) throw error;
+  const [own, move] = await Promise.all([call("maintenance/status", {}, signal), call("move/status", {}, signal)]);
+  const cluster = { members: [], standbys: [], own, move, answers: {}, scrape };
+  const seconds = scrape.sum("decklog_standby_lag_seconds") ?? 0;
+  // A learner never campaigns, so its status may still name a leader that is gone.
+  const isCutOff = !own.leader || scrape.sum("etcd_network_active_peers") === 0;
+  const recovery = move.mixed ? "restore the backup: see docs/standby-etcd.md" : 'see "Fail over" in docs/standby.md';
+  const isBehind = isCutOff || seconds > STANDBY_WARNING_SECONDS;
+  const steps = `Check the voters and the network to them. If they are lost for good, ${recovery}.`;
+  const problems = [
+    scrape.sum("decklog_standby_diverged") && `The data of this standby ${DIVERGED}`,
+    scrape.sum("decklog_disk_full") && "The disk of this standby is full. See docs/full-disk.md.",
+    isBehind && `This standby ${isCutOff ? "has no" : "is not keeping up with the"} leader. ${steps}`,
+  ];
+  const lagTile = tile("Standby lag", h("span", isBehind ? "bad" : "", duration(seconds)), "behind the leader");
+  return [
+    heading("Cluster", h("span", "muted", `${hexId(own.header.cluster_id)}, as a standby sees it`)),
+    h("div", "stack fault", ...problems.filter(Boolean).map(problem)),
+    h("div", "tiles", lagTile, ...[keys, quota, backup, certificate].map((draw) => draw(cluster))),
+    note("A standby does not list the members. Connect to a voter to see them."),
+  ];
+}
+
+/** The next step for a member without a leader. It cannot tell an outage from a partition. @param {Cluster} cluster */
+function quorumAdvice(cluster) {
+  const voters = cluster.members.filter((member) => !member.isLearner);
+  const missing = voters.filter((member) => !isReachable(cluster, member) || isOnlyConnected(cluster, member));
+  const [up, quorum] = [voters.length - missing.length, Math.floor(voters.length / 2) + 1];
+  if (up >= quorum) return "This member has no leader. If that lasts, run decklog doctor with all endpoints.";
+  const names = missing.map(({ ID }) => nameOf(cluster, ID)).join(", ");
+  return (
+    `This member has no quorum: only ${up} of ${voters.length} voters answered, and writes need ${quorum}. ` +
+    `Start the missing voters (${names}) with their data, or repair the network. ` +
+    "If they are lost for good, see docs/quorum-loss.md."
+  );
+}
+
 /** @param {Cluster} cluster @param {string | undefined} id */
-function nameOf({ members }, id) {
-  return members.find((member) => member.ID === id)?.name || hexId(id);
+function nameOf({ members, standbys }, id) {
+  return [...members, ...standbys].find((member) => member.ID === id)?.name || hexId(id);
 }
 
 /** The status has the alarms, too. On etcd, each request for the list of alarms would write to the log. @param {Cluster} cluster */
 function faults(cluster) {
   const found = (cluster.own.errors ?? []).map((error) => {
+    if (error.endsWith(": no leader")) return quorumAdvice(cluster);
     const alarm = error.match(/alarm:\s*(\w+)/)?.[1];
     const member = nameOf(cluster, error.match(/memberID:\s*(\d+)/)?.[1]);
     return alarm ? `Alarm ${alarm} on member ${member}. ${ALARMS.get(alarm) ?? ""}` : error;
@@ -92,7 +148,10 @@ function health(cluster) {
   if (!own.leader) [text, tone] = ["No leader", "bad"];
   const alarms = tone === "bad" ? "" : ", no alarms";
   const up = `${reachable - silent} of ${plural(members.length, "member")}`;
-  return tile("Health", h("span", tone, text), `${up}${silent ? `, ${silent} only connected` : ""}${alarms}`);
+  const lost = cluster.standbys.filter((member) => !isReachable(cluster, member));
+  const remarks = lost.map(({ name }) => h("div", "warn", `standby ${name} is unreachable`));
+  const details = `${up}${silent ? `, ${silent} only connected` : ""}${alarms}`;
+  return tile("Health", h("span", tone, text), details, ...remarks);
 }
 
 /** @param {Cluster} cluster */
@@ -116,8 +175,9 @@ function quota({ own, move, scrape }) {
 }
 
 /** @param {Cluster} cluster */
-function backup({ move, scrape }) {
+function backup({ standbys, move, scrape }) {
   const seconds = scrape.sum("decklog_backup_unsaved_seconds");
+  if (!move && standbys.length) return tile("Backup", "–", "see the standby's own console");
   if (seconds === undefined) return tile("Backup", "–", move ? "unknown" : "etcd has no continuous backup");
   if (!seconds && !scrape.sum("decklog_backup_enabled")) return tile("Backup", "Off", "--backup-to turns it on");
   const age = h(
@@ -142,12 +202,13 @@ function certificate({ move, scrape }) {
 }
 
 /** @param {Cluster} cluster */
-function moving({ own, move, answers }) {
-  const mixed = Object.values(answers).find((answer) => answer.move?.mixed)?.move?.mixed;
+function moving({ members, own, move, answers }) {
+  const ofMembers = members.map(({ ID }) => answers[ID] ?? {});
+  const mixed = ofMembers.find((answer) => answer.move?.mixed)?.move?.mixed;
   if (mixed) return tile("Move", h("span", "warn", "In progress"), `members may run etcd ${mixed}`);
   if (move) return tile("Program", "Decklog", "on all members");
   // etcd does not know of a move, so only a member of Decklog could report one.
-  const isUnknown = Object.values(answers).some((answer) => answer.error);
+  const isUnknown = ofMembers.some((answer) => answer.error);
   return tile("Move", isUnknown ? "–" : "None", `this member is etcd ${own.version}`);
 }
 
@@ -162,22 +223,29 @@ function lag({ own, answers, scrape }, { ID }) {
 
 /** @param {Cluster} cluster */
 function memberTable(cluster) {
-  const { members, own, answers } = cluster;
-  const sorted = members.toSorted((a, b) => (a.name ?? "").localeCompare(b.name ?? ""));
+  const { members, standbys, own, answers } = cluster;
+  const sorted = [...members, ...standbys];
   const rows = sorted.map((member) => {
-    const { status, move, error } = answers[member.ID] ?? {};
+    const { status, move, standby, error } = answers[member.ID] ?? {};
     const entries = lag(cluster, member);
+    const lags = [
+      entries !== undefined && plural(entries, "entry", "entries"),
+      standby && duration(standby.lag_seconds),
+    ];
+    const role = isStandby(member) ? "standby" : member.isLearner ? "learner" : "follower";
     let state = isReachable(cluster, member) ? badge("up", "good") : badge("unreachable", "bad");
     if (isOnlyConnected(cluster, member)) state = badge("connected", "warn");
+    if (standby && standby.lag_seconds > STANDBY_WARNING_SECONDS) state = badge("behind", "warn");
+    if (hasDiverged(answers[member.ID])) state = badge("diverged", "bad");
     return [
       h("strong", "", member.name ?? "not started"),
       h("span", "mono muted", hexId(member.ID)),
-      member.ID === own.leader ? badge("leader", "accent") : badge(member.isLearner ? "learner" : "follower"),
+      member.ID === own.leader ? badge("leader", "accent") : badge(role),
       h("span", { title: error ?? "" }, state),
       h("span", "mono", member.clientURLs?.join(", ")),
       status ? (move ? `Decklog ${move.decklog_version}` : `etcd ${status.version}`) : "–",
       status ? size(number(status.dbSize)) : "–",
-      entries === undefined ? "–" : plural(entries, "entry", "entries"),
+      lags.filter(Boolean).join(", ") || "–",
     ];
   });
   const titles = ["Name", "Id", "Role", "State", "Client URLs", "Program", ">Database size", ">Lag"];

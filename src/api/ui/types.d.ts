@@ -47,6 +47,7 @@ type MemberStatus = {
   errors?: string[];
 };
 type MoveStatus = { decklog_version?: string; mixed?: string };
+type StandbyHealth = { lag_seconds: number; has_diverged: boolean };
 type Permission = { permType?: "WRITE" | "READWRITE"; key?: string; range_end?: string };
 type Share = { prefix?: string; keys?: string; live_bytes?: string; history_bytes?: string };
 type QuotaUse = { prefix: string; used?: string; limit: string; counts_keys?: boolean };
@@ -81,5 +82,5 @@ type Responses = {
 /** The answers of the members, by their ids. Only the leader has `lags`, and tells them only to other members. */
 type Survey = Record<
   string,
-  { status?: MemberStatus; move?: MoveStatus; lags?: Record<string, string>; error?: string }
+  { status?: MemberStatus; move?: MoveStatus; lags?: Record<string, string>; standby?: StandbyHealth; error?: string }
 >;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
 
 use super::{Error, EtcdClient};
 use crate::wire::etcdserverpb as pb;
@@ -12,9 +13,25 @@ use crate::wire::etcdserverpb as pb;
 pub(crate) const READ_ALL_LIMIT: Duration = Duration::from_secs(300);
 /// A compaction between the hashes of two members spoils an attempt.
 const ATTEMPTS: usize = 3;
+/// How long a standby may need to reach the revision that the voters have hashed.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct DataHash {
+    pub(crate) value: u32,
+    pub(crate) revision: i64,
+    compacted: i64,
+}
+
+impl DataHash {
+    fn at(self) -> (i64, i64) {
+        (self.revision, self.compacted)
+    }
+}
 
 /// One hash for each member, or `None` if no attempt gave hashes that can be compared.
-pub(crate) async fn comparable_hashes(members: &[&EtcdClient]) -> Result<Option<Vec<u32>>, Error> {
+pub(crate) async fn comparable_hashes(members: &[&EtcdClient]) -> Result<Option<Vec<DataHash>>, Error> {
     for attempt in 0..ATTEMPTS {
         let mut revisions = BTreeSet::new();
         for member in members {
@@ -24,17 +41,31 @@ pub(crate) async fn comparable_hashes(members: &[&EtcdClient]) -> Result<Option<
         // Without writes, the revision may be the compacted one. etcd hashes that only as the newest.
         let revision = revisions.first().copied().filter(|_| attempt + 1 < ATTEMPTS).unwrap_or(0);
         let hashes = join_all(members.iter().map(|member| hash(member, revision))).await;
-        let at: BTreeSet<_> = hashes.iter().map(|hash| hash.map(|(at, _)| at)).collect();
+        let at: BTreeSet<_> = hashes.iter().map(|hash| hash.map(DataHash::at)).collect();
         if at.len() == 1 && !at.contains(&None) {
-            return Ok(Some(hashes.into_iter().flatten().map(|(_, hash)| hash).collect()));
+            return Ok(Some(hashes.into_iter().flatten().collect()));
         }
     }
     Ok(None)
 }
 
-/// The hash, after its revision and its compacted revision.
-async fn hash(member: &EtcdClient, revision: i64) -> Option<((i64, i64), u32)> {
+/// The hash of a standby that can be compared with a voter's, or its newest one if no voter has given any. It is asked
+/// after the voters, so that its lag can neither spoil their comparison nor make etcd hash again.
+pub(crate) async fn standby_hash(standby: &EtcdClient, voter: Option<DataHash>) -> Option<DataHash> {
+    let Some(voter) = voter else { return hash(standby, 0).await };
+    let catch_up = async {
+        while standby.call(pb::StatusRequest {}).await.ok()?.header?.revision < voter.revision {
+            sleep(CHECK_INTERVAL).await;
+        }
+        Some(())
+    };
+    timeout(CATCH_UP_LIMIT, catch_up).await.ok()??;
+    let revision = if voter.revision == voter.compacted { 0 } else { voter.revision };
+    hash(standby, revision).await.filter(|own| own.at() == voter.at())
+}
+
+async fn hash(member: &EtcdClient, revision: i64) -> Option<DataHash> {
     let answer = member.with_limit(Some(READ_ALL_LIMIT)).call(pb::HashKvRequest { revision }).await.ok()?;
     let revision = if revision == 0 { answer.header?.revision } else { revision };
-    Some(((revision, answer.compact_revision), answer.hash))
+    Some(DataHash { value: answer.hash, revision, compacted: answer.compact_revision })
 }

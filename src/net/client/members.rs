@@ -95,8 +95,11 @@ impl MemberClients {
                 false => Err(format!("another member answers at {url:?}")),
             }
         };
-        let first = member.client_ur_ls.first().ok_or("it has never started")?;
-        let mut why = format!("it advertises {first:?}, which does not identify it from here");
+        let mut why = match member.client_ur_ls.first() {
+            Some(first) => format!("it advertises {first:?}, which does not identify it from here"),
+            None if member.is_standby() => "a standby advertises no client URL".to_owned(),
+            None => return Err("it has never started".to_owned()),
+        };
         let advertised = self.urls_of(member, &list.members);
         for url in &advertised {
             match ask(url).await {

@@ -9,6 +9,7 @@ use super::cluster_checks::split;
 use super::examination::{Examination, Server, name_of};
 use super::report::{Finding, Report, joined};
 use super::sample::Failure;
+use crate::client_error::ClientError;
 use crate::wire::etcdserverpb as pb;
 
 const CHECK_PEERS: &str = "check the network and the certificates between the peer URLs";
@@ -49,6 +50,10 @@ pub(super) fn unreachable(
     let (text, remedy) = match &server.last.state {
         Ok(_) => return Some(()),
         Err(Failure::NotAllowed(_)) => return server.metrics().map(drop),
+        Err(Failure::Call(cause)) if server.is_standby() && cause == ClientError::NotSupportedForLearner.text() => {
+            found.push(Finding::skipped("A standby accepts no login.", "Add a voter to --endpoints."));
+            return Some(());
+        }
         Err(_) if waits_for_leader(server, examination) || is_out_of_reach(server, examination) => return None,
         Err(Failure::Connection(cause)) => {
             let has_cause = |other: &&Server| {
@@ -150,6 +155,7 @@ pub(super) fn is_out_of_reach(server: &Server, examination: &Examination) -> boo
 pub(super) fn quorum(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
     let mut text = match server.state().map(|state| (&state.status, &state.read)) {
         Some((_, Ok(()))) => return Some(()),
+        _ if server.is_standby() => return Some(()),
         _ if matches!(server.last.state, Err(Failure::NotServing(_))) => return None,
         _ if server.lacks_leader() || waits_for_leader(server, examination) => "It has no leader.".to_owned(),
         Some((status, _)) if status.is_learner || goal_of_laggard(server, examination).is_some() => {
@@ -183,7 +189,9 @@ pub(super) fn lag(server: &Server, examination: &Examination, found: &mut Vec<Fi
     for cause in status.errors.iter().filter_map(|error| error.strip_prefix("decklog: ")) {
         found.push(Finding::problem(format!("It reports that {cause}."), CHECK_MEMBER));
     }
-    if let Some(goal) = goal_of_laggard(server, examination).filter(|_| found.is_empty()) {
+    if let Some(goal) =
+        goal_of_laggard(server, examination).filter(|_| found.is_empty() && server.standby_health().is_none())
+    {
         let text = format!(
             "It has applied entry {}, but another member was at {goal} when this run began.",
             status.raft_applied_index
@@ -211,6 +219,17 @@ fn goal_of_laggard(server: &Server, examination: &Examination) -> Option<u64> {
 
 /// The finding for a member to which no URL has led.
 fn absent(member: &pb::Member, examination: &Examination) -> Option<(&'static str, Finding)> {
+    if member.is_standby() {
+        let finding = match examination.has_quorum()
+            && examination.serving().all(|it| lacks_link(it, member.id))
+        {
+            true => Finding::warning("No voter is connected to it.", format!("Start it, or {CHECK_PEERS}.")),
+            false => {
+                Finding::skipped("A standby advertises no client URL.", "Add its address to --endpoints.")
+            }
+        };
+        return Some(("standby", finding));
+    }
     if !member.client_ur_ls.is_empty() {
         let text =
             format!("It was not examined, because {} has not led to it.", joined(&member.client_ur_ls));
@@ -241,17 +260,24 @@ fn no_room_for_learner(examination: &Examination) -> Option<Finding> {
     let is_in_sync = |server: &Server| {
         server.state().is_some() && !server.lacks_leader() && goal_of_laggard(server, examination).is_none()
     };
-    let learners = examination.members.values().filter(|member| member.is_learner);
-    let learners: Vec<_> =
-        learners.filter(|it| examination.server_of(it.id).is_some_and(is_in_sync)).collect();
+    let takes_place = |member: &&pb::Member| match member.is_standby() {
+        true => examination.serving().filter_map(Server::state).any(|state| state.is_mixed),
+        false => member.is_learner && examination.server_of(member.id).is_some_and(is_in_sync),
+    };
+    let learners: Vec<_> = examination.members.values().filter(takes_place).collect();
     let text = format!(
         "Learners take all places that --max-learners allows: {}. A voter that loses its data cannot join again.",
         joined(learners.iter().map(|learner| name_of(learner)))
     );
-    let remedy = format!(
-        "Run `etcdctl member promote {:x}`. If it is meant to stay a learner, raise --max-learners on all members.",
-        learners.first()?.id
-    );
+    let remedy = match learners.first()? {
+        first if first.is_standby() => {
+            "Run `decklog move finish`. After that, a standby takes no place.".to_owned()
+        }
+        first => format!(
+            "Run `etcdctl member promote {:x}`. If it is meant to stay a learner, raise --max-learners on all members.",
+            first.id
+        ),
+    };
     (examination.voters().count() >= 3 && learners.len() as f64 >= limit)
         .then(|| Finding::warning(text, remedy))
 }

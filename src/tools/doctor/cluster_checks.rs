@@ -18,6 +18,7 @@ pub(super) fn check(examination: &Examination, report: &mut Report) {
     }
     availability::check_cluster(examination, report);
     space::compare_quotas(examination, report);
+    reluctant_leader(examination, report);
     let programs = programs(examination);
     if programs.len() > 1 {
         let text = format!("The members run different versions: {}.", groups(&programs));
@@ -53,10 +54,12 @@ pub(super) fn summary(examination: &Examination) -> String {
         }
         _ => format!(" Voters seen serving: {seen} of {voters}, and a quorum is {quorum}."),
     };
+    let size = members.values().filter(|member| !member.is_standby()).count();
+    let is_reluctant = leader.and_then(|leader| examination.server_of(leader.id)).is_some_and(avoids_leading);
+    let flag = if is_reluctant { ", which has --avoid-leading" } else { "" };
     format!(
-        "{} {} of {}; {}.{count}",
-        members.len(),
-        if members.len() == 1 { "member" } else { "members" },
+        "{size} {} of {}; {}{flag}.{count}",
+        if size == 1 { "member" } else { "members" },
         joined(programs(examination).keys()),
         leader.map_or("no leader was seen".to_owned(), |leader| format!("the leader is {}", name_of(leader))),
     )
@@ -101,6 +104,10 @@ fn contradiction(one: &Server, other: &Server, examination: &Examination) -> Opt
     if ids[0] != ids[1] {
         return Some(format!("belong to different clusters, {:x} and {:x}", ids[0], ids[1]));
     }
+    // The check `standby` reports this. The voters and their clients are not affected.
+    if one.standby_health().is_some_and(|health| health.has_diverged) {
+        return None;
+    }
     let (seen, read) = match &examination.stale_read {
         Some(StaleRead { ahead, behind }) if (&ahead.0, &behind.0) == (&one.url, &other.url) => {
             (ahead.1, behind.1)
@@ -118,6 +125,27 @@ fn contradiction(one: &Server, other: &Server, examination: &Examination) -> Opt
     };
     (lasting_view(one)? != lasting_view(other)?)
         .then(|| "both serve, but with different leaders, terms or members".to_owned())
+}
+
+fn avoids_leading(server: &Server) -> bool {
+    server.metric("decklog_avoid_leading") > Some(0.0)
+}
+
+/// Such a leader hands over only to a voter that runs Decklog without the flag.
+fn reluctant_leader(examination: &Examination, report: &mut Report) -> Option<()> {
+    let is_leader =
+        |server: &&Server| server.state().map(|state| state.status.leader) == server.last.member_id();
+    let leader = examination.serving().filter(is_leader).find(|server| avoids_leading(server))?;
+    let other =
+        examination.serving().find(|it| it.metrics().is_some() && !it.is_etcd() && !avoids_leading(it))?;
+    let remedy = format!(
+        "It hands over when another voter is healthy and in sync. To do so now, run `etcdctl move-leader {:x}` with \
+         the leader among the endpoints.",
+        other.last.member_id()?
+    );
+    let text = "It leads although it has --avoid-leading, so requests may be slower.";
+    report.add("leader", Finding::warning(text, remedy), Some(leader.name()));
+    Some(())
 }
 
 fn view(state: &State) -> (u64, u64, BTreeSet<u64>) {
@@ -153,11 +181,16 @@ fn data(examination: &Examination, report: &mut Report) {
 
 fn names_by_hash(examination: &Examination) -> BTreeMap<String, BTreeSet<String>> {
     let hashes = examination.hashes.as_ref().and_then(|hashes| hashes.as_ref().ok());
-    names_by(examination, |server| Some(format!("hash {}", hashes?.get(&server.url)?)))
+    names_by(examination, |server| Some(format!("hash {}", hashes?.get(&server.url)?.value)))
 }
 
+/// A standby beside etcd is left out, because it is no sign of an unfinished move.
 fn programs(examination: &Examination) -> BTreeMap<String, BTreeSet<String>> {
-    names_by(examination, |server| server.program().map(|(name, version)| format!("{name} {version}")))
+    let has_etcd = examination.servers.iter().any(Server::is_etcd);
+    names_by(examination, |server| {
+        let (name, version) = server.program().filter(|_| !(has_etcd && server.is_standby()))?;
+        Some(format!("{name} {version}"))
+    })
 }
 
 fn names_by(

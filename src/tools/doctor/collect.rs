@@ -15,7 +15,8 @@ use super::examination::{Examination, Server, StaleRead, is_exposed};
 use super::sample::{Failure, Probe, Sample, State, read};
 use super::{Arguments, Error, space};
 use crate::net::client::{
-    ChannelOptions, EtcdClient, MemberClients, Reach, Trusted, comparable_hashes, printable,
+    ChannelOptions, DataHash, EtcdClient, MemberClients, Reach, Trusted, comparable_hashes, printable,
+    standby_hash,
 };
 use crate::tools::terminal;
 use crate::tools::usage::du_by_snapshot;
@@ -79,11 +80,19 @@ pub(super) async fn examine(arguments: &Arguments) -> Result<Examination, Error>
             last,
             is_open,
             usage: None,
+            standby_hash: None,
             du_by_snapshot: du_by_snapshot(access, source, &[]),
         }
     });
     let mut servers = without_repeats(servers.collect(), &arguments.metrics_urls);
     ask_for_usage(&mut servers, &visits).await;
+    if let Some(hashes) = &hashes {
+        let voter = hashes.iter().flat_map(BTreeMap::values).next().copied();
+        for server in servers.iter_mut().filter(|server| server.is_standby() && server.state().is_some()) {
+            let Some(client) = client_at(&server.url, &visits) else { continue };
+            server.standby_hash = standby_hash(client, voter).await;
+        }
+    }
     let own_certificate_end = options.tls().own_ends().first().map(|(_, end)| end.time);
     let stale_read = stale_read.ok().flatten();
     Ok(Examination { servers, members, hashes, stale_read, own_certificate_end, now: SystemTime::now() })
@@ -176,17 +185,17 @@ async fn find_stale_read(visits: &[Visit]) -> Option<StaleRead> {
 async fn ask_for_usage(servers: &mut [Server], visits: &[Visit]) -> Option<()> {
     let url =
         space::fullest(servers).filter(|server| server.state().is_some() && !server.is_etcd())?.url.clone();
-    let client = visits
-        .iter()
-        .filter(|(probe, _)| probe.url == url)
-        .find_map(|(probe, _)| probe.client.as_ref().ok())?;
-    let space = client
+    let space = client_at(&url, visits)?
         .with_limit(Some(USAGE_LIMIT))
         .call(SpaceRequest { limit: 1, ..Default::default() })
         .await
         .ok()?;
     servers.iter_mut().find(|server| server.url == url)?.usage = space.total;
     Some(())
+}
+
+fn client_at<'a>(url: &str, visits: &'a [Visit]) -> Option<&'a EtcdClient> {
+    visits.iter().filter(|(probe, _)| probe.url == url).find_map(|(probe, _)| probe.client.as_ref().ok())
 }
 
 async fn visit(probes: Vec<Probe>, options: &ChannelOptions) -> Vec<Visit> {
@@ -255,7 +264,7 @@ async fn is_open(
     timeout(PAUSE_WORK_LIMIT, read).await.ok()?
 }
 
-async fn hashes(visits: &[Visit], last: &[Sample]) -> Result<BTreeMap<String, u32>, String> {
+async fn hashes(visits: &[Visit], last: &[Sample]) -> Result<BTreeMap<String, DataHash>, String> {
     let serving =
         visits.iter().zip(last).filter(|(_, last)| last.state.as_ref().is_ok_and(|state| state.read.is_ok()));
     let (urls, clients): (Vec<_>, Vec<_>) =

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use super::sample::{Sample, State};
-use super::scrape::Scrape;
-use crate::net::client::Reach;
+use crate::net::client::{DataHash, Reach};
+use crate::tools::scrape::Scrape;
+use crate::tools::standby::StandbyHealth;
 use crate::wire::etcdserverpb as pb;
 use crate::wire::usage::Share;
 
@@ -14,7 +15,7 @@ pub(super) struct Examination {
     /// The members that the servers list, by id.
     pub members: BTreeMap<u64, pb::Member>,
     /// With `--hash`: the hashes by the URL of each server that serves, or why there are none.
-    pub hashes: Option<Result<BTreeMap<String, u32>, String>>,
+    pub hashes: Option<Result<BTreeMap<String, DataHash>, String>>,
     pub stale_read: Option<StaleRead>,
     /// The end of the certificate in `--cert`.
     pub own_certificate_end: Option<SystemTime>,
@@ -43,6 +44,8 @@ pub(super) struct Server {
     pub usage: Option<Share>,
     /// The commands that show the same for etcd.
     pub du_by_snapshot: [String; 2],
+    /// With `--hash`. It can be compared with the hashes of the voters, if they have given any.
+    pub standby_hash: Option<DataHash>,
 }
 
 impl Examination {
@@ -84,6 +87,15 @@ impl Server {
     /// The state of a voter that has answered a linearizable read.
     pub fn serving(&self) -> Option<&State> {
         self.state().filter(|state| state.read.is_ok())
+    }
+
+    /// A standby does not list the members, so without a voter only its metrics identify it.
+    pub fn is_standby(&self) -> bool {
+        self.member.as_ref().is_some_and(pb::Member::is_standby) || self.standby_health().is_some()
+    }
+
+    pub fn standby_health(&self) -> Option<StandbyHealth> {
+        StandbyHealth::of(self.metrics()?)
     }
 
     pub fn lacks_leader(&self) -> bool {

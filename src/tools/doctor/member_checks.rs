@@ -7,14 +7,15 @@ use super::cluster_checks::{self, SPLIT_REMEDY};
 use super::examination::{Examination, Server, is_exposed, unix_seconds};
 use super::report::{Finding, Report};
 use super::sample::Failure;
-use super::scrape::Scrape;
 use super::space::{alarm, history, space};
+use super::standby;
 use crate::base::version::minor_and_patch;
+use crate::tools::scrape::Scrape;
 
 type Check = fn(&Server, &Examination, &mut Vec<Finding>) -> Option<()>;
 
 /// Scripts rely on these names.
-const CHECKS: [(&str, Check); 14] = [
+const CHECKS: [(&str, Check); 15] = [
     ("unreachable", unreachable),
     ("split", split),
     ("quorum", quorum),
@@ -22,6 +23,7 @@ const CHECKS: [(&str, Check); 14] = [
     ("space", space),
     ("history", history),
     ("lag", lag),
+    ("standby", standby::check),
     ("disk", disk),
     ("elections", elections),
     ("certificate", certificate),
@@ -221,7 +223,7 @@ fn security(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Optio
         let text = "Its peer URL has no TLS, so whoever reaches it can act as a member.";
         found.push(Finding::warning(text, "Use https with --peer-trusted-ca-file: see docs/tls.md."));
     }
-    if member.client_ur_ls.iter().any(is_plain) {
+    if member.client_ur_ls.iter().any(is_plain) || member.is_standby() && is_plain(&server.url) {
         let text = "Its client URL has no TLS, so values and passwords cross the network as plain text.";
         found.push(Finding::warning(text, "Use https with --cert-file: see docs/tls.md."));
     }

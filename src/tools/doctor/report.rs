@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::examination::Examination;
 use super::layout::Layout;
-use super::{cluster_checks, member_checks};
+use super::{cluster_checks, member_checks, standby};
 
 /// After the level.
 const HEADING_COLUMN: usize = 9;
@@ -83,7 +83,7 @@ impl Level {
 impl Report {
     pub fn of(examination: &Examination) -> Self {
         let mut report = Self {
-            summary: cluster_checks::summary(examination),
+            summary: cluster_checks::summary(examination) + &standby::summary(examination),
             unused_protections: cluster_checks::unused_protections(examination),
             findings: Vec::new(),
         };

@@ -9,9 +9,9 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-use super::scrape::Scrape;
 use crate::net::client::{ChannelOptions, Error, EtcdClient, MemberAnswer, NotReady};
 use crate::net::{HttpConnection, Target};
+use crate::tools::scrape::Scrape;
 use crate::wire::console::{PrefixQuotasRequest, PrefixQuotasResponse};
 use crate::wire::etcdserverpb as pb;
 
@@ -41,6 +41,8 @@ pub(super) struct State {
     pub status: pb::StatusResponse,
     /// `None` for etcd.
     pub decklog_version: Option<String>,
+    /// It runs Decklog, and allows members that run etcd.
+    pub is_mixed: bool,
     /// Empty if the server refuses to list them, as a learner does.
     pub members: Vec<pb::Member>,
     /// Only from a member of Decklog that serves.
@@ -187,10 +189,12 @@ impl State {
 async fn ask(client: &EtcdClient, deadline: Instant) -> Result<State, Error> {
     let limited = || client.with_limit(Some(deadline.saturating_duration_since(Instant::now())));
     let MemberAnswer { status, decklog, .. } = limited().within_limit(MemberAnswer::of(limited())).await?;
+    let is_mixed = decklog.as_ref().is_some_and(|answer| !answer.mixed.is_empty());
     let decklog_version = decklog.map(|answer| answer.decklog_version);
     let mut state = State {
         status,
         decklog_version,
+        is_mixed,
         members: Vec::new(),
         quotas: None,
         read: Err("it is a learner".to_owned()),

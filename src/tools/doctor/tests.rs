@@ -6,7 +6,7 @@ use super::examination::{Examination, Server};
 use super::layout::Layout;
 use super::report::Report;
 use super::sample::{Sample, State};
-use super::scrape::Scrape;
+use crate::tools::scrape::Scrape;
 use crate::wire::etcdserverpb as pb;
 
 /// A member that serves, with these lines in its two samples of the metrics.
@@ -16,6 +16,7 @@ fn server(metrics: [&str; 2]) -> Server {
         state: Ok(State {
             status: Default::default(),
             decklog_version: None,
+            is_mixed: false,
             members: Vec::new(),
             quotas: None,
             read: Ok(()),
@@ -34,6 +35,7 @@ fn server(metrics: [&str; 2]) -> Server {
         last,
         is_open: None,
         usage: None,
+        standby_hash: None,
         du_by_snapshot: Default::default(),
     }
 }

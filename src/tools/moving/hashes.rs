@@ -1,7 +1,7 @@
 //! Compares the data of the members. etcd applies no write while it hashes, so callers do this last, and only once.
 
 use super::survey::Survey;
-use crate::net::client::{Error, comparable_hashes};
+use crate::net::client::{Error, comparable_hashes, standby_hash};
 
 /// etcd hashes this much data in less than a heartbeat interval.
 const CHEAP_BYTES: i64 = 16 << 20;
@@ -12,7 +12,7 @@ impl Survey {
         self.states().any(|state| state.decklog.is_none() && state.status.db_size_in_use > CHEAP_BYTES)
     }
 
-    /// Hashes the voters at one revision. Returns the fault, if there is one.
+    /// Hashes the voters and standbys at one revision. Returns the voters' fault, if there is one.
     pub async fn compare_data(&mut self) -> Result<Option<String>, Error> {
         let states = self.members.iter_mut().filter_map(|member| member.state.as_mut().ok());
         let mut voters: Vec<_> = states.filter(|state| !state.status.is_learner).collect();
@@ -22,6 +22,9 @@ impl Survey {
         };
         for (voter, hash) in voters.iter_mut().zip(&hashes) {
             voter.hash = Some(*hash);
+        }
+        for standby in self.standbys.iter_mut().filter_map(|member| member.state.as_mut().ok()) {
+            standby.hash = standby_hash(&standby.client, hashes.first().copied()).await;
         }
         let fault = "the members have different data: replace the one whose hash differs";
         Ok(hashes.iter().any(|hash| *hash != hashes[0]).then(|| fault.to_owned()))

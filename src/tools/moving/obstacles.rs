@@ -34,7 +34,7 @@ impl Survey {
     /// The faults that concern members of Decklog before their export.
     pub async fn obstacles_to_export(&self) -> Result<Vec<String>, Error> {
         let mut faults = Vec::new();
-        for member in &self.members {
+        for member in self.with_standbys() {
             faults.extend(member.peer_urls.iter().filter(|url| !etcd_can_parse(url)).map(|url| {
                 format!(
                     "etcd cannot parse the peer URL {url:?} of member {}: change it with etcdctl member update, and \

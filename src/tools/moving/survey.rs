@@ -8,7 +8,9 @@ use tonic::Code;
 
 use super::CHECK_INTERVAL;
 use crate::base::version::{etcd_cannot_mix, etcd_cluster_version};
-use crate::net::client::{Error, EtcdClient, MemberAnswer, MemberClients, Trusted};
+use crate::client_error::ClientError;
+use crate::net::client::{DataHash, Error, EtcdClient, MemberAnswer, MemberClients, Trusted, standby_hash};
+use crate::tools::standby::{DIVERGED_REMEDY, StandbyHealth};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::MoveStatusResponse;
 
@@ -16,7 +18,10 @@ use crate::wire::moving::MoveStatusResponse;
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) struct Survey {
+    /// Without the standbys. Empty if the only endpoint is a standby.
     pub members: Vec<SurveyedMember>,
+    /// They are shown, but a move never waits for them.
+    pub standbys: Vec<SurveyedMember>,
     pub has_authentication: bool,
 }
 
@@ -25,6 +30,7 @@ pub(super) struct SurveyedMember {
     /// For a terminal.
     pub name: String,
     pub is_learner: bool,
+    pub is_standby: bool,
     pub peer_urls: Vec<String>,
     /// The error says why the member cannot be asked.
     pub state: Result<MemberState, String>,
@@ -39,12 +45,18 @@ pub(super) struct MemberState {
     /// It has other members, roles or peer URLs than the member that was asked first.
     lists_others: bool,
     /// After `compare_data`. At the same revision and compaction for all members.
-    pub hash: Option<u32>,
+    pub hash: Option<DataHash>,
+    pub standby_health: Option<StandbyHealth>,
 }
 
 impl Survey {
     pub async fn of(client: &EtcdClient, trusted: Trusted) -> Result<Self, Error> {
-        let list = client.call(pb::MemberListRequest::default()).await?;
+        let list = match client.call(pb::MemberListRequest::default()).await {
+            Err(error) if error.to_string() == ClientError::NotSupportedForLearner.text() => {
+                return Self::of_standby(client).await.ok_or(error);
+            }
+            list => list?,
+        };
         let has_authentication = match client.call(pb::AuthStatusRequest {}).await {
             Ok(status) => status.enabled,
             // etcd 3.4, which cannot mix anyway.
@@ -60,20 +72,64 @@ impl Survey {
                 member.name.escape_debug().to_string()
             },
             is_learner: member.is_learner,
+            is_standby: member.is_standby(),
             peer_urls: member.peer_ur_ls.clone(),
-            state: answer.map(|MemberAnswer { client, status, decklog }| MemberState {
-                client,
-                status,
-                decklog,
-                is_in_sync: false,
-                lists_others: false,
-                hash: None,
-            }),
+            state: answer.map(MemberState::new),
         });
-        let mut survey = Self { members: members.collect(), has_authentication };
+        let (standbys, members) = members.partition(|member| member.is_standby);
+        let mut survey = Self { members, standbys, has_authentication };
+        for standby in survey.standbys.iter_mut().filter_map(|member| member.state.as_mut().ok()) {
+            standby.standby_health = StandbyHealth::ask(&standby.client).await;
+        }
         survey.members.sort_by(|one, other| one.name.cmp(&other.name));
         survey.compare_with(&list.members).await?;
         Ok(survey)
+    }
+
+    /// A standby does not list the members, so this has only what it says about itself.
+    async fn of_standby(client: &EtcdClient) -> Option<Self> {
+        let mut state = MemberState::new(MemberAnswer::of(client.clone()).await.ok()?);
+        state.standby_health = Some(StandbyHealth::ask(client).await?);
+        state.hash = standby_hash(client, None).await;
+        let standby = SurveyedMember {
+            id: state.status.header?.member_id,
+            name: client.current_endpoint()?,
+            is_learner: true,
+            is_standby: true,
+            peer_urls: Vec::new(),
+            state: Ok(state),
+        };
+        Some(Self { members: Vec::new(), standbys: vec![standby], has_authentication: false })
+    }
+
+    pub fn with_standbys(&self) -> impl Iterator<Item = &SurveyedMember> {
+        self.members.iter().chain(&self.standbys)
+    }
+
+    /// Whether a standby says so, or has a hash that no voter has. `None` if neither is known.
+    pub fn has_diverged(&self, standby: &MemberState) -> Option<bool> {
+        let voters: Vec<_> = self.states().filter_map(|state| state.hash).collect();
+        let differs = standby.hash.filter(|_| !voters.is_empty()).map(|hash| !voters.contains(&hash));
+        differs.max(standby.standby_health.map(|health| health.has_diverged))
+    }
+
+    /// One line for each standby.
+    pub fn standby_notes(&self) -> String {
+        let note = |SurveyedMember { name, state, .. }: &SurveyedMember| match state {
+            Err(_) => {
+                format!("The standby {name} was not reached. If it runs, add its URL to --endpoints.\n")
+            }
+            Ok(state) if self.has_diverged(state) == Some(true) => {
+                format!("The data of the standby {name} differs from the voters'. {DIVERGED_REMEDY}\n")
+            }
+            Ok(state) => match state.standby_health {
+                Some(health) => format!("The standby {name} has a lag of {:.3} s.\n", health.lag_seconds),
+                None => {
+                    format!("The lag of the standby {name} is unknown, because that URL serves no metrics.\n")
+                }
+            },
+        };
+        self.standbys.iter().map(note).collect()
     }
 
     pub fn states(&self) -> impl Iterator<Item = &MemberState> {
@@ -154,6 +210,7 @@ impl Survey {
 impl SurveyedMember {
     pub fn role(&self) -> &'static str {
         match &self.state {
+            _ if self.is_standby => "standby",
             _ if self.is_learner => "learner",
             Ok(state) if state.status.leader == self.id => "leader",
             _ => "follower",
@@ -162,6 +219,18 @@ impl SurveyedMember {
 }
 
 impl MemberState {
+    fn new(MemberAnswer { client, status, decklog }: MemberAnswer) -> Self {
+        Self {
+            client,
+            status,
+            decklog,
+            is_in_sync: false,
+            lists_others: false,
+            hash: None,
+            standby_health: None,
+        }
+    }
+
     /// Its name and its version.
     pub fn program(&self) -> (&'static str, &str) {
         match &self.decklog {

@@ -23,10 +23,10 @@ class ConsoleMachine(Machine):
         """A single member with the console."""
         return self.cluster("a", "--enable-ui", *flags)[0]
 
-    def ui(self, member: Member, *flags: str) -> str:
+    def ui(self, member: Member, *flags: str, timeout: str = "60s") -> str:
         """Starts `decklog ui`, and returns its link."""
         name = f"ui-{len(self.processes)}"
-        self.start(name, DECKLOG, "ui", f"--endpoints={member.url}", "--command-timeout=60s", *flags)
+        self.start(name, DECKLOG, "ui", f"--endpoints={member.url}", f"--command-timeout={timeout}", *flags)
         return self.wait_for_line(name, r"http://\S+(?=\n)")
 
     def certificate(self, name: str, days: int = 90) -> tuple[Path, Path]:

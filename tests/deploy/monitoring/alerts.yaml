@@ -90,3 +90,61 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 5h30m
         exp_samples: [{ labels: '{alertname="DecklogBackupFailsHourly", instance="a"}', value: 1 }]
+  - name: a standby that is cut off and full raises no critical alert
+    interval: 1m
+    input_series:
+      - { series: 'decklog_standby{instance="d"}', values: 1x20 }
+      - { series: 'etcd_server_id{instance="d", server_id="dd"}', values: 1x20 }
+      - { series: 'decklog_standby_lag_seconds{instance="d"}', values: 0+60x20 }
+      - { series: 'etcd_server_has_leader{instance="d"}', values: 0x20 }
+      - { series: 'decklog_disk_full{instance="d"}', values: 1x20 }
+      - { series: 'etcd_debugging_server_alarms{instance="d"}', values: 1x20 }
+      - { series: 'etcd_network_active_peers{instance="d", Remote="aa"}', values: 0x20 }
+      - { series: 'etcd_network_active_peers{instance="a", Remote="dd"}', values: 0x20 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="DecklogStandbyIsBehind", instance="d"}', value: 1 }
+  - name: a dead standby raises one alert, and hides no lost voter
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="d"}', values: 1 0x20 }
+      - { series: 'decklog_build_info{instance="d"}', values: 1 stale }
+      - { series: 'decklog_standby{instance="d"}', values: 1 stale }
+      - { series: 'etcd_server_id{instance="d", server_id="dd"}', values: 1 stale }
+      - { series: 'etcd_network_active_peers{instance="a", Remote="dd"}', values: 0x20 }
+      - { series: 'etcd_network_active_peers{instance="b", Remote="cc"}', values: 0x20 }
+      - { series: 'etcd_server_has_leader{instance="c"}', values: 0x20 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="DecklogMemberIsDown", instance="d"}', value: 1 }
+          - { labels: '{alertname="DecklogMemberIsLost", instance="b"}', value: 1 }
+          - { labels: '{alertname="DecklogHasNoLeader", instance="c"}', value: 1 }
+  - name: a diverged standby raises one alert, and a healthy one none
+    interval: 1m
+    input_series:
+      - { series: 'decklog_standby_diverged{instance="d"}', values: 1x20 }
+      - { series: 'decklog_corruption_checks_total{instance="d", result="different"}', values: 1x20 }
+      - { series: 'decklog_standby_diverged{instance="e"}', values: 0x20 }
+      - { series: 'decklog_standby_lag_seconds{instance="e"}', values: 29x19 40 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="DecklogStandbyHasDiverged", instance="d"}', value: 1 }
+  - name: after a failover, the former standby counts as a voter
+    interval: 1m
+    input_series:
+      - { series: 'decklog_standby{instance="d"}', values: 1x9 0x10 }
+      - { series: 'etcd_server_id{instance="d", server_id="dd"}', values: 1x20 }
+      - { series: 'etcd_server_has_leader{instance="d"}', values: 0x20 }
+      - { series: 'etcd_network_active_peers{instance="a", Remote="dd"}', values: 0x20 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="DecklogHasNoLeader", instance="d"}', value: 1 }
+          - { labels: '{alertname="DecklogMemberIsLost", instance="a"}', value: 1 }

@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes three members. The queries in deploy/ must find their metrics there."""
+"""A real Prometheus scrapes three voters and a standby. The queries in deploy/ must find their metrics there."""
 
 import json
 import re
@@ -19,6 +19,7 @@ class Queries(unittest.TestCase):
         flags = ["--peer-auto-tls", f"--backup-to={machine.folder / 'backup'}", "--quota-backend-bytes=1000000"]
         flags.append("--corrupt-check-time=1s")
         self.members = machine.cluster("abc", *flags)
+        self.members.append(machine.standby("d", self.members, *flags))
         targets = [member.url.removeprefix("http://") for member in self.members]
         job = {"job_name": "decklog", "static_configs": [{"targets": targets}]}
         config = {
@@ -59,6 +60,8 @@ class Queries(unittest.TestCase):
         self.assertGreater(len(queries), 20)
         for query in queries:
             self.expect_data(query)
+        with_leader = next(query for query in queries if "etcd_server_has_leader" in query)
+        self.expect_data(f"{with_leader} == 3 and sum(etcd_server_has_leader) == 4")
         for variable in dashboard["templating"]["list"][1:]:
             selector, label = variable["query"].removeprefix("label_values(").removesuffix(")").rsplit(", ", 1)
             self.expect_data(f"count by ({label}) ({selector}) unless on ({label}) vector(0)")

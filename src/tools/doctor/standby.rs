@@ -1,0 +1,68 @@
+//! The check `standby`, and the summary of each standby. A standby advertises no client URL, so it is examined only if
+//! the user names it. Its lag replaces the checks `quorum` and `lag`, because no client or commit waits for it.
+
+use super::examination::{Examination, Server, name_of};
+use super::report::Finding;
+use crate::tools::standby::DIVERGED_REMEDY;
+
+/// The limit of the alert in `deploy/alerts.yaml`.
+const MAX_LAG_SECONDS: f64 = 30.0;
+
+/// One sentence for each standby, each after a space.
+pub(super) fn summary(examination: &Examination) -> String {
+    let examined = examination.servers.iter().filter(|server| server.is_standby()).map(|server| {
+        let lag = server.standby_health().map(|it| format!(", with a lag of {:.3} s", it.lag_seconds));
+        let hash = server.standby_hash.map(|hash| {
+            let verdict =
+                if differs(server, examination) == Some(false) { " matches the voters'" } else { "" };
+            format!(" Its hash at revision {}{verdict}: {}.", hash.revision, hash.value)
+        });
+        format!(" {} is a standby{}.{}", server.name(), lag.unwrap_or_default(), hash.unwrap_or_default())
+    });
+    let others =
+        examination.members.values().filter(|it| it.is_standby() && examination.server_of(it.id).is_none());
+    examined.chain(others.map(|member| format!(" {} is a standby.", name_of(member)))).collect()
+}
+
+pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
+    if !server.is_standby() {
+        return Some(());
+    }
+    let health = server.standby_health();
+    if health.is_some_and(|health| health.has_diverged) {
+        let text = "Its data differs from the voters', so it refuses reads and writes no backup.";
+        found.push(Finding::problem(text, DIVERGED_REMEDY));
+    } else if differs(server, examination) == Some(true) {
+        found.push(Finding::problem("Its hash differs from the voters'.", DIVERGED_REMEDY));
+    } else if examination.hashes.is_some() && server.standby_hash.is_none() {
+        let text = "It gave no hash at the voters' revision.";
+        found.push(Finding::skipped(text, "Try again when it has caught up."));
+    }
+    let lag = health?.lag_seconds;
+    // A learner never campaigns, so its status may still name a leader that is gone.
+    let is_cut_off = server.lacks_leader() || server.metric("etcd_network_active_peers") == Some(0.0);
+    if lag > MAX_LAG_SECONDS || is_cut_off {
+        let state = if is_cut_off { "has no leader, and lags" } else { "lags" };
+        let text = format!("It {state} by {lag:.0} s.");
+        let remedy = match examination.has_quorum() {
+            true => "Check its disk, its CPU and its network to the leader.",
+            false if server.state().is_some_and(|state| state.is_mixed) => {
+                "Check the voters. If they are lost for good, restore the backup: see docs/standby-etcd.md."
+            }
+            false => "Check the voters. If they are lost for good, see \"Fail over\" in docs/standby.md.",
+        };
+        // If no voter has answered, this may be the only sign of an outage.
+        found.push(match examination.members.is_empty() {
+            true => Finding::problem(text, remedy),
+            false => Finding::warning(text, remedy),
+        });
+    }
+    Some(())
+}
+
+/// `None` without hashes, or if the voters disagree, which the check `data` reports.
+fn differs(standby: &Server, examination: &Examination) -> Option<bool> {
+    let mut voters = examination.hashes.as_ref()?.as_ref().ok()?.values();
+    let first = voters.next()?;
+    voters.all(|hash| hash == first).then_some(standby.standby_hash? != *first)
+}

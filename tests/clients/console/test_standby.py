@@ -1,0 +1,74 @@
+"""The page "Cluster" with a standby, and without a quorum."""
+
+import re
+from typing import cast
+
+from members import DECKLOG, ETCD, Member, until
+
+from .browser import PageTest
+
+
+class StandbyPage(PageTest):
+    def see_row(self, pattern: str) -> None:
+        until(f"row {pattern}", lambda: any(re.search(pattern, text) for text in self.texts("tr")))
+
+    def start_again(self, member: Member) -> None:
+        self.machine.start(member.name, *cast(list[str], self.machine.processes[member.name].args))
+
+    def test_a_dead_standby_lags_and_leaves_the_cluster_healthy(self) -> None:
+        voter = self.machine.member()
+        self.machine.standby("d", [voter])
+        self.driver.get(voter.page)
+        self.see_row(r"^d \w+ standby up Decklog .* 0 entries$")
+        self.machine.kill("d")
+        voter.put("key", "value")
+        self.see_row(r"standby unreachable .* 1 entry$")
+        self.see("Healthy 1 of 1 member, no alarms standby d is unreachable", ".tile")
+
+    def test_a_standby_beside_etcd_is_no_move_and_outlives_its_voter(self) -> None:
+        (voter,) = self.machine.cluster("a", program=ETCD)
+        standby = self.machine.standby("d", [voter], "--enable-ui")
+        self.driver.get(self.machine.ui(voter))
+        self.see("No details of d: a standby advertises no client URL", ".note")
+        self.see("Healthy 1 of 1 member,", ".tile")
+        self.driver.get(standby.page)
+        self.see("Standby lag", ".tile")
+        # Without its voter, each refresh spends this timeout on the member list.
+        self.driver.get(self.machine.ui(standby, f"--endpoints={voter.url}", timeout="5s"))
+        self.see_row(r"standby up Decklog .* 0 entries, [\d.]+ m?s$")
+        self.see("Move None", ".tile")
+        self.machine.kill("a")
+        self.see("If they are lost for good, restore the backup", ".problem")
+
+    def test_a_diverged_standby_is_shown(self) -> None:
+        (voter,) = self.machine.cluster("a", program=ETCD)
+        voter.put("key", "first value")
+        standby = self.machine.standby("d", [voter], "--enable-ui", "--corrupt-check-time=1s")
+        # A defragmentation commits etcd's database, which has no checksums of values.
+        voter.ctl("defrag")
+        self.machine.kill("a")
+        database = self.machine.folder / "a/member/snap/db"
+        database.write_bytes(database.read_bytes().replace(b"first value", b"other value"))
+        self.start_again(voter)
+        self.machine.wait_for_line("a", "ready to serve client requests")
+        self.driver.get(self.machine.ui(voter, f"--endpoints={standby.url}"))
+        self.see("standby diverged", "tr")
+        self.see("The data of the standby d differs", ".problem")
+        self.see("Healthy", ".tile")
+        self.driver.get(standby.page)
+        self.see("The data of this standby differs", ".problem")
+
+    def test_a_lost_quorum_gets_a_next_step(self) -> None:
+        for program, names in ((DECKLOG, "abcd"), (ETCD, "efgh")):
+            flags = ("--election-timeout=2000", "--strict-reconfig-check=false")
+            voters = self.machine.cluster(names[:3], *flags, program=program)
+            standby = self.machine.standby(names[3], voters)
+            self.driver.get(self.machine.ui(voters[0], f"--endpoints={standby.url}"))
+            self.see("Healthy 3 of 3 members", ".tile")
+            for name in names[1:3]:
+                self.machine.kill(name)
+            self.see("only 1 of 3 voters answered, and writes need 2", ".problem")
+            self.see(f"Start the missing voters ({names[1]}, {names[2]})", ".problem")
+            self.start_again(voters[1])
+            self.see("Degraded 2 of 3 members", ".tile")
+            self.see_all([], ".problem")
