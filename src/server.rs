@@ -212,6 +212,7 @@ pub(crate) async fn start_on(
     restored: Option<OpenedStore>,
     bound: Option<net::Listener>,
 ) -> Result<RunningServer, Error> {
+    startup::check_standby_flag(&config)?;
     let memory_limit = tuning::set_memory_limit(&config);
     let server_tls = ServerTls {
         clients: Tls::load(config.client_tls.clone())?,

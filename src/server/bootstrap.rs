@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use super::Error;
 use crate::base::ids::MemberId;
 use crate::cluster::peers::{self, KnownCluster};
-use crate::cluster::start::FirstStart;
+use crate::cluster::start::{FirstStart, Wait};
 use crate::config::{self, Config, InitialMember, MemberConfig, Url};
 use crate::net::Tls;
 use crate::state::command::MemberChange;
@@ -74,6 +74,7 @@ async fn rejoin(config: &Config, others: &[String], tls: &Tls) -> Result<MemberI
     let before = before.as_ref();
     let is_added = |member: &pb::Member| member.is_learner && !has_started(&known, member);
     if !before.is_some_and(is_added) {
+        before.map_or(Ok(()), |before| check_role(config, before))?;
         before.map_or(Ok(()), |before| check_others_suffice(&known, before))?;
         // A member that then cannot start would have cost the cluster a voter.
         datadir::prepare_first_start(config)?;
@@ -90,6 +91,14 @@ async fn rejoin(config: &Config, others: &[String], tls: &Tls) -> Result<MemberI
         known = change((others, tls), &own, Change::Add(learner)).await?;
     }
     join(config, &known)
+}
+
+/// A standby neither replaces a voter nor becomes one.
+fn check_role(config: &Config, listed: &pb::Member) -> Result<(), Error> {
+    if config.member.is_standby && !listed.is_learner {
+        return Err(Error::FirstStart(Wait::StandbyIsVoter(listed.id).to_string()));
+    }
+    Ok(())
 }
 
 /// Refuses `--rejoin` in a cluster of two voters. Only a leader can change the members, and one voter alone cannot
@@ -199,6 +208,10 @@ fn join(config: &Config, known: &KnownCluster) -> Result<MemberIdentity, Error> 
     };
     if has_started(known, member) {
         return Err(Error::FirstStart(already_bootstrapped(member.id)));
+    }
+    // A second voter that was added by mistake has cost the cluster its quorum, and only its start brings that back.
+    if known.members.iter().filter(|member| !member.is_learner).count() != 2 {
+        check_role(config, member)?;
     }
     let members = known.members.iter().map(to_initial_member).collect();
     let (member, cluster) = (MemberId(member.id), known.id);

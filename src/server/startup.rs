@@ -9,6 +9,7 @@ mod ignored_list;
 mod membership;
 mod notes_file;
 mod probes;
+mod standby;
 mod watch;
 
 use std::sync::Arc;
@@ -32,6 +33,7 @@ pub(super) use damage::note_damage;
 pub use directory::note_removal;
 pub(super) use directory::note_restore;
 pub(super) use probes::EarlyAnswers;
+pub(super) use standby::check_standby_flag;
 
 /// The pause between two rounds grows while nothing changes.
 const MIN_PAUSE: Duration = Duration::from_millis(200);
@@ -74,9 +76,10 @@ enum Opening {
 impl Startup {
     pub fn new(config: &Config, tls: &Tls, metrics: Metrics) -> Self {
         let flags = flags::of(config);
-        // `decklog doctor` cannot read flags, so it learns of these two from the metrics.
+        // `decklog doctor` cannot read flags, so it learns of these from the metrics.
         metrics.internal().max_learners.set(i64::try_from(config.member.max_learners).unwrap_or(i64::MAX));
         metrics.internal().unsafe_no_fsync.set(config.member.skips_log_flushes.into());
+        metrics.internal().standby.set(config.member.is_standby.into());
         Self {
             status: StartStatus::new(&flags),
             decider: Decider::new(flags, new_id()),
@@ -134,6 +137,7 @@ impl Startup {
                 opened
             }
         };
+        self.refuse_spent_code(&log, &store).await?;
         ignored_list::warn_if_contradicted(config, &log, &store);
         self.decider.begin_to_run(stored_view(log.data_dir.identity(), log.data_dir.known()));
         self.decider.notes.own.note_last_write(directory::last_write(&log, &store, written_at));

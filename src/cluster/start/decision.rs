@@ -217,6 +217,7 @@ impl Decider {
             founders: if tells_founders { self.flags.founders.clone() } else { Vec::new() },
             may_force: self.member().is_some() && (self.flags.forces || has_usable_code),
             is_misplaced,
+            has_standby_flag: self.flags.is_standby,
         }
     }
 
@@ -362,6 +363,9 @@ fn by_directory(facts: &Facts<'_>, own: Option<&OwnMember>) -> Option<Verdict> {
         (Directory::Importing, _) => NextStep::TakeOver,
         (Directory::Etcd { is_fresh }, _) if *is_fresh || flags.takes_over => NextStep::TakeOver,
         (Directory::Etcd { .. } | Directory::Unreadable, _) => NextStep::Serve,
+        _ if own.is_none() && flags.founding_standby().is_some() => {
+            NextStep::Refuse(flags.founding_standby()?)
+        }
         (Directory::Empty | Directory::Restoring, Some(first)) => NextStep::Bootstrap(first),
         (_, Some(_)) if flags.forces => NextStep::Force(Force { id: facts.round.random, ..Force::default() }),
         (_, Some(_)) => match &record.damage {

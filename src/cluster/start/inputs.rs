@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::notes::{Damage, StartNotes};
 use super::report::{ClusterView, ListedMember, PeerAnswer};
+use super::waits::Wait;
 
 /// The flags that the decision depends on.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +18,8 @@ pub(crate) struct StartFlags {
     /// `None` with `--initial-cluster-state=auto`.
     pub fixed: Option<FirstStart>,
     pub takes_over: bool,
+    /// `--standby`.
+    pub is_standby: bool,
     /// `--expect-data` or `--accept-restore`.
     pub expects_data: bool,
     /// `--force-new-cluster`.
@@ -143,6 +146,15 @@ impl StartFlags {
 
     pub fn is_founder(&self) -> bool {
         self.founders.iter().any(|founder| founder.name == self.name)
+    }
+
+    /// The refusal for a standby whose other flags would bootstrap a cluster. It applies to a directory without a member.
+    pub fn founding_standby(&self) -> Option<Wait> {
+        match self.fixed {
+            Some(FirstStart::New) if self.is_standby => Some(Wait::StandbyIsNew),
+            None if self.is_standby && self.is_founder() => Some(Wait::StandbyIsFounder),
+            _ => None,
+        }
     }
 
     pub fn founder_urls(&self) -> impl Iterator<Item = &String> {

@@ -40,6 +40,9 @@ pub(crate) struct MemberReport {
     /// As `Standing::Misplaced`, but also while it has yielded.
     #[serde(default)]
     pub is_misplaced: bool,
+    /// It has `--standby`, which it must drop to continue alone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_standby_flag: bool,
 }
 
 /// Why a member that is `Unopened` takes no part in elections.
@@ -131,6 +134,9 @@ pub(crate) struct ListedMember {
     pub name: String,
     pub urls: Vec<String>,
     pub is_learner: bool,
+    /// Omitted when false, so that the notes of a cluster without a standby stay as they are.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_standby: bool,
 }
 
 /// Everything that decides the first state of a cluster.

@@ -37,6 +37,7 @@ impl Reporter {
     pub async fn own_view(&self) -> ClusterView {
         let (leader, own) = (self.consensus.status().leader, self.identity.member);
         let is_confirmed = leader != MemberId(0)
+            && !self.is_abandoned_standby()
             && self.members.get(own).is_some()
             && matches!(
                 tokio::time::timeout(CONFIRM_TIMEOUT, self.consensus.read_barrier()).await,
@@ -48,7 +49,7 @@ impl Reporter {
         }
         ClusterView {
             leader: if is_confirmed { Leadership::Confirmed(leader.0) } else { Leadership::Absent },
-            takes_learner: members.learners().len() < self.max_learners,
+            takes_learner: members.learners().len() < members.learner_limit(self.max_learners),
             last_entry: self.consensus.progress().last_entry(),
             votes: self.consensus.progress().witnessed_votes(),
             revision: self.reader.revision().0,
@@ -59,11 +60,11 @@ impl Reporter {
         }
     }
 
-    /// With `auto`: why this member is not a voter that serves clients.
+    /// With `auto`: why this member is neither a voter nor a standby that serves clients.
     pub fn why_not_ready(&self) -> Option<String> {
         let reason = self.status.is_auto().then(|| self.status.reason())?;
         reason.or_else(|| match self.members.get(self.identity.member) {
-            Some(own) if own.is_learner => {
+            Some(own) if own.is_learner && !own.is_standby() => {
                 let text = "this member is a learner, and will vote when it is in sync, unless --promote-when-ready=false";
                 Some(text.to_owned())
             }
@@ -73,7 +74,18 @@ impl Reporter {
     }
 
     pub fn has_leader(&self) -> bool {
-        self.consensus.status().leader != MemberId(0)
+        self.consensus.status().leader != MemberId(0) && !self.is_abandoned_standby()
+    }
+
+    /// A learner never campaigns, so raft keeps naming its last leader. Lag alone may only mean that it is catching up.
+    fn is_abandoned_standby(&self) -> bool {
+        let progress = self.consensus.progress();
+        if !progress.is_standby() || progress.standby.lag(progress.now()) <= CONFIRM_TIMEOUT {
+            return false;
+        }
+        let voters = self.members.now().voters();
+        let linked = voters.iter().filter(|id| progress.connections.since(MemberId(**id)).is_some());
+        linked.count() <= voters.len() / 2
     }
 
     /// The number of members, if this one has its data, a leader, and a link to every other one.
@@ -115,14 +127,16 @@ impl ClusterView {
 }
 
 impl From<Member> for ListedMember {
-    fn from(Member { id, name, peer_ur_ls: mut urls, is_learner, .. }: Member) -> Self {
+    fn from(member: Member) -> Self {
+        let is_standby = member.is_standby();
+        let Member { id, name, peer_ur_ls: mut urls, is_learner, .. } = member;
         urls.sort_unstable();
-        Self { id, name, urls, is_learner }
+        Self { id, name, urls, is_learner, is_standby }
     }
 }
 
 impl From<InitialMember> for ListedMember {
     fn from(InitialMember { id, name, peer_urls }: InitialMember) -> Self {
-        Self { id: id.0, name, urls: peer_urls, is_learner: false }
+        Self { id: id.0, name, urls: peer_urls, ..Self::default() }
     }
 }

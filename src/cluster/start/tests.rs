@@ -13,6 +13,7 @@ mod promises;
 mod raft;
 mod replica;
 mod rules;
+mod standby;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +28,7 @@ use crate::tests::seeds::{cases, seed};
 use process::SimulatedProcess;
 use replica::Replica;
 
-/// Production has up to five hosts. The last one is for a second cluster.
+/// Production has up to five hosts. The last one is for a second cluster, or for a standby.
 const HOSTS: usize = 6;
 const SPARE: usize = HOSTS - 1;
 const RUNS: u64 = 100;
@@ -119,6 +120,8 @@ struct World {
     /// `--initial-cluster` always names only the first host.
     has_lone_founder: bool,
     has_faults: bool,
+    /// The spare host has `--standby`, until there is a code.
+    has_standby: bool,
     intruder: Option<intruders::Intruder>,
     /// The hosts that no intruder may stop.
     production: Vec<usize>,
@@ -178,6 +181,7 @@ impl World {
             target: replicas,
             has_lone_founder,
             has_faults: true,
+            has_standby: false,
             intruder: None,
             production: Vec::new(),
             cuts: BTreeSet::new(),

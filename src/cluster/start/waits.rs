@@ -9,6 +9,7 @@ const EMPTY_IT: &str = "stop this member, move its data away, and start it with 
 const LAST_RESORT: &str = "If no member has intact data, restore a backup, or run decklog rescue";
 const HOLDS: &str = "the data directory holds the member";
 const NO_MAJORITY: &str = "the cluster has no majority";
+const NO_PROMOTION: &str = "etcdctl member promote cannot work without a quorum";
 pub(super) const CONTINUED_ALONE: &str = "has continued without it, by --continue-alone";
 pub(super) const HAD_ITS_PLACE: &str = "was serving other data in its place";
 
@@ -218,13 +219,59 @@ pub(crate) enum Wait {
         "the data directory has no room for the cluster's {mebibytes} MiB and a log. Enlarge its volume{folders}"
     )]
     NoRoom { mebibytes: u64, folders: String },
+
+    // Standbys
+    #[error(
+        "--standby cannot bootstrap a cluster, but --initial-cluster-state is new. Add this member with etcdctl \
+        member add --learner, and start it with --initial-cluster-state=existing"
+    )]
+    StandbyIsNew,
+    #[error(
+        "--standby cannot bootstrap a cluster, but --initial-cluster names this member. With \
+        --initial-cluster-state=auto, list only the voters there, on all members"
+    )]
+    StandbyIsFounder,
+    #[error(
+        "--standby is set, but the cluster lists a voter at this member's peer URL. To make it a standby, run \
+        etcdctl member remove {0:x}, and add it again with --learner. To keep it a voter, remove --standby"
+    )]
+    StandbyIsVoter(u64),
+    #[error(
+        "the standby {name} takes the only place for a learner, as it does in a cluster with etcd members. Stop it, \
+        run etcdctl member remove {id:x}, and add it again when this member votes"
+    )]
+    StandbyHasPlace { name: String, id: u64 },
+    #[error(
+        "this standby has no leader, and {NO_PROMOTION}. Bring the voters back, or repair the network. Only if \
+        they are lost for good, make sure that they stay off, and {}; writes that only they had are then lost",
+        if *.is_mixed {
+            "restore the backup (docs/standby-etcd.md)"
+        } else {
+            "start this member once without --standby and with --force-new-cluster (docs/quorum-loss.md)"
+        }
+    )]
+    StandbyWithoutLeader { is_mixed: bool },
+    #[error(
+        "{flag} is refused, because this member is a standby, and its cluster still has a quorum: the voter at {url} \
+        answers. Forcing a standby can stop the voters. Remove {flag}, and start it with --standby. To rehearse a \
+        recovery, restore the backup instead"
+    )]
+    StandbyIsForced { flag: &'static str, url: String },
+    #[error(
+        "this member is a standby, and its --continue-alone code was refused or is outdated. Remove that flag, and \
+        start it with --standby. If the voters are still lost, its log then names a new code"
+    )]
+    StandbyHasSpentCode,
 }
 
 /// The last resort of `Wait::NoMajority`. `revision` is that of the survivor, and `saved` that of the backup.
 pub(super) fn remedy_for_loss(survivor: &MemberReport, code: &str, revision: i64, saved: i64) -> String {
     let (name, ending) = (&survivor.name, if survivor.is_misplaced { MOVED } else { "" });
-    let force =
-        format!("start {name} with --continue-alone={code}{ending}; writes that only they had are then lost");
+    let flag = format!("with --continue-alone={code}{ending}; writes that only they had are then lost");
+    let force = match survivor.has_standby_flag {
+        true => format!("start {name} without --standby and {flag} ({NO_PROMOTION})"),
+        false => format!("start {name} {flag}"),
+    };
     let drill = match survivor.is_misplaced {
         true => format!(
             "If {name} has only a copy, for a drill, use --continue-alone={code}{DRILL}; that stops no other member"

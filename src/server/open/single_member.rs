@@ -9,11 +9,11 @@ use crate::server::Error;
 use crate::server::bootstrap::{new_incarnation, to_initial_member};
 use crate::server::convert::etcd_settings;
 use crate::state::command::MemberChange;
-use crate::state::members::Membership;
+use crate::state::members::{Membership, SIZE_KEY};
 use crate::state::mvcc::{bump_mark, meta_rows};
 use crate::storage::datadir::{self, DataDir};
 use crate::storage::wal::HardState;
-use crate::storage::{DiskStore, DiskStoreOptions, Store, StoreBatch};
+use crate::storage::{DiskStore, DiskStoreOptions, Store, StoreBatch, Table, TableWrite};
 use crate::wire::etcdserverpb::Member;
 use crate::wire::log::member_change::Kind as Change;
 
@@ -72,7 +72,13 @@ impl OpenedLog {
         members.apply(&MemberChange { kind, max_learners: None }).map_err(|why| failed(why.to_string()))?;
         let applied = applier.position();
         if applier.revision() < raised {
-            let tables = [meta_rows(raised, Some(raised), None), members.rows()].concat();
+            let mut tables = [meta_rows(raised, Some(raised), None), members.rows()].concat();
+            // Only a former standby has a name and no client URL. The wanted size was for the names of the lost voters.
+            // It could remove this member, and keep the new ones of its site out.
+            if members.get(own).is_some_and(|own| !own.name.is_empty() && own.client_ur_ls.is_empty()) {
+                tables.retain(|row| row.table != Table::Member || row.key != SIZE_KEY);
+                tables.push(TableWrite { table: Table::Member, key: SIZE_KEY.into(), value: None });
+            }
             store.write(&StoreBatch {
                 applied,
                 changes: vec![bump_mark(FullRevision::start_of(raised))],

@@ -21,6 +21,7 @@ pub(super) fn of(config: &Config) -> StartFlags {
             (false, false) => FirstStart::New,
         }),
         takes_over: config.take_over,
+        is_standby: member.is_standby,
         forces: member.force_new_cluster,
         needs_tls: config.listen.peer.iter().all(Url::is_secure),
         patience: config.raft.election_timeout * PATIENCE_ELECTIONS,

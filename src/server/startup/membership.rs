@@ -1,6 +1,7 @@
 //! The steps that make this process a member of a cluster: it founds one, joins one, or continues alone.
 
 use super::directory::examined_view;
+use super::standby::holds_standby;
 use super::{MIN_PAUSE, Opening, Startup};
 use crate::base::ids::{ClusterId, MemberId, Revision};
 use crate::cluster::start::{
@@ -71,6 +72,10 @@ impl Startup {
             opened => opened?,
         };
         let view = examined_view(&log, &store)?;
+        // A force that has begun cannot be taken back.
+        if self.decider.notes.own.unfinished.is_none() && holds_standby(&view, &log, &store) {
+            self.refuse_beside_voters(&view).await?;
+        }
         if force.revision == 0 {
             log.force_new_cluster(&store)?;
             if view.members.len() > 1 {

@@ -56,6 +56,8 @@ impl Startup {
             if reporter.has_leader() {
                 self.log = WaitLog::default();
                 self.status.end_wait();
+            } else if without_leader >= QUIET_CHECKS {
+                self.advise_standby(&reporter);
             }
         }
     }

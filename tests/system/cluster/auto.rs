@@ -9,6 +9,7 @@ mod majority;
 mod restored_alone;
 mod restoring;
 mod split_brain;
+mod standby;
 mod strangers;
 
 use std::fs;

@@ -86,7 +86,7 @@ fn agree(facts: &Facts<'_>, point: Option<String>) -> Verdict {
             Some((_, id, plan)) if *name != facts.flags.name => (id, plan.cloned()),
             _ => (facts.notes.id, facts.memory.plan.clone()),
         };
-        founders.push(ListedMember { id, name: name.clone(), urls: urls.clone(), is_learner: false });
+        founders.push(ListedMember { id, name: name.clone(), urls: urls.clone(), ..ListedMember::default() });
         plans.push((name, plan));
     }
     let plan = FoundingPlan { founders, token: facts.flags.token.clone(), point };

@@ -33,8 +33,15 @@ pub(super) fn join(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
     if is_used(facts.notes.id) {
         return NextStep::Repeat.after([Change::Id(facts.round.random)]);
     }
-    let is_wanted = is_wanted(&facts.flags.name, view.size);
+    let is_wanted = facts.flags.is_standby || is_wanted(&facts.flags.name, view.size);
     let earlier = view.members.iter().find(|member| member.has_any(&facts.flags.urls));
+    // A standby neither replaces a voter nor becomes one. But a second voter that was added by mistake has cost the
+    // cluster its quorum, and only its start brings that back.
+    if let Some(voter) = earlier.filter(|member| facts.flags.is_standby && !member.is_learner)
+        && (is_used(voter.id) || view.voters().count() != 2)
+    {
+        return Wait::StandbyIsVoter(voter.id).into();
+    }
     // An operator has added this member, or its directory was lost before its first message.
     if let Some(unused) = earlier.filter(|member| member.urls == facts.flags.urls && !is_used(member.id))
         && (is_wanted || !unused.is_learner)
@@ -74,7 +81,9 @@ fn why_unwelcome(facts: &Facts<'_>, view: &ClusterView, earlier: Option<&ListedM
     match (earlier, view.members.iter().find(|member| member.name == name)) {
         // The leader removes unwanted members by their names, so it would keep an id that never got one.
         (Some(it), _) if it.name.is_empty() => None,
-        _ if !is_wanted(&name, view.size) => view.size.map(|size| Wait::Unwanted { name, size }),
+        _ if !facts.flags.is_standby && !is_wanted(&name, view.size) => {
+            view.size.map(|size| Wait::Unwanted { name, size })
+        }
         (Some(it), _) if it.name != name => Some(Wait::UrlTaken { name, other: it.name.clone(), id: it.id }),
         (None, Some(it)) => Some(Wait::NameTaken { name, urls: it.urls.join(","), id: it.id }),
         _ => None,
@@ -116,7 +125,11 @@ fn add_learner(facts: &Facts<'_>, view: &ClusterView) -> Verdict {
         // Each request has a new id, so that a cluster and its copy never both list this directory.
         return request(JoinRequest::Add(facts.round.random)).after([Change::Id(facts.round.random)]);
     }
-    let learners: Vec<_> = view.members.iter().filter(|member| member.is_learner).collect();
+    let (standbys, learners): (Vec<_>, Vec<_>) =
+        view.members.iter().filter(|member| member.is_learner).partition(|member| member.is_standby);
+    if let ([standby, ..], []) = (&standbys[..], &learners[..]) {
+        return Wait::StandbyHasPlace { name: standby.label(), id: standby.id }.into();
+    }
     let is_starting = |learner: &ListedMember| {
         let is_it = |report: &MemberReport| {
             learner.has_any(&report.urls)

@@ -19,7 +19,7 @@ pub(super) enum Majority<'a> {
 pub(super) struct Loss<'a> {
     /// Each missing voter, with the reason.
     missing: Vec<String>,
-    /// The member with the newest log. All members name the same one.
+    /// The member with the newest log, and a standby only if no voter has that log. All members name the same one.
     pub survivor: Option<(&'a MemberReport, &'a ClusterView)>,
     /// A member that is opening its data, or that has yielded. It may yet vote, so no code is offered meanwhile.
     pub undecided: Option<&'a MemberReport>,
@@ -41,7 +41,8 @@ pub(super) fn majority<'a>(known: &'a ClusterView, reports: &[&'a MemberReport])
         return Majority::Led(view);
     }
     let survivor = ours.iter().copied().filter(|(_, view)| view.has_data()).max_by_key(|(report, view)| {
-        (view.last_entry, report.may_force, report.standing != Standing::Misplaced, Reverse(&report.name))
+        let place = (report.standing != Standing::Misplaced, !report.has_standby_flag);
+        (view.last_entry, report.may_force, place, Reverse(&report.name))
     });
     let newest = survivor.map_or(known, |(_, view)| view);
     let is_present = |voter: &ListedMember| {

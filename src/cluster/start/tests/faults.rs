@@ -72,7 +72,7 @@ impl World {
         self.print(host, format_args!("cuts {:?}", self.cuts));
     }
 
-    fn take_down(&mut self, host: usize, max_seconds: u64) {
+    pub fn take_down(&mut self, host: usize, max_seconds: u64) {
         self.stop(host);
         self.hosts[host].down_until = self.now + self.random.random_range(0..max_seconds * SECOND);
         self.print(host, format_args!("is down"));

@@ -195,11 +195,11 @@ impl World {
         (0..HOSTS).for_each(|host| self.stop(host));
     }
 
-    fn pass(&mut self, time: u64) {
+    pub fn pass(&mut self, time: u64) {
         (0..time / TICK).for_each(|_| self.tick());
     }
 
-    fn until(&mut self, failure: &str, holds: impl Fn(&mut Self) -> bool) {
+    pub fn until(&mut self, failure: &str, holds: impl Fn(&mut Self) -> bool) {
         let deadline = self.now + 120 * SECOND;
         while !holds(self) {
             assert!(self.now < deadline, "{failure} {}", self.describe());

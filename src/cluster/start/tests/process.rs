@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use rand::Rng;
 
-use super::replica::{Replica, Seat, Truth, name, number_in};
-use super::{HOSTS, SECOND, SimulatedHost, TICK, World, url};
+use super::replica::{Replica, STANDBY, Seat, Truth, name, number_in};
+use super::{HOSTS, SECOND, SPARE, SimulatedHost, TICK, World, url};
 use crate::cluster::start::decision::{Decider, NextStep, Questions};
 use crate::cluster::start::history::Force;
 use crate::cluster::start::inputs::{
@@ -50,6 +50,9 @@ impl World {
     }
 
     pub fn name_of(&self, host: usize) -> usize {
+        if self.has_standby && host == SPARE {
+            return STANDBY;
+        }
         if self.hosts[host].guest.is_some_and(|guest| !guest.has_same_name) { 100 + host } else { host }
     }
 
@@ -71,6 +74,7 @@ impl World {
             founders: if guest.is_some() { vec![own] } else { founders.collect() },
             token: token.to_owned(),
             service: (self.has_service && guest.is_none()).then(|| SERVICE.to_owned()),
+            is_standby: self.name_of(host) == STANDBY && self.code.is_none(),
             code: self.code.clone(),
             resume: self.hosts[host].resume,
             patience: Duration::from_secs(10),
@@ -107,8 +111,10 @@ impl World {
 
     pub fn step_process(&mut self, host: usize) {
         let Some(process) = &self.hosts[host].process else {
-            let exists =
-                host < self.replicas || self.hosts[host].guest.is_some() || self.hosts[host].setup.is_some();
+            let exists = host < self.replicas
+                || self.name_of(host) == STANDBY
+                || self.hosts[host].guest.is_some()
+                || self.hosts[host].setup.is_some();
             if exists && self.now >= self.hosts[host].down_until && self.random.random_ratio(1, 4) {
                 self.start(host);
             }

@@ -2,7 +2,7 @@
 
 use rand::Rng;
 
-use super::replica::{LoggedCommand, Replica, Seat};
+use super::replica::{LoggedCommand, Replica, STANDBY, Seat};
 use super::{Day, HOSTS, SECOND, SPARE, World, url};
 use crate::cluster::start::decision::JoinRequest;
 use crate::cluster::start::report::{ClusterView, Leadership};
@@ -101,7 +101,10 @@ impl World {
         let name = self.name_of(host);
         if seat.name != Some(name) {
             self.propose(leader, LoggedCommand::Announce(id, name));
-        } else if seat.is_learner && self.data(leader).size.is_none_or(|size| name < size) {
+        } else if seat.is_learner
+            && !self.process(host).flags.is_standby
+            && self.data(leader).size.is_none_or(|size| name < size)
+        {
             self.propose(leader, LoggedCommand::Promote(id));
         } else if leader == host && self.hosts[host].guest.is_none() && self.day != Day::Intruders {
             self.resize(host);
@@ -211,7 +214,8 @@ impl World {
     /// Like the chart: hosts are added after the size is stored, and dropped after their members are removed.
     fn resize(&mut self, host: usize) {
         let (own, target) = (self.running(host).expect("the leader runs"), self.target);
-        let unwanted = own.seats.iter().filter(|seat| seat.name.is_some_and(|name| name >= target));
+        let unwanted =
+            own.seats.iter().filter(|seat| seat.name.is_some_and(|name| name >= target && name != STANDBY));
         let unwanted =
             unwanted.max_by_key(|seat| (seat.is_learner, seat.id != own.id, self.link(host, seat).is_none()));
         let is_sound =

@@ -1,9 +1,13 @@
 //! The data of a simulated member: a raft log, and the state after its committed entries.
 
-use super::url;
+use super::{SPARE, url};
 use crate::backup::TimelineEnd;
 use crate::cluster::start::notes::LastWrite;
 use crate::cluster::start::report::{ClusterView, ListedMember};
+
+/// Stands for the standby's name, whose own number is also that of a host.
+pub(super) const STANDBY: usize = 200 + SPARE;
+const STANDBY_NAME: &str = "dr-3";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum LoggedCommand {
@@ -62,11 +66,14 @@ pub(super) struct Truth {
 }
 
 pub(super) fn name(number: usize) -> String {
-    format!("m-{number}")
+    if number == STANDBY { STANDBY_NAME.to_owned() } else { format!("m-{number}") }
 }
 
 /// The number in a name or a URL.
 pub(super) fn number_in(text: &str) -> Option<usize> {
+    if text.starts_with(STANDBY_NAME) {
+        return Some(STANDBY);
+    }
     text.split(|letter: char| !letter.is_ascii_digit()).find_map(|digits| digits.parse().ok())
 }
 
@@ -76,9 +83,19 @@ impl Seat {
         Self { id: member.id, address, name: number_in(&member.name), is_learner: member.is_learner }
     }
 
+    pub fn is_standby(&self) -> bool {
+        self.is_learner && self.name == Some(STANDBY)
+    }
+
     pub fn listed(&self) -> ListedMember {
         let name = self.name.map(name).unwrap_or_default();
-        ListedMember { id: self.id, name, urls: vec![url(self.address)], is_learner: self.is_learner }
+        ListedMember {
+            id: self.id,
+            name,
+            urls: vec![url(self.address)],
+            is_learner: self.is_learner,
+            is_standby: self.is_standby(),
+        }
     }
 }
 
@@ -143,12 +160,16 @@ impl Replica {
         }
     }
 
+    fn takes_learner(&self) -> bool {
+        self.seats.iter().all(|seat| !seat.is_learner || seat.is_standby())
+    }
+
     fn apply(&mut self, entry: LoggedCommand) {
         let is_free = |address| self.seats.iter().all(|seat| seat.address != address);
         let is_refused = match entry {
             LoggedCommand::Add(seat) => {
                 let is_used = self.seat(seat.id).is_some() || self.removed.contains(&seat.id);
-                is_used || !is_free(seat.address) || self.seats.iter().any(|seat| seat.is_learner)
+                is_used || !is_free(seat.address) || !self.takes_learner()
             }
             LoggedCommand::Move(_, address) => !is_free(address),
             LoggedCommand::Remove(id) => self.seat(id).is_none() || self.voters().eq([id]),
@@ -201,7 +222,7 @@ impl Replica {
         ClusterView {
             removed: self.removed.clone(),
             size: self.size.and_then(|size| size.try_into().ok()),
-            takes_learner: self.seats.iter().all(|seat| !seat.is_learner),
+            takes_learner: self.takes_learner(),
             last_entry: self.last_entry(),
             revision: self.revision,
             ..self.view_of(self.seats.iter().copied())

@@ -8,8 +8,8 @@ use super::url;
 use crate::cluster::start::decision::{Patience, Questions};
 use crate::cluster::start::report::{Holding, Leadership};
 use crate::cluster::start::{
-    BackupContent, ClusterView, DataState, Decider, Directory, DiskRoom, ListedMember, MemberReport,
-    NextStep, OwnMember, PeerAnswer, StartFlags, StartNotes, StartRound,
+    BackupContent, ClusterView, DataState, Decider, Directory, DiskRoom, JoinRequest, ListedMember,
+    MemberReport, NextStep, OwnMember, PeerAnswer, StartFlags, StartNotes, StartRound,
 };
 
 pub(super) fn founder(host: usize) -> ListedMember {
@@ -181,4 +181,33 @@ fn a_cluster_once_seen_forbids_a_founding() {
     let mut restarted = empty(2, settings(0, 1));
     restarted.notes = lone.notes;
     assert_waits(&settle(vec![(restarted, BackupContent::Nothing)]), &url(1));
+}
+
+#[test]
+fn a_joining_member_removes_a_silent_learner_but_no_standby() {
+    let step = |are_standbys: &[bool]| {
+        let mut led = lone_cluster(0, 7);
+        let Ok(MemberReport { holds: Holding::Member(view), .. }) = &mut led.report else {
+            panic!("{led:?}")
+        };
+        view.takes_learner = false;
+        for (host, is_standby) in (2..).zip(are_standbys.iter().copied()) {
+            view.members.push(ListedMember {
+                id: host as u64,
+                is_learner: true,
+                is_standby,
+                ..founder(host)
+            });
+        }
+        decide(&mut empty(1, settings(1, 1)), &[led], &BackupContent::Nothing)
+    };
+    assert!(matches!(step(&[true, false]), NextStep::Request(_, JoinRequest::Remove(3))));
+    assert_waits(&step(&[true]), "the standby m-2 takes the only place");
+}
+
+#[test]
+fn only_a_standby_has_its_field() {
+    let text = r#"{"id":0,"name":"m-0","urls":["http://h0:1"],"is_learner":false}"#;
+    assert_eq!(serde_json::to_string(&founder(0)).expect("it is plain data"), text);
+    assert_eq!(serde_json::from_str::<ListedMember>(text).expect("it is valid"), founder(0));
 }

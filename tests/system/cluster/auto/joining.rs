@@ -31,7 +31,7 @@ impl Hosts {
         added.await.expect("the learner is added").id
     }
 
-    fn resize(&self, words: &str) {
+    pub(super) fn resize(&self, words: &str) {
         let mut command = Command::new(decklog_program());
         command.arg("resize").args(words.split(' ')).args(["--endpoints", &self.launches[0].client_url()]);
         let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the command ends");

@@ -1,0 +1,353 @@
+//! A standby joins, stays one, and fails over only when its voters are lost.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+use super::split_brain::STOPPED;
+use super::{FAST, Hosts};
+use crate::cluster::members::{Cluster, Options};
+use crate::cluster::membership::{add_despite_elections, list_members};
+use crate::cluster::network::Link;
+use crate::cluster::releases::released_program;
+use crate::cluster::resize::expect;
+use crate::cluster::tls::{authority, certificates, use_https};
+use crate::kubernetes::{Api, CONFIG_MAPS, config_map, version_of};
+use crate::support::certificates::{Authority, CertificateOptions};
+use crate::support::peers::peer_or_skip;
+use crate::support::server::decklog_program;
+use crate::support::until::until;
+
+const STANDBY: usize = 3;
+const ADVICE: &str = "start dr-3 without --standby and with --continue-alone=";
+const REFUSED: &str = "is refused, because this member is a standby, and its cluster still has a quorum";
+const IS_VOTER: &str = "the cluster lists a voter at this member's peer URL";
+
+impl Hosts {
+    /// Three founders, the standby `dr-3`, and a spare host. None runs.
+    fn with_standby() -> Self {
+        let mut hosts = Self::new(5, 3, &[FAST]);
+        hosts.launches[STANDBY].more_flags.extend(["--name=dr-3".to_owned(), "--standby".to_owned()]);
+        hosts
+    }
+
+    /// Checks that the three voters have the same member list, with the standby. Returns the standby's id.
+    async fn check_standby(&self) -> u64 {
+        let (_, members) = self.members(0).await;
+        let roles: Vec<_> =
+            members.iter().map(|it| (&*it.name, it.is_learner, it.client_ur_ls.len())).collect();
+        assert_eq!(roles, [("dr-3", true, 0), ("m-0", false, 1), ("m-1", false, 1), ("m-2", false, 1)]);
+        for host in [1, 2] {
+            assert_eq!(self.members(host).await.1, members);
+        }
+        members[0].id
+    }
+
+    async fn replace_voter_without_standby(&mut self, host: usize) {
+        let id = self.check_standby().await;
+        self.kill(&[STANDBY]);
+        self.lose_data(&[host]);
+        self.start_until_ready(&[host]).await;
+        self.start_until_ready(&[STANDBY]).await;
+        assert_eq!(self.check_standby().await, id);
+    }
+
+    /// Reads the log first, because `/readyz` blocks until the standby has noticed the loss.
+    async fn code_of_standby(&mut self) -> String {
+        self.until_logged(STANDBY, ADVICE).await;
+        self.code(STANDBY, ADVICE).await
+    }
+
+    async fn fail_over(&mut self) {
+        let code = self.code_of_standby().await;
+        self.launches[STANDBY].more_flags.extend(["--standby=false".to_owned(), code]);
+        self.start_until_ready(&[STANDBY]).await;
+    }
+
+    /// Clients need a certificate and a user, and peers a certificate.
+    fn secure(&mut self, authority: &Authority) {
+        fs::write(authority.file("password"), "secret").expect("the file is written");
+        for launch in &mut self.launches {
+            let [client, peer] =
+                [launch.client_port, launch.peer_port].map(|it| format!("https://127.0.0.1:{it}"));
+            let founders = launch.flag("--initial-cluster").expect("it is set").replace("http:", "https:");
+            launch.more_flags.extend(certificates(authority).into_iter().chain([
+                format!("--initial-cluster={founders}"),
+                format!("--listen-peer-urls={peer}"),
+                format!("--initial-advertise-peer-urls={peer}"),
+                format!("--listen-client-urls={client}"),
+                format!("--advertise-client-urls={client}"),
+                format!("--cert-file={}", authority.file("serves.crt")),
+                format!("--key-file={}", authority.file("serves.key")),
+                format!("--trusted-ca-file={}", authority.file("ca.crt")),
+                format!("--initial-root-password-file={}", authority.file("password")),
+                "--client-cert-auth".to_owned(),
+                "--bcrypt-cost=4".to_owned(),
+            ]));
+        }
+    }
+}
+
+/// The checksum of each file.
+fn files_in(path: &Path) -> BTreeMap<PathBuf, u32> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().flat_map(|entry| files_in(&entry.path())).collect(),
+        Err(_is_file) => [(path.to_owned(), crc32c::crc32c(&fs::read(path).expect("it is readable")))].into(),
+    }
+}
+
+#[tokio::test]
+async fn a_standby_never_bootstraps() {
+    let hosts = Hosts::new(1, 1, &["--standby"]);
+    for (state, cause) in
+        [("new", "--initial-cluster-state is new"), ("auto", "--initial-cluster names this member")]
+    {
+        let log = hosts.refusal(0, &[&format!("--initial-cluster-state={state}")]).await;
+        assert!(log.contains(&format!("--standby cannot bootstrap a cluster, but {cause}")), "{log}");
+        assert!(!hosts.launches[0].data_dir().exists());
+    }
+}
+
+#[tokio::test]
+async fn a_standby_does_not_take_the_place_of_a_voter() {
+    let mut hosts = Hosts::new(4, 1, &[FAST]);
+    let all: Vec<_> = (0..4).map(|host| format!("m-{host}={}", hosts.launches[host].peer_url())).collect();
+    let list = format!("--initial-cluster={}", all.join(","));
+    let existing = ["--standby", "--initial-cluster-state=existing", &list];
+    let add_voter = async |hosts: &Hosts, host: usize| {
+        let (url, endpoint) = (hosts.launches[host].peer_url(), hosts.launches[0].client_url());
+        expect(&format!("ctl member add m-{host} --peer-urls={url} --endpoints={endpoint}"), 0, "added")
+            .await;
+    };
+    // The exception: the cluster has no quorum until its second voter starts.
+    hosts.start_until_ready(&[0]).await;
+    add_voter(&hosts, 1).await;
+    hosts.launches[1].more_flags.extend(existing.map(str::to_owned));
+    hosts.start_until_ready(&[1, 2]).await;
+
+    add_voter(&hosts, 3).await;
+    let before = hosts.members(0).await;
+    for flags in [&existing[..], &[&existing[..], &["--rejoin"]].concat()] {
+        let log = hosts.refusal(3, flags).await;
+        assert!(log.contains(IS_VOTER) && !hosts.launches[3].data_dir().exists(), "{log}");
+    }
+    hosts.launches[3].more_flags.push("--standby".to_owned());
+    hosts.start(&[3]);
+    hosts.until_waiting(3, IS_VOTER).await;
+    assert_eq!(hosts.members(0).await, before);
+}
+
+#[tokio::test]
+async fn the_wanted_size_and_joining_voters_ignore_a_standby() {
+    let mut hosts = Hosts::with_standby();
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.resize("3");
+    hosts.start_until_ready(&[STANDBY]).await;
+    hosts.replace_voter_without_standby(1).await;
+    let id = hosts.check_standby().await;
+    hosts.lose_data(&[STANDBY]);
+    hosts.start_until_ready(&[STANDBY]).await;
+    assert_ne!(hosts.check_standby().await, id);
+
+    // After a failover, the size of the lost site must not keep m-4 out.
+    hosts.kill(&[0, 1, 2]);
+    hosts.fail_over().await;
+    let list = format!("--initial-cluster=dr-3={}", hosts.launches[STANDBY].peer_url());
+    hosts.launches[4].more_flags.push(list);
+    hosts.start_until_ready(&[4]).await;
+}
+
+/// The limit on learners travels in the entry, so a follower that sees an ordinary learner applies the same changes.
+#[tokio::test]
+async fn a_voter_of_0_6_0_has_the_same_member_list() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let Some(released) = released_program("3c17404", folder.path()) else { return };
+    let mut hosts = Hosts::with_standby();
+    hosts.launches[2].program = released;
+    // As a leader, it would refuse a second learner.
+    hosts.launches[2].more_flags.push("--election-timeout=50000".to_owned());
+    hosts.start_until_ready(&[0, 1, 2]).await;
+    hosts.start_until_ready(&[STANDBY]).await;
+    let id = hosts.check_standby().await;
+    let (url, endpoint) = (hosts.launches[4].peer_url(), hosts.launches[0].client_url());
+    expect(&format!("ctl member add m-4 --learner --peer-urls={url} --endpoints={endpoint}"), 0, "added")
+        .await;
+    hosts.start_until_ready(&[4]).await;
+    assert_eq!(hosts.members(2).await, hosts.members(4).await);
+    hosts.resize("3");
+    hosts.start_until_ready(&[2]).await;
+    assert_eq!(hosts.check_standby().await, id);
+}
+
+#[tokio::test]
+async fn a_code_is_refused_beside_healthy_voters() {
+    let mut hosts = Hosts::with_standby();
+    hosts.start_until_ready(&[0, 1, 2, STANDBY]).await;
+    let id = hosts.check_standby().await;
+    hosts.signal(&[0, 1, 2], "STOP");
+    let code = hosts.code_of_standby().await;
+    hosts.kill(&[STANDBY]);
+    hosts.signal(&[0, 1, 2], "CONT");
+    hosts.put(0, "first").await;
+
+    let directory = hosts.launches[STANDBY].data_dir();
+    // That file records the code as spent.
+    let data =
+        || Vec::from_iter(files_in(&directory).into_iter().filter(|(path, _)| !path.ends_with("auto.json")));
+    let before = data();
+    let log = hosts.refusal(STANDBY, &["--standby=false", &code]).await;
+    assert!(log.contains(&format!("--continue-alone {REFUSED}")), "{log}");
+    hosts.put(0, "second").await;
+    // A supervisor repeats the start, also while the voters are out of reach.
+    hosts.kill(&[0, 1, 2]);
+    let log = hosts.refusal(STANDBY, &["--standby=false", &code]).await;
+    assert!(log.contains("code was refused or is outdated"), "{log}");
+    assert_eq!(data(), before);
+    hosts.start_until_ready(&[0, 1, 2, STANDBY]).await;
+    assert_eq!(hosts.check_standby().await, id);
+}
+
+#[tokio::test]
+async fn force_is_refused_beside_decklog() {
+    force_beside(decklog_program(), "once without --standby and with --force-new-cluster").await;
+}
+
+#[tokio::test]
+async fn force_is_refused_beside_etcd() {
+    let Some(etcd) = peer_or_skip("force_is_refused_beside_etcd", "etcd") else { return };
+    force_beside(&etcd, "and restore the backup").await;
+}
+
+/// The voters run `program` without `auto`, and with TLS. `advice` is in the standby's log after their loss.
+async fn force_beside(program: &Path, advice: &str) {
+    let (_folder, authority) = authority();
+    let flags = [certificates(&authority), vec![FAST.to_owned()]].concat();
+    let options = Options { program: program.to_owned(), flags, ..Options::default() };
+    let mut cluster = Cluster::start_customized(3, options, |_, launch| use_https(launch)).await;
+    let (standby, url) = cluster.prepare_member().await;
+    let launch = cluster.launch_of_stopped(standby);
+    decklog_program().clone_into(&mut launch.program);
+    use_https(launch);
+    cluster.add_flags(standby, &["--standby"]);
+    cluster.put_at(0, "first", "").await;
+    add_despite_elections(&cluster, 0, &url.replace("http:", "https:"), true)
+        .await
+        .expect("the learner is added");
+    for voter in 0..3 {
+        cluster.count_at(voter, "first").await;
+    }
+    cluster.launch(standby).await;
+    cluster.kill(standby);
+
+    let before = (files_in(&cluster.data_dir(standby)), list_members(&cluster, 0).await);
+    cluster.add_flags(standby, &["--standby=false", "--force-new-cluster"]);
+    // If only one voter is in reach, its leader decides.
+    for unreachable in [&[][..], &[1, 2]] {
+        unreachable.iter().for_each(|voter| {
+            cluster.network.set(standby, *voter, Link { breaks_one_in: 1, ..Link::default() })
+        });
+        let log = cluster.start_until_failure(standby).await;
+        assert!(log.contains(&format!("--force-new-cluster {REFUSED}")), "{log}");
+        for voter in 0..3 {
+            cluster.put_at(voter, "second", "").await;
+        }
+    }
+    assert_eq!((files_in(&cluster.data_dir(standby)), list_members(&cluster, 0).await), before);
+
+    cluster.network.heal();
+    cluster.remove_flags(standby, 2);
+    cluster.launch(standby).await;
+    // The last voter answers, but has no leader.
+    cluster.kill(1);
+    cluster.kill(2);
+    cluster.wait_for_log(standby, advice).await;
+    cluster.kill(standby);
+    cluster.add_flags(standby, &["--standby=false", "--force-new-cluster"]);
+    cluster.launch(standby).await;
+    assert_eq!(cluster.count_at(standby, "second").await, 1);
+}
+
+/// Forwards each connection to the present port, like an address that an operator moves to the other site.
+async fn movable_address(port: watch::Receiver<u16>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("https://{}", listener.local_addr().expect("it is bound"));
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let port = *port.borrow();
+            tokio::spawn(async move {
+                tokio::io::copy_bidirectional(
+                    &mut client,
+                    &mut TcpStream::connect(("127.0.0.1", port)).await?,
+                )
+                .await
+            });
+        }
+    });
+    url
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn kubernetes_resumes_after_a_failover() {
+    let programs =
+        ["kube-apiserver", "kubectl"].map(|name| peer_or_skip("kubernetes_resumes_after_a_failover", name));
+    let [Some(api_server), Some(kubectl)] = &programs else { return };
+    let (_folder, authority) = authority();
+    authority.sign("client", &CertificateOptions::default());
+    let mut hosts = Hosts::with_standby();
+    hosts.secure(&authority);
+    hosts.start_until_ready(&[0, 1, 2, STANDBY]).await;
+    let ports: Vec<_> = hosts.launches.iter().map(|launch| launch.client_port).collect();
+    let ctl = async |host: usize, words: &str, code, part: &str| {
+        let [ca, cert, key] = ["ca.crt", "calls.crt", "calls.key"].map(|name| authority.file(name));
+        let flags =
+            format!("--endpoints=https://127.0.0.1:{} --cacert={ca} --cert={cert} --key={key}", ports[host]);
+        expect(&format!("ctl {words} {flags} --dial-timeout=30s --command-timeout=30s"), code, part).await
+    };
+    ctl(0, "user add client --no-password --user=root:secret", 0, "created").await;
+    ctl(0, "user grant-role client root --user=root:secret", 0, "granted").await;
+    let (address, port) = watch::channel(ports[0]);
+    let api = Api::start_on((api_server, kubectl), &[movable_address(port).await], &authority, &[]);
+    api.wait_until_ready().await;
+    let create = async |name: &str| {
+        until("the object is created", async || {
+            matches!(api.ask("POST", CONFIG_MAPS, &config_map(name)).0, 201 | 409)
+        })
+        .await;
+        version_of(&api.get(&format!("{CONFIG_MAPS}/{name}")).1).parse::<i64>().expect("a revision")
+    };
+    create("kept").await;
+    // A start ends with a read barrier, so the standby then has that object.
+    hosts.start_until_ready(&[STANDBY]).await;
+    hosts.kill(&[STANDBY]);
+    let lost = create("lost").await;
+    for voter in 0..3 {
+        ctl(voter, "get /registry/configmaps/default/lost --keys-only --user=root:secret", 0, "lost").await;
+    }
+    hosts.kill(&[0, 1, 2]);
+    hosts.start(&[STANDBY]);
+    hosts.fail_over().await;
+    address.send_replace(ports[STANDBY]);
+
+    assert!(create("new").await > lost, "a revision is used twice");
+    until("the cache of the API server forgets the lost object", async || {
+        let (_, list) = api.get(&format!("{CONFIG_MAPS}?resourceVersion=0"));
+        list["items"].as_array().into_iter().flatten().map(|it| &it["metadata"]["name"]).eq(["kept", "new"])
+    })
+    .await;
+    ctl(STANDBY, "get key", 1, "permission denied").await;
+
+    // The old site has a write that the standby lacks, so it keeps its data until an operator empties it.
+    hosts.start(&[0, 1, 2]);
+    for voter in 0..3 {
+        hosts.until_waiting(voter, STOPPED).await;
+    }
+    hosts.lose_data(&[0, 1, 2]);
+    hosts
+        .add_flag(&format!("--initial-cluster=dr-3=https://127.0.0.1:{}", hosts.launches[STANDBY].peer_port));
+    hosts.start_until_ready(&[0, 1]).await;
+    create("last").await;
+    ctl(1, "get /registry/configmaps/default/last --keys-only --user=root:secret", 0, "last").await;
+}
