@@ -80,15 +80,13 @@ async function standbyPage(error, signal) {
   const [own, move] = await Promise.all([call("maintenance/status", {}, signal), call("move/status", {}, signal)]);
   const cluster = { members: [], standbys: [], own, move, answers: {}, scrape };
   const seconds = scrape.sum("decklog_standby_lag_seconds") ?? 0;
-  // A learner never campaigns, so its status may still name a leader that is gone.
-  const isCutOff = !own.leader || scrape.sum("etcd_network_active_peers") === 0;
   const recovery = move.mixed ? "restore the backup: see docs/standby-etcd.md" : 'see "Fail over" in docs/standby.md';
-  const isBehind = isCutOff || seconds > STANDBY_WARNING_SECONDS;
+  const isBehind = !own.leader || seconds > STANDBY_WARNING_SECONDS;
   const steps = `Check the voters and the network to them. If they are lost for good, ${recovery}.`;
   const problems = [
     scrape.sum("decklog_standby_diverged") && `The data of this standby ${DIVERGED}`,
     scrape.sum("decklog_disk_full") && "The disk of this standby is full. See docs/full-disk.md.",
-    isBehind && `This standby ${isCutOff ? "has no" : "is not keeping up with the"} leader. ${steps}`,
+    isBehind && `This standby ${own.leader ? "is not keeping up with the" : "has no"} leader. ${steps}`,
   ];
   const lagTile = tile("Standby lag", h("span", isBehind ? "bad" : "", duration(seconds)), "behind the leader");
   return [

@@ -39,10 +39,8 @@ pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<
         found.push(Finding::skipped(text, "Try again when it has caught up."));
     }
     let lag = health?.lag_seconds;
-    // A learner never campaigns, so its status may still name a leader that is gone.
-    let is_cut_off = server.lacks_leader() || server.metric("etcd_network_active_peers") == Some(0.0);
-    if lag > MAX_LAG_SECONDS || is_cut_off {
-        let state = if is_cut_off { "has no leader, and lags" } else { "lags" };
+    if lag > MAX_LAG_SECONDS || server.lacks_leader() {
+        let state = if server.lacks_leader() { "has no leader, and lags" } else { "lags" };
         let text = format!("It {state} by {lag:.0} s.");
         let remedy = match examination.has_quorum() {
             true => "Check its disk, its CPU and its network to the leader.",
