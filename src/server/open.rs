@@ -369,5 +369,9 @@ fn node(
         members,
         seed: rand::random(),
     };
-    Ok(Node::new(log, &options)?)
+    let mut node = Node::new(log, &options)?;
+    if config.member.avoids_leading {
+        node.avoid_leading();
+    }
+    Ok(node)
 }

@@ -7,6 +7,7 @@ mod committed;
 mod disks;
 mod known_bugs;
 mod process;
+mod reluctance;
 mod script;
 mod simulation;
 
@@ -116,9 +117,13 @@ fn the_same_seed_gives_the_same_run() {
     }
 }
 
-fn with_random_faults(seed: u64) -> (u64, Coverage) {
+fn sized_by(seed: u64) -> Simulation {
     let (voters, learners) = SIZES[(seed % SIZES.len() as u64) as usize];
-    let mut simulation = Simulation::new(seed, voters, learners);
+    Simulation::new(seed, voters, learners)
+}
+
+fn with_random_faults(seed: u64) -> (u64, Coverage) {
+    let mut simulation = sized_by(seed);
     (simulation.run(), simulation.coverage)
 }
 

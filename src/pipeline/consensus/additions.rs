@@ -6,7 +6,7 @@
 //! | --- | --- | --- |
 //! | heartbeat | `log_term`, `reject_hint` | [`LeaderReport`] |
 //! | heartbeat | `index`, `commit_term` | [`NeededLog`] |
-//! | heartbeat response | `commit_term`, `reject_hint`, `log_term` | [`FollowerReport`] |
+//! | heartbeat response | `commit_term`, `reject_hint`, `log_term`, `index` | [`FollowerReport`] |
 //! | heartbeat response with `reject` | `context` | [`Refusal`] |
 //! | append, as a probe | `context` | [`EntryChecksum`] |
 //! | ReadIndex request | `log_term` | [`ReaderTerm`] |
@@ -53,6 +53,8 @@ pub(super) struct FollowerReport {
     pub fitness: Fitness,
     /// Only a fit member sends them, because for an earlier release a time means that the member is fit.
     pub disks: DiskTimes,
+    /// The member has `--avoid-leading`. It is sent as index 1, because a leader drops a response beyond its log.
+    pub is_reluctant: bool,
 }
 
 /// How slow the disks of a member are. A time is zero while it is unknown.
@@ -117,6 +119,7 @@ impl NeededLog {
 
 impl FollowerReport {
     pub fn add_to(self, response: &mut Message) {
+        response.index = self.is_reluctant.into();
         response.commit_term = match self.fitness {
             Fitness::Unknown => 0,
             Fitness::Fit => 1,
@@ -140,7 +143,7 @@ impl FollowerReport {
             _ => Fitness::Unfit,
         };
         let [flush, store_work] = [response.reject_hint, response.log_term].map(Duration::from_micros);
-        Self { fitness, disks: DiskTimes { flush, store_work } }
+        Self { fitness, disks: DiskTimes { flush, store_work }, is_reluctant: response.index == 1 }
     }
 }
 

@@ -293,6 +293,7 @@ impl Loop {
                 stall_detector: &self.progress.stall_detector,
                 refusals: &mut self.refusals,
                 disks: self.disks.own,
+                is_reluctant: self.node.is_reluctant(),
             })?;
             self.publish_status(step.committed.last().map(|entry| entry.position));
             if step.members_changed {

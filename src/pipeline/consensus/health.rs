@@ -9,6 +9,7 @@
 //! without a leader are never sick, and neither is anybody when all disks hang.
 
 mod monitor;
+mod reluctance;
 
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use super::DiskFault;
 use crate::storage::wal::Shortage;
 
 pub(crate) use monitor::{Health, OtherLeader};
+pub(super) use reluctance::Reluctance;
 
 /// A disk hangs if it holds up one piece of work for this many election timeouts, and for `MIN_HANG_TIME`.
 const HANG_TIMEOUTS: u32 = 5;

@@ -167,6 +167,8 @@ pub struct Node {
     reports: BTreeMap<MemberId, (FollowerReport, u64)>,
     /// The last tick at which this member did not lead.
     followed_until: u64,
+    /// This member has `--avoid-leading`.
+    is_reluctant: bool,
 }
 
 impl Node {
@@ -218,6 +220,7 @@ impl Node {
             dispute: None,
             reports: BTreeMap::new(),
             followed_until: 0,
+            is_reluctant: false,
         };
         node.after_raft_call();
         Ok(node)
@@ -354,9 +357,7 @@ impl Node {
 
     /// Whether a proposal would reach a leader now.
     fn can_propose(&self) -> bool {
-        let raft = &self.raw.raft;
-        let is_handing_over = self.is_leader() && raft.lead_transferee.is_some();
-        raft.leader_id != INVALID_ID && self.leader_lost_since.is_none() && !is_handing_over
+        self.raw.raft.leader_id != INVALID_ID && self.leader_lost_since.is_none() && !self.is_handing_over()
     }
 
     /// Puts proposals into log entries, here or through the leader. Without a leader they wait. A proposal that raft

@@ -96,7 +96,7 @@ fn a_member_can_campaign_right_after_a_snapshot() {
     assert!(kinds.contains(&MessageType::MsgRequestPreVote), "member 1 does not campaign: {kinds:?}");
 }
 
-fn put() -> Kind {
+pub(super) fn put() -> Kind {
     Kind::Put(pb::PutRequest { key: "a".into(), ..Default::default() })
 }
 
@@ -108,14 +108,14 @@ fn revoke() -> Kind {
     Kind::LeaseRevoke(pb::LeaseRevokeRequest { id: 5 })
 }
 
-fn write(script: &mut Script, id: u64, kind: Kind) {
+pub(super) fn write(script: &mut Script, id: u64, kind: Kind) {
     let mut answer = script.process(id).propose(&kind.into());
     script.settle(|_| true);
     assert!(matches!(answer.try_recv(), Ok(Ok(_))));
 }
 
 /// Lets these ticks pass for these members.
-fn pass(script: &mut Script, ids: &[u64], ticks: usize, mut passes: impl FnMut(&Message) -> bool) {
+pub(super) fn pass(script: &mut Script, ids: &[u64], ticks: usize, mut passes: impl FnMut(&Message) -> bool) {
     for _ in 0..ticks {
         ids.iter().for_each(|id| script.tick(*id));
         script.settle(&mut passes);

@@ -13,7 +13,8 @@
 //! - All members become equal, and have everything acknowledged.
 //! - Removed members have stopped, and no other is sick.
 //!
-//! `incident` is another kind of run, with one fault and checks of its own.
+//! `incident` is another kind of run, with one fault and checks of its own. `reluctance` has the runs with
+//! `--avoid-leading`.
 
 mod checks;
 mod clients;
@@ -24,6 +25,7 @@ mod incident;
 mod leases;
 mod machines;
 mod operator;
+mod reluctance;
 mod tokens;
 mod troubles;
 mod turns;
@@ -106,6 +108,8 @@ pub struct Simulation {
     /// A good network delivers each message within a few units.
     has_good_network: bool,
     machines: Vec<Machine>,
+    /// The ids of the members that start with `--avoid-leading`.
+    reluctant: BTreeSet<u64>,
     committed: CommittedLog,
     initial_members: Vec<pb::Member>,
     /// Messages on their way, by arrival. The number separates those of the same moment.
@@ -178,6 +182,7 @@ impl Simulation {
             is_quiet: false,
             has_good_network: false,
             machines,
+            reluctant: BTreeSet::new(),
             committed: CommittedLog::new(&initial_members),
             initial_members,
             messages: BTreeMap::new(),

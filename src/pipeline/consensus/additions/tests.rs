@@ -31,14 +31,18 @@ fn a_heartbeat_keeps_its_numbers() {
 #[test]
 fn a_response_keeps_its_numbers() {
     let disks = DiskTimes { flush: Duration::from_millis(3), store_work: Duration::from_millis(40) };
-    let fit = FollowerReport { fitness: Fitness::Fit, disks };
+    let fit = FollowerReport { fitness: Fitness::Fit, disks, is_reluctant: false };
     let response = Message { commit_term: 1, reject_hint: 3000, log_term: 40_000, ..Message::default() };
     assert_eq!(written(|message| fit.add_to(message)), response);
     assert_eq!(FollowerReport::of(&response), fit);
+    let (reluctant, response) =
+        (FollowerReport { is_reluctant: true, ..fit }, Message { index: 1, ..response });
+    assert_eq!(written(|message| reluctant.add_to(message)), response);
+    assert_eq!(FollowerReport::of(&response), reluctant);
     let others = [(Fitness::Unknown, 0), (Fitness::Slow, 2), (Fitness::Unfit, 3), (Fitness::UnfitAndFull, 4)];
     for (fitness, commit_term) in others {
         let response = Message { commit_term, ..Message::default() };
-        assert_eq!(written(|message| FollowerReport { fitness, disks }.add_to(message)), response);
+        assert_eq!(written(|message| FollowerReport { fitness, ..fit }.add_to(message)), response);
         assert_eq!(FollowerReport::of(&response).fitness, fitness);
     }
     let only_a_time = Message { reject_hint: 3000, ..Message::default() };

@@ -1,12 +1,13 @@
 //! The loop's part in `consensus/health`. It gathers the facts at each tick, exchanges reports with the other members,
-//! and acts on the verdict: an unfit leader hands over, and an unfit follower lets the others campaign first.
+//! and acts on the verdict: an unfit leader hands over, and an unfit follower lets the others campaign first. A
+//! leader with `--avoid-leading` hands over, too.
 
 use std::time::Instant;
 
 use raft::eraftpb::{Message, MessageType};
 
 use super::super::additions::{DiskTimes, FollowerReport, LeaderProgress, LeaderReport};
-use super::super::health::{DiskFacts, Fitness, Verdict};
+use super::super::health::{DiskFacts, Fitness, Reluctance, Verdict};
 use super::super::node::{Network, RefusalLog};
 use super::super::stall_detector::StallDetector;
 use super::{Loop, Transport};
@@ -23,6 +24,7 @@ pub(super) struct LoopHealth {
     store: HangDetector,
     apply: HangDetector,
     next_attempt: Option<Instant>,
+    reluctance: Reluctance,
     /// What this member had applied at the last tick, and the followers that it could do without as the leader.
     applied: LogIndex,
     dispensable: Vec<MemberId>,
@@ -37,6 +39,7 @@ pub(super) struct ReportingNetwork<'a> {
     pub health: &'a LoopHealth,
     pub stall_detector: &'a StallDetector,
     pub disks: DiskTimes,
+    pub is_reluctant: bool,
     pub refusals: &'a mut RefusalLog,
 }
 
@@ -47,7 +50,8 @@ impl Network for ReportingNetwork<'_> {
             MessageType::MsgHeartbeatResponse if !self.refusals.count(&message) => {
                 // The verdict is older than this turn, whose flush may have taken long.
                 let best = self.stall_detector.stalled_for().map_or(Fitness::Fit, |_| Fitness::Slow);
-                FollowerReport { fitness: verdict.fitness.max(best), disks: self.disks }.add_to(&mut message);
+                let (fitness, is_reluctant) = (verdict.fitness.max(best), self.is_reluctant);
+                FollowerReport { fitness, disks: self.disks, is_reluctant }.add_to(&mut message);
             }
             MessageType::MsgHeartbeat => {
                 let progress =
@@ -113,8 +117,24 @@ impl Loop {
         }
     }
 
-    /// Every handover because of a disk begins here, with one of `ready_successors`. Returns `false` during the pause
-    /// after the previous attempt.
+    /// Called at each tick. A running transfer is left alone, because `move-leader` may wait for it.
+    pub(super) fn check_reluctance(&mut self, now: Instant) {
+        if !self.node.is_reluctant() || !self.node.is_leader() {
+            return;
+        }
+        let (ready, timeout) = (self.node.preferred_successors(), self.options.election_timeout);
+        if let Some(to) = self.health.reluctance.choose(&ready, self.node.term(), now, timeout)
+            && !self.node.is_handing_over()
+            && self.try_transfer(to, now)
+        {
+            self.health.reluctance.pause(now, timeout);
+            let to = format!("{:x}", to.0);
+            tracing::info!(to, "this member has --avoid-leading: transferring leadership");
+        }
+    }
+
+    /// Every handover because of a disk or of reluctance begins here, with one of `ready_successors`. Returns `false`
+    /// during the pause after the previous attempt.
     pub(super) fn try_transfer(&mut self, to: MemberId, now: Instant) -> bool {
         let is_due = self.health.next_attempt <= Some(now);
         if is_due {

@@ -113,7 +113,11 @@ impl Loop {
         if !self.node.is_leader() {
             return disks.patience.follow();
         }
-        let fit = self.node.ready_successors(Fitness::Fit);
+        let mut fit = self.node.ready_successors(Fitness::Fit);
+        // A reluctant member may be distant, so its fast disk counts only if there is no other choice.
+        if fit.iter().any(|(id, _)| !self.node.reports_reluctance(*id)) {
+            fit.retain(|(id, _)| !self.node.reports_reluctance(*id));
+        }
         let compare = |fault, own: Duration| {
             let times = fit.iter().map(|(id, times)| (times.of(fault), *id));
             times.filter(|(time, _)| !time.is_zero()).min().map(|(time, to)| (own, time, to, fault))

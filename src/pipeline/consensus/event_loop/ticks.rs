@@ -63,9 +63,13 @@ impl Loop {
 
     pub(super) fn tick(&mut self, now: Instant) -> Result<(), Error> {
         self.node.tick();
+        if self.progress.is_standby() {
+            self.node.forget_silent_leader();
+        }
         self.compare_disks(now);
         *self.progress.lags.lock() = self.node.lags();
         self.check_health(now);
+        self.check_reluctance(now);
         let dropped = std::mem::take(&mut *self.progress.dropped_proposals.lock());
         dropped.into_iter().for_each(|origin| self.node.refuse_dropped(origin));
         self.refusals.tick(now);

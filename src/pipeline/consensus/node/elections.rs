@@ -76,6 +76,15 @@ impl Node {
         }
     }
 
+    /// A learner never campaigns, so raft would name its last leader for ever. A standby must report the loss of its
+    /// voters, so it forgets a leader that has been silent for two election timeouts. The next heartbeat undoes that.
+    pub(crate) fn forget_silent_leader(&mut self) {
+        if self.is_learner() && self.raw.raft.election_elapsed >= 2 * self.election_ticks {
+            self.raw.raft.leader_id = INVALID_ID;
+            self.after_raft_call();
+        }
+    }
+
     /// The tick at which this voter campaigns, if the link to its leader has broken.
     fn turn_after_lost_leader(&self) -> Option<u64> {
         Some(self.leader_lost_since? + LOST_LEADER_TICKS + self.campaign_delay(self.leader())?)
@@ -105,6 +114,10 @@ impl Node {
         if self.is_leader() {
             self.raw.transfer_leader(to.0);
         }
+    }
+
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.is_leader() && self.raw.raft.lead_transferee.is_some()
     }
 
     /// Repeats `MsgTimeoutNow` to the successor during a transfer of leadership. The first message may be lost. Raft

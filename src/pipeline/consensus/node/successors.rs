@@ -1,4 +1,5 @@
-//! The fitness of the other members as a leader knows it, and the choice of its successor.
+//! The fitness of the other members as a leader knows it, and the choice of its successor. Fitness comes first.
+//! Among equally fit members, a *reluctant* one, which has `--avoid-leading`, is the second choice.
 
 use std::cmp::Reverse;
 
@@ -12,8 +13,19 @@ use crate::state::members::size::is_wanted;
 
 /// A member that is ready to take over lacks at most this many committed entries.
 const MAX_LAG: u64 = 100;
+/// A member whose report is older than this many ticks may just have died, so it is not preferred to a reluctant one.
+const FRESH_TICKS: u64 = 3;
 
 impl Node {
+    /// Makes this member reluctant. It is not in `NodeOptions`, because users of the library build those field by field.
+    pub(crate) fn avoid_leading(&mut self) {
+        self.is_reluctant = true;
+    }
+
+    pub(crate) fn is_reluctant(&self) -> bool {
+        self.is_reluctant
+    }
+
     /// The best voter for a transfer of leadership. If none is ready to take over, it is the one with the most log
     /// entries. An unfit voter is then the second choice, and a silent one the last.
     pub fn best_successor(&self) -> Option<MemberId> {
@@ -23,11 +35,14 @@ impl Node {
         let (progress, unfit) = (self.raw.raft.prs(), self.unfit_members());
         let voters = progress.conf().voters().ids();
         let others = progress.iter().filter(|(id, _)| **id != self.id.0 && voters.contains(**id));
+        let has_reluctant = voters.iter().any(|id| self.reports_reluctance(MemberId(id)));
         let ranks = others.map(|(id, of)| {
             let id = MemberId(*id);
             // Raft clears `recent_active` once per election timeout.
             let is_heard = of.recent_active || self.reports.contains_key(&id);
-            (is_heard, !unfit.contains(&id), of.matched, id)
+            let is_in_sync = of.matched + MAX_LAG >= self.raw.raft.raft_log.committed;
+            let is_preferred = has_reluctant && is_in_sync && self.is_preferred(id);
+            (is_heard, !unfit.contains(&id), is_preferred, of.matched, id)
         });
         ranks.max().map(|(.., id)| id)
     }
@@ -35,15 +50,26 @@ impl Node {
     /// The voters that could take over now, and whose fitness is `worst` or better. The best comes first.
     pub(crate) fn ready_successors(&self, worst: Fitness) -> Vec<(MemberId, DiskTimes)> {
         let rank = |(id, lag)| {
-            let (member, (FollowerReport { fitness, disks }, heard)) =
+            let (member, (FollowerReport { fitness, disks, .. }, heard)) =
                 (self.members.get(id)?, *self.reports.get(&id)?);
             let may_lead = !member.is_learner && is_wanted(&member.name, self.members.wanted_size());
             (may_lead && lag <= MAX_LAG && fitness <= worst)
-                .then_some(((fitness, Reverse(heard), lag, id), disks))
+                .then_some(((fitness, !self.is_preferred(id), Reverse(heard), lag, id), disks))
         };
         let mut ranks: Vec<_> = self.lags().into_iter().filter_map(rank).collect();
         ranks.sort_unstable_by_key(|(rank, _)| *rank);
         ranks.into_iter().map(|((.., id), disks)| (id, disks)).collect()
+    }
+
+    /// The voters to which a reluctant leader could hand over now. A member of etcd is never one, because its fitness is
+    /// unknown.
+    pub(crate) fn preferred_successors(&self) -> Vec<MemberId> {
+        let ready = self.ready_successors(Fitness::Fit).into_iter();
+        ready.map(|(id, _)| id).filter(|id| self.is_preferred(*id)).collect()
+    }
+
+    pub(crate) fn reports_reluctance(&self, id: MemberId) -> bool {
+        self.reports.get(&id).is_some_and(|(report, _)| report.is_reluctant)
     }
 
     pub(crate) fn reported_fitness(&self) -> impl Iterator<Item = (MemberId, Fitness)> {
@@ -57,7 +83,8 @@ impl Node {
     /// Whether each majority includes a follower with a full store. Further writes would use up its reserve, and then
     /// not even a deletion could be committed.
     pub(crate) fn needs_full_follower(&self) -> bool {
-        if self.reported_fitness().all(|(_, fitness)| fitness != Fitness::UnfitAndFull) {
+        let is_voter = |id| self.members.get(id).is_some_and(|member| !member.is_learner);
+        if !self.reported_fitness().any(|(id, fitness)| fitness == Fitness::UnfitAndFull && is_voter(id)) {
             return false;
         }
         // A member that has not reported cannot be counted on for a majority. But a new leader has no reports yet, so
@@ -102,5 +129,10 @@ impl Node {
         if !is_leader {
             self.followed_until = self.ticks;
         }
+    }
+
+    fn is_preferred(&self, id: MemberId) -> bool {
+        let report = self.reports.get(&id);
+        report.is_some_and(|(report, heard)| !report.is_reluctant && self.ticks <= heard + FRESH_TICKS)
     }
 }

@@ -23,7 +23,10 @@ impl Simulation {
             InitialCluster::New(&self.initial_members)
         };
         match Process::start(machine.id, &initial_cluster, &machine.disks, &machine.clock, seed) {
-            Ok(process) => {
+            Ok(mut process) => {
+                if self.reluctant.contains(&machine.id.0) {
+                    process.node().avoid_leading();
+                }
                 (machine.process, machine.refuses_at) = (Some(process), None);
                 self.show_trouble(index);
                 self.turn(index, Loop::start_by_hand);

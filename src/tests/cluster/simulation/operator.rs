@@ -12,7 +12,7 @@ use crate::wire::log::member_change::Kind as Change;
 
 const MAX_MEMBERS: usize = 6;
 /// The limit of ids, including those of removed members.
-const MAX_IDS: usize = 9;
+pub(super) const MAX_IDS: usize = 9;
 /// The percentage of the leader's log that a learner must have before its promotion.
 const READY_PERCENT: u64 = 90;
 

@@ -1,0 +1,203 @@
+//! `--avoid-leading` at a distant third member, also beside the previous release and beside etcd.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use decklog::wire::etcdserverpb::LeaseKeepAliveRequest;
+use decklog::wire::etcdserverpb::lease_client::LeaseClient;
+use tokio::task::JoinSet;
+use tonic::Status;
+
+use crate::cluster::leases::grant;
+use crate::cluster::members::{Cluster, Options, channel, retry_until_answered};
+use crate::cluster::network::Link;
+use crate::cluster::releases::released_program;
+use crate::support::bad_disk;
+use crate::support::libraries::library_or_skip;
+use crate::support::peers::peer_or_skip;
+use crate::support::server::decklog_program;
+use crate::support::until::{LIMIT, until, until_within};
+
+const FLAG: &str = "--avoid-leading";
+const HANDOVER: &str = "this member has --avoid-leading: transferring leadership";
+const NEAR: [usize; 2] = [0, 1];
+const FAR: usize = 2;
+/// Well above the ten election timeouts after which a leader with the flag hands over.
+const PATIENCE: Duration = Duration::from_secs(14);
+const PAUSE: Duration = Duration::from_secs(600);
+/// Shorter than each test, so a lease that is not renewed expires.
+const TTL: i64 = 8;
+
+/// A lease whose client renews it at all members.
+struct HeldLease {
+    id: i64,
+    _renewals: JoinSet<()>,
+}
+
+impl HeldLease {
+    async fn grant(cluster: &Cluster) -> Self {
+        let id = grant(cluster, 0, TTL).await;
+        let keep_alive = |url: String| async move {
+            let mut turns = tokio::time::interval(Duration::from_secs(1));
+            loop {
+                turns.tick().await;
+                // The member may be stopped.
+                drop(tokio::time::timeout(2 * turns.period(), renew(&url, id)).await);
+            }
+        };
+        Self { id, _renewals: cluster.urls().iter().cloned().map(keep_alive).collect() }
+    }
+
+    async fn check(&self, cluster: &Cluster) {
+        let ttl = retry_until_answered(async || renew(&cluster.urls()[0], self.id).await).await;
+        assert_eq!(ttl, Some(TTL), "the lease has expired");
+    }
+}
+
+async fn renew(url: &str, id: i64) -> Result<Option<i64>, Status> {
+    let request = tokio_stream::once(LeaseKeepAliveRequest { id });
+    let mut responses = LeaseClient::new(channel(url)).lease_keep_alive(request).await?.into_inner();
+    Ok(responses.message().await?.map(|response| response.ttl))
+}
+
+fn delay_far_member(cluster: &Cluster) {
+    let link = Link { delay: Duration::from_millis(50), ..Link::default() };
+    for near in NEAR {
+        cluster.network.set(near, FAR, link);
+        cluster.network.set(FAR, near, link);
+    }
+}
+
+async fn restart(cluster: &mut Cluster, member: usize) {
+    cluster.stop(member).await;
+    cluster.launch(member).await;
+    cluster.put_at(member, "key", "value").await;
+}
+
+/// Restarts a member of etcd as Decklog.
+async fn take_over(cluster: &mut Cluster, member: usize, flags: &[&str]) {
+    cluster.stop(member).await;
+    cluster.add_flags(member, &[&["--take-over"], flags].concat());
+    cluster.launch_of_stopped(member).program = decklog_program().to_owned();
+    cluster.launch(member).await;
+}
+
+/// On a busy machine an attempt may fail. Only then does this wait for the pause.
+async fn wait_for_near_leader(cluster: &Cluster) {
+    let is_near = async || cluster.leader_known_to(FAR).await != FAR;
+    until("the far member hands over", async || is_near().await || cluster.log(FAR).contains(HANDOVER)).await;
+    until_within(PAUSE + LIMIT, "a near member leads", is_near).await;
+}
+
+/// Moves the leadership to the far member, which gives it away. Returns its log line. An election may come first.
+async fn undo_move_leader(cluster: &Cluster) -> String {
+    for _ in 0..5 {
+        cluster.transfer_leadership_to(FAR).await;
+        wait_for_near_leader(cluster).await;
+        if let Some(line) = cluster.log(FAR).lines().find(|line| line.contains(HANDOVER)) {
+            return line.to_owned();
+        }
+    }
+    panic!("the far member logs no handover: {}", cluster.log(FAR));
+}
+
+async fn check_rolling_restart(near_program: &Path) {
+    let mut cluster = Cluster::start_customized(3, Options::default(), |member, launch| match member {
+        FAR => launch.more_flags.push(FLAG.to_owned()),
+        _ => near_program.clone_into(&mut launch.program),
+    })
+    .await;
+    delay_far_member(&cluster);
+    let lease = HeldLease::grant(&cluster).await;
+    undo_move_leader(&cluster).await;
+    for near in NEAR {
+        // This ends its pause.
+        restart(&mut cluster, FAR).await;
+        cluster.transfer_leadership_to(near).await;
+        // The new leader gets the reports of its followers.
+        cluster.put_at(FAR, "key", "value").await;
+        restart(&mut cluster, near).await;
+        println!("member {} follows member {near} as the leader", cluster.leader().await);
+        wait_for_near_leader(&cluster).await;
+    }
+    lease.check(&cluster).await;
+    cluster.wait_until_equal().await;
+}
+
+#[tokio::test]
+async fn a_near_member_leads_after_each_restart() {
+    check_rolling_restart(decklog_program()).await;
+}
+
+/// A leader of 0.6.0 ignores the flag, and may choose the far member.
+#[tokio::test]
+async fn beside_an_earlier_release_a_near_member_leads() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let Some(old_program) = released_program("3c17404", directory.path()) else { return };
+    check_rolling_restart(&old_program).await;
+}
+
+#[tokio::test]
+async fn beside_etcd_only_a_member_of_decklog_is_chosen() {
+    let Some(program) = peer_or_skip("--avoid-leading beside etcd", "etcd") else { return };
+    let mut cluster = Cluster::start_with(3, Options { program, ..Options::default() }).await;
+    cluster.wait_for_log(FAR, "set initial cluster version").await;
+    take_over(&mut cluster, FAR, &[FLAG]).await;
+    delay_far_member(&cluster);
+    let lease = HeldLease::grant(&cluster).await;
+    for (stopped, leader) in [(0, 1), (1, 0)] {
+        cluster.stop(stopped).await;
+        cluster.transfer_leadership_to(leader).await;
+        // For this read, etcd must accept a heartbeat response that reports the flag.
+        assert_eq!(cluster.count_at(leader, "absent").await, 0);
+        cluster.launch(stopped).await;
+    }
+    restart(&mut cluster, FAR).await;
+    cluster.transfer_leadership_to(FAR).await;
+    write_beyond_patience(&cluster).await;
+    assert!(!cluster.log(FAR).contains(HANDOVER), "{}", cluster.log(FAR));
+
+    take_over(&mut cluster, 1, &[]).await;
+    let line = undo_move_leader(&cluster).await;
+    assert!(line.contains(&format!("{:x}", cluster.id(1))), "{line}");
+    lease.check(&cluster).await;
+    cluster.wait_until_equal().await;
+}
+
+#[tokio::test]
+async fn beside_two_members_with_the_flag_a_slow_leader_hands_over() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let test = "--avoid-leading beside a slow disk";
+    let Some(library) = library_or_skip(test, "bad_disk", directory.path()) else { return };
+    let cluster = Cluster::start_customized(3, Options::default(), |member, launch| match member {
+        0 => launch.variables = bad_disk::variables(&library, launch.folder.path()),
+        _ => launch.more_flags.push(FLAG.to_owned()),
+    })
+    .await;
+    cluster.transfer_leadership_to(0).await;
+    bad_disk::begin(cluster.folder(0), "slow-sync", "data");
+    until("the slow leader hands over", async || {
+        cluster.transfer_leadership_to(0).await;
+        cluster.put_at(0, "key", "value").await;
+        cluster.log(0).contains("this leader's disk is much slower than a follower's")
+    })
+    .await;
+    until("another member leads", async || {
+        cluster.put_at(1, "key", "value").await;
+        cluster.leader_known_to(1).await != 0
+    })
+    .await;
+    let handovers = || [1, 2].map(|member| cluster.log(member).matches(HANDOVER).count());
+    let before = handovers();
+    write_beyond_patience(&cluster).await;
+    assert_eq!(handovers(), before, "the slow member gets the leadership back");
+}
+
+async fn write_beyond_patience(cluster: &Cluster) {
+    let began = Instant::now();
+    until("a handover would be overdue", async || {
+        cluster.put_at(0, "key", "value").await;
+        began.elapsed() > PATIENCE
+    })
+    .await;
+}
