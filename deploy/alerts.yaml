@@ -27,7 +27,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no connection to member {{ $labels.Remote }}."
       - alert: DecklogLeaderChangesOften
-        expr: increase(etcd_server_leader_changes_seen_total[15m]) > 3
+        expr: increase(etcd_server_leader_changes_seen_total[15m]) > 3 unless on (job, instance) decklog_standby == 1
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has seen more than 3 leaders in 15 minutes. Check disks and network."

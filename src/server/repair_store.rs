@@ -165,10 +165,12 @@ async fn current_members(
         Ok(known) if known.id == wanted.cluster => known,
         _ => return Ok(remembered.to_vec()),
     };
-    let KnownCluster { members, removed, .. } = known;
+    let KnownCluster { mut members, removed, .. } = known;
     if removed.contains(&wanted.member) {
         return Err(Error::Removed(wanted.member));
     }
+    // A standby is the last choice, because it may be distant, and the voters do not check its data.
+    members.sort_by_key(|member| member.is_standby());
     let others = members.into_iter().filter(|member| member.id != wanted.member.0);
     Ok(others.map(|member| (MemberId(member.id), member.peer_ur_ls)).collect())
 }

@@ -57,7 +57,7 @@ use crate::state::auth::{Passwords, Tokens};
 use crate::state::mvcc::{Keyspace, Reader};
 use crate::state::snapshot::Importer;
 use crate::storage::Store;
-use crate::storage::datadir::DataDir;
+use crate::storage::datadir::{DataDir, DivergedMark};
 use crate::telemetry::metrics::Metrics;
 use missing_members::MissingMembers;
 use readiness::ReadinessCheck;
@@ -230,7 +230,11 @@ fn consensus(
         }
     });
     if config.member.is_standby {
-        parts.handle.progress().standby.enable(data_dir.member());
+        let standby = &parts.handle.progress().standby;
+        standby.enable(data_dir.member());
+        if DivergedMark::of(data_dir.root()).reason().is_some() {
+            standby.mark_diverged();
+        }
     }
     metrics.internal().avoid_leading.set(config.member.avoids_leading.into());
     Ok((peer_thread, peers, ConsensusThread::new(consensus_loop)?, parts))
@@ -329,7 +333,11 @@ impl Stages {
         let mut jobs = JoinSet::new();
         jobs.spawn(MissingMembers::of(self).run());
         if config.member.is_standby {
-            jobs.spawn(standby::run(self.consensus.clone(), ReadinessCheck::of(self, config)));
+            jobs.spawn(standby::run(
+                self.consensus.clone(),
+                self.metrics.clone(),
+                ReadinessCheck::of(self, config),
+            ));
         }
         jobs.spawn(certificates::run(self.server_tls.clone(), self.metrics.clone()));
         jobs.spawn(startup.watch(self.reporter(config, &self.consensus), self.peers.clone()));

@@ -2,6 +2,7 @@
 //! and the format number. `storage` owns the files of log and store.
 
 mod directory_lock;
+mod diverged;
 mod exchange;
 mod exported;
 mod known;
@@ -30,6 +31,7 @@ use crate::storage::checksum;
 use crate::storage::disk::{name_closed_folder, private_file};
 
 use directory_lock::DirectoryLock;
+pub(crate) use diverged::DivergedMark;
 pub(crate) use exchange::{Exchange, Program};
 pub(crate) use exported::{keep_incarnation, kept_incarnation};
 pub use known::KnownMembers;

@@ -23,7 +23,7 @@ use crate::server::process;
 use crate::state::etcd_files;
 use crate::state::mvcc;
 use crate::storage;
-use crate::storage::datadir::{self, Places};
+use crate::storage::datadir::{self, DivergedMark, Places};
 use crate::tools::output::OutputArguments;
 use crate::tools::temporary::TemporaryFolder;
 use crate::tools::terminal;
@@ -90,6 +90,9 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     process::abort_on_panic(|reason| {
         terminal::print_error(reason);
     });
+    if let Some(reason) = DivergedMark::of(&options.data_dir).reason() {
+        terminal::print_error(&format!("decklog rescue: warning: {reason}"));
+    }
     match options.rescue() {
         Ok(report) => {
             let file = &options.file;

@@ -1,7 +1,7 @@
 //! Sends the messages of consensus. Collects them until a turn ends, then queues one batch per member. Never waits.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Peers;
 use super::lanes::Lanes;
@@ -13,6 +13,8 @@ use crate::wire::peer as pb;
 
 /// How long a member keeps running after its removal. The others may still need its last messages.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
+/// The shortest time between two heartbeat responses of a standby.
+const STANDBY_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Outbound {
     peers: Peers,
@@ -24,6 +26,7 @@ pub struct Outbound {
     members: Membership,
     may_meet_etcd: bool,
     pending: Vec<(u64, Vec<pb::RaftMessage>)>,
+    last_standby_response: Option<Instant>,
 }
 
 impl Outbound {
@@ -36,7 +39,22 @@ impl Outbound {
             members: Membership::default(),
             may_meet_etcd: false,
             pending: Vec::new(),
+            last_standby_response: None,
         }
+    }
+
+    /// For each heartbeat response, a leader repeats up to 1 MB of entries to a member that takes none, and each read
+    /// causes a heartbeat. That would flood the link of a full standby, whose responses count for no quorum anyway.
+    fn withholds(&mut self, message: &Message) -> bool {
+        let is_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse && !message.reject;
+        if !is_response || !self.consensus.progress().is_standby() {
+            return false;
+        }
+        if self.last_standby_response.is_some_and(|last| last.elapsed() < STANDBY_RESPONSE_INTERVAL) {
+            return true;
+        }
+        self.last_standby_response = Some(Instant::now());
+        false
     }
 }
 
@@ -44,6 +62,9 @@ impl Network for Outbound {
     fn send(&mut self, message: Message) {
         if message.get_msg_type() == MessageType::MsgSnapshot {
             return self.peers.send_snapshot(&self.consensus, message);
+        }
+        if self.withholds(&message) {
+            return;
         }
         let to = message.to;
         let message = to_wire(message);

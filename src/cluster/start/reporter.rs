@@ -37,7 +37,6 @@ impl Reporter {
     pub async fn own_view(&self) -> ClusterView {
         let (leader, own) = (self.consensus.status().leader, self.identity.member);
         let is_confirmed = leader != MemberId(0)
-            && !self.is_abandoned_standby()
             && self.members.get(own).is_some()
             && matches!(
                 tokio::time::timeout(CONFIRM_TIMEOUT, self.consensus.read_barrier()).await,
@@ -74,18 +73,7 @@ impl Reporter {
     }
 
     pub fn has_leader(&self) -> bool {
-        self.consensus.status().leader != MemberId(0) && !self.is_abandoned_standby()
-    }
-
-    /// A learner never campaigns, so raft keeps naming its last leader. Lag alone may only mean that it is catching up.
-    fn is_abandoned_standby(&self) -> bool {
-        let progress = self.consensus.progress();
-        if !progress.is_standby() || progress.standby.lag(progress.now()) <= CONFIRM_TIMEOUT {
-            return false;
-        }
-        let voters = self.members.now().voters();
-        let linked = voters.iter().filter(|id| progress.connections.since(MemberId(**id)).is_some());
-        linked.count() <= voters.len() / 2
+        self.consensus.status().leader != MemberId(0)
     }
 
     /// The number of members, if this one has its data, a leader, and a link to every other one.

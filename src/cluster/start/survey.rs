@@ -21,8 +21,6 @@ use crate::wire::log::member_change::Kind as Change;
 
 /// The route of a `MemberReport` on the peer URLs.
 pub(crate) const REPORT_PATH: &str = "/decklog/report";
-/// etcd answers this peer route only after a linearizable read.
-const ETCD_BARRIER_PATH: &str = "/downgrade/enabled";
 /// Long enough for a resolver that has to ask its second name server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Silent members delay a restart by this time.
@@ -97,17 +95,9 @@ pub(crate) async fn serving_voter(own: &ClusterView, tls: &Tls) -> Option<String
     let present =
         own.voters().filter(|voter| answers.iter().any(|it| voter.urls.contains(&it.place))).count();
     let is_majority = present > own.voters().count() / 2;
-    for answer in answers {
-        let serves = match answer.view()?.leader {
-            Leadership::Confirmed(_) => true,
-            Leadership::Absent => is_majority,
-            Leadership::Unknown => is_majority || has_etcd_a_leader(&answer.place, tls).await,
-        };
-        if serves {
-            return Some(answer.place);
-        }
-    }
-    None
+    let may_have_leader =
+        |answer: &PeerAnswer| answer.view().is_some_and(|view| view.leader != Leadership::Absent);
+    answers.into_iter().find(|answer| is_majority || may_have_leader(answer)).map(|answer| answer.place)
 }
 
 /// The URL by which a question asks for a question in return.
@@ -174,13 +164,6 @@ async fn ask(
         }
         status => Err(format!("HTTP status {status}")),
     }
-}
-
-async fn has_etcd_a_leader(url: &str, tls: &Tls) -> bool {
-    let Some(target) = Target::of(url) else { return false };
-    let asked =
-        async { HttpConnection::open(&target, tls).await?.get(ETCD_BARRIER_PATH, MAX_REPORT_BYTES).await };
-    matches!(timeout(ANSWER_TIMEOUT, asked).await, Ok(Ok(answer)) if answer.status().is_success())
 }
 
 /// etcd and earlier releases answer only while they are members, and tell only their list.

@@ -258,6 +258,12 @@ pub(crate) enum Wait {
     )]
     StandbyIsForced { flag: &'static str, url: String },
     #[error(
+        "{0} is refused, because this member is a standby of an etcd cluster, and any etcd member that reached it \
+        afterwards would exit. Remove {0}, and start it with --standby. To recover a lost cluster, restore the backup \
+        (docs/standby-etcd.md), or run decklog rescue if there is none"
+    )]
+    StandbyOfEtcdIsForced(&'static str),
+    #[error(
         "this member is a standby, and its --continue-alone code was refused or is outdated. Remove that flag, and \
         start it with --standby. If the voters are still lost, its log then names a new code"
     )]

@@ -30,7 +30,7 @@ impl StandbyState {
         self.member.get_or_init(|| own);
     }
 
-    /// Whether a majority of the voters has other data. This lasts until the process ends.
+    /// Whether a majority of the voters has other data. This lasts until the member is wiped.
     pub fn has_diverged(&self) -> bool {
         self.has_diverged.load(Ordering::Acquire)
     }

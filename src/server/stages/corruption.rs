@@ -10,6 +10,7 @@ use super::super::stop::StageEnd;
 use super::{Stages, standby};
 use crate::cluster::corruption::CorruptionChecks;
 use crate::config::Config;
+use crate::storage::datadir::DivergedMark;
 
 impl Stages {
     /// Returns when this member may serve clients. The receiver gets the error if a later check stops it.
@@ -32,20 +33,9 @@ impl Stages {
             metrics: self.metrics.clone(),
         };
         let (may_serve, (tell, mut differs)) = (Arc::new(Notify::new()), mpsc::channel(1));
-        let passed = may_serve.clone();
+        let (passed, mark) = (may_serve.clone(), DivergedMark::of(self.data_dir.root()));
         jobs.spawn(async move {
-            let reason = checks.run(&may_serve).await.to_string();
-            // A standby does not exit, because each restart would make the voters hash their data again. If it is
-            // promoted later, it stops like any voter with wrong data.
-            let progress = checks.consensus.progress();
-            if progress.is_standby() {
-                progress.standby.mark_diverged();
-                tracing::error!(reason, "this standby has stopped its backup, and refuses reads");
-                may_serve.notify_one();
-                while progress.is_standby() {
-                    tokio::time::sleep(standby::CHECK_INTERVAL).await;
-                }
-            }
+            let reason = run_until_stop(&checks, mark, &may_serve).await;
             // The receiver is gone when the process ends.
             drop(tell.try_send(Error::Stage { stage: "this member", reason }));
         });
@@ -56,4 +46,29 @@ impl Stages {
             () = passed.notified() => Ok(differs),
         }
     }
+}
+
+/// Returns why this member must stop. A standby with wrong data keeps running, so that its metrics report that. If it
+/// is promoted later, it stops like any such voter.
+async fn run_until_stop(checks: &CorruptionChecks, mark: DivergedMark, may_serve: &Notify) -> String {
+    let reason = match mark.reason() {
+        Some(reason) => reason,
+        None => checks.run(may_serve).await.to_string(),
+    };
+    let progress = checks.consensus.progress();
+    if !progress.is_standby() {
+        return reason;
+    }
+    if !progress.standby.has_diverged() {
+        progress.standby.mark_diverged();
+        if let Err(error) = mark.set(&reason) {
+            tracing::error!(%error, "cannot record that this standby has diverged; wipe it before its next start");
+        }
+    }
+    tracing::error!(reason, "this standby has stopped its backup, and refuses reads");
+    may_serve.notify_one();
+    while progress.is_standby() {
+        tokio::time::sleep(standby::CHECK_INTERVAL).await;
+    }
+    reason
 }

@@ -5,13 +5,16 @@ use std::time::{Duration, Instant};
 use super::readiness::ReadinessCheck;
 use crate::base::ticks;
 use crate::pipeline::consensus::Handle;
+use crate::telemetry::metrics::Metrics;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until this member is a voter. It may be one from the start, or an etcd leader may promote it.
-pub(super) async fn run(consensus: Handle, readiness: ReadinessCheck) {
+pub(super) async fn run(consensus: Handle, metrics: Metrics, readiness: ReadinessCheck) {
     let (progress, mut ticks) = (consensus.progress(), ticks::every(CHECK_INTERVAL));
     while progress.is_standby() {
+        // While this member waits for a leader at startup, a scrape of its client URL samples no gauge.
+        metrics.sample_standby(progress);
         let began = Instant::now();
         progress.standby.barrier_began(began);
         if consensus.read_barrier().await.is_ok() {
@@ -19,6 +22,7 @@ pub(super) async fn run(consensus: Handle, readiness: ReadinessCheck) {
         }
         ticks.tick().await;
     }
+    metrics.sample_standby(progress);
     // Stopping here could cost the quorum.
     tracing::error!(
         "ignoring --standby, because this member is a voter; remove the flag, or remove the member and add it again \

@@ -74,7 +74,7 @@ impl Startup {
         let view = examined_view(&log, &store)?;
         // A force that has begun cannot be taken back.
         if self.decider.notes.own.unfinished.is_none() && holds_standby(&view, &log, &store) {
-            self.refuse_beside_voters(&view).await?;
+            self.refuse_beside_voters(&view, &log, &store).await?;
         }
         if force.revision == 0 {
             log.force_new_cluster(&store)?;

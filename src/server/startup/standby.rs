@@ -5,9 +5,11 @@ use super::directory::examined_view;
 use super::{Startup, flags};
 use crate::cluster::start::{self, ClusterView, Reporter, Wait};
 use crate::config::Config;
+use crate::pipeline::consensus::logged_members;
 use crate::server::Error;
 use crate::server::open::{OpenedLog, OpenedStore};
 use crate::state::command::{self, Kind};
+use crate::state::members::Membership;
 use crate::storage::datadir::{self, DivergedMark};
 
 /// Refuses to bootstrap a cluster with `--standby`, and to use the data of a diverged standby without it.
@@ -23,11 +25,23 @@ pub(in crate::server) fn check_standby_flag(config: &Config) -> Result<(), Error
 }
 
 impl Startup {
-    /// Refuses a forced start of the standby with this view while its voters serve.
-    pub(super) async fn refuse_beside_voters(&self, view: &ClusterView) -> Result<(), Error> {
-        let Some(url) = start::serving_voter(view, &self.tls).await else { return Ok(()) };
+    /// Refuses a forced start of the standby with this view while its voters serve. Beside etcd, it is always refused:
+    /// silent voters may return, and etcd exits as soon as one peer says that it was removed.
+    pub(super) async fn refuse_beside_voters(
+        &self,
+        view: &ClusterView,
+        log: &OpenedLog,
+        store: &OpenedStore,
+    ) -> Result<(), Error> {
         let flag =
             if self.config.member.force_new_cluster { "--force-new-cluster" } else { "--continue-alone" };
+        let stored = Membership::clone(&store.state.tables.members.now());
+        let [committed, _] =
+            logged_members(&log.content, store.store.applied().index, stored).map_err(Error::of_log)?;
+        if committed.mixed().is_some() {
+            return Err(Error::of_start(Wait::StandbyOfEtcdIsForced(flag).to_string()));
+        }
+        let Some(url) = start::serving_voter(view, &self.tls).await else { return Ok(()) };
         Err(Error::of_start(Wait::StandbyIsForced { flag, url }.to_string()))
     }
 
@@ -41,7 +55,7 @@ impl Startup {
         if !holds_standby(&view, log, store) {
             return Ok(());
         }
-        self.refuse_beside_voters(&view).await?;
+        self.refuse_beside_voters(&view, log, store).await?;
         Err(Error::of_start(Wait::StandbyHasSpentCode.to_string()))
     }
 

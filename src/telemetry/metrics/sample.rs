@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use super::Metrics;
 use crate::base::ids::MemberId;
 use crate::base::version::{CLUSTER_VERSION, DECKLOG_VERSION, ETCD_VERSION};
-use crate::pipeline::consensus::{DiskFault, Handle};
+use crate::pipeline::consensus::{DiskFault, Handle, Progress};
 use crate::pipeline::watch::HubHandle;
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
@@ -45,7 +45,7 @@ impl GaugeSources {
     /// Sets every gauge.
     pub fn take(&self, metrics: &Metrics) {
         self.consensus(metrics);
-        self.standby(metrics);
+        metrics.sample_standby(self.consensus.progress());
         self.store(metrics);
         self.watches(metrics);
         memory(metrics);
@@ -99,14 +99,6 @@ impl GaugeSources {
         }
     }
 
-    fn standby(&self, metrics: &Metrics) {
-        let (progress, metrics) = (self.consensus.progress(), metrics.internal());
-        let lag = progress.is_standby().then(|| progress.standby.lag(progress.now()));
-        metrics.standby.set(i64::from(lag.is_some()));
-        metrics.standby_lag.set(lag.unwrap_or_default().as_secs_f64());
-        metrics.standby_diverged.set(i64::from(progress.standby.has_diverged()));
-    }
-
     fn store(&self, metrics: &Metrics) {
         let sizes = self.reader.sizes();
         metrics.store_bytes.set(signed(sizes.on_disk));
@@ -125,6 +117,16 @@ impl GaugeSources {
         metrics.slow_watchers.set(signed(stats.slow_watchers.load(Ordering::Relaxed)));
         metrics.pending_events.set(signed(stats.waiting_batches.load(Ordering::Relaxed)));
         catch_up(&metrics.events, stats.events_sent.load(Ordering::Relaxed));
+    }
+}
+
+impl Metrics {
+    pub(crate) fn sample_standby(&self, progress: &Progress) {
+        let metrics = self.internal();
+        let lag = progress.is_standby().then(|| progress.standby.lag(progress.now()));
+        metrics.standby.set(i64::from(lag.is_some()));
+        metrics.standby_lag.set(lag.unwrap_or_default().as_secs_f64());
+        metrics.standby_diverged.set(i64::from(progress.standby.has_diverged()));
     }
 }
 

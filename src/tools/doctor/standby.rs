@@ -44,6 +44,7 @@ pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<
         let text = format!("It {state} by {lag:.0} s.");
         let remedy = match examination.has_quorum() {
             true => "Check its disk, its CPU and its network to the leader.",
+            false if health?.has_diverged => "Check the voters. Do not fail over to this standby.",
             false if server.state().is_some_and(|state| state.is_mixed) => {
                 "Check the voters. If they are lost for good, restore the backup: see docs/standby-etcd.md."
             }

@@ -6,6 +6,7 @@ mod members;
 mod outages;
 mod output;
 mod resources;
+mod standby;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -111,7 +111,13 @@ async fn a_standby_is_ready_without_client_urls_and_shows_its_lag() {
         assert_eq!(standby.metric("decklog_standby"), 1.0);
         voters[0].signal("STOP");
         until("the lag grows without a leader", async || standby.metric(LAG) > 2.0).await;
+        until("it reports the lost leader", async || standby.metric("etcd_server_has_leader") == 0.0).await;
+        let mut standby = Server::begin(standby.kill());
+        assert!(standby.wait_for_log("this standby has no leader").await);
+        until("the lag grows during a start", async || standby.metric(LAG) > 2.0).await;
+        assert_eq!(standby.metric("decklog_standby"), 1.0);
         voters[0].signal("CONT");
+        standby.wait_until_it_serves().await;
         until("the lag falls", async || standby.metric(LAG) < 1.0).await;
     }
 }

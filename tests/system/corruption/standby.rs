@@ -114,6 +114,16 @@ async fn a_large_standby_is_checked_only_by_compactions() {
     })
     .await;
     assert_eq!(alarms(&voters[0]).await, [0; 0]);
+
+    // A start compares nothing at this size, so only the data directory remembers the difference.
+    let standby = Server::launch(with_flag(&standby.stop().await, "--compact-hash-check-time=1h")).await;
+    check_is_out_of_service(&standby).await;
+    let (status, launch) = Server::begin(with_flag(&standby.kill(), "--standby=false")).ended().await;
+    assert!(!status.success() && launch.log().contains("cannot start without --standby"), "{}", launch.log());
+    let mut rescue = Command::new(decklog_program());
+    rescue.args(["rescue", "data", "rescued.db"]).current_dir(launch.folder.path());
+    let warning = CapturedProcess::run(&mut rescue, "", LIMIT).expect("the command ends").stderr_text();
+    assert!(warning.contains("warning: this standby's data differs"), "{warning}");
 }
 
 /// The standby gets its snapshot from the leader. If that is the wrong voter, the other two outvote the standby.
@@ -145,5 +155,11 @@ async fn only_a_majority_of_voters_outvotes_a_standby() {
         doctor::ctl(&launches[0].client_url(), &format!("member remove {target:x}")).await;
         until("the voters' check is complete", async || checks(&voters, "periodic", "equal") > 0.0).await;
         assert_eq!(alarms(&voters[0]).await, [0; 0]);
+
+        // The standby is the only running member, but a voter must not repair its store from it.
+        drop(voters);
+        std::fs::remove_dir_all(launches[0].data_dir().join("member/store")).expect("the store is removed");
+        let mut repairing = Server::begin(launches[0].clone());
+        assert!(repairing.wait_for_log("the data of this standby differs").await, "{}", launches[0].log());
     }
 }

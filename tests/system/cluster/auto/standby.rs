@@ -244,13 +244,16 @@ async fn force_beside(program: &Path, advice: &str) {
 
     let before = (files_in(&cluster.data_dir(standby)), list_members(&cluster, 0).await);
     cluster.add_flags(standby, &["--standby=false", "--force-new-cluster"]);
+    let is_etcd = program != decklog_program();
+    let refused =
+        if is_etcd { "is refused, because this member is a standby of an etcd cluster" } else { REFUSED };
     // If only one voter is in reach, its leader decides.
     for unreachable in [&[][..], &[1, 2]] {
         unreachable.iter().for_each(|voter| {
             cluster.network.set(standby, *voter, Link { breaks_one_in: 1, ..Link::default() })
         });
         let log = cluster.start_until_failure(standby).await;
-        assert!(log.contains(&format!("--force-new-cluster {REFUSED}")), "{log}");
+        assert!(log.contains(&format!("--force-new-cluster {refused}")), "{log}");
         for voter in 0..3 {
             cluster.put_at(voter, "second", "").await;
         }
@@ -266,6 +269,11 @@ async fn force_beside(program: &Path, advice: &str) {
     cluster.wait_for_log(standby, advice).await;
     cluster.kill(standby);
     cluster.add_flags(standby, &["--standby=false", "--force-new-cluster"]);
+    if is_etcd {
+        cluster.kill(0);
+        let log = cluster.start_until_failure(standby).await;
+        return assert!(log.contains(refused), "{log}");
+    }
     cluster.launch(standby).await;
     assert_eq!(cluster.count_at(standby, "second").await, 1);
 }

@@ -1,0 +1,35 @@
+//! Marks the data of a standby as different from the voters'. A restart may skip the comparison, or find no voter, so
+//! without this file it would put that data back into service. The file is deleted with the member's data.
+
+use std::path::{Path, PathBuf};
+
+use super::{Error, Places, io_error, replace_file};
+
+pub(super) const FILE: &str = "diverged";
+
+pub(crate) struct DivergedMark {
+    directory: PathBuf,
+}
+
+impl DivergedMark {
+    pub fn of(root: &Path) -> Self {
+        Self { directory: Places::of(root, None).home }
+    }
+
+    /// The message for the operator, if the mark is set.
+    pub fn reason(&self) -> Option<String> {
+        let path = self.directory.join(FILE);
+        path.exists().then(|| {
+            format!(
+                "this standby's data differs from the voters', as {} records; see docs/standby.md#if-its-data-diverges",
+                path.display()
+            )
+        })
+    }
+
+    /// `details` are only for the operator.
+    pub fn set(&self, details: &str) -> Result<(), Error> {
+        replace_file(&self.directory, &format!("{FILE}.new"), FILE, details)
+            .map_err(|source| io_error(&self.directory.join(FILE), source))
+    }
+}
