@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Moves the store of Patroni from etcd 3.5 to Decklog, with users and TLS. PostgreSQL must stay primary.
+# Moves the store of Patroni from etcd 3.5 to Decklog, with users and TLS, or disturbs it. PostgreSQL must stay primary.
 #
 #   tests/clients/patroni.sh BINARY [STORY]      without a story, all of them
 #
@@ -12,7 +12,13 @@
 #   recent    Patroni 4.1.5 keeps running, and logs in again
 #   gateway   like jwt, but Patroni knows only `decklog gateway`, whose first member is down and which restarts
 #
-# Needs root, because PostgreSQL must run as another user. All servers listen on loopback only.
+# The other stories move nothing. They have three voters, and one member at a round trip of 100 ms:
+#
+#   standby-etcd      a standby freezes and its disk fills, also during a snapshot; DECKLOG_ETCD is the path of any etcd
+#   standby-decklog   the same beside voters of Decklog
+#   avoid-leading     the distant voter has --avoid-leading, and all restart in turn
+#
+# Needs root, because PostgreSQL must run as another user. All servers listen on loopback, or in their own network.
 set -euo pipefail
 # shellcheck source=tests/support/members.sh
 . "$(dirname "$0")/../support/members.sh"
@@ -22,11 +28,12 @@ ttl=30
 
 [[ $(id -u) == 0 ]] || skip "Patroni through a move: root is required"
 case $story in
-  '') for story in paused jwt recent gateway; do "$0" "$binary" "$story"; done; exit ;;
-  paused | jwt | recent | gateway) ;;
+  '') for story in paused jwt recent gateway standby-etcd standby-decklog avoid-leading; do "$0" "$binary" "$story"; done; exit ;;
+  paused | jwt | recent | gateway | standby-etcd | standby-decklog | avoid-leading) ;;
   *) echo "patroni.sh: there is no story '$story'" >&2; exit 2 ;;
 esac
 "$root/tests/support/fetch.sh" basics etcd patroni-system
+if [[ $story == standby-* || $story == avoid-leading ]]; then exec "$root/tests/clients/patroni/two_sites.sh" "$binary" "$story"; fi
 # shellcheck source=tests/clients/postgres.sh
 . "$root/tests/clients/postgres.sh"
 

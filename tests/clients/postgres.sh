@@ -46,10 +46,11 @@ sql() { # sql NAME STATEMENT
 }
 
 # Patroni sometimes never ends if its store stops at the same moment, and a killed one leaves its database running.
-clean_up() {
+stop_nodes() {
   local node
   for node in "${!sql_port[@]}"; do
     [[ ! -v pids[$node] ]] || patience=30 stop "$node"
     runuser -u postgres -- "$postgres/pg_ctl" stop --pgdata "$node/data" --mode immediate >/dev/null 2>&1
   done
 }
+clean_up() { stop_nodes; }
