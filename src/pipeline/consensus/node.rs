@@ -398,8 +398,9 @@ impl Node {
 
     fn propose_entry(&mut self, mut batch: ProposalBatch) {
         let is_leader = self.is_leader();
-        // Space is reserved first. An entry that raft has taken can no longer be refused.
-        if is_leader {
+        // Space is reserved first. An entry that raft has taken can no longer be refused. Only an append releases
+        // the space, so an empty batch must reserve none.
+        if is_leader && !batch.is_empty() {
             batch = self.reserve_for_batch(batch);
         }
         if batch.is_empty() {

@@ -442,3 +442,12 @@ fn the_next_snapshot_waits_after_a_failed_transfer() {
     leader.reachable(MemberId(3));
     assert_eq!(pause_after_failure(&mut leader), Some(SNAPSHOT_RETRY_TICKS));
 }
+
+/// Prevents this bug: a leader reserved space in each turn without proposals. Once that exceeded a segment, each turn
+/// created another spare segment, until the next write or a full disk.
+#[test]
+fn a_leader_without_proposals_reserves_no_space() {
+    let mut leader = leader_of(&MemoryDisk::default(), 3);
+    leader.propose([]);
+    assert!(!leader.log().has_reserved());
+}
