@@ -1,190 +1,201 @@
-# docs/helm.md is the manual of this chart. The folder examples has values for Milvus, APISIX and Mayastor.
+# See docs/helm.md for documentation. The examples directory contains values for Milvus, APISIX and Mayastor.
 
 # The number of members: 1, 3, 5 or 7. Change it with `helm upgrade`, not with `kubectl scale`.
 size: 3
 
-# What applies the manifests. The last two only render the chart, so they need your own certificate and password.
-#   helm      Helm itself, also in a HelmRelease of Flux.
-#   argocd    The hook runs before each full sync, and its log explains a refusal. Do not sync single objects.
-#             A pull secret or service account of yours must exist before the first sync.
-#   kubectl   Also Kustomize, and other tools without hooks. Nothing can refuse a change there: apply one only while
-#             all pods are ready, and keep the settings that `confirm` lists.
+# The tool that applies the manifests. argocd and kubectl only render the chart, so they require your own certificate
+# and password.
+#   helm      Helm itself, including a Flux HelmRelease.
+#   argocd    The hook runs before each full sync and logs why it rejects a change. Do not sync individual objects.
+#             Any pull secret or service account that you provide must exist before the first sync.
+#   kubectl   Also Kustomize and other tools without hooks. These cannot reject a change, so apply changes only while
+#             all pods are ready, and do not change the settings listed under `confirm`.
 deployedBy: helm
-# The number of pods, which kubectl needs; otherwise 0, for `size`. To grow, raise both. To shrink, lower only `size`.
-# Lower `pods` when `etcdctl member list` no longer shows their members. Lowering both at once can cost the quorum:
-# then raise `pods` again, and delete no claim.
+# The number of pods, required with kubectl. Otherwise, leave it at 0 to use `size`. To scale up, increase both. To
+# scale down, decrease only `size`, then decrease `pods` once `etcdctl member list` no longer shows the removed members.
+# Decreasing both at once can lose quorum. If that happens, increase `pods` again and do not delete any PVC.
 pods: 0
 
-# An upgrade restarts no pod; each gets its new settings when you delete it. This repairs a member that is down,
-# for example for lack of memory, without stopping another one.
+# If true, upgrades do not restart pods; each pod picks up its new settings when you delete it. Use this to repair a
+# member that is down (for example, out of memory) without stopping another.
 manualRestarts: false
 
-# Upgrades and rollbacks refuse to change name, clusterDomain, volumeSize, storageClass, peerScheme, tlsSecret or
-# issuer, to end clientCertificates or backup, and to drop the backup's keySecret, s3Secret or s3CaConfigMap.
-# The refusal names the steps to take first, and an entry such as {volumeSize: 16Gi}. An entry allows only that value,
-# and no rollback. While no member is ready, backupTarget and source (restore.from) must stay, too.
+# Upgrades and rollbacks are rejected if they change name, clusterDomain, volumeSize, storageClass, peerScheme,
+# tlsSecret or issuer, disable clientCertificates or backup, or remove the backup's keySecret, s3Secret or
+# s3CaConfigMap. The error lists the steps to take first and an entry to add here, such as {volumeSize: 16Gi}. An entry
+# allows only that value and does not allow a rollback. While no member is ready, backupTarget and source (restore.from)
+# are also protected.
 confirm: {}
 
-# Converts the volumes of etcd, as docs/helm-move.md describes. The install is refused if it does not find them.
-# While this is set, members whose volumes are all empty wait.
+# Converts existing etcd volumes; see docs/helm-move.md. Installation fails if they are not found.
+# While this is set, members wait if all their volumes are empty.
 takeOver: false
-# If all members are empty and find nothing to restore, they wait instead of starting an empty store (--expect-data).
-# Set it for every restore, so that a mistyped backup.to cannot look like a success. It may stay set.
-# Members read it when they start, so delete pods that already wait after you have changed it.
+# If all members are empty and find nothing to restore, they wait instead of bootstrapping an empty cluster
+# (--expect-data). Set this for every restore, so that a mistyped backup.to cannot look like a success. It is safe to
+# leave set. Members read it at startup, so after changing it, delete any pods that are already waiting.
 expectData: false
 
-# The name of the StatefulSet and of the clients' Service; by default that of the release. It cannot change later.
-# Set it if this is a subchart, because the parent's objects may have the name of the release.
+# The name of the StatefulSet and the client Service. Defaults to the release name and cannot be changed later.
+# Set it if this is a subchart, because the parent chart's objects may already use the release name.
 fullnameOverride: ""
-# The DNS domain of the Kubernetes cluster. It cannot change after the members have formed their cluster.
+# The Kubernetes cluster's DNS domain. It cannot be changed after bootstrap.
 clusterDomain: cluster.local
-# Tells this cluster from others. Give a drill its own. Keep it, because a member that has lost its volume joins with it.
+# Distinguishes this cluster from others. Use a separate token for a drill. Do not change it, because a member that
+# loses its volume uses it to rejoin.
 clusterToken: ""
 
-# global.imageRegistry replaces the host in the repository. global.imagePullSecrets are used, too.
+# global.imageRegistry overrides the repository's host. global.imagePullSecrets is also supported.
 image:
   repository: decklog
-  tag: "" # by default the version of the chart
+  tag: "" # defaults to the chart version
   pullPolicy: IfNotPresent
 
-# Each member's volume. The manual shows how to enlarge it.
+# Each member's volume. See the manual for how to expand it.
 volume:
   size: 8Gi
-  storageClass: "" # by default that of the cluster
+  storageClass: "" # defaults to the cluster's default StorageClass
 
-# A member keeps within its memory limit. 1Gi is enough for 1.5 million keys.
+# Each member stays within its memory limit. 1Gi is enough for 1.5 million keys.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
   limits: {memory: 1Gi}
 
 tls:
   clients: true
-  # Serves only clients with a certificate of a CA in ca.crt. This is off unless set, and a take-over must set it.
-  # With `auth`, the certificate's Common Name logs in as that user, so that CA must not sign "root" for others.
+  # Requires client certificates signed by a CA in ca.crt (mTLS). Off by default; must be set explicitly with takeOver.
+  # With `auth`, a client authenticates as its Common Name, so that CA must not issue "root" certificates to others.
   # clientCertificates: true
-  # The members' URLs are stored in the cluster, so a later change needs the steps in the manual.
+  # Peer URLs are stored in the cluster, so changing this later requires the procedure in the manual.
   peers: true
-  # The chart generates one CA for clients and another for members, and keeps them. A new number renews their certificates.
+  # The chart generates and retains one client CA and one peer CA. Change this number to renew their certificates.
   serial: 1
-  # Further hosts or addresses in the certificate. It has those of the Services and pods, and localhost.
+  # Additional hostnames or addresses for the certificate, which already covers the Services, pods and localhost.
   extraNames: []
-  # Instead: an issuer of cert-manager that provides ca.crt, such as {kind: ClusterIssuer, name: internal}.
+  # Alternatively, a cert-manager issuer that provides ca.crt, such as {kind: ClusterIssuer, name: internal}.
   issuerRef: {}
-  # Instead: your Secret with ca.crt, tls.crt and tls.key. The certificate must allow client and server use, and have
-  # NAME.NAMESPACE.svc.DOMAIN, NAME-headless.NAMESPACE.svc.DOMAIN and *.NAME-headless.NAMESPACE.svc.DOMAIN.
+  # Alternatively, an existing Secret with ca.crt, tls.crt and tls.key. The certificate must allow client and server
+  # authentication, and include NAME.NAMESPACE.svc.DOMAIN, NAME-headless.NAMESPACE.svc.DOMAIN and
+  # *.NAME-headless.NAMESPACE.svc.DOMAIN.
   existingSecret: ""
-  # A Secret of the same form, which members use only among themselves. Its CA must sign no clients. Set it together with
-  # issuerRef or existingSecret, because their certificate otherwise serves both ports. `serial` does not renew it.
+  # A Secret in the same format, used only for peer traffic. Its CA must not sign client certificates. Set it when using
+  # issuerRef or existingSecret, whose certificate otherwise serves both ports. `serial` does not renew it.
   peerSecret: ""
 
 auth:
-  # A new cluster gets the user root, and serves no client without a login. The data keeps that: only
-  # `etcdctl auth disable` ends it. If you have added users without it, the upgrade is refused, and names the steps.
+  # Creates the root user in a new cluster and requires all clients to authenticate. This is stored in the data, so only
+  # `etcdctl auth disable` turns it off. If you added users while this was off, the upgrade is rejected with
+  # instructions.
   enabled: true
-  # Your Secret with root's password, without a line break at its end. By default, the chart generates one, and keeps it.
+  # An existing Secret with the root password, without a trailing newline. By default, the chart generates and retains
+  # one.
   existingSecret: ""
   secretKey: password
 
 backup:
-  # Saves every change in s3://BUCKET/PREFIX.
+  # Backs up every change to s3://BUCKET/PREFIX.
   to: ""
-  # Instead: a PersistentVolumeClaim that all members can mount. For 7 days, it needs 230,000 inodes, and 1 GB plus
-  # 9 times the store plus 1.5 times the bytes written in 8 days: see docs/backup.md.
+  # Alternatively, a PVC that all members can mount. Retaining 7 days requires 230,000 inodes, and 1 GB plus 9 times the
+  # store size plus 1.5 times the bytes written in 8 days. See docs/backup.md.
   existingClaim: ""
-  # How far back a restore can go, such as 36h or 7d.
+  # The retention period for restore points, such as 36h or 7d.
   keep: 7d
-  # A Secret whose entry `key` encrypts the backup.
+  # A Secret whose `key` entry holds the backup encryption key.
   keySecret: ""
-  # A Secret with the variables for S3, such as AWS_ACCESS_KEY_ID and AWS_REGION. For a role, see serviceAccount.
+  # A Secret with S3 environment variables, such as AWS_ACCESS_KEY_ID and AWS_REGION. To use a role, see serviceAccount.
   s3Secret: ""
-  # A ConfigMap whose entry `ca.crt` has the CAs of the S3 server, if they are not public ones.
+  # A ConfigMap whose `ca.crt` entry holds the S3 server's CAs, if they are private.
   s3CaConfigMap: ""
-  # Restores the newest moment if all members have lost their data. If the backup is empty, see expectData.
+  # Restores the latest restore point if all members have lost their data. For an empty backup, see expectData.
   restore: false
 
-# Other data to begin with. These act only while all members are empty; pods that already wait must be deleted.
-# The data has its own root password, so give that in auth.existingSecret.
+# Bootstraps from other data. These settings apply only while all members are empty; delete any pods that are already
+# waiting. The restored data keeps its root password, so provide that password in auth.existingSecret.
 restore:
-  # Another cluster's backup, or a snapshot file: s3://BUCKET/PREFIX, or a path in the pods. It is only read, with
-  # the key and the S3 settings of `backup`. Members wait until it exists.
+  # Another cluster's backup or a snapshot file: s3://BUCKET/PREFIX, or a path in the pods. It is accessed read-only,
+  # with the key and S3 settings from `backup`. Members wait until it exists.
   from: ""
-  # The timeline and moment in `from`, as `decklog restore --dry-run` prints it. Needed while that backup grows.
+  # The timeline and restore point in `from`, as printed by `decklog restore --dry-run`. Required while that backup is
+  # still being written.
   point: ""
-  # A claim that all members mount read-only at /restore. The backup of the release NAME is in /restore/NAME.
+  # A PVC that all members mount read-only at /restore. The backup of release NAME is in /restore/NAME.
   existingClaim: ""
-  # The code after --accept-restore in the members' log, or in a dry run. It chooses a timeline and moment of this
-  # release's own backup, or prefers `from` to that backup. It works once, so it may stay set.
+  # The --accept-restore confirmation code from the members' logs or a dry run. It selects a timeline and restore point
+  # in this release's own backup, or selects `from` over that backup. It works only once, so it is safe to leave set.
   code: ""
 
-# After the loss of a majority: the code from the members' log.
+# To recover from quorum loss, set this to the confirmation code from the members' logs.
 continueAlone: ""
-# The code from the log of a member that a split brain has stopped, if its side should serve again. It may stay set.
+# To resume a side stopped by a split brain, set this to the confirmation code from a stopped member's log. It is safe
+# to leave set.
 resume: ""
 
-# How much history is kept: a time such as 30m or 48h in the mode `periodic`, or a number in the mode `revision`.
-# 0 keeps all of it.
+# History retention: a duration such as 30m or 48h in `periodic` mode, or a number of revisions in `revision` mode.
+# 0 keeps all history.
 compaction:
   mode: periodic
   retention: 1h
-  # A time such as 1m. When the store is nearly full, only this much history is kept.
+  # A duration such as 1m. When the store is nearly full, only this much history is kept.
   whenFull: ""
 
-# Limits for key prefixes, such as ["/registry/*/=500MiB", "/locks/=10000keys"]. See docs/prefix-quotas.md.
+# Quotas for key prefixes, such as ["/registry/*/=500MiB", "/locks/=10000keys"]. See docs/prefix-quotas.md.
 prefixQuotas: []
 
 # Serves the web console at /ui on the client port.
 console: false
 
-# Both need the Prometheus operator. The rules cover all clusters of one Prometheus, so enable them in one release.
+# Both require the Prometheus Operator. The alert rules cover all clusters that a Prometheus instance scrapes, so enable
+# them in only one release.
 monitoring:
   serviceMonitor: false
   alerts: false
-  labels: {} # those that your Prometheus selects
+  labels: {} # labels that your Prometheus selects on
 
-# Only members reach the peer port. `clientsFrom` is the `from` of a rule for the client port; empty admits all.
+# Restricts the peer port to members. `clientsFrom` is the `from` list of the client port's rule; empty allows all.
 networkPolicy:
   enabled: true
   clientsFrom: []
 
-# The clients' Service. Put an outside name into tls.extraNames.
+# The client Service. Add any external hostname to tls.extraNames.
 service:
-  type: "" # by default ClusterIP
+  type: "" # defaults to ClusterIP
   annotations: {}
   loadBalancerSourceRanges: []
 
-# Creates the pods' account, named by serviceAccountName or like the StatefulSet. Annotations can give it a role for
-# S3, such as {eks.amazonaws.com/role-arn: "arn:aws:iam::123456789012:role/backup"}.
+# Creates the pods' service account, named serviceAccountName or after the StatefulSet. Annotations can assign a role
+# for S3, such as {eks.amazonaws.com/role-arn: "arn:aws:iam::123456789012:role/backup"}.
 serviceAccount:
   create: false
   annotations: {}
 
-# The Job that checks upgrades and rollbacks, and changes the size. It must reach the members' ports 2379 and 2381.
-# It has the members' nodeSelector, tolerations and affinity.nodeAffinity.
+# The Job that validates upgrades and rollbacks and resizes the cluster. It needs access to the members on ports 2379
+# and 2381, and uses their nodeSelector, tolerations and affinity.nodeAffinity.
 hook:
-  # Kubernetes ends the Job after this time, even if its pod has not started. The default equals Helm's --timeout.
-  # With deployedBy: kubectl, the Job has no deadline, because it reads the current size whenever it starts.
+  # Kubernetes terminates the Job after this time, even if its pod has not started. The default matches Helm's
+  # --timeout. With deployedBy: kubectl, the Job has no deadline, because it reads the current size whenever it starts.
   activeDeadlineSeconds: 300
-  resources: {} # by default 128Mi, and 100m if the members have a CPU limit
-  # A mesh's sidecar can keep the Job from ending. Turn it off, as with {linkerd.io/inject: disabled}.
+  resources: {} # defaults to 128Mi, and 100m if the members have a CPU limit
+  # A service mesh sidecar can prevent the Job from completing. Disable it, for example with
+  # {linkerd.io/inject: disabled}.
   podAnnotations: {}
   podLabels: {}
 
-# How long a deleted pod may take to stop, before Kubernetes kills its containers. It is at least 10, because a member
-# keeps serving for the first 5 s. A sidecar that ignores SIGTERM makes each restart take this long.
+# How long a deleted pod has to shut down before Kubernetes kills its containers. The minimum is 10, because a member
+# keeps serving for the first 5 s. A sidecar that ignores SIGTERM makes every restart take this long.
 terminationGracePeriodSeconds: 60
-# Lets a drain evict only one ready member at a time.
+# Allows a node drain to evict only one ready member at a time.
 podDisruptionBudget: true
-# Leaves the user and group ids out of podSecurityContext, because OpenShift assigns them.
+# Omits the user and group IDs from podSecurityContext, because OpenShift assigns them.
 openShift: false
-# For all objects and pods.
+# Labels added to all objects and pods.
 commonLabels: {}
-# initialDelaySeconds, periodSeconds, timeoutSeconds and failureThreshold. Before Kubernetes 1.34, the readiness of
-# several members has a delay of 30 s, which is the pause between their restarts. Helm keeps it when they shrink to one.
+# These accept initialDelaySeconds, periodSeconds, timeoutSeconds and failureThreshold. Before Kubernetes 1.34,
+# multi-member clusters have a 30 s readiness delay, which is the pause between member restarts. Helm keeps the delay
+# when scaling down to one member.
 readinessProbe: {}
 livenessProbe: {}
 
-# Further flags of docs/flags.md, such as --quota-backend-bytes=4294967296. They override those of the chart,
-# except for the name, the data directory and the flags that decide on membership.
+# Additional flags from docs/flags.md, such as --quota-backend-bytes=4294967296. They override the chart's flags, except
+# for the name, data directory and membership flags.
 extraArgs: []
 extraEnv: []
 extraVolumes: []
@@ -192,7 +203,7 @@ extraVolumeMounts: []
 sidecars: []
 initContainers: []
 
-# These go into the pods unchanged. Without an affinity, the members prefer different nodes.
+# These are passed to the pods unchanged. If no affinity is set, members prefer different nodes.
 podAnnotations: {}
 podLabels: {}
 podSecurityContext:
