@@ -189,9 +189,6 @@ fn append_field(
     buf: &mut impl Buf,
     context: DecodeContext,
 ) -> Result<(), DecodeError> {
-    if matches!(wire_type, WireType::StartGroup | WireType::EndGroup) {
-        return encoding::skip_field(wire_type, tag, buf, context);
-    }
     let mut out = Vec::from(std::mem::take(bytes));
     encoding::encode_key(tag, wire_type, &mut out);
     match wire_type {
@@ -206,7 +203,12 @@ fn append_field(
             encoding::fixed64::merge(wire_type, &mut value, buf, context)?;
             out.put_u64_le(value);
         }
-        _ => {
+        // No field is a group, so its content is dropped. Its number stays, so that decoding refuses a known one.
+        WireType::StartGroup | WireType::EndGroup => {
+            encoding::skip_field(wire_type, tag, buf, context)?;
+            encoding::encode_key(tag, WireType::EndGroup, &mut out);
+        }
+        WireType::LengthDelimited => {
             let mut value = Bytes::new();
             encoding::bytes::merge(wire_type, &mut value, buf, context)?;
             encoding::encode_varint(value.len() as u64, &mut out);
