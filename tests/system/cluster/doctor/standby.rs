@@ -94,6 +94,7 @@ async fn a_diverged_standby_is_found() {
     let both = format!("{voter},{standby}");
     finds(&format!("{both} --hash"), &[]).await;
     cluster.stop(0).await;
+    until_report(&standby, |report| report.has("restore the backup")).await;
     let mut change = Command::new("sed");
     change.env("LC_ALL", "C").args(["-i", "s/first value/other value/g"]);
     change.arg(cluster.data_dir(0).join("member/snap/db"));
@@ -108,7 +109,7 @@ async fn a_diverged_standby_is_found() {
     finds(&standby, &["problem standby", "skipped"]).await.says("If its data diverges");
     prints(&format!("move status --endpoints={standby}"), 1, "differs").await;
     cluster.kill(0);
-    until_report(&standby, |report| report.has("restore the backup")).await;
+    until_report(&standby, |report| report.has("Do not fail over")).await;
 }
 
 #[tokio::test]
