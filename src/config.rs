@@ -286,11 +286,11 @@ pub enum Error {
     Text { line: Option<u32>, what: String },
     #[error("{advertise} is required when {listen} is set explicitly")]
     AdvertiseMissing { listen: Setting, advertise: Setting },
-    #[error("{given} is given without {missing}: TLS needs both")]
+    #[error("{given} is set without {missing}: TLS requires both")]
     KeyPair { given: Setting, missing: Setting },
     #[error("TLS key/cert ({certificate}, {key}) must be provided for {url}")]
     NoCertificate { url: String, certificate: Setting, key: Setting },
-    #[error("{given} is given without {missing}: the discovery service needs both")]
+    #[error("{given} is set without {missing}: the discovery service requires both")]
     HalfOfDiscovery { given: Setting, missing: Setting },
     #[error("{one} and {other} cannot be combined: remove one of them")]
     AllowedTwice { one: Setting, other: Setting },

@@ -52,9 +52,9 @@ enum Cause {
     Server(#[from] server::Error),
     #[error("cannot start a member: {0}")]
     System(#[from] io::Error),
-    #[error("{0} belongs to a cluster of several members; start it with the program decklog")]
+    #[error("{0} belongs to a multi-member cluster; start it with the decklog binary")]
     NotAlone(String),
-    #[error("the thread of the member panicked")]
+    #[error("the member's thread panicked")]
     Panicked,
 }
 
@@ -109,7 +109,7 @@ impl EmbeddedMember {
 impl Drop for EmbeddedMember {
     fn drop(&mut self) {
         if let Err(error) = self.end() {
-            tracing::warn!(%error, "the embedded member did not stop in order");
+            tracing::warn!(%error, "the embedded member did not shut down cleanly");
         }
     }
 }

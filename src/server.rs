@@ -60,7 +60,7 @@ pub use tuning::persist_metrics;
 #[doc(hidden)]
 pub use {RunningServer as Running, StopResult as Ended};
 
-const CHECK_DISK: &str = "; check the disk, and start again";
+const CHECK_DISK: &str = "; check the disk and start again";
 
 /// Why the server cannot start or must stop. The text is one line that says what is wrong and where.
 #[derive(Debug, thiserror::Error)]
@@ -70,22 +70,23 @@ pub enum Error {
     #[error("cannot read the store: {0}")]
     Store(#[from] storage::Error),
     #[error(
-        "the store {path} ends at entry {applied}, but the raft log begins with entry {first}: the entries between are missing"
+        "the store {path} ends at entry {applied}, but the raft log begins at entry {first}: the entries \
+         between are missing"
     )]
     StoreBehind { path: String, applied: LogIndex, first: LogIndex },
     #[error(
-        "{0}; no other member can provide a copy: if the next start fails, too, restore a snapshot (decklog snapshot \
-         restore), or save what is left with decklog rescue DIR FILE"
+        "{0}; no other member can provide a copy: if a restart also fails, salvage the data with decklog \
+         rescue DIR FILE. To restore a snapshot instead, see docs/restore.md"
     )]
     LostAlone(Box<Error>),
-    #[error("cannot use the log: {0}")]
+    #[error("cannot use the WAL: {0}")]
     Log(storage::Error),
     #[error("cannot restore: {0}")]
     Restore(String),
     #[error(
-        "cannot use the log: {0}. In a cluster, replace the member. For a lone member, restore a snapshot, or continue \
-         from its store: move the log away and start once with --force-new-cluster. Before that, save what is left \
-         with decklog rescue DIR FILE"
+        "cannot use the WAL: {0}. In a cluster, replace the member. For a single member, first salvage the \
+         data with decklog rescue DIR FILE; to restore a snapshot or continue from the store, see \
+         docs/lost-member.md"
     )]
     DamagedLog(storage::Error),
     #[error("cannot read the key space: {0}")]
@@ -115,8 +116,8 @@ pub enum Error {
     FirstStart(String),
     /// Bitnami's scripts look for etcd's words.
     #[error(
-        "member {:x}: the member has been permanently removed from the cluster; to come back, empty its data directory \
-         and start it with --rejoin", .0.0
+        "member {:x}: the member has been permanently removed from the cluster; to add it back, wipe its data \
+         directory and start it with --rejoin", .0.0
     )]
     Removed(crate::base::ids::MemberId),
     #[error("not ready: {0}")]
@@ -126,7 +127,7 @@ pub enum Error {
 impl Error {
     /// A start that is refused. The variants of this type are released, so it cannot have one of its own.
     fn of_start(reason: String) -> Self {
-        Self::Stage { stage: "the start", reason }
+        Self::Stage { stage: "startup", reason }
     }
 
     fn of_log(fault: storage::Error) -> Self {
@@ -158,12 +159,12 @@ impl Error {
                 || errno.is_some_and(system::is_file_system_damage)
         };
         match self {
-            Self::Store(Full { .. }) | Self::Log(Full { .. }) => "; make room on the disk, and start again",
+            Self::Store(Full { .. }) | Self::Log(Full { .. }) => "; free disk space and start again",
             Self::Store(Io { .. } | Damaged { .. }) | Self::Log(Io { .. }) | Self::Keyspace(_) => CHECK_DISK,
             Self::DataDir(datadir::Error::Io { source, .. }) if is_of_disk(source) => CHECK_DISK,
             Self::DataDir(datadir::Error::Damaged { .. }) => {
-                "; in a cluster, replace the member. For a lone member, restore a snapshot, or save what is left with \
-                 decklog rescue DIR FILE"
+                "; in a cluster, replace the member. For a single member, salvage the data with decklog \
+                 rescue DIR FILE; to restore a snapshot instead, see docs/restore.md"
             }
             _ => "",
         }
@@ -181,8 +182,8 @@ fn listen_remedy(error: &io::Error) -> &'static str {
             "stop the process that uses it, or choose other addresses for the --listen flags"
         }
         io::ErrorKind::AddrNotAvailable => {
-            "no network interface of this host has that address. Use a local address or 0.0.0.0 in the --listen \
-             flags, and a public address only in the advertised URLs"
+            "no network interface on this host has that address. Use a local address or 0.0.0.0 in the \
+             --listen flags, and a public address only in the advertised URLs"
         }
         _ => "choose other addresses for the --listen flags",
     }

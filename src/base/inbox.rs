@@ -15,7 +15,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 pub enum Refused {
     #[error("the inbox is full")]
     Full,
-    #[error("the stage has ended")]
+    #[error("the stage has stopped")]
     Closed,
 }
 
@@ -126,7 +126,7 @@ impl<T> Sender<T> {
     /// has ended, the item is dropped.
     pub fn send_unbounded(&self, item: T) {
         if let Err(refused) = self.try_send_below(usize::MAX, item) {
-            tracing::debug!(%refused, "item dropped: the stage has ended");
+            tracing::debug!(%refused, "item dropped: the stage has stopped");
         }
     }
 

@@ -44,7 +44,9 @@ pub fn build(values: &mut Values) -> Result<AuthConfig, Error> {
         Ok(known) if COSTS.contains(&cost) => known,
         _ => {
             let setting = values.setting("bcrypt-cost");
-            values.warnings.push(format!("{setting}={cost} is not from 4 to 31: {DEFAULT_COST} is used"));
+            values
+                .warnings
+                .push(format!("{setting}={cost} is outside the range 4 to 31: using {DEFAULT_COST}"));
             DEFAULT_COST
         }
     };
@@ -75,7 +77,7 @@ fn tokens(values: &Values) -> Result<TokenConfig, Error> {
     let (mut method, mut public, mut private, mut ttl) = (None, None, None, DEFAULT_TTL);
     for word in words {
         let Some((option, value)) = word.split_once('=') else {
-            return Err(values.wrong(flag, format!("{word:?} is not an option: write name=value")));
+            return Err(values.wrong(flag, format!("{word:?} is not an option: use name=value")));
         };
         let file = || Some(NamedFile { path: value.into(), setting: values.setting(flag) });
         match option {
@@ -86,7 +88,7 @@ fn tokens(values: &Values) -> Result<TokenConfig, Error> {
             "priv-key" => private = file(),
             "ttl" => {
                 ttl = duration::parse(value).filter(|ttl| !ttl.is_zero()).ok_or_else(|| {
-                    values.wrong(flag, format!("ttl={value} is not valid: write a time such as 10m"))
+                    values.wrong(flag, format!("ttl={value} is not valid: use a duration such as 10m"))
                 })?;
             }
             _ => {

@@ -36,7 +36,7 @@ pub(super) fn build(
     own: &[Url],
     contradiction: Option<String>,
 ) -> Result<Option<AutoConfig>, Error> {
-    let needs = |flag, other: &str| values.wrong(flag, format!("it needs {other}"));
+    let needs = |flag, other: &str| values.wrong(flag, format!("it requires {other}"));
     if !is_chosen(values) {
         return match [SERVICE, ALONE, RESUME].into_iter().find(|flag| values.is_changed(flag)) {
             Some(flag) => Err(needs(flag, &format!("{}=auto", values.setting(flag).sibling(STATE)))),
@@ -47,7 +47,7 @@ pub(super) fn build(
         ["discovery-srv", "discovery-endpoints"].into_iter().find(|flag| values.is_given(flag))
     {
         let list = values.setting(flag).sibling("initial-cluster");
-        return Err(values.wrong(flag, format!("with auto, name the founders in {list} instead")));
+        return Err(values.wrong(flag, format!("with auto, list the initial members in {list} instead")));
     }
     let mut urls: Vec<String> = own.iter().map(ToString::to_string).collect();
     urls.sort_unstable();
@@ -73,8 +73,8 @@ pub(super) fn warning(listen: &ListenConfig, tls: &TlsConfig) -> Option<String> 
     let is_open =
         |url: &Url| url.socket_path().is_none() && !(url.is_secure() && tls.asks_for_certificates());
     listen.peer.iter().any(is_open).then(|| {
-        "the peer URLs need no certificate, so any process that reaches them can join the cluster and read all data; \
-         use https with --peer-trusted-ca-file"
+        "the peer URLs do not require a certificate, so any process that reaches them can join the cluster \
+         and read all data; use https with --peer-trusted-ca-file"
             .to_owned()
     })
 }

@@ -12,8 +12,8 @@ use super::values::Values;
 
 /// A backup needs a base for each such period, so shorter ones would only make bases.
 const MIN_KEEP: Duration = Duration::from_secs(1);
-const REMOTE_PLACE: &str = "it looks like a remote place: mount that and write its path, or write s3://BUCKET/PREFIX. \
-                            For a local directory of this name, begin with ./";
+const REMOTE_PLACE: &str = "it looks like a remote location: use its mount path or s3://BUCKET/PREFIX. For \
+     a local directory with this name, prefix it with ./";
 
 /// Where and how this member saves the changes of its cluster.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ impl FromStr for BackupLocation {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const FORMS: &str = "write the path of a directory, or s3://BUCKET/PREFIX";
+        const FORMS: &str = "it must be a directory path or s3://BUCKET/PREFIX";
         let Some((scheme, rest)) = text.trim().split_once("://") else {
             // A mistyped URL must not become a directory on this machine.
             let is_mistyped = text.trim().to_ascii_lowercase().starts_with("s3:");
@@ -71,7 +71,7 @@ impl FromStr for BackupLocation {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                 let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
                 if bucket.is_empty() || !bucket.chars().all(is_allowed) {
-                    return Err("write s3://BUCKET/PREFIX; the server is named by AWS_ENDPOINT_URL");
+                    return Err("use s3://BUCKET/PREFIX, and set the endpoint in AWS_ENDPOINT_URL");
                 }
                 let parts: Vec<&str> = prefix.split('/').filter(|part| !part.is_empty()).collect();
                 Ok(Self::S3 { bucket: bucket.to_owned(), prefix: parts.join("/") })
@@ -97,7 +97,9 @@ pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
     if !values.is_given(to) {
         let is_used = |flag| flag == key_file && values.is_changed("restore-from");
         return match [keep, key_file].into_iter().find(|flag| values.is_changed(flag) && !is_used(*flag)) {
-            Some(flag) => Err(values.wrong(flag, format!("it needs {}", values.setting(flag).sibling(to)))),
+            Some(flag) => {
+                Err(values.wrong(flag, format!("it requires {}", values.setting(flag).sibling(to))))
+            }
             None => Ok(None),
         };
     }
@@ -112,7 +114,7 @@ pub(super) fn build(values: &Values) -> Result<Option<BackupConfig>, Error> {
     Ok(Some(BackupConfig {
         location,
         keep: time
-            .ok_or_else(|| values.wrong(keep, "it must be a time such as 36h or 7d, and at least 1s"))?,
+            .ok_or_else(|| values.wrong(keep, "it must be a duration such as 36h or 7d, and at least 1s"))?,
         key_file: values.is_given(key_file).then(|| values.text(key_file).into()),
         variables: AwsVariables::default(),
     }))

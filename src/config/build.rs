@@ -191,7 +191,7 @@ fn limits(values: &mut Values) -> Result<LimitConfig, Error> {
     };
     if quota_bytes.is_some_and(|bytes| bytes > LARGE_QUOTA_BYTES) {
         let setting = values.setting("quota-backend-bytes");
-        values.warnings.push(format!("{setting} is above 40 GiB, the largest quota that was tested"));
+        values.warnings.push(format!("{setting} is above 40 GiB, the largest tested quota"));
     }
     let request = positive(values, "max-request-bytes")?;
     if request > LARGE_REQUEST_BYTES {
@@ -239,7 +239,7 @@ fn auto_compaction(values: &Values) -> Result<Option<AutoCompaction>, Error> {
         Ok(hours) => Duration::from_secs(u64::try_from(hours).unwrap_or(0).saturating_mul(3600)),
         Err(_) => duration::parse(text).ok_or_else(|| {
             let hint = duration::suggestion(text);
-            values.wrong(flag, format!("it must be a number of hours, or a time such as 10h{hint}"))
+            values.wrong(flag, format!("it must be a number of hours, or a duration such as 10h{hint}"))
         })?,
     };
     Ok((!period.is_zero()).then_some(AutoCompaction::Periodic(period)))

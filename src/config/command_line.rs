@@ -78,7 +78,7 @@ pub fn read(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Result<ParsedC
     for other in config_files.iter().chain(&by_variable).filter(|other| Some(*other) != config_file.as_ref())
     {
         values.warnings.push(format!(
-            "the configuration file {other:?} is not read: only the last --config-file counts"
+            "the configuration file {other:?} is ignored: only the last --config-file is read"
         ));
     }
     if let Some(path) = config_file {
@@ -106,9 +106,9 @@ fn from_env(env: &[(OsString, OsString)], name: &str) -> Option<String> {
 
 fn not_a_flag(word: String, switch: Option<Setting>) -> Error {
     let hint = match (word.as_str(), switch) {
-        ("true" | "false", Some(switch)) => format!("; write {switch}={word}"),
+        ("true" | "false", Some(switch)) => format!("; use {switch}={word}"),
         (word, _) if Tool::named(word).is_some() => {
-            format!("; write the command first: decklog {word} FLAGS")
+            format!("; put the command first: decklog {word} FLAGS")
         }
         _ => ", and decklog help lists the commands".to_owned(),
     };
@@ -145,9 +145,9 @@ fn add_variables(
             continue;
         };
         if !is_wanted(flag.name) {
-            values
-                .warnings
-                .push(format!("{key} is ignored next to a configuration file, as in etcd: set it there"));
+            values.warnings.push(format!(
+                "{key} is ignored when a configuration file is used, as in etcd: set it in the file"
+            ));
             continue;
         }
         if values.is_given(flag.name) {

@@ -30,12 +30,13 @@ pub(super) fn build(values: &mut Values) -> Result<CorruptionConfig, Error> {
             "AllAlpha" => &mut all_alpha,
             _ => {
                 values.warnings.push(format!(
-                    "the feature gate {name:?} has no effect: Decklog has only InitialCorruptCheck and CompactHashCheck"
+                    "the feature gate {name:?} has no effect: Decklog supports only InitialCorruptCheck and \
+                     CompactHashCheck"
                 ));
                 continue;
             }
         };
-        let wrong = || values.wrong(GATES, format!("write {name}=true or {name}=false"));
+        let wrong = || values.wrong(GATES, format!("use {name}=true or {name}=false"));
         *is_on = Some(form::boolean(value.trim()).ok_or_else(wrong)?);
     }
     let flag = "compact-hash-check-time";

@@ -25,7 +25,7 @@ pub fn find_mistake(text: &str, reported: Option<u32>) -> Option<DocumentError> 
         let has_tab = || line[..line.len() - content.len()].contains('\t') && content.contains(':');
         let what = match content {
             _ if content.starts_with("//") => "a comment begins with #".to_owned(),
-            _ if content.starts_with("```") => "``` belongs to Markdown: remove the line".to_owned(),
+            _ if content.starts_with("```") => "``` is Markdown syntax: remove the line".to_owned(),
             _ if is_json || content.starts_with('#') => return None,
             _ if has_tab() => "the line is indented with a tab: YAML needs spaces".to_owned(),
             _ => mistake_after_key(content)?,

@@ -69,7 +69,7 @@ fn check_twice(entries: &[DocumentEntry]) -> Result<(), DocumentError> {
     for (place, entry) in entries.iter().enumerate() {
         if let Some(first) = entries[..place].iter().find(|first| first.key.eq_ignore_ascii_case(&entry.key))
         {
-            let what = format!("{:?} is already set in line {}: keep one of them", entry.key, first.line);
+            let what = format!("{:?} is already set on line {}: keep one of them", entry.key, first.line);
             return Err(DocumentError::at(entry.line, what));
         }
         if let DocumentNode::Block(inner) = &entry.value {

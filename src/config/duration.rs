@@ -42,7 +42,7 @@ pub(crate) fn parse_command_time(text: &str) -> Result<Duration, &'static str> {
         Err(_has_unit) => parse(text).or_else(|| with_other_units(text)),
     };
     time.filter(|time| *time <= LONGEST)
-        .ok_or("write a number of seconds, or a time such as 500ms, 90s or 10m")
+        .ok_or("use a number of seconds, or a duration such as 500ms, 90s or 10m")
 }
 
 /// The end of an error about a time such as `7d`. etcd's flags take only Go's units, so that etcd can read them, too.

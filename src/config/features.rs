@@ -54,7 +54,7 @@ pub(super) fn build(values: &Values) -> Result<FeatureConfig, Error> {
 fn serves_ui(values: &Values) -> Result<bool, Error> {
     const FLAG: &str = "enable-grpc-gateway";
     if values.bool("enable-ui") && !values.bool(FLAG) {
-        return Err(values.wrong(FLAG, "the console needs the JSON gateway; turn it on, or use decklog ui"));
+        return Err(values.wrong(FLAG, "the console requires the JSON gateway; enable it, or use decklog ui"));
     }
     Ok(values.bool("enable-ui"))
 }

@@ -52,8 +52,7 @@ pub fn read(path: &str, mut others_given: Values) -> Result<Values, Error> {
     values.warnings.append(&mut others_given.warnings);
     let ignored = others_given.settings().join(", ");
     if !ignored.is_empty() {
-        let warning =
-            format!("--config-file {path} is given, so all other flags of etcd are ignored: {ignored}");
+        let warning = format!("--config-file {path} is set, so all other etcd flags are ignored: {ignored}");
         values.warnings.insert(0, warning);
     }
     values.settle()?;
@@ -81,7 +80,7 @@ fn decode(bytes: Vec<u8>) -> Result<String, Error> {
         fault(u32::try_from(line).ok(), "the file is not UTF-8: save it in that encoding")
     })?;
     if text.contains('\0') {
-        return Err(fault(None, "the file contains zero bytes: save it as UTF-8"));
+        return Err(fault(None, "the file contains NUL bytes: save it as UTF-8"));
     }
     if text.starts_with('\u{feff}') {
         text.remove(0);
@@ -113,8 +112,8 @@ impl Reader<'_> {
             && text.split(',').count() > names.len().max(1)
         {
             return Err(fault(format!(
-                "a name in {key:?} has a comma, which Decklog takes for the end of the name: use allowed-hostname, or \
-                 another Common Name"
+                "a name in {key:?} contains a comma, which Decklog treats as a separator: use \
+                 allowed-hostname or a different Common Name"
             )));
         }
         if text.is_empty() && flag.kind != Kind::Text {
@@ -138,16 +137,18 @@ impl Reader<'_> {
                 && !matches!(entry.value, DocumentNode::Nothing)
                 && self.text_of(flag.kind, &entry.value).as_deref() != Some(self.values.text(flag.name))
             {
-                let what = format!(
-                    "{name} has another value outside this block: keep only the right one, in the block"
-                );
+                let what =
+                    format!("{name} has a different value outside this block: set it only in the block");
                 return Err(Error::Text { line: Some(entry.line), what });
             }
             if matches!(self.text_of(Kind::Text, &entry.value).as_deref(), Some("" | "false")) {
                 continue;
             }
             if name == "skip-client-san-verification" {
-                self.ignore(entry, "the addresses of clients are never checked; for members, set it in peer-transport-security");
+                self.ignore(
+                    entry,
+                    "client addresses are never checked; for peers, set it in peer-transport-security",
+                );
             } else {
                 self.set(name, entry)?;
             }
@@ -171,7 +172,7 @@ impl Reader<'_> {
     }
 
     fn ignore(&mut self, DocumentEntry { key, line, .. }: &DocumentEntry, why: &str) {
-        self.values.warnings.push(format!("{key:?} in line {line} has no effect: {why}"));
+        self.values.warnings.push(format!("{key:?} on line {line} has no effect: {why}"));
     }
 
     /// The value in the form that a flag of this kind accepts.

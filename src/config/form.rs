@@ -32,7 +32,7 @@ pub fn check(flag: &Flag, value: &str) -> Result<(), String> {
         Kind::Duration if duration::parse(value).is_some() => return Ok(()),
         Kind::Duration if value.starts_with('-') => "it must not be negative".to_owned(),
         Kind::Duration => {
-            format!("it must be a time with its unit, such as 10s or 1h30m{}", duration::suggestion(value))
+            format!("it must be a duration with a unit, such as 10s or 1h30m{}", duration::suggestion(value))
         }
         Kind::Urls => match urls(value) {
             Ok(_) => return Ok(()),
@@ -66,15 +66,15 @@ pub fn shell_syntax(value: &str) -> Option<&'static str> {
     let inner = value.trim();
     let is_quoted = |quote| inner.len() > 1 && inner.starts_with(quote) && inner.ends_with(quote);
     if is_quoted('"') || is_quoted('\'') {
-        Some("the quotes around it")
+        Some("surrounding quotes")
     } else if inner.contains(" #") {
         Some("a comment")
     } else if inner.contains("${") || inner.contains("$(") {
         Some("an unresolved variable")
     } else if inner == "~" || inner.starts_with("~/") {
-        Some("a ~ that no shell has replaced by the home directory")
+        Some("an unexpanded ~")
     } else {
-        (inner != value).then_some("a space or a line break at its end")
+        (inner != value).then_some("a trailing space or line break")
     }
 }
 

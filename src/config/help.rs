@@ -23,9 +23,13 @@ pub fn version() -> String {
 /// Every flag that does something, by group.
 pub fn text() -> String {
     let mut text = Tool::overview();
-    text += "\nEach flag can be set by an environment variable: --data-dir by ETCD_DATA_DIR.\n\
-             With --config-file FILE, the settings come from a YAML or JSON file, and only flags that etcd lacks override it.\n\
-             docs/flags.md also lists the flags of etcd that have no effect in Decklog.\n";
+    text += "\nExample:\n  \
+             # Start a single-member cluster that serves clients on localhost:2379\n  \
+             $ decklog --name dev --data-dir ./dev.data\n\n\
+             Each server flag can also be set as an environment variable, such as ETCD_DATA_DIR for --data-dir.\n\
+             With --config-file FILE, settings are read from a YAML or JSON file; only Decklog-specific flags override it.\n\
+             \"With auto\" marks flags that require --initial-cluster-state=auto.\n\
+             docs/flags.md also lists the etcd flags that have no effect in Decklog.\n";
     for group in GROUPS {
         let honoured = group.flags.iter().filter_map(|flag| match flag.action {
             FlagEffect::Honoured(help) => Some((flag, help)),
@@ -49,17 +53,17 @@ mod tests {
     const INTRODUCTION: &str = "\
 # Flags
 
-<!-- Made from src/config/flags.rs by: DECKLOG_WRITE_DOCS=1 cargo test --lib flags_document -->
+<!-- Generated from src/config/flags.rs by: DECKLOG_WRITE_DOCS=1 cargo test --lib flags_document -->
 
-These are the flags of the server, which knows all those of etcd 3.3 to 3.7. Write `--flag=value` or `--flag value`.
-Each setting can also be a variable, such as `ETCD_DATA_DIR` for `--data-dir`, or a key in a file. [Configuration](configuration.md) has an example, and says which source wins.
+The server recognizes all etcd 3.3 to 3.7 flags. Use `--flag=value` or `--flag value`.
+Each setting can also be an environment variable, such as `ETCD_DATA_DIR` for `--data-dir`, or a configuration file key. [Configuration](configuration.md) has an example and explains precedence. `auto` means `--initial-cluster-state=auto`.
 
 ## General
 
-| flag | meaning |
+| flag | description |
 | --- | --- |
-| `--config-file` | YAML or JSON file with the settings; etcd's other flags and variables are then ignored |
-| `--version` | Print the versions of etcd's API and of Decklog |
+| `--config-file` | YAML or JSON configuration file; etcd's other flags and variables are then ignored |
+| `--version` | Print the etcd API and Decklog versions |
 | `--help` | Print the commands and flags |
 ";
 
@@ -71,18 +75,18 @@ Each setting can also be a variable, such as `ETCD_DATA_DIR` for `--data-dir`, o
                 FlagEffect::Honoured(help) => Some(row(flag, help)),
                 _ => None,
             });
-            text += &section(group.name, "meaning", honoured);
+            text += &section(group.name, "description", honoured);
         }
         let ignored = flags::all().filter_map(|flag| match flag.action {
             FlagEffect::Ignored(why) => Some(row(flag, why)),
             _ => None,
         });
-        text += &section("Accepted without effect", "why another value only causes a warning", ignored);
+        text += &section("Accepted without effect", "reason (other values log a warning)", ignored);
         let refused = flags::all().filter_map(|flag| match flag.action {
             FlagEffect::Refused(why) => Some(row(flag, why)),
             _ => None,
         });
-        text += &section("Refused", "why another value stops the start", refused);
+        text += &section("Refused", "reason (other values prevent startup)", refused);
         text + &deprecated()
     }
 
@@ -101,8 +105,8 @@ Each setting can also be a variable, such as `ETCD_DATA_DIR` for `--data-dir`, o
 
     /// The table of deprecated flags; those with the same note share a row.
     fn deprecated() -> String {
-        let title = "\n## Deprecated flags of etcd 3.3 to 3.6\n\nEach acts like its successor, with a warning at start. As in etcd 3.6, it overrides \
-                 the successor when both are set.\n\n| deprecated | successor |\n| --- | --- |\n";
+        let title = "\n## Deprecated etcd 3.3 to 3.6 flags\n\nEach maps to its replacement and logs a startup warning. As in etcd 3.6, it overrides \
+                 the replacement when both are set.\n\n| deprecated | replacement |\n| --- | --- |\n";
         let mut rows: Vec<(Vec<String>, String)> = Vec::new();
         for flag in flags::OLD {
             let new = match flag.action {
@@ -112,9 +116,9 @@ Each setting can also be a variable, such as `ETCD_DATA_DIR` for `--data-dir`, o
                 }
                 FlagEffect::Replaced(Successor::Value(new, value)) => format!("`--{new}={value}`"),
                 FlagEffect::Refused(why) => {
-                    format!("none; refused when set to anything but `{}`: {why}", flag.default)
+                    format!("none; rejected unless set to `{}`: {why}", flag.default)
                 }
-                FlagEffect::Ignored(why) | FlagEffect::Honoured(why) => format!("none, and no effect: {why}"),
+                FlagEffect::Ignored(why) | FlagEffect::Honoured(why) => format!("none; ignored: {why}"),
             };
             match rows.last_mut().filter(|(_, last)| *last == new) {
                 Some((names, _)) => names.push(format!("`--{}`", flag.name)),

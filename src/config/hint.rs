@@ -25,7 +25,7 @@ pub fn unknown_key(name: &str) -> String {
     }
     match similar(name, &[]) {
         Some(known) => format!("unknown key {name:?}: did you mean {known}?"),
-        None => format!("unknown key {name:?}: keys are named as the flags that --help lists"),
+        None => format!("unknown key {name:?}: keys must match the flag names in --help"),
     }
 }
 

@@ -88,7 +88,7 @@ fn is_standby(values: &Values) -> Result<bool, Error> {
     }
     let standby = values.setting("standby");
     if values.bool("promote-when-ready") {
-        let what = format!("it contradicts {standby}, because a standby never votes; remove one of them");
+        let what = format!("it conflicts with {standby}, because a standby never votes; remove one of them");
         return Err(values.wrong("promote-when-ready", what));
     }
     let forces = [
@@ -96,7 +96,7 @@ fn is_standby(values: &Values) -> Result<bool, Error> {
         ("continue-alone", !values.text("continue-alone").trim().is_empty()),
     ];
     let Some((flag, _)) = forces.into_iter().find(|(_, is_set)| *is_set) else { return Ok(true) };
-    let what = format!("it contradicts {standby}; remove one of them, and see docs/standby.md#fail-over");
+    let what = format!("it conflicts with {standby}; remove one of them, and see docs/standby.md#fail-over");
     Err(values.wrong(flag, what))
 }
 
@@ -189,7 +189,7 @@ fn initial_cluster(values: &Values) -> Result<Vec<(String, Vec<Url>)>, Error> {
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();
     for pair in values.text(flag).split(',').filter(|pair| !pair.trim().is_empty()) {
         let Some((name, url)) = pair.split_once('=') else {
-            return Err(values.wrong(flag, "it must be name=url, separated by commas"));
+            return Err(values.wrong(flag, "it must be a comma-separated list of name=url pairs"));
         };
         let url = Url::parse(url).map_err(|error| values.wrong(flag, error))?;
         let name = name.trim();

@@ -7,35 +7,31 @@ pub(super) fn warnings(values: &Values, listen: &ListenConfig) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut need = |flags: &[&'static str], is_met: bool, what: &str| {
         for flag in flags.iter().copied().filter(|flag| !is_met && values.is_changed(flag)) {
-            warnings.push(format!("{} has no effect: it needs {what}", values.setting(flag)));
+            warnings.push(format!("{} has no effect: it requires {what}", values.setting(flag)));
         }
     };
     let client_tls =
         listen.client.iter().chain(&listen.client_http).chain(&listen.metrics).any(Url::is_secure);
     // During a switch to TLS, a member with a certificate may call others by https before it listens so itself.
     let peer_tls = listen.peer.iter().any(Url::is_secure) || values.is_given("peer-cert-file");
-    need(&["client-cert-allowed-cn", "client-cert-allowed-hostname"], client_tls, "client URLs with https");
+    need(&["client-cert-allowed-cn", "client-cert-allowed-hostname"], client_tls, "https client URLs");
     need(
         &["peer-trusted-ca-file", "peer-crl-file", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"],
         peer_tls,
-        "peer URLs with https",
+        "https peer URLs",
     );
-    need(
-        &["tls-min-version", "tls-max-version", "cipher-suites"],
-        client_tls || peer_tls,
-        "a URL with https",
-    );
+    need(&["tls-min-version", "tls-max-version", "cipher-suites"], client_tls || peer_tls, "an https URL");
     let signs_itself = values.bool("auto-tls") || values.bool("peer-auto-tls");
     need(&["self-signed-cert-validity"], signs_itself, "--auto-tls or --peer-auto-tls");
 
     let is_jwt = values.text("auth-token").trim().starts_with("jwt");
-    need(&["auth-token-ttl"], !is_jwt, "simple tokens; jwt has the option ttl");
-    need(&["auth-token"], is_jwt, "jwt to take options");
+    need(&["auth-token-ttl"], !is_jwt, "simple tokens; for jwt, use the ttl option");
+    need(&["auth-token"], is_jwt, "jwt, because simple tokens take no options");
 
     let retention = values.text("auto-compaction-retention").trim();
     let compacts = !retention.starts_with('-') && retention.contains(|digit| matches!(digit, '1'..='9'));
     need(&["auto-compaction-mode", "auto-compaction-retention"], compacts, "a retention above 0");
-    need(&["compact-when-full"], values.signed("quota-backend-bytes") >= 0, "a quota for the store");
+    need(&["compact-when-full"], values.signed("quota-backend-bytes") >= 0, "a storage quota");
 
     need(&["discovery-srv-name"], values.is_given("discovery-srv"), "--discovery-srv");
     let of_service = |name: &&str| name.starts_with("discovery-") && !name.starts_with("discovery-srv");

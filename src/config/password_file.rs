@@ -23,14 +23,14 @@ fn password_of(bytes: &[u8]) -> Result<&str, &'static str> {
     let text = text.ok_or("it is not UTF-8 text; save it in that encoding")?;
     let mut lines =
         text.trim_start_matches('\u{feff}').split(['\r', '\n']).filter(|line| !line.trim().is_empty());
-    let password = lines.next().ok_or("it is empty; write the password into it")?;
+    let password = lines.next().ok_or("it is empty; write the password to it")?;
     if lines.next().is_some() {
-        Err("it has several lines; leave only the password")
+        Err("it has multiple lines; keep only the password")
     } else if password.trim() != password {
         // It is invisible, and may or may not belong to the password.
-        Err("the password begins or ends with white space; remove that")
+        Err("the password has leading or trailing whitespace; remove it")
     } else if password.len() > MAX_PASSWORD_BYTES {
-        Err("the password has more than 72 bytes; choose a shorter one")
+        Err("the password is longer than 72 bytes; choose a shorter one")
     } else {
         Ok(password)
     }

@@ -32,8 +32,7 @@ pub(super) fn kept_when_full(values: &Values) -> Result<Option<Duration>, Error>
         _ if text.is_empty() => Ok(None),
         _ => {
             let hint = duration::suggestion(text);
-            Err(values
-                .wrong(FLAG, format!("it must be the time of history to keep, above 0, such as 1m{hint}")))
+            Err(values.wrong(FLAG, format!("it must be a positive retention period, such as 1m{hint}")))
         }
     }
 }
@@ -42,7 +41,7 @@ fn add_rule(rules: &mut BTreeMap<Vec<u8>, QuotaRule>, text: &str) -> Result<(), 
     let (pattern, limit) = text
         .split_once('=')
         .filter(|(pattern, limit)| !pattern.is_empty() && !limit.contains('='))
-        .ok_or("write PREFIX=LIMIT with commas between rules, such as /app/=500MiB,/locks/=10000keys")?;
+        .ok_or("use comma-separated PREFIX=LIMIT rules, such as /app/=500MiB,/locks/=10000keys")?;
     let pattern = pattern.trim_end();
     let limits = match pattern.strip_suffix("*/").filter(|parent| parent.is_empty() || parent.ends_with('/'))
     {
@@ -52,7 +51,7 @@ fn add_rule(rules: &mut BTreeMap<Vec<u8>, QuotaRule>, text: &str) -> Result<(), 
     let limit =
         parse_limit(limit).ok_or("the limit must be above 0 and have a unit, such as 500MiB or 10000keys")?;
     if limits.iter().any(|earlier| earlier.unit == limit.unit) {
-        return Err("an earlier rule already gives this prefix such a limit: remove one of them");
+        return Err("an earlier rule already sets this type of limit for the prefix: remove one of them");
     }
     limits.push(limit);
     Ok(())
@@ -63,12 +62,13 @@ fn parse_prefix(text: &str) -> Result<Vec<u8>, &'static str> {
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     if text.contains('*') {
         Err(
-            "a * must be the whole last part, with a slash after it, as in /registry/*/; write a real star as %2A",
+            "a * must be the entire last segment, followed by a slash, as in /registry/*/; escape a literal * \
+             as %2A",
         )
     } else if text.contains(|letter: char| letter.is_whitespace() || "\"'$".contains(letter)) {
-        Err("the prefix has a space, a quote or a $: remove it, or write it as an escape such as %20")
+        Err("the prefix contains a space, a quote or a $: remove it, or use an escape such as %20")
     } else if !text.split('%').skip(1).all(is_escape) {
-        Err("a % needs two hexadecimal digits; write a real percent sign as %25")
+        Err("a % needs two hexadecimal digits; escape a literal percent sign as %25")
     } else {
         Ok(percent_decode_str(text).collect())
     }

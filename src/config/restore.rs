@@ -38,10 +38,10 @@ pub(super) fn build(values: &Values) -> Result<RestoreConfig, Error> {
     for (flag, needed) in [(NEWEST, TO), (ACCEPT, TO), (EXPECT, EXPECT), (FROM, FROM), (POINT, FROM)] {
         let name = |other| values.setting(flag).sibling(other);
         if values.is_changed(flag) && !auto::is_chosen(values) {
-            return Err(values.wrong(flag, format!("it needs {}=auto", name("initial-cluster-state"))));
+            return Err(values.wrong(flag, format!("it requires {}=auto", name("initial-cluster-state"))));
         }
         if values.is_changed(flag) && !values.is_given(needed) {
-            return Err(values.wrong(flag, format!("it needs {}", name(needed))));
+            return Err(values.wrong(flag, format!("it requires {}", name(needed))));
         }
     }
     let (code, point) = (given(ACCEPT), given(POINT));
@@ -63,8 +63,9 @@ fn source(values: &Values, point: Option<String>) -> Result<RestoreSource, Error
     let location: BackupLocation = values.text(FROM).parse().map_err(|what| values.wrong(FROM, what))?;
     if values.text(TO).parse().as_ref() == Ok(&location) {
         let [to, newest] = [TO, NEWEST].map(|other| values.setting(FROM).sibling(other));
-        let remedy =
-            format!("a drill needs another {to}, or none; to restore this cluster's backup, use {newest}");
+        let remedy = format!(
+            "a drill requires a different {to}, or none; to restore this cluster's backup, use {newest}"
+        );
         return Err(values.wrong(FROM, remedy));
     }
     let key_file = values.is_given("backup-key-file").then(|| values.text("backup-key-file").into());

@@ -79,12 +79,15 @@ pub(super) fn warnings(values: &Values) -> Vec<String> {
     let tracing = [ADDRESS, SERVICE_NAME, INSTANCE_ID, SAMPLING_RATE].map(|flag| (flag, TRACING));
     for (flag, switch) in tracing.into_iter().chain([(ROTATION_JSON, ROTATION)]) {
         if values.is_changed(flag) && !values.bool(switch) {
-            warnings.push(format!("{} has no effect: it needs --{switch}", values.setting(flag)));
+            warnings.push(format!("{} has no effect: it requires --{switch}", values.setting(flag)));
         }
     }
     if values.bool(ROTATION) {
         if log_files(values).chain(file(values.text(AUDIT))).next().is_none() {
-            warnings.push(format!("{} has no effect: --log-outputs names no file", values.setting(ROTATION)));
+            warnings.push(format!(
+                "{} has no effect: --log-outputs does not include a file",
+                values.setting(ROTATION)
+            ));
         }
         let fields = rotation_fields(values).unwrap_or_default();
         for name in fields.keys().filter(|name| !ROTATION_FIELDS.contains(&name.as_str())) {
@@ -118,7 +121,10 @@ fn rotation(values: &Values) -> Result<RotationConfig, Error> {
     let fields = rotation_fields(values)?;
     let wrong = |name, form| values.wrong(ROTATION_JSON, format!("{name} must be {form}, without quotes"));
     let number = |name| {
-        fields.get(name).map_or(Some(0), Value::as_u64).ok_or_else(|| wrong(name, "a whole number from 0 up"))
+        fields
+            .get(name)
+            .map_or(Some(0), Value::as_u64)
+            .ok_or_else(|| wrong(name, "a non-negative whole number"))
     };
     let switch = |name| {
         fields.get(name).map_or(Some(false), Value::as_bool).ok_or_else(|| wrong(name, "true or false"))
@@ -136,7 +142,9 @@ fn rotation(values: &Values) -> Result<RotationConfig, Error> {
 fn tracing(values: &Values) -> Result<TracingConfig, Error> {
     let rate = values.unsigned(SAMPLING_RATE);
     if rate > MAX_SAMPLING_RATE {
-        return Err(values.wrong(SAMPLING_RATE, "it counts calls per million, so it must be at most 1000000"));
+        return Err(
+            values.wrong(SAMPLING_RATE, "it counts requests per million, so it must be at most 1000000")
+        );
     }
     let address = values.text(ADDRESS).trim();
     let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
@@ -162,17 +170,17 @@ fn audit(values: &Values) -> Result<Option<AuditConfig>, Error> {
     let output = match (values.text(AUDIT), file(values.text(AUDIT))) {
         ("", _) if has_reads => {
             let missing = values.setting(AUDIT_READS).sibling(AUDIT);
-            return Err(values.wrong(AUDIT_READS, format!("it needs {missing}")));
+            return Err(values.wrong(AUDIT_READS, format!("it requires {missing}")));
         }
         ("", _) => return Ok(None),
         // Kubernetes names the standard output with a dash.
         ("stdout" | "-", _) | (_, Some("/dev/stdout")) => "stdout",
         ("stderr", _) | (_, Some("/dev/stderr")) => "stderr",
         ("true" | "false", _) | (_, None) => {
-            return Err(values.wrong(AUDIT, "it must be the path of a file, stdout or stderr"));
+            return Err(values.wrong(AUDIT, "it must be a file path, stdout or stderr"));
         }
         (_, Some(path)) if log_files(values).any(|other| absolute(other).ok() == absolute(path).ok()) => {
-            return Err(values.wrong(AUDIT, "--log-outputs names this file, too; choose another one"));
+            return Err(values.wrong(AUDIT, "--log-outputs already uses this file; choose a different one"));
         }
         (_, Some(path)) => path,
     };

@@ -213,7 +213,7 @@ fn build(values: &mut Values, names: &Names, data_dir: &Path, urls: &[Url]) -> R
         Some(pair) => {
             if values.bool(names.auto) {
                 let (auto, given) = (values.setting(names.auto), values.setting(names.certificate));
-                values.warnings.push(format!("{auto} has no effect: {given} is given"));
+                values.warnings.push(format!("{auto} has no effect: {given} is set"));
             }
             CertificateSource::Files(pair)
         }
@@ -267,13 +267,14 @@ fn warn_of_unasked_certificates(values: &mut Values, names: &Names) {
         let (auth, ca) = (values.setting(names.client_cert_auth), values.setting(names.trusted_ca));
         values
             .warnings
-            .push(format!("without {ca}, {auth} accepts certificates of every CA that this system trusts"));
+            .push(format!("without {ca}, {auth} accepts certificates from any CA that this system trusts"));
     }
     for rule in [names.allowed_names, names.allowed_hosts, names.revoked] {
         if !asks && values.is_given(rule) {
             let rule = values.setting(rule);
             values.warnings.push(format!(
-                "{rule} has no effect on callers: without a trusted CA file, none is asked for a certificate"
+                "{rule} has no effect on incoming connections: without a trusted CA file, no certificate is \
+                 requested"
             ));
         }
     }
@@ -400,7 +401,7 @@ fn suites(values: &mut Values) -> Result<Vec<SupportedCipherSuite>, Error> {
         return Err(unknown_suite(values, first_weak));
     }
     let (setting, weak) = (values.setting("cipher-suites"), weak.join(", "));
-    let warning = format!("{setting} names weak suites, which are not offered: {weak}");
+    let warning = format!("{setting} includes weak cipher suites, which are not offered: {weak}");
     // Clients and members share this flag.
     if !values.warnings.contains(&warning) {
         values.warnings.push(warning);

@@ -30,7 +30,7 @@ pub enum UrlError {
     Scheme(String),
     #[error("{0:?}: URL address does not have the form \"host:port\"")]
     Port(String),
-    #[error("{0:?}: URL address does not have the form \"host:port\": it names no host")]
+    #[error("{0:?}: URL address does not have the form \"host:port\": the host is missing")]
     NoHost(String),
     #[error("{0:?}: an IPv6 address needs brackets: {1}")]
     NoBrackets(String, SocketAddr),
@@ -38,14 +38,15 @@ pub enum UrlError {
     HostName { url: String, character: char },
     #[error("{0:?}: URL must not contain a path")]
     Path(String),
-    #[error("{0:?}: URL has no path to a socket, such as unix:///run/etcd.sock")]
+    #[error("{0:?}: URL has no socket path, such as unix:///run/etcd.sock")]
     NoSocket(String),
-    #[error("{0:?}: this is more than one URL: separate them by commas")]
+    #[error("{0:?}: this is more than one URL: separate them with commas")]
     Several(String),
     #[error("{0:?}: expected IP in URL for binding")]
     Host(String),
     #[error(
-        "{0:?}: clients and other members need different addresses; change --listen-client-urls or --listen-peer-urls"
+        "{0:?}: client and peer listeners need different addresses; change --listen-client-urls or \
+         --listen-peer-urls"
     )]
     Shared(String),
 }
@@ -201,10 +202,10 @@ mod tests {
             ("http://h:1:2", "URL address does not have the form \"host:port\""),
             ("http://h:+1", "URL address does not have the form \"host:port\""),
             ("http://[h]:1", "URL address does not have the form \"host:port\""),
-            ("http://:2379", "URL address does not have the form \"host:port\": it names no host"),
+            ("http://:2379", "URL address does not have the form \"host:port\": the host is missing"),
             ("http://a b:1", "invalid character ' ' in host name"),
             ("http://${IP}:1", "invalid character '$' in host name"),
-            ("http://a:1 http://b:1", "this is more than one URL: separate them by commas"),
+            ("http://a:1 http://b:1", "this is more than one URL: separate them with commas"),
             ("http://a:1/", "URL must not contain a path"),
         ] {
             let refused = Url::parse(url).expect_err(url);

@@ -349,7 +349,7 @@ impl EtcdClient {
                     }
                     _ => return Err(Error::from(status)),
                 }
-                self.note_failure(place, format!("has failed: {}", cause(&status)));
+                self.note_failure(place, format!("failed: {}", cause(&status)));
                 self.move_on();
                 sleep(PAUSE).await;
             }
@@ -363,8 +363,8 @@ impl EtcdClient {
         let place = self.state.lock().session.as_ref().map(|session| session.place);
         self.move_on();
         Error::TooLate(match (writes_at, place) {
-            (Some(place), _) => format!("{} has not answered: {}", self.name(place), error::UNKNOWN_FATE),
-            (None, Some(place)) => format!("{} has not answered", self.name(place)),
+            (Some(place), _) => format!("{} did not respond: {}", self.name(place), error::UNKNOWN_FATE),
+            (None, Some(place)) => format!("{} did not respond", self.name(place)),
             (None, None) => self.failures(),
         })
     }
@@ -433,8 +433,8 @@ impl EtcdClient {
             (ClientIdentity::User { .. }, Some(token)) => token,
             (ClientIdentity::User { name, password }, None) => {
                 let failure = format!(
-                    "has not answered the login: it has no quorum, or checks the password slowly. Try a longer \
-                     --dial-timeout than {:?}, and a longer --command-timeout",
+                    "did not respond to the login: it has no quorum, or password verification is slow. Try a \
+                     longer --dial-timeout than {:?}, and a longer --command-timeout",
                     self.settings.channel.dial_timeout
                 );
                 self.state.lock().failures.insert(place, failure);
@@ -463,11 +463,7 @@ impl EtcdClient {
     fn failures(&self) -> String {
         let failures = self.state.lock().failures.clone();
         let describe = |place| {
-            format!(
-                "{} {}",
-                self.name(place),
-                failures.get(&place).map_or("has not answered", String::as_str)
-            )
+            format!("{} {}", self.name(place), failures.get(&place).map_or("did not respond", String::as_str))
         };
         (0..self.endpoints.len()).map(describe).collect::<Vec<_>>().join("; ")
     }

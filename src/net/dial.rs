@@ -139,7 +139,7 @@ impl Target {
 }
 
 pub(super) async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
+    let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve to an address");
     for address in timeout(LOOKUP_TIMEOUT, lookup_host((host, port))).await?? {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),

@@ -77,14 +77,13 @@ impl Proxy {
                 return Err(io::Error::other("the proxy does not speak HTTP"));
             }
             let byte = stream.read_u8().await;
-            answer.push(
-                byte.map_err(|error| io::Error::other(format!("the proxy has not answered: {error}")))?,
-            );
+            answer
+                .push(byte.map_err(|error| io::Error::other(format!("the proxy did not respond: {error}")))?);
         }
         let answer = String::from_utf8_lossy(&answer);
         match answer.lines().next().unwrap_or_default() {
             status if status.split(' ').nth(1) == Some("200") => Ok(stream),
-            status => Err(io::Error::other(format!("the proxy answers {status:?}"))),
+            status => Err(io::Error::other(format!("the proxy responded with {status:?}"))),
         }
     }
 }

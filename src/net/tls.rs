@@ -52,7 +52,7 @@ pub enum Error {
     File(#[from] files::Error),
     #[error("{file}: certificate {number} cannot be used: {reason}")]
     Certificate { file: String, number: usize, reason: String },
-    #[error("the key in {key} does not belong to the first certificate in {certificate}")]
+    #[error("the key in {key} does not match the first certificate in {certificate}")]
     Mismatch { certificate: String, key: String },
     #[error("cannot use {certificate} with {key}: {reason}")]
     KeyPair { certificate: String, key: String, reason: String },
@@ -61,7 +61,7 @@ pub enum Error {
     )]
     NoAuthorities,
     #[error(
-        "cannot make a certificate in {directory}: {reason}; check the disk, and the rights of that folder"
+        "cannot create a certificate in {directory}: {reason}; check the disk and the directory's permissions"
     )]
     SelfSigned { directory: String, reason: String },
     #[error("cannot use these TLS settings: {0}")]
@@ -323,7 +323,7 @@ fn trusted(config: &TlsConfig) -> Result<TrustedCas, Error> {
         // The system may have no CAs, or some that cannot be read. Those are not trusted.
         for certificate in rustls_native_certs::load_native_certs().certs {
             if let Err(error) = trusted.add(certificate) {
-                tracing::debug!(%error, "a CA of the system is not trusted");
+                tracing::debug!(%error, "ignoring an unusable system CA");
             }
         }
         return Ok(trusted);

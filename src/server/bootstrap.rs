@@ -79,14 +79,14 @@ async fn rejoin(config: &Config, others: &[String], tls: &Tls) -> Result<MemberI
         // A member that then cannot start would have cost the cluster a voter.
         datadir::prepare_first_start(config)?;
         if let Some(before) = before {
-            tracing::warn!(member = %format!("{:x}", before.id), "this member's data is lost; removing its old id");
+            tracing::warn!(member = %format!("{:x}", before.id), "this member's data is lost; removing its old ID");
             let listed = before.peer_ur_ls.iter().map(String::as_str).collect();
             change((others, tls), &listed, Change::Remove(before.id)).await?;
         }
         let peer_ur_ls: Vec<String> = own.iter().map(ToString::to_string).collect();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let id = config::new_member_id(&peer_ur_ls, now).0;
-        tracing::info!(member = %format!("{id:x}"), "this member rejoins as a learner");
+        tracing::info!(member = %format!("{id:x}"), "rejoining as a learner");
         let learner = pb::Member { id, peer_ur_ls, is_learner: true, ..pb::Member::default() };
         known = change((others, tls), &own, Change::Add(learner)).await?;
     }
@@ -111,8 +111,8 @@ fn check_others_suffice(known: &KnownCluster, own: &pb::Member) -> Result<(), Er
     let others: Vec<_> = known.members.iter().filter(|member| member.id != own.id).collect();
     let other = others.iter().find(|member| !member.is_learner).map_or("", |member| member.name.as_str());
     Err(Error::FirstStart(format!(
-        "--rejoin needs a leader, but {other:?} cannot lead alone in a cluster of two voters. Start {other:?} once \
-         with --force-new-cluster, and then start this member again"
+        "--rejoin needs a leader, but {other:?} cannot lead alone in a two-voter cluster. Start {other:?} \
+         once with --force-new-cluster, then restart this member"
     )))
 }
 
@@ -260,9 +260,8 @@ fn check_new(config: &Config, known: &KnownCluster) -> Result<(), Error> {
 /// The error for a member that has run before, and has lost its data since.
 pub fn already_bootstrapped(id: u64) -> String {
     format!(
-        "member {id:x} has already been bootstrapped, but its data directory was empty. If the data is lost, start the \
-         member with --rejoin and an empty directory. Or replace it: etcdctl member remove {id:x}, etcdctl member add, \
-         then start with --initial-cluster-state=existing"
+        "member {id:x} has already been bootstrapped, but its data directory was empty. If the data is lost, \
+         start the member with --rejoin and an empty directory; see docs/lost-member.md"
     )
 }
 

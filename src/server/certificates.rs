@@ -75,8 +75,8 @@ pub async fn warn_about_peer_port(
         tokio::time::sleep(CA_INTERVAL).await;
     }
     tracing::warn!(
-        "the peer port trusts the CA of the clients or a related one, so a client may be able to join as a member and \
-         read all data without a password; give the members a CA of their own, or set --peer-cert-allowed-cn"
+        "the peer port trusts the client CA or a related one, so a client may be able to join as a member and \
+         read all data without a password; use a separate peer CA (see docs/tls.md#from-one-ca-to-two)"
     );
 }
 
@@ -97,7 +97,7 @@ fn check_expiry(tls: &Tls, metrics: &Metrics, warned: &mut BTreeMap<String, u64>
                     certificate = name,
                     ca,
                     days,
-                    "a CA in the chain of a certificate expires soon: renew that CA"
+                    "a CA in a certificate chain expires soon: renew that CA"
                 ),
             }
         }

@@ -37,8 +37,8 @@ pub fn configure(
     }
     if let Ok(Invocation::Serve(config)) = &mut there {
         config.warnings.push(format!(
-            "relative paths refer to {}, as in earlier images, because the member's files are there and not in {}; \
-             use absolute paths, also for --data-dir",
+            "relative paths are resolved against {}, as in earlier images, because the member's files are \
+             there and not in {}; use absolute paths, including for --data-dir",
             former.display(),
             current.display()
         ));

@@ -26,7 +26,7 @@ const MEBIBYTE: u64 = 1 << 20;
 /// Why a directory is not converted. The program that could start on it before still can.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("{0} holds no data of etcd or Decklog; name the data directory, which has the folder member/")]
+    #[error("{0} contains no etcd or Decklog data; specify the data directory, which contains member/")]
     NoMember(PathBuf),
     #[error(
         "the new data has HashKV {} at revision {}, but the old data has {} at revision {}; please report this bug",
@@ -34,19 +34,17 @@ pub(crate) enum Error {
     )]
     Hash { old: HashKv, new: HashKv },
     #[error(
-        "the log of this cluster has entries that etcd cannot read; start the member, run `decklog move back` with --to, and \
-         stop it again"
+        "this cluster's WAL has entries that etcd cannot read; start the member, run `decklog move back` with \
+         --to, and stop it again"
     )]
     Native,
     #[error("this member has not received its data yet, or was removed from its cluster")]
     NotAMember,
-    #[error("the cluster runs with the version {cluster} of etcd; leave out --to")]
+    #[error("the cluster's etcd version is {cluster}; omit --to")]
     OtherVersion { cluster: String },
-    #[error(
-        "the directory is already etcd's, with the version {cluster}; run decklog import, and export it again"
-    )]
+    #[error("the directory is already in etcd {cluster} format; run decklog import, then export it again")]
     AlreadyExported { cluster: String },
-    #[error("the cluster runs with the version {cluster} of etcd; correct --etcd-version")]
+    #[error("the cluster's etcd version is {cluster}; correct --etcd-version")]
     OtherEtcd { cluster: String },
     #[error(
         "etcd would crash on the peer URL {0:?}; start the member, and correct the URL with etcdctl member update. The % \
@@ -96,13 +94,13 @@ pub(crate) enum Converted {
 /// # Errors
 /// See `Error`.
 pub(super) fn take_over(config: &Config) -> Result<(), Error> {
-    let report = |step: &str| tracing::info!(step, "taking over the data of etcd");
+    let report = |step: &str| tracing::info!(step, "converting the etcd data");
     if let Converted::Done(kept) = import(&Conversion { config, is_dry_run: false, report: &report }, None)?
         && !kept.is_empty()
     {
         tracing::info!(
             ?kept,
-            "took over the data of etcd; delete the kept folders when you no longer need them"
+            "converted the etcd data; delete the retained directories when you no longer need them"
         );
     }
     Ok(())

@@ -28,7 +28,7 @@ pub(super) async fn announce(config: &Config, own: MemberIdentity) {
         in_background(move || backup.iter().for_each(warn_about_backup)),
     ];
     if tokio::time::timeout(MAX_WAIT, futures_util::future::join_all(searches)).await.is_err() {
-        tracing::debug!("the search for data nearby continues during the start");
+        tracing::debug!("still searching for nearby data; startup continues");
     }
 }
 
@@ -40,7 +40,7 @@ fn in_background(search: impl FnOnce() + Send + 'static) -> oneshot::Receiver<()
         drop(running);
     });
     if let Err(error) = spawned {
-        tracing::debug!(%error, "cannot search for data nearby");
+        tracing::debug!(%error, "cannot search for nearby data");
     }
     ended
 }
@@ -53,7 +53,7 @@ fn warn_about_files(places: &Places, own: &MemberIdentity, backup_folder: Option
             found = found.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
             hint = "if that data belongs to this cluster, stop the server before clients write. Then correct \
                     --data-dir or the volume, or restore the data",
-            "a new, empty cluster begins, although there is data nearby"
+            "bootstrapping a new, empty cluster, although there is data nearby"
         );
     }
 }
@@ -65,10 +65,11 @@ fn warn_about_backup(BackupConfig { location, variables, .. }: &BackupConfig) {
         Ok(timelines) => tracing::warn!(
             backup = %location,
             timelines = timelines.len(),
-            hint = "unless another member of this new cluster has just begun that backup, stop the server before \
-                    clients write. Then correct --data-dir or the volume, or run decklog restore",
-            "a new, empty cluster begins, although its backup already has data"
+            hint = "unless another member of this new cluster has just started that backup, stop the \
+                 server before clients write. Then correct --data-dir or the volume, or run decklog \
+                 restore",
+            "bootstrapping a new, empty cluster, although its backup already has data"
         ),
-        Err(error) => tracing::debug!(%error, "cannot look for data in the backup"),
+        Err(error) => tracing::debug!(%error, "cannot check the backup for existing data"),
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn open(server: &Config) -> Result<Observers, Error> {
     let config = &server.member.features.telemetry;
     let audit = config.audit.as_ref().map(|audit| {
         AuditLog::open(audit, config.rotation, datadir::is_initialised(&server.data_dir)).map_err(|error| {
-            let reason = format!("cannot open the file {} of --audit-log: {error}", audit.output);
+            let reason = format!("cannot open the --audit-log file {}: {error}", audit.output);
             Error::of_start(reason)
         })
     });
@@ -46,7 +46,7 @@ pub(super) fn log_start(config: &Config, memory_limit: usize) {
 pub(super) fn log_build() {
     if env!("DECKLOG_OPT_LEVEL") == "0" {
         tracing::warn!(
-            "this binary is not optimized and is several times slower; for real use, build it with cargo install"
+            "this binary is not optimized and is several times slower; for production, build it with cargo install"
         );
     }
 }
@@ -81,6 +81,6 @@ pub(super) async fn finish(Observers { audit, traces, .. }: Observers, revision:
         traces.inspect(Traces::finish);
     });
     if let Err(error) = finished.await {
-        tracing::warn!(%error, "cannot finish the audit log and the traces");
+        tracing::warn!(%error, "cannot flush the audit log and traces");
     }
 }

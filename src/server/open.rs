@@ -263,7 +263,7 @@ impl OpenedLog {
         let removed =
             consensus::removed_after(&content, store.applied().index, &membership).map_err(Error::of_log)?;
         if !removed.is_empty() {
-            tracing::info!(count = removed.len(), "the log has removed members that the store still knows");
+            tracing::info!(count = removed.len(), "the WAL removes members that are still in the store");
         }
         let node = node(config, (wal, content), store.applied(), &metrics, (data_dir.member(), membership))?;
         // Nothing refuses this data any more, so the files of the store may change. On a full disk, reads still work.
@@ -354,10 +354,10 @@ fn node(
     (id, members): (MemberId, Membership),
 ) -> Result<Node, Error> {
     if content.torn_bytes > 0 {
-        tracing::info!(bytes = content.torn_bytes, "dropped an incomplete write at the end of the raft log");
+        tracing::info!(bytes = content.torn_bytes, "dropped an incomplete write at the end of the WAL");
     }
     let entries = content.entries.len();
-    tracing::info!(entries, applied = applied.index.0, "opened the raft log");
+    tracing::info!(entries, applied = applied.index.0, "opened the WAL");
     let log = RaftLog::new(wal, content, applied, &members, metrics.log_timers()).map_err(Error::of_log)?;
     let ticks = config.raft.election_timeout.as_millis() / config.raft.heartbeat.as_millis().max(1);
     let options = NodeOptions {

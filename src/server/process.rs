@@ -45,7 +45,7 @@ pub fn use_all_files() -> std::io::Result<usize> {
     if current.is_some_and(|current| current < wanted)
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
     {
-        tracing::warn!(%error, "cannot raise the limit of open files");
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
     max_open_files()
 }
@@ -97,6 +97,6 @@ pub fn notify_ready(socket: Option<&str>) {
         return;
     };
     if let Err(error) = systemd::notify_ready(path) {
-        tracing::warn!(%error, "cannot tell systemd that the server is ready");
+        tracing::warn!(%error, "cannot notify systemd that the server is ready");
     }
 }

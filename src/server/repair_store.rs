@@ -41,7 +41,7 @@ pub async fn open_or_replace_store(log: &mut OpenedLog, tls: &Tls) -> Result<Ope
             return log.open_store_when_unlocked().await;
         };
         if reason != logged {
-            tracing::error!(cause, reason, "keeping the damaged store");
+            tracing::error!(cause, reason, "keeping the corrupt store");
             logged = reason;
         }
         tokio::time::sleep(pause).await;
@@ -71,8 +71,8 @@ pub async fn reason_to_keep_store(
         }
     }
     Ok(Some(format!(
-        "no other member can provide a snapshot yet: {}. Start the others. If no member has intact data, restore a \
-         backup, or run decklog rescue",
+        "no other member can provide a snapshot yet: {}. Start the other members. If none has intact data, \
+         see docs/disasters.md",
         failed.join("; ")
     )))
 }
@@ -180,6 +180,6 @@ fn install_snapshot(log: &mut OpenedLog, received: ReceivedSnapshot) -> Result<(
     consensus::restart_after(&mut log.wal, &mut log.content, position, || received.keep_files())
         .map_err(Error::of_log)?;
     received.store_swap.staged_store.activate()?;
-    tracing::info!(index = position.index.0, "restored the lost store from a snapshot of another member");
+    tracing::info!(index = position.index.0, "restored the lost store from another member's snapshot");
     Ok(())
 }

@@ -54,7 +54,7 @@ pub(crate) fn restore_replacing<E: From<Error>>(
     if !replaces.is_empty()
         && let Err(error) = BackupNoteFile::note_restore(&places.home, replaces)
     {
-        tracing::warn!(%error, "cannot note the origin of the data; the next restore will ask for a choice");
+        tracing::warn!(%error, "cannot record the origin of the data; the next restore will require choosing a restore point");
     }
     mark.remove().map_err(Error::DataDir)?;
     let mut own_folders = [&*places.home, &*places.log].into_iter().chain(new_folders);
@@ -62,7 +62,7 @@ pub(crate) fn restore_replacing<E: From<Error>>(
     if let Some(user) = user
         && let Err(error) = own_folders.try_for_each(|folder| user.give(folder))
     {
-        tracing::warn!(%error, user = user.uid, "cannot give the restored files to the owner of their directory");
+        tracing::warn!(%error, user = user.uid, "cannot change ownership of the restored files to match their directory");
     }
     Ok(())
 }

@@ -55,7 +55,7 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
         tracing::warn!("outside Linux, Decklog is only for development and tests; see docs/macos.md");
     }
     if config.member.skips_log_flushes {
-        tracing::warn!("--unsafe-no-fsync is set: a power cut can destroy the data");
+        tracing::warn!("--unsafe-no-fsync is set: a power failure can destroy the data");
     }
     for warning in &config.warnings {
         tracing::warn!("{warning}");
@@ -113,13 +113,13 @@ fn serve(config: Config) -> Result<(), Box<dyn std::error::Error>> {
 
 /// With `--initial-cluster-state=auto`, a removed member does not exit.
 fn wait_for_a_cluster() -> Result<(), Box<dyn std::error::Error>> {
-    tracing::info!("this member must not serve; starting again, to wait until a cluster wants it");
+    tracing::info!("this member must not serve clients; restarting to wait until it can join a cluster");
     start_again()
 }
 
 fn start_again() -> Result<(), Box<dyn std::error::Error>> {
     logging::finish();
-    Err(format!("cannot start again: {}", process::start_again()).into())
+    Err(format!("cannot restart: {}", process::start_again()).into())
 }
 
 /// Ends the process at a stop signal, until this is dropped. It has its own thread, because opening the data blocks the
@@ -148,8 +148,8 @@ impl EarlyStop {
     }
 
     fn stop(signal: &str) {
-        let hint = "an unfinished snapshot from another member is sent anew at the next start. If a startup probe \
-                    ends long starts, point it at /livez instead of /readyz";
+        let hint = "an interrupted snapshot transfer starts over after a restart. If a startup probe is \
+             killing the member during slow startups, point it at /livez instead of /readyz";
         tracing::info!(signal, hint, "stopping before the server is ready");
         logging::finish();
         std::process::exit(0);

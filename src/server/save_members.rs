@@ -29,9 +29,9 @@ pub async fn run(members: Members, known: Arc<KnownMembers>) {
         match written.await {
             Ok(Ok(())) => noted = Some(now),
             Ok(Err(error)) => {
-                tracing::warn!(%error, "cannot save the list of members")
+                tracing::warn!(%error, "cannot save the member list")
             }
-            Err(error) => tracing::warn!(%error, "cannot save the list of members"),
+            Err(error) => tracing::warn!(%error, "cannot save the member list"),
         }
     }
 }

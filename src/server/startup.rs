@@ -169,7 +169,7 @@ impl Startup {
                 NextStep::RepairStore { cause, room } => self.repair_store(&cause, room).await?,
                 NextStep::Serve => return Ok(Opening::AsItIs),
                 NextStep::Refuse(why) => {
-                    return Err(Error::Stage { stage: "the start", reason: why.to_string() });
+                    return Err(Error::Stage { stage: "startup", reason: why.to_string() });
                 }
                 NextStep::Wait(reason) => self.wait(&reason.to_string()).await,
                 NextStep::Repeat | NextStep::Stop => tokio::time::sleep(MIN_PAUSE).await,
@@ -180,7 +180,7 @@ impl Startup {
                 NextStep::TakeOver => {
                     self.lock = None;
                     convert::take_over(&self.config).map_err(|error| Error::Stage {
-                        stage: "the take-over",
+                        stage: "etcd data conversion",
                         reason: error.to_string(),
                     })?;
                 }
@@ -268,7 +268,7 @@ impl Startup {
             Err(elapsed) => Err(elapsed.to_string()),
         };
         let end = read.unwrap_or_else(|error| {
-            tracing::warn!(error, "cannot tell whether the backup is newer than the members that are left");
+            tracing::warn!(error, "cannot determine whether the backup is newer than the surviving members");
             BackupEnd { read_at: unix_millis(), ..BackupEnd::default() }
         });
         self.backup_end = Some((end, Instant::now()));

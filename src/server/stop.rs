@@ -51,9 +51,9 @@ impl StageEnd {
     /// The error for the first stage that ended. `None` means that no stage is left to report one.
     pub(super) fn why(end: Option<Self>) -> Error {
         let Some(Self { stage, result }) = end else {
-            return Error::Stage { stage: "every stage", reason: "they ended unexpectedly".to_owned() };
+            return Error::Stage { stage: "every stage", reason: "they exited unexpectedly".to_owned() };
         };
-        result.err().unwrap_or_else(|| Error::Stage { stage, reason: "it ended unexpectedly".to_owned() })
+        result.err().unwrap_or_else(|| Error::Stage { stage, reason: "it exited unexpectedly".to_owned() })
     }
 }
 

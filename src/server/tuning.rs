@@ -17,11 +17,7 @@ pub fn set_memory_limit(config: &Config) -> usize {
     let available = storage::available_memory();
     let bytes = config.member.features.memory_limit.unwrap_or(available);
     if bytes > available {
-        tracing::warn!(
-            bytes,
-            available,
-            "--memory-limit is above the memory of the container or the machine"
-        );
+        tracing::warn!(bytes, available, "--memory-limit exceeds the container's or machine's memory");
     }
     let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(usize::MAX / 2);
     memory::set_limit(bytes);

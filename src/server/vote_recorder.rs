@@ -31,7 +31,7 @@ impl VoteRecorder {
                 match file.write(term) {
                     // The vote may have left without it.
                     Ok(()) => confirmation.send(()).unwrap_or_default(),
-                    Err(error) => tracing::warn!(%error, "cannot record a vote outside the log"),
+                    Err(error) => tracing::warn!(%error, "cannot record a vote outside the WAL"),
                 }
             }
         })?;
@@ -48,7 +48,7 @@ impl VoteRecorder {
         if self.terms.try_send((term, confirmation)).is_err()
             || confirmed.recv_timeout(self.patience).is_err()
         {
-            tracing::info!(term, "sending a vote that only the log has so far");
+            tracing::info!(term, "sending a vote that is so far recorded only in the WAL");
         }
     }
 }

@@ -123,7 +123,7 @@ impl AuditLog {
         if let lines @ 1.. = self.0.queue.unwritten_lines() {
             tracing::error!(
                 lines,
-                "the audit log loses its last lines, because its output fails or is too slow"
+                "dropping the last audit log lines because the output is failing or too slow"
             );
         }
     }
@@ -170,7 +170,7 @@ impl LossReport for AuditLoss {
     }
 
     fn failure(&self, error: &io::Error) {
-        tracing::error!(%error, "cannot write the audit log; its lines are lost when its queue is full");
+        tracing::error!(%error, "cannot write the audit log; lines are dropped once its queue is full");
     }
 }
 

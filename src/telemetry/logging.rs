@@ -41,14 +41,14 @@ static LAST_THREAD: Mutex<Option<ThreadId>> = Mutex::new(None);
 /// Why logging cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("cannot open the log file {path} of --log-outputs: {source}")]
+    #[error("cannot open the log file {path} in --log-outputs: {source}")]
     File { path: String, source: io::Error },
     #[error(
         "cannot reach systemd's journal at {socket}: {0}; change --log-outputs, for example to stderr",
         socket = journal::SOCKET
     )]
     Journal(io::Error),
-    #[error("cannot start a thread for the log: {0}")]
+    #[error("cannot start the logging thread: {0}")]
     Thread(io::Error),
 }
 

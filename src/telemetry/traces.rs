@@ -73,7 +73,7 @@ impl Traces {
     /// Sends the last spans. It blocks, and the runtime of `start` must run meanwhile.
     pub fn finish(&self) {
         if let Err(error) = self.provider.shutdown_with_timeout(LAST_SPANS_TIMEOUT) {
-            tracing::warn!(%error, "cannot send the last traces");
+            tracing::warn!(%error, "cannot flush the remaining traces");
         }
     }
 }
@@ -141,7 +141,7 @@ impl SpanExporter for Exporter {
             (Err(error), false) => {
                 tracing::warn!(%error, "cannot send traces; check --distributed-tracing-address");
             }
-            (Ok(()), true) => tracing::info!("traces are sent again"),
+            (Ok(()), true) => tracing::info!("trace export has resumed"),
             _ => {}
         }
         result

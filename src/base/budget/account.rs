@@ -175,8 +175,8 @@ impl Account {
         }
         self.count_refusal(lane);
         Err(Status::resource_exhausted(format!(
-            "decklog: the request needs {} MiB of memory, and one request may take {} MiB; \
-             ask for less, or give the member more memory",
+            "decklog: the request needs {} MiB of memory, but the per-request limit is {} MiB; request less \
+             data (see docs/sizing.md#memory-pools)",
             bytes.div_ceil(1 << 20),
             max_bytes >> 20
         )))

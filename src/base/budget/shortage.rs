@@ -109,6 +109,6 @@ fn close(account: &Account, lane: Lane, pause: Duration) {
         client,
         bytes,
         ?pause,
-        "closed a connection that stopped reading or sending while others wait"
+        "closed a stalled connection because other clients are waiting for memory"
     );
 }

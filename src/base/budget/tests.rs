@@ -79,7 +79,7 @@ fn an_oversized_request_runs_alone_or_fails() {
     assert!(granted(&mut oversized).is_some());
     let refusal = ask(&large, 129 * MIB).now_or_never().expect("no wait").err().expect("it can never fit");
     assert_eq!(refusal.code(), Code::ResourceExhausted);
-    assert!(refusal.message().contains("needs 129 MiB of memory, and one request may take 128 MiB"));
+    assert!(refusal.message().contains("needs 129 MiB of memory, but the per-request limit is 128 MiB"));
 }
 
 #[test]

@@ -8,56 +8,58 @@ pub(super) const HEALING: &[Flag] = &[
         "promote-when-ready",
         Bool,
         "false",
-        "Promote this learner to a voter once it is in sync; with auto, the default is true",
+        "Promote this learner to a voter once it catches up; defaults to true with auto",
     ),
     honoured(
         "rejoin",
         Bool,
         "false",
-        "Replace the member that has the same peer URLs and lost its data; needs an empty data directory",
+        "After data loss, replace the member with the same peer URLs; requires an empty data directory",
     ),
     honoured(
         "initial-cluster-service",
         Text,
         "",
-        "With auto: a peer URL whose host has the addresses of all members; each is asked before a cluster is founded",
+        "With auto: a peer URL whose hostname resolves to all members; each is queried before bootstrapping",
     ),
     honoured(
         "restore-from-backup",
         Bool,
         "false",
-        "With auto: restore the newest point in --backup-to when all founders are empty; may stay set",
+        "With auto: recover to the latest restore point in --backup-to when all initial members are empty; \
+         safe to leave set",
     ),
     honoured(
         "expect-data",
         Bool,
         "false",
-        "With auto: founders that have nothing to restore wait instead of starting empty",
+        "With auto: wait instead of bootstrapping an empty cluster when there is nothing to restore",
     ),
     honoured(
         "accept-restore",
         Text,
         "",
-        "With auto: the code of a point that empty founders restore, once; may stay set",
+        "With auto: single-use confirmation code that selects the restore point for empty initial members; \
+         safe to leave set",
     ),
     honoured(
         "restore-from",
         Text,
         "",
-        "With auto: a snapshot file, or another cluster's backup, with which empty founders begin",
+        "With auto: bootstrap empty initial members from this snapshot file or another cluster's backup",
     ),
-    honoured("restore-point", Text, "", "The point in --restore-from, instead of the newest"),
+    honoured("restore-point", Text, "", "Restore point in --restore-from; defaults to the latest"),
     honoured(
         "continue-alone",
         Text,
         "",
-        "With auto: the code from the log that lets one survivor continue after the majority is lost; may stay set",
+        "With auto: logged confirmation code that lets one survivor continue after quorum loss; safe to leave set",
     ),
     honoured(
         "resume",
         Text,
         "",
-        "With auto: the code from the log that lets members serve again after a split brain has stopped them; may stay set",
+        "With auto: logged confirmation code that resumes members stopped by a split brain; safe to leave set",
     ),
 ];
 
@@ -66,19 +68,14 @@ pub(super) const ROLES: &[Flag] = &[
         "standby",
         Bool,
         "false",
-        "Stay a learner: keep a full copy, but never vote or publish client URLs",
+        "Run as a permanent learner that replicates all data but never votes or advertises client URLs",
     ),
-    honoured(
-        "avoid-leading",
-        Bool,
-        "false",
-        "Transfer leadership to a healthy voter that does not have this flag",
-    ),
+    honoured("avoid-leading", Bool, "false", "Transfer leadership to a healthy voter without this flag"),
 ];
 
 pub(super) const BACKUP: &[Flag] = &[
-    honoured("backup-to", Text, "", "Save every change in this directory, or in s3://BUCKET/PREFIX"),
-    honoured("backup-keep", Text, "7d", "How long each moment can be restored from the backup"),
+    honoured("backup-to", Text, "", "Continuously back up to this directory or s3://BUCKET/PREFIX"),
+    honoured("backup-keep", Text, "7d", "Retention period for restore points"),
     honoured("backup-key-file", Text, "", "Encrypt the backup with the first key in this file"),
 ];
 
@@ -87,13 +84,15 @@ pub(super) const ACCESS: &[Flag] = &[
         "initial-root-password-file",
         Text,
         "",
-        "Turn authentication on before the first client is served, with root's password from this file; only in a cluster that never had users",
+        "Enable authentication before serving clients, with the root password from this file; applies only if \
+         the cluster never had users",
     ),
     honoured(
         "client-cert-allowed-cn",
         Text,
         "",
-        "Allowed Common Names of clients, separated by commas; etcd has this only in its configuration file",
+        "Comma-separated Common Names allowed in client certificates; etcd supports this only in its \
+         configuration file",
     ),
 ];
 
@@ -102,7 +101,7 @@ pub(super) const AUDIT: &[Flag] = &[
         "audit-log",
         Text,
         "",
-        "File that gets a JSON line for each write, login and refusal; or stdout",
+        "Log each write, login and denied request as a JSON line to this file or stdout",
     ),
     honoured("audit-log-reads", Bool, "false", "Also record reads and new watchers in the audit log"),
 ];
@@ -111,7 +110,7 @@ pub(super) const MEMORY: &[Flag] = &[honoured(
     "memory-limit",
     Text,
     "",
-    "Memory that this member may use, such as 512MiB; by default the limit of its container, or the machine's memory",
+    "Memory limit, such as 512MiB; defaults to the container's limit or the machine's memory",
 )];
 
 pub(super) const INSIGHT: &[Flag] = &[
@@ -120,13 +119,14 @@ pub(super) const INSIGHT: &[Flag] = &[
         "metrics-prefix",
         Text,
         "",
-        "Show space and load for the children of this key prefix in /metrics, which needs no login",
+        "Export storage usage and load for each child of this key prefix on /metrics, which is unauthenticated",
     ),
     honoured(
         "clear-nospace-alarm",
         Bool,
         "false",
-        "Disarm NOSPACE of this member and of removed ones when the store is below 90 % of its quota again",
+        "Automatically disarm NOSPACE alarms for this member and removed members once the store drops below \
+         90% of its quota",
     ),
 ];
 
@@ -135,30 +135,26 @@ pub(super) const QUOTAS: &[Flag] = &[
         "prefix-quota",
         Text,
         "",
-        "Limits for key prefixes, such as /registry/*/=500MiB,/locks/=10000keys; the star gives each child its own limit",
+        "Per-prefix quotas, such as /registry/*/=500MiB,/locks/=10000keys; the wildcard gives each child its \
+         own limit",
     ),
     honoured(
         "compact-when-full",
         Text,
         "",
-        "Compact when the store is above 80 % of its quota, but keep the history of this time, such as 1m",
+        "Compact when the store exceeds 80% of its quota, retaining this much history, such as 1m",
     ),
 ];
 
 pub(super) const MOVING: &[Flag] = &[
-    honoured(
-        "mix-with-untested-etcd",
-        Bool,
-        "false",
-        "Work with members that run a version of etcd that mixed clusters were not tested with",
-    ),
+    honoured("mix-with-untested-etcd", Bool, "false", "Allow untested etcd versions in a mixed cluster"),
     honoured(
         "take-over",
         Bool,
         "false",
-        "Convert the data directory at the start, if it holds data of etcd; the old data is kept",
+        "Convert an etcd data directory at startup, keeping the original data",
     ),
 ];
 
 pub(super) const V2: &[Flag] =
-    &[honoured("enable-v2", Bool, "false", "Serve the v2 API of etcd 3.5 on the client URLs")];
+    &[honoured("enable-v2", Bool, "false", "Serve etcd 3.5's v2 API on the client URLs")];

@@ -48,7 +48,7 @@ pub enum HandshakeError {
     UnknownAuthority,
     #[error("the client's certificate has expired")]
     Expired,
-    #[error("the client's certificate is not valid yet: compare the clocks")]
+    #[error("the client's certificate is not valid yet: check for clock skew")]
     NotYetValid,
     #[error("the client's certificate is revoked")]
     Revoked,
@@ -231,7 +231,8 @@ fn remedy(gap: &PeerIncompatible) -> Option<&'static str> {
             "the client offers no usable curve: enable X25519, P-256, P-384 or P-521"
         }
         PeerIncompatible::SignatureAlgorithmsExtensionRequired => {
-            "the client names no signature algorithms, like BusyBox and TLS before 1.2: use another client, such as curl"
+            "the client offers no signature algorithms, like BusyBox and TLS before 1.2: use another client, \
+             such as curl"
         }
         PeerIncompatible::Tls12NotOffered
         | PeerIncompatible::Tls12NotOfferedOrEnabled
@@ -248,7 +249,7 @@ pub(super) fn refused_server(error: io::Error) -> io::Error {
         Some(TlsError::InvalidCertificate(fault)) => match fault {
             CertificateError::UnknownIssuer => "is not signed by a trusted CA: check the CA file".to_owned(),
             CertificateError::Expired => "has expired".to_owned(),
-            CertificateError::NotValidYet => "is not valid yet: compare the clocks".to_owned(),
+            CertificateError::NotValidYet => "is not valid yet: check for clock skew".to_owned(),
             CertificateError::Other(why) => format!("is not allowed: {}", why.0),
             _ => return error,
         },

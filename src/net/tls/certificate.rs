@@ -73,7 +73,7 @@ impl Certificate {
 pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, InvalidCertificate> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),
-        Ok(_) => Err(InvalidCertificate("other bytes follow it".to_owned())),
+        Ok(_) => Err(InvalidCertificate("it has trailing data".to_owned())),
         Err(error) => Err(InvalidCertificate(error.to_string())),
     }
 }

@@ -41,9 +41,7 @@ pub(super) enum Error {
     Unreadable(#[from] InvalidCertificate),
     #[error("it is not signed by a trusted CA")]
     UnknownIssuer,
-    #[error(
-        "its chain needs more than {MAX_SIGNATURES} checks of signatures: send only the CAs that sign it"
-    )]
+    #[error("its chain needs more than {MAX_SIGNATURES} signature checks: send only the CAs that sign it")]
     TooManySignatures,
     #[error("it {0}")]
     Own(Flaw),
@@ -56,13 +54,13 @@ pub(super) enum Error {
 pub(super) enum Flaw {
     #[error("has expired: renew it")]
     Expired,
-    #[error("is not valid yet: compare the clocks")]
+    #[error("is not valid yet: check for clock skew")]
     NotYetValid,
-    #[error("lacks {} in its extended key usage: issue it again with that usage", .0.name())]
+    #[error("lacks {} in its extended key usage: reissue it with that usage", .0.name())]
     Usage(Purpose),
     #[error("is not a CA, so it cannot sign others: use a CA with basicConstraints CA:TRUE")]
     NotCa,
-    #[error("lacks keyCertSign in its key usage: issue it again with that usage")]
+    #[error("lacks keyCertSign in its key usage: reissue it with that usage")]
     NoCertSign,
     #[error("allows at most {0} CAs below it: use a shorter chain")]
     PathLength(u32),
@@ -72,11 +70,13 @@ pub(super) enum Flaw {
     Key,
     #[error("is signed with a weak or unknown algorithm, such as SHA-1: sign it again with SHA-256")]
     Algorithm,
-    #[error("has the critical extension {0}, which cannot be checked: issue it again without")]
+    #[error("has the critical extension {0}, which cannot be checked: reissue it without that extension")]
     Critical(String),
-    #[error("demands a check of certificate policies, which is not supported: issue it again without")]
+    #[error(
+        "requires validation of certificate policies, which is not supported: reissue it without that requirement"
+    )]
     Policy,
-    #[error("is malformed, because {0}: issue it again")]
+    #[error("is malformed, because {0}: reissue it")]
     Malformed(&'static str),
 }
 

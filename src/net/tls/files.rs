@@ -19,7 +19,7 @@ const BEGIN: &str = "-----BEGIN ";
 /// etcd takes a CA with any label. These are the ones that OpenSSL writes or reads.
 const CERTIFICATE_LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
 const HAS_TRUST_SETTINGS: &str = "a certificate has OpenSSL's trust settings, which cannot be enforced; remove them: openssl x509 -in FILE -out NEW";
-const CUT_OFF: &str = "a PEM block is cut off or is not base64; copy the file again";
+const CUT_OFF: &str = "a PEM block is truncated or is not base64; copy the file again";
 
 /// Why a file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +74,7 @@ pub fn certificates(file: &NamedFile) -> Result<Vec<CertificateDer<'static>>, Er
         if found.is_empty() {
             return Err(Error::Damaged { file: file.to_string(), reason: (*flaw).to_owned() });
         }
-        tracing::warn!(%file, skipped = flaws.len(), error = flaw, "damaged certificates are skipped");
+        tracing::warn!(%file, skipped = flaws.len(), error = flaw, "skipping malformed certificates");
     }
     Ok(found)
 }
@@ -194,7 +194,7 @@ fn cut_off(file: &NamedFile) -> Error {
 fn found_instead(text: &str, is_wanted: fn(&str) -> bool) -> String {
     let labels = || text.split(BEGIN).skip(1).filter_map(|rest| Some(rest.split_once("-----")?.0));
     match labels().next() {
-        _ if labels().any(is_wanted) => ": other text precedes BEGIN in its line".to_owned(),
+        _ if labels().any(is_wanted) => ": other text precedes BEGIN on the same line".to_owned(),
         Some(label) if label.starts_with(['E', 'O', 'R', 'X']) => {
             format!(", but an {}", label.to_lowercase())
         }

@@ -30,7 +30,7 @@ pub struct Rules {
 enum Refusal {
     #[error("its Common Name is not one of {0:?}")]
     Name(Vec<String>),
-    #[error("it is not for one of the hosts {0:?}")]
+    #[error("it is not valid for any of the hosts {0:?}")]
     Host(Vec<String>),
 }
 

@@ -36,7 +36,7 @@ impl CheckedBackup {
             && let (Ok(folder), Ok(data_dir)) = (absolute(folder), absolute(&server.data_dir))
             && folder.starts_with(data_dir)
         {
-            tracing::warn!("the backup is within the data directory, and will be lost with it");
+            tracing::warn!("the backup is inside the data directory and will be lost with it");
         }
         let opened = Archive::open(&config.location, config.key_file.as_deref(), &config.variables);
         let archive = opened.map_err(|error| Error::of_start(format!("cannot use the backup: {error}")))?;

@@ -37,7 +37,7 @@ pub(crate) fn export(conversion: &Conversion<'_>, version: Option<&str>) -> Resu
     // Holds the lock of the server until the old files have their final place.
     let mut opened = None;
     conversion.run(Program::Decklog, |exchange| {
-        (conversion.report)("opening the log and the store");
+        (conversion.report)("opening the WAL and the store");
         convert(conversion, exchange, opened.insert(OpenedLog::open(conversion.config, None)?), version)
     })
 }
@@ -101,7 +101,7 @@ fn convert(
     };
     (conversion.report)(&format!("found {owner} in term {}; members: {}", hard_state.term, now.list().len()));
     (conversion.report)(&format!(
-        "entries: {} in the database, {} more in the log",
+        "entries: {} in the database, {} more in the WAL",
         position.index,
         tail.len()
     ));
@@ -130,7 +130,10 @@ fn apply(conversion: &Conversion<'_>, applier: &mut Applier, entries: &[WalEntry
         let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
         match applier.apply_without_caller(position, &entry.data, &mut Unobserved) {
             Err(apply::Error::Entry(_)) if etcd_files::unwrapped(entry).is_some() => {
-                (conversion.report)(&format!("entry {} and the later ones are left to etcd", entry.index));
+                (conversion.report)(&format!(
+                    "entry {} and later entries are left for etcd to apply",
+                    entry.index
+                ));
                 return Ok(false);
             }
             applied => applied?,
@@ -153,8 +156,8 @@ fn report_v2_keys(conversion: &Conversion<'_>, reader: &Reader) -> Result<(), Er
     let count = reader.snapshot().range(&request)?.count;
     if count > 0 {
         (conversion.report)(&format!(
-            "warning: {count} keys below /v2/ hold the data of Decklog's v2 API; etcd has them only as v3 keys, so v2 \
-             clients must write their data again"
+            "warning: {count} keys under /v2/ hold Decklog's v2 API data; etcd serves them only as v3 keys, \
+             so v2 clients must write their data again"
         ));
     }
     Ok(())
@@ -163,8 +166,8 @@ fn report_v2_keys(conversion: &Conversion<'_>, reader: &Reader) -> Result<(), Er
 /// etcd counts its file, and splits the full pages of an export when it changes them.
 fn report_size(conversion: &Conversion<'_>, bytes: u64) {
     (conversion.report)(&format!(
-        "etcd's database has {bytes} bytes; etcd refuses writes unless its --quota-backend-bytes is above that, and {} \
-         leaves room (the default is 2147483648)",
+        "the etcd database is {bytes} bytes; etcd rejects writes unless its --quota-backend-bytes is above \
+         that, and {} leaves headroom (the default is 2147483648)",
         (2 * bytes).next_multiple_of(MEBIBYTE)
     ));
 }

@@ -33,10 +33,11 @@ const EMPTY_LOG_BYTES: u64 = 48 * MEBIBYTE;
 /// The version of a cluster of etcd before its members have agreed on one.
 const FIRST_VERSION: &str = "3.0.0";
 /// The files do not tell the patch version of etcd, so every member with authentication gets this line.
-const LOGINS: &str = "authentication is on, so clients must log in again. Unlike in etcd before 3.4.42, 3.5.28 and 3.6.9, \
-                      the member list, the alarm list, the status and all lease calls need a login, and compactions, \
-                      changes of alarms, leader transfers and downgrades need the role root. Patroni before 4.1.1 \
-                      needs the steps in docs/replacing-etcd.md";
+const LOGINS: &str = "authentication is enabled, so clients must log in again. Unlike in etcd before \
+     3.4.42, 3.5.28 and 3.6.9, member list, alarm list, status and all lease requests \
+     require authentication, and compactions, alarm changes, leadership transfers and \
+     downgrades require the root role. For Patroni before 4.1.1, see \
+     docs/replacing-etcd.md";
 
 /// Converts a directory of etcd, or finishes an interrupted conversion. `version` is the release of etcd that wrote the
 /// log. It can also be named for a directory that is converted already.
@@ -55,7 +56,7 @@ pub(crate) fn import(conversion: &Conversion<'_>, version: Option<&str>) -> Resu
 fn convert(conversion: &Conversion<'_>, version: Option<&str>) -> Result<Converted, Error> {
     conversion.run(Program::Etcd, |exchange| {
         exchange.lock_etcd()?;
-        (conversion.report)("reading the log and the database of etcd");
+        (conversion.report)("reading the etcd WAL and database");
         let (member, log) = exchange.folders();
         let etcd = StoppedEtcd::read(member, EtcdLog::read(log)?)?;
         let import = Import::of(conversion, &etcd);
@@ -76,7 +77,7 @@ fn convert(conversion: &Conversion<'_>, version: Option<&str>) -> Result<Convert
             ));
             if etcd.applied.index.0 < etcd.log.last() {
                 (conversion.report)(
-                    "only a real import checks the effects of the entries after the database",
+                    "only a real import verifies the WAL entries that are not yet applied to the database",
                 );
             }
             return Ok(());
@@ -130,9 +131,9 @@ impl<'a> Import<'a> {
         let (members, term) = (etcd.committed_members.list().len(), log.hard_state.term);
         report(&format!("found {} in term {term}; members: {members}", log.owner));
         let (applied, committed, last) = (etcd.applied.index, etcd.committed.index, log.last());
-        report(&format!("entries: {applied} in the database, {committed} committed, {last} in the log"));
+        report(&format!("entries: {applied} in the database, {committed} committed, {last} in the WAL"));
         if log.is_torn {
-            report("the log ends with an unfinished write, which is dropped");
+            report("discarding an incomplete write at the end of the WAL");
         }
         if etcd.database.has_auth() {
             report(LOGINS);
@@ -142,7 +143,7 @@ impl<'a> Import<'a> {
                 "keys refer to the missing lease {:016x}; they stay until you delete them{}",
                 lease.0,
                 if self.mixed.is_some() {
-                    ", or revoke it after the finish of the move"
+                    ", or revoke it after finalizing the migration"
                 } else {
                     " or revoke it"
                 }

@@ -52,10 +52,10 @@ impl OpenedLog {
         opened: OpenedStore,
         (raised, urls): (Revision, Vec<String>),
     ) -> Result<(), Error> {
-        tracing::warn!(revision = raised.0, "removing all other members, and raising the revision");
+        tracing::warn!(revision = raised.0, "removing all other members and bumping the revision");
         let (own, applied, members) = self.prepare_to_be_alone(&opened)?;
         consensus::continue_alone(&mut self.wal, &mut self.content, applied, members, own)?;
-        let failed = |reason| Error::Stage { stage: "continuing alone", reason };
+        let failed = |reason| Error::Stage { stage: "continuing as a single-member cluster", reason };
         let (store, members) = (opened.store, opened.state.tables.members.clone());
         let mut applier =
             Applier::new(opened.state, applied).with_etcd(etcd_settings(config, &self.data_dir.store()));
@@ -118,7 +118,7 @@ impl OpenedLog {
         tracing::warn!(
             index = applied.index.0,
             revision = opened.state.keyspace.revision().0,
-            "the raft log was gone, so a new one was created; acknowledged writes after this revision are lost"
+            "the WAL was missing, so a new one was created; acknowledged writes after this revision are lost"
         );
         Ok(())
     }

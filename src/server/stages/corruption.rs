@@ -65,7 +65,7 @@ async fn run_until_stop(checks: &CorruptionChecks, mark: DivergedMark, may_serve
             tracing::error!(%error, "cannot record that this standby has diverged; wipe it before its next start");
         }
     }
-    tracing::error!(reason, "this standby has stopped its backup, and refuses reads");
+    tracing::error!(reason, "this standby has stopped its backup and rejects reads");
     may_serve.notify_one();
     while progress.is_standby() {
         tokio::time::sleep(standby::CHECK_INTERVAL).await;

@@ -46,7 +46,7 @@ impl MissingMembers {
                 (since, pause) = (Instant::now(), (pause * 2).min(MAX_PAUSE));
                 match self.list() {
                     none if none.is_empty() => {
-                        tracing::warn!("waiting for a leader: all other members can be reached");
+                        tracing::warn!("waiting for a leader: all other members are reachable");
                     }
                     missing => tracing::warn!(missing, "waiting for enough of the other members"),
                 }

@@ -61,7 +61,7 @@ impl RootSetup {
         if next_step(&self.tables.auth.now(), "").is_some() {
             if self.consensus.progress().is_standby() {
                 tracing::warn!(
-                    "authentication is OFF, and a standby cannot turn it on: set {} on the voters",
+                    "authentication is OFF, and a standby cannot enable it: set {} on the voters",
                     self.file.setting
                 );
                 return Ok(());
@@ -70,8 +70,8 @@ impl RootSetup {
         }
         if !self.tables.auth.is_enabled() {
             tracing::warn!(
-                "authentication is OFF although {} is set, because the users of this cluster were changed by hand: run \
-                 etcdctl auth enable, or remove the setting",
+                "authentication is OFF although {} is set, because this cluster's users were changed \
+                 manually: run etcdctl auth enable, or remove the setting",
                 self.file.setting
             );
         }
@@ -88,7 +88,7 @@ impl RootSetup {
                 Err(ConsensusError::Stopped) => return Err(Error::NotReady(ConsensusError::Stopped)),
                 // Another member was faster, or the leader has changed. The state tells what is left.
                 Err(error) => {
-                    tracing::debug!(%error, "a step of the setup of root has failed");
+                    tracing::debug!(%error, "a root user setup step failed");
                     sleep(RETRY_INTERVAL).await;
                 }
             }
@@ -99,10 +99,10 @@ impl RootSetup {
         if root.password == hash
             || self.passwords.is_correct(password, root.password.to_vec()).await == Ok(true)
         {
-            tracing::info!("authentication is on, and root has the password from {setting}");
+            tracing::info!("authentication is enabled with the root password from {setting}");
         } else {
             tracing::warn!(
-                "authentication is on, but root already had another password than the one in {setting}"
+                "authentication is enabled, but root already had a different password from the one in {setting}"
             );
         }
         Ok(())
@@ -111,8 +111,8 @@ impl RootSetup {
     /// Checks that the other members can store users. An old one that connects later is refused until its upgrade.
     async fn check_members(&self) -> Result<(), Error> {
         if self.tables.members.now().mixed().is_some() {
-            let why = "authentication cannot be turned on while members may run etcd; start without this setting, and \
-                       run decklog move finish first";
+            let why = "authentication cannot be enabled while members may be running etcd; start without \
+                 this setting, and run decklog move finish first";
             return Err(refusal(&self.file, why));
         }
         let deadline = Instant::now() + RELEASES_TIMEOUT;

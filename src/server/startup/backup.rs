@@ -33,11 +33,13 @@ pub(in crate::server) enum Error {
     Snapshot(#[from] etcd_files::Error),
     #[error(transparent)]
     Thread(#[from] tokio::task::JoinError),
-    #[error("the other founders restore {0}; give this member the same --backup-to and --restore-from")]
+    #[error(
+        "the other initial members are restoring {0}; set the same --backup-to and --restore-from on this member"
+    )]
     OtherSource(String),
-    #[error("it has no backup, and is no snapshot file")]
+    #[error("it is neither a backup nor a snapshot file")]
     EmptySource,
-    #[error("--restore-point is not a point of it; copy one from decklog restore --dry-run")]
+    #[error("--restore-point is not one of its restore points; copy one from decklog restore --dry-run")]
     WrongPoint,
     #[error("{0}")]
     Doubt(String),
@@ -93,8 +95,8 @@ impl BackupReader {
                     && let Beginning::Source(point) = beginning
                 {
                     tracing::warn!(
-                        "the backup in --restore-from grows; if the founders do not agree, give all \
-                         --restore-point={point}"
+                        "the backup in --restore-from is still growing; if the initial members do not agree, \
+                         start them all with --restore-point={point}"
                     );
                 }
                 (BackupContent::Point(text), MAX_AGE)
@@ -136,7 +138,7 @@ fn examine(config: &Config) -> Result<Option<Beginning>, String> {
     let (flags, founders) = (&config.member.features.restore, config.member.cluster_id.0);
     let place =
         config.member.features.backup.as_ref().map(|backup| backup.location.to_string()).unwrap_or_default();
-    let unusable = |error: Error| format!("the backup in {place} cannot be used: {error}. Correct that");
+    let unusable = |error: Error| format!("the backup in {place} cannot be used: {error}. Fix this error");
     let (own, code) = (Listing::own(config).map_err(unusable)?, flags.code.as_deref());
     let summary = own.as_ref().map(|own| own.summary.clone()).unwrap_or_default();
     if let (Some(own), Some(point)) = (&own, summary.accepted(code)) {
@@ -148,7 +150,7 @@ fn examine(config: &Config) -> Result<Option<Beginning>, String> {
         let (beginning, what) = examine_source(source, founders, &summary).map_err(|error| match error {
             Error::Doubt(doubt) => format!("the backup in {from} is in doubt: {doubt}"),
             error => {
-                format!("--restore-from={from} cannot be used: {error}. Correct that, or remove the flag")
+                format!("--restore-from={from} cannot be used: {error}. Fix this error, or remove the flag")
             }
         })?;
         let needed = format!("source:{}", summary.seal(&beginning.to_string()));
@@ -156,9 +158,9 @@ fn examine(config: &Config) -> Result<Option<Beginning>, String> {
             return Ok(Some(beginning));
         }
         return Err(format!(
-            "both {from} and the backup in {place} have data. To restore that backup, start all founders with \
-             --restore-from-backup and without --restore-from. Or start them with --accept-restore={needed} for \
-             {what}, which loses {}",
+            "both {from} and the backup in {place} have data. To restore that backup, start all initial \
+             members with --restore-from-backup and without --restore-from. Or start them with \
+             --accept-restore={needed} for {what}, which loses {}",
             summary.losses(None)
         ));
     }
@@ -171,17 +173,17 @@ fn examine(config: &Config) -> Result<Option<Beginning>, String> {
         RestoreChoice::Nothing => Ok(None),
         RestoreChoice::Point(point) if flags.takes_newest => Ok(Some(Beginning::Own(point))),
         RestoreChoice::Point(point) => Err(format!(
-            "the backup in {place} has data. To restore {}, start all founders with --restore-from-backup \
-             --expect-data. To begin empty, choose another --backup-to",
+            "the backup in {place} has data. To restore {}, start all initial members with \
+             --restore-from-backup --expect-data. To start empty, use a different --backup-to",
             own.describe(point).map_err(unusable)?
         )),
         RestoreChoice::Doubt { .. } if own.timelines.is_empty() => Err(format!(
-            "the backup in {place} is empty, although --accept-restore names a point. Mount it, or remove that flag \
-             to begin empty"
+            "the backup in {place} is empty, although --accept-restore specifies a restore point. Mount the \
+             backup; to start empty instead, see docs/restore.md#server-restore-flags"
         )),
         RestoreChoice::Doubt { reasons, candidates } => Err(format!(
-            "the backup in {place} is in doubt: {}. {}. A code lasts until the backup changes, so first stop any \
-             cluster that writes there. To begin empty, choose another --backup-to",
+            "the backup in {place} is in doubt: {}. {}. A code is valid only until the backup changes, so \
+             first stop any cluster that writes to it. For alternatives, see docs/restore.md",
             reasons.join("; "),
             own.offer(&candidates, |it| format!("--accept-restore={}", it.code))
         )),
@@ -236,7 +238,9 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
             tracing::warn!(file = %file.display(), digest, revision, raised, "restoring a snapshot");
             let state = Restore::open(file, Some(raised.saturating_sub(revision)))?;
             if !state.missing_leases().is_empty() {
-                tracing::warn!("keys of the snapshot name missing leases, which get the longest TTL");
+                tracing::warn!(
+                    "keys in the snapshot refer to missing leases, which are given the maximum TTL"
+                );
             }
             server::restore_replacing(config, &replaces, |store, position, members| {
                 state.fill(store, position, members).map_err(Error::from)
@@ -245,7 +249,7 @@ fn restore(config: &Config, text: &str) -> Result<(), Error> {
         }
     };
     if let Some(Err(error)) = own.map(|own| own.archive.note_restore(raised)) {
-        tracing::warn!(%error, "cannot note the restore in the backup; another restore could repeat its revisions");
+        tracing::warn!(%error, "cannot record the restore in the backup; another restore could reuse its revisions");
     }
     Ok(())
 }
@@ -259,7 +263,7 @@ fn restore_point(
 ) -> Result<i64, Error> {
     let replay = archive.replay_point(point)?;
     let (date, age) = (shown_time(replay.moment.time), distance(replay.moment.time, records::now()));
-    tracing::warn!(%point, date, age, keys = replay.keys(), "restoring a point of the backup");
+    tracing::warn!(%point, date, age, keys = replay.keys(), "restoring from the backup");
     server::restore_replacing(config, replaces, |store, position, members| {
         let state = (archive, &replay, point.raised);
         server::fill_from_backup(state, store, position, members, &|_| {}).map_err(Error::from)
@@ -317,17 +321,17 @@ impl Listing {
 
     fn offer(&self, candidates: &[RestoreCandidate], flag: fn(&RestoreCandidate) -> String) -> String {
         if candidates.is_empty() {
-            return "No point can be restored. Correct that, or save the rest with decklog restore --rescue \
-                    --from TARGET --timeline N --to-snapshot FILE, and start all founders with --restore-from=FILE"
+            return "No point can be restored. Repair the backup if possible; to salvage it with decklog restore \
+                 --rescue, see docs/restore.md#a-damaged-backup"
                 .to_owned();
         }
         let offers = candidates.iter().map(|it| match self.describe(it.point) {
             Ok(what) => {
                 format!("{} for {what}, which loses {}", flag(it), self.summary.losses(Some(it.point)))
             }
-            Err(error) => format!("not the point {}, because {error}", it.point),
+            Err(error) => format!("restore point {} is unusable because {error}", it.point),
         });
-        format!("Start all founders with one of these: {}", offers.collect::<Vec<_>>().join("; "))
+        format!("Start all initial members with one of these: {}", offers.collect::<Vec<_>>().join("; "))
     }
 }
 

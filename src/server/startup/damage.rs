@@ -64,8 +64,7 @@ impl Startup {
                 self.wait(&format!("{cause}. This member keeps its data, because {reason}")).await;
                 return Ok(());
             }
-            self.status
-                .wait_because(&format!("{cause}. This member is fetching a snapshot from another one"));
+            self.status.wait_because(&format!("{cause}. This member is fetching a snapshot from a peer"));
             self.damage = None;
             set_store_aside(&log, cause, is_empty)?;
             room.map_or(Ok(()), |bytes| log.data_dir.delete_lost_stores(bytes))?;
@@ -83,7 +82,7 @@ impl Startup {
         if file.read().is_none()
             && let Err(error) = self.store_notes().await.and_then(|()| Ok(file.write(0)?))
         {
-            tracing::warn!(%error, "cannot save the notes of the start");
+            tracing::warn!(%error, "cannot save the startup state");
         }
     }
 
@@ -116,15 +115,12 @@ pub(in crate::server) fn note_damage(config: &Config, error: &Error) -> bool {
         if is_known || view.members.len() <= 1 {
             return Ok(false);
         }
-        tracing::error!(
-            cause = damage.cause,
-            "the data of this member is damaged; starting again, to repair it"
-        );
+        tracing::error!(cause = damage.cause, "this member's data is corrupt; restarting to repair it");
         (notes.own.member, notes.own.damage) = (view.own, Some(damage));
         write_notes(config, &notes).map(|()| true)
     };
     note().unwrap_or_else(|error: Error| {
-        tracing::warn!(%error, "cannot save the notes of the start");
+        tracing::warn!(%error, "cannot save the startup state");
         false
     })
 }

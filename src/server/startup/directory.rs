@@ -55,7 +55,7 @@ impl Startup {
         }
         match (self.store_notes().await, step) {
             (Err(error), NextStep::Serve | NextStep::RepairStore { .. }) => {
-                tracing::warn!(%error, "cannot save the notes of the start");
+                tracing::warn!(%error, "cannot save the startup state");
                 Ok(())
             }
             (stored, _) => stored,
@@ -86,7 +86,7 @@ impl Startup {
             Ok(read) => read,
             Err(Error::Removed(id)) => (ClusterView { removed: vec![id.0], ..own.view }, unknown),
             Err(error) => {
-                tracing::warn!(%error, "cannot tell how new the data of this member is");
+                tracing::warn!(%error, "cannot determine how recent this member's data is");
                 (own.view, unknown)
             }
         };
@@ -100,7 +100,7 @@ impl Startup {
         let member = self.decider.notes.own.member;
         let kept = self.locked()?.set_aside(member, covered_by)?;
         let cluster_has_all_writes = covered_by.is_some();
-        tracing::warn!(kept = %kept.display(), cluster_has_all_writes, "set the data of the removed member aside");
+        tracing::warn!(kept = %kept.display(), cluster_has_all_writes, "moved the removed member's data aside");
         self.examined = None;
         Ok(())
     }

@@ -19,11 +19,11 @@ pub(super) fn warn_if_contradicted(config: &Config, log: &OpenedLog, store: &Ope
     let ([own], []) = (members.as_slice(), removed.as_slice()) else { return };
     let stored: Vec<_> = own.urls.iter().map(|url| format!("{}={url}", own.name)).collect();
     tracing::warn!(
-        "{} is ignored, and this member serves alone: the list has {}, but the data is that of a cluster that has only \
-         ever had {}. To form the listed cluster, stop all members that log this. Then move away all that their \
-         data directories and any --wal-dir contain, and start them again. That cluster is empty, so if you need \
-         these keys, first save a snapshot, and restore it on all listed members: see docs/restore.md. To stay alone, \
-         remove the others from the list",
+        "{} is ignored, and this member serves alone: the list has {}, but the data belongs to a cluster that \
+         has only ever had {}. To bootstrap the listed cluster, stop all members that log this, move aside \
+         the contents of their data directories and any --wal-dir, and restart them. The new cluster is \
+         empty, so if you need these keys, first save a snapshot and restore it on all listed members: see \
+         docs/restore.md. To keep a single member, remove the others from the list",
         ignored.setting,
         ignored.text,
         stored.join(",")

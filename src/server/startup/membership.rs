@@ -19,10 +19,11 @@ impl Startup {
     pub(super) async fn found(&mut self, plan: &FoundingPlan) -> Result<Option<Opening>, Error> {
         let identity = self.identity(plan.cluster(), &plan.founders);
         let Some(point) = plan.point.clone() else { return Ok(Some(Opening::New(identity))) };
-        self.status.wait_because(&format!("this member is restoring the point {point} of the backup"));
+        self.status
+            .wait_because(&format!("this member is recovering to restore point {point} from the backup"));
         if let Err(error) = self.backup.restore(&self.config, identity, point).await {
             VacantDirectory::discard_restore(&self.config)?;
-            self.wait(&format!("the restore has failed, and will be repeated: {error}")).await;
+            self.wait(&format!("the restore failed and will be retried: {error}")).await;
             return Ok(None);
         }
         tracing::info!("restored the backup");
@@ -36,9 +37,9 @@ impl Startup {
         let urls = self.decider.report().urls;
         let what = match request {
             JoinRequest::Remove(id) if view.member(id).is_some_and(|it| it.has_any(&urls)) => {
-                format!("remove the old id {id:x} of this member")
+                format!("remove this member's old ID {id:x}")
             }
-            JoinRequest::Remove(id) => format!("remove the silent learner {id:x}"),
+            JoinRequest::Remove(id) => format!("remove the unresponsive learner {id:x}"),
             JoinRequest::Add(_) => "add this member as a learner".to_owned(),
         };
         match start::request_change(view, &urls, request, &self.tls).await {
@@ -49,7 +50,7 @@ impl Startup {
             Err(error) => {
                 let remedy = match view.own {
                     0 => "If the leader runs etcd, use etcdctl member remove, and member add --learner",
-                    _ => "If that lasts, start the voters that are down",
+                    _ => "If this persists, start the voters that are down",
                 };
                 self.wait(&format!("the cluster has yet to {what}: {error}. {remedy}")).await;
             }

@@ -22,7 +22,7 @@ pub(super) fn read_notes(config: &Config) -> Result<Option<StartNotes>, Error> {
     match read(config)? {
         NotesFile::Intact(notes) => return Ok(Some(*notes)),
         NotesFile::Missing => {}
-        NotesFile::Damaged(error) => tracing::warn!(error, "ignoring the damaged file member/auto.json"),
+        NotesFile::Damaged(error) => tracing::warn!(error, "ignoring the corrupt file member/auto.json"),
     }
     Ok(None)
 }
@@ -58,7 +58,7 @@ fn read(config: &Config) -> Result<NotesFile, Error> {
     };
     let Some(text) = bytes.as_deref().map(String::from_utf8_lossy) else { return Ok(NotesFile::Missing) };
     if text.rsplit_once(CHECKSUM_FIELD).is_some_and(|(fields, _)| sealed(fields) != text.trim_end()) {
-        return Ok(NotesFile::Damaged("its checksum is wrong".to_owned()));
+        return Ok(NotesFile::Damaged("checksum mismatch".to_owned()));
     }
     Ok(serde_json::from_str(&text)
         .map_or_else(|error| NotesFile::Damaged(error.to_string()), NotesFile::Intact))

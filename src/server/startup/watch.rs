@@ -79,6 +79,6 @@ impl Startup {
 
     async fn try_to_store_notes(&mut self) -> bool {
         let stored = if self.status.is_auto() { self.store_notes().await } else { Ok(()) };
-        stored.inspect_err(|error| tracing::warn!(%error, "cannot save the notes of the start")).is_ok()
+        stored.inspect_err(|error| tracing::warn!(%error, "cannot save the startup state")).is_ok()
     }
 }

@@ -106,14 +106,14 @@ impl Vectors {
         };
         let with_code = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
         let seconds = extensive.then(|| {
-            let options = HistogramOpts::new("grpc_server_handling_seconds", "RPCs from start to end");
+            let options = HistogramOpts::new("grpc_server_handling_seconds", "RPC handling latency");
             let vector = HistogramVec::new(options, &labels).expect("constant names");
             registry.register(Box::new(vector.clone())).expect("each name is registered once");
             vector
         });
         Self {
-            started: counter("grpc_server_started_total", "RPCs begun", &labels),
-            handled: counter("grpc_server_handled_total", "RPCs ended, by code", &with_code),
+            started: counter("grpc_server_started_total", "RPCs started", &labels),
+            handled: counter("grpc_server_handled_total", "RPCs completed, by status code", &with_code),
             received: counter("grpc_server_msg_received_total", "Messages received", &labels),
             sent: counter("grpc_server_msg_sent_total", "Messages sent", &labels),
             seconds,

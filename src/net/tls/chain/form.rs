@@ -46,12 +46,15 @@ pub(super) fn check(certificate: &X509Certificate<'_>) -> Result<(), Flaw> {
         X509Version::V1 | X509Version::V2 => extensions.is_empty(),
         version => version == X509Version::V3,
     };
-    demand(fits_version, "its version does not fit its contents")?;
-    demand(certificate.signature == certificate.signature_algorithm, "it names two signature algorithms")?;
+    demand(fits_version, "its version does not match its contents")?;
+    demand(
+        certificate.signature == certificate.signature_algorithm,
+        "it specifies two different signature algorithms",
+    )?;
     let mut attributes =
         certificate.subject().iter_attributes().chain(certificate.issuer().iter_attributes());
     demand(attributes.all(is_text), "its subject or issuer has an invalid string")?;
-    demand(are_distinct(extensions.iter().map(|extension| &extension.oid)), "it has an extension twice")?;
+    demand(are_distinct(extensions.iter().map(|extension| &extension.oid)), "it has a duplicate extension")?;
     demand(extensions.iter().all(is_readable), "one of its extensions is invalid")
 }
 

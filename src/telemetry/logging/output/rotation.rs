@@ -60,7 +60,7 @@ impl Rotation {
     pub(super) fn move_aside(&self) -> io::Result<u32> {
         let metadata = fs::symlink_metadata(&self.files.path)?;
         if !metadata.is_file() {
-            return Err(io::Error::other("it is a link, a pipe or a device; name the file itself"));
+            return Err(io::Error::other("it is a link, a pipe or a device; specify a regular file"));
         }
         let mut time = self.files.now();
         while ["", COMPRESSED].iter().any(|suffix| self.files.path_at(time, suffix).exists()) {

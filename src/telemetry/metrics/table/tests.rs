@@ -8,15 +8,15 @@ pub(super) type MetricRow = (&'static str, &'static str, &'static [&'static str]
 const INTRODUCTION: &str = "\
 # Metrics
 
-<!-- Made from src/telemetry/metrics/table.rs by: DECKLOG_WRITE_DOCS=1 cargo test --lib metrics_document -->
+<!-- Generated from src/telemetry/metrics/table.rs by: DECKLOG_WRITE_DOCS=1 cargo test --lib metrics_document -->
 
-`/metrics` has etcd's metrics under etcd's names, so its dashboards and alerts keep working. This page lists the metrics that Decklog adds.
-[deploy/alerts.yaml](../deploy/alerts.yaml) has alert rules for both kinds, and [Troubleshooting](troubleshooting.md#alerts) says what to do when one fires.
+`/metrics` exposes etcd's metrics under the same names, so existing dashboards and alerts keep working. This page lists the metrics that Decklog adds.
+[deploy/alerts.yaml](../deploy/alerts.yaml) has alerting rules for both, and [Troubleshooting](troubleshooting.md#alerts) explains what to do when one fires.
 
-`etcd_server_proposals_committed_total` and `etcd_server_proposals_applied_total` are raft indexes. Decklog puts concurrent writes into one entry, so they count batches, and their rates are lower than in etcd.
-For the rate of writes, use `etcd_mvcc_put_total` or `grpc_server_handled_total`. Never derive `--bump-revision` from an index, which can be far below the revision.
+`etcd_server_proposals_committed_total` and `etcd_server_proposals_applied_total` are raft indexes. Decklog combines concurrent writes into one entry, so they count batches, and their rates are lower than in etcd.
+For the write rate, use `etcd_mvcc_put_total` or `grpc_server_handled_total`. Never derive `--bump-revision` from an index, which can be far below the revision.
 
-| metric | type | labels | meaning |
+| metric | type | labels | description |
 | --- | --- | --- | --- |
 ";
 
@@ -25,16 +25,16 @@ const LABELS: &str = "
 
 | label | values |
 | --- | --- |
-| `certificate` | the name of the flag that gives the certificate |
+| `certificate` | the flag that specifies the certificate |
 | `check` | `start`, `periodic` or `compaction`: [when the members compared their data](cluster.md#compare-the-data) |
-| `kind` | `live` or `history` for bytes; `read` or `write` for calls |
-| `pool` | one of the [pools of memory](sizing.md#memory-pools) |
+| `kind` | `live` or `history` for bytes; `read` or `write` for requests |
+| `pool` | one of the [memory pools](sizing.md#memory-pools) |
 | `prefix` | a child of `--metrics-prefix`. [Without that flag](prefix-quotas.md#api-and-metrics), these metrics are absent |
-| `To` | the id of a member, in hexadecimal |
+| `To` | a member ID in hexadecimal |
 
-## Metrics of etcd that stay at zero
+## etcd metrics that are always zero
 
-They describe bbolt's pages, etcd's snapshot files and its v2 store, which Decklog does not have.
+These describe bbolt's pages, etcd's snapshot files and its v2 store, which Decklog does not have.
 
 ";
 
