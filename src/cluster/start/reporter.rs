@@ -64,7 +64,8 @@ impl Reporter {
         let reason = self.status.is_auto().then(|| self.status.reason())?;
         reason.or_else(|| match self.members.get(self.identity.member) {
             Some(own) if own.is_learner && !own.is_standby() => {
-                let text = "this member is a learner, and will vote when it is in sync, unless --promote-when-ready=false";
+                let text = "this member is a learner, and will be promoted once it is in sync, unless \
+                    --promote-when-ready=false";
                 Some(text.to_owned())
             }
             Some(_) => None,

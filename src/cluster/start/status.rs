@@ -12,7 +12,7 @@ use super::survey::caller_in;
 use crate::base::systemd;
 use crate::cluster::peers::keep_callers;
 
-const STARTING: &str = "this member is opening its data, or waits for a leader and its data";
+const STARTING: &str = "this member is opening its data, or waiting to sync with a leader";
 /// An unchanged reason is logged again after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 

@@ -157,7 +157,9 @@ async fn ask(
     match answer.status() {
         StatusCode::OK => serde_json::from_slice(answer.body())
             .map_err(|error| format!("this is not the peer port of a member: {error}")),
-        StatusCode::NOT_FOUND if asked.is_of_service => Err("it runs etcd or an earlier release".to_owned()),
+        StatusCode::NOT_FOUND if asked.is_of_service => {
+            Err("it runs etcd or an older Decklog version".to_owned())
+        }
         StatusCode::NOT_FOUND => {
             let known = peers::ask_members(std::slice::from_ref(&asked.place), tls).await;
             Ok(of_earlier_release(&asked.place, known.map_err(|error| error.to_string())?))

@@ -5,112 +5,119 @@ use super::report::{ClusterView, ListedMember, MemberReport};
 use crate::backup::shown_time;
 use crate::config::{DRILL, MOVED, RESUME_PREFIX};
 
-const EMPTY_IT: &str = "stop this member, move its data away, and start it with an empty data directory";
-const LAST_RESORT: &str = "If no member has intact data, restore a backup, or run decklog rescue";
+const EMPTY_IT: &str = "stop this member, move its data aside, and start it with an empty data directory";
+const LAST_RESORT: &str = "If no member has intact data, see docs/disasters.md";
+const WRONG_VOLUME: &str = "docs/lost-member.md#wrong-volume-or-address";
 const HOLDS: &str = "the data directory holds the member";
 const NO_MAJORITY: &str = "the cluster has no majority";
 const NO_PROMOTION: &str = "etcdctl member promote cannot work without a quorum";
-pub(super) const CONTINUED_ALONE: &str = "has continued without it, by --continue-alone";
-pub(super) const HAD_ITS_PLACE: &str = "was serving other data in its place";
+pub(super) const CONTINUED_ALONE: &str = "was recovered without it using --continue-alone";
+pub(super) const HAD_ITS_PLACE: &str = "was serving different data in its place";
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub(crate) enum Wait {
     // Split brain
     #[error(
         "split brain: this member has stopped serving, because the cluster of {others} {deed}. Its own data is \
-        untouched: {own}. It may have writes that the other side lacks. To keep the other side, as is usual, \
-        {EMPTY_IT} and the flags of that cluster. To keep this side instead, you need a majority of its members with \
-        their old data. Then stop all members of the other side (of {others}, and any that have joined it), and \
+        untouched: {own}. It may have writes that the other side lacks. To keep the other side (the usual choice), \
+        see docs/split-brain.md#keep-a-running-side. To keep this side, which requires a majority of its members \
+        with their data, stop all members of the other side (of {others}, and any that have joined it), and \
         restart this member with --resume={RESUME_PREFIX}{code:016x}"
     )]
     Yielded { others: String, deed: &'static str, own: String, code: u64 },
     #[error(
-        "split brain: this member has no leader, and another cluster serves other data in its place. The log \
-        compares both sides. To keep this side, start its missing members, and stop the members of the other side \
-        (of {0}) or block their peer URLs. To keep the other side, {EMPTY_IT} and the flags of that cluster"
+        "split brain: this member has no leader, and another cluster serves different data in its place. Compare \
+        both sides in the log. To keep this side, start its missing members, and stop the members of the other \
+        side (of {0}) or block their peer URLs. To keep the other side, see \
+        docs/split-brain.md#keep-a-running-side"
     )]
     RivalLeads(String),
     #[error(
-        "the cluster of {0} says that it has removed this member, but too few of the earlier members confirm \
-        that. It could be a copy that was started with --force-new-cluster, so this member keeps its data. If it is \
-        a copy, stop it, and start the real members. If the removal is right, {EMPTY_IT}"
+        "the cluster of {0} reports that it has removed this member, but too few of the previous members confirm \
+        it. It could be a copy that was started with --force-new-cluster, so this member keeps its data. If it is \
+        a copy, stop it, and start the real members. If the removal was intended, {EMPTY_IT}"
     )]
     UnprovenRemoval(String),
 
     // No leader
     #[error(
-        "enough members answer, but they have not elected a leader yet. If that lasts, check that all members \
+        "a quorum is reachable, but has not elected a leader yet. If this persists, check that all members can \
         reach each other's peer URLs, and restart this member if its address has changed"
     )]
     Electing,
-    #[error("this member waits for the data of the leader. If that lasts, the leader's log says why")]
+    #[error(
+        "this member is waiting for a snapshot from the leader. If this persists, check the leader's log"
+    )]
     FirstSnapshot,
     #[error(
-        "the others have a leader, but this member is not in sync with it. If that lasts, check that they reach \
-        it at {listed}. If its address has changed, run etcdctl member update {id:x} --peer-urls={urls}"
+        "the cluster has a leader, but this member is not in sync with it. If this persists, check that its peers \
+        can reach it at {listed}. If its address has changed, run etcdctl member update {id:x} --peer-urls={urls}"
     )]
     OutOfSync { listed: String, id: u64, urls: String },
     #[error("{NO_MAJORITY}: {missing}. Wait until {name} has opened its data. If it cannot, stop {name}")]
     MateOpens { missing: String, name: String },
-    #[error("{NO_MAJORITY}: {missing}. First choose a side of the split brain, as the log of {name} says")]
+    #[error("{NO_MAJORITY}: {missing}. Resolve the split brain first, as described in the log of {name}")]
     MateYielded { missing: String, name: String },
     #[error(
-        "{NO_MAJORITY}: {0}. No member that answers has the data of the cluster. Bring one back. If all are lost \
-        for good, {EMPTY_IT}"
+        "{NO_MAJORITY}: {0}. No reachable member has the cluster's data. Bring back one that does. If all are \
+        permanently lost, {EMPTY_IT}"
     )]
     NoSurvivor(String),
     #[error(
-        "{NO_MAJORITY}: {missing}. Bring these members back with their data, which loses nothing. Only if they \
-        are lost for good, make sure that they stay off, and {remedy}"
+        "{NO_MAJORITY}: {missing}. Bring these members back with their data to recover without loss. Only if they \
+        are permanently lost, make sure that they stay down, and {remedy}"
     )]
     NoMajority { missing: String, remedy: String },
     #[error(
-        "--continue-alone acts when no member has written to the backup for 70 seconds, because the missing \
-        members may only be cut off from this one. Wait for that"
+        "--continue-alone is waiting until no member has written to the backup for 70 seconds, because the missing \
+        members may only be partitioned from this one"
     )]
     WatchingBackup,
     #[error(
-        "the other members do not answer, but still write the backup. Repair the network or the certificates. \
-        If a copy of this cluster writes there, stop that copy"
+        "the other members are unreachable, but still write the backup. Repair the network or the certificates. If \
+        a copy of this cluster writes there, stop that copy"
     )]
     BackupGrows,
     #[error(
-        "with --initial-cluster-state=auto, --force-new-cluster is only for a lost raft log: a flag that stays \
-        set would discard the other members at each start. Remove it. After the loss of a majority, the log names a \
-        code for --continue-alone"
+        "with --initial-cluster-state=auto, --force-new-cluster is only for a lost WAL: if left set, it would \
+        remove the other members at every start. Remove the flag. To recover from quorum loss, use the \
+        --continue-alone code from the log"
     )]
     ForceWithLog,
     #[error(
-        "--force-new-cluster is refused, because another member has answered with the cluster's data. Remove the \
-        flag, {EMPTY_IT}. If all others have been lost since, start it once with --initial-cluster-state=new instead"
+        "--force-new-cluster is refused, because another member has responded with the cluster's data. Remove the \
+        flag, {EMPTY_IT}. If all others have been lost since, start it once with --initial-cluster-state=new \
+        instead"
     )]
     ForceRefused,
-    #[error(
-        "--force-new-cluster does not act yet. Wait until {0} has opened its data. If it cannot, stop {0}"
-    )]
+    #[error("--force-new-cluster is deferred. Wait until {0} has opened its data. If it cannot, stop {0}")]
     ForceDeferred(String),
 
     // The directory or the process is in the wrong place
     #[error(
-        "{HOLDS} {0}. That member runs, so this is a copy. Mount this host's volume. If it has none, {EMPTY_IT}"
+        "{HOLDS} {0}. That member is running, so this is a copy. Mount this host's volume, or see {WRONG_VOLUME}"
     )]
     ClonedVolume(String),
     #[error(
-        "{HOLDS} {found}. Start it at its old URL. If its address has changed, run etcdctl member update {id:x} \
-        --peer-urls={urls} for its cluster. If this is the wrong volume, mount the right one, or {EMPTY_IT}"
+        "{HOLDS} {found}. Start it at its old URL or, if its address has changed, run etcdctl member update {id:x} \
+        --peer-urls={urls} against its cluster. For other causes, see {WRONG_VOLUME}"
     )]
     ChangedAddress { found: String, id: u64, urls: String },
     #[error(
-        "{HOLDS} {found}. Give each member its own volume. If this one is only a copy, {EMPTY_IT}. If that member \
-        has moved here, run etcdctl member update {id:x} --peer-urls={urls}"
+        "{HOLDS} {found}. Give each member its own volume or, if that member has moved here, run etcdctl member \
+        update {id:x} --peer-urls={urls} instead. For other causes, see {WRONG_VOLUME}"
     )]
     WrongVolume { found: String, id: u64, urls: String },
     #[error(
-        "{HOLDS} that has begun to continue alone at {0}. Start it once with that value in \
+        "{HOLDS} that began a --continue-alone recovery at {0}. Start it once with that value in \
         --initial-advertise-peer-urls. If this is only a copy, {EMPTY_IT}"
     )]
     ForcedElsewhere(String),
-    #[error("{0}. If you want to use the data here instead, note that {1}")]
+    #[error(
+        "{place}. Before you use this data here instead, note that {loss}",
+        place = without_quorum(.0),
+        loss = .1
+    )]
     Both(Box<Wait>, Box<Wait>),
     #[error(
         "another process has answered at this member's peer URL, so this one may be a copy of a member that is \
@@ -119,34 +126,36 @@ pub(crate) enum Wait {
     Twin,
 
     // Damage. Each text begins with its cause.
-    #[error("{0}: empty its data directory and start it with --rejoin")]
+    #[error("{0}: wipe its data directory and start it with --rejoin")]
     OutdatedLog(String),
     #[error(
-        "{0}. The fault may have passed. Unless the others have a leader soon, this member reads its data again"
+        "{0}. The fault may be transient. This member will reread its data unless its peers elect a leader soon"
     )]
     PassingFault(String),
     #[error(
-        "{0}, so this member cannot tell whether a split brain had stopped it. It serves when other members have a \
-        leader. If no other cluster has replaced this one, start it once with --initial-cluster-state=existing instead"
+        "{0}, so this member cannot tell whether a split brain had stopped it. It will serve once its peers have a \
+        leader. If no other cluster has replaced this one, start it once with --initial-cluster-state=existing \
+        instead"
     )]
     LostNotes(String),
     #[error(
-        "{0}. This member may have lost votes, so it keeps its data, and is replaced when the others have a leader. \
-        Start them, and follow the advice in their logs. If they run etcd or Decklog 0.2.0, {EMPTY_IT}. {LAST_RESORT}"
+        "{0}. This member may have lost votes, so it keeps its data until its peers have a leader and can replace \
+        it. Start them, and check their logs. If they run etcd or Decklog 0.2.0, {EMPTY_IT}. {LAST_RESORT}"
     )]
     DamagedLog(String),
     #[error(
-        "{0}. This member keeps its data until another one can provide a snapshot. Start the others. {LAST_RESORT}"
+        "{0}. This member keeps its data until a peer can provide a snapshot. Start the other members. \
+         {LAST_RESORT}"
     )]
     DamagedStore(String),
     #[error(
-        "{0}. The cluster knows this member at another place, so this may be a copy. Mount the right volume, or \
-        {EMPTY_IT}"
+        "{0}. This member is registered under another URL, so this may be a copy. Mount the right volume, or see \
+        {WRONG_VOLUME}"
     )]
     DamagedCopy(String),
     #[error(
-        "{cause}. The disk keeps failing: after {repairs} repairs in a day, the next one waits {minutes} minutes. \
-        Replace the disk. To join at once while the others have a leader, {EMPTY_IT}"
+        "{cause}. The disk keeps failing: after {repairs} repairs in a day, the next one is delayed by {minutes} \
+        minutes. Replace the disk. To rejoin immediately while the cluster has a leader, {EMPTY_IT}"
     )]
     FailingDisk { cause: String, repairs: usize, minutes: u64 },
 
@@ -154,49 +163,49 @@ pub(crate) enum Wait {
     #[error("{0}")]
     Contradiction(String),
     #[error(
-        "this member was removed, and keeps its data until a cluster wants it; no cluster answers: {0}. Start the \
-        members that are down. If their data is lost for good, {EMPTY_IT}"
+        "this member was removed, and keeps its data until it can rejoin; no cluster responds: {0}. Start the \
+        members that are down. If their data is permanently lost, {EMPTY_IT}"
     )]
     Removed(String),
     #[error(
-        "--initial-cluster does not name this member, so it can only join; no cluster answers: {0}. Start the \
+        "--initial-cluster does not list this member, so it can only join; no cluster responds: {0}. Start the \
         members that are down"
     )]
     NoFounder(String),
     #[error(
-        "no cluster answers, and a new one begins only when all members say that they are empty: {0}. Start \
-        those that are down. To give one up with its data, start it with an empty data directory"
+        "no cluster responds, and bootstrap requires all members to confirm that they are empty: {0}. Start the \
+        members that are down. If a member's data is lost, start it with an empty data directory"
     )]
     MayHaveData(String),
     #[error(
-        "all founders are empty and find nothing to restore, but --expect-data is set, or --accept-restore is. \
-        Mount their volumes or the backup. To start empty, unset these flags. In the chart, unset expectData, \
-        takeOver and restore.code, and delete the pods"
+        "all initial members are empty and there is nothing to restore, but --expect-data is set (or \
+        --accept-restore). Mount their volumes or the backup. To start empty, unset these flags (with Helm, unset \
+        expectData, takeOver and restore.code, and delete the pods)"
     )]
     ExpectsData,
     #[error(
         "a restore into this data directory was interrupted, and now there is nothing to restore. Start all \
-        founders with the flags and the backup of that restore. To start empty instead, {EMPTY_IT}"
+        initial members with the flags and backup used for that restore. To start empty instead, {EMPTY_IT}"
     )]
     InterruptedRestore,
-    #[error("all founders are empty, but {0}")]
+    #[error("all initial members are empty, but {0}")]
     CannotFound(String),
 
     // Joining
     #[error(
-        "split brain: the members belong to two clusters, one with {0} and one with {1}. This member cannot know \
-        which to join. Stop the wrong one, or remove its URLs from --initial-cluster"
+        "split brain: the members belong to two clusters, one with {0} and one with {1}. This member cannot \
+        determine which to join. Stop the wrong one, or remove its URLs from --initial-cluster"
     )]
     TwoClusters(String, String),
     #[error(
-        "{name} has the data of a member at {listed}, but does not answer there. If that is the right volume, \
+        "{name} has the data of a member at {listed}, but does not respond there. If that is the right volume, \
         correct that member's URL with etcdctl member update {id:x} --peer-urls={urls}. Otherwise give it its own \
         volume, or an empty one"
     )]
     UnreachableVoter { name: String, listed: String, id: u64, urls: String },
     #[error(
-        "the cluster has the size {size}, so it does not want {name}. This member stays idle: stop it, or raise \
-        the size with decklog resize"
+        "the cluster size is {size}, which excludes {name}. This member stays idle: stop it, or increase the size \
+        with decklog resize"
     )]
     Unwanted { name: String, size: u32 },
     #[error(
@@ -210,13 +219,13 @@ pub(crate) enum Wait {
     )]
     NameTaken { name: String, urls: String, id: u64 },
     #[error(
-        "the cluster takes no further learner until {names} votes. A learner that stays silent is removed. If it is \
-        meant to stay a learner, stop it, and run etcdctl member remove {id:x}, which needs no restart of a voter. \
-        Raise --max-learners on all members before you add it again"
+        "the cluster cannot accept another learner until {names} is promoted. An unresponsive learner is removed \
+        automatically. If it is meant to stay a learner, stop it, and run etcdctl member remove {id:x}, which \
+        requires no voter restart. Raise --max-learners on all members before you add it again"
     )]
     TooManyLearners { names: String, id: u64 },
     #[error(
-        "the data directory has no room for the cluster's {mebibytes} MiB and a log. Enlarge its volume{folders}"
+        "the data directory has no room for the cluster's {mebibytes} MiB and a WAL. Expand its volume{folders}"
     )]
     NoRoom { mebibytes: u64, folders: String },
 
@@ -227,7 +236,7 @@ pub(crate) enum Wait {
     )]
     StandbyIsNew,
     #[error(
-        "--standby cannot bootstrap a cluster, but --initial-cluster names this member. With \
+        "--standby cannot bootstrap a cluster, but --initial-cluster lists this member. With \
         --initial-cluster-state=auto, list only the voters there, on all members"
     )]
     StandbyIsFounder,
@@ -237,13 +246,13 @@ pub(crate) enum Wait {
     )]
     StandbyIsVoter(u64),
     #[error(
-        "the standby {name} takes the only place for a learner, as it does in a cluster with etcd members. Stop it, \
-        run etcdctl member remove {id:x}, and add it again when this member votes"
+        "the standby {name} occupies the only learner slot of a cluster with etcd members. Stop it, run etcdctl \
+        member remove {id:x}, and add it again once this member is a voter"
     )]
     StandbyHasPlace { name: String, id: u64 },
     #[error(
         "this standby has no leader, and {NO_PROMOTION}. Bring the voters back, or repair the network. Only if \
-        they are lost for good, make sure that they stay off, and {}; writes that only they had are then lost",
+        they are permanently lost, make sure that they stay down, and {}; writes that only they had are then lost",
         if *.is_mixed {
             "restore the backup (docs/standby-etcd.md)"
         } else {
@@ -252,9 +261,9 @@ pub(crate) enum Wait {
     )]
     StandbyWithoutLeader { is_mixed: bool },
     #[error(
-        "{flag} is refused, because this member is a standby, and its cluster still has a quorum: the voter at {url} \
-        answers. Forcing a standby can stop the voters. Remove {flag}, and start it with --standby. To rehearse a \
-        recovery, restore the backup instead"
+        "{flag} is refused, because this member is a standby, and its cluster still has a quorum: the voter at \
+        {url} is responding. Forcing a standby can stop the voters. Remove {flag}, and start it with --standby. To \
+        rehearse a recovery, restore the backup instead"
     )]
     StandbyIsForced { flag: &'static str, url: String },
     #[error(
@@ -265,9 +274,19 @@ pub(crate) enum Wait {
     StandbyOfEtcdIsForced(&'static str),
     #[error(
         "this member is a standby, and its --continue-alone code was refused or is outdated. Remove that flag, and \
-        start it with --standby. If the voters are still lost, its log then names a new code"
+        start it with --standby. If the voters are still lost, it then logs a new code"
     )]
     StandbyHasSpentCode,
+}
+
+/// The first half of `Wait::Both`. After an address change, it omits `member update`, which needs a quorum.
+fn without_quorum(misplacement: &Wait) -> String {
+    match misplacement {
+        Wait::ChangedAddress { found, .. } => {
+            format!("{HOLDS} {found}. Start it at its old URL, or see {WRONG_VOLUME}")
+        }
+        other => other.to_string(),
+    }
 }
 
 /// The last resort of `Wait::NoMajority`. `revision` is that of the survivor, and `saved` that of the backup.
@@ -280,15 +299,15 @@ pub(super) fn remedy_for_loss(survivor: &MemberReport, code: &str, revision: i64
     };
     let drill = match survivor.is_misplaced {
         true => format!(
-            "If {name} has only a copy, for a drill, use --continue-alone={code}{DRILL}; that stops no other member"
+            "If {name} is a copy for a drill, use --continue-alone={code}{DRILL} so that no other member stops"
         ),
-        false => format!("If this is only a rehearsal on a copy, add {DRILL} to the code"),
+        false => format!("For a drill on a copy, append {DRILL} to the code"),
     };
     if saved <= revision {
         return format!("{force}. {drill}");
     }
     format!(
-        "restore the backup on emptied members. The backup is newer than {name}: it has revision {saved}, and {name} \
+        "restore the backup on wiped members. The backup is newer than {name}: it has revision {saved}, and {name} \
          has {revision}. If you cannot restore it, {force}. {drill}"
     )
 }
@@ -296,9 +315,9 @@ pub(super) fn remedy_for_loss(survivor: &MemberReport, code: &str, revision: i64
 /// The log line about a rival. It is no wait, because a side with a majority keeps serving.
 pub(super) fn split_brain(rival: &MemberReport, own: &str, other: &str) -> String {
     format!(
-        "split brain: {} answers with other data than this member has. This side: {own}. The other side: {other}. \
-         Decklog cannot merge them, so choose one, and stop the members of the other. If the clusters are unrelated, \
-         take the address of each out of the member list and the --initial-cluster of the other",
+        "split brain: {} has different data from this member. This side: {own}. The other side: {other}. Decklog \
+         cannot merge them. Unless the clusters are unrelated, choose one and stop the members of the other; see \
+         docs/split-brain.md",
         rival.advertised().join(",")
     )
 }

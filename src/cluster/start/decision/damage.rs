@@ -68,7 +68,7 @@ fn resign(facts: &MemberFacts<'_>, cause: String, led: &ClusterView) -> Verdict 
     } else if facts.notes.own.has_resigned {
         request.into()
     } else {
-        let remark = format!("{cause}; this member gives up its id, and joins again");
+        let remark = format!("{cause}; this member will rejoin with a new ID");
         repair(facts, cause, request.after([Change::Resign, Change::Remark(remark)]))
     }
 }

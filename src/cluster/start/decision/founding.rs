@@ -17,7 +17,8 @@ use crate::cluster::start::waits::Wait;
 
 pub(super) fn without_cluster(facts: &Facts<'_>) -> Verdict {
     let obstacles = obstacles(facts, facts.answers);
-    let found = if obstacles.is_empty() { "all others are empty".to_owned() } else { obstacles.join("; ") };
+    let found =
+        if obstacles.is_empty() { "all other members are empty".to_owned() } else { obstacles.join("; ") };
     let is_listening = facts.flags.founders.len() == 1 && facts.round.uptime < LISTENING_TIME;
     let wait = match facts.round.backup {
         _ if facts.notes.removed.is_some() => Wait::Removed(found),
@@ -46,12 +47,13 @@ fn obstacles(facts: &Facts<'_>, answers: &[PeerAnswer]) -> Vec<String> {
         };
         if !empty(answers).any(|(report, ..)| is_meant(report)) {
             let answer = answers.iter().find(|answer| answer.place == url && !answer.is_of_service);
-            let found = answer.map_or("was not asked yet".to_owned(), |answer| describe(facts, answer));
+            let found =
+                answer.map_or("has not been contacted yet".to_owned(), |answer| describe(facts, answer));
             obstacles.push(match founder {
                 Some(founder) => format!("{} at {url} {found}", founder.name),
                 None => format!(
-                    "{url} {found} (no flag names it, but this member has heard of it; to forget it, restart \
-                     this member with an empty data directory)"
+                    "{url} {found} (this member discovered that URL, which is not in its flags; to forget it, \
+                     restart this member with an empty data directory)"
                 ),
             });
         }
@@ -65,15 +67,16 @@ fn obstacles(facts: &Facts<'_>, answers: &[PeerAnswer]) -> Vec<String> {
                 let is_rival =
                     !founders.is_empty() && !facts.flags.founder_urls().any(|url| founders.contains(url));
                 obstacles.extend(
-                    is_rival.then(|| format!("{} has other founders in --initial-cluster", answer.place)),
+                    is_rival
+                        .then(|| format!("{} lists different members in --initial-cluster", answer.place)),
                 );
             }
-            _ => obstacles.push(format!("{} of the service {}", answer.place, describe(facts, answer))),
+            _ => obstacles.push(format!("{} (a service address) {}", answer.place, describe(facts, answer))),
         }
     }
     // Otherwise the list of addresses is too old to be complete.
     if !has_own_address && obstacles.is_empty() && facts.notes.removed.is_none() {
-        obstacles.push(format!("{service} does not lead to this member yet"));
+        obstacles.push(format!("{service} does not resolve to this member yet"));
     }
     obstacles
 }
@@ -101,14 +104,16 @@ fn agree(facts: &Facts<'_>, point: Option<String>) -> Verdict {
     };
     let list = |plan: &FoundingPlan| plan.founders.iter().map(|it| it.urls.clone()).collect::<Vec<_>>();
     let why = match other {
-        Some(other) if list(&other) != list(&plan) => "has another --initial-cluster; give all the same one",
+        Some(other) if list(&other) != list(&plan) => {
+            "has a different --initial-cluster; use the same value on all members"
+        }
         Some(other) if other.token != plan.token => {
-            "has another --initial-cluster-token; give all the same one"
+            "has a different --initial-cluster-token; use the same value on all members"
         }
         Some(other) if other.point != plan.point => {
-            "finds other data in --backup-to; give all the same backup"
+            "sees different data in --backup-to; use the same backup on all members"
         }
-        _ => "has not agreed to a new cluster yet; if that lasts, its log says why",
+        _ => "has not agreed to bootstrap yet; if this persists, check its log",
     };
     Wait::CannotFound(format!("{name} {why}")).into()
 }
@@ -116,17 +121,17 @@ fn agree(facts: &Facts<'_>, point: Option<String>) -> Verdict {
 fn describe(facts: &Facts<'_>, answer: &PeerAnswer) -> String {
     let report = match &answer.report {
         Ok(report) => report,
-        Err(why) => return format!("does not answer ({why})"),
+        Err(why) => return format!("does not respond ({why})"),
     };
     let waits = matches!(report.standing, Standing::Misplaced | Standing::Yielded(_));
     let meaning = report.data().map(|view| (view.cluster, meaning(facts, answer, (report, view))));
     match (&report.holds, meaning) {
         (Holding::Nothing { .. }, _) => {
-            format!("leads to {} with the URL {}", report.name, report.urls.join(","))
+            format!("reaches {}, whose URL is {}", report.name, report.urls.join(","))
         }
         (Holding::Removed, _) => "has the data of a removed member".to_owned(),
         _ if report.may_force => "has the data and is about to continue alone, so wait for it".to_owned(),
-        _ if waits => "has data and waits for an operator, as its log says".to_owned(),
+        _ if waits => "has data and is waiting for an operator (see its log)".to_owned(),
         (_, Some((cluster, Meaning::OtherToken(token)))) => format!(
             "belongs to cluster {cluster:x} with another token (to join that cluster, set \
              --initial-cluster-token to {token:?})"
@@ -137,8 +142,8 @@ fn describe(facts: &Facts<'_>, answer: &PeerAnswer) -> String {
             report.name
         ),
         (_, Some((cluster, Meaning::Doubtful))) => format!(
-            "is {:?} of cluster {cluster:x}, which lists some of the founders (to join that cluster, add this URL \
-             to --initial-cluster; to begin another one, choose another --initial-cluster-token)",
+            "is {:?} of cluster {cluster:x}, which lists some of the initial members (to join that cluster, add \
+             this URL to --initial-cluster; to bootstrap a new one, use a different --initial-cluster-token)",
             report.name
         ),
         _ => "is a member that has not opened or received its data yet".to_owned(),

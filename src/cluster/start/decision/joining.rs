@@ -180,7 +180,7 @@ fn make_room(view: &ClusterView, room: &DiskRoom) -> Option<NextStep> {
         return Some(NextStep::Delete(covered[0].member));
     }
     let remedy = |folder: u64| {
-        format!(", or move removed-{folder:016x} away, which may have writes that the cluster lacks")
+        format!(", or move removed-{folder:016x} elsewhere (it may contain writes that the cluster lacks)")
     };
     let folders = room.aside.iter().map(|folder| remedy(folder.member)).collect();
     is_short.then_some(NextStep::Wait(Wait::NoRoom { mebibytes: view.bytes >> 20, folders }))

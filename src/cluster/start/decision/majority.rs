@@ -88,15 +88,15 @@ fn absence(
     let at_url = reports.iter().find(|it| voter.has_any(&it.urls)).map(|it| (&it.holds, it.data()));
     let why = match (holder, at_url) {
         (Some((Standing::Misplaced, at)), _) => {
-            &format!("has its data at {}, which is not its URL", at.join(" "))
+            &format!("has its data at {}, which is not its registered URL", at.join(" "))
         }
         (Some((Standing::Yielded(_), _)), _) => "has stopped because of a split brain",
         (Some((Standing::WithoutData, _)), _) => "cannot read its data, or has not received it yet",
         (Some(_), _) | (None, Some((Holding::Unopened, None))) => "has not opened or received its data yet",
-        (None, None) => "does not answer",
+        (None, None) => "does not respond",
         (None, Some((Holding::Nothing { .. }, _))) => "has lost its data",
         (None, Some((Holding::Removed, _))) => "was removed",
-        (None, Some(_)) => "is now another member",
+        (None, Some(_)) => "is now a different member",
     };
     format!("{} {why}", voter.label())
 }

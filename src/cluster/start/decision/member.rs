@@ -48,7 +48,7 @@ pub(super) fn leave(facts: &MemberFacts<'_>, successors: &[ListedMember]) -> Ver
         // The directory may come from any cluster, so only the flags say which one to join.
         (notes.cluster, notes.seen) = Default::default();
     }
-    let remark = "this member was removed, and waits until a cluster wants it".to_owned();
+    let remark = "this member was removed, and is waiting to rejoin a cluster".to_owned();
     NextStep::Stop.after([
         Change::BecomeApplicant(Box::new(notes)),
         Change::Remark(remark),

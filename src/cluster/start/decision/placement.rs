@@ -35,8 +35,7 @@ pub(super) fn misplacement(
         return None;
     }
     let (old_urls, urls) = (stored.urls.join(","), flags.urls.join(","));
-    let found =
-        format!("{:?} at {old_urls}, but the flags are those of {:?} at {urls}", stored.name, flags.name);
+    let found = format!("{:?} at {old_urls}, but the flags specify {:?} at {urls}", stored.name, flags.name);
     Some(if mates.iter().any(|(report, view)| view.own == id && report.is_active()) {
         Wait::ClonedVolume(found)
     } else if stored.name == flags.name {

@@ -64,10 +64,10 @@ pub(super) fn explain_or_force(facts: &MemberFacts<'_>) -> Verdict {
         changes: withdrawal(facts, why),
         step: facts.is_running().then_some(NextStep::Wait(wait)),
     };
-    let back = "a majority of the members is back";
+    let back = "a majority of the members is available again";
     let loss = match (majority(own, &reports), split::left_out(facts)) {
         (Majority::Led(led), _) if facts.led.is_some() => return refuse(out_of_sync(facts, led), back),
-        (_, Some(wait)) => return refuse(wait, "a cluster with a leader answers in the place of this one"),
+        (_, Some(wait)) => return refuse(wait, "another cluster with a leader has replaced this one"),
         (Majority::Missing(loss), None) => loss,
         _ => return refuse(Wait::Electing, back),
     };

@@ -1,4 +1,4 @@
-//! The operator of the simulation. He knows only the messages, and does what they say.
+//! The operator of the simulation. He knows only the messages and the pages they link to, and does what they say.
 
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -94,6 +94,9 @@ impl World {
             .as_ref()
             .and_then(|own| own.remembered.iter().find(|it| it.id == own.id).copied());
         let home = holder.map(|seat| seat.address % HOSTS).filter(|home| *home != host);
+        // Without a quorum in sight, the message leaves `member update` to the manual.
+        let moved =
+            id("member update ").or(holder.map(|it| it.id).filter(|_| text.contains("old URL, or see")));
         if home.is_some() && text.contains("volume") && self.hosts[host].shelved.is_some() {
             self.count("volumes returned", host);
             self.return_volume(host);
@@ -104,7 +107,7 @@ impl World {
             let other = self.mount(home, own);
             self.mount(host, other);
         } else if let Some((id, leader)) =
-            id("member update ").filter(is_listed).filter(|_| home.is_none() && holder.is_some()).zip(leader)
+            moved.filter(is_listed).filter(|_| home.is_none() && holder.is_some()).zip(leader)
             && self.data(leader).seats.clone().iter().all(|seat| seat.address != self.hosts[host].address)
         {
             self.count("addresses updated", host);
@@ -125,7 +128,7 @@ impl World {
             self.stop(host);
         } else if text.contains("stop that copy") {
             self.end_serving_clusters();
-        } else if text.contains("has another --initial-cluster;") {
+        } else if text.contains("has a different --initial-cluster;") {
             (0..HOSTS).for_each(|host| self.stop(host));
         } else {
             return false;
@@ -214,11 +217,17 @@ impl World {
     }
 
     fn give_up_data(&mut self, host: usize, text: &str) -> bool {
-        let says_so = ["move its data away", "this member with an empty data"];
+        // Both sections of the manual say to wipe the member.
+        let says_so = [
+            "move its data aside",
+            "this member with an empty data",
+            "#keep-a-running-side",
+            "#wrong-volume-or-address",
+        ];
         let emptied = match words_after(text, " at http://").choose(&mut self.random) {
             _ if says_so.iter().any(|words| text.contains(words)) => host,
             _ if text.contains("its own volume, or an empty one") => number_in(text).expect("a name"),
-            Some(url) if text.contains("To give one up with its data") => {
+            Some(url) if text.contains("If a member's data is lost") => {
                 number_in(url).expect("a number") % HOSTS
             }
             _ => return self.empty_one_cluster(text),

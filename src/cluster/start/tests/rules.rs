@@ -90,8 +90,8 @@ fn founders_with_different_flags_or_backups_wait() {
     assert!(
         matches!(with(settings(1, 2), point("1")), NextStep::Found(plan) if plan.point.as_deref() == Some("1"))
     );
-    assert_waits(&with(settings(1, 2), point("2")), "m-1 finds other data in --backup-to");
-    assert_waits(&with(settings(1, 2), BackupContent::Nothing), "m-1 finds other data in --backup-to");
+    assert_waits(&with(settings(1, 2), point("2")), "m-1 sees different data in --backup-to");
+    assert_waits(&with(settings(1, 2), BackupContent::Nothing), "m-1 sees different data in --backup-to");
     assert_waits(&with(settings(1, 3), point("1")), "m-1 has not agreed");
     let token = "other".to_owned();
     assert_waits(&with(StartFlags { token, ..settings(1, 2) }, point("1")), "--initial-cluster-token");
@@ -107,8 +107,11 @@ fn lone_founders_behind_one_service_wait() {
         )
     };
     assert!(matches!(settle(vec![lone(0)]), NextStep::Found(_)));
-    assert_waits(&settle(vec![lone(0), lone(1)]), "has other founders");
-    assert_waits(&decide(&mut lone(0).0, &[], &BackupContent::Nothing), "does not lead to this member yet");
+    assert_waits(&settle(vec![lone(0), lone(1)]), "lists different members");
+    assert_waits(
+        &decide(&mut lone(0).0, &[], &BackupContent::Nothing),
+        "does not resolve to this member yet",
+    );
 }
 
 #[test]
@@ -202,7 +205,7 @@ fn a_joining_member_removes_a_silent_learner_but_no_standby() {
         decide(&mut empty(1, settings(1, 1)), &[led], &BackupContent::Nothing)
     };
     assert!(matches!(step(&[true, false]), NextStep::Request(_, JoinRequest::Remove(3))));
-    assert_waits(&step(&[true]), "the standby m-2 takes the only place");
+    assert_waits(&step(&[true]), "the standby m-2 occupies the only learner slot");
 }
 
 #[test]
