@@ -65,15 +65,16 @@ pub(crate) enum Error {
     #[error("{0}")]
     S3(String),
     #[error(
-        "the server ignores If-None-Match, so members could overwrite each other's objects; use another one"
+        "the server ignores If-None-Match, so members could overwrite each other's objects; use a server that \
+         supports it"
     )]
     NotExclusive,
     /// Another writer was first.
-    #[error("{0} exists already")]
+    #[error("{0} already exists")]
     Exists(String),
     #[error("{name} {flaw}")]
     Unusable { name: String, flaw: ObjectFlaw },
-    #[error("the backup does not have the point {0}")]
+    #[error("the backup does not contain the restore point {0}")]
     NoPoint(RestorePoint),
     #[error(transparent)]
     State(#[from] snapshot::Error),
@@ -91,16 +92,16 @@ pub(crate) enum ObjectFlaw {
     Damaged(String),
     #[error("is swapped: it was written as {0}")]
     Swapped(String),
-    #[error("is swapped: it belongs to another history than the objects before it")]
+    #[error("is swapped: it belongs to a different history than the objects before it")]
     OutOfChain,
     #[error("has format {0}, which needs a newer version of Decklog")]
     Newer(u32),
-    #[error("is encrypted with the key {0}: give that key with --backup-key-file")]
+    #[error("is encrypted with the key {0}: provide that key with --backup-key-file")]
     NoKey(String),
     #[error("is encrypted with the key {0}, which is not in the key file")]
     WrongKey(String),
     /// Otherwise a writer without the key could plant any data.
-    #[error("is not encrypted, although a key is given: leave out --backup-key-file to accept that")]
+    #[error("is not encrypted, but a key was provided: omit --backup-key-file to accept unencrypted data")]
     NotEncrypted,
 }
 

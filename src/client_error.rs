@@ -232,5 +232,5 @@ pub fn read_error_status(error: mvcc::Error) -> Status {
 
 /// The status for an outcome of another type. This is a bug in the server, not an error of the client.
 pub fn wrong_outcome(method: &str) -> Status {
-    Status::internal(format!("decklog: {method} was answered with the outcome of another command"))
+    Status::internal(format!("decklog: {method} received the result of another command"))
 }

@@ -57,7 +57,7 @@ pub enum Error {
     #[error("{place} is damaged: {detail}")]
     Damaged { place: String, detail: String },
     /// An intact log of another member or cluster. It was not changed.
-    #[error("the log in {path} belongs to {found}, but this is {expected}")]
+    #[error("the WAL in {path} belongs to {found}, but this is {expected}")]
     ForeignLog { path: String, found: wal::Owner, expected: wal::Owner },
     /// The disk is full. Nothing of the write is kept, and the write can be repeated.
     #[error("{path}: no space left on the device")]

@@ -185,7 +185,7 @@ impl Archive {
                     |is_complete| if is_complete { Ok(()) } else { self.remove_base(timeline, number) },
                 );
             if let Err(error) = removed {
-                tracing::debug!(%error, "cannot remove an incomplete base");
+                tracing::debug!(%error, "cannot remove an incomplete full backup");
             }
         })
     }
@@ -224,7 +224,7 @@ impl Archive {
         loop {
             let Err(error) = self.create_and_compare(name, &object) else { return Ok(digest) };
             let Some(seconds) = pauses.next().filter(|_| may_pass(&error)) else { return Err(error) };
-            tracing::debug!(%error, "cannot write an object of a base; trying again");
+            tracing::debug!(%error, "cannot write a full backup object; retrying");
             self.target.pause(Duration::from_secs(seconds));
         }
     }

@@ -84,7 +84,9 @@ impl BackupSummary {
         // left in the flags. Otherwise the operator still wants that point, and must not get the newest one instead.
         let saved = self.timelines.iter().filter_map(|it| Some(it.extent?.1.revision)).max().unwrap_or(0);
         if let Some(wanted) = code.and_then(point_in).filter(|point| point.raised > saved) {
-            reasons.push("the code in --accept-restore is of another state of the backup".to_owned());
+            reasons.push(
+                "the code in --accept-restore does not match the current state of the backup".to_owned(),
+            );
             let is_earlier = |it: &RestoreCandidate| {
                 it.point.timeline == wanted.timeline
                     && (wanted.index, wanted.revision) < (it.point.index, it.point.revision)
@@ -182,7 +184,7 @@ impl BackupSummary {
                 .then(|| format!("the later writes of timeline {number}, up to {end}"))
         });
         let losses: Vec<String> = losses.collect();
-        if losses.is_empty() { "no saved write".to_owned() } else { losses.join(", and ") }
+        if losses.is_empty() { "no backed-up writes".to_owned() } else { losses.join(", and ") }
     }
 
     /// The reasons against taking the newest timeline for the last state of the cluster of these founders.
@@ -194,7 +196,9 @@ impl BackupSummary {
             // disproves that. If production was lost before it wrote one, only the founders tell the two apart.
             let is_stranger =
                 founders_of(newest).is_some_and(|it| it != founders && Some(it) != founders_of(old));
-            let why = newest.doubt_about(old).or(is_stranger.then_some("may be of other founders than"))?;
+            let why = newest
+                .doubt_about(old)
+                .or(is_stranger.then_some("may have different initial members than"))?;
             Some(format!("timeline {} {why} timeline {}", newest.number, old.number))
         });
         reasons.collect()
@@ -204,7 +208,7 @@ impl BackupSummary {
         let mut reasons = self.rivalries(founders);
         if let Some(newest) = self.timelines.last().filter(|it| it.flaw.is_some() || it.restorable.is_none())
         {
-            let why = newest.flaw.as_deref().unwrap_or("it has no base");
+            let why = newest.flaw.as_deref().unwrap_or("it has no full backup");
             reasons.push(format!("timeline {} cannot be restored up to its end: {why}", newest.number));
         }
         reasons

@@ -17,7 +17,7 @@ use crate::net::tls::files::as_utf8;
 const KEY_BYTES: usize = 32;
 /// More than any file of keys. The path may name an endless device.
 const MAX_FILE_BYTES: u64 = 1 << 20;
-const REMEDY: &str = "make a key with: openssl rand -base64 32";
+const REMEDY: &str = "generate a key with: openssl rand -base64 32";
 
 /// The keys of a file, in its order. The first one encrypts, and all decrypt. Empty for a backup without encryption.
 #[derive(Default)]

@@ -93,7 +93,7 @@ impl<A: DeserializeOwned> StoredObject<A> {
         {
             Some(FORMAT) => {}
             Some(format) => return Err(ObjectFlaw::Newer(format).at(name)),
-            None => return Err(Error::damaged(name, "it is not an object of a backup")),
+            None => return Err(Error::damaged(name, "it is not a backup object")),
         }
         // The name comes first, because an object of another kind has other fields.
         let named: Head<serde::de::IgnoredAny> = decode(name, second)?;
@@ -128,7 +128,7 @@ impl<A: DeserializeOwned> StoredObject<A> {
             (Some(Encryption { key, .. }), None) => return Err(ObjectFlaw::NoKey(key.clone()).at(name)),
             (Some(Encryption { key, salt }), Some(_)) => {
                 let key = keys.find(key).ok_or_else(|| ObjectFlaw::WrongKey(key.clone()).at(name))?;
-                let forged = || Error::damaged(name, "it was changed after its encryption");
+                let forged = || Error::damaged(name, "it was modified after encryption");
                 Some(key.decrypt(salt, head, body).ok_or_else(forged)?)
             }
         };

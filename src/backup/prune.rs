@@ -120,5 +120,5 @@ impl Archive {
 }
 
 fn warn_about(error: &Error) {
-    tracing::warn!(%error, "a base of the backup cannot be used");
+    tracing::warn!(%error, "a full backup is unusable");
 }

@@ -38,7 +38,7 @@ pub(super) const TABLES: [Table; 2] = [Table::Lease, Table::Auth];
 pub(crate) const EFFECT_BYTES: usize = 17;
 /// An entry takes this, and its effects.
 pub(crate) const ENTRY_BYTES: usize = 36;
-const CUT_OFF: &str = "a record is cut off";
+const CUT_OFF: &str = "a record is truncated";
 
 /// The state after one entry of the raft log.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -138,11 +138,11 @@ pub(crate) fn take_effect(effects: &mut Bytes) -> Result<Effect, &'static str> {
         }
         ROW | REMOVAL => {
             let table = TABLES.get(usize::from(body.try_get_u8().or(Err(CUT_OFF))?));
-            let table = *table.ok_or("a row is of an unknown table")?;
+            let table = *table.ok_or("a row belongs to an unknown table")?;
             let key = take_with_length(&mut body)?;
             Ok(Effect::Row(TableWrite { table, key, value: (kind == ROW).then_some(body) }))
         }
-        _ => Err("a record is of an unknown kind"),
+        _ => Err("a record has an unknown type"),
     }
 }
 

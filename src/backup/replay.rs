@@ -166,7 +166,11 @@ impl Archive {
             Ok(())
         })?;
         let is_same = hash.finish() == self.recorded_hash(base)?;
-        if is_same { Ok(()) } else { Err(Error::damaged(&base.name(), "its hash is not that of the server")) }
+        if is_same {
+            Ok(())
+        } else {
+            Err(Error::damaged(&base.name(), "its hash does not match the server's"))
+        }
     }
 
     /// Reads the segments from a base to `last`, and checks that they continue it.
@@ -321,7 +325,7 @@ impl Replay {
         match effect {
             Effect::Change(StoredChange { at, tombstone, pair }) => {
                 let bytes = pair.len() as u64;
-                let key = KeyValue::decode(pair).or(Err("a pair is invalid"))?.key;
+                let key = KeyValue::decode(pair).or(Err("a key-value pair is invalid"))?.key;
                 match tombstone {
                     true => self.live.remove(&*key),
                     false => self.live.insert(Box::from(&*key), (at, bytes)),

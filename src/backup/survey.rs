@@ -58,7 +58,7 @@ impl Timeline {
             return None;
         }
         let flaw = skipped.or(broken_by).or(self.flaws.last());
-        Some(flaw.map_or("its newest segments have no base".to_owned(), ToString::to_string))
+        Some(flaw.map_or("its newest segments have no full backup".to_owned(), ToString::to_string))
     }
 }
 

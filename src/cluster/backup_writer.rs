@@ -53,17 +53,19 @@ pub(crate) enum Error {
     Thread(#[from] io::Error),
     #[error(
         "the backup is encrypted with the key {0}, which this member lacks; give all members the same \
-         --backup-key-file, or begin a new backup with another --backup-to"
+         --backup-key-file, or start a new backup with another --backup-to"
     )]
     MissingKey(String),
     #[error("the newest segment of timeline {0} is gone; check that the target is mounted")]
     Lost(u64),
     #[error(
-        "the folder no longer has the backup of this member; check that the target is mounted. If that backup is \
-         lost, create an empty file named decklog-backup in the folder, and a new one begins"
+        "the directory no longer contains this member's backup; check that the target is mounted. If the backup is \
+         lost, create an empty file named decklog-backup in the directory to start a new one"
     )]
     Vanished,
-    #[error("{0}; that timeline may be of this cluster, so make it readable, or choose another --backup-to")]
+    #[error(
+        "{0}; that timeline may belong to this cluster, so make it readable, or choose another --backup-to"
+    )]
     Unreadable(backup::Error),
 }
 
@@ -127,11 +129,12 @@ impl BackupWriter {
                 "the backup may lack the newest writes; this member keeps them for its next start"
             ),
             Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "cannot keep the writes that the backup lacks"),
+            Err(error) => tracing::warn!(%error, "cannot save the writes that are not yet backed up"),
         }
         if self.monitor.lacks_base() {
             tracing::warn!(
-                "stopping before the backup has a base; the newest writes cannot be restored until a member writes one"
+                "stopping before a full backup exists; the newest writes cannot be restored until a member writes \
+                 one"
             );
         }
     }

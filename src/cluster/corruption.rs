@@ -197,7 +197,7 @@ impl CorruptionChecks {
                 Subject::Keys(_) => {
                     "compare the members with etcdctl endpoint hashkv --cluster, and replace the one that differs"
                 }
-                Subject::Tables(_) => "replace the member whose sums differ from those of the majority",
+                Subject::Tables(_) => "replace the member whose checksums differ from those of the majority",
             };
             return Err(DataDiffers { hashes, remedy });
         }

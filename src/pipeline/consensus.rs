@@ -94,7 +94,7 @@ pub enum ConsensusError {
     #[error("server stopped")]
     Stopped,
     /// The disk is full. The log did not take the command.
-    #[error("no space left for the log")]
+    #[error("no space left for the WAL")]
     NoSpace,
 }
 

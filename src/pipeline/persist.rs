@@ -255,7 +255,7 @@ impl Persist {
             if self.began_compaction.max(self.reported_wait).elapsed() >= LONG_COMPACTION_TIME {
                 self.reported_wait = Instant::now();
                 tracing::warn!(
-                    "the compaction frees no space until a snapshot, a base of the backup or a long read ends"
+                    "the compaction frees no space until a snapshot, a full backup or a long read finishes"
                 );
             }
             return Ok(());
@@ -385,7 +385,7 @@ impl Persist {
                 tracing::error!(
                     %path,
                     needed_bytes,
-                    "the disk is full: only requests that free space are accepted; enlarge the volume"
+                    "the disk is full: only requests that free space are accepted; expand the volume"
                 );
             }
             (Ok(()), false) | (Err(storage::Error::Full { .. }), true) => {}
@@ -411,8 +411,8 @@ impl Persist {
                     if report.take_if(|due| *due <= Instant::now()).is_some() {
                         tracing::error!(
                             %path,
-                            "the disk has no room for writes that are already committed, and no new compaction can \
-                             begin before they fit: enlarge the volume, or remove other files from it"
+                            "the disk has no space for writes that are already committed, and no new compaction \
+                             can begin before they fit: expand the volume, or remove other files from it"
                         );
                     }
                     self.progress.set_disk_full(true);

@@ -74,7 +74,9 @@ pub fn decode(index: u64, data: &Bytes) -> Result<Batch, UndecodableEntry> {
             Ok(commands) => Ok(Batch { commands, ..Batch::default() }),
             Err(why) => Err(UndecodableEntry::of_etcd(
                 index,
-                &format!("{why}; decklog export gives a member back to etcd, which applies the entry"),
+                &format!(
+                    "{why}; use decklog export to roll the member back to etcd, which can apply the entry"
+                ),
             )),
         },
     }

@@ -94,7 +94,7 @@ impl Membership {
                 continue;
             }
             if key != member.id.to_be_bytes().as_slice() {
-                return Err(damaged("it is of another member".to_owned()));
+                return Err(damaged("it belongs to another member".to_owned()));
             }
             found.members.insert(MemberId(member.id), member);
         }

@@ -66,10 +66,10 @@ pub enum Error {
     #[error(transparent)]
     TooLong(#[from] MessageTooLong),
     /// A stored pair is not a valid `mvccpb.KeyValue`.
-    #[error("the pair of revision {}.{} is damaged: {source}", at.main, at.sub)]
+    #[error("the key-value pair at revision {}.{} is damaged: {source}", at.main, at.sub)]
     DamagedPair { at: FullRevision, source: prost::DecodeError },
     /// The index refers to a change that the store does not have.
-    #[error("the pair of revision {}.{} is missing from the store", at.main, at.sub)]
+    #[error("the key-value pair at revision {}.{} is missing from the store", at.main, at.sub)]
     MissingPair { at: FullRevision },
 }
 

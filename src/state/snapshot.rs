@@ -61,11 +61,11 @@ impl Error {
         match self {
             // `etcdctl defrag` would not work, because a member serves no client before it has caught up.
             Self::Store(storage::Error::Full { .. }) => format!(
-                "{self}; enlarge the volume of the receiving member, or stop that member, and free the dead bytes of \
-                 its old store with decklog utl defrag --data-dir DIR"
+                "{self}; expand the volume of the receiving member, or stop that member, and reclaim unused space \
+                 in its old store with decklog utl defrag --data-dir DIR"
             ),
             Self::Damaged(detail) if detail == import::INCOMPLETE => {
-                "the sender has ended the snapshot early; its log has the cause".to_owned()
+                "the sender aborted the snapshot; check its log".to_owned()
             }
             _ => self.to_string(),
         }

@@ -75,8 +75,8 @@ pub enum Error {
     )]
     Etcd { path: String },
     #[error(
-        "{path} is data of Decklog, but its {IDENTITY} is missing; put that file back, or delete the data to start a new \
-         member"
+        "{path} contains Decklog data, but its {IDENTITY} is missing; put that file back, or delete the data to \
+         start a new member"
     )]
     Foreign { path: String },
     #[error("{path} is damaged: {detail}")]
@@ -87,25 +87,26 @@ pub enum Error {
     )]
     Format { path: String, found: u64 },
     #[error(
-        "user {user} may not write {path}, which belongs to user {owner}: {source}. The user that runs the server must \
-         own the whole directory: chown -R, chmod -R u+rwX"
+        "user {user} cannot write to {path}, which belongs to user {owner}: {source}. The user that runs the \
+         server must own the whole directory: chown -R, chmod -R u+rwX"
     )]
     NotWritable { path: String, owner: u32, user: u32, source: io::Error },
     #[error(
-        "the raft log in {path} is gone, and with it this member's votes and latest acknowledged writes. Check that \
-         its disk is mounted and --wal-dir is correct. If the log is lost, replace the member. A lone member can \
-         continue with the data of its store: start it once with --force-new-cluster"
+        "the raft log in {path} is gone, and with it this member's votes and latest acknowledged writes. Check \
+         that its disk is mounted and --wal-dir is correct. If the WAL is lost, replace the member. A \
+         single-member cluster can recover from its store: start it once with --force-new-cluster"
     )]
     LogGone { path: String },
-    #[error("the data directory {path} was emptied while it was opened; start again")]
+    #[error("the data directory {path} was wiped while being opened; start again")]
     Vanished { path: String },
     #[error(
-        "the log directory {path} holds a raft log, but the data directory is new. Check that its disk is mounted and \
-         --data-dir is correct. To reset this member, empty the log directory, too"
+        "the WAL directory {path} contains a WAL, but the data directory is new. Check that its disk is mounted \
+         and --data-dir is correct. To reset this member, also wipe the WAL directory"
     )]
     ForeignLog { path: String },
     #[error(
-        "the data directory {path} holds two members, one at its top and one in member/; move the files of one away"
+        "the data directory {path} holds two members, one at the top level and one in member/; move the files of \
+         one elsewhere"
     )]
     TwoMembers { path: String },
 }
@@ -370,14 +371,14 @@ fn read_identity(path: &Path) -> Result<(MemberIdentity, u32), Error> {
     let damaged = |detail: String| Error::Damaged { path: name.clone(), detail };
     let value: serde_json::Value =
         serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
-    let found = value["format"].as_u64().ok_or_else(|| damaged("it names no format".to_owned()))?;
+    let found = value["format"].as_u64().ok_or_else(|| damaged("it specifies no format".to_owned()))?;
     let Some(format) = (OLDEST_FORMAT..=NEWEST_FORMAT).find(|known| u64::from(*known) == found) else {
         return Err(Error::Format { path: name, found });
     };
     let id = |field: &str| {
         let text = value[field].as_str();
         text.and_then(|text| u64::from_str_radix(text, 16).ok())
-            .ok_or_else(|| damaged(format!("its {field} is not an id")))
+            .ok_or_else(|| damaged(format!("its {field} is not an ID")))
     };
     let (member, cluster) = (MemberId(id("member")?), ClusterId(id("cluster")?));
     let (members, joined, log) = (&value["members"], &value["joined"], &value["log"]);

@@ -163,7 +163,7 @@ impl Disk for RealDisk {
         // Syncs each piece separately. A concurrent flush of the log waits for all data that the device already has.
         let create = move || disk.make(&name, |file| fill(file, bytes, File::sync_data));
         let begun = std::thread::Builder::new().name("log-spare".to_owned()).spawn(create);
-        begun.inspect_err(|error| tracing::warn!(%error, "cannot prepare the next segment of the log")).ok()
+        begun.inspect_err(|error| tracing::warn!(%error, "cannot prepare the next WAL segment")).ok()
     }
 
     fn allocate(&self, name: &str, bytes: u64) -> Result<(), Error> {

@@ -196,7 +196,7 @@ impl Engine {
             // A defragmentation copies the rows in key order. It would miss changes of those that it has passed.
             let copied = batch::of(rows, writing.sum, |key| key < copying.next.as_slice());
             if let Err(error) = copying.db.write(|db| db.apply_batch(copied)) {
-                tracing::warn!(%error, "cannot write to the copy for a defragmentation, which starts again");
+                tracing::warn!(%error, "cannot write to the defragmentation copy; restarting defragmentation");
                 writing.copying = None;
             }
         }

@@ -371,7 +371,7 @@ impl Wal {
         if !self.failed {
             return Ok(());
         }
-        let source = std::io::Error::other("an earlier write failed, so the log refuses all further ones");
+        let source = std::io::Error::other("an earlier write failed, so the WAL rejects all further writes");
         Err(Error::Io { path: self.disk.place(), source })
     }
 

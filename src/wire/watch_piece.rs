@@ -136,7 +136,7 @@ impl WatchPiece {
 
     fn end(&mut self, begin: usize) -> Result<(), Status> {
         let bytes = self.bytes.len() - begin;
-        let too_long = |_| Status::resource_exhausted(format!("an answer of {bytes} bytes is too long"));
+        let too_long = |_| Status::resource_exhausted(format!("a response of {bytes} bytes is too long"));
         let length = u32::try_from(bytes).map_err(too_long)?;
         self.bytes[begin - size_of::<u32>()..begin].copy_from_slice(&length.to_be_bytes());
         Ok(())

@@ -34,9 +34,10 @@ const CHECKSUM_HEADERS: [&str; 2] = ["content-md5", "x-amz-checksum"];
 /// `RequestTimeTooSkewed`, it concerns the caller, and says nothing about the object.
 const OBJECT_REFUSALS: [&str; 2] = ["<Code>AccessDenied<", "<Code>InvalidObjectState<"];
 const NOT_LOST: &str =
-    "; the object is not lost, so first correct the rights or fetch it from the archive, and try again";
-const NO_CONDITIONS: &str = "; the store must support puts with If-None-Match, so use another one";
-const NO_CREDENTIALS: &str = "; unless this machine has a role, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (AWS_PROFILE is not read)";
+    "; the object is not lost, so first fix the permissions or retrieve it from archive storage, then retry";
+const NO_CONDITIONS: &str = "; use an object store that supports PUT with If-None-Match";
+const NO_CREDENTIALS: &str = "; unless this machine has an IAM role, set AWS_ACCESS_KEY_ID and \
+    AWS_SECRET_ACCESS_KEY (AWS_PROFILE is not read)";
 
 /// The methods are those of `ArchiveTarget`.
 pub(in crate::backup) struct BackupBucket {
@@ -218,7 +219,7 @@ impl OutageWarner {
         if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned = Some(Instant::now());
             drop(warned);
-            (self.warn)(&format!("{error}; trying again for up to {} minutes", OUTAGE_LIMIT.as_secs() / 60));
+            (self.warn)(&format!("{error}; retrying for up to {} minutes", OUTAGE_LIMIT.as_secs() / 60));
         }
     }
 }

@@ -97,7 +97,7 @@ impl Archive {
         }
         let cause = flaw.or_else(|| (replay.last < newest).then(|| missing(replay.last)));
         losses.extend(
-            cause.map(|flaw| format!("all after revision {}, because {flaw}", replay.moment.revision)),
+            cause.map(|flaw| format!("everything after revision {}, because {flaw}", replay.moment.revision)),
         );
         Ok(applied)
     }
@@ -105,7 +105,7 @@ impl Archive {
 
 fn hole(after: i64, through: i64) -> String {
     match through > after {
-        true => format!("revisions {} to {through}, with any changes of leases and users", after + 1),
-        false => format!("any changes of leases and users at revision {after}"),
+        true => format!("revisions {} to {through}, with any changes to leases and users", after + 1),
+        false => format!("any changes to leases and users at revision {after}"),
     }
 }

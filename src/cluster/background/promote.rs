@@ -29,10 +29,10 @@ where
             return;
         }
         match promote().await {
-            Ok(()) => tracing::info!("this member is in sync and has become a voter"),
+            Ok(()) => tracing::info!("this member is in sync and was promoted to voter"),
             Err(error) if error.to_string() != logged => {
                 logged = error.to_string();
-                tracing::info!(%error, "this learner is not promoted yet");
+                tracing::info!(%error, "this learner has not been promoted yet");
             }
             Err(_already_logged) => {}
         }

@@ -74,7 +74,7 @@ impl QuotaMonitor {
                 quota_bytes = self.quota_bytes,
                 index_bytes,
                 memory_bytes,
-                "the memory is too small for the index of a full store: add memory, or lower --quota-backend-bytes"
+                "not enough memory for the index of a full store: add memory, or lower --quota-backend-bytes"
             );
         }
         is_too_large
@@ -92,7 +92,7 @@ impl QuotaMonitor {
             quota_bytes = self.quota_bytes,
             largest_prefixes = space.children.iter().map(describe).collect::<Vec<_>>().join(", "),
             compaction_frees_bytes = space.total.unwrap_or_default().history_bytes,
-            "the store nears its quota: compact, delete keys, or raise --quota-backend-bytes"
+            "the store is approaching its quota: compact, delete keys, or raise --quota-backend-bytes"
         );
     }
 
@@ -107,7 +107,7 @@ impl QuotaMonitor {
         let request =
             pb::AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm: kind.into() };
         match self.consensus.propose(Kind::Alarm(request).into()).await {
-            Ok(_) => tracing::info!(percent, "disarmed NOSPACE, because the store has room again"),
+            Ok(_) => tracing::info!(percent, "disarmed NOSPACE, because the store has free space again"),
             Err(error) => tracing::debug!(%error, "cannot disarm NOSPACE"),
         }
     }

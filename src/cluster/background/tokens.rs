@@ -32,9 +32,7 @@ pub async fn run(sessions: Sessions, tokens: Tokens) {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => {
                 logged.clear();
-                tracing::info!(
-                    "changed token keys are in use; the old ones stay valid until their tokens expire"
-                );
+                tracing::info!("reloaded the token keys; the old ones stay valid until their tokens expire");
             }
             Ok(Err(error)) if error.to_string() != logged => {
                 logged = error.to_string();

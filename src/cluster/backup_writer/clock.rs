@@ -39,7 +39,7 @@ impl SteadyClock {
                 let seconds = jump / 1_000_000;
                 tracing::warn!(
                     seconds,
-                    "the clock has jumped; the backup marks its times as unsure for a while"
+                    "the clock has jumped; backup timestamps are temporarily marked as uncertain"
                 );
                 (offset, uptime)
             });

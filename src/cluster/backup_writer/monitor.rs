@@ -69,32 +69,32 @@ impl BackupMonitor {
             self.metrics.backup_gaps.inc();
             tracing::warn!(
                 timeline,
-                "some moments are missing from the backup; it continues with a new base"
+                "some restore points are missing from the backup; continuing with a new full backup"
             );
         } else if origin.is_some_and(|origin| origin.is_of_copy) {
             tracing::warn!(
                 timeline,
-                "began a timeline of the backup, because the data directory was copied or moved"
+                "started a backup timeline, because the data directory was copied or moved"
             );
         } else if origin.is_some_and(|origin| !origin.replaces.is_empty()) {
-            tracing::info!(timeline, "began a timeline of the backup, after a restore or a forced start");
+            tracing::info!(timeline, "started a backup timeline, after a restore or a forced start");
         } else if let Some(earlier) = earlier {
             self.metrics.backup_gaps.inc();
             tracing::warn!(
                 timeline,
                 earlier,
-                "began a timeline of the backup, because the earlier one is gone or has another history; check that \
-                 the target is mounted"
+                "started a backup timeline, because the previous one is gone or has a different history; check \
+                 that the target is mounted"
             );
         } else if timeline > 1 {
             tracing::warn!(
                 timeline,
                 revision = first.header.end.revision,
-                "began a timeline of the backup, next to the backup of other data; that is expected only for a restored \
-                 or a second cluster"
+                "started a backup timeline next to a backup of different data; this is expected only for a \
+                 restored or second cluster"
             );
         } else {
-            tracing::info!(timeline, "began a timeline of the backup");
+            tracing::info!(timeline, "started a backup timeline");
         }
     }
 

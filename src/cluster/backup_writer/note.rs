@@ -94,7 +94,7 @@ impl BackupNoteFile {
             Ok(stored) => Some(stored),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "ignoring the note about the backup");
+                tracing::warn!(path = %self.path.display(), %error, "ignoring the local backup state file");
                 None
             }
         }

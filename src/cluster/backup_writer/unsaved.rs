@@ -54,12 +54,12 @@ impl UnsavedFile {
     pub(super) fn take(&self, buffer: &EntryBuffer) {
         match fs::read(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return,
-            Err(error) => tracing::warn!(%error, "cannot read the unsaved entries of the backup"),
+            Err(error) => tracing::warn!(%error, "cannot read the pending backup entries"),
             Ok(content) => {
                 let own = decode(content.into()).filter(|(head, _)| head.incarnation == self.incarnation);
                 if !own.is_some_and(|(head, entries)| buffer.resume(head.start, entries, &head.unsure)) {
                     tracing::warn!(
-                        "ignoring unsaved entries of the backup that are damaged or do not fit the data"
+                        "ignoring pending backup entries that are corrupt or do not match the data"
                     );
                 }
             }
@@ -70,7 +70,7 @@ impl UnsavedFile {
     /// Also for a member that no longer has a backup.
     pub fn remove(&self) {
         if let Some(error) = fs::remove_file(&self.path).err().filter(|it| it.kind() != ErrorKind::NotFound) {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove the unsaved entries of the backup");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove the pending backup entries");
         }
     }
 

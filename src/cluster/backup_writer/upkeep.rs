@@ -165,7 +165,7 @@ impl Upkeep {
                 self.inspected = Some((base, now + INSPECTION_INTERVAL.min(self.keep)));
             }
             Err(error) => {
-                self.monitor.failed("cannot write or read a base of the backup; trying again", &error);
+                self.monitor.failed("cannot write or read a full backup; retrying", &error);
                 self.not_before = now + RETRY_PAUSE;
                 if job.writes_base {
                     self.next_base = now + self.base_pause;
@@ -185,7 +185,7 @@ impl Upkeep {
                 let newest = requests.into_iter().filter(|segment| *segment <= head.number).max();
                 self.requested_after = newest.map(|segment| (head.timeline, segment));
             }
-            Err(error) => self.monitor.failed("cannot read the requests for a base of the backup", &error),
+            Err(error) => self.monitor.failed("cannot read the requests for a full backup", &error),
         }
     }
 
@@ -241,7 +241,7 @@ impl Job {
     fn write_base(&self, state: SnapshotSource) -> Result<(), Error> {
         let (began, base) = (Instant::now(), self.archive.write_base(&self.head, state)?);
         let (name, revision, bytes) = (base.name(), base.header.end.revision, base.header.bytes);
-        tracing::info!(name, revision, bytes, took = ?began.elapsed(), "wrote a base of the backup");
+        tracing::info!(name, revision, bytes, took = ?began.elapsed(), "wrote a full backup");
         Ok(())
     }
 
@@ -251,13 +251,14 @@ impl Job {
         match self.archive.check_base(&base).and_then(|()| self.archive.check_log(&base, self.head.number)) {
             Ok(()) => Finding { base: Some(base), is_verified: true },
             Err(flaw) if flaw.is_flaw() => {
-                self.monitor.failed("the backup cannot restore the present; writing a new base", &flaw);
+                self.monitor
+                    .failed("the backup cannot restore the current state; writing a new full backup", &flaw);
                 Finding::default()
             }
             // A target that fails proves nothing about its objects, so the next inspection repeats the audit. Failing
             // the job would read the whole base again every few seconds, and hold up the next base.
             Err(error) => {
-                self.monitor.failed("cannot check the objects of the backup", &error);
+                self.monitor.failed("cannot check the backup objects", &error);
                 Finding { base: Some(base), is_verified: false }
             }
         }
@@ -270,10 +271,10 @@ impl Job {
         match self.archive.prune(self.head.timeline, &is_old) {
             Ok(Some(oldest)) => {
                 let (before, revision) = (oldest.name(), oldest.header.end.revision);
-                tracing::info!(before, revision, "removed the old objects of the backup");
+                tracing::info!(before, revision, "removed old backup objects");
             }
             Ok(None) => {}
-            Err(error) => self.monitor.failed("cannot remove old objects of the backup", &error),
+            Err(error) => self.monitor.failed("cannot remove old backup objects", &error),
         }
     }
 }

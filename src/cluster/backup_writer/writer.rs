@@ -159,11 +159,11 @@ impl SegmentWriter {
             // Another member was first.
             Err(Error::Archive(backup::Error::Exists(_))) => {}
             Err(Error::Consensus(error)) => {
-                tracing::debug!(%error, "the backup waits for the other members");
+                tracing::debug!(%error, "the backup is waiting for the other members");
                 self.not_before = self.uptime() + RETRY_PAUSE;
             }
             Err(error) => {
-                self.monitor.failed("cannot write the backup; trying again", &error);
+                self.monitor.failed("cannot write the backup; retrying", &error);
                 let pause = if matches!(error, Error::MissingKey(_)) { LOOK_INTERVAL } else { RETRY_PAUSE };
                 self.not_before = self.uptime() + pause;
             }
@@ -308,7 +308,7 @@ impl SegmentWriter {
         self.lineage = MemberLineage { founders: self.lineage.founders, ..MemberLineage::default() };
         if !self.is_noted || self.note.as_ref() != Some(&note) {
             if let Err(error) = self.recorder.host.write_note(&note) {
-                self.monitor.failed("cannot note the backup in the data directory", &error);
+                self.monitor.failed("cannot record the backup state in the data directory", &error);
             }
             (self.note, self.is_noted) = (Some(note), true);
         }

@@ -84,15 +84,12 @@ impl CorruptionChecks {
                 tracing::warn!(
                     revision,
                     members,
-                    "some voters have another hash of a compaction; compare them with etcdctl endpoint hashkv --cluster"
+                    "some voters have a different compaction hash; compare them with etcdctl endpoint hashkv \
+                     --cluster"
                 );
                 return Ok(());
             }
-            tracing::warn!(
-                revision,
-                members,
-                "the hashes of a compaction differ: comparing the present data"
-            );
+            tracing::warn!(revision, members, "compaction hashes differ: comparing the current data");
             // A difference that is still there raises the alarm again after a disarm. A standby raises none, so
             // it makes the voters hash all their data at most once for each compaction.
             if self.check(Occasion::Compaction, || ()).await? || self.is_standby() {
@@ -100,7 +97,7 @@ impl CorruptionChecks {
             }
         } else if skipped.is_empty() {
             self.count(Occasion::Compaction, "equal");
-            tracing::info!(check = name, revision, "no member has a different hash of the compaction");
+            tracing::info!(check = name, revision, "no member has a different compaction hash");
         } else {
             self.count(Occasion::Compaction, "incomplete");
             let skipped = skipped.join("; ");

@@ -103,7 +103,7 @@ impl fmt::Display for Comparison {
                 Vote::Tables(TableSums { leases, users }) => {
                     write!(
                         f,
-                        ", member {:x} has sum {leases:x} of leases and {users:x} of users and roles",
+                        ", member {:x} has checksum {leases:x} for leases and {users:x} for users and roles",
                         member.0
                     )?;
                 }
@@ -177,7 +177,7 @@ impl CorruptionChecks {
         } else if (hash.revision, hash.compacted) == (own.revision, own.compacted) {
             Ok(Vote::Hash(hash.hash))
         } else {
-            Err(format!("its hash is of revision {}, compacted at {}", hash.revision, hash.compacted))
+            Err(format!("its hash is for revision {}, compacted at {}", hash.revision, hash.compacted))
         }
     }
 

@@ -46,17 +46,17 @@ pub(crate) struct PeerHash {
 pub(super) enum HashCallError {
     #[error("it has no peer URL")]
     NoUrl,
-    #[error("it does not answer: {0}")]
+    #[error("it does not respond: {0}")]
     Call(#[from] io::Error),
-    #[error("its release does not answer such requests")]
+    #[error("its version does not support this request")]
     Unsupported,
     #[error("it has not reached this revision")]
     Behind,
-    #[error("it answered {0}: {1:?}")]
+    #[error("it responded with {0}: {1:?}")]
     Refused(StatusCode, String),
-    #[error("another server answers at its peer URL")]
+    #[error("another server responds at its peer URL")]
     OtherServer,
-    #[error("its answer is invalid: {0}")]
+    #[error("its response is invalid: {0}")]
     Invalid(#[from] serde_json::Error),
 }
 

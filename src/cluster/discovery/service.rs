@@ -80,7 +80,7 @@ pub async fn join(service: &DiscoveryService, id: MemberId, own: &str) -> Result
                 Err(Failure::Retryable(why)) => failed.push(format!("{endpoint}: {why}")),
             }
         }
-        tracing::warn!(failed = failed.join("; "), "the discovery service does not answer; retrying");
+        tracing::warn!(failed = failed.join("; "), "the discovery service does not respond; retrying");
         sleep(pause).await;
         pause = (pause * 2).min(MAX_PAUSE);
     }

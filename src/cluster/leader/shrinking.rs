@@ -13,7 +13,7 @@ use crate::state::members::size::{self, SizeStep};
 use crate::wire::log::member_change::Kind as Change;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const WAITING: &str = "too few of the remaining voters have been connected and in sync for some seconds";
+const WAITING: &str = "too few of the remaining voters have been connected and in sync for several seconds";
 
 impl Leader {
     /// Runs on every member until it is dropped, and acts while the member leads.
@@ -31,7 +31,10 @@ impl Leader {
                 Ok(()) => logged.clear(),
                 Err(why) if why.message() != logged => {
                     why.message().clone_into(&mut logged);
-                    tracing::info!(reason = logged, "members above the wanted size are not removed yet");
+                    tracing::info!(
+                        reason = logged,
+                        "members beyond the target cluster size have not been removed yet"
+                    );
                 }
                 Err(_already_logged) => {}
             }
@@ -53,11 +56,15 @@ impl Leader {
                     self.change_members(removal).await?;
                     let (member, name) =
                         (format!("{:x}", id.0), members.get(id).map(|one| one.name.as_str()));
-                    tracing::info!(member, name, size, "removed a member above the wanted size");
+                    tracing::info!(member, name, size, "removed a member beyond the target cluster size");
                 }
                 Some(SizeStep::HandOver(to)) => {
                     let to_id = format!("{:x}", to.0);
-                    tracing::info!(to = to_id, size, "the leader is above the wanted size, and hands over");
+                    tracing::info!(
+                        to = to_id,
+                        size,
+                        "the leader is beyond the target cluster size: transferring leadership"
+                    );
                     self.consensus.transfer_leadership(Some(to));
                     break;
                 }
@@ -87,7 +94,7 @@ impl Leader {
         let members = self.members.now();
         match members.get(id).filter(|member| !size::is_wanted(&member.name, members.wanted_size())) {
             Some(member) => Err(Status::failed_precondition(format!(
-                "decklog: member {} is above the wanted size of the cluster: raise it with decklog resize",
+                "decklog: member {} is beyond the target cluster size: increase it with decklog resize",
                 member.name
             ))),
             None => Ok(()),

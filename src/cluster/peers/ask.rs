@@ -152,7 +152,7 @@ impl Peers {
             self.request(leader, pb::RenewLeasesRequest { ids: ids.iter().map(|id| id.0).collect() });
         match self.client(leader)?.renew_leases(request).await.map(|reply| reply.into_inner().ttls) {
             Ok(ttls) if ttls.len() == ids.len() => Ok(ttls),
-            Ok(_) => Err(Status::internal("decklog: the leader did not answer for each lease")),
+            Ok(_) => Err(Status::internal("decklog: the leader did not respond for every lease")),
             // The leader runs an older release.
             Err(status) if status.code() == tonic::Code::Unimplemented => {
                 let renewals = stream::iter(ids.to_vec()).map(|id| self.renew_lease(leader, id));

@@ -47,8 +47,8 @@ pub(crate) use routes::{DECKLOG_HEADER, is_etcd_route};
 use session::Session;
 use snapshot_pause::SnapshotPause;
 
-const AUTHENTICATION_IS_ON: &str = "etcd cannot mix with Decklog: authentication is on; disable it at the leader, or \
-                                    convert all members to the same program";
+const AUTHENTICATION_IS_ON: &str = "etcd cannot mix with Decklog: authentication is on; disable it on the leader, \
+                                    or convert all members to the same binary";
 /// The messages that pass in each direction while this member only follows.
 const TO_FOLLOWER: [u32; 2] = [MessageType::MsgAppend as u32, MessageType::MsgHeartbeat as u32];
 const FROM_FOLLOWER: [u32; 2] =
@@ -155,11 +155,13 @@ impl Peers {
         let known = members.mixed().into_iter().chain(cluster.as_deref());
         let cluster = known.filter_map(etcd_cluster_version).max();
         let cause = if !self.may_meet_etcd() {
-            "the move to Decklog is finished; convert that member with decklog import".to_owned()
+            "the migration to Decklog is finalized; convert that member with decklog import".to_owned()
         } else if let Some(why) = etcd_cannot_mix(version, cluster.as_deref())
             && !self.0.etcd.allows_untested.load(Ordering::Relaxed)
         {
-            format!("{why}; convert all members to the same program, or risk --mix-with-untested-etcd")
+            format!(
+                "{why}; convert all members to the same binary, or use --mix-with-untested-etcd at your own risk"
+            )
         } else {
             return Ok(());
         };

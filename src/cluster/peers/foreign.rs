@@ -13,25 +13,27 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SHOWN_BYTES: usize = 40;
 /// A member checks the certificate of a caller after the caller has finished its side of the handshake. The caller then
 /// sees an alert, a reset or a closed connection, whichever arrives first. One text for all keeps its log quiet.
-pub(crate) const HANGS_UP: &str = "it hangs up after the TLS handshake. Unless it has just stopped, it refuses this member's \
-                                   peer certificate, for its CA, its name or its addresses, and logs the reason";
+pub(crate) const HANGS_UP: &str = "it closed the connection after the TLS handshake. Unless it has just stopped, \
+                                   it refuses this member's peer certificate because of its CA, name or addresses; \
+                                   check its log";
 
 /// Cause and remedy, if the first bytes of an answer are not those of a member.
 pub(super) fn explain(answer: &[u8]) -> Option<String> {
     let line = answer.iter().take(MAX_SHOWN_BYTES).take_while(|byte| !b"\r\n".contains(byte));
     let line = String::from_utf8_lossy(&line.copied().collect::<Vec<_>>()).into_owned();
     let sender = match answer {
-        [b'H', b'T', b'T', b'P', ..] => format!("an HTTP server or proxy answered {line:?}"),
+        [b'H', b'T', b'T', b'P', ..] => format!("an HTTP server or proxy responded with {line:?}"),
         // A SETTINGS frame.
-        [0, 0, _, 4, 0, 0, 0, 0, 0, ..] => "an HTTP/2 server or proxy answered".to_owned(),
+        [0, 0, _, 4, 0, 0, 0, 0, 0, ..] => "an HTTP/2 server or proxy responded".to_owned(),
         // An alert.
-        [0x15, 3, ..] => "a TLS server answered, but the URL does not begin with https".to_owned(),
+        [0x15, 3, ..] => "a TLS server responded, but the URL does not begin with https".to_owned(),
         // The length of a short frame.
         [] | [0, ..] => return None,
-        _ => format!("another program answered {line:?}"),
+        _ => format!("another program responded with {line:?}"),
     };
     Some(format!(
-        "{sender}; a peer URL must lead to the peer port of a Decklog member, directly or through a plain TCP proxy"
+        "{sender}; a peer URL must point to the peer port of a Decklog member, directly or through a plain TCP \
+         proxy"
     ))
 }
 

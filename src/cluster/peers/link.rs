@@ -245,7 +245,7 @@ impl LinkTask {
         } else {
             MAX_HANDSHAKE_TIMEOUT.min(2 * self.handshake_timeout)
         };
-        greeted.ok_or_else(|| Status::unavailable("it does not answer"))
+        greeted.ok_or_else(|| Status::unavailable("it does not respond"))
     }
 
     /// Counts dropped pieces. Queued messages are outdated by the time there is a connection.
@@ -307,7 +307,7 @@ async fn exchange(
             ended = writer.write(stream) => match ended.map_err(broken)? {},
             _ = pings.tick() => {
                 if waits_since.get_or_insert_with(Instant::now).elapsed() > ECHO_TIMEOUT {
-                    return Err(Status::unavailable("it does not answer"));
+                    return Err(Status::unavailable("it does not respond"));
                 }
                 writer.ping(microseconds());
             }

@@ -42,9 +42,9 @@ impl Peers {
         reports.insert(from, RemovalReport::Overruled);
         tracing::error!(
             peer = %format!("{:x}", from.0),
-            "a member has removed this one, but the majority has not. If it was started with --force-new-cluster, its \
-             clients now use other data: save a snapshot of each side, and choose one. To keep this side, stop that \
-             member, move its data away, and start it with --rejoin instead of that flag"
+            "a member has removed this one, but the majority has not. If it was started with --force-new-cluster, \
+             its clients now use different data: save a snapshot of each side, and choose one; see \
+             docs/split-brain.md"
         );
         false
     }

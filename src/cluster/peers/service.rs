@@ -174,7 +174,7 @@ impl PeerService {
         }
         // No incarnation is noted for the own id, so any caller could use it.
         if from == self.peers.0.member {
-            return Err(Status::permission_denied("the caller uses the id of this member"));
+            return Err(Status::permission_denied("the caller uses this member's ID"));
         }
         Ok(PeerIdentity { id: from, incarnation: Incarnation(hello.birth) })
     }
@@ -229,7 +229,7 @@ fn hello_of(metadata: &MetadataMap) -> Result<pb::Hello, Status> {
     let id = |key: &str| {
         let text = metadata.get(key).and_then(|value| value.to_str().ok());
         text.and_then(|text| u64::from_str_radix(text, 16).ok())
-            .ok_or_else(|| Status::invalid_argument(format!("{key} is missing or is not an id")))
+            .ok_or_else(|| Status::invalid_argument(format!("{key} is missing or is not an ID")))
     };
     // Older versions send no incarnation and no release.
     let [incarnation, release] =
@@ -326,7 +326,9 @@ impl Peer for PeerService {
         self.check_member(request.metadata()).await?;
         let ids: Vec<_> = request.into_inner().ids.into_iter().map(LeaseId).collect();
         if ids.len() > MAX_RENEWALS {
-            return Err(Status::invalid_argument(format!("a call renews at most {MAX_RENEWALS} leases")));
+            return Err(Status::invalid_argument(format!(
+                "a request can renew at most {MAX_RENEWALS} leases"
+            )));
         }
         Ok(Response::new(pb::RenewLeasesReply { ttls: self.leader.renew_leases(&ids).await? }))
     }

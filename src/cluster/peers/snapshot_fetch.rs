@@ -107,7 +107,7 @@ impl SnapshotFetch {
         if position.index < self.at_least {
             let (found, wanted) = (position.index, self.at_least);
             return Err(FetchError::NotNow(format!(
-                "its snapshot ends at entry {found}, and this log begins after entry {wanted}"
+                "its snapshot ends at entry {found}, and this member's WAL begins after entry {wanted}"
             )));
         }
         if !is_member {
@@ -185,7 +185,7 @@ impl PeerService {
 /// then notices that its snapshot is incomplete.
 async fn forward_until_stalled(pieces: mpsc::Receiver<Piece>, taken: mpsc::Sender<Piece>) {
     if let Err(error) = forward_pieces(pieces, taken).await {
-        tracing::warn!(%error, "aborted a snapshot: the receiver does not read it");
+        tracing::warn!(%error, "aborted a snapshot: the receiver is not reading it");
     }
 }
 

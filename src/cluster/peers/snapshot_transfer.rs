@@ -163,7 +163,7 @@ async fn deliver<T>(
             // If the member wants no more pieces, its answer says why.
             Ok(()) | Err(SendTimeoutError::Closed(_)) => {
                 tokio::time::sleep(ANSWER_TIMEOUT).await;
-                Status::deadline_exceeded("the member took too long to answer")
+                Status::deadline_exceeded("the member took too long to respond")
             }
         }
     };
@@ -252,7 +252,7 @@ impl PeerService {
         from: MemberId,
         pieces: &mut Streaming<pb::SnapshotPiece>,
     ) -> Result<LeaderSnapshot, Status> {
-        let first = next_piece(pieces).await?.ok_or_else(|| Status::invalid_argument("it has no pieces"))?;
+        let first = next_piece(pieces).await?.ok_or_else(|| Status::invalid_argument("it has no chunks"))?;
         let message = first.message.ok_or_else(|| Status::invalid_argument("it has no message"))?;
         if message.from != from.0 || message.to != self.peers.0.member.0 || message.term > i64::MAX as u64 {
             return Err(Status::invalid_argument("its message is not for this member"));
@@ -287,7 +287,7 @@ impl PeerService {
 
 async fn next_piece(pieces: &mut Streaming<pb::SnapshotPiece>) -> Result<Option<pb::SnapshotPiece>, Status> {
     let piece = tokio::time::timeout(PIECE_TIMEOUT, pieces.message()).await;
-    piece.map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for the next piece"))?
+    piece.map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for the next chunk"))?
 }
 
 /// Runs on a thread that may block. Returns when no more pieces come.

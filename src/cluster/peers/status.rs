@@ -27,9 +27,9 @@ impl Peers {
     /// Asks another member. The error says why it has told nothing.
     pub(crate) async fn status_of(&self, member: MemberId) -> Result<MemberStatus, String> {
         if self.runs_etcd(member) {
-            return Err("it runs etcd, which tells its status only to clients".to_owned());
+            return Err("it runs etcd, which reports its status only to clients".to_owned());
         }
-        let mut channel = self.channel(member).ok_or("there is no link to it")?;
+        let mut channel = self.channel(member).ok_or("it is not connected")?;
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static(STATUS_PATH);
         *request.headers_mut() = self.request(member, ()).into_parts().0.into_headers();
@@ -42,13 +42,13 @@ impl Peers {
             match head.status {
                 StatusCode::OK => MemberStatus::decode(body).map_err(|error| error.to_string()),
                 StatusCode::NOT_FOUND => {
-                    Err("its release does not tell its status to other members".to_owned())
+                    Err("its version does not report status to other members".to_owned())
                 }
-                other => Err(format!("it has answered {other}")),
+                other => Err(format!("it responded with {other}")),
             }
         };
         let answer = tokio::time::timeout(STATUS_TIMEOUT, ask).await;
-        answer.unwrap_or_else(|_elapsed| Err("it has not answered".to_owned()))
+        answer.unwrap_or_else(|_elapsed| Err("it has not responded".to_owned()))
     }
 }
 

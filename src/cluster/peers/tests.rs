@@ -191,7 +191,7 @@ async fn a_snapshot_from_an_unknown_sender_is_refused() {
     // A leader that is not a known member yet has opened a stream before.
     let _guard = rig.link_back(STRANGER).expect("there is room");
     let refused = rig.send_snapshot(STRANGER, Vec::new()).await;
-    assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "it has no pieces"));
+    assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "it has no chunks"));
 }
 
 /// The first piece of a snapshot.
@@ -209,7 +209,7 @@ async fn a_snapshot_with_an_invalid_first_piece_is_refused() {
         vec![piece]
     };
     let wrong = [
-        (Vec::new(), "it has no pieces"),
+        (Vec::new(), "it has no chunks"),
         (vec![pb::SnapshotPiece::default()], "it has no message"),
         (with(|message| message.from = STRANGER.0), "its message is not for this member"),
         (with(|message| message.to = OTHER.0), "its message is not for this member"),

@@ -73,7 +73,8 @@ impl Applier {
         {
             self.etcd.has_reported_v2 = true;
             tracing::warn!(
-                "a client wrote to the v2 API of etcd; Decklog keeps no such data, so it ends with the last member of etcd"
+                "a client wrote to the v2 API of etcd; Decklog does not store this data, so it will be lost with \
+                 the last etcd member"
             );
         }
     }
@@ -121,8 +122,8 @@ impl Applier {
             && check(oldest).is_ok()
         {
             return Err(in_doubt(
-                "only etcd knows whether its user may name an empty range; let etcd apply the entry and stop etcd \
-                 cleanly, or replace this member",
+                "only etcd knows whether its user may access an empty range; let etcd apply the entry and stop \
+                 etcd cleanly, or replace this member",
             )
             .into());
         }
@@ -132,14 +133,14 @@ impl Applier {
         }
         let met = self.etcd.settings.versions.as_ref().map(EtcdVersions::list).transpose();
         let met = met.map_err(|error| {
-            in_doubt(&format!("the versions of etcd cannot be read: {error}; check the disk"))
+            in_doubt(&format!("the etcd versions cannot be read: {error}; check the disk"))
         })?;
         let met = met.into_iter().flatten().map(|(minor, patch)| EtcdPatch { minor, patch });
         let mut verdicts = met.filter(|etcd| (oldest..=newest).contains(etcd)).map(check);
         match verdicts.next() {
             Some(first) if verdicts.all(|other| other.is_ok() == first.is_ok()) => Ok(first),
             _ => Err(in_doubt(
-                "some patch versions of etcd accept its request while others refuse it; name the version with \
+                "some patch versions of etcd accept its request while others refuse it; specify the version with \
                  decklog import --etcd-version X.Y.Z DIR, or let etcd apply the entry and stop etcd cleanly",
             )
             .into()),
@@ -168,9 +169,9 @@ impl Applier {
                     .to_owned()
             }
             Kind::MemberAttributes(request) if is_unknown(request.member_id) => format!(
-                "it names the unknown member {:x}, so the list of members here is wrong. Probably etcd has a higher \
-                 --max-learners, and has accepted a second learner. A restart does not help: replace this member with \
-                 one that runs etcd, and take that over when no learner is left",
+                "it refers to the unknown member {:x}, so the local member list is wrong. etcd probably has a \
+                 higher --max-learners, and has accepted a second learner. A restart does not help: replace this \
+                 member with one that runs etcd, and take that over when no learner is left",
                 request.member_id
             ),
             _ => return Ok(()),

@@ -3,19 +3,19 @@
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DiskFault {
-    #[error("the disk of the store has no space")]
+    #[error("the disk holding the store has no space")]
     StoreFull,
-    #[error("the disk of the store hangs")]
+    #[error("the disk holding the store is stalled")]
     StoreHangs,
-    #[error("the disk of the store is much slower than another member's")]
+    #[error("the disk holding the store is much slower than another member's")]
     StoreSlow,
-    #[error("the disk of the log has no space")]
+    #[error("the disk holding the WAL has no space")]
     LogFull,
-    #[error("the disk of the log refuses new files")]
+    #[error("the disk holding the WAL cannot create new files")]
     LogFails,
-    #[error("the disk of the log hangs")]
+    #[error("the disk holding the WAL is stalled")]
     LogHangs,
-    #[error("the disk of the log is much slower than another member's")]
+    #[error("the disk holding the WAL is much slower than another member's")]
     LogSlow,
 }
 

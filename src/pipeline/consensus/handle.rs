@@ -252,11 +252,11 @@ impl Handle {
         let queued = &self.progress.queued_messages;
         let proposals: Vec<_> = messages.iter().filter_map(ProposalOrigin::of).collect();
         if !queued.add(bytes, memory::part(16, MAX_QUEUED_MESSAGE_BYTES)) {
-            tracing::debug!("dropped messages of a peer: too many are queued");
+            tracing::debug!("dropped messages from a peer: too many are queued");
             self.refuse_dropped(proposals);
         } else if let Err(refused) = self.events.try_send(LoopEvent::Messages(messages, bytes)) {
             queued.remove(bytes);
-            tracing::debug!(%refused, "dropped messages of a peer");
+            tracing::debug!(%refused, "dropped messages from a peer");
             self.refuse_dropped(proposals);
         }
     }
@@ -307,7 +307,7 @@ impl Handle {
     /// Starts a transfer of the leadership to `to`, or to the best successor. Returns at once.
     pub fn transfer_leadership(&self, to: Option<MemberId>) {
         if let Err(refused) = self.events.try_send(LoopEvent::Transfer(to)) {
-            tracing::warn!(%refused, "cannot transfer the leadership");
+            tracing::warn!(%refused, "cannot transfer leadership");
         }
     }
 

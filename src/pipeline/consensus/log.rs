@@ -389,7 +389,7 @@ fn to_raft(stored: WalEntry) -> Result<Entry, Error> {
         0 => false,
         2 => true,
         kind => {
-            let detail = format!("it is of the kind {kind}, which this version does not know");
+            let detail = format!("it has type {kind}, which this version does not support");
             return Err(Error::Damaged { place: format!("log entry {index}"), detail });
         }
     };

@@ -71,20 +71,20 @@ pub struct NodeOptions {
 /// Why the node cannot continue. The process must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("raft log: {0}")]
+    #[error("WAL: {0}")]
     Log(#[from] storage::Error),
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
     #[error(
-        "this member acknowledged entry {announced}, but its log ends with entry {last}: empty its data directory and \
-         start it with --rejoin"
+        "this member acknowledged entry {announced}, but its log ends with entry {last}: wipe its data directory \
+         and start it with --rejoin"
     )]
     LostEntries { announced: u64, last: u64 },
     #[error(
-        "entry {index} differs from the one of the leader, member {leader:x}. A member was started with an old copy of \
-         its data, so acknowledged writes are lost. To keep the leader's data, empty this member's data directory and \
-         start it with --rejoin. To keep this member's data, stop and empty the others. With auto, then start all, and \
-         use the code in the log. Otherwise start this one with --force-new-cluster, and the others with --rejoin"
+        "entry {index} differs from that of the leader, member {leader:x}. A member was started with an old copy \
+         of its data, so acknowledged writes are lost. To keep the leader's data, wipe this member's data \
+         directory and start it with --rejoin. To keep this member's data, stop and wipe the others, then follow \
+         docs/quorum-loss.md"
     )]
     OtherHistory { index: u64, leader: u64 },
     #[error("member {:x} has no data to recover, or was removed from the cluster", .0.0)]
@@ -305,7 +305,7 @@ impl Node {
             return Ok(());
         }
         if let Err(fault) = self.reserve_for(&message) {
-            tracing::debug!(%fault, from = message.from, "the log cannot take entries of another member");
+            tracing::debug!(%fault, from = message.from, "the WAL cannot accept entries of another member");
             self.refuse_for_space(&message);
             return Ok(());
         }

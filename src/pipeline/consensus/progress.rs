@@ -289,9 +289,9 @@ impl Progress {
         }
         self.log_full.store(full, Ordering::Release);
         if full {
-            tracing::error!("the disk of the log is full: entries that need a new segment are refused");
+            tracing::error!("the disk holding the WAL is full: entries that need a new segment are refused");
         } else {
-            tracing::info!("the disk of the log has space again");
+            tracing::info!("the disk holding the WAL has space again");
         }
     }
 

@@ -178,7 +178,7 @@ fn append_removals(
     let tail = tail.into_iter().map(|entry| WalEntry { term, ..entry });
     let entries: Vec<_> = tail.chain((last + 1..).zip(changes).map(entry)).collect();
     let hard_state = HardState { term, vote: own.0, commit };
-    tracing::warn!(dropped, term, "this member is now the only one of its cluster");
+    tracing::warn!(dropped, term, "this member is now the only member of its cluster");
     wal.append(Some(hard_state), &entries)?;
     wal.flush()?;
     content.hard_state = hard_state;

@@ -67,7 +67,7 @@ impl Scrub {
         let is_second_read = std::mem::take(&mut self.values_failed);
         match store.scrub(self.next_value, STEP_BYTES) {
             Err(damage @ Error::Damaged { .. }) if !is_second_read => {
-                tracing::warn!(%damage, "cannot verify values of the store; reading them again");
+                tracing::warn!(%damage, "cannot verify the store's values; retrying");
                 (self.values_failed, self.due) = (true, Instant::now() + SECOND_READ_DELAY);
                 return Ok(());
             }
@@ -76,7 +76,7 @@ impl Scrub {
         match self.step_in_rows(store, on_progress) {
             Ok(true) => {}
             Ok(false) | Err(Error::Full { .. }) => {
-                tracing::warn!("there is no room to verify the rows of the store; trying again in an hour");
+                tracing::warn!("not enough space to verify the store's rows; retrying in an hour");
                 self.rows_due = Instant::now() + RETRY_PAUSE;
             }
             Err(fault) => return Err(fault),
@@ -94,11 +94,11 @@ impl Scrub {
         if let Some(check) = self.row_check.take_if(|check| check.is_finished()) {
             let is_verified =
                 check.join().expect("panics of the database become errors").or_else(|damage| {
-                    tracing::warn!(%damage, "cannot verify the rows of the store; reading them again");
+                    tracing::warn!(%damage, "cannot verify the store's rows; retrying");
                     store.scrub_rows(on_progress)
                 })?;
             if is_verified {
-                tracing::info!("verified the rows of the store");
+                tracing::info!("verified the store's rows");
             }
             return Ok(is_verified);
         }
@@ -121,12 +121,12 @@ impl Scrub {
                 tracing::error!(
                     place,
                     detail,
-                    "the log is damaged; this member stops unless it soon drops that segment"
+                    "the WAL is damaged; this member will stop unless that segment is purged soon"
                 );
                 self.log_damage = Some(place);
             }
             Err(error @ Error::Io { .. }) => {
-                tracing::warn!(%error, "cannot verify the log");
+                tracing::warn!(%error, "cannot verify the WAL");
                 self.next_segment = None;
             }
             next => self.next_segment = next?,

@@ -17,7 +17,7 @@ const FLOOD: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordError {
-    #[error("too many passwords wait to be checked")]
+    #[error("too many password checks are queued")]
     QueueFull,
     #[error("bcrypt: password length exceeds 72 bytes")]
     TooLong,
@@ -118,7 +118,7 @@ fn start_threads(set_priority: fn()) -> SyncSender<Job> {
             work(&jobs);
         });
         if let Err(error) = started {
-            tracing::error!(%error, "cannot start a thread for passwords");
+            tracing::error!(%error, "cannot start a password hashing thread");
         }
     }
     queue

@@ -37,32 +37,33 @@ pub(crate) enum DirectoryError {
     #[error("{path} is damaged: {detail}")]
     Damaged { path: PathBuf, detail: String },
     #[error(
-        "{0} holds no log of etcd; if etcd ran with --wal-dir, give the same flag. Without a log, restore \
+        "{0} contains no etcd WAL; if etcd ran with --wal-dir, pass the same flag. Without a WAL, restore \
          member/snap/db as a snapshot, with --skip-hash-check"
     )]
     NoLog(PathBuf),
     #[error(
-        "etcd's database ends with entry {applied}, but its log continues entry {after} and ends with entry {last}; \
-         they are of different times or members. Check --wal-dir, or replace this member"
+        "etcd's database ends with entry {applied}, but its WAL starts after entry {after} and ends with entry \
+         {last}; they are from different times or members. Check --wal-dir, or replace this member"
     )]
     Mismatch { applied: u64, after: u64, last: u64 },
     #[error(
-        "etcd holds {count} keys of the v2 API, such as {named}; they cannot be converted. Delete them, or restore a \
-         snapshot to move without them. If they are deleted, run etcd once with --snapshot-count=1, and put a key"
+        "etcd holds {count} keys of the v2 API, such as {named}; they cannot be converted. Delete them, or restore \
+         a snapshot to migrate without them. If they are already deleted, run etcd once with --snapshot-count=1, \
+         and put a key"
     )]
     V2Keys { count: usize, named: String },
     #[error("{0}, and no earlier .snap file can replace it; replace this member, or restore a snapshot")]
     NoSnapFile(Box<DirectoryError>),
-    #[error("{0}. To move without the entry, restore a snapshot")]
+    #[error("{0}. To migrate without the entry, restore a snapshot")]
     Entry(#[from] command::UndecodableEntry),
-    #[error("entry {index} of etcd's log has the unknown type {kind}")]
+    #[error("entry {index} of etcd's WAL has the unknown type {kind}")]
     EntryType { index: u64, kind: u32 },
-    #[error("the data is of etcd {0:?}, which this release does not know; use a newer release of Decklog")]
+    #[error("the data is from etcd {0:?}, which this version does not support; upgrade Decklog")]
     Version(String),
     #[error("etcd is in the middle of a downgrade; start it, and finish or cancel the downgrade")]
     Downgrade,
     #[error(
-        "member {:x} is not in its own list of members: it was removed, or has not received its data yet", .0.0
+        "member {:x} is not in its own member list: it was removed, or has not received its data yet", .0.0
     )]
     NotAMember(MemberId),
 }

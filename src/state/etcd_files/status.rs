@@ -89,7 +89,7 @@ pub(crate) fn checked_digest(path: &Path, checked: &mut dyn FnMut(u64)) -> Resul
         DIGEST_BYTES => {}
         0 => return Err(Error::NoDigest),
         1..DIGEST_BYTES => return Err(database.damaged("the file is truncated in its digest")),
-        _ => return Err(database.damaged("it has other bytes after its digest")),
+        _ => return Err(database.damaged("it has extra bytes after its digest")),
     }
     let (mut found, mut buffer) = (Context::new(&SHA256), vec![0; READ_BYTES]);
     let mut data = (&mut file).take(bytes - DIGEST_BYTES);

@@ -25,13 +25,15 @@ pub(crate) enum SizeStep {
 /// Why a size does not fit the names of the members.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SizeRefusal {
-    #[error("the name of member {0} ends in no number: use member add and member remove for this cluster")]
+    #[error(
+        "the name of member {0} does not end in a number: use member add and member remove for this cluster"
+    )]
     NoNumber(String),
     #[error("the names of members {0} and {1} end in the same number: restart one with another --name")]
     SameNumber(String, String),
     /// This may pass, because the member may be joining.
     #[error(
-        "no member has the number {missing}, so member {unwanted} is still needed. Numbers count from 0: start that \
+        "no member has the number {missing}, so member {unwanted} is still needed. Numbers start at 0: start that \
          member, or use member remove"
     )]
     Missing { missing: u64, unwanted: String },

@@ -168,7 +168,7 @@ fn check(stored: OutlinedChange<'_>, pair: &PairBuffer) -> Result<(), Error> {
         return Ok(());
     }
     let detail = "its revisions or its version are wrong".to_owned();
-    let place = format!("the pair of revision {main}.{}", stored.at.sub);
+    let place = format!("the key-value pair at revision {main}.{}", stored.at.sub);
     Err(storage::Error::Damaged { place, detail }.into())
 }
 

@@ -187,6 +187,6 @@ impl Source<'_> {
 
 /// The error for a pair whose length differs from that in the index.
 fn length_mismatch(at: FullRevision) -> Error {
-    let place = format!("the pair of revision {}.{}", at.main, at.sub);
+    let place = format!("the key-value pair at revision {}.{}", at.main, at.sub);
     storage::Error::Damaged { place, detail: "its length differs from that in the index".to_owned() }.into()
 }

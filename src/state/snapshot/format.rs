@@ -165,15 +165,15 @@ impl Encoder {
 /// `Damaged` for any other piece.
 pub(super) fn decode_piece(awaited: u64, piece: &Bytes) -> Result<Bytes, Error> {
     if piece.len() < PIECE_HEADER_BYTES || piece.len() > MAX_PIECE_BYTES {
-        return damaged("a piece has a wrong length");
+        return damaged("a chunk has a wrong length");
     }
     let mut payload = piece.clone();
     let (number, length, checksum) = (payload.get_u64_le(), payload.get_u32_le(), payload.get_u32_le());
     if length as usize != payload.len() || checksum != piece_checksum(number, length, &payload) {
-        return damaged("a piece fails its checksum");
+        return damaged("a chunk fails its checksum");
     }
     if number != awaited {
-        return Err(Error::Damaged(format!("piece {number} arrived instead of piece {awaited}")));
+        return Err(Error::Damaged(format!("chunk {number} arrived instead of chunk {awaited}")));
     }
     Ok(payload)
 }
@@ -277,7 +277,7 @@ impl Row {
             return damaged("a row has a wrong length");
         }
         let Some(table) = TABLES.get(usize::from(body.get_u8())).copied() else {
-            return damaged("a row is of an unknown table");
+            return damaged("a row belongs to an unknown table");
         };
         let length = body.get_u32_le() as usize;
         if length > body.len() {

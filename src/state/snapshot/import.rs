@@ -99,7 +99,7 @@ impl IncomingSnapshot {
     /// `Damaged`; `Full` and other I/O errors.
     pub fn write(&mut self, piece: &Bytes) -> Result<(), Error> {
         if self.has_failed || self.is_whole {
-            return Err(Error::Damaged("a piece arrived after its end".to_owned()));
+            return Err(Error::Damaged("a chunk arrived after its end".to_owned()));
         }
         self.has_failed = true;
         let payload = decode_piece(self.pieces, piece)?;

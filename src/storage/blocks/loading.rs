@@ -202,7 +202,7 @@ impl Blocks {
         let pair = match pair {
             Pair::Inline(pair) => pair,
             Pair::External(extent) => {
-                let name = || format!("the pair of revision {}.{}", at.main, at.sub);
+                let name = || format!("the key-value pair at revision {}.{}", at.main, at.sub);
                 locate_damage(&self.directory, checksum::check_owned(self.files.read(extent)?.into(), name))?
             }
         };

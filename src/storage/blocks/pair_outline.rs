@@ -47,7 +47,7 @@ impl Blocks {
 
 /// The pair in a row, unless the row is of another revision.
 pub(super) fn decode(at: FullRevision, row: Bytes) -> Result<Option<Bytes>, Error> {
-    let name = || format!("the outline of the pair of revision {}.{}", at.main, at.sub);
+    let name = || format!("the outline of the key-value pair at revision {}.{}", at.main, at.sub);
     let mut value = checksum::check_owned(row, name)?;
     let is_its_own = value.try_get_i64() == Ok(at.main.0) && value.try_get_u32() == Ok(at.sub);
     Ok(is_its_own.then_some(value))

@@ -119,7 +119,7 @@ impl<'a> SalvagedBlocks<'a> {
             Pair::External(extent) => extent,
         };
         let files = &self.store.files;
-        let name = || format!("{}, the pair of revision {}.{}", files.display(), at.main, at.sub);
+        let name = || format!("{}, the key-value pair at revision {}.{}", files.display(), at.main, at.sub);
         match self
             .read_repaired(extent, LoggedValues::repair_pair, |bytes| checksum::check_owned(bytes, name))
         {
@@ -152,7 +152,7 @@ impl<'a> SalvagedBlocks<'a> {
         let bytes = Bytes::from(self.read(extent)?);
         decode(bytes.clone()).or_else(|error| {
             let Some(repaired) = repair(self.logged, &bytes) else { return Err(error) };
-            self.damage.push(format!("{error}; repaired from the log"));
+            self.damage.push(format!("{error}; repaired from the WAL"));
             decode(repaired)
         })
     }

@@ -28,10 +28,7 @@ impl Blocks {
         match self.read(at) {
             Err(damage @ Error::Damaged { .. }) => return Err(damage),
             Err(error) => tracing::warn!(%error, "cannot repeat a failed read of the store"),
-            Ok(_) => tracing::warn!(
-                revision = at.main.0,
-                "a read of the store has failed for a moment; check the disk"
-            ),
+            Ok(_) => tracing::warn!(revision = at.main.0, "a store read failed transiently; check the disk"),
         }
         Ok(())
     }
@@ -49,7 +46,8 @@ impl Blocks {
             let Some(block) = block else { continue };
             for entry in block.entries().filter(|entry| entry.at >= from) {
                 if let Some(extent) = entry.extent() {
-                    let name = || format!("the pair of revision {}.{}", entry.at.main, entry.at.sub);
+                    let name =
+                        || format!("the key-value pair at revision {}.{}", entry.at.main, entry.at.sub);
                     self.check_on_device(extent, |read| checksum::check_owned(read.into(), name))?;
                 }
                 bytes += entry.extent().map_or(entry.fill() as u64, |extent| extent.length.into());

@@ -127,7 +127,8 @@ impl Exchange {
     pub fn check(&self, data_bytes: u64, log_bytes: u64) -> Result<(), Error> {
         let moved = [&self.member, &self.log].into_iter().filter(|folder| folder.starts_with(&self.member));
         if let Some(mounted) = moved.into_iter().find(|folder| is_mount_point(folder)) {
-            let why = "it is a mount point, which cannot be replaced; mount the disk elsewhere, and link to a folder on it";
+            let why = "it is a mount point, which cannot be replaced; mount the disk elsewhere, and link to a \
+                directory on it";
             return Err(io_error(mounted, io::Error::other(why)));
         }
         let above = self.member.parent().unwrap_or(&self.root);
@@ -326,7 +327,8 @@ fn check_space(folder: &Path, bytes: u64) -> Result<(), Error> {
     let (needed, free) = (bytes.div_ceil(1 << 20), found.f_bavail.saturating_mul(found.f_frsize) >> 20);
     check_free(found, bytes).map_err(|full| {
         let why = format!(
-            "the conversion needs {needed} MiB of free space, but there are {free} MiB; the old data stays"
+            "the conversion needs {needed} MiB of free space, but only {free} MiB is available; the old data is \
+             kept"
         );
         io_error(folder, io::Error::new(full.kind(), why))
     })
@@ -367,7 +369,8 @@ fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     rustix::fs::renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE).map_err(|errno| match errno {
         // The last two are the same on Linux.
         errno if [Errno::INVAL, Errno::NOSYS, Errno::OPNOTSUPP, Errno::NOTSUP].contains(&errno) => io::Error::other(
-            "its file system cannot exchange two folders in one step; convert a copy on another one, such as ext4 or XFS",
+            "its file system cannot swap two directories atomically; convert a copy on another one, such as ext4 \
+             or XFS",
         ),
         other => other.into(),
     })

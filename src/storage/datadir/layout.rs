@@ -115,7 +115,7 @@ impl Places {
     pub(super) fn warn_about_unused_log(&self) {
         let unused = self.root.join(LOG);
         if self.home != self.root && self.log == self.home.join(LOG) && unused.is_dir() {
-            tracing::warn!(path = %unused.display(), "this folder is not used, because the raft log is in member/wal");
+            tracing::warn!(path = %unused.display(), "this directory is not used, because the WAL is in member/wal");
         }
     }
 
@@ -145,8 +145,9 @@ impl Places {
         }
         let (usual, given) = (full_path(&usual.log), full_path(&self.log));
         let why = format!(
-            "its raft log is in {usual}, but --wal-dir names {given}, which has none. Move the files of the log there, \
-             or remove --wal-dir. If {usual} is only an old copy, move it away, and check that the disk of {given} is mounted"
+            "its WAL is in {usual}, but --wal-dir is {given}, which has none. Move the WAL files there, or remove \
+             --wal-dir. If {usual} is only an old copy, move it aside, and check that the disk of {given} is \
+             mounted"
         );
         Err(io_error(&self.root, io::Error::other(why)))
     }
@@ -160,7 +161,7 @@ impl Places {
             && self.root.join(ETCD_FOLDER).is_dir()
             && holds_etcd_data(&self.root)?
         {
-            let why = "this is the folder member/ of etcd; give --data-dir the directory above it";
+            let why = "this is etcd's member/ directory; set --data-dir to its parent";
             return Err(io_error(&self.root, io::Error::other(why)));
         }
         for folder in [&self.home, &self.root] {

@@ -48,7 +48,7 @@ impl DataDir {
             if has_room && stores.len() - deleted <= KEPT_STORES {
                 break;
             }
-            tracing::warn!(path = %path.display(), "deleting a damaged store, whose writes the cluster has");
+            tracing::warn!(path = %path.display(), "deleting a damaged store, because the cluster has all its writes");
             fs::remove_dir_all(path).map_err(|source| io_error(path, source))?;
         }
         Ok(())

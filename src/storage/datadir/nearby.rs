@@ -94,7 +94,7 @@ impl Search<'_> {
             Err(error) => {
                 // The directory of a packaged etcd is closed to all other users.
                 if error.kind() == ErrorKind::PermissionDenied && has_word(folder, &["etcd", "decklog"]) {
-                    self.add("a folder that this user may not read", folder);
+                    self.add("a directory that this user cannot read", folder);
                 }
                 return;
             }
@@ -140,15 +140,15 @@ impl Search<'_> {
 fn kind_of(folder: &Path, paths: &[PathBuf]) -> Option<&'static str> {
     let has = |is_it: fn(&str) -> bool| paths.iter().filter_map(|path| path.file_name()?.to_str()).any(is_it);
     Some(match Program::of(folder) {
-        Ok(Some(Program::Etcd)) => "a member of etcd",
-        Ok(Some(Program::Decklog)) => "a member of Decklog",
-        Err(_) if has(|name| name == MEMBER) => "a member that this user may not read",
+        Ok(Some(Program::Etcd)) => "an etcd member",
+        Ok(Some(Program::Decklog)) => "a Decklog member",
+        Err(_) if has(|name| name == MEMBER) => "a member that this user cannot read",
         _ if has(|name| name == "snap") && holds_etcd_data(folder).unwrap_or(false) => {
-            "the content of etcd's folder member/"
+            "the contents of etcd's member/ directory"
         }
         _ if RestoreMark::is_in(folder) => "an unfinished restore",
         _ if has(is_timeline) => "a continuous backup",
-        _ if has(is_segment) => "a raft log",
+        _ if has(is_segment) => "a WAL",
         _ => return None,
     })
 }

@@ -37,7 +37,7 @@ pub(super) fn complete(
     sum: RowSum,
     cause: &Error,
 ) -> Result<(), Error> {
-    tracing::warn!(error = %cause, "a batch of the store has failed halfway; writing its rows again");
+    tracing::warn!(error = %cause, "a store batch was only partially written; rewriting its rows");
     let completed = live.write(directory, |db| {
         for (key, value) in &rows.rows {
             repeat_failed_read(db, || match value {

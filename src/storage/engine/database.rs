@@ -426,8 +426,8 @@ fn wake(db: &sled::Db, path: &Path) {
 /// also keep the end of a batch without its beginning.
 pub(super) fn write_through(path: &Path) {
     if let Err(error) = system::set_synchronous(path, true) {
-        tracing::warn!(%error, path = %path.display(), "this file system has no synchronous files (chattr +S): \
-            a power cut can damage the store");
+        tracing::warn!(%error, path = %path.display(), "this file system does not support synchronous files \
+            (chattr +S): a power failure can corrupt the store");
     }
 }
 

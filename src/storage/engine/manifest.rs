@@ -107,7 +107,7 @@ pub(super) fn remove_others(directory: &Path, number: u64) -> Result<(), Error> 
                 Err(error)
                     if error.kind() == DirectoryNotEmpty || is_replaced && error.kind() == ResourceBusy =>
                 {
-                    tracing::debug!(%error, path = %path.display(), "a folder with open files is removed later");
+                    tracing::debug!(%error, path = %path.display(), "a directory with open files is removed later");
                 }
                 removed => removed.map_err(|source| io_error(&path, source))?,
             }

@@ -59,9 +59,7 @@ impl Engine {
                 (OpenCopy::Candidate(candidate), live, None)
             }
             Err(Error::Full { .. }) => {
-                tracing::warn!(
-                    "the disk has no room for a copy of the store's database; opening it in its place"
-                );
+                tracing::warn!("not enough disk space to copy the store's database; opening it in place");
                 let copy = ScratchCopy::of(&path, ReadFrom::Cache, &|| ());
                 let Some((opened, sum)) = only_damage(copy.and_then(|copy| open_copy(&path, copy)))? else {
                     return Self::open(directory, cache_bytes);
@@ -132,7 +130,7 @@ impl Engine {
             Some(OpenCopy::Scratch) => {
                 let (live, sum) = when_unlocked(|| open_in_place(&self.directory, number, self.cache_bytes))?;
                 if sum != writing.sum {
-                    return Err(self.damaged("its rows have changed during the start"));
+                    return Err(self.damaged("its rows changed during startup"));
                 }
                 self.live.store(Arc::new(live));
             }
@@ -154,7 +152,7 @@ impl Engine {
 
     fn reserve_space(&self) {
         if let Err(error) = self.check_space(0) {
-            tracing::warn!(%error, "too little disk space for the store to grow");
+            tracing::warn!(%error, "not enough disk space for the store to grow");
         }
     }
 }

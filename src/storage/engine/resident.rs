@@ -32,8 +32,8 @@ pub(super) fn open(
     drop(database);
     tracing::warn!(
         max_bytes,
-        "the rows of the store's database do not fit into their share of the memory limit, so read errors of the disk \
-         can damage the store; raise --memory-limit, or compact the history and restart"
+        "the rows of the store's database do not fit into their share of the memory limit, so disk read errors can \
+         corrupt the store; raise --memory-limit, or compact the history and restart"
     );
     when_unlocked(|| open(cache_bytes))
 }

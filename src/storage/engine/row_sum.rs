@@ -40,7 +40,7 @@ impl RowSum {
         }
         let is_binding = path.join(MARK).try_exists().map_err(|source| io_error(path, source))?;
         if is_binding && stored != Some(sum.encode()) {
-            let detail = "its rows are not those of its applied entry".to_owned();
+            let detail = "its rows do not match its applied entry".to_owned();
             return Err(Error::Damaged { place: path.display().to_string(), detail });
         }
         Ok(sum)

@@ -17,7 +17,7 @@ impl Engine {
     pub fn scrub(&self, on_progress: &dyn Fn()) -> Result<bool, Error> {
         let verified = self.copy_rows(on_progress)();
         let Err(damage) = &verified else { return verified };
-        tracing::error!(%damage, "rewriting the rows of the store from memory; check the disk");
+        tracing::error!(%damage, "rewriting the store's rows from memory; check the disk");
         let rewritten = self.rewrite(on_progress);
         if matches!(rewritten, Err(Error::Damaged { .. })) {
             // The process ends. The next start must find the damage, so that it replaces the store.

@@ -89,7 +89,7 @@ impl DiskStore {
         let missing = |found: &str| {
             let (begin, live_applied) = (begin.index, live_applied.index);
             let detail = format!(
-                "the log begins after a received snapshot of entry {begin}, but the store ends with entry \
+                "the WAL begins after a received snapshot of entry {begin}, but the store ends with entry \
                  {live_applied}, and {found}"
             );
             Error::Damaged { place: directory.display().to_string(), detail }
@@ -99,7 +99,7 @@ impl DiskStore {
         };
         let applied = engine.applied()?.unwrap_or_default().position;
         if applied != begin {
-            return Err(missing(&format!("the staged snapshot is of entry {}", applied.index)));
+            return Err(missing(&format!("the staged snapshot is for entry {}", applied.index)));
         }
         let received = Self::from_engine(directory, engine, options, visit)?;
         received.engine.activate()?;

@@ -86,7 +86,7 @@ impl Wal {
         {
             // On a full disk, the log works without the reserve.
             let Error::Full { .. } = error else { return Err(error) };
-            tracing::warn!(%error, "the log has no spare segment");
+            tracing::warn!(%error, "the WAL has no spare segment");
         }
         Ok(())
     }

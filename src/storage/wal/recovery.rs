@@ -170,12 +170,12 @@ impl RecoveredLog {
                 DecodedRecord::Closed { next } => offset = next,
                 DecodedRecord::CutShort => return damaged(offset, "the file was truncated"),
                 DecodedRecord::Nothing | DecodedRecord::BadPayload if !is_last => {
-                    return damaged(offset, "a flushed record was changed");
+                    return damaged(offset, "a record changed after fsync");
                 }
                 DecodedRecord::Nothing | DecodedRecord::BadPayload | DecodedRecord::End
                     if was_flushed(&bytes, place) =>
                 {
-                    return damaged(offset, "a flushed record was changed");
+                    return damaged(offset, "a record changed after fsync");
                 }
                 DecodedRecord::End if !is_last => {
                     self.segments.push_back(segment);

@@ -37,7 +37,7 @@ fn verify(path: &Path, id: u64, is_last: bool) -> Result<(), Error> {
         // A read may miss a record that is being written, and yet see a later one. A second read then has the record.
         Some(offset) if find()? == Some(offset) => Err(Error::Damaged {
             place: format!("{} at byte {offset}", path.display()),
-            detail: "a flushed record was changed".to_owned(),
+            detail: "a record changed after fsync".to_owned(),
         }),
         _ => Ok(()),
     }

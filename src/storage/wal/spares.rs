@@ -29,7 +29,7 @@ impl Wal {
     pub(super) fn note_shortage(&mut self, fault: &Error) {
         let why = if matches!(fault, Error::Full { .. }) { Shortage::Full } else { Shortage::Failing };
         if self.refused.replace((self.clock.now(), why)).is_none() && why == Shortage::Failing {
-            tracing::error!(%fault, "cannot create a segment of the log");
+            tracing::error!(%fault, "cannot create a WAL segment");
         }
     }
 
@@ -87,7 +87,7 @@ impl Wal {
             match preparing.join() {
                 Ok(Ok(())) => self.spares.push(spare),
                 // The code below tries again and returns its error to the caller.
-                Ok(Err(error)) => tracing::debug!(%error, "cannot prepare the next segment of the log"),
+                Ok(Err(error)) => tracing::debug!(%error, "cannot prepare the next WAL segment"),
                 Err(_panic) => tracing::error!("the thread that prepares the next segment panicked"),
             }
         }
@@ -109,7 +109,7 @@ impl Wal {
         let current = segment_name(self.current().id);
         let mut names = std::iter::once(&current).chain(self.spares.iter().map(|spare| &spare.name));
         if let Err(error) = names.try_for_each(|name| self.disk.allocate_holes(name)) {
-            tracing::warn!(%error, "the log has no reserve for a full disk");
+            tracing::warn!(%error, "the WAL has no reserve for a full disk");
         }
     }
 

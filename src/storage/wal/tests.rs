@@ -301,7 +301,7 @@ fn a_foreign_log_is_refused_and_unchanged() {
         let before = files(&disk);
         let error = open(&disk).map(drop).expect_err("the log is foreign");
         let path = "memory/0000000000000001.wal";
-        assert_eq!(error.to_string(), format!("the log in {path} belongs to {owner}, but this is {OWNER}"));
+        assert_eq!(error.to_string(), format!("the WAL in {path} belongs to {owner}, but this is {OWNER}"));
         assert!(files(&disk) == before, "{owner}: the log was changed");
     }
     assert_eq!(open(&log_of(OWNER)).expect("the owner is the same").1.entries.len(), 3);

@@ -119,7 +119,7 @@ impl HttpService for S3Connections {
             // The library repeats these. The writer of an object expects to meet its own first attempt.
             Some(Err(error)) => Err(HttpError::new(HttpErrorKind::Request, error)),
             None => {
-                let stalled = io::Error::other(format!("no data has moved for {STALL_LIMIT:?}"));
+                let stalled = io::Error::other(format!("no data was transferred for {STALL_LIMIT:?}"));
                 Err(HttpError::new(HttpErrorKind::Timeout, stalled))
             }
         }

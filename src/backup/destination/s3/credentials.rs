@@ -42,7 +42,7 @@ impl CredentialSource {
     pub fn of(variables: &AwsVariables) -> Result<Self, Error> {
         let is_set = |name: &&str| variables.0.contains_key(*name);
         for name in PROFILES.into_iter().filter(is_set) {
-            tracing::warn!("{name} has no effect: Decklog reads no profiles of AWS");
+            tracing::warn!("{name} has no effect: Decklog does not read AWS profiles");
         }
         if is_set(&"AWS_ROLE_ARN") && !is_set(&"AWS_WEB_IDENTITY_TOKEN_FILE") {
             tracing::warn!("AWS_ROLE_ARN has no effect: it needs AWS_WEB_IDENTITY_TOKEN_FILE");
@@ -52,7 +52,7 @@ impl CredentialSource {
             Some(_) => Ok(Self::Other),
             None => match SOURCES.into_iter().find(|names| is_set(&names[0])) {
                 Some([given, missing]) => Err(Error::Settings(format!(
-                    "{given} needs {missing}; set both, or neither to use the role of this machine"
+                    "{given} needs {missing}; set both, or neither to use this machine's IAM role"
                 ))),
                 _ => Ok(Self::Machine),
             },

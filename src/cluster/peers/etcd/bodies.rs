@@ -47,9 +47,8 @@ impl RoomShare<'_> {
         let covered = FREE_BYTES + self.taken.as_ref().map_or(0, SemaphorePermit::num_permits);
         let missing = (received.len() + bytes.len()).saturating_sub(covered);
         let more = self.room.try_acquire_many(u32::try_from(missing).unwrap_or(u32::MAX));
-        let mut more = more.map_err(|_full| {
-            Status::resource_exhausted("decklog: the unfinished requests of members are too large")
-        })?;
+        let mut more =
+            more.map_err(|_full| Status::resource_exhausted("decklog: pending peer requests are too large"))?;
         if let Some(taken) = self.taken.take() {
             more.merge(taken);
         }
@@ -63,7 +62,7 @@ impl RoomShare<'_> {
 pub(super) async fn next_bytes(body: &mut Incoming) -> Result<Option<Bytes>, Status> {
     let frame = timeout(SILENCE_LIMIT, body.frame())
         .await
-        .map_err(|_elapsed| Status::unavailable("it does not answer"))?;
+        .map_err(|_elapsed| Status::unavailable("it does not respond"))?;
     let frame = frame.transpose().map_err(|error| Status::unavailable(error.to_string()))?;
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }

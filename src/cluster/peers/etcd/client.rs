@@ -97,5 +97,5 @@ pub(in crate::cluster::peers) async fn version_at(
 /// The status and the text of an answer that was not expected.
 pub(super) fn describe(answer: &Response<Bytes>) -> String {
     let text = String::from_utf8_lossy(&answer.body()[..answer.body().len().min(200)]);
-    format!("etcd answered {}: {}", answer.status(), text.trim_end())
+    format!("etcd responded with {}: {}", answer.status(), text.trim_end())
 }

@@ -125,7 +125,7 @@ impl StreamDecoder {
                 Some(count @ ..=MAX_ENTRIES) => (9, count, 8),
                 Some(_) => return Err(invalid("an append has too many entries")),
             },
-            (EtcdStream::Appends, Some(_)) => return Err(invalid("a frame is of an unknown kind")),
+            (EtcdStream::Appends, Some(_)) => return Err(invalid("a frame has an unknown type")),
         };
         Ok(Some(FrameScan { end, missing_parts, trailer_bytes }))
     }

@@ -15,7 +15,7 @@ const READ_PADDING: [u8; 16] = [0; 16];
 
 /// No tested version of etcd writes such an entry. A member that needs it cannot catch up.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("an entry has the kind {0}, which Decklog does not know; export this member, and run it as etcd")]
+#[error("an entry has the unsupported type {0}; export this member, and run it as etcd")]
 pub(super) struct UnknownEntryKind(u32);
 
 /// `None` if an entry has a form that only Decklog can read.

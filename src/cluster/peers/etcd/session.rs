@@ -118,7 +118,7 @@ impl Peers {
             messages.retain(|message| TO_FOLLOWER.contains(&message.kind));
         }
         let report = |why: &UnknownEntryKind| {
-            tracing::error!(from = %format!("{:x}", from.0), %why, "dropped a message of etcd");
+            tracing::error!(from = %format!("{:x}", from.0), %why, "dropped a message from etcd");
         };
         let messages =
             messages.into_iter().filter_map(|message| from_etcd(message).inspect_err(report).ok()).collect();
@@ -184,8 +184,12 @@ impl Session {
         loop {
             let is_limited = peers.only_follows_etcd();
             match (std::mem::replace(&mut was_limited, is_limited), is_limited) {
-                (false, true) => tracing::warn!(peer, why = AUTHENTICATION_IS_ON, "only following a member"),
-                (true, false) => tracing::info!(peer, "authentication is off: mixing with a member again"),
+                (false, true) => {
+                    tracing::warn!(peer, why = AUTHENTICATION_IS_ON, "restricted to following an etcd member")
+                }
+                (true, false) => {
+                    tracing::info!(peer, "authentication is off: resuming normal traffic with an etcd member")
+                }
                 _ => {}
             }
             sleep(ALIVE_INTERVAL).await;
@@ -256,8 +260,9 @@ impl Session {
                 // The member is new, or has not applied the addition of this one yet.
                 StatusCode::NOT_FOUND if answer.headers().contains_key(VERSION) => sleep(DIAL_INTERVAL).await,
                 status => {
-                    let text =
-                        format!("etcd answered {status}: is it another member, or of another cluster?");
+                    let text = format!(
+                        "etcd responded with {status}: check that it is the expected member of this cluster"
+                    );
                     return Err(Status::failed_precondition(text));
                 }
             }

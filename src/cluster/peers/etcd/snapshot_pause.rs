@@ -43,7 +43,7 @@ impl Drop for SnapshotAttempt<'_> {
             *pause = Some((Instant::now(), length));
             tracing::warn!(
                 seconds = length.as_secs(),
-                "this standby waits before it requests another snapshot from etcd"
+                "this standby is backing off before it requests another snapshot from etcd"
             );
         }
     }

@@ -68,7 +68,7 @@ impl Peers {
                 session.client.open(Method::POST, SNAPSHOT, Body::new(StreamBody::new(frames))).await;
             match answer.map_err(broken)?.status() {
                 StatusCode::NO_CONTENT => Ok(()),
-                status => Err(Status::unavailable(format!("etcd answered {status}"))),
+                status => Err(Status::unavailable(format!("etcd responded with {status}"))),
             }
         };
         read_and_deliver(read, taken, answer).await
@@ -182,7 +182,7 @@ fn convert(
         return Ok(database.fill(incoming, position, &cluster.members)?);
     }
     if is_ahead {
-        return Err("its database is newer than its members; the leader will send another one".into());
+        return Err("its database is newer than its member list; the leader will send another one".into());
     }
     let members = members_in_message(snapshot)?;
     let version = members.mixed().or(cluster.members.mixed()).map(str::to_owned);
@@ -198,7 +198,7 @@ fn members_in_message(snapshot: &EtcdSnapshot) -> Result<Membership, ConversionE
     let mut members = stored.list();
     let in_raft: BTreeSet<_> = voters.iter().chain(learners).collect();
     if !members.iter().map(|member| &member.id).eq(in_raft) {
-        return Err("the leader lists other members than its raft counts; replace the leader".into());
+        return Err("the leader's member list differs from its raft configuration; replace the leader".into());
     }
     // Raft decides who votes. Before 3.5.31, the update of a learner makes it a voter only in the list.
     members.iter_mut().for_each(|member| member.is_learner = learners.contains(&member.id));

@@ -113,7 +113,7 @@ impl Loop {
             && self.try_transfer(to, now)
         {
             let to = format!("{:x}", to.0);
-            tracing::warn!(to, "a disk holds up this leader: transferring leadership");
+            tracing::warn!(to, "a disk fault is blocking this leader: transferring leadership");
         }
     }
 

@@ -92,6 +92,6 @@ fn read_on_a_thread(read: LogRead, result: oneshot::Sender<FinishedLogRead>) {
     // The loop may have ended before the read.
     let run = move || drop(result.send(read.run()));
     if let Err(error) = thread::Builder::new().name("log-reader".to_owned()).spawn(run) {
-        tracing::warn!(%error, "cannot start a thread that reads the log for a lagging member");
+        tracing::warn!(%error, "cannot start a thread to read the WAL for a lagging member");
     }
 }

@@ -80,12 +80,15 @@ impl Health {
         drop(record);
         match verdict.fault {
             _ if verdict.fault == before.fault => {}
-            Some(cause) => tracing::warn!(%cause, "this member is unfit to lead"),
-            None => tracing::info!("this member is fit to lead again"),
+            Some(cause) => tracing::warn!(%cause, "this member is degraded and avoids leadership"),
+            None => tracing::info!("this member is no longer degraded"),
         }
         if verdict.is_sick && !before.is_sick {
             let cause = self.cause_of_sickness();
-            tracing::warn!(cause, "this member cannot keep up, and sends its clients to the other members");
+            tracing::warn!(
+                cause,
+                "this member is unhealthy: it cannot keep up, and rejects clients so that they fail over"
+            );
         } else if before.is_sick && !verdict.is_sick {
             tracing::info!("this member accepts clients again");
         }

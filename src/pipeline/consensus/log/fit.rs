@@ -39,7 +39,7 @@ pub(crate) fn check_fit(content: &WalContent, applied: LogPosition) -> Result<()
         && entry.term != applied_term
     {
         return damaged(format!(
-            "its entry {applied} is of term {}, but the store has applied an entry {applied} of term {applied_term}",
+            "its entry {applied} has term {}, but the store has applied an entry {applied} of term {applied_term}",
             entry.term
         ));
     }

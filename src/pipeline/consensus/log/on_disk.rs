@@ -131,11 +131,11 @@ impl RaftLog {
                 self.on_disk.loaded.push(entries);
             }
             Err(error) if self.wal.give_up(&finished.read) => {
-                tracing::warn!(%error, "cannot read old entries of the log: members that need them get a snapshot");
+                tracing::warn!(%error, "cannot read old WAL entries: members that need them will receive a snapshot");
                 let available = self.oldest_available();
                 self.on_disk.oldest = self.on_disk.oldest.map(|oldest| oldest.max(available));
             }
-            Err(error) => tracing::debug!(%error, "a segment of the log was moved while it was read"),
+            Err(error) => tracing::debug!(%error, "a WAL segment was moved while it was read"),
         }
     }
 

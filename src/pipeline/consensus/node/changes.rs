@@ -87,7 +87,7 @@ impl Node {
         let mut batch = ProposalBatch::default();
         batch.push(proposal);
         if let Err(fault) = self.raw.mut_store().reserve_with_spares(batch.bytes()) {
-            tracing::warn!(%fault, "the log cannot take a membership change");
+            tracing::warn!(%fault, "the WAL cannot accept a membership change");
             return batch.fail(&ConsensusError::NoSpace);
         }
         let sequence = self.pending.next_sequence();
@@ -112,7 +112,7 @@ impl Node {
         let Some(Kind::MemberChange(change)) =
             batch.commands.into_iter().next().and_then(|command| command.kind)
         else {
-            return Err(wrong("its command is of another kind".to_owned()));
+            return Err(wrong("its command has a different type".to_owned()));
         };
         let for_raft = self.to_raft(&change);
         if let Err(rejection) = self.members.apply(&change) {
@@ -299,6 +299,6 @@ fn decode(command: &Bytes) -> Result<MemberChange, String> {
     let command = command::Command::decode(command.clone()).map_err(|error| error.to_string())?;
     match command.kind {
         Some(Kind::MemberChange(change)) => Ok(change),
-        _ => Err("it is of another kind".to_owned()),
+        _ => Err("it has a different type".to_owned()),
     }
 }

@@ -28,7 +28,8 @@ impl Node {
         tracing::error!(
             leader = %format!("{leader:x}"),
             index,
-            "the leader has another history, so acknowledged writes are lost on one side: trying to elect another leader"
+            "the leader has a different history, so acknowledged writes are lost on one side: trying to elect \
+             another leader"
         );
         let deadline = self.ticks + (DISPUTE_TIMEOUTS * self.election_ticks) as u64;
         self.dispute = Some(Dispute { leader, term, index, deadline });

@@ -184,13 +184,13 @@ impl Node {
             if progress.state == ProgressState::Replicate {
                 tracing::warn!(
                     member,
-                    "a member takes entries more slowly than the cluster writes them, and now needs a snapshot: \
-                     check its disk, CPU and network"
+                    "a member replicates entries more slowly than the cluster writes them, and now needs a \
+                     snapshot: check its disk, CPU and network"
                 );
             } else {
                 tracing::warn!(
                     member,
-                    "the log has no more room for an absent member, which will need a snapshot"
+                    "the WAL cannot retain more entries for an unreachable member, which will need a snapshot"
                 );
             }
         }

@@ -60,7 +60,7 @@ impl Node {
         let Err(fault) = self.raw.mut_store().reserve(batch.bytes()) else {
             return batch;
         };
-        tracing::debug!(%fault, "the log cannot take a proposal");
+        tracing::debug!(%fault, "the WAL cannot accept a proposal");
         let error = self.error_for_space();
         let batch = batch.keep_allowed_when_full(&error);
         if self.raw.mut_store().reserve_with_spares(batch.bytes()).is_ok() {

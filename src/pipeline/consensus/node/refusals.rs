@@ -54,8 +54,8 @@ impl RefusalLog {
         let Self { for_now, for_space, next_line } = *self;
         if for_now + for_space > 0 && next_line <= Some(now) {
             let hint =
-                "members that run etcd or Decklog up to 0.3.0 cannot be told, so their clients time out";
-            tracing::warn!(for_now, for_space, hint, "refused proposals of other members");
+                "members that run etcd or Decklog up to 0.3.0 cannot be notified, so their clients time out";
+            tracing::warn!(for_now, for_space, hint, "refused proposals from other members");
             *self = Self { next_line: Some(now + LOG_INTERVAL), ..Self::default() };
         }
     }

@@ -58,7 +58,9 @@ fn normal(data: Bytes) -> Result<Option<Command>, String> {
             }
         }
         (None, Some(request)) => kind(request, &data)?,
-        (None, None) => return Err("it has a request that this version of Decklog does not know".to_owned()),
+        (None, None) => {
+            return Err("it has a request that this version of Decklog does not support".to_owned());
+        }
     };
     let requester = (!username.is_empty()).then(|| {
         let user = String::from_utf8_lossy(&names::escape(username)).into_owned();
@@ -183,7 +185,7 @@ fn member_change(data: Bytes) -> Result<MemberChange, String> {
             member if member.is_promotion => Change::Promote(id),
             member => Change::Add(pb::Member { id, is_learner: kind == ADD_LEARNER, ..member.into() }),
         },
-        _ => return Err(format!("it has a membership change of the unknown kind {kind}")),
+        _ => return Err(format!("it has a membership change of unknown type {kind}")),
     };
     Ok(MemberChange { kind: Some(kind), max_learners: Some(MAX_LEARNERS) })
 }

@@ -94,7 +94,7 @@ fn v2_requests_are_translated_or_ignored() {
 #[test]
 fn an_unknown_request_is_refused() {
     // The field 12, with an empty message.
-    assert!(decoded(vec![12 << 3 | 2, 0]).is_err_and(|error| error.contains("does not know")));
+    assert!(decoded(vec![12 << 3 | 2, 0]).is_err_and(|error| error.contains("does not support")));
 }
 
 #[test]

@@ -69,7 +69,9 @@ impl File {
         let io_error = |source| Error::Io { path: name.clone(), source };
         let damaged = |detail: &str| Error::Damaged { path: name.clone(), detail: detail.to_owned() };
         match fs::metadata(path).map_err(io_error)? {
-            found if found.is_dir() => return Err(damaged("it is a folder; name the snapshot file itself")),
+            found if found.is_dir() => {
+                return Err(damaged("it is a directory; specify the snapshot file itself"));
+            }
             found if !found.is_file() => {
                 return Err(damaged("it is a pipe or a device; save it to a file first"));
             }

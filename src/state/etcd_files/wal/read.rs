@@ -82,7 +82,7 @@ impl EtcdLog {
             segments.push((path.clone(), file));
         }
         let Scan { owner, hard_state, mut snapshots, mut entries, is_torn, .. } = scan;
-        let owner = owner.ok_or_else(|| damaged("it names no member".to_owned()))?;
+        let owner = owner.ok_or_else(|| damaged("it has no member ID".to_owned()))?;
         snapshots.retain(|(snapshot, _)| snapshot.index.0 <= hard_state.commit);
         snapshots.sort_unstable();
         let (snapshot, record) = snapshots.pop().unwrap_or_default();
@@ -251,7 +251,7 @@ impl Scan {
                 self.snapshots.push((position, (place.segment, place.offset)));
             }
             CHECKSUM => {}
-            _ => return Err(format!("is of the unknown kind {kind}")),
+            _ => return Err(format!("has the unknown type {kind}")),
         }
         Ok(())
     }
