@@ -12,16 +12,16 @@ use super::sample::Failure;
 use crate::client_error::ClientError;
 use crate::wire::etcdserverpb as pb;
 
-const CHECK_PEERS: &str = "check the network and the certificates between the peer URLs";
-const CHECK_MEMBER: &str = "Check its disk, its CPU and its network to the leader.";
+const CHECK_PEERS: &str = "check the network between members and their peer certificates";
+const CHECK_MEMBER: &str = "Check its disk, CPU and connection to the leader.";
 const RECOVERY: &str = "docs/quorum-loss.md";
 
 /// The findings that concern the member list, or several members.
 pub(super) fn check_cluster(examination: &Examination, report: &mut Report) {
     let Examination { servers, members, .. } = examination;
     if members.is_empty() && servers.iter().any(|server| server.state().is_some()) {
-        let text = "No endpoint has listed the members, so others may exist.";
-        report.add("unreachable", Finding::skipped(text, "Name all members in --endpoints."), None);
+        let text = "No endpoint returned the member list, so other members may exist.";
+        report.add("unreachable", Finding::skipped(text, "List all members in --endpoints."), None);
     }
     for member in members.values().filter(|member| examination.server_of(member.id).is_none()) {
         if let Some((check, finding)) = absent(member, examination) {
@@ -33,7 +33,7 @@ pub(super) fn check_cluster(examination: &Examination, report: &mut Report) {
         return;
     }
     if examination.voters().count() == 2 && examination.serving_voters() == 2 {
-        let text = "The cluster has two voters, so it stops if either of them fails.";
+        let text = "The cluster has two voters, so it loses quorum if either one fails.";
         report.add("quorum", Finding::warning(text, "Add a third voter: see docs/cluster.md."), None);
     }
     if let Some(finding) = no_room_for_learner(examination) {
@@ -50,11 +50,15 @@ pub(super) fn unreachable(
     let (text, remedy) = match &server.last.state {
         Ok(_) => return Some(()),
         Err(Failure::NotAllowed(_)) => return server.metrics().map(drop),
-        Err(Failure::Call(cause)) if server.is_standby() && cause == ClientError::NotSupportedForLearner.text() => {
-            found.push(Finding::skipped("A standby accepts no login.", "Add a voter to --endpoints."));
+        Err(Failure::Call(cause))
+            if server.is_standby() && cause == ClientError::NotSupportedForLearner.text() =>
+        {
+            found.push(Finding::skipped("A standby does not accept logins.", "Add a voter to --endpoints."));
             return Some(());
         }
-        Err(_) if waits_for_leader(server, examination) || is_out_of_reach(server, examination) => return None,
+        Err(_) if waits_for_leader(server, examination) || is_out_of_reach(server, examination) => {
+            return None;
+        }
         Err(Failure::Connection(cause)) => {
             let has_cause = |other: &&Server| {
                 matches!(&other.last.state, Err(Failure::Connection(same)) if same == cause)
@@ -64,26 +68,26 @@ pub(super) fn unreachable(
             (format!("{urls}: {cause}."), connection_remedy(cause).to_owned())
         }
         Err(Failure::Silent) => (
-            "It accepts connections, but gives no answer in time. Either it hangs, or it is etcd, which serves clients \
-             only after it has reached a quorum since its start."
+            "The member accepts connections, but the request timed out. Either it is hung, or it runs etcd, \
+             which starts serving clients only after it has reached a quorum."
                 .to_owned(),
             silence_remedy(server, examination),
         ),
         Err(Failure::NotServing(reason)) if examination.has_quorum() => {
-            (format!("It {reason}"), "See docs/troubleshooting.md.".to_owned())
+            (format!("The member {reason}"), "See docs/troubleshooting.md.".to_owned())
         }
         Err(Failure::NotServing(reason)) => (
-            format!("It {reason}"),
-            format!("See docs/troubleshooting.md. If most members are lost for good, see {RECOVERY}."),
+            format!("The member {reason}"),
+            format!("See docs/troubleshooting.md. If a majority is permanently lost, see {RECOVERY}."),
         ),
         Err(Failure::Login(cause)) => {
-            (format!("It refuses the doctor: {cause}."), "Check --user and the password.".to_owned())
+            (format!("Cannot log in: {cause}."), "Check --user and the password.".to_owned())
         }
         Err(Failure::Call(cause)) => (
-            format!("It accepts connections, but gives no status: {cause}."),
+            format!("The member accepts connections, but the status request failed: {cause}."),
             match examination.has_quorum() {
-                true => format!("Read its log, and {CHECK_PEERS}."),
-                false => format!("A login needs a voter with a quorum. {}", quorum_remedy()),
+                true => format!("Review its logs, and {CHECK_PEERS}."),
+                false => format!("Authentication requires a voter with quorum. {}", quorum_remedy()),
             },
         ),
     };
@@ -94,33 +98,34 @@ pub(super) fn unreachable(
 /// A server that has answered the TLS handshake is running, so starting it is no remedy.
 fn connection_remedy(cause: &str) -> &'static str {
     if cause.ends_with("has expired") {
-        "Renew it."
+        "Renew the certificate."
     } else if cause.contains("not valid for name") {
-        "Add that name to its certificate, or give --endpoints a name that the certificate has: see docs/tls.md."
+        "Add that name to its certificate, or use a name from the certificate in --endpoints: see \
+         docs/tls.md."
     } else if cause.contains("certificate") || cause.contains("does not speak TLS") {
         "Compare its TLS flags and certificates with those of this command: see docs/tls.md."
     } else {
-        "Start it, or read its log. If it has another address from here, name that in --endpoints."
+        "Start it, or check its logs. If this host reaches it at another address, use that in --endpoints."
     }
 }
 
 fn silence_remedy(server: &Server, examination: &Examination) -> String {
     let steps = match examination.has_quorum() {
-        true => format!("Other members serve, so {CHECK_PEERS}, and read its log."),
+        true => format!("Other members are serving, so review its logs and {CHECK_PEERS}."),
         false => quorum_remedy(),
     };
     match server.last.metrics {
         Some(_) => steps,
         None => {
-            format!("{steps} With its --listen-metrics-urls in --metrics-urls, the doctor can tell more.")
+            format!("{steps} For more detail, pass its --listen-metrics-urls in --metrics-urls.")
         }
     }
 }
 
 fn quorum_remedy() -> String {
     format!(
-        "Start the members that are down, with their data. If they run, {CHECK_PEERS}. If they are lost for good, see \
-         {RECOVERY}."
+        "Start the members that are down, keeping their data. If they are running, {CHECK_PEERS}. If they \
+         are permanently lost, see {RECOVERY}."
     )
 }
 
@@ -157,28 +162,30 @@ pub(super) fn quorum(server: &Server, examination: &Examination, found: &mut Vec
         Some((_, Ok(()))) => return Some(()),
         _ if server.is_standby() => return Some(()),
         _ if matches!(server.last.state, Err(Failure::NotServing(_))) => return None,
-        _ if server.lacks_leader() || waits_for_leader(server, examination) => "It has no leader.".to_owned(),
+        _ if server.lacks_leader() || waits_for_leader(server, examination) => {
+            "The member has no leader.".to_owned()
+        }
         Some((status, _)) if status.is_learner || goal_of_laggard(server, examination).is_some() => {
             return Some(());
         }
-        Some((_, Err(cause))) => format!("A linearizable read fails: {cause}."),
+        Some((_, Err(cause))) => format!("A linearizable read failed: {cause}."),
         None => return None,
     };
     let unstarted: Vec<_> = examination.voters().filter(|voter| voter.client_ur_ls.is_empty()).collect();
     let remedy = if examination.has_quorum() {
-        format!("Other members serve, so {CHECK_PEERS}.")
+        format!("Other members are serving, so {CHECK_PEERS}.")
     } else if unstarted.is_empty() {
         quorum_remedy()
     } else {
         let urls = joined(unstarted.iter().flat_map(|voter| &voter.peer_ur_ls));
-        text += &format!(" The voter at {urls} has never started, but counts for the quorum.");
+        text += &format!(" The voter at {urls} has never started, but counts towards quorum.");
         format!(
-            "Start that voter, and any member that is down. If it was added by mistake, see {RECOVERY}, because its \
-             removal needs a quorum, too."
+            "Start that voter and any member that is down. If it was added by mistake, see {RECOVERY}, \
+             because removing a member also requires quorum."
         )
     };
     if let Some(reason) = &server.last.not_ready {
-        text += &format!(" It {reason}");
+        text += &format!(" The member {reason}");
     }
     found.push(Finding::problem(text, remedy));
     Some(())
@@ -187,13 +194,13 @@ pub(super) fn quorum(server: &Server, examination: &Examination, found: &mut Vec
 pub(super) fn lag(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
     let status = &server.state()?.status;
     for cause in status.errors.iter().filter_map(|error| error.strip_prefix("decklog: ")) {
-        found.push(Finding::problem(format!("It reports that {cause}."), CHECK_MEMBER));
+        found.push(Finding::problem(format!("The member reports that {cause}."), CHECK_MEMBER));
     }
     if let Some(goal) =
         goal_of_laggard(server, examination).filter(|_| found.is_empty() && server.standby_health().is_none())
     {
         let text = format!(
-            "It has applied entry {}, but another member was at {goal} when this run began.",
+            "The applied index is {}, but another member was already at {goal} when this run started.",
             status.raft_applied_index
         );
         // A voter has clients, whose reads fail.
@@ -220,19 +227,24 @@ fn goal_of_laggard(server: &Server, examination: &Examination) -> Option<u64> {
 /// The finding for a member to which no URL has led.
 fn absent(member: &pb::Member, examination: &Examination) -> Option<(&'static str, Finding)> {
     if member.is_standby() {
-        let finding = match examination.has_quorum()
-            && examination.serving().all(|it| lacks_link(it, member.id))
-        {
-            true => Finding::warning("No voter is connected to it.", format!("Start it, or {CHECK_PEERS}.")),
-            false => {
-                Finding::skipped("A standby advertises no client URL.", "Add its address to --endpoints.")
-            }
-        };
+        let finding =
+            match examination.has_quorum() && examination.serving().all(|it| lacks_link(it, member.id)) {
+                true => Finding::warning(
+                    "No voter is connected to the standby.",
+                    format!("Start it, or {CHECK_PEERS}."),
+                ),
+                false => Finding::skipped(
+                    "A standby does not advertise a client URL.",
+                    "Add its address to --endpoints.",
+                ),
+            };
         return Some(("standby", finding));
     }
     if !member.client_ur_ls.is_empty() {
-        let text =
-            format!("It was not examined, because {} has not led to it.", joined(&member.client_ur_ls));
+        let text = format!(
+            "The member was not checked because it was not found at {}.",
+            joined(&member.client_ur_ls)
+        );
         return Some(("unreachable", Finding::skipped(text, "Add its address to --endpoints.")));
     }
     // Without a quorum, a removal fails, and the finding of the survivors names a voter that has never started.
@@ -246,7 +258,7 @@ fn absent(member: &pb::Member, examination: &Examination) -> Option<(&'static st
     Some(match member.is_learner {
         true => ("lag", Finding::warning("This learner has never started.", remedy)),
         false => {
-            ("quorum", Finding::problem("This voter has never started, but counts for the quorum.", remedy))
+            ("quorum", Finding::problem("This voter has never started, but counts towards quorum.", remedy))
         }
     })
 }
@@ -266,15 +278,16 @@ fn no_room_for_learner(examination: &Examination) -> Option<Finding> {
     };
     let learners: Vec<_> = examination.members.values().filter(takes_place).collect();
     let text = format!(
-        "Learners take all places that --max-learners allows: {}. A voter that loses its data cannot join again.",
+        "The cluster has as many learners as --max-learners allows: {}. A voter that loses its data cannot \
+         rejoin.",
         joined(learners.iter().map(|learner| name_of(learner)))
     );
     let remedy = match learners.first()? {
         first if first.is_standby() => {
-            "Run `decklog move finish`. After that, a standby takes no place.".to_owned()
+            "Run `decklog move finish`. Standbys then no longer count towards the limit.".to_owned()
         }
         first => format!(
-            "Run `etcdctl member promote {:x}`. If it is meant to stay a learner, raise --max-learners on all members.",
+            "Run `etcdctl member promote {:x}`. To keep it as a learner, raise --max-learners on all members.",
             first.id
         ),
     };
@@ -296,9 +309,8 @@ fn broken_links(examination: &Examination, report: &mut Report) {
     let members: BTreeSet<_> = pairs.iter().flatten().collect();
     let urls = joined(members.iter().map(|(_, urls)| urls));
     let text =
-        format!("There is no connection between {links}. If the leader fails, the quorum may be lost.");
-    let remedy =
-        format!("Let them reach each other at {urls}: check the firewall and the peer certificates.");
+        format!("There is no connection between {links}. If the leader fails, the cluster may lose quorum.");
+    let remedy = format!("Check the firewall rules and peer certificates for {urls}.");
     for (name, _) in members {
         report.add("network", Finding::warning(&text, &remedy), Some(name.clone()));
     }

@@ -8,8 +8,9 @@ use super::report::{Finding, Report, joined};
 use super::sample::{Failure, State};
 use super::{availability, space};
 
-pub(super) const SPLIT_REMEDY: &str = "Check that these addresses are meant to be one cluster. If so, pause its \
-    clients, and save a snapshot of each side. Only you can choose between them: see docs/split-brain.md.";
+pub(super) const SPLIT_REMEDY: &str = "If these endpoints should belong to one cluster, pause its clients \
+                                       and save a snapshot of each side. You must then choose which side to \
+                                       keep: see docs/split-brain.md.";
 
 pub(super) fn check(examination: &Examination, report: &mut Report) {
     match split(examination) {
@@ -22,7 +23,7 @@ pub(super) fn check(examination: &Examination, report: &mut Report) {
     let programs = programs(examination);
     if programs.len() > 1 {
         let text = format!("The members run different versions: {}.", groups(&programs));
-        report.add("version", Finding::warning(text, "Finish the upgrade or the move."), None);
+        report.add("version", Finding::warning(text, "Complete the upgrade or migration."), None);
     }
     let own_end = examination.own_certificate_end.map(unix_seconds);
     if let Some(finding) = own_end.and_then(|end| expiry("Your certificate in --cert", end, examination)) {
@@ -33,11 +34,11 @@ pub(super) fn check(examination: &Examination, report: &mut Report) {
 pub(super) fn summary(examination: &Examination) -> String {
     let Examination { servers, members, .. } = examination;
     if members.is_empty() {
-        return "No endpoint has listed the members. To examine them all, name them in --endpoints."
+        return "No endpoint returned the member list. To check all members, list them in --endpoints."
             .to_owned();
     }
     if split(examination).is_some() {
-        return "The servers do not answer as one cluster.".to_owned();
+        return "The endpoints do not form a single cluster.".to_owned();
     }
     let serving = || servers.iter().filter_map(Server::serving);
     let newest = serving().max_by_key(|state| state.status.raft_term);
@@ -47,21 +48,21 @@ pub(super) fn summary(examination: &Examination) -> String {
     // If some members could not be asked, a count would make a healthy cluster seem to lack its quorum.
     let count = match seen {
         1.. if seen < quorum => {
-            format!(" It has a quorum, although only {seen} of its {voters} voters could be asked.")
+            format!(" The cluster has quorum, although only {seen} of {voters} voters could be queried.")
         }
         _ if servers.iter().any(|server| matches!(server.last.state, Err(Failure::NotAllowed(_)))) => {
             String::new()
         }
-        _ => format!(" Voters seen serving: {seen} of {voters}, and a quorum is {quorum}."),
+        _ => format!(" Voters seen serving: {seen} of {voters} (quorum is {quorum})."),
     };
     let size = members.values().filter(|member| !member.is_standby()).count();
     let is_reluctant = leader.and_then(|leader| examination.server_of(leader.id)).is_some_and(avoids_leading);
     let flag = if is_reluctant { ", which has --avoid-leading" } else { "" };
     format!(
-        "{size} {} of {}; {}{flag}.{count}",
+        "{size} {} running {}; {}{flag}.{count}",
         if size == 1 { "member" } else { "members" },
         joined(programs(examination).keys()),
-        leader.map_or("no leader was seen".to_owned(), |leader| format!("the leader is {}", name_of(leader))),
+        leader.map_or("no leader found".to_owned(), |leader| format!("the leader is {}", name_of(leader))),
     )
 }
 
@@ -74,7 +75,7 @@ pub(super) fn unused_protections(examination: &Examination) -> Vec<(&'static str
     };
     let all = [
         ("etcd_debugging_mvcc_compact_revision", ("compaction", "No compaction has run yet.")),
-        ("decklog_backup_enabled", ("continuous backup", "The continuous backup is off.")),
+        ("decklog_backup_enabled", ("continuous backup", "Continuous backup is disabled.")),
     ];
     all.into_iter().filter(|(metric, _)| is_unused(*metric)).map(|(_, words)| words).collect()
 }
@@ -87,13 +88,13 @@ pub(super) fn split(examination: &Examination) -> Option<Finding> {
     let mut text = format!("{} and {} {evidence}.", one.url, other.url);
     let by_hash = names_by_hash(examination);
     if by_hash.len() > 1 {
-        text += &format!(" Their data has {}.", groups(&by_hash));
+        text += &format!(" They report {}.", groups(&by_hash));
     }
     let share_a_log =
         one.state().map(view) == other.state().map(view) && one.last.member_id() != other.last.member_id();
-    let remedy = "Check that these addresses are meant to be one cluster. If so, a member has lost or gained writes, \
-                  perhaps by a restore from another snapshot. Save a snapshot of each member. Then replace the \
-                  one with the wrong data: see docs/lost-member.md.";
+    let remedy = "If these endpoints should belong to one cluster, a member has missing or extra writes, \
+                  possibly because it was restored from a different snapshot. Save a snapshot of each \
+                  member, then replace the inconsistent one: see docs/lost-member.md.";
     Some(Finding::problem(text, if share_a_log { remedy } else { SPLIT_REMEDY }))
 }
 
@@ -116,7 +117,8 @@ fn contradiction(one: &Server, other: &Server, examination: &Examination) -> Opt
     };
     if read < seen {
         return Some(format!(
-            "have different data: the first had revision {seen}, and a later linearizable read at the second gave {read}"
+            "have different data: the first was at revision {seen}, but a later linearizable read from the \
+             second returned revision {read}"
         ));
     }
     let lasting_view = |server: &Server| {
@@ -124,7 +126,7 @@ fn contradiction(one: &Server, other: &Server, examination: &Examination) -> Opt
         Some(view(server.serving()?)).filter(|last| *last == view(first))
     };
     (lasting_view(one)? != lasting_view(other)?)
-        .then(|| "both serve, but with different leaders, terms or members".to_owned())
+        .then(|| "are both serving, but disagree on the leader, term or membership".to_owned())
 }
 
 fn avoids_leading(server: &Server) -> bool {
@@ -139,11 +141,11 @@ fn reluctant_leader(examination: &Examination, report: &mut Report) -> Option<()
     let other =
         examination.serving().find(|it| it.metrics().is_some() && !it.is_etcd() && !avoids_leading(it))?;
     let remedy = format!(
-        "It hands over when another voter is healthy and in sync. To do so now, run `etcdctl move-leader {:x}` with \
-         the leader among the endpoints.",
+        "Leadership transfers automatically once another voter is healthy and in sync. To transfer it now, \
+         run `etcdctl move-leader {:x}` with the leader among the endpoints.",
         other.last.member_id()?
     );
-    let text = "It leads although it has --avoid-leading, so requests may be slower.";
+    let text = "The member is the leader despite --avoid-leading, so requests may be slower.";
     report.add("leader", Finding::warning(text, remedy), Some(leader.name()));
     Some(())
 }
@@ -160,7 +162,7 @@ fn data(examination: &Examination, report: &mut Report) {
             let text = format!("The data was not compared: {cause}.");
             return report.add(
                 "data",
-                Finding::skipped(text, "Try again, as root if there are users."),
+                Finding::skipped(text, "Retry, as root if authentication is enabled."),
                 None,
             );
         }
@@ -169,12 +171,12 @@ fn data(examination: &Examination, report: &mut Report) {
     for server in
         examination.servers.iter().filter(is_voter).filter(|server| !hashes.contains_key(&server.url))
     {
-        report.add("data", Finding::skipped("It has served no read.", ""), Some(server.name()));
+        report.add("data", Finding::skipped("The member did not serve a read.", ""), Some(server.name()));
     }
     let by_hash = names_by_hash(examination);
     if by_hash.len() > 1 {
-        let text = format!("The voters have different data at one revision: {}.", groups(&by_hash));
-        let remedy = "Save a snapshot of each. Then see \"Compare the data\" in docs/cluster.md.";
+        let text = format!("The voters have different data at the same revision: {}.", groups(&by_hash));
+        let remedy = "Save a snapshot of each voter, then see \"Compare the data\" in docs/cluster.md.";
         report.add("data", Finding::problem(text, remedy), None);
     }
 }

@@ -104,7 +104,7 @@ async fn visit_given(client: &EtcdClient, metrics_urls: &[String]) -> Result<Vec
         probes.push(Probe { target: options.target(&url)?, client: Ok(client.only(&url)?), url });
     }
     for url in metrics_urls {
-        let client = Err("This URL of --metrics-urls belongs to no member that has answered".to_owned());
+        let client = Err("This URL in --metrics-urls does not match any member that responded".to_owned());
         probes.push(Probe { target: options.target(url)?, client, url: url.clone() });
     }
     let visits = visit(probes, options).await;
@@ -270,5 +270,5 @@ async fn hashes(visits: &[Visit], last: &[Sample]) -> Result<BTreeMap<String, Da
     let (urls, clients): (Vec<_>, Vec<_>) =
         serving.filter_map(|((probe, _), _)| Some((probe.url.clone(), probe.client.as_ref().ok()?))).unzip();
     let hashes = comparable_hashes(&clients).await.map_err(|error| error.to_string())?;
-    Ok(urls.into_iter().zip(hashes.ok_or("the voters gave no hashes at one revision")?).collect())
+    Ok(urls.into_iter().zip(hashes.ok_or("the voters did not hash the same revision")?).collect())
 }

@@ -62,7 +62,8 @@ pub(super) fn check(server: &Server, examination: &Examination, report: &mut Rep
 
 /// `end` is the earliest end in the chain of the certificate, in seconds since 1970.
 pub(super) fn expiry(certificate: &str, end: f64, examination: &Examination) -> Option<Finding> {
-    const REMEDY: &str = "Renew it. If its own date is later, renew the intermediate or the CA above it.";
+    const REMEDY: &str =
+        "Renew the certificate. If its own expiry is later, renew the intermediate or root CA.";
     let days = (end - unix_seconds(examination.now)) / DAY_SECONDS;
     if days < 0.0 {
         return Some(Finding::problem(format!("{certificate} has expired."), REMEDY));
@@ -75,17 +76,18 @@ fn why_skipped(server: &Server, examination: &Examination) -> Finding {
     match &server.last.state {
         Err(Failure::NotAllowed(reason)) => Finding::skipped(format!("{reason}."), ""),
         Err(_) if is_out_of_reach(server, examination) => Finding::skipped(
-            "Its client URL cannot be reached from here, but a read has proved that more members serve than were reached.",
-            "Add its address from here to --endpoints, or run the doctor on a member's host.",
+            "The client URL is unreachable from this host, but a successful read shows that more members \
+             are serving than could be reached.",
+            "Add a reachable address to --endpoints, or run this command on a member's host.",
         ),
         Err(_) => Finding::without_status(),
         Ok(_) if server.metrics().is_none() => {
-            Finding::skipped("Its client URL has not served its /metrics.", "Add --metrics-urls.")
+            Finding::skipped("Cannot fetch /metrics from the client URL.", "Add --metrics-urls.")
         }
         Ok(_) if server.member.is_none() => {
-            Finding::skipped("No member list has it.", "Add a voter to --endpoints.")
+            Finding::skipped("The server is not in any member list.", "Add a voter to --endpoints.")
         }
-        Ok(_) => Finding::skipped("It has missed a request, or its release lacks a metric.", ""),
+        Ok(_) => Finding::skipped("A request failed, or this version does not export a required metric.", ""),
     }
 }
 
@@ -93,16 +95,16 @@ fn why_skipped(server: &Server, examination: &Examination) -> Finding {
 fn sickness(server: &Server) -> Option<(&'static str, Finding)> {
     let text = match &server.last.state {
         _ if !server.last.is_sick() => return None,
-        Err(Failure::NotServing(reason)) => format!("It is sick. It {reason}"),
-        _ => "It is sick, and does not serve. Its log says why.".to_owned(),
+        Err(Failure::NotServing(reason)) => format!("The member is unhealthy. It {reason}"),
+        _ => "The member is unhealthy and is not serving clients. Its logs show the cause.".to_owned(),
     };
     let (check, remedy) = match server.metric("decklog_disk_full") > Some(0.0) {
-        true => ("disk", "Enlarge the volume, or free space on it: see docs/full-disk.md."),
-        false => {
-            ("lag", "Check its disk, its CPU and its network. For a broken disk, see docs/lost-member.md.")
-        }
+        true => ("disk", "Expand the volume or free up space: see docs/full-disk.md."),
+        false => ("lag", "Check its disk, CPU and network. If the disk has failed, see docs/lost-member.md."),
     };
-    let remedy = format!("{remedy} It serves again by itself. Until then, restart no other member.");
+    let remedy = format!(
+        "{remedy} The member then recovers automatically. Do not restart other members until it does."
+    );
     Some((check, Finding::problem(text, remedy)))
 }
 
@@ -112,7 +114,8 @@ fn split(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -
         && server.last.metrics.as_ref()?.sum("decklog_split_brain")? > 0.0
         && cluster_checks::split(examination).is_none()
     {
-        let text = "It reports a split brain. Its log line \"split brain\" has the addresses and the data of both sides.";
+        let text = "The member reports a split brain. Its \"split brain\" log line summarizes the addresses \
+                    and data of both sides.";
         found.push(Finding::problem(text, SPLIT_REMEDY));
     }
     server.first.state.as_ref().ok().and(server.state()).map(drop)
@@ -120,31 +123,29 @@ fn split(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -
 
 fn disk(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<()> {
     let (metrics, remedy) =
-        (server.metrics()?, "Check the disk, and what else uses it. A member needs an SSD.");
+        (server.metrics()?, "Check the disk for faults and competing I/O. Members require SSDs.");
     if metrics.sum("decklog_unsafe_no_fsync") > Some(0.0) {
         let text =
-            "It does not flush its log, so a power cut can lose acknowledged writes, or destroy its data.";
+            "WAL fsync is disabled, so a power failure can lose acknowledged writes or corrupt the data.";
         found.push(Finding::warning(
             text,
-            "Unless it serves only tests, restart it without --unsafe-no-fsync.",
+            "Unless this is a test member, restart it without --unsafe-no-fsync.",
         ));
     }
     if metrics.sum("decklog_disk_full") > Some(0.0) {
-        found.push(Finding::problem("Its disk is full.", "Enlarge the volume: see docs/full-disk.md."));
+        found.push(Finding::problem("The disk is full.", "Expand the volume: see docs/full-disk.md."));
     } else if let Some(fault) = metrics.series("decklog_unfit_to_lead").find(|series| series.value > 0.0) {
-        let text = format!("The disk of its {} is {}.", fault.label("disk")?, fault.label("cause")?);
+        let text = format!("The {} disk is {}.", fault.label("disk")?, fault.label("cause")?);
         found.push(Finding::warning(text, remedy));
     }
     let (all, slow) = flushes(metrics)?;
     let (all, slow, period) = match server.first.metrics.as_ref().and_then(flushes) {
         Some(first) if all - first.0 >= MIN_FLUSHES => (all - first.0, slow - first.1, "During this run"),
-        _ => (all, slow, "Since its start"),
+        _ => (all, slow, "Since startup"),
     };
     if slow >= MIN_SLOW_FLUSHES && slow > all / 100.0 {
-        found.push(Finding::warning(
-            format!("{period}, {slow} of {all} flushes of its log took over 16 ms."),
-            remedy,
-        ));
+        found
+            .push(Finding::warning(format!("{period}, {slow} of {all} WAL fsyncs took over 16 ms."), remedy));
     }
     Some(())
 }
@@ -165,14 +166,17 @@ fn elections(server: &Server, examination: &Examination, found: &mut Vec<Finding
     // The counter includes the first leader after the start.
     let (all, minutes) = (server.metric(CHANGES)? - 1.0, uptime_minutes(server, examination)?);
     let text = match server.increase(CHANGES)? {
-        recent if recent > 1.0 => format!("Its leader changed {recent} times during this run."),
+        recent if recent > 1.0 => format!("The leader changed {recent} times during this run."),
         _ if all > 3.0 * (minutes / 15.0).max(1.0) => {
-            format!("Its leader changed {all} times since its start, {:.0} min ago.", minutes.max(1.0))
+            format!(
+                "The leader changed {all} times since the member started {:.0} min ago.",
+                minutes.max(1.0)
+            )
         }
         _ => return Some(()),
     };
-    let remedy = "Unless you have restarted members, check their disks, CPUs and network. Distant members need a \
-                  longer --election-timeout.";
+    let remedy = "Unless you restarted members, check their disks, CPU and network. High-latency links need \
+                  a longer --election-timeout.";
     found.push(Finding::warning(text, remedy));
     Some(())
 }
@@ -186,21 +190,21 @@ fn certificate(server: &Server, examination: &Examination, found: &mut Vec<Findi
     };
     for series in reported() {
         found.extend(expiry(
-            &format!("Its certificate in {}", series.label("certificate")?),
+            &format!("The certificate in {}", series.label("certificate")?),
             series.value,
             examination,
         ));
     }
     let presented = server.last.certificate_end.or(server.first.certificate_end).map(unix_seconds);
     if let Some(end) = presented.filter(|end| reported().all(|series| series.value != *end)) {
-        found.extend(expiry("Its certificate for clients", end, examination));
+        found.extend(expiry("The server certificate for clients", end, examination));
     }
     (server.is_etcd() || server.metrics().is_some()).then_some(())
 }
 
 fn version(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<()> {
     let ("etcd", version) = server.program()? else { return Some(()) };
-    let remedy = "Upgrade to the newest patch of etcd 3.5. Then run the doctor with --hash.";
+    let remedy = "Upgrade to the latest etcd 3.5 patch release, then rerun this command with --hash.";
     match minor_and_patch(version) {
         Some((5, 0..=2)) => {
             found.push(Finding::problem(format!("etcd {version} can lose data in a crash."), remedy))
@@ -220,16 +224,19 @@ fn security(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Optio
     let member = server.member.as_ref()?;
     let is_plain = |url: &String| url.starts_with("http://") && is_exposed(url);
     if member.peer_ur_ls.iter().any(is_plain) {
-        let text = "Its peer URL has no TLS, so whoever reaches it can act as a member.";
-        found.push(Finding::warning(text, "Use https with --peer-trusted-ca-file: see docs/tls.md."));
+        let text = "The peer URL does not use TLS, so anyone who can reach it can impersonate a member.";
+        found.push(Finding::warning(
+            text,
+            "Enable peer mTLS with https URLs and --peer-trusted-ca-file: see docs/tls.md.",
+        ));
     }
     if member.client_ur_ls.iter().any(is_plain) || member.is_standby() && is_plain(&server.url) {
-        let text = "Its client URL has no TLS, so values and passwords cross the network as plain text.";
+        let text = "The client URL does not use TLS, so values and passwords are sent in plaintext.";
         found.push(Finding::warning(text, "Use https with --cert-file: see docs/tls.md."));
     }
     if server.is_open? {
-        let text = "It serves clients that have neither a certificate nor a login.";
-        found.push(Finding::warning(text, "Turn on users, or --client-cert-auth: see docs/users.md."));
+        let text = "The member accepts clients with neither a certificate nor a login.";
+        found.push(Finding::warning(text, "Enable authentication or --client-cert-auth: see docs/users.md."));
     }
     Some(())
 }
@@ -239,7 +246,8 @@ fn backup(server: &Server, examination: &Examination, found: &mut Vec<Finding>) 
     if server.is_etcd() || server.metric("decklog_backup_enabled")? == 0.0 {
         return Some(());
     }
-    let remedy = "Its log says why. Check the backup's target, and run `decklog backup verify`.";
+    let remedy =
+        "The member's logs show the cause. Check the backup target, then run `decklog backup verify`.";
     // A member that cannot reach the target does not learn that another one has saved its writes.
     let saves =
         examination.servers.iter().filter_map(|any| any.metric("decklog_backup_last_save_timestamp_seconds"));
@@ -247,17 +255,17 @@ fn backup(server: &Server, examination: &Examination, found: &mut Vec<Finding>) 
     let unsaved = server.metric("decklog_backup_unsaved_seconds")?;
     if unsaved > 60.0 && !is_saving {
         found.push(Finding::warning(
-            format!("The backup lacks the writes of the last {:.0} min.", unsaved / 60.0),
+            format!("Writes from the last {:.0} min are not backed up.", unsaved / 60.0),
             remedy,
         ));
     }
     if server.increase("decklog_backup_failures_total")? > 0.0 {
-        found.push(Finding::warning("It has failed to write or read the backup during this run.", remedy));
+        found.push(Finding::warning("A backup read or write failed during this run.", remedy));
     }
     if server.increase(GAPS)? > 0.0
         || server.metric(GAPS)? > 0.0 && uptime_minutes(server, examination)? < 60.0
     {
-        found.push(Finding::warning("Some moments of the last hour cannot be restored.", remedy));
+        found.push(Finding::warning("Some restore points from the last hour are missing.", remedy));
     }
     Some(())
 }
@@ -268,12 +276,12 @@ fn memory(server: &Server, _: &Examination, found: &mut Vec<Finding>) -> Option<
     }
     // Releases without this metric lack the counters, too.
     server.metric("decklog_memory_limit_bytes")?;
-    let remedy = "Find the client with `decklog top`, or add memory: see docs/sizing.md.";
+    let remedy = "Find the client with `decklog top`. For memory requirements, see docs/sizing.md.";
     let seconds = server.last.taken.duration_since(server.first.taken).as_secs_f64();
     if server.increase("decklog_memory_refusals_total")? > 0.0 {
-        found.push(Finding::warning("It refuses calls for lack of memory.", remedy));
+        found.push(Finding::warning("The member is rejecting requests under memory pressure.", remedy));
     } else if server.increase("decklog_memory_wait_seconds_sum")? > seconds {
-        found.push(Finding::warning("Its clients wait for memory.", remedy));
+        found.push(Finding::warning("Requests are delayed by memory pressure.", remedy));
     }
     Some(())
 }

@@ -57,7 +57,7 @@ impl Finding {
     }
 
     pub fn without_status() -> Self {
-        Self::skipped("It has not given its status.", "")
+        Self::skipped("The member did not return its status.", "")
     }
 }
 
@@ -123,7 +123,7 @@ impl Report {
             text += &(layout.wrapped(indent, &finding.text)
                 + &layout.wrapped(indent, &with_manual(&finding.remedy)));
             if members.iter().filter(|member| unexamined.remove(member)).count() > 0 {
-                let remark = layout.wrapped(indent, "Without a status, further checks were skipped.");
+                let remark = layout.wrapped(indent, "Status unavailable; further checks were skipped.");
                 text += &(layout.styled(Style::new().dimmed(), remark.trim_end()) + "\n");
             }
         }

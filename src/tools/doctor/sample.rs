@@ -22,7 +22,7 @@ const PORT_LIMIT: Duration = Duration::from_secs(1);
 const MAX_PAGE_BYTES: usize = 16 << 20;
 /// The most that a member lists.
 const MAX_QUOTAS: i64 = 1000;
-const TOO_LATE: &str = "no answer in time";
+const TOO_LATE: &str = "the request timed out";
 
 #[derive(Clone)]
 pub(super) struct Sample {
@@ -120,12 +120,12 @@ impl Probe {
         let client = self.client.as_ref().map_err(|reason| Failure::NotAllowed(reason.clone()))?;
         ask(client, deadline).await.map_err(|error| match error {
             Error::Refused(status) => match status.code() {
-                Code::PermissionDenied => {
-                    Failure::NotAllowed("It gives its status only to root, so use --user root".to_owned())
-                }
-                Code::Unimplemented => {
-                    Failure::Connection("the server does not have the etcd v3 API: check the port".to_owned())
-                }
+                Code::PermissionDenied => Failure::NotAllowed(
+                    "The member returns its status only to root; use --user root".to_owned(),
+                ),
+                Code::Unimplemented => Failure::Connection(
+                    "the server does not serve the etcd v3 API: check the port".to_owned(),
+                ),
                 Code::InvalidArgument | Code::Unauthenticated => Failure::Login(status.message().to_owned()),
                 _ => Failure::Call(status.message().to_owned()),
             },

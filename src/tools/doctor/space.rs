@@ -15,7 +15,7 @@ const NEARLY_FULL: f64 = 0.8;
 /// A rule with a star may give hundreds of prefixes.
 const MAX_NAMED_PREFIXES: usize = 5;
 const RAISE: &str = "raise --quota-backend-bytes on all members";
-const DEFRAG: &str = "`etcdctl defrag` on one member at a time, which pauses it";
+const DEFRAG: &str = "`etcdctl defrag` on one member at a time (it blocks that member)";
 
 struct StoreBytes {
     /// Those that count against the quota. Only etcd counts the free part of its file.
@@ -70,17 +70,17 @@ fn has_no_space(server: &Server) -> bool {
 pub(super) fn alarm(server: &Server, examination: &Examination, found: &mut Vec<Finding>) -> Option<()> {
     const DISARM: &str = "`etcdctl alarm disarm`";
     for kind in alarms(server)? {
-        let text = format!("The alarm {kind} is active, so writes fail.");
+        let text = format!("The {kind} alarm is active, so writes fail.");
         found.push(match (kind, diagnosis(examination)) {
             ("NOSPACE", Some((_, cause, remedy))) => {
-                Finding::problem(format!("{text} {cause}"), format!("{remedy} Finally run {DISARM}."))
+                Finding::problem(format!("{text} {cause}"), format!("{remedy} Finally, run {DISARM}."))
             }
             ("NOSPACE", None) => {
                 Finding::problem(text, format!("Run {DISARM}. If the alarm returns, {RAISE}."))
             }
             _ => Finding::problem(
                 text,
-                "Run the doctor with --hash, and see \"Compare the data\" in docs/cluster.md.",
+                "Rerun this command with --hash, and see \"Compare the data\" in docs/cluster.md.",
             ),
         });
     }
@@ -119,17 +119,17 @@ fn diagnosis(examination: &Examination) -> Option<(&'static str, String, String)
     let bytes = StoreBytes::of(server)?;
     let quota = size(bytes.quota as u64);
     let full = match bytes.is_quota_assumed {
-        true => format!("The store takes {quota}"),
-        false => format!("The store takes {:.0}% of its quota of {quota}", 100.0 * bytes.share()),
+        true => format!("The store size is {quota}"),
+        false => format!("The store is at {:.0}% of its {quota} quota", 100.0 * bytes.share()),
     };
     let revision = server.state().map_or("REVISION".to_owned(), |state| state.header().revision.to_string());
     let then = if server.is_etcd() { format!(", and then {DEFRAG}") } else { String::new() };
     let compact = format!(
-        "run `etcdctl compaction --physical {revision}`{then}. To keep it small, set or shorten \
+        "run `etcdctl compaction --physical {revision}`{then}. To limit future growth, set or shorten \
          --auto-compaction-retention on all members."
     );
     if bytes.used / bytes.quota <= NEARLY_FULL {
-        let text = format!("{full}, but only {} are in use.", size(bytes.used as u64));
+        let text = format!("{full}, but only {} is in use.", size(bytes.used as u64));
         // The file may have grown beyond the real quota, so the part in use may still be too large.
         let more = if bytes.is_quota_assumed {
             format!(" If that frees too little, {compact}")
@@ -146,21 +146,21 @@ fn diagnosis(examination: &Examination) -> Option<(&'static str, String, String)
     else {
         let look = match &server.du_by_snapshot {
             [save, open] if server.is_etcd() => {
-                format!("`{save}` and `{open}`, and then remove that file, which has all your data")
+                format!("`{save}` and `{open}`, then delete the snapshot file, which contains all your data")
             }
             _ => "`decklog du` as root".to_owned(),
         };
         let remedy =
-            format!("To see which, run {look}. If LIVE is large, {RAISE}. If HISTORY is large, {compact}");
-        return Some(("space", format!("{full}, with live keys or with their history."), remedy));
+            format!("For a breakdown, run {look}. If LIVE is large, {RAISE}. If HISTORY is large, {compact}");
+        return Some(("space", format!("{full}, including both live keys and history."), remedy));
     };
-    let text = format!("{full}: {} are live keys, and {} are history.", size(live), size(history));
+    let text = format!("{full}: {} of live keys and {} of history.", size(live), size(history));
     Some(match history > live {
         true => ("history", text, format!("To discard the history, {compact}")),
         false => (
             "space",
             text,
-            format!("See which keys fill it with `decklog du`. If you need them all, {RAISE}."),
+            format!("Find the largest prefixes with `decklog du`. If you need all the data, {RAISE}."),
         ),
     })
 }
@@ -181,8 +181,8 @@ fn amount(counts_keys: bool, amount: u64) -> String {
 }
 
 fn full_prefixes(server: &Server, examination: &Examination) -> Option<Finding> {
-    const REMEDY: &str = "Find the writer with `decklog top`, and stop it. Then make room, or raise --prefix-quota on \
-                          all members: see docs/prefix-quotas.md.";
+    const REMEDY: &str = "Find the client with `decklog top` and stop it. Then free up space or raise \
+                          --prefix-quota on all members: see docs/prefix-quotas.md.";
     // The members are asked at different moments, and must still share one finding.
     let mut most: BTreeMap<Rule, u64> = BTreeMap::new();
     for quota in examination.servers.iter().filter_map(|any| quotas(&any.last)).flatten() {
@@ -194,7 +194,7 @@ fn full_prefixes(server: &Server, examination: &Examination) -> Option<Finding> 
     full.sort_by(|one, other| other.0.total_cmp(&one.0).then(rule(one.1).cmp(&rule(other.1))));
     let sentences = full.iter().take(MAX_NAMED_PREFIXES).map(|(share, quota)| {
         let (name, limit) = (prefix::text(&quota.prefix), amount(quota.counts_keys, quota.limit));
-        format!("The prefix \"{name}\" takes {:.0}% of its quota of {limit}.", 100.0 * share)
+        format!("The prefix \"{name}\" is at {:.0}% of its quota of {limit}.", 100.0 * share)
     });
     let mut text = sentences.collect::<Vec<_>>().join(" ");
     if full.len() > MAX_NAMED_PREFIXES {
@@ -202,7 +202,7 @@ fn full_prefixes(server: &Server, examination: &Examination) -> Option<Finding> 
     }
     // The user may lack the right to see the prefix, or the refused value is larger than its room.
     if full.is_empty() && server.increase("decklog_prefix_quota_refusals_total") > Some(0.0) {
-        text += "A prefix quota refuses writes.";
+        text += "A prefix quota is rejecting writes.";
     }
     (!text.is_empty()).then(|| Finding::warning(text, REMEDY))
 }
@@ -225,12 +225,13 @@ pub(super) fn compare_quotas(examination: &Examination, report: &mut Report) {
     let difference = rules.find(|rule| !names(*rule, false).is_empty() && !names(*rule, true).is_empty());
     if let Some(rule @ (name, counts_keys, limit)) = difference {
         let text = format!(
-            "The members have different prefix quotas. For example, \"{}\" is limited to {} at {}, but not at {}.",
+            "The members have different prefix quotas. For example, \"{}\" is limited to {} on {}, but not \
+             on {}.",
             prefix::text(name),
             amount(counts_keys, limit),
             joined(names(rule, true)),
             joined(names(rule, false)),
         );
-        report.add("space", Finding::warning(text, "Give all members the same --prefix-quota."), None);
+        report.add("space", Finding::warning(text, "Set the same --prefix-quota on all members."), None);
     }
 }

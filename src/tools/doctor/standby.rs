@@ -30,25 +30,27 @@ pub(super) fn check(server: &Server, examination: &Examination, found: &mut Vec<
     }
     let health = server.standby_health();
     if health.is_some_and(|health| health.has_diverged) {
-        let text = "Its data differs from the voters', so it refuses reads and writes no backup.";
+        let text =
+            "The standby has diverged from the voters, so it rejects reads and has stopped its backup.";
         found.push(Finding::problem(text, DIVERGED_REMEDY));
     } else if differs(server, examination) == Some(true) {
-        found.push(Finding::problem("Its hash differs from the voters'.", DIVERGED_REMEDY));
+        found.push(Finding::problem("The standby's hash differs from the voters'.", DIVERGED_REMEDY));
     } else if examination.hashes.is_some() && server.standby_hash.is_none() {
-        let text = "It gave no hash at the voters' revision.";
-        found.push(Finding::skipped(text, "Try again when it has caught up."));
+        let text = "The standby did not return a hash for the voters' revision.";
+        found.push(Finding::skipped(text, "Retry once it has caught up."));
     }
     let lag = health?.lag_seconds;
     if lag > MAX_LAG_SECONDS || server.lacks_leader() {
-        let state = if server.lacks_leader() { "has no leader, and lags" } else { "lags" };
-        let text = format!("It {state} by {lag:.0} s.");
+        let state = if server.lacks_leader() { "has no leader and lags" } else { "lags" };
+        let text = format!("The standby {state} by {lag:.0} s.");
         let remedy = match examination.has_quorum() {
-            true => "Check its disk, its CPU and its network to the leader.",
+            true => "Check its disk, CPU and connection to the leader.",
             false if health?.has_diverged => "Check the voters. Do not fail over to this standby.",
             false if server.state().is_some_and(|state| state.is_mixed) => {
-                "Check the voters. If they are lost for good, restore the backup: see docs/standby-etcd.md."
+                "Check the voters. If they are permanently lost, restore the backup: see \
+                 docs/standby-etcd.md."
             }
-            false => "Check the voters. If they are lost for good, see \"Fail over\" in docs/standby.md.",
+            false => "Check the voters. If they are permanently lost, see \"Fail over\" in docs/standby.md.",
         };
         // If no voter has answered, this may be the only sign of an outage.
         found.push(match examination.members.is_empty() {

@@ -76,7 +76,7 @@ fn flushes_are_judged_in_the_interval_if_it_has_enough() {
         found([server([&first, &last])])
     };
     assert_eq!(judge([(1000, 500), (1100, 502)]), "");
-    assert!(judge([(1000, 500), (1099, 500)]).contains("Since its start, 500 of 1099"));
+    assert!(judge([(1000, 500), (1099, 500)]).contains("Since startup, 500 of 1099"));
     assert!(judge([(90_000, 0), (90_100, 20)]).contains("During this run, 20 of 100"));
 }
 
@@ -129,7 +129,7 @@ fn a_shared_finding_appears_once_and_names_cannot_control_the_terminal() {
     let named = |name: &str| Server { url: name.to_owned(), ..decklog("decklog_disk_full 1") };
     let text = found([named("ü\x1b[2J"), named("b")]);
     assert!(
-        text.starts_with("PROBLEM  disk (b, ü [2J)\n         Its disk is full.\n         Enlarge the"),
+        text.starts_with("PROBLEM  disk (b, ü [2J)\n         The disk is full.\n         Expand the"),
         "{text}"
     );
     assert_eq!(text.lines().count(), 3);
