@@ -11,7 +11,7 @@ export const UNAUTHENTICATED = 16;
 const NEEDS_LOGIN = /(user name is empty|invalid auth token|revision of auth store is old)$/;
 /** The errors of a member's login when most members are down. */
 const NO_QUORUM = /no leader|request timed out/;
-const QUORUM_HINT = "A new login needs a quorum, so most members must run. Run decklog doctor to see which do.";
+const QUORUM_HINT = "Logging in requires quorum. Run decklog doctor to see which members are down.";
 
 export class ApiError extends Error {
   /** @param {string} message */
@@ -130,7 +130,7 @@ export async function* watch(watchers, signal) {
         yield result;
       }
     }
-    throw new ApiError("The server has ended the watch.");
+    throw new ApiError("The server closed the watch.");
   } finally {
     // After an error, the stream is closed already.
     reader?.cancel().catch(() => {});
@@ -145,12 +145,12 @@ async function send(url, body, signal) {
   if (secret) headers.set("decklog-secret", secret);
   const method = body === undefined ? "GET" : "POST";
   const response = await fetch(url, { method, headers, body, signal, cache: "no-store" }).catch((error) => {
-    throw signal?.aborted ? error : new ApiError(`${location.host} does not answer.`);
+    throw signal?.aborted ? error : new ApiError(`${location.host} is not responding.`);
   });
   if (response.ok) return response;
   if (response.headers.get("content-type") !== "application/json") {
     const text = (await response.text()).trim() || `HTTP status ${response.status}`;
-    const hint = "The browser's certificate names a user. Use decklog ui with that certificate instead.";
+    const hint = "The browser's certificate has a Common Name. Use decklog ui with that certificate instead.";
     throw new ApiError(text.startsWith("CommonName of client") ? hint : text);
   }
   const answer = await response.json();

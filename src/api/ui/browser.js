@@ -60,7 +60,7 @@ export class Browser {
       const ranges = within(await this.readable, this.prefix);
       if (await follow(ranges, { interrupted, changed: (event) => this.#add(event) }, signal)) {
         this.live.checked = false;
-        this.#report("Paused, because these keys change too fast. Search for a longer prefix.");
+        this.#report("Paused because these keys are changing too fast. Search for a longer prefix.");
       }
     } catch (error) {
       this.#report(messageOf(error));
@@ -115,7 +115,7 @@ export class Browser {
       String(revision),
     ]);
     const titles = ["Seen", "Change", "Key", ">Size", ">Revision"];
-    const empty = "Changes appear here as they happen. Choose a key to see its value and history.";
+    const empty = "Changes appear here as they happen. Select a key to see its value and history.";
     return card("Live changes", this.#state !== "" && h("p", "note warn", this.#state), table(titles, rows, empty));
   }
 }

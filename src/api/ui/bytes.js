@@ -38,7 +38,7 @@ export function toHex(bytes, separator = " ") {
 /** @param {string} text @returns {Bytes} */
 export function fromHex(text) {
   const digits = text.replace(/\s/g, "");
-  if (digits.length % 2 || /[^0-9a-f]/i.test(digits)) throw new Error("Hex needs two digits for each byte.");
+  if (digits.length % 2 || /[^0-9a-f]/i.test(digits)) throw new Error("Hex requires two digits per byte.");
   return digits.replace(/../g, (pair) => String.fromCharCode(Number.parseInt(pair, 16)));
 }
 

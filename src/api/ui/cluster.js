@@ -24,10 +24,10 @@ const CERTIFICATE_WARNING_SECONDS = 14 * 86400;
 
 const REQUEST_SECONDS = "etcd_server_request_duration_seconds";
 const ALARMS = new Map([
-  ["NOSPACE", "Writes are refused. Delete keys, compact, and run etcdctl alarm disarm."],
-  ["CORRUPT", "The members' data differs. Compare it, and replace the member that differs."],
+  ["NOSPACE", "Writes are rejected. Delete keys, compact, and run etcdctl alarm disarm."],
+  ["CORRUPT", "Members have inconsistent data. See docs/cluster.md#compare-the-data."],
 ]);
-const DIVERGED = `differs from the voters', so it writes no backup. See "If its data diverges" in docs/standby.md.`;
+const DIVERGED = `has diverged from the voters and stopped its backup. See "If its data diverges" in docs/standby.md.`;
 
 /** The charts keep their points while other pages are shown. @type {import("./chart.js").Point[]} */
 let points = [];
@@ -46,7 +46,8 @@ export function showCluster(_params, signal) {
       survey(signal),
       metricsText(signal).catch((error) => new Error(`No metrics: ${messageOf(error)}`)),
     ]);
-    if (!own) return [heading("Cluster"), note("etcd shows its status only to the role root. The other pages work.")];
+    if (!own)
+      return [heading("Cluster"), note("etcd requires the root role to show cluster status. Other pages still work.")];
     const scrape = new Scrape(typeof text === "string" ? text : "");
     const ownId = own.header.member_id ?? "";
     answers[ownId] = { lags: answers[ownId]?.lags, status: own, move };
@@ -55,9 +56,9 @@ export function showCluster(_params, signal) {
     const cluster = { members, standbys, own, move, answers, scrape };
     const name = nameOf(cluster, own.header.member_id);
     const diverged = standbys.filter((member) => hasDiverged(answers[member.ID]));
-    const problems = [...faults(cluster), ...diverged.map(({ name }) => `The data of the standby ${name} ${DIVERGED}`)];
+    const problems = [...faults(cluster), ...diverged.map(({ name }) => `Standby ${name} ${DIVERGED}`)];
     return [
-      heading("Cluster", h("span", "muted", `${hexId(own.header.cluster_id)}, as member ${name} sees it`)),
+      heading("Cluster", h("span", "muted", `${hexId(own.header.cluster_id)}, as seen by member ${name}`)),
       h("div", "stack fault", ...problems.map(problem)),
       h("div", "tiles", ...[health, keys, quota, backup, certificate, moving].map((draw) => draw(cluster))),
       typeof text === "string" ? charts(scrape) : note(text.message),
@@ -82,18 +83,20 @@ async function standbyPage(error, signal) {
   const seconds = scrape.sum("decklog_standby_lag_seconds") ?? 0;
   const recovery = move.mixed ? "restore the backup: see docs/standby-etcd.md" : 'see "Fail over" in docs/standby.md';
   const isBehind = !own.leader || seconds > STANDBY_WARNING_SECONDS;
-  const steps = `Check the voters and the network to them. If they are lost for good, ${recovery}.`;
+  const isDiverged = scrape.sum("decklog_standby_diverged");
+  const advice = isDiverged ? "Do not fail over to this standby." : `If they are permanently lost, ${recovery}.`;
+  const steps = `Check that the voters are running and reachable. ${advice}`;
   const problems = [
-    scrape.sum("decklog_standby_diverged") && `The data of this standby ${DIVERGED}`,
-    scrape.sum("decklog_disk_full") && "The disk of this standby is full. See docs/full-disk.md.",
+    isDiverged && `This standby ${DIVERGED}`,
+    scrape.sum("decklog_disk_full") && "This standby's disk is full. See docs/full-disk.md.",
     isBehind && `This standby ${own.leader ? "is not keeping up with the" : "has no"} leader. ${steps}`,
   ];
   const lagTile = tile("Standby lag", h("span", isBehind ? "bad" : "", duration(seconds)), "behind the leader");
   return [
-    heading("Cluster", h("span", "muted", `${hexId(own.header.cluster_id)}, as a standby sees it`)),
+    heading("Cluster", h("span", "muted", `${hexId(own.header.cluster_id)}, as seen by a standby`)),
     h("div", "stack fault", ...problems.filter(Boolean).map(problem)),
     h("div", "tiles", lagTile, ...[keys, quota, backup, certificate].map((draw) => draw(cluster))),
-    note("A standby does not list the members. Connect to a voter to see them."),
+    note("A standby cannot list members. Connect to a voter to see them."),
   ];
 }
 
@@ -102,12 +105,12 @@ function quorumAdvice(cluster) {
   const voters = cluster.members.filter((member) => !member.isLearner);
   const missing = voters.filter((member) => !isReachable(cluster, member) || isOnlyConnected(cluster, member));
   const [up, quorum] = [voters.length - missing.length, Math.floor(voters.length / 2) + 1];
-  if (up >= quorum) return "This member has no leader. If that lasts, run decklog doctor with all endpoints.";
+  if (up >= quorum) return "This member has no leader. If this persists, run decklog doctor with all endpoints.";
   const names = missing.map(({ ID }) => nameOf(cluster, ID)).join(", ");
   return (
-    `This member has no quorum: only ${up} of ${voters.length} voters answered, and writes need ${quorum}. ` +
+    `This member has no quorum: only ${up} of ${voters.length} voters responded, and writes require ${quorum}. ` +
     `Start the missing voters (${names}) with their data, or repair the network. ` +
-    "If they are lost for good, see docs/quorum-loss.md."
+    "If they are permanently lost, see docs/quorum-loss.md."
   );
 }
 
@@ -124,7 +127,7 @@ function faults(cluster) {
     const member = nameOf(cluster, error.match(/memberID:\s*(\d+)/)?.[1]);
     return alarm ? `Alarm ${alarm} on member ${member}. ${ALARMS.get(alarm) ?? ""}` : error;
   });
-  return cluster.scrape.sum("decklog_disk_full") ? [...found, "The disk is full. Writes are refused."] : found;
+  return cluster.scrape.sum("decklog_disk_full") ? [...found, "The disk is full. Writes are rejected."] : found;
 }
 
 /** By the member's own answer, or else by the connection to it. @param {Cluster} cluster @param {Member} member */
@@ -140,7 +143,7 @@ function health(cluster) {
   const { members, own } = cluster;
   const reachable = members.filter((member) => isReachable(cluster, member)).length;
   const silent = members.filter((member) => isOnlyConnected(cluster, member)).length;
-  let [text, tone] = silent ? ["Unsure", "warn"] : ["Healthy", "good"];
+  let [text, tone] = silent ? ["Unknown", "warn"] : ["Healthy", "good"];
   if (reachable < members.length) [text, tone] = ["Degraded", "warn"];
   if (faults(cluster).length) [text, tone] = ["Alarm", "bad"];
   if (!own.leader) [text, tone] = ["No leader", "bad"];
@@ -148,7 +151,7 @@ function health(cluster) {
   const up = `${reachable - silent} of ${plural(members.length, "member")}`;
   const lost = cluster.standbys.filter((member) => !isReachable(cluster, member));
   const remarks = lost.map(({ name }) => h("div", "warn", `standby ${name} is unreachable`));
-  const details = `${up}${silent ? `, ${silent} only connected` : ""}${alarms}`;
+  const details = `${up}${silent ? `, ${silent} connected without status` : ""}${alarms}`;
   return tile("Health", h("span", tone, text), details, ...remarks);
 }
 
@@ -177,13 +180,13 @@ function backup({ standbys, move, scrape }) {
   const seconds = scrape.sum("decklog_backup_unsaved_seconds");
   if (!move && standbys.length) return tile("Backup", "–", "see the standby's own console");
   if (seconds === undefined) return tile("Backup", "–", move ? "unknown" : "etcd has no continuous backup");
-  if (!seconds && !scrape.sum("decklog_backup_enabled")) return tile("Backup", "Off", "--backup-to turns it on");
+  if (!seconds && !scrape.sum("decklog_backup_enabled")) return tile("Backup", "Off", "enable with --backup-to");
   const age = h(
     "span",
     seconds > BACKUP_WARNING_SECONDS ? "bad" : "",
     seconds ? `${duration(seconds)} behind` : "Current",
   );
-  return tile("Backup", age, seconds ? "the oldest unsaved write" : "less than a second behind");
+  return tile("Backup", age, seconds ? "oldest write not backed up" : "less than a second behind");
 }
 
 /** @param {Cluster} cluster */
@@ -195,7 +198,7 @@ function certificate({ move, scrape }) {
   return tile(
     "Certificate",
     figure,
-    `${first.labels.certificate}, until ${new Date(first.value * 1000).toISOString().slice(0, 10)}`,
+    `${first.labels.certificate}, expires ${new Date(first.value * 1000).toISOString().slice(0, 10)}`,
   );
 }
 
@@ -203,11 +206,11 @@ function certificate({ move, scrape }) {
 function moving({ members, own, move, answers }) {
   const ofMembers = members.map(({ ID }) => answers[ID] ?? {});
   const mixed = ofMembers.find((answer) => answer.move?.mixed)?.move?.mixed;
-  if (mixed) return tile("Move", h("span", "warn", "In progress"), `members may run etcd ${mixed}`);
-  if (move) return tile("Program", "Decklog", "on all members");
+  if (mixed) return tile("Migration", h("span", "warn", "In progress"), `members may run etcd ${mixed}`);
+  if (move) return tile("Server", "Decklog", "on all members");
   // etcd does not know of a move, so only a member of Decklog could report one.
   const isUnknown = ofMembers.some((answer) => answer.error);
-  return tile("Move", isUnknown ? "–" : "None", `this member is etcd ${own.version}`);
+  return tile("Migration", isUnknown ? "–" : "None", `this member runs etcd ${own.version}`);
 }
 
 /** The committed entries that a member lacks, if they are known. @param {Cluster} cluster @param {Member} member */
@@ -246,9 +249,9 @@ function memberTable(cluster) {
       lags.filter(Boolean).join(", ") || "–",
     ];
   });
-  const titles = ["Name", "Id", "Role", "State", "Client URLs", "Program", ">Database size", ">Lag"];
+  const titles = ["Name", "ID", "Role", "State", "Client URLs", "Version", ">Database size", ">Lag"];
   const silent = sorted.filter((member) => isOnlyConnected(cluster, member));
-  const causes = silent.map(({ ID }) => note(`No details of ${nameOf(cluster, ID)}: ${answers[ID].error}`));
+  const causes = silent.map(({ ID }) => note(`No details for ${nameOf(cluster, ID)}: ${answers[ID].error}`));
   return card("Members", table(titles, rows), ...causes);
 }
 
@@ -262,10 +265,10 @@ function measure(now, before) {
   return {
     Ranges: rate("Range", "RangeStream"),
     Transactions: rate("Txn"),
-    "Puts and deletions": rate("Put", "DeleteRange"),
+    "Puts and deletes": rate("Put", "DeleteRange"),
     Reads: mean("Range", "ReadonlyTxn"),
     Writes: mean("Put", "DeleteRange", "Txn"),
-    "Log flushes": now.mean(before, "etcd_disk_wal_fsync_duration_seconds"),
+    "WAL fsync": now.mean(before, "etcd_disk_wal_fsync_duration_seconds"),
   };
 }
 
@@ -276,11 +279,11 @@ function charts(scrape) {
   points = points.filter(({ time }) => time > scrape.time - MAX_SPAN_MS);
   previous = scrape;
   // etcd 3.5 does not time its requests.
-  const timed = scrape.all(`${REQUEST_SECONDS}_count`).length ? ["Reads", "Writes", "Log flushes"] : ["Log flushes"];
+  const timed = scrape.all(`${REQUEST_SECONDS}_count`).length ? ["Reads", "Writes", "WAL fsync"] : ["WAL fsync"];
   return h(
     "div",
     "halves",
-    chart("Requests per second", ["Ranges", "Transactions", "Puts and deletions"], points, rounded),
+    chart("Requests per second", ["Ranges", "Transactions", "Puts and deletes"], points, rounded),
     chart("Mean latency", timed, points, duration),
   );
 }

@@ -47,7 +47,7 @@ export function ask({ title, verb, tone = "primary", act }, ...children) {
   /** @param {Event} event */
   const leave = (event) => {
     event.preventDefault();
-    if (hasInput) report(new Objection("Your changes are not saved.", "Discard them", async () => {}));
+    if (hasInput) report(new Objection("You have unsaved changes.", "Discard changes", async () => {}));
     else dialog.close();
   };
 

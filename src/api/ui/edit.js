@@ -13,8 +13,8 @@ import { comparable } from "./value.js";
 class Conflict extends Error {
   /** @param {KeyValue | undefined} seen @param {KeyValue | undefined} present */
   constructor(seen, present) {
-    const cause = `Another client has ${present ? "changed" : "deleted"} this key meanwhile.`;
-    super(`${seen ? cause : "This key exists already."} Nothing was written.`);
+    const cause = `Another client has ${present ? "changed" : "deleted"} this key since you opened it.`;
+    super(`${seen ? cause : "This key already exists."} Nothing was written.`);
     this.present = present;
   }
 }
@@ -38,8 +38,8 @@ const holdsJson = (bytes) => isJson(toText(bytes) ?? "");
 /** @param {KeyValue} theirs @param {Bytes} own */
 function difference(theirs, own) {
   const value = atob(theirs.value ?? "");
-  if (value === own) return [note("Its value equals yours.")];
-  return [note("Overwriting it removes the lines with -, and adds those with +."), diffView(...comparable(value, own))];
+  if (value === own) return [note("The current value is identical to yours.")];
+  return [note("Overwriting removes lines marked - and adds lines marked +."), diffView(...comparable(value, own))];
 }
 
 /** The prefix of Kubernetes' objects. */
@@ -47,7 +47,7 @@ export const KUBERNETES = "/registry/";
 
 /** @param {Bytes} key A key or a folder. */
 export function kubernetesWarning(key) {
-  const warning = "This goes past the API server of Kubernetes, and past all its checks.";
+  const warning = "This bypasses the Kubernetes API server and all its checks.";
   return key.startsWith(KUBERNETES) && h("p", "note warn", warning);
 }
 
@@ -65,7 +65,7 @@ export function create(prefix, done) {
   const save = async (accepted) => {
     const [key, fresh] = [unquote(name.value), value.read()];
     if (fresh !== accepted && jsonTest("")(toText(fresh) ?? "") && !holdsJson(fresh)) {
-      throw new Objection("This value begins like JSON, but is not JSON.", "Write it anyway", () => save(fresh));
+      throw new Objection("This value looks like JSON but is not valid.", "Save anyway", () => save(fresh));
     }
     await put(key, undefined, fresh);
     done(key);
@@ -84,7 +84,9 @@ export function edit(pair, done) {
   const save = async (seen, accepted) => {
     const fresh = value.read();
     if (fresh !== accepted && holdsJson(old) && !holdsJson(fresh)) {
-      throw new Objection("The old value is JSON, and this one is not.", "Write it anyway", () => save(seen, fresh));
+      throw new Objection("The old value is valid JSON, but the new one is not.", "Save anyway", () =>
+        save(seen, fresh),
+      );
     }
     try {
       await put(atob(pair.key), seen, fresh);
@@ -92,25 +94,20 @@ export function edit(pair, done) {
       if (!(error instanceof Conflict)) throw error;
       const { message, present } = error;
       const details = present ? difference(present, fresh) : [];
-      throw new Objection(
-        message,
-        present ? "Overwrite it" : "Create it again",
-        () => save(present, fresh),
-        ...details,
-      );
+      throw new Objection(message, present ? "Overwrite" : "Recreate", () => save(present, fresh), ...details);
     } finally {
       done();
     }
   };
   const act = () => save(pair);
-  ask({ title: "Edit the value", verb: "Save", act }, ...subject(pair), value.element);
+  ask({ title: "Edit value", verb: "Save", act }, ...subject(pair), value.element);
   value.area.focus();
 }
 
 /** @param {KeyValue} pair @param {() => void} done */
 export function remove(pair, done) {
   const act = () => swap(atob(pair.key), pair, { request_delete_range: { key: pair.key } }).finally(done);
-  const hint = note("Its history keeps the value until the next compaction.");
+  const hint = note("The value remains in the key's history until the next compaction.");
   ask({ title: "Delete this key?", verb: "Delete", tone: "danger", act }, ...subject(pair), hint);
 }
 
@@ -118,6 +115,6 @@ export function remove(pair, done) {
 export function putBack(old, present, done) {
   const act = () => put(atob(old.key), present, atob(old.value ?? "")).finally(done);
   const lease = present?.lease ? "The key keeps its lease." : "The key will have no lease.";
-  const hint = note(`The value of revision ${old.mod_revision} becomes a new version. ${lease}`);
-  ask({ title: "Put this version back?", verb: "Put back", act }, ...subject(old), hint);
+  const hint = note(`The value from revision ${old.mod_revision} is written as a new version. ${lease}`);
+  ask({ title: "Restore this version?", verb: "Restore", act }, ...subject(old), hint);
 }

@@ -10,11 +10,11 @@ import { compact, firstMistake, indent, isJson } from "./json.js";
  */
 function editable(bytes) {
   const text = toText(bytes);
-  if (text === undefined) throw new Error("These bytes are not text, so they can be edited only as hex.");
+  if (text === undefined) throw new Error("This value is not text, so it can be edited only as hex.");
   const lineEnd = text.includes("\r") ? "\r\n" : "\n";
   const lines = text.split(lineEnd);
   if (lines.some((line) => /[\r\n]/.test(line))) {
-    throw new Error("This text has line ends of different kinds, so it can be edited only as hex.");
+    throw new Error("This text has mixed line endings, so it can be edited only as hex.");
   }
   return { text: lines.join("\n"), lineEnd };
 }
@@ -54,8 +54,8 @@ export function valueField(value) {
       [area.value, lineEnd] = [text, found];
       fill(
         remark,
-        found !== "\n" && note("Lines end with CR LF, and keep that."),
-        revealed(text) !== text && h("p", "note warn", "This text has invisible characters. Hex shows them."),
+        found !== "\n" && note("CRLF line endings are preserved."),
+        revealed(text) !== text && h("p", "note warn", "This text has invisible characters. Select Hex to see them."),
       );
     } catch (error) {
       hex.checked = true;

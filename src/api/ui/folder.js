@@ -21,7 +21,7 @@ export function folderActions(prefix, { readable, writable }, done) {
   return [
     h("span", prefix ? "mono grow" : "muted grow", quote(prefix) || "All keys"),
     within(readable, prefix).length > 0 && button("Export", () => exportFolder(prefix, readable)),
-    mayDelete && button("Delete folder", () => deleteFolder(prefix, done), "bad"),
+    mayDelete && button("Delete prefix", () => deleteFolder(prefix, done), "bad"),
   ];
 }
 
@@ -32,7 +32,7 @@ const slashWarning = (prefix, effect) =>
 /** @param {Bytes} prefix */
 const scope = (prefix) => [
   prefix ? h("p", "", "All keys that begin with ", h("strong", "mono", quote(prefix))) : h("p", "", "All keys"),
-  slashWarning(prefix, `this includes folders such as ${quote(prefix)}2/`),
+  slashWarning(prefix, `this includes prefixes such as ${quote(prefix)}2/`),
 ];
 
 /** @param {Bytes} prefix @param {KeyRange[]} readable */
@@ -45,7 +45,7 @@ function exportFolder(prefix, readable) {
   const offerOldData = (error) => {
     if (!(error instanceof ApiError) || [DENIED, UNAUTHENTICATED].includes(error.code)) throw error;
     const message = `The cluster cannot confirm that this member's data is current: ${error.message}`;
-    throw new Objection(message, "Export it anyway", async () => save(await countKeys(ranges, closed)));
+    throw new Objection(message, "Export anyway", async () => save(await countKeys(ranges, closed)));
   };
   const act = async () => save(await countKeys(ranges, closed, false).catch(offerOldData));
   /** @param {{ keys: number, revision: string }} counted */
@@ -57,10 +57,10 @@ function exportFolder(prefix, readable) {
     tell("Exported", h("p", "", `${name} has ${plural(keys, "key")}, as of revision ${revision}.`));
   };
   const closed = ask(
-    { title: "Export this folder", verb: "Export", act },
+    { title: "Export this prefix", verb: "Export", act },
     ...scope(prefix),
-    !covers(readable, prefix) && h("p", "note warn", "The file will have only the keys that you may read."),
-    note(`The file has the keys and values of one revision, and is not encrypted. The limits are ${LIMITS}.`),
+    !covers(readable, prefix) && h("p", "note warn", "The file will contain only keys you have permission to read."),
+    note(`The file contains keys and values at a single revision and is not encrypted. The limits are ${LIMITS}.`),
     progress,
   );
 }
@@ -81,7 +81,7 @@ function deleteFolder(prefix, done) {
       fill(amount, ...(await recount()));
       throw new Error("Check the number of keys first. Nothing was deleted.");
     }
-    if (shown.keys > MAX_KEYS) throw new Error("This folder has too many keys. Use etcdctl del --prefix.");
+    if (shown.keys > MAX_KEYS) throw new Error("This prefix has too many keys. Use etcdctl del --prefix.");
     // No key may be deleted that was not counted.
     const next = String(BigInt(shown.revision) + 1n);
     const limit = acceptsChanges ? { target: "CREATE", create_revision: next } : { target: "MOD", mod_revision: next };
@@ -90,17 +90,17 @@ function deleteFolder(prefix, done) {
     const { succeeded, responses } = await call("kv/txn", { compare, success }).finally(done);
     if (!succeeded) {
       fill(amount, ...(await recount()));
-      const message = "Another client has added or changed keys meanwhile. Nothing was deleted. Check the number.";
-      throw new Objection(message, "Also delete changing keys", () => remove(true));
+      const message = "Another client has added or changed keys. Nothing was deleted. Check the updated count.";
+      throw new Objection(message, "Delete changed keys too", () => remove(true));
     }
     const deleted = plural(number(responses?.[0].response_delete_range?.deleted), "key");
-    tell("Deleted", h("p", "", `Deleted ${deleted} that began with `, h("strong", "mono", quote(prefix))));
+    tell("Deleted", h("p", "", `Deleted ${deleted} with prefix `, h("strong", "mono", quote(prefix))));
   };
   const closed = ask(
-    { title: "Delete this folder?", verb: "Delete", tone: "danger", act: () => remove(false) },
+    { title: "Delete all keys with this prefix?", verb: "Delete", tone: "danger", act: () => remove(false) },
     ...scope(prefix),
     amount,
-    note(`One transaction deletes them all, ${count(MAX_KEYS)} at most. To keep a copy, export the folder first.`),
+    note(`The keys are deleted in one transaction (limit: ${count(MAX_KEYS)}). To keep a copy, export them first.`),
   );
   load(amount, recount());
 }
@@ -108,15 +108,15 @@ function deleteFolder(prefix, done) {
 /** @param {Import} work */
 function outcome({ pairs, prefix, done, skipped }) {
   const place = prefix ? ` into ${quote(prefix)}` : "";
-  const kept = skipped ? `, and skipped ${count(skipped)} that existed` : "";
+  const kept = skipped ? `, and skipped ${count(skipped)} that already existed` : "";
   return `Wrote ${count(done - skipped)} of ${plural(pairs.length, "key")}${place}${kept}.`;
 }
 
 /** The place where an import has stopped. @param {Import} work */
 function remainder({ pairs, prefix, done, unsure }) {
   const first = quote(prefix + pairs[done].key);
-  if (!unsure) return `The file's keys from ${first} on were not written.`;
-  return `The next ${plural(unsure, "key")}, from ${first} on, may or may not be written. No later key was written.`;
+  if (!unsure) return `The file's keys from ${first} onwards were not written.`;
+  return `The next ${plural(unsure, "key")}, starting at ${first}, may have been written. Later keys were not.`;
 }
 
 /** @param {Pair[]} pairs */
@@ -127,7 +127,7 @@ function doubts({ pairs, missing }) {
   const leased = pairs.filter((pair) => pair.hasLease).length;
   return [
     leased > 0 && `${plural(leased, "key")} had a lease. Imported keys have none, so they do not expire.`,
-    missing > 0 && `This file is incomplete: it lacks ${plural(missing, "key")} of its folder.`,
+    missing > 0 && `This file is incomplete: it is missing ${plural(missing, "key")} under its prefix.`,
     lacksValues(pairs) && "No key in this file has a value, as in the output of --keys-only.",
   ].map((text) => text && h("p", "note warn", text));
 }
@@ -141,7 +141,7 @@ function binaryValues({ prefix, pairs }) {
     return h("p", "mono", `${quote(prefix + key)} = ${shown}`);
   });
   const amount = plural(binary.length, "value is", "values are");
-  return [h("p", "note warn", `${amount} not text. If you have edited the file, write values as base64.`), ...examples];
+  return [h("p", "note warn", `${amount} not text. If you edited the file, encode values as base64.`), ...examples];
 }
 
 /** An example of the new names. @param {ExportFile} file @param {Bytes} folder */
@@ -153,7 +153,7 @@ function preview({ prefix, pairs }, folder) {
   const isJoined = folder !== prefix && pairs.some(({ key }) => !key.startsWith("/"));
   return [
     h("p", "", "For example, ", before, " becomes ", after),
-    isJoined && slashWarning(folder, "the keys are written beside that folder"),
+    isJoined && slashWarning(folder, "key names are appended without a separator"),
     object && kubernetesWarning(KUBERNETES),
   ];
 }
@@ -195,9 +195,9 @@ export function importFolder(done) {
     load(summary, described);
   };
   const act = async () => {
-    if (file.disabled && !work) throw new Error("The file was still being read. Check the folder, and try again.");
+    if (file.disabled && !work) throw new Error("The file was still being read. Check the prefix and try again.");
     if (work || !overwrite.checked || !lacksValues((await content)?.pairs ?? [])) return write();
-    throw new Objection("This would erase the values of the keys that exist.", "Erase them", write);
+    throw new Objection("This would erase the values of existing keys.", "Erase values", write);
   };
   const write = async () => {
     work ??= new Import((await content)?.pairs ?? [], unquote(target.value), overwrite.checked);
@@ -209,7 +209,7 @@ export function importFolder(done) {
       }
     } catch (error) {
       const report = `${messageOf(error).replace(/\.$/, "")}. ${outcome(work)} ${remainder(work)}`;
-      if (closed.aborted) tell("The import has stopped", h("p", "", report));
+      if (closed.aborted) tell("Import stopped", h("p", "", report));
       if (!work.done && !work.unsure) {
         work = undefined;
         for (const field of [file, target, overwrite]) field.disabled = false;
@@ -220,16 +220,16 @@ export function importFolder(done) {
       done();
     }
     if (work.done === work.pairs.length) tell("Imported", h("p", "", outcome(work)));
-    else tell("The import has stopped", h("p", "", `${outcome(work)} ${remainder(work)}`));
+    else tell("Import stopped", h("p", "", `${outcome(work)} ${remainder(work)}`));
   };
   const closed = ask(
     { title: "Import keys", verb: "Import", act },
-    h("label", "", "File of an export", file),
+    h("label", "", "Exported file", file),
     summary,
-    h("label", "", "Into the folder", target),
+    h("label", "", "Destination prefix", target),
     names,
-    h("label", "row", overwrite, "Overwrite keys that exist, and detach their leases"),
-    note(`The limits are ${LIMITS}. An import takes many transactions, so Cancel or an error leaves a part written.`),
+    h("label", "row", overwrite, "Overwrite existing keys and detach their leases"),
+    note(`The limits are ${LIMITS}. Imports are not atomic, so cancelling or an error leaves a partial import.`),
     progress,
   );
 }

@@ -51,7 +51,7 @@ export function historyView(key, present, onWrite, signal) {
       h("span", "muted grow", `version ${count(number(pair.version))}, ${size(value.length)}`),
       pair === present
         ? badge("current", "accent")
-        : onWrite && button("Put this version back", () => putBack(pair, present, onWrite)),
+        : onWrite && button("Restore this version", () => putBack(pair, present, onWrite)),
     );
     const body = older ? diffView(...comparable(atob(older.value ?? ""), value)) : valueView(value, { name: "" });
     return h("article", "version stack", title, body);
@@ -69,7 +69,7 @@ export function historyView(key, present, onWrite, signal) {
         if (compact_revision) return compact_revision;
         for (const { kv } of events.filter((event) => number(event.kv.mod_revision) < until)) {
           const title = h("div", "row", h("strong", "", `Revision ${kv.mod_revision}`), badge("deleted", "bad"));
-          const older = onDemand("Show the versions before it", async () => versions(await before(kv.mod_revision)));
+          const older = onDemand("Show earlier versions", async () => versions(await before(kv.mod_revision)));
           found.prepend(h("div", "stack", h("article", "version", title), older));
           found.children[MAX_DELETIONS]?.remove();
         }

@@ -74,7 +74,7 @@ export function firstMistake(text) {
       state = token === "{" ? "name" : "value";
     } else if (state !== "value" && !(state === "name" && isString)) return mistake(index, token.length, expected());
     else if (parsed(token) === undefined) {
-      const ofString = "This string has no end, a wrong escape or a control character";
+      const ofString = "This string is unterminated, or has an invalid escape or control character";
       return mistake(index, token.length, isString ? ofString : expected());
     } else state = state === "name" ? "colon" : "comma";
     mayClose = state === "comma" || token === "{" || token === "[";

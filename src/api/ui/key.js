@@ -71,7 +71,7 @@ export class KeyView {
       // A history stays as it is while the user reads it.
       if (old === null || this.#tab === "Value") this.#drawBody();
       else if (!this.#body.querySelector(".newer")) {
-        this.#body.prepend(button("The key has changed. Show its newest versions", () => this.#drawBody(), "newer"));
+        this.#body.prepend(button("The key has changed. Show latest versions", () => this.#drawBody(), "newer"));
       }
     } catch (error) {
       patch(this.#facts, problem(error));
@@ -117,7 +117,7 @@ function facts({ value = "", version, create_revision, mod_revision, lease }) {
     fact("Size", size(atob(value).length)),
     fact("Version", count(number(version))),
     fact("Created at revision", String(create_revision)),
-    fact("Changed at revision", String(mod_revision)),
+    fact("Modified at revision", String(mod_revision)),
     fact("Lease", lease ? h("a", { className: "mono", href: route("leases", { id: lease }) }, leaseId(lease)) : "none"),
   );
 }

@@ -7,7 +7,7 @@ import { count, duration, leaseId, number, plural } from "./format.js";
 const KEYS_IN_LIST = 3;
 const KEYS_OF_ONE = 200;
 const REFUSED =
-  "A lease has keys that you may not read, so the server does not show this page. The page of a key links to its lease.";
+  "Listing leases requires read permission on all attached keys. To view a single lease, open one of its keys.";
 
 /** @type {Page} */
 export function showLeases(params, signal) {

@@ -5,7 +5,7 @@ import { quote, unquote } from "./bytes.js";
 import { card, h, heading, meter, note, polled, route, table } from "./dom.js";
 import { count, number, size } from "./format.js";
 
-const TITLES = ["Calls", ">Reads/s", ">Writes/s", ">Bytes read/s", ">Bytes written/s"];
+const TITLES = ["Requests", ">Reads/s", ">Writes/s", ">Bytes read/s", ">Bytes written/s"];
 const ROWS = 10;
 
 /** @type {Page} */
@@ -25,13 +25,16 @@ export function showLoad(params, signal) {
       return [h("span", "row", h("span", "mono", address), h("strong", "", user)), ...cells];
     });
     return [
-      heading("Load", h("span", "muted", `on the member that answers, over the last ${count(seconds)} s`)),
+      heading("Load", h("span", "muted", `on the responding member, over the last ${count(seconds)} s`)),
       card(
         parent ? `Busiest in ${quote(parent)}` : "Busiest prefixes",
-        table(["Prefix", ...TITLES], ofPrefixes, "No calls."),
+        table(["Prefix", ...TITLES], ofPrefixes, "No requests."),
         parent !== "" && note(h("a", { href: route("load") }, "Show all prefixes")),
       ),
-      card("Busiest clients", table(["Client", ...TITLES], ofClients, "No calls, or you do not have the role root.")),
+      card(
+        "Busiest clients",
+        table(["Client", ...TITLES], ofClients, "No requests, or you do not have the root role."),
+      ),
     ];
   };
   return { view: polled(signal, 2000, draw) };

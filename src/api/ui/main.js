@@ -71,7 +71,7 @@ function showLogin() {
   logOut();
   const dialog = document.querySelector("dialog");
   if (dialog?.open && !session.endpoints.length) return logInWithin(dialog);
-  const hint = "This cluster needs a login. Start decklog ui again with --user, or with --cert.";
+  const hint = "This cluster requires authentication. Restart decklog ui with --user or --cert.";
   turnTo("login", () => ({ view: session.endpoints.length ? h("div", "login", problem(hint)) : loginForm(navigate) }));
   main.querySelector("input")?.focus();
 }
@@ -81,7 +81,7 @@ function logInWithin(dialog) {
   // Without a login, each call of the page would be a refusal in the audit log.
   turnTo("login", () => ({ view: h("div") }));
   const form = loginForm(() => {
-    form.replaceWith(note("You are logged in again. Try once more."));
+    form.replaceWith(note("You are logged in again. Retry the operation."));
     dialog.querySelector(".fault")?.replaceChildren();
   });
   dialog.prepend(form);

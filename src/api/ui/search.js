@@ -48,9 +48,9 @@ export class Matches {
         await this.#step(this.#left, wanted - this.#links.size);
       }
       const isAtEnd = !this.#left.length;
-      const hint = !this.#links.size && " Only names are searched, not values.";
+      const hint = !this.#links.size && " Only key names are searched, not values.";
       const result = note(this.#progress(), isAtEnd ? "." : " so far.", hint);
-      fill(this.#footer, result, !isAtEnd && further("Search further"));
+      fill(this.#footer, result, !isAtEnd && further("Continue search"));
     } catch (error) {
       fill(this.#footer, problem(error), further("Try again"));
     }

@@ -32,7 +32,7 @@ pub(crate) struct NameSearch {
 impl NameSearch {
     pub(crate) fn begin(request: &SearchRequest) -> Result<Self, Status> {
         if !(1..=MAX_PART_BYTES).contains(&request.part.len()) {
-            let text = format!("decklog: the part of a name must have 1 to {MAX_PART_BYTES} bytes");
+            let text = format!("decklog: the search string must be 1 to {MAX_PART_BYTES} bytes long");
             return Err(Status::invalid_argument(text));
         }
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);

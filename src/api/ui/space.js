@@ -134,22 +134,17 @@ function figures({ prefix, parts, hasBytes, isComplete }) {
     ...(hasBytes ? [size(part.live), size(part.history)] : []),
   ]);
   const tiles = [
-    tile("Keys", count(sum(parts, (part) => part.keys)), "exist now"),
-    tile("Live", size(total - history), "their present values"),
-    tile("History", size(history), `${percent(history / total)} of the space; a compaction frees it`),
+    tile("Keys", count(sum(parts, (part) => part.keys)), "at the current revision"),
+    tile("Live", size(total - history), "current values"),
+    tile("History", size(history), `${percent(history / total)} of the total; freed by compaction`),
   ];
-  const cut = isComplete ? "" : ` It has counted only the first ${count(parts.length)} children.`;
+  const cut = isComplete ? "" : ` Only the first ${count(parts.length)} children were counted.`;
   const treemap = h("div", { className: "treemap", ariaHidden: "true" }, ...boxes);
   return [
     hasBytes
       ? h("div", "tiles", ...tiles)
       : note(`etcd does not report space by prefix, so this page counts keys.${cut}`),
-    h(
-      "section",
-      "card",
-      treemap,
-      note(`Click a box to look inside.${hasBytes ? " The hatched part is history." : ""}`),
-    ),
-    card("The largest first", table(titles, rows)),
+    h("section", "card", treemap, note(`Click a box to drill down.${hasBytes ? " Hatched areas are history." : ""}`)),
+    card("Largest first", table(titles, rows)),
   ];
 }

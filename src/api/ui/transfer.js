@@ -11,7 +11,7 @@ import { firstMistake } from "./json.js";
 /** The browser holds a whole file in its memory, and a deletion holds up all other writes. */
 export const MAX_KEYS = 100_000;
 export const MAX_FILE_BYTES = 100 << 20;
-export const LIMITS = `${count(MAX_KEYS)} keys and a file of ${size(MAX_FILE_BYTES)}`;
+export const LIMITS = `${count(MAX_KEYS)} keys and ${size(MAX_FILE_BYTES)} per file`;
 
 const PAGE_BYTES = 4 << 20;
 const MAX_PAGE_KEYS = 500;
@@ -43,7 +43,7 @@ export async function countKeys(ranges, signal, serializable = true) {
  * @param {(done: number, all: number) => void} report @param {AbortSignal} signal
  */
 export async function exported(prefix, ranges, { keys, revision }, report, signal) {
-  const tooLarge = new Error(`This folder exceeds the limits: ${LIMITS}. Nothing was saved. Use etcdctl get --prefix.`);
+  const tooLarge = new Error(`This prefix exceeds the limits: ${LIMITS}. Nothing was saved. Use etcdctl get --prefix.`);
   if (keys > MAX_KEYS) throw tooLarge;
   const parts = [`{"header":{"revision":${revision}},"prefix":"${btoa(prefix)}","count":${keys},"kvs":[`];
   const end = "\n]}\n";
@@ -70,7 +70,7 @@ export async function exported(prefix, ranges, { keys, revision }, report, signa
 /** @param {unknown} error @returns {never} */
 function explainCompaction(error) {
   const isLost = error instanceof ApiError && error.code === OUT_OF_RANGE;
-  throw isLost ? new Error(`Nothing was saved, so try again. The revision is gone: ${error.message}`) : error;
+  throw isLost ? new Error(`Nothing was saved; try again. The revision is unavailable: ${error.message}`) : error;
 }
 
 /** Windows PowerShell saves the output of a command as UTF-16. @param {File} file */
@@ -105,8 +105,8 @@ export async function readExport(file) {
   /** @type {Pair[]} */
   const pairs = content.kvs.map((pair, at) => {
     const [key, value] = [decode(pair?.key, `key ${at + 1}`), decode(pair?.value ?? "", `value ${at + 1}`)];
-    if (key === "" || !key.startsWith(prefix)) throw invalid(`key ${at + 1} is empty, or lacks the file's prefix`);
-    if (seen.has(key)) throw invalid(`key ${at + 1} repeats an earlier one`);
+    if (key === "" || !key.startsWith(prefix)) throw invalid(`key ${at + 1} is empty or outside the file's prefix`);
+    if (seen.has(key)) throw invalid(`key ${at + 1} is a duplicate`);
     seen.add(key);
     return { key: key.slice(prefix.length), value, hasLease: Boolean(pair?.lease) };
   });

@@ -36,8 +36,8 @@ export function showUsers(params, signal) {
     const isOff = status !== undefined && !status.enabled;
     return [
       heading("Users", isOff ? badge("authentication is off", "warn") : badge("authentication is on", "good")),
-      isOff && note("All clients have full access until etcdctl auth enable."),
-      !allUsers && note("Only the role root may see other users."),
+      isOff && note("All clients have full access until you run etcdctl auth enable."),
+      !allUsers && note("Viewing other users requires the root role."),
       h(
         "div",
         "halves",

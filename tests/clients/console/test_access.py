@@ -184,7 +184,7 @@ class Access(PageTest):
             ("Space", "shared/"),
             ("Load", "Busiest"),
             ("Users", "ann painters"),
-            ("Leases", "A lease has keys that you may not read"),
+            ("Leases", "Listing leases requires read permission"),
         ]:
             self.click(page, "nav a")
             self.see(text, "main")
@@ -200,9 +200,9 @@ class Access(PageTest):
         [member] = self.machine.cluster("a", "--bcrypt-cost=4", program=ETCD)
         add_users(member)
         self.driver.get(self.machine.ui(member))
-        self.see("Start decklog ui again with --user")
+        self.see("Restart decklog ui with --user")
         self.driver.get(self.machine.ui(member, "--user=ann:sesame"))
-        self.see("only to the role root")
+        self.see("requires the root role to show cluster status")
         self.click("Keys")
         self.see_all(["paint/ 1", "shared/ 1"], ".node")
         member.ctl("--user=root:secret", "put", "shared/a", "new")

@@ -34,13 +34,13 @@ class ClusterPage(PageTest):
             return any(re.search(pattern, text) for text in self.texts(selector))
 
         until("lag", lambda: shows(rf"unreachable {lost.url} .* [1-9][\d,]* entr", "tr"))
-        until("rate", lambda: shows(r"Puts and deletions [1-9]", ".legend"))
+        until("rate", lambda: shows(r"Puts and deletes [1-9]", ".legend"))
         until("latency", lambda: shows(r"Writes [\d.]+ m?s", ".legend"))
 
         fetch(f"{leader.url}/v3/kv/put", {"key": encoded("large"), "value": encoded("x" * 1_100_000)})
         self.see(f"Alarm NOSPACE on member {leader.name}.", ".problem")
         self.machine.kill(leader.name)
-        self.see("does not answer", ".problem")
+        self.see("is not responding", ".problem")
 
     def test_a_follower_shows_all_members(self) -> None:
         members = self.machine.cluster("abc", "--enable-ui")
@@ -89,7 +89,7 @@ class ClusterPage(PageTest):
         member = self.machine.member()
         self.driver.get(member.page)
         self.see("Backup Off", ".tile")
-        self.see("Program Decklog", ".tile")
+        self.see("Server Decklog", ".tile")
         member.tool("move", "back", "--to=3.5")
         self.see("In progress members may run etcd 3.5.0", ".tile")
 
@@ -101,7 +101,7 @@ class ClusterPage(PageTest):
         self.driver.get(self.machine.ui(members[0]))
         self.see("Healthy 2 of 2 members", ".tile")
         self.see(f"up {members[1].url} etcd 3.5", "tr")
-        self.see("Log flushes", ".legend")
+        self.see("WAL fsync", ".legend")
         self.click("Load")
         self.see("etcd does not report")
         self.click("Leases")
@@ -114,8 +114,8 @@ class ClusterPage(PageTest):
         self.click("colour", "td a")
         self.click("History")
         self.see_all(["- blue", "+ red"], "del, ins")
-        self.click("Put this version back")
-        self.confirm("Put back")
+        self.click("Restore this version")
+        self.confirm("Restore")
         self.assertEqual(members[0].ctl("get", "app/colour"), "app/colour\nblue\n")
         members[0].ctl("del", "app/size")
         self.see_all(["colour"], ".node")

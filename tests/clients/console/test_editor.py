@@ -25,7 +25,7 @@ MISTAKES = {
     '{"a" 1}': 'Line 1, column 6: Expected ":".',
     '{"a": [[], {}}': 'Line 1, column 14: Expected "," or "]".',
     '{\n"😀": 01}': "Line 2, column 6: Expected a value.",
-    '{"a": "b\n}': "Line 1, column 7: This string has no end, a wrong escape or a control character.",
+    '{"a": "b\n}': "Line 1, column 7: This string is unterminated, or has an invalid escape or control character.",
     "{} {}": "Line 1, column 4: Expected the end of the text.",
     '{"a": true': 'Line 1, column 11: Expected "," or "}".',
 }
@@ -57,7 +57,7 @@ class Editor(PageTest):
         self.type("dialog input", "typed")
         self.type("textarea", f'{{{Keys.ENTER}"a": [{Keys.ENTER}1,{Keys.ENTER}two]}}')
         self.click("Create")
-        self.see("begins like JSON", "dialog")
+        self.see("looks like JSON", "dialog")
         self.assertIsNone(member.get("typed"))
         self.click("Show", ".verdict button")
         self.driver.switch_to.active_element.send_keys("2")

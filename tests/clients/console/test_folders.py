@@ -69,7 +69,7 @@ class Folders(PageTest):
         self.driver.execute_script("release()")
         file = self.saved(f"has 32 keys, as of revision {revision}.")
 
-        self.click("Delete folder")
+        self.click("Delete prefix")
         self.see("32 keys", "dialog .figure")
         member.put("app/new", "")
         self.click("Delete", "dialog button")
@@ -80,7 +80,7 @@ class Folders(PageTest):
         self.see("Another client has added or changed keys", "dialog")
         self.assertEqual(len(pairs(member, "app/")), 33)
         member.put("app/new", "changed again")
-        self.click("Also delete changing keys", "dialog button")
+        self.click("Delete changed keys too", "dialog button")
         self.finish("Deleted 33 keys")
         self.see_all(["app0", "apple"], ".node")
 
@@ -89,7 +89,7 @@ class Folders(PageTest):
         self.choose(file.read_text())
         self.see("32 keys 1 key had a lease", "dialog")
         self.click("Import", "dialog button")
-        self.finish("Wrote 31 of 32 keys into app/, and skipped 1 that existed.")
+        self.finish("Wrote 31 of 32 keys into app/, and skipped 1 that already existed.")
         self.assertEqual(pairs(member, "app/"), {**content, b"n/00": b"kept"})
 
         member.put("copy/n/00", "replaced")
@@ -118,7 +118,7 @@ class Folders(PageTest):
         self.click("shared/", ".node")
         self.see_all(["shared/ Export"], ".folder-actions")
         self.click("Export")
-        self.see("only the keys that you may read", "dialog")
+        self.see("only keys you have permission to read", "dialog")
         self.click("Export", "dialog button")
         kvs = json.loads(self.saved("has 1 key,").read_text())["kvs"]
         self.assertEqual(kvs, [{"key": encoded("shared/b"), "value": encoded("seen")}])
@@ -127,7 +127,7 @@ class Folders(PageTest):
         self.choose(file_of([*(f"paint/{number:03}" for number in range(150)), "vault/key"]))
         self.see("151 keys", "dialog")
         self.click("Import", "dialog button")
-        self.see("denied. Wrote 100 of 151 keys. The file's keys from paint/100 on were not written.", "dialog")
+        self.see("denied. Wrote 100 of 151 keys. The file's keys from paint/100 onwards were not written.", "dialog")
         self.assertEqual(len(pairs(member, "paint/", "--user=root:secret")), 101)
 
     def test_an_import_shows_its_doubts_and_names(self) -> None:
@@ -137,9 +137,9 @@ class Folders(PageTest):
         self.driver.get(f"{member.page}#/keys")
         self.click("Import")
         self.choose(member.ctl("get", "--prefix", "app/", "--write-out=json", "--limit=1"), "utf-16")
-        self.see("incomplete: it lacks 2 keys", "dialog")
+        self.see("incomplete: it is missing 2 keys", "dialog")
         self.type("[name=folder]", "/registry/")
-        self.see("app/a becomes /registry/app/a This goes past the API server", "dialog")
+        self.see("app/a becomes /registry/app/a This bypasses the Kubernetes API server", "dialog")
         self.choose(member.ctl("get", "--prefix", "app/", "--write-out=json", "--keys-only"))
         self.see("No key in this file has a value", "dialog")
         self.find("[name=folder]").clear()
@@ -147,7 +147,7 @@ class Folders(PageTest):
         self.click("Import", "dialog button")
         self.see("would erase the values", "dialog")
         self.assertEqual(member.get("app/a"), b"kept")
-        self.click("Erase them", "dialog button")
+        self.click("Erase values", "dialog button")
         self.finish("Wrote 3 of 3 keys.")
 
     def test_an_import_keeps_the_typed_folder(self) -> None:
@@ -174,13 +174,13 @@ class Folders(PageTest):
         self.see_all(["scratch/"], ".node.chosen .name")
         for label, folder in [("prod/", "prod/"), ("a", "scratch/"), ("b", "prod/")]:
             self.click(label, ".node")
-            self.see_all([f"{folder} Export Delete folder"], ".folder-actions")
+            self.see_all([f"{folder} Export Delete prefix"], ".folder-actions")
             self.see_all([folder], ".node.chosen .name")
         self.driver.back()
-        self.see_all(["scratch/ Export Delete folder"], ".folder-actions")
+        self.see_all(["scratch/ Export Delete prefix"], ".folder-actions")
         self.type("[name=prefix]", "prod")
-        self.click("Delete folder")
-        self.see("prod does not end with /, so this includes folders such as prod2/. 2 keys", "dialog")
+        self.click("Delete prefix")
+        self.see("prod does not end with /, so this includes prefixes such as prod2/. 2 keys", "dialog")
         self.confirm("Cancel")
 
     def test_a_deletion_warns_of_kubernetes_below_it(self) -> None:
@@ -188,9 +188,9 @@ class Folders(PageTest):
         member.put("/registry/pods/a", "")
         self.driver.get(f"{member.page}#/keys")
         self.click("/", ".node")
-        self.see_all(["/ Export Delete folder"], ".folder-actions")
-        self.click("Delete folder")
-        self.see("1 key This goes past the API server", "dialog")
+        self.see_all(["/ Export Delete prefix"], ".folder-actions")
+        self.click("Delete prefix")
+        self.see("1 key This bypasses the Kubernetes API server", "dialog")
         self.confirm("Cancel")
 
     def test_an_export_without_a_quorum_asks_first(self) -> None:
@@ -201,7 +201,7 @@ class Folders(PageTest):
         self.click("Export")
         self.click("Export", "dialog button")
         self.see("cannot confirm that this member's data is current", "dialog")
-        self.click("Export it anyway", "dialog button")
+        self.click("Export anyway", "dialog button")
         self.assertEqual(json.loads(self.saved("has 1 key,").read_text())["kvs"][0]["value"], encoded("value"))
 
     def test_an_import_says_where_it_has_stopped(self) -> None:
@@ -214,8 +214,8 @@ class Folders(PageTest):
             ('{"kvs": [{"key": "YQ=="}, {"key": "Yg==", "value": "?"}]}', "value 2 is not base64"),
             ('{"kvs": [{"key": "app/db"}]}', "key 1 is not base64"),
             (member.ctl("get", "--prefix", "none/", "--write-out=json"), "This file has no keys"),
-            (file_of(["a", "a"]), "key 2 repeats an earlier one"),
-            (file_of(["a"] * 100_001), "exceeds the limits: 100,000 keys and a file of 100 MiB"),
+            (file_of(["a", "a"]), "key 2 is a duplicate"),
+            (file_of(["a"] * 100_001), "exceeds the limits: 100,000 keys and 100 MiB per file"),
         ]:
             self.choose(text)
             self.see(cause, "dialog")
@@ -226,7 +226,7 @@ class Folders(PageTest):
         self.wait_until_held()
         self.confirm("Cancel")
         self.driver.execute_script("release()")
-        self.finish("Wrote 200 of 350 keys. The file's keys from a/200 on were not written.")
+        self.finish("Wrote 200 of 350 keys. The file's keys from a/200 onwards were not written.")
         self.assertEqual(len(pairs(member, "a/")), 200)
 
         self.click("Import")
@@ -234,5 +234,5 @@ class Folders(PageTest):
         self.see("200 keys", "dialog")
         self.machine.kill(member.name)
         self.click("Import", "dialog button")
-        self.see("Wrote 0 of 200 keys. The next 100 keys, from a/000 on, may or may not be written.", "dialog")
+        self.see("Wrote 0 of 200 keys. The next 100 keys, starting at a/000, may have been written.", "dialog")
         self.confirm("Cancel")

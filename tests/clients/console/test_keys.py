@@ -54,7 +54,7 @@ class KeysPage(PageTest):
 
         def flood() -> bool:
             self.member.put_all(keys)
-            return "change too fast" in self.texts("main")[0]
+            return "changing too fast" in self.texts("main")[0]
 
         self.see("No keys.")
         until("pause", flood)
@@ -90,7 +90,7 @@ class KeysPage(PageTest):
         self.click("New key")
         self.type("dialog input", "colour")
         self.click("Create")
-        self.see("exists already", "dialog")
+        self.see("already exists", "dialog")
         self.type("dialog input", "bin\\xff")
         self.confirm("Create")
         self.assertEqual(self.member.get(b"bin\xff"), b"")
@@ -101,23 +101,23 @@ class KeysPage(PageTest):
         self.click("Edit")
         self.type("textarea", "red")
         ActionChains(self.driver).send_keys(Keys.ESCAPE, Keys.ESCAPE).perform()
-        self.see("Your changes are not saved", "dialog")
+        self.see("You have unsaved changes", "dialog")
         self.member.put("colour", "green")
         self.click("Save")
         self.see_all(["- green", "+ red"], "dialog :is(del, ins)")
         self.member.put("colour", "yellow")
-        self.click("Overwrite it")
+        self.click("Overwrite")
         self.see_all(["- yellow", "+ red"], "dialog :is(del, ins)")
         self.assertEqual(self.member.get("colour"), b"yellow")
         self.member.ctl("del", "colour")
-        self.click("Overwrite it")
-        self.confirm("Create it again")
+        self.click("Overwrite")
+        self.confirm("Recreate")
         self.see_all(["red"], ".code")
 
         self.click("Edit")
         self.type("textarea", "black")
         ActionChains(self.driver).send_keys(Keys.ESCAPE).perform()
-        self.confirm("Discard them")
+        self.confirm("Discard changes")
         self.assertEqual(self.member.get("colour"), b"red")
 
     def test_configuration_files_keep_their_form(self) -> None:
@@ -132,7 +132,7 @@ class KeysPage(PageTest):
         self.click("mixed", ".node")
         self.see("mixed", ".title")
         self.click("Edit")
-        self.see("line ends of different kinds", "dialog")
+        self.see("mixed line endings", "dialog")
         self.confirm("Cancel")
 
         self.click("json", ".node")
@@ -146,14 +146,14 @@ class KeysPage(PageTest):
         self.click("Edit")
         self.type("textarea", '{"broken": ')
         self.click("Save")
-        self.see("The old value is JSON", "dialog")
+        self.see("The old value is valid JSON", "dialog")
         self.assertEqual(self.member.get("json"), indented)
         self.find("textarea").send_keys("1}")
         self.see("Valid JSON", "dialog")
         self.see_all([""], "dialog .fault")
         self.type("textarea", '{"broken": ')
         self.click("Save")
-        self.confirm("Write it anyway")
+        self.confirm("Save anyway")
         self.assertEqual(self.member.get("json"), b'{"broken": ')
 
     def test_invisible_characters_are_shown(self) -> None:
@@ -194,8 +194,8 @@ class KeysPage(PageTest):
         self.click("History")
         self.see_all(['- "size": 1,', '+ "size": 2,'], "del, ins")
         self.see("Older versions were compacted.")
-        self.click("Put this version back")
-        self.confirm("Put back")
+        self.click("Restore this version")
+        self.confirm("Restore")
         restored = b'{"size":1,"id":12345678901234567890}'
         self.assertEqual(self.member.get("config"), restored)
 
@@ -205,9 +205,9 @@ class KeysPage(PageTest):
         self.click("Delete")
         self.confirm("Delete")
         self.assertIsNone(self.member.get("config"))
-        self.click("Show the versions before it")
-        self.click("Put this version back")
-        self.confirm("Put back")
+        self.click("Show earlier versions")
+        self.click("Restore this version")
+        self.confirm("Restore")
         self.assertEqual(self.member.get("config"), restored)
 
     def test_keys_and_values_stay_text(self) -> None:

@@ -74,9 +74,9 @@ class Kubernetes(PageTest):
         self.click("History")
         self.see("colour: blue", "del")
         self.see("manager: painter", "ins")
-        self.click("Put this version back")
-        self.see("goes past the API server", "dialog")
-        self.confirm("Put back")
+        self.click("Restore this version")
+        self.see("bypasses the Kubernetes API server", "dialog")
+        self.confirm("Restore")
         self.assertEqual(send("GET", f"{MAPS}/web", None)["data"]["colour"], "blue")
 
         for _ in range(50):

@@ -56,10 +56,10 @@ class Search(PageTest):
         self.see_all(["paint/\\xff\\xfe"], ".node")
         self.type("[name=part]", "web-")
         self.see_all(PODS[:100], ".node")
-        self.click("Search further")
+        self.click("Continue search")
         self.see_all(PODS[:200], ".node")
         self.type("[name=prefix]", "vault/")
-        self.see("0 matches in 0 keys. Only names are searched, not values.", ".matches")
+        self.see("0 matches in 0 keys. Only key names are searched, not values.", ".matches")
 
     def expect_limits(self, send: Send) -> None:
         responses = steps(send, b"web-", b"paint/", b"paint0", limit=1 << 40)
@@ -68,7 +68,7 @@ class Search(PageTest):
         for start, end in [(b"paint/z", b"paint/a"), (b"", b"\0")]:
             self.assertEqual(steps(send, b"web", start, end), [{}])
         for part in ("", "x" * 1025):
-            self.assertIn(b"must have 1 to 1024 bytes", send({"part": encoded(part)}).body)
+            self.assertIn(b"must be 1 to 1024 bytes", send({"part": encoded(part)}).body)
 
     def test_a_member_searches_within_the_rights(self) -> None:
         member = self.machine.member(*FLAGS)
@@ -123,7 +123,7 @@ class Search(PageTest):
         # The limits of a folder need a store of this size, too.
         member.put("0", "")
         self.driver.get(f"{member.page}#/keys?prefix=0")
-        self.click("Delete folder")
+        self.click("Delete prefix")
         self.see("100,001 keys", "dialog")
         self.click("Delete", "dialog button")
         self.see("too many keys", "dialog")

@@ -29,16 +29,16 @@ class StandbyPage(PageTest):
         (voter,) = self.machine.cluster("a", program=ETCD)
         standby = self.machine.standby("d", [voter], "--enable-ui")
         self.driver.get(self.machine.ui(voter))
-        self.see("No details of d: a standby advertises no client URL", ".note")
+        self.see("No details for d: a standby advertises no client URL", ".note")
         self.see("Healthy 1 of 1 member,", ".tile")
         self.driver.get(standby.page)
         self.see("Standby lag", ".tile")
         # Without its voter, each refresh spends this timeout on the member list.
         self.driver.get(self.machine.ui(standby, f"--endpoints={voter.url}", timeout="5s"))
         self.see_row(r"standby up Decklog .* 0 entries, [\d.]+ m?s$")
-        self.see("Move None", ".tile")
+        self.see("Migration None", ".tile")
         self.machine.kill("a")
-        self.see("If they are lost for good, restore the backup", ".problem")
+        self.see("If they are permanently lost, restore the backup", ".problem")
 
     def test_a_diverged_standby_is_shown(self) -> None:
         (voter,) = self.machine.cluster("a", program=ETCD)
@@ -53,10 +53,13 @@ class StandbyPage(PageTest):
         self.machine.wait_for_line("a", "ready to serve client requests")
         self.driver.get(self.machine.ui(voter, f"--endpoints={standby.url}"))
         self.see("standby diverged", "tr")
-        self.see("The data of the standby d differs", ".problem")
+        self.see("Standby d has diverged", ".problem")
         self.see("Healthy", ".tile")
         self.driver.get(standby.page)
-        self.see("The data of this standby differs", ".problem")
+        self.see("This standby has diverged", ".problem")
+        self.machine.kill("a")
+        self.see("Do not fail over to this standby", ".problem")
+        self.assertNotIn("permanently lost", " ".join(self.texts(".problem")))
 
     def test_a_lost_quorum_gets_a_next_step(self) -> None:
         for program, names in ((DECKLOG, "abcd"), (ETCD, "efgh")):
@@ -67,7 +70,7 @@ class StandbyPage(PageTest):
             self.see("Healthy 3 of 3 members", ".tile")
             for name in names[1:3]:
                 self.machine.kill(name)
-            self.see("only 1 of 3 voters answered, and writes need 2", ".problem")
+            self.see("only 1 of 3 voters responded, and writes require 2", ".problem")
             self.see(f"Start the missing voters ({names[1]}, {names[2]})", ".problem")
             self.start_again(voters[1])
             self.see("Degraded 2 of 3 members", ".tile")
