@@ -67,7 +67,7 @@ impl Absence {
         if let Ok(Err(error)) =
             tokio::time::timeout(MAX_TIME, self.connection(socket, security, serves)).await
         {
-            tracing::debug!(%error, "connection closed without an answer");
+            tracing::debug!(%error, "connection closed without a response");
         }
     }
 
@@ -127,7 +127,7 @@ impl Absence {
         }
         // After an error of the service, hyper closes the connection without an answer.
         let service = service_fn(|request| async move {
-            self.answer(&request, serves, checks_host).await.ok_or("the member is absent")
+            self.answer(&request, serves, checks_host).await.ok_or("the member is not serving")
         });
         let mut builder = Builder::new();
         Ok(builder.keep_alive(false).half_close(true).serve_connection(TokioIo::new(stream), service).await?)

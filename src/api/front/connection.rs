@@ -234,7 +234,7 @@ async fn serve_http2<S: AsyncRead + AsyncWrite + Cork + Unpin>(
 /// A GOAWAY frame with the cause, which hyper cannot send. It names the highest stream, because any may have run.
 fn stalled_frame() -> Vec<u8> {
     const CAUSE: &[u8] =
-        b"decklog: this connection stopped reading or sending while calls waited for its memory";
+        b"decklog: this connection stopped reading or sending while requests waited for its memory";
     const GOAWAY: u8 = 7;
     const ENHANCE_YOUR_CALM: u32 = 11;
     let head = [0, 0, 8 + CAUSE.len() as u8, GOAWAY, 0, 0, 0, 0, 0];

@@ -148,7 +148,7 @@ impl ConnectionLimits {
         if last_warning.is_none_or(|last| last.elapsed() > WARNING_INTERVAL) {
             tracing::warn!(
                 max_connections = group.max_connections,
-                "connection limit reached; the longest idle connection is closed, or new ones wait"
+                "connection limit reached; closing the longest-idle connection or delaying new ones"
             );
             *last_warning = Some(Instant::now());
         }

@@ -56,7 +56,7 @@ const CERTIFICATE_REFUSED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
 /// etcd 3.5 serves clients at its peer port, too. A gRPC client cannot show the text of an HTTP error.
 const NO_CLIENT_PORT: &str =
-    "decklog: this port does not serve gRPC clients; use a URL of --listen-client-urls";
+    "decklog: this port does not serve gRPC clients; use a URL from --listen-client-urls";
 const PEER_SERVICE: &str = "/decklogpeer.Peer/";
 
 impl ListenerServices {

@@ -152,7 +152,7 @@ impl Gateway {
         let first = answers.next().await.map_err(|status| {
             // A unary call has an answer or an error. A stream may have neither.
             if status.code() == Code::Ok && !method.is_server_streaming() {
-                Status::internal("the call ended without an answer")
+                Status::internal("the request ended without a response")
             } else {
                 status
             }

@@ -66,7 +66,7 @@ impl<P: PieceSource + Unpin> http_body::Body for StreamedBody<P> {
         self.is_over = true;
         let mut trailers = HeaderMap::new();
         if let Err(error) = status.add_header(&mut trailers) {
-            tracing::debug!(%error, "answer closed without a status");
+            tracing::debug!(%error, "response closed without a status");
         }
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
@@ -100,7 +100,7 @@ impl PieceSource for Long {
                 match read.and_then(|read| read) {
                     Ok((pairs, rest)) => self.answer.resume(pairs, rest),
                     Err(status) => {
-                        tracing::warn!(%status, "an answer ended early");
+                        tracing::warn!(%status, "a response ended early");
                         return Poll::Ready(Some(Err(status)));
                     }
                 }

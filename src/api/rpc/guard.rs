@@ -101,7 +101,7 @@ impl Guard {
             let consensus = self.consensus.clone();
             tokio::spawn(async move {
                 if let Err(error) = consensus.propose(announcement).await {
-                    tracing::debug!(%error, "cannot tell the other members that a session is in use");
+                    tracing::debug!(%error, "cannot notify the other members that a session is in use");
                 }
             });
         }

@@ -167,7 +167,9 @@ impl Maintenance for MaintenanceService {
         }
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_all_taken| {
             let most = snapshot::MAX_SNAPSHOTS;
-            Status::resource_exhausted(format!("decklog: {most} snapshots are being read: try again later"))
+            Status::resource_exhausted(format!(
+                "decklog: {most} snapshots are already in progress: try again later"
+            ))
         })?;
         let capture = self.consensus.provide_snapshot().await.map_err(ClientError::from)?;
         Ok(Response::new(Box::pin(snapshot::stream(capture, permit))))

@@ -31,7 +31,7 @@ pub async fn move_leader(consensus: &Handle, members: &Members, target: MemberId
     }
     if consensus.progress().is_unfit(target) {
         return Err(Status::failed_precondition(
-            "decklog: a fault of its disk makes that member unfit to lead; its /readyz names the fault",
+            "decklog: the target member is degraded by a disk fault and cannot lead; check its /readyz",
         ));
     }
     consensus.transfer_leadership(Some(target));

@@ -35,7 +35,7 @@ impl Move for ClusterService {
         let SetMixedRequest { mixed } = request.into_inner();
         if !mixed.is_empty() && etcd_cluster_version(&mixed).as_ref() != Some(&mixed) {
             return Err(Status::invalid_argument(format!(
-                "decklog: {mixed:?} is no cluster version of etcd 3.4 to 3.7"
+                "decklog: {mixed:?} is not an etcd cluster version from 3.4 to 3.7"
             )));
         }
         if !mixed.is_empty() && self.members.now().downgrade().is_some() {
@@ -55,8 +55,7 @@ pub(super) fn refuse_while_mixed(consensus: &Handle, what: &str) -> Result<(), S
     if consensus.progress().mixed().is_none() {
         return Ok(());
     }
-    let text =
-        format!("decklog: {what} is refused while members may run etcd: run decklog move finish first");
+    let text = format!("decklog: {what} is not allowed in a mixed cluster: run decklog move finish first");
     Err(Status::failed_precondition(text))
 }
 
@@ -87,7 +86,7 @@ pub(super) async fn check_grant(
     let mut places =
         permissions.filter(|one| one.key == granted.key).map(|one| one.range_end == granted.range_end);
     match places.position(|is_same| is_same) {
-        Some(1..) => refuse_while_mixed(consensus, "a change of this permission without its revocation"),
+        Some(1..) => refuse_while_mixed(consensus, "changing this permission without first revoking it"),
         Some(0) | None => Ok(()),
     }
 }

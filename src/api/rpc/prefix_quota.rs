@@ -84,7 +84,12 @@ fn exceeded_quota<'a>(
         let percent = used * 100 / quota.amount;
         if percent >= WARNING_PERCENT && NEARLY_FULL.admit(shown) {
             let prefix = prefix::text(shown);
-            tracing::warn!(prefix, percent, %quota, "a prefix nears its quota: delete keys, or raise --prefix-quota");
+            tracing::warn!(
+                prefix,
+                percent,
+                %quota,
+                "a prefix is approaching its quota: delete keys, or raise --prefix-quota"
+            );
         }
     }
     None

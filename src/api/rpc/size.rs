@@ -30,7 +30,7 @@ impl Size for ClusterService {
         if wanted.is_none() && members.wanted_size().is_none() {
             return Ok(self.size_response(None, members.list()));
         }
-        refuse_while_mixed(&self.consensus, "a wanted size")?;
+        refuse_while_mixed(&self.consensus, "setting the cluster size")?;
         self.leader.peers.all_staying_know(RELEASE_OF_SIZE, |name| size::is_wanted(name, wanted))?;
         if let Some(new) = wanted.filter(|_| wanted != members.wanted_size()) {
             size::check(&members.list(), new).map_err(|refusal| match refusal {

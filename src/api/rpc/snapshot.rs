@@ -63,7 +63,7 @@ fn send(export: &Export, client: &Client) -> Result<(), Error> {
     blobs.push(&layout.encode())?;
     let written = export.write(&mut |pages| blobs.push(&pages))?;
     if written != layout {
-        return Err(Error::Damaged("it changed while it was read".to_owned()));
+        return Err(Error::Damaged("it changed while being read".to_owned()));
     }
     blobs.finish()
 }

@@ -27,7 +27,7 @@ impl NodePath {
         let path = Self(names.flat_map(|name| ["/", name]).collect());
         if path.depth() > MAX_DEPTH || path.0.len() > MAX_PATH_BYTES {
             return Err(V2Fault::InvalidField
-                .of(format!("a key has at most {MAX_DEPTH} levels and {MAX_PATH_BYTES} bytes")));
+                .of(format!("a key can have at most {MAX_DEPTH} levels and {MAX_PATH_BYTES} bytes")));
         }
         Ok(path)
     }

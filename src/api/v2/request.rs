@@ -152,7 +152,7 @@ impl<'a> Form<'a> {
             return Ok(None);
         }
         let allowed = |ttl| i64::try_from(ttl).ok().filter(|ttl| *ttl <= MAX_TTL);
-        let too_long = || V2Fault::InvalidField.of(format!("a TTL is at most {MAX_TTL} seconds"));
+        let too_long = || V2Fault::InvalidField.of(format!("the TTL must be at most {MAX_TTL} seconds"));
         self.number("ttl", V2Fault::TtlNotNumber)?.map(|ttl| allowed(ttl).ok_or_else(too_long)).transpose()
     }
 

@@ -182,7 +182,8 @@ impl V2Api {
         let (service, request) = (self.lease.clone(), user.request(pb::LeaseRevokeRequest { id }));
         tokio::spawn(async move {
             if let Err(status) = service.lease_revoke(request).await {
-                tracing::debug!(%status, "cannot revoke the old lease of a v2 key; it expires by itself");
+                tracing::debug!(%status, "cannot revoke the old lease of a v2 key; it will expire \
+                                          automatically");
             }
         });
     }

@@ -11,9 +11,10 @@ use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::{AlarmRequest, TxnRequest};
 
 const READ_ONLY: &str = "decklog: this is a read-only copy; to change it, start decklog open with --writable";
-const NO_ADMINISTRATION: &str = "decklog: this is a temporary copy, which cannot be administered";
-const NO_SNAPSHOT: &str = "decklog: a snapshot of this copy would lack authentication and leases; use the original \
-                           file, or decklog restore --to-snapshot";
+const NO_ADMINISTRATION: &str =
+    "decklog: this is a temporary copy, which does not support administrative requests";
+const NO_SNAPSHOT: &str = "decklog: a snapshot of this copy would omit authentication data and leases; use \
+                           the original file, or decklog restore --to-snapshot";
 
 /// `request` is the message of a unary call, and empty for a stream.
 #[cold]

@@ -117,7 +117,7 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
         match self.kind() {
             None => f.write_str("a list"),
             Some(Kind::Message(_)) => f.write_str("an object"),
-            Some(Kind::Bytes) => f.write_str("a string in base64"),
+            Some(Kind::Bytes) => f.write_str("a base64 string"),
             Some(kind) => write!(f, "a value of type {kind:?}"),
         }
     }

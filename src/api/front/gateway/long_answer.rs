@@ -77,7 +77,7 @@ impl LongAnswer {
         let field = message
             .kind
             .get_field(head.number)
-            .ok_or_else(|| Status::internal("unknown field in an answer"))?;
+            .ok_or_else(|| Status::internal("unknown field in a response"))?;
         if let Kind::Message(kind) = field.kind()
             && head.value_bytes > SHORT_BYTES
         {

@@ -48,7 +48,7 @@ impl HttpAccess {
         if foreign_origin(request).is_none_or(is_named) {
             return Ok(());
         }
-        let text = "with --enable-ui, pages of other sites are refused; name their origin in --cors\n";
+        let text = "with --enable-ui, cross-origin requests are rejected; add the origin to --cors\n";
         Err(Box::new(plain(StatusCode::FORBIDDEN, text)))
     }
 

@@ -42,7 +42,7 @@ pub(crate) async fn hash_kv(request: Request<Incoming>, service: &MaintenanceSer
     if service.consensus.progress().is_standby() {
         return plain(
             StatusCode::NOT_FOUND,
-            "decklog: a standby takes no part in the voters' corruption checks\n",
+            "decklog: a standby does not participate in the voters' corruption checks\n",
         );
     }
     let body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
@@ -60,7 +60,7 @@ fn table_sums(index: LogIndex, service: &MaintenanceService) -> HttpResponse {
     }
     match TableSums::after(index, &service.guard.leases, &service.guard.auth) {
         Some(sums) => answer(&serde_json::json!(sums).to_string(), service),
-        None => refuse("decklog: the sums of this entry are no longer known"),
+        None => refuse("decklog: the checksums for this entry are no longer available"),
     }
 }
 
@@ -72,7 +72,7 @@ fn answer(body: &str, service: &MaintenanceService) -> HttpResponse {
 
 async fn hash_of_keys(revision: i64, service: &MaintenanceService) -> HttpResponse {
     let Ok(place) = PLACES.try_acquire() else {
-        return plain(StatusCode::SERVICE_UNAVAILABLE, "decklog: too many requests for hashes\n");
+        return plain(StatusCode::SERVICE_UNAVAILABLE, "decklog: too many hash requests\n");
     };
     let turn = TURN.acquire().await.expect("the semaphore is never closed");
     let (reader, timer) = (service.reader.clone(), service.metrics.hash_revision_seconds.start_timer());
