@@ -8,7 +8,7 @@ if ! getent passwd decklog >/dev/null; then
   getent group decklog >/dev/null || groupadd --system decklog
   set -- --system --gid decklog --home-dir /var/lib/decklog --no-create-home --shell /usr/sbin/nologin
   if getent passwd 379 >/dev/null; then
-    echo "decklog: the user id 379 is taken, so the user decklog gets another. Members that share a folder for their backup need the same id." >&2
+    echo "decklog: UID 379 is taken, so the decklog user gets a different one. Members that share a backup directory need the same UID." >&2
   else
     set -- "$@" --uid 379
   fi
@@ -18,7 +18,7 @@ fi
 # While the unit of the archive runs, systemd may hold the name for a dynamic user. These have a range of their own.
 uid=$(id -u decklog)
 if [ "$uid" -ge 61184 ] && [ "$uid" -le 65519 ]; then
-  echo "decklog: the user decklog cannot be created while a member runs as a dynamic user. Stop it, and reinstall this package." >&2
+  echo "decklog: cannot create the decklog user while a member runs as a dynamic user. Stop the member, then reinstall this package." >&2
 elif [ ! -e /etc/decklog ]; then
   # The package does not own this folder, so a purge leaves it.
   install -d -m 0750 -g "$(id -g decklog)" /etc/decklog
@@ -26,13 +26,13 @@ elif [ ! -e /etc/decklog ]; then
 fi
 
 if [ ! -s /etc/decklog/member.env ]; then
-  echo "decklog: the unit decklog starts only after you have written /etc/decklog/member.env. For a single member, copy /usr/share/decklog/member.env.example. For a cluster or a move from etcd, see /usr/share/doc/decklog/docs/install.md."
+  echo "decklog: decklog.service will not start until you create /etc/decklog/member.env. For a single member, copy /usr/share/decklog/member.env.example. For a cluster or a migration from etcd, see /usr/share/doc/decklog/docs/install.md."
 fi
 
 for file in /usr/local/bin/decklog /etc/systemd/system/decklog.service; do
   # A masked unit is a link to /dev/null, which is no regular file.
   if [ -f "$file" ]; then
-    echo "decklog: $file hides the file of this package. See /usr/share/doc/decklog/docs/install.md." >&2
+    echo "decklog: $file overrides the file installed by this package. See /usr/share/doc/decklog/docs/install.md." >&2
   fi
 done
 
@@ -40,7 +40,7 @@ if [ -d /run/systemd/system ]; then
   systemctl daemon-reload || true
   case $(systemctl is-active decklog.service) in
     active | activating)
-      echo "decklog: the member still runs the previous program. Run 'systemctl restart decklog' on one host at a time."
+      echo "decklog: the member is still running the previous binary. Run 'systemctl restart decklog' on one host at a time."
       ;;
   esac
 fi

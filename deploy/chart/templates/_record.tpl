@@ -113,44 +113,45 @@ There are no settings if the chart is only rendered.
 {{- end }}
 
 {{- define "decklog.steps" }}
-{{- $orphan := printf "run `kubectl --namespace %s delete statefulset %s --cascade=orphan`, which stops no pod, and" .Release.Namespace (include "decklog.name" .) }}
+{{- $orphan := printf "run `kubectl --namespace %s delete statefulset %s --cascade=orphan`, which leaves the pods running, and" .Release.Namespace (include "decklog.name" .) }}
 name: >-
   The volumes belong to the old name, so the store would start empty. Keep that name in fullnameOverride, or restore a
-  snapshot into a second release. To leave the data behind,
+  snapshot into a second release. To abandon the data,
 clusterDomain: >-
-  The members know each other by the old names. Only if no pod has ever been ready, delete all pods after an
+  The peer URLs still use the old domain. Only if no pod has ever been ready, delete all pods after an
 volumeSize: >-
-  Kubernetes cannot change the volumes of a StatefulSet. Enlarge each claim, {{ $orphan }}
+  Kubernetes cannot change the volumes of a StatefulSet. Expand each PVC, {{ $orphan }}
 storageClass: >-
-  Kubernetes cannot change the volumes of a StatefulSet. To give future claims that class, {{ $orphan }}
+  Kubernetes cannot change the volumes of a StatefulSet. To use the new class for future PVCs, {{ $orphan }}
 peerScheme: >-
-  The members would not reach each other. Follow "Peer TLS" in docs/helm-move.md. When `etcdctl member list` shows
+  The members would be unable to reach each other. Follow "Peer TLS" in docs/helm-move.md. When `etcdctl member list` shows
   only peer URLs with the new scheme,
 tlsSecret: >-
-  A restarted member and the others may not trust each other. To change only the certificate for clients, name the old
-  Secret in tls.peerSecret. A rollback can reset ca.crt of the generated Secret, so repeat the next steps after one.
-  To change the members' Secret, put both CAs into ca.crt of both Secrets, wait until each
+  A restarted member and the others may not trust each other. To change only the client-facing certificate, set the old
+  Secret in tls.peerSecret. A rollback can reset ca.crt in the generated Secret, so repeat these steps after one.
+  To change the peer Secret, add both CAs to ca.crt in both Secrets, wait until each
   member logs "changed certificate files are in use", and
 issuer: >-
-  With another CA, members and clients refuse each other until all have it. If the CA stays, or you accept that outage,
+  With a new CA, members and clients reject each other until all of them trust it.
+  If the CA is unchanged, or you accept that outage,
 backup: >-
-  The backup would end, and members without data would start empty instead of waiting for it. Keep all values below
-  backup, for example with --reset-then-reuse-values. To end it,
+  Backups would stop, and members without data would start empty instead of waiting for a restore. Keep all backup.*
+  values, for example with --reset-then-reuse-values. To disable backups,
 keySecret: >-
-  Without its key, the members cannot continue an encrypted backup, so nothing would be saved. Keep backup.keySecret.
-  For a backup without encryption, choose an empty target, and
+  Without the key, members cannot write to an encrypted backup, so backups would stop. Keep backup.keySecret.
+  For an unencrypted backup, choose an empty target, and
 s3Secret: >-
-  The members would lose their variables for S3, so the backup could end. Keep backup.s3Secret. If they have access
-  in another way, such as a role,
+  The members would lose their S3 environment variables, so backups could stop. Keep backup.s3Secret. If they have access
+  by other means, such as an IAM role,
 s3CaConfigMap: >-
-  The members may no longer trust the S3 server, so the backup could end. Keep backup.s3CaConfigMap. If that server
-  has a certificate of a public CA,
+  The members may no longer trust the S3 server, so backups could stop. Keep backup.s3CaConfigMap. If that server
+  has a certificate from a public CA,
 source: &source >-
-  No member is ready. If they wait for data from the old place, they could start empty or outdated. Let them
-  restore first. If they have their data, or should begin with what the new place has,
+  No member is ready. Members waiting to restore from the old location could start with empty or stale data. Let them
+  restore first. If they already have their data, or should start from the new location,
 backupTarget: *source
 clientCertificates: >-
-  Clients without a certificate would be let in. Set tls.clientCertificates=true. To let them in,
+  Clients without a certificate would be accepted. Set tls.clientCertificates=true. To accept them,
 {{- end }}
 
 {{- /* Kubernetes rewrites quantities, such as 1.5Gi to 1536Mi. It rounds them, too. */}}

@@ -14,36 +14,36 @@
 {{- end }}
 {{- range $setting, $value := .Values.confirm }}
 {{- if and $value (not (has $setting $confirmed)) }}
-{{- fail (printf "confirm.%s is outdated, and would allow a later mistake: clear it with --set-string confirm.%s=" $setting $setting) }}
+{{- fail (printf "confirm.%s is outdated and could allow an unintended change later: clear it with --set-string confirm.%s=" $setting $setting) }}
 {{- end }}
 {{- end }}
 
 {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name }}
 {{- if $set }}
 {{- if ne (dig "metadata" "labels" "app.kubernetes.io/name" "" $set) "decklog" }}
-{{- fail (printf "the StatefulSet %s is of another chart: choose another fullnameOverride, or follow docs/helm-move.md" $name) }}
+{{- fail (printf "the StatefulSet %s belongs to another chart: choose a different fullnameOverride. To migrate from that chart, see docs/helm-move.md" $name) }}
 {{- end }}
 {{- /* No confirmation helps while the StatefulSet exists. */}}
 {{- $claim := (first $set.spec.volumeClaimTemplates).spec }}
 {{- $steps := include "decklog.steps" . | fromYaml }}
 {{- if ne (include "decklog.megabytes" $claim.resources.requests.storage) (include "decklog.megabytes" $wanted.volumeSize) }}
-{{- fail (printf "the StatefulSet has volumes of %s. %s upgrade again" $claim.resources.requests.storage $steps.volumeSize) }}
+{{- fail (printf "the StatefulSet has %s volumes. %s upgrade again" $claim.resources.requests.storage $steps.volumeSize) }}
 {{- end }}
 {{- if ne ($claim.storageClassName | default "_default") $wanted.storageClass }}
-{{- fail (printf "the StatefulSet has another storage class. %s upgrade again" $steps.storageClass) }}
+{{- fail (printf "the StatefulSet has a different storage class. %s upgrade again" $steps.storageClass) }}
 {{- end }}
 {{- $pods := dig "metadata" "annotations" "decklog/pods" "of 0.3.0" $set }}
 {{- with $set.spec.updateStrategy.rollingUpdate }}
 {{- if and $.Values.manualRestarts (or (eq $pods "of 0.3.0") .maxUnavailable) }}
 {{- $patch := `{"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null}}}` }}
-{{- fail (printf "Helm cannot remove the defaults of this StatefulSet's strategy. Helm 4 will need --force-conflicts to unset manualRestarts. First run: kubectl --namespace %s patch statefulset %s --patch '%s'" $namespace $name $patch) }}
+{{- fail (printf "Helm cannot remove the defaults from this StatefulSet's update strategy. Helm 4 will need --force-conflicts to unset manualRestarts. First run: kubectl --namespace %s patch statefulset %s --patch '%s'" $namespace $name $patch) }}
 {{- end }}
 {{- end }}
 {{- /* The hook cannot check restarts with an image or the services of 0.3.0, nor after a failed upgrade has written only the record. */}}
 {{- $isUnchecked := or (include "decklog.hasOldImage" .) (eq $pods "of 0.3.0") (eq $record.pods ($installedRecord.pods | default "")) }}
 {{- $ready := int $set.status.readyReplicas }}
 {{- if and $isUnchecked $record.pods (ne $record.pods $pods) $ready (lt $ready (int $set.spec.replicas)) }}
-{{- fail "restarting the pods could cost the quorum, because one is not ready: repair it first, or set manualRestarts=true" }}
+{{- fail "restarting the pods could cause quorum loss because a pod is not ready: fix that pod first, or set manualRestarts=true" }}
 {{- end }}
 {{- end }}
 
@@ -58,25 +58,25 @@
 {{- end }}
 {{- end }}
 {{- if and $writers (not (has $name $writers)) }}
-{{- fail (printf "%s already saves to %s: choose another backup.to, or none. A drill reads that backup with restore.from" (first $writers) .) }}
+{{- fail (printf "%s already backs up to %s: change or unset backup.to. To read that backup in a drill, set restore.from" (first $writers) .) }}
 {{- end }}
 {{- end }}
 
 {{- $movesByFlag := and (has "--take-over" (.Values.extraArgs | default list)) (include "decklog.seesNamespace" .) }}
 {{- if and (not $installed) (or .Values.takeOver $movesByFlag) }}
 {{- if and (or .Values.takeOver .Values.tls.clients) (eq $wanted.clientCertificates "optional") (not (hasKey .Values.tls "clientCertificates")) }}
-{{- fail "etcd's data does not tell whether clients needed a certificate: set tls.clientCertificates to true or false, like Bitnami's auth.client.enableAuthentication" }}
+{{- fail "etcd's data does not record whether client certificates were required: set tls.clientCertificates to true or false, matching Bitnami's auth.client.enableAuthentication" }}
 {{- end }}
 {{- $first := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) }}
 {{- if and .Values.takeOver (eq (dig "metadata" "labels" "app.kubernetes.io/name" "" $first) "decklog") }}
-{{- fail (printf "this chart has created the claim data-%s-0, so it has no data of etcd: correct fullnameOverride, or unset takeOver" $name) }}
+{{- fail (printf "this chart created PVC data-%s-0, so it contains no etcd data: correct fullnameOverride, or unset takeOver" $name) }}
 {{- end }}
 {{- range until (int .Values.size) }}
 {{- if not (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name .)) }}
-{{- fail (printf "there is no claim data-%s-%d in %s to take over: use the namespace, the name (fullnameOverride) and the size of etcd's StatefulSet. To start empty, do not take over" $name . $namespace) }}
+{{- fail (printf "there is no PVC data-%s-%d in %s to take over: use the namespace, name (fullnameOverride) and size of etcd's StatefulSet. To start an empty cluster, remove takeOver or --take-over" $name . $namespace) }}
 {{- end }}
 {{- end }}
 {{- with lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name (int .Values.size)) }}
-{{- fail (printf "the claim %s would be left out, which can cost the quorum: set size to the number of etcd's members. If its member was removed, delete the claim" .metadata.name) }}
+{{- fail (printf "PVC %s would be left out, which can cause quorum loss: set size to the number of etcd members. If the PVC's member was removed, delete the PVC" .metadata.name) }}
 {{- end }}
 {{- end }}
