@@ -9,6 +9,7 @@ mod doctor;
 mod go;
 pub mod health;
 mod help;
+mod help_text;
 mod host_certificates;
 pub mod inspect;
 mod moving;

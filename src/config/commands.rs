@@ -5,51 +5,64 @@ use clap::ValueEnum;
 /// The comment of a variant is its line in the help.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Tool {
-    /// etcdctl: keys, leases, members and users of a server
+    /// manage keys, leases, members and users (etcdctl)
     Ctl,
-    /// etcdutl: snapshots and data directories
+    /// work with snapshots and data directories offline (etcdutl)
     Utl,
-    /// list and verify a continuous backup, and show its changes
+    /// inspect and verify a continuous backup
     Backup,
-    /// measure the performance of a server
+    /// benchmark a server
     Bench,
-    /// name the problems of a cluster, and their remedies
+    /// diagnose a cluster and suggest fixes
     Doctor,
-    /// show which prefixes fill the store
+    /// show storage usage by prefix
     Du,
-    /// convert the data directory of a stopped member for etcd
+    /// convert a stopped member's data directory to etcd's format
     Export,
-    /// pass TCP connections on to the members
+    /// forward TCP connections to the members
     Gateway,
-    /// pass gRPC calls on to the members, also into a namespace
+    /// forward gRPC requests to the members, optionally in a namespace
     GrpcProxy,
-    /// check the health of a server
+    /// check server health
     Health,
-    /// convert the data directory of a stopped member of etcd
+    /// convert a stopped etcd member's data directory
     Import,
     /// print the contents of a data directory
     Inspect,
-    /// move a running cluster from etcd, or back
+    /// migrate a running cluster from etcd, or roll back
     Move,
-    /// look into a snapshot, or into a moment of a continuous backup
+    /// browse a snapshot or restore point
     Open,
-    /// save what a damaged data directory still has
+    /// salvage data from a corrupt data directory
     Rescue,
-    /// grow or shrink a cluster
+    /// scale a cluster up or down
     Resize,
-    /// restore any moment from a continuous backup
+    /// restore a continuous backup to a point in time
     Restore,
-    /// save, check and restore snapshots in etcd's file format
+    /// save, verify and restore snapshots in etcd's file format
     Snapshot,
     /// show the busiest prefixes and clients
     Top,
     /// serve the web console for a cluster
     Ui,
-    /// print this list, or the help of a command
+    /// show this list, or help for a command
     Help,
-    /// print the version of Decklog
+    /// print the Decklog version
     Version,
 }
+
+/// The sections of the help. The server itself is listed first in the first one.
+const TASKS: [(&str, &[Tool]); 6] = [
+    ("Run a server or proxy", &[Tool::Gateway, Tool::GrpcProxy]),
+    ("Manage data and members", &[Tool::Ctl, Tool::Ui, Tool::Resize]),
+    ("Monitor and diagnose", &[Tool::Health, Tool::Doctor, Tool::Du, Tool::Top, Tool::Inspect, Tool::Bench]),
+    (
+        "Back up and restore",
+        &[Tool::Backup, Tool::Restore, Tool::Snapshot, Tool::Open, Tool::Rescue, Tool::Utl],
+    ),
+    ("Migrate from or to etcd", &[Tool::Move, Tool::Import, Tool::Export]),
+    ("Get help", &[Tool::Help, Tool::Version]),
+];
 
 impl Tool {
     pub(crate) fn named(word: &str) -> Option<Self> {
@@ -58,15 +71,38 @@ impl Tool {
 
     /// The name and the purpose of each command.
     pub(crate) fn all() -> impl Iterator<Item = (String, String)> {
-        Self::value_variants().iter().filter_map(Self::to_possible_value).map(|tool| {
+        Self::describe(Self::value_variants())
+    }
+
+    fn describe(tools: &'static [Self]) -> impl Iterator<Item = (String, String)> {
+        tools.iter().filter_map(Self::to_possible_value).map(|tool| {
             (tool.get_name().to_owned(), tool.get_help().map(ToString::to_string).unwrap_or_default())
         })
     }
 
     /// The beginning of the help.
     pub(crate) fn overview() -> String {
-        let rows = std::iter::once(("[flags]".to_owned(), "start a server".to_owned())).chain(Self::all());
-        let rows: String = rows.map(|(name, purpose)| format!("  decklog {name:<11} {purpose}\n")).collect();
-        format!("Decklog: a replicated key-value server with the etcd v3 API.\n\n{rows}")
+        let mut text = "Decklog: a replicated key-value server with the etcd v3 API.\n".to_owned();
+        let mut server = Some(("[flags]".to_owned(), "start a server".to_owned()));
+        for (task, tools) in TASKS {
+            text += &format!("\n{task}:\n");
+            for (name, purpose) in server.take().into_iter().chain(Self::describe(tools)) {
+                text += &format!("  decklog {name:<11} {purpose}\n");
+            }
+        }
+        text + "\nExamples:\n  decklog --data-dir data\n  decklog ctl put greeting hello\n  decklog help restore\n"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Tool;
+
+    #[test]
+    fn the_overview_lists_each_command_once() {
+        let overview = Tool::overview();
+        for (name, purpose) in Tool::all() {
+            assert_eq!(overview.matches(&format!("decklog {name:<11} {purpose}\n")).count(), 1, "{name}");
+        }
     }
 }

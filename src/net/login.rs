@@ -5,6 +5,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use crate::net::tls::TlsArguments;
 use crate::wire::etcdserverpb::AuthenticateRequest;
 use crate::wire::etcdserverpb::auth_client::AuthClient;
 
@@ -12,11 +13,12 @@ const NOT_ENABLED: &str = "authentication is not enabled";
 
 #[derive(Args, Clone, Default)]
 pub struct UserArguments {
-    /// User name. Append :PASSWORD if --password is not given.
+    /// User name. Append :PASSWORD unless --password is set.
     #[arg(long, env = "ETCDCTL_USER", hide_env_values = true, value_name = "NAME[:PASSWORD]")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub user: Option<String>,
-    /// Password of --user.
-    #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
+    /// Password for --user.
+    #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true, help_heading = TlsArguments::HELP_HEADING)]
     pub password: Option<String>,
 }
 

@@ -31,26 +31,37 @@ use crate::net::client;
 use crate::net::tls::TlsArguments;
 use crate::server;
 use crate::state::{etcd_files, snapshot};
+use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::tools::{temporary, terminal, utl};
 use undo::Absent;
 
-/// Look into a continuous backup. S3 is reached by the AWS_* variables.
+/// Inspect and verify a continuous backup. S3 access uses the AWS_* environment variables.
 #[derive(Parser)]
 #[command(name = "decklog backup", bin_name = "decklog backup")]
+#[command(after_help = examples(&["decklog backup list s3://backups/prod"]))]
 enum Command {
-    /// Show which moments can be restored, and the gaps between them.
+    /// List the available restore points and any gaps.
+    #[command(after_help = examples(&[
+        "decklog backup list /var/backups/decklog",
+        "decklog backup list s3://backups/prod -w json",
+    ]))]
     List(Query),
-    /// Read all that restores need, compare hashes, and restore the newest moment into a temporary directory.
+    /// Check backup objects and hashes, and test the latest restore point in a temporary directory.
+    #[command(after_help = examples(&["decklog backup verify s3://backups/prod"]))]
     Verify(Query),
     /// Show when keys, users and roles were written or deleted.
+    #[command(after_help = examples(&[
+        r#"decklog backup changes s3://backups/prod --prefix /app/ --since "2h ago""#,
+    ]))]
     Changes {
         #[command(flatten)]
         source: Source,
         #[command(flatten)]
         filter: changes::ChangeFilter,
     },
-    /// Ask the running cluster for a new base, after which its writes need no earlier object.
+    /// Request a new full backup, so that later writes do not depend on earlier objects.
+    #[command(after_help = examples(&["decklog backup request-base s3://backups/prod"]))]
     RequestBase(Source),
 }
 
@@ -64,7 +75,7 @@ struct Query {
 
 #[derive(Args)]
 struct Source {
-    /// Directory of the backup, or s3://BUCKET/PREFIX.
+    /// Backup directory or s3://BUCKET/PREFIX.
     #[arg(value_name = "URL")]
     location: BackupLocation,
     #[command(flatten)]
@@ -73,10 +84,10 @@ struct Source {
 
 #[derive(Args)]
 struct Reading {
-    /// Keys of an encrypted backup, as for the server.
+    /// Key file for an encrypted backup, in the same format as on the server.
     #[arg(long, env = TlsArguments::variable("ETCD_BACKUP_KEY_FILE"), value_name = "FILE")]
     backup_key_file: Option<PathBuf>,
-    /// Use only this timeline. Each cluster that has written to the backup has its own.
+    /// Use only this timeline. Each cluster that writes to the backup has its own timeline.
     #[arg(long, value_name = "NUMBER")]
     timeline: Option<u64>,
 }
@@ -100,23 +111,23 @@ enum Error {
     #[error(transparent)]
     Client(#[from] client::Error),
     #[error(
-        "{0} is a file, but a backup is a directory; for a snapshot, use decklog snapshot restore, open, or \
-         restore --into"
+        "{0} is a file, not a backup directory; to restore a snapshot, use decklog snapshot restore (for \
+         individual keys, see docs/deleted-keys.md)"
     )]
     NoDirectory(PathBuf),
-    #[error("{0} is a data directory of Decklog; make a snapshot of it with decklog rescue DIR FILE")]
+    #[error("{0} is a Decklog data directory; create a snapshot from it with decklog rescue DIR FILE")]
     DataDirectory(PathBuf),
-    #[error("{0} is damaged: its content does not match its digest; copy it again, or use another snapshot")]
+    #[error("{0} is damaged: its content does not match its digest; use an intact copy of the snapshot")]
     WrongDigest(String),
-    #[error("--entry chooses a snapshot in an archive, and {0} is none; leave the flag out")]
+    #[error("--entry selects a snapshot in an archive, but {0} is not an archive; omit the flag")]
     NoArchive(String),
-    #[error("only a continuous backup has moments and timelines, and this is a snapshot; {0}")]
+    #[error("this is a snapshot, and only a continuous backup has restore points and timelines; {0}")]
     NoMoments(&'static str),
-    #[error("the snapshot has only the revisions {0} to {1}")]
+    #[error("the snapshot contains only revisions {0} to {1}")]
     NotInSnapshot(i64, i64),
     #[error(
-        "the snapshot has no {} at revision {revision}. {}. If it was deleted before, give an earlier --revision, or an \
-         older snapshot", absent.what, absent.hint
+        "the snapshot has no {} at revision {revision}. {}. If it was already deleted, use an earlier \
+         --revision or an older snapshot", absent.what, absent.hint
     )]
     NotAtRevision { absent: Absent, revision: i64 },
     #[error(transparent)]
@@ -125,53 +136,56 @@ enum Error {
     Command(PathBuf, io::Error),
     #[error("there is no backup in {0}")]
     Empty(BackupLocation),
-    #[error("{0} is no continuous backup; to use a snapshot in it, name the file, such as {1}")]
+    #[error("{0} is not a continuous backup; to use a snapshot in it, specify the file, such as {1}")]
     FolderOfSnapshots(PathBuf, String),
     #[error("the backup has no timeline {0}; decklog backup list shows its timelines")]
     NoTimeline(u64),
-    #[error("faults in the backup: {0}")]
+    #[error("problems found in the backup: {0}")]
     Faults(usize),
     #[error(
-        "a cluster in this backup may have been restored from this moment; give every member the same point:{0}"
+        "a cluster in this backup may already have been restored from this restore point; use the same point \
+         for every member:{0}"
     )]
     SeveralPoints(String),
     #[error(
-        "timeline {0} cannot be read, so its revisions are unknown; give a number above all that its clients have \
-         seen as --bump-revision"
+        "timeline {0} cannot be read, so its revisions are unknown; set --bump-revision higher than any \
+         revision its clients have seen"
     )]
     UnknownRevisions(u64),
-    #[error("the server prunes timeline {0} faster than it can be read; raise --backup-keep")]
+    #[error("the server is pruning timeline {0} faster than it can be read; increase --backup-keep")]
     Overtaken(u64),
     #[error(
-        "keys of the cluster are newer than the end of the backup; to replace them anyway, give --revision {0}"
+        "some keys in the cluster are newer than the end of the backup; to overwrite them anyway, specify \
+         --revision {0}"
     )]
     NewerThanBackup(i64),
     #[error(
-        "that moment has no {}. {}. decklog backup changes shows when keys were deleted; choose a moment before that",
+        "that restore point has no {}. {}. Find the deletion with decklog backup changes, and choose a \
+         restore point before it",
         .0.what, .0.hint
     )]
     NoKeys(Absent),
     #[error(
-        "that moment has no {what}. The last one existed at --revision {revision}. If keys were deleted one \
-         by one, decklog backup changes shows when that began"
+        "that restore point has no {what}. The last one existed at --revision {revision}. If keys were \
+         deleted one by one, use decklog backup changes to find the first deletion"
     )]
     DeletedEarlier { what: String, revision: i64 },
     #[error(
-        "the namespace was already terminating at that moment, so Kubernetes would empty it again; choose a moment or \
-         a snapshot from before {0}, when its deletion began"
+        "the namespace was already terminating at that restore point, so Kubernetes would delete its objects \
+         again; choose a restore point or snapshot from before {0}, when its deletion began"
     )]
     WasTerminating(String),
     #[error(
-        "the namespace is still terminating in the cluster, so Kubernetes would empty it again; let the controller \
-         manager finish the deletion, and then repeat the command"
+        "the namespace is still terminating in the cluster, so Kubernetes would delete its objects again; \
+         retry after the controller manager finishes the deletion"
     )]
     IsTerminating,
     #[error(
-        "objects that were left out, because Kubernetes had begun to delete them and would delete them again: \
-         {objects}. To put them back, select just these keys with --only, and try {remedy}"
+        "objects skipped because they were terminating and Kubernetes would delete them again: {objects}. To \
+         restore them, select these keys with --only, and try {remedy}"
     )]
     LeftOut { objects: usize, remedy: String },
-    #[error("{0} exists; choose another name")]
+    #[error("{0} already exists; choose another name")]
     FileExists(PathBuf),
     #[error("{0}: {1}")]
     Io(PathBuf, io::Error),
@@ -179,11 +193,11 @@ enum Error {
     Runtime(io::Error),
     #[error("cannot print: {0}")]
     Print(io::Error),
-    #[error("{0}; repeat the command to put back the remaining keys")]
+    #[error("{0}; rerun the command to restore the remaining keys")]
     Interrupted(client::Error),
-    #[error("keys that changed meanwhile, and were not put back: {0}")]
+    #[error("keys not restored because they were modified concurrently: {0}")]
     Raced(usize),
-    #[error("keys that the cluster refused, and that were not put back: {0}")]
+    #[error("keys not restored because the cluster rejected them: {0}")]
     Refused(usize),
 }
 
@@ -241,7 +255,8 @@ fn request_base(backup: &OpenBackup) -> Result<(), Error> {
     let timeline = choice::only_one(backup.chosen().collect())?;
     backup.archive.request_base(timeline.number, timeline.last)?;
     say(&format!(
-        "Requested a base of timeline {}. Its cluster begins one within 10 s; decklog backup list shows the result.",
+        "Requested a full backup of timeline {}. The cluster starts it within 10 s; check the result with \
+         decklog backup list.",
         timeline.number
     ));
     Ok(())

@@ -29,109 +29,114 @@ use crate::tools::output::OutputArguments;
 use crate::tools::{runtime, terminal};
 use connections::LoadedServers;
 
-const KUBE_HELP: &str = "\
-`decklog bench kube` drives a server like the control plane of a Kubernetes cluster.
-It has options of its own: see `decklog bench kube --help`.";
+const AFTER_HELP: &str = "\
+`decklog bench kube` generates a synthetic Kubernetes control plane load.
+For its options, see `decklog bench kube --help`.
+
+Examples:
+  decklog bench put --clients 100 --seconds 30 --endpoints test-host:2379
+  decklog bench range --fill --serializable --endpoints test-host:2379";
 
 /// The load to generate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Case {
-    /// Puts of random keys.
+    /// Write random keys.
     Put,
-    /// Puts of every key once. Ends with the last key.
+    /// Write every key once, then stop.
     Fill,
-    /// Ranges of one key.
+    /// Read single keys.
     Range,
-    /// Transactions with one compare and one put.
+    /// Run transactions with one comparison and one put.
     TxnPut,
-    /// Four ranges for each put.
+    /// Run four reads per write.
     Mixed,
-    /// Puts of one key with many watchers. An operation is a delivered event.
+    /// Write one key that has many watchers. Each delivered event counts as an operation.
     WatchFanout,
-    /// Puts of keys with one watcher each. An operation is a put.
+    /// Write keys that have one watcher each. Each put counts as an operation.
     WatchKeys,
-    /// Time from a put to its event at a watcher.
+    /// Measure the latency from a put to its watch event.
     WatchLatency,
-    /// Renewals of leases, with one lease and one stream per client.
+    /// Renew leases, using one lease and one stream per client.
     LeaseKeepalive,
-    /// Ranges over all keys, or over pages of them.
+    /// Read all keys, optionally in pages.
     RangeMany,
-    /// Logins of --user.
+    /// Log in repeatedly as --user.
     Login,
 }
 
-/// Drives a server and reports throughput, latencies, errors and the server's CPU time.
+/// Benchmark a server and report throughput, latency, errors and server CPU time.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "decklog bench", after_help = KUBE_HELP)]
+#[command(name = "decklog bench", after_help = AFTER_HELP)]
 pub struct BenchOptions {
-    /// Load to generate.
+    /// Workload to run.
     pub case: Case,
-    /// Servers, separated by commas. They are used in turn.
+    /// Comma-separated endpoints, used round-robin.
     #[arg(long, visible_alias = "endpoint", env = TlsArguments::variable("ETCDCTL_ENDPOINTS"))]
     #[arg(value_name = "URLS", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub endpoints: Vec<String>,
-    /// Requests in flight. For watch-fanout and watch-keys, the number of watchers.
+    /// Number of concurrent requests, or of watchers for watch-fanout and watch-keys.
     #[arg(long, default_value_t = 100)]
     pub clients: usize,
-    /// Streams that carry the watchers. By default, each watcher has its own.
+    /// Number of watch streams. Default: one per watcher.
     #[arg(long)]
     pub streams: Option<usize>,
-    /// Puts in flight for watch-fanout and watch-keys. A put ends when all its watchers have the event.
+    /// Concurrent puts for watch-fanout and watch-keys. A put completes when all its watchers receive the event.
     #[arg(long, default_value_t = 1)]
     pub writers: usize,
-    /// Connections, which all clients share.
+    /// Number of connections, shared by all clients.
     #[arg(long, default_value_t = 10)]
     pub connections: usize,
-    /// Size of a key in bytes.
+    /// Key size in bytes.
     #[arg(long, default_value_t = 24)]
     pub key_size: usize,
-    /// Size of a value in bytes.
+    /// Value size in bytes.
     #[arg(long, default_value_t = 256)]
     pub value_size: usize,
     /// Number of distinct keys.
     #[arg(long, default_value_t = 10_000)]
     pub keys: u64,
-    /// Stop after this number of operations.
+    /// Stop after this many operations.
     #[arg(long)]
     pub total: Option<u64>,
-    /// Stop after measuring for this number of seconds.
+    /// Measurement duration in seconds.
     #[arg(long, value_parser = seconds, default_value_t = 10.0)]
     pub seconds: f64,
-    /// Seconds before measuring begins.
+    /// Warm-up duration in seconds.
     #[arg(long, value_parser = seconds, default_value_t = 1.0)]
     pub warm_up: f64,
-    /// Measure from the first line on standard input until the input ends, instead of by time.
+    /// Measure from the first line on standard input until EOF, instead of for a fixed duration.
     #[arg(long)]
     pub steered: bool,
-    /// Operations per second. Each is sent on time, even if earlier ones have no answer yet. By default, each client
-    /// sends its next request after the last answer.
+    /// Send this many operations per second without waiting for responses (open loop). By default, each client
+    /// waits for a response before sending its next request.
     #[arg(long)]
     pub rate: Option<f64>,
-    /// Send serializable ranges instead of linearizable ones.
+    /// Use serializable instead of linearizable reads.
     #[arg(long)]
     pub serializable: bool,
-    /// Keys in an answer to range-many, which then starts at a random key. 0 for all keys.
+    /// Maximum keys per range-many response, starting at a random key. 0 reads all keys.
     #[arg(long, default_value_t = 0)]
     pub limit: u64,
-    /// Keys in the range that range-many requests with --limit. 0 for all keys after the random one.
+    /// Number of keys in the range that range-many requests with --limit. 0 extends the range to the last key.
     #[arg(long, default_value_t = 0)]
     pub within: u64,
-    /// Revision that range-many reads. 0 for the latest.
+    /// Revision for range-many to read. 0 means the latest.
     #[arg(long, default_value_t = 0)]
     pub revision: i64,
-    /// Let range-many only count the keys.
+    /// Request only the key count in range-many.
     #[arg(long)]
     pub count_only: bool,
-    /// Put all keys before the run. Ranges need some.
+    /// Write all keys before the run. Read workloads need existing keys.
     #[arg(long)]
     pub fill: bool,
-    /// Process id of a server. Its CPU time, context switches and memory are reported, or the sums for several.
+    /// Server process ID, for reporting CPU time, context switches and memory. Repeat to sum several servers.
     #[arg(long = "pid")]
     pub pids: Vec<u32>,
-    /// The same as -w json.
+    /// Same as -w json.
     #[arg(long)]
     pub json: bool,
-    /// Seed of the random numbers.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
     #[command(flatten)]
@@ -140,9 +145,9 @@ pub struct BenchOptions {
     pub user: UserArguments,
 }
 
-/// Drives a server and reports throughput, latencies, errors and the server's CPU time.
+/// Benchmark a server and report throughput, latency, errors and server CPU time.
 #[derive(Parser)]
-#[command(name = "decklog bench", after_help = KUBE_HELP)]
+#[command(name = "decklog bench", after_help = AFTER_HELP)]
 struct Arguments {
     #[command(flatten)]
     output: OutputArguments,
@@ -202,12 +207,12 @@ fn parse<T: Parser>(name: &str, args: &[OsString]) -> Result<(T, AccessArguments
 
 /// Adds the flags of `AccessArguments` that a command lacks. The public `BenchOptions` has some of them itself.
 fn with_access(command: Command) -> Command {
-    let access = AccessArguments::augment_args(Command::new("access").next_help_heading("Connection"))
+    let access = AccessArguments::augment_args(Command::new("access"))
         .mut_arg("endpoints", |flag| {
-            flag.visible_alias("endpoint").help("Servers, separated by commas. They are used in turn")
+            flag.visible_alias("endpoint").help("Comma-separated endpoints, used round-robin")
         })
         .mut_arg("dial_timeout", |flag| flag.default_value("10s"))
-        .mut_arg("command_timeout", |flag| flag.help("Time after which a request counts as failed"));
+        .mut_arg("command_timeout", |flag| flag.help("Timeout after which a request counts as failed"));
     let missing = access
         .get_arguments()
         .filter(|flag| command.get_arguments().all(|own| own.get_id() != flag.get_id()));
@@ -229,7 +234,7 @@ fn whole_seconds(text: &str) -> Result<u32, &'static str> {
     u32::try_from(time.as_secs())
         .ok()
         .filter(|_| time.subsec_nanos() == 0)
-        .ok_or("write whole seconds, such as 90 or 5m")
+        .ok_or("expected whole seconds, such as 90 or 5m")
 }
 
 fn block_on<T>(driving: impl Future<Output = Result<T, Box<dyn Error>>>) -> Result<T, ExitCode> {

@@ -11,41 +11,45 @@ use crate::base::version::etcd_cluster_version;
 use crate::config::{self, Config, Invocation};
 use crate::server::convert::{self, Conversion, Converted};
 use crate::storage::datadir::{self, Places};
+use crate::tools::help_text::examples;
 use crate::tools::terminal;
 
-/// Convert the data directory of a stopped member of etcd 3.4 to 3.7 for Decklog. The old data is kept.
+/// Convert a stopped etcd member's data directory (3.4 to 3.7) to Decklog's format. The original data is kept.
 #[derive(Debug, Parser)]
 #[command(name = "decklog import", bin_name = "decklog import")]
+#[command(after_help = examples(&["decklog import /var/lib/etcd --dry-run"]))]
 struct ImportOptions {
     #[command(flatten)]
     directory: Directory,
-    /// Version of the etcd that wrote the log, such as 3.5.16. Needed only for an entry that its patch versions treat
+    /// etcd version that wrote the WAL, such as 3.5.16. Required only if patch versions apply one of its entries
     /// differently.
     #[arg(long, value_name = "VERSION", value_parser = full_version)]
     etcd_version: Option<String>,
 }
 
-/// Convert the data directory of a stopped member for etcd, which then starts as the same member. The old data is kept.
+/// Convert a stopped member's data directory to etcd's format, so that etcd can start as the same member. The
+/// original data is kept.
 #[derive(Debug, Parser)]
 #[command(name = "decklog export", bin_name = "decklog export")]
+#[command(after_help = examples(&["decklog export /var/lib/etcd --dry-run"]))]
 struct ExportOptions {
     #[command(flatten)]
     directory: Directory,
-    /// Cluster version to store for a lone member. Older versions of etcd then refuse the data. Default: etcd chooses
-    /// its own.
+    /// Cluster version to record for a single-member cluster. Older etcd versions then reject the data. By default,
+    /// etcd uses its own version.
     #[arg(long, value_name = "VERSION", value_parser = ["3.4", "3.5", "3.6", "3.7"])]
     to: Option<String>,
 }
 
 #[derive(Args, Debug)]
 struct Directory {
-    /// Data directory, which has the folder member/.
+    /// Data directory (the parent of member/).
     #[arg(value_name = "DIR")]
     data_dir: PathBuf,
-    /// Directory of the raft log, if the member runs with this flag.
+    /// WAL directory, if the member runs with --wal-dir.
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// Check that the conversion is possible, but do not convert.
+    /// Check whether the directory can be converted, without converting it.
     #[arg(long)]
     dry_run: bool,
 }
@@ -57,8 +61,8 @@ enum Error {
     #[error(transparent)]
     Convert(#[from] convert::Error),
     #[error(
-        "the data belongs to user {0}, who could not use files of root; run this command as that user, as in sudo -u \
-         '#{0}'"
+        "the data belongs to user {0}, who could not access files created by root; run this command as that \
+         user, for example with sudo -u '#{0}'"
     )]
     OtherOwner(u32),
     #[error("{0} is a file, not a data directory; for a snapshot, use decklog snapshot restore")]
@@ -87,7 +91,7 @@ fn full_version(text: &str) -> Result<String, &'static str> {
     let version = etcd_cluster_version(text).filter(|_| text.split('.').count() == 3);
     version
         .map(|_| text.to_owned())
-        .ok_or("give all three numbers of etcd 3.4 to 3.7, as etcd --version prints them")
+        .ok_or("expected a full etcd version from 3.4 to 3.7, such as 3.5.16, as printed by etcd --version")
 }
 
 impl Directory {

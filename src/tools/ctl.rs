@@ -31,6 +31,7 @@ use tracing_subscriber::prelude::*;
 use crate::base::version::ETCD_VERSION;
 use crate::net::client::{ClientIdentity, ConnectionArguments, EtcdClient};
 use crate::net::tls::TlsArguments;
+use crate::tools::help_text::examples;
 use crate::tools::pflag::{self, DividedLine, Shell};
 use crate::tools::{runtime, terminal, utl};
 use failure::{CtlResult, Exit, ExitWith};
@@ -52,9 +53,13 @@ const V2_COMMANDS: [(&str, &str); 11] = [
     ("cluster-health", "endpoint health --cluster"),
 ];
 
-/// A client for Decklog and etcd.
+/// Command-line client for Decklog and etcd. Run it as etcdctl or as decklog ctl.
 #[derive(Parser)]
 #[command(name = "etcdctl", mut_args = ConnectionArguments::with_go_time)]
+#[command(after_help = examples(&[
+    "etcdctl put /app/mode live",
+    "etcdctl get /app/ --prefix --endpoints db-0:2379",
+]))]
 struct Line {
     #[command(subcommand)]
     command: Command,
@@ -64,81 +69,106 @@ struct Line {
 
 #[derive(Args)]
 struct Globals {
-    #[command(flatten)]
-    connection: ConnectionArguments,
     /// Output format: simple, json, fields, table or protobuf.
     #[arg(short, long, env = TlsArguments::variable("ETCDCTL_WRITE_OUT"), value_name = "FORMAT")]
     #[arg(default_value = "simple")]
     write_out: String,
-    /// Print keys, values and ids in hexadecimal.
+    /// Print keys, values and IDs in hexadecimal.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_HEX"))]
     hex: bool,
-    /// Log each connection and request on standard error.
+    /// Log each connection and request to standard error.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_DEBUG"))]
     debug: bool,
+    #[command(flatten)]
+    connection: ConnectionArguments,
 }
 
 #[derive(Subcommand)]
 enum Command {
     /// Read a key or a range of keys.
+    #[command(after_help = examples(&["etcdctl get /app/mode", "etcdctl get /app/ --prefix --keys-only"]))]
     Get(keys::GetFlags),
-    /// Write a key. Without a value, standard input is the value.
+    /// Write a key. If the value is omitted, it is read from standard input.
+    #[command(after_help = examples(&["etcdctl put /app/mode live"]))]
     Put(keys::PutFlags),
     /// Delete a key or a range of keys.
+    #[command(after_help = examples(&["etcdctl del /app/mode", "etcdctl del /app/cache/ --prefix"]))]
     Del(keys::DelFlags),
     /// Run a transaction from standard input.
     #[command(after_help = txn::HELP)]
     Txn(txn::TxnFlags),
-    /// Print the changes of a key or a range of keys.
+    /// Watch a key or a range of keys for changes.
+    #[command(after_help = examples(&["etcdctl watch /app/ --prefix"]))]
     Watch(watch::WatchFlags),
     /// Discard the history before a revision.
+    #[command(after_help = examples(&["etcdctl compaction 1200"]))]
     Compaction(keys::CompactionFlags),
     /// Grant, renew, list and revoke leases.
+    #[command(after_help = examples(&["etcdctl lease grant 60"]))]
     #[command(subcommand)]
     Lease(leases::LeaseVerb),
-    /// List and change the members of the cluster.
+    /// Manage cluster membership.
+    #[command(after_help = examples(&["etcdctl member list -w table"]))]
     #[command(subcommand)]
     Member(members::MemberVerb),
-    /// Make another member the leader.
+    /// Transfer leadership to another member.
+    #[command(after_help = examples(&[
+        "etcdctl move-leader 8e9e05c52164694d --endpoints db-0:2379,db-1:2379",
+    ]))]
     MoveLeader(members::MoveLeaderFlags),
-    /// Ask each endpoint about itself.
+    /// Show the health, status or hash of each endpoint.
+    #[command(after_help = examples(&["etcdctl endpoint status --cluster -w table"]))]
     Endpoint(maintenance::EndpointFlags),
     /// List and clear alarms.
+    #[command(after_help = examples(&["etcdctl alarm list"]))]
     #[command(subcommand)]
     Alarm(maintenance::AlarmVerb),
-    /// Return the free space of each endpoint to its file system.
+    /// Defragment each endpoint to release unused disk space.
+    #[command(after_help = examples(&["etcdctl defrag --cluster"]))]
     Defrag(maintenance::EndpointChoice),
-    /// Save, check and restore snapshots.
+    /// Save, verify and restore snapshots.
+    #[command(after_help = examples(&["etcdctl snapshot save snapshot.db"]))]
     #[command(subcommand)]
     Snapshot(maintenance::SnapshotVerb),
-    /// Prepare the cluster for the previous version.
+    /// Manage a downgrade to the previous version.
+    #[command(after_help = examples(&["etcdctl downgrade validate 3.6"]))]
     #[command(subcommand)]
     Downgrade(members::DowngradeVerb),
-    /// Hold a lock while a command runs, or until a signal.
+    /// Hold a lock while a command runs, or until interrupted.
+    #[command(after_help = examples(&["etcdctl lock deploy -- ./deploy.sh"]))]
     Lock(locks::LockFlags),
-    /// Take part in an election, or observe it.
+    /// Campaign in or observe a leader election.
+    #[command(after_help = examples(&["etcdctl elect scheduler node-1", "etcdctl elect scheduler --listen"]))]
     Elect(locks::ElectFlags),
-    /// Turn authentication on or off.
+    /// Enable or disable authentication.
+    #[command(after_help = examples(&["etcdctl auth status"]))]
     #[command(subcommand)]
     Auth(users::AuthVerb),
-    /// List and change users.
+    /// Manage users.
+    #[command(after_help = examples(&["etcdctl user add alice"]))]
     #[command(subcommand)]
     User(users::UserVerb),
-    /// List and change roles.
+    /// Manage RBAC roles.
+    #[command(after_help = examples(&["etcdctl role add app"]))]
     #[command(subcommand)]
     Role(roles::RoleVerb),
-    /// Copy keys to another cluster, and keep copying their changes.
+    /// Continuously mirror keys to another cluster.
+    #[command(after_help = examples(&["etcdctl make-mirror --prefix /app/ mirror-host:2379"]))]
     MakeMirror(Box<mirror::MirrorFlags>),
-    /// Put load on the cluster, and judge the result.
+    /// Run a load test against the cluster.
+    #[command(after_help = examples(&["etcdctl check perf"]))]
     #[command(subcommand)]
     Check(check::CheckVerb),
-    /// Print the completion script for a shell.
+    /// Print a shell completion script.
+    #[command(after_help = examples(&["etcdctl completion bash"]))]
     Completion { shell: Shell },
-    /// List the flags that all commands have.
+    /// List the global flags.
+    #[command(after_help = examples(&["etcdctl options"]))]
     Options,
     /// Print the version.
+    #[command(after_help = examples(&["etcdctl version"]))]
     Version,
-    /// Print the help of a command.
+    /// Show help for a command.
     Help,
 }
 
@@ -183,7 +213,8 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
         Command::Completion { shell } => pflag::completion::<Line>(shell),
         Command::Options => {
             let flags = Globals::augment_args(clap::Command::new("etcdctl")).disable_help_flag(true);
-            let flags = flags.help_template("All commands have these flags:\n\n{options}\n").render_help();
+            let flags =
+                flags.help_template("These flags apply to all commands:\n\n{options}\n").render_help();
             terminal::print(&flags.to_string())
         }
         Command::Version => {

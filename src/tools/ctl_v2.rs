@@ -19,8 +19,8 @@ use arguments::{KeyCommand, V2Arguments, V2Format};
 use endpoints::{KeyCall, V2Endpoints};
 use output::{KeyAnswer, V2Failure};
 
-const NO_BACKUP: &str = "Error: Decklog has no \"etcdctl backup\". Use \"ETCDCTL_API=3 etcdctl snapshot save FILE\", \
-                         which also saves the keys of the v2 API.";
+const NO_BACKUP: &str = "Error: Decklog does not support \"etcdctl backup\". Use \"ETCDCTL_API=3 etcdctl \
+                         snapshot save FILE\", which also saves v2 API keys.";
 
 /// Runs a command. `args` are those after the name of the program.
 pub(crate) fn run(args: Vec<OsString>) -> ExitCode {

@@ -24,32 +24,38 @@ use clap::Parser;
 
 use crate::config::parse_command_time;
 use crate::net::client::{self, ConnectionArguments};
+use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::tools::{runtime, terminal};
 use layout::Layout;
 use report::{Level, Report};
 
-/// Examine a running cluster of Decklog or etcd, and name each problem with its remedy. Only reads, and needs no
-/// quorum. Exits with 1 if it finds a problem.
+/// Diagnose a running Decklog or etcd cluster and suggest a fix for each problem. This command is read-only and
+/// works without quorum. Exits with 1 if it finds a problem.
 #[derive(Parser)]
 #[command(name = "decklog doctor", bin_name = "decklog doctor")]
-#[command(mut_arg("endpoints", |flag| flag.help("Servers, separated by commas. The members that they list are examined, too")))]
-#[command(mut_arg("command_timeout", |flag| flag.help("Has no effect on the samples, which have 7s each")))]
+#[command(after_help = examples(&[
+    "decklog doctor --endpoints db-0:2379",
+    "decklog doctor --strict -w json",
+]))]
+#[command(mut_arg("endpoints", |flag| flag.help("Comma-separated endpoints. All members that they list are also checked")))]
+#[command(mut_arg("command_timeout", |flag| flag.help("Does not apply to samples, which have a fixed 7s timeout")))]
 struct Arguments {
-    /// Also exit with 1 for a warning or a skipped check.
+    /// Also exit with 1 on warnings or skipped checks.
     #[arg(long)]
     strict: bool,
-    /// Also compare the data of the voters and standbys. They read all of it, and etcd pauses its writes meanwhile.
+    /// Also compare data hashes across voters and standbys. Each member reads all its data, which pauses writes on
+    /// etcd.
     #[arg(long)]
     hash: bool,
-    /// The members' --listen-metrics-urls, if their client ports serve no metrics.
+    /// The members' --listen-metrics-urls, if their client ports do not serve metrics.
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     metrics_urls: Vec<String>,
     /// Also send the password or token to the client URLs of all members, even without verified TLS. Do not use this
     /// through a tunnel.
     #[arg(long)]
     cluster: bool,
-    /// Pause between the two samples.
+    /// Interval between the two samples.
     #[arg(long, value_name = "TIME", value_parser = parse_command_time, default_value = "5s")]
     interval: Duration,
     #[command(flatten)]
@@ -62,9 +68,9 @@ struct Arguments {
 enum Error {
     #[error(transparent)]
     Client(#[from] client::Error),
-    #[error("a URL contains a user or a password: remove that part, and use --user")]
+    #[error("a URL contains a user name or password: remove the credentials and use --user")]
     UserInUrl,
-    #[error("no member of Decklog or etcd answers: {0}")]
+    #[error("no Decklog or etcd member responded: {0}")]
     NoAnswer(String),
 }
 

@@ -23,18 +23,21 @@ use crate::tools::{runtime, terminal};
 const MAX_ANSWER_BYTES: usize = 64 << 10;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Checks the health of servers. Prints one line for each, and exits with 0 if all are healthy, else with 1.
+/// Check the health of each endpoint. Exits with 0 if all are healthy, or 1 otherwise.
 #[derive(Parser)]
 #[command(name = "decklog health")]
-#[command(after_help = "Servers answer this without a login, so no password or token is sent.")]
+#[command(after_help = "Health checks do not require authentication, so no password or token is sent.
+
+Examples:
+  decklog health --endpoints db-0:2379,db-1:2379 --timeout 3s")]
 #[command(mut_arg("endpoints", |flag| {
     flag.visible_alias("endpoint").default_value("http://127.0.0.1:2379")
-        .help("Servers, separated by commas. Without a scheme, any TLS flag turns TLS on")
+        .help("Comma-separated endpoints. If the scheme is omitted, any TLS flag enables TLS")
 }))]
-#[command(mut_arg("dial_timeout", |flag| flag.default_value("0").help("Time limit to connect; 0 leaves it to --timeout")))]
-#[command(mut_arg("command_timeout", |flag| flag.help("The default of --timeout")))]
+#[command(mut_arg("dial_timeout", |flag| flag.default_value("0").help("Connection timeout. With 0, only --timeout applies")))]
+#[command(mut_arg("command_timeout", |flag| flag.help("Default value for --timeout")))]
 struct Options {
-    /// Time limit for each server, including the time to connect. By default 10s.
+    /// Timeout per endpoint, including connection time. Default: 10s.
     #[arg(long, value_name = "TIME")]
     timeout: Option<String>,
     #[command(flatten)]
@@ -50,17 +53,17 @@ enum Error {
     Url(#[from] UrlError),
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    #[error("--timeout {0} is not valid: write a time above 0, such as 5 or 500ms")]
+    #[error("--timeout {0} is not valid: expected a positive duration, such as 5 or 500ms")]
     Timeout(String),
     #[error(transparent)]
     Client(#[from] client::Error),
-    #[error("{0} did not answer in time")]
+    #[error("{0} did not respond in time")]
     TooLate(String),
     #[error("{url} cannot be reached: {source}")]
     Io { url: String, source: std::io::Error },
     #[error("{url} is unhealthy: {reason}")]
     Unhealthy { url: String, reason: String },
-    #[error("{url} does not answer like an etcd server: {answer:?}")]
+    #[error("{url} did not respond like an etcd server: {answer:?}")]
     UnexpectedAnswer { url: String, answer: String },
 }
 
@@ -194,7 +197,7 @@ mod tests {
         assert!(outcome(503, r#"{"health":"false","reason":"a\u001b[2J"}"#).ends_with(": a [2J"));
         // etcd before 3.4 sends no reason.
         assert!(outcome(200, r#"{"health":"true"}"#).contains("is healthy"));
-        assert!(outcome(404, "not found").contains("does not answer like"));
-        assert!(outcome(200, "").contains("does not answer like"));
+        assert!(outcome(404, "not found").contains("did not respond like"));
+        assert!(outcome(200, "").contains("did not respond like"));
     }
 }

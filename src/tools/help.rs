@@ -8,11 +8,11 @@ use serde_json::json;
 
 use crate::base::version::{DECKLOG_VERSION, ETCD_VERSION};
 use crate::config::Tool;
+use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::tools::{ctl, terminal};
 
-const MORE: &str =
-    "decklog help COMMAND describes a command, and decklog --help lists the flags of the server.";
+const MORE: &str = "Run decklog help COMMAND for help on a command, or decklog --help for the server flags.";
 /// Words that other programs have taught, each with the words that follow `decklog` instead.
 const HABITS: [(&str, &str); 7] = [
     ("etcdctl", "ctl"),
@@ -24,9 +24,10 @@ const HABITS: [(&str, &str); 7] = [
     ("start", "[flags]"),
 ];
 
-/// Print the version of Decklog, and that of etcd whose behaviour it has.
+/// Print the Decklog version and the etcd version it is compatible with.
 #[derive(Parser)]
 #[command(name = "decklog version", bin_name = "decklog version")]
+#[command(after_help = examples(&["decklog version -w json"]))]
 struct Version {
     #[command(flatten)]
     output: OutputArguments,
@@ -40,7 +41,7 @@ pub(super) fn run(args: &[OsString], run_tool: fn(Tool, Vec<OsString>) -> ExitCo
     match Tool::named(&word) {
         Some(Tool::Help) => terminal::print(&format!("{}\n{MORE}\n", Tool::overview())),
         Some(tool) => run_tool(tool, words.cloned().chain(["--help".into()]).collect()),
-        None => correct(&word).unwrap_or_else(|| refuse(&word, "decklog help lists them")),
+        None => correct(&word).unwrap_or_else(|| refuse(&word, "run decklog help for a list of commands")),
     }
 }
 

@@ -68,7 +68,7 @@ pub(super) fn suggest(program: &Path, args: &[OsString]) {
         let was_tried = files.iter().all(is_given) && !words.iter().any(|word| word.contains("http://"));
         if is_here && !was_tried {
             terminal::print_error(&format!(
-                "This host has the certificates of {name} for etcd. To use them, run:\n  {sudo}{command}"
+                "Found {name} etcd certificates on this host. To use them, run:\n  {sudo}{command}"
             ));
         }
     }

@@ -25,6 +25,7 @@ use crate::storage::datadir::{self, MemberIdentity, Places};
 use crate::storage::disk::{Disk, RealDisk, private_file};
 use crate::storage::wal::{self, InspectedRecord, Owner, WalEntry};
 use crate::storage::{DiskStore, DiskStoreOptions, Store, Table};
+use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::tools::temporary::{self, TemporaryFolder};
 use crate::tools::terminal;
@@ -34,19 +35,20 @@ use summary::{OmittedRecords, Summary};
 /// Size of the pieces in which files are copied.
 const COPIED_BYTES: usize = 64 << 10;
 
-/// Prints the contents of a data directory: ids, log, store, tables, checksums. Changes nothing.
+/// Show a data directory's IDs, WAL, store, tables and checksums without modifying it.
 #[derive(Debug, Parser)]
 #[command(name = "decklog inspect")]
+#[command(after_help = examples(&["decklog inspect /var/lib/decklog"]))]
 struct Options {
-    /// The data directory.
+    /// Data directory.
     directory: PathBuf,
-    /// The directory of the log, if it is not in the data directory.
+    /// WAL directory, if it is outside the data directory.
     #[arg(long)]
     wal_dir: Option<PathBuf>,
-    /// Also print every record of the log and every lease.
+    /// Also print every WAL record and lease.
     #[arg(long)]
     records: bool,
-    /// Also print the commands of every log entry.
+    /// Also print the commands in every WAL entry.
     #[arg(long)]
     entries: bool,
     #[command(flatten)]
@@ -189,7 +191,7 @@ impl Report {
                 writeln!(self.text, "  {segment} at {offset}: continues in the next segment")
             }
             InspectedRecord::Closed { segment, offset } => {
-                writeln!(self.text, "  {segment} at {offset}: closed by an orderly stop")
+                writeln!(self.text, "  {segment} at {offset}: closed by a clean shutdown")
             }
             InspectedRecord::Tail { segment, offset } => writeln!(self.text, "  {segment} at {offset}: ends"),
             InspectedRecord::Damaged { segment, offset } => {
@@ -239,7 +241,7 @@ impl Report {
             ControlFlow::Continue(())
         })?;
         if let (Some(first), Some(last)) = (first, last) {
-            writeln!(self.text, "  {changes} changes of revisions {first} to {last}, all checksums right")?;
+            writeln!(self.text, "  {changes} changes in revisions {first} to {last}, all checksums valid")?;
         }
         for table in [Table::Meta, Table::Lease, Table::Alarm, Table::Member, Table::Auth] {
             self.table(&*store, table)?;
@@ -280,7 +282,7 @@ impl Report {
                 }
                 Table::Member if key == SIZE_KEY => {
                     let size = value.iter().fold(0, |size: u32, byte| size << 8 | u32::from(*byte));
-                    writeln!(self.text, "wanted size: {size}")?;
+                    writeln!(self.text, "desired size: {size}")?;
                 }
                 // The rows of a downgrade and of a mixed cluster.
                 Table::Member if key.len() == 1 => {

@@ -15,45 +15,51 @@ use tokio::time::{Instant, sleep};
 use crate::base::version::oldest_mixing_etcd;
 use crate::client_error::ClientError;
 use crate::net::client::{self, ConnectionArguments, EtcdClient, Trusted};
+use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::tools::{runtime, table, terminal};
 use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::{MoveStatusRequest, SetMixedRequest};
 use survey::{MemberState, Survey};
 
-const SHORT_STOP: &str =
-    "To move with a short stop instead: stop all members, then start each one as Decklog with --take-over.\n";
-const HIDDEN_V2_DATA: &str = "This check cannot see data of the v2 API while that API is off. If there is any, the \
-                              take-over refuses and changes nothing; then start etcd again.\n";
+const SHORT_STOP: &str = "To migrate with brief downtime instead: stop all members, then start each one as Decklog with --take-over.\n";
+const HIDDEN_V2_DATA: &str = "This check cannot detect v2 data while the v2 API is disabled. If there is \
+                              any, --take-over fails without changing anything, and you can restart etcd.\n";
 const NOT_COMPARED: &str =
-    "The data was not compared, because etcd pauses its writes for that. Add --hash to do it.\n";
+    "The data was not compared, because hashing pauses writes on etcd. Add --hash to compare it.\n";
 const NO_VOTER: &str = "a standby does not list the members: add a voter to --endpoints";
 /// How long the members get to apply a change of the mode.
 const CHANGE_LIMIT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Move a running cluster from etcd to Decklog, or back, one member at a time. One endpoint is enough.
+/// Migrate a running cluster from etcd to Decklog, or roll back, one member at a time. Only one endpoint is
+/// required.
 #[derive(Parser)]
 #[command(name = "decklog move", bin_name = "decklog move")]
+#[command(after_help = examples(&["decklog move check --endpoints db-0:2379"]))]
 enum Step {
-    /// Tell whether Decklog and etcd can be members of this cluster together.
+    /// Check whether the cluster supports a zero-downtime migration.
+    #[command(after_help = examples(&["decklog move check --endpoints db-0:2379"]))]
     Check(Cluster),
-    /// Show which program each member runs. Fails unless the next member may stop.
+    /// Show migration progress. Fails unless the next member can safely be stopped.
+    #[command(after_help = examples(&["decklog move status --endpoints db-0:2379"]))]
     Status {
-        /// Compare the data also if that pauses the writes of etcd.
+        /// Compare data hashes even if this pauses writes on etcd.
         #[arg(long)]
         hash: bool,
-        /// Accept any version of etcd, because the members of Decklog run with this flag.
+        /// Accept any etcd version. Use this if the Decklog members run with the same flag.
         #[arg(long)]
         mix_with_untested_etcd: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// End the mixing, when all members run Decklog.
+    /// Finalize the migration once all members run Decklog.
+    #[command(after_help = examples(&["decklog move finish --endpoints db-0:2379"]))]
     Finish(Cluster),
-    /// Let members return to etcd after a finish.
+    /// Allow rollback to etcd after finalizing.
+    #[command(after_help = examples(&["decklog move back --to 3.6 --endpoints db-0:2379"]))]
     Back {
-        /// Version of etcd that the members will run.
+        /// etcd version to roll back to.
         #[arg(long, value_name = "VERSION", value_parser = ["3.4", "3.5", "3.6", "3.7"])]
         to: String,
         #[command(flatten)]
@@ -77,7 +83,7 @@ struct Cluster {
 enum Error {
     #[error(transparent)]
     Client(#[from] client::Error),
-    #[error("authentication is on, so the members refuse ({0}): add --user root")]
+    #[error("authentication is enabled, and the members rejected the request ({0}): add --user root")]
     NoLogin(client::Error),
     #[error("nothing was changed: {}", .0.join("; "))]
     NotReady(Vec<String>),
@@ -132,7 +138,7 @@ impl Step {
     async fn take(&self, client: &EtcdClient, survey: &mut Survey) -> Result<Verdict, Error> {
         let text = match self {
             Self::Check(_) | Self::Status { .. } if survey.members.is_empty() => {
-                let text = format!("{}Stop no member now:\n- {NO_VOTER}\n", members_table(survey));
+                let text = format!("{}Do not stop any member now:\n- {NO_VOTER}\n", members_table(survey));
                 return Ok(Verdict { text, obstacles: vec![NO_VOTER.to_owned()] });
             }
             _ if survey.members.is_empty() => return Err(Error::NotReady(vec![NO_VOTER.to_owned()])),
@@ -144,12 +150,12 @@ impl Step {
             }
             Self::Finish(_) => {
                 set_mixed(client, survey, "").await?;
-                "The move is finished. To return to etcd, begin with decklog move back --to VERSION.\n"
+                "The move is finished. To roll back to etcd, first run decklog move back --to VERSION.\n"
                     .to_owned()
             }
             Self::Back { to, .. } => {
                 set_mixed(client, survey, &format!("{to}.0")).await?;
-                format!("Members can return to etcd {to}. {}", way_back(survey, to))
+                format!("Members can now roll back to etcd {to}. {}", way_back(survey, to))
             }
         };
         Ok(Verdict { text, obstacles: Vec::new() })
@@ -168,12 +174,12 @@ async fn check(survey: &mut Survey) -> Result<Verdict, Error> {
     }
     text += match can_mix {
         true => {
-            "The cluster can mix. One member at a time: stop etcd, start Decklog with --take-over, and run decklog \
-             move status.\n"
+            "The cluster supports zero-downtime migration. One member at a time: stop etcd, start Decklog \
+             with --take-over, and run decklog move status.\n"
         }
-        false => "The cluster cannot mix:\n",
+        false => "The cluster does not support zero-downtime migration:\n",
     };
-    for (reasons, remedy) in [(&faults, "Mend this first.\n"), (&limits, SHORT_STOP)] {
+    for (reasons, remedy) in [(&faults, "Fix these problems first.\n"), (&limits, SHORT_STOP)] {
         if !reasons.is_empty() {
             text += &(list(reasons) + remedy);
         }
@@ -190,7 +196,10 @@ async fn status(survey: &mut Survey, refusals: Vec<String>, compares_data: bool)
         faults.extend(survey.downgrade().await);
     }
     if survey.has_authentication && has_etcd && !modes.is_empty() {
-        faults.push("authentication is on, so only one of the programs serves: disable it".to_owned());
+        faults.push(
+            "authentication is enabled, so etcd and Decklog members cannot both serve clients: disable it"
+                .to_owned(),
+        );
     }
     if faults.is_empty() && !is_finished {
         faults = survey.obstacles_to_export().await?;
@@ -199,20 +208,23 @@ async fn status(survey: &mut Survey, refusals: Vec<String>, compares_data: bool)
         faults.extend(survey.compare_data().await?);
     }
     if survey.voters() < 3 {
-        faults.push("with fewer than three voters, the cluster pauses while one is down".to_owned());
+        faults.push("with fewer than three voters, the cluster loses quorum while one is down".to_owned());
     }
     let stage = if is_finished {
         "The move is finished: all members must run Decklog.\n".to_owned()
     } else if modes.len() == survey.members.len() {
         let back = way_back(survey, &modes[0]);
-        format!("All members run Decklog. Run decklog move finish, or return to etcd.\n{back}")
+        format!(
+            "All members run Decklog. Run decklog move finish to finalize the migration, or roll back to \
+                 etcd.\n{back}"
+        )
     } else {
-        "The move is not finished.\n".to_owned()
+        "The migration is not finalized.\n".to_owned()
     };
     let next = match (faults.is_empty(), compares_data) {
         (true, true) => "The next member may stop.\n".to_owned(),
         (true, false) => format!("{NOT_COMPARED}The next member may stop.\n"),
-        (false, _) => format!("Stop no member now:\n{}", list(&faults)),
+        (false, _) => format!("Do not stop any member now:\n{}", list(&faults)),
     };
     Ok(Verdict { text: members_table(survey) + &stage + &next, obstacles: faults })
 }
@@ -221,18 +233,19 @@ async fn status(survey: &mut Survey, refusals: Vec<String>, compares_data: bool)
 fn way_back(survey: &Survey, version: &str) -> String {
     const STEPS: &str = "run decklog export DIR, and start etcd";
     let cause = match oldest_mixing_etcd(version) {
-        _ if survey.has_authentication => "Authentication is on",
-        None => "This version of etcd is too old",
+        _ if survey.has_authentication => "Authentication is enabled",
+        None => "This etcd version is too old",
         Some(oldest) if oldest.ends_with(".0") => {
             return format!("One member at a time: stop it, {STEPS}.\n");
         }
         Some(oldest) => {
             return format!(
-                "One member at a time: stop it, {STEPS}. With an etcd before {oldest}, stop all members first.\n"
+                "One member at a time: stop it, {STEPS}. For etcd versions before {oldest}, stop all members \
+                 first.\n"
             );
         }
     };
-    format!("{cause}, so the two programs cannot mix: stop all members, then {STEPS}.\n")
+    format!("{cause}, so etcd and Decklog cannot run in a mixed cluster: stop all members, then {STEPS}.\n")
 }
 
 /// Changes the mode, and waits until every member has all entries of the old form.

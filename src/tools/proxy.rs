@@ -40,7 +40,7 @@ enum Verb {
 /// Why a proxy cannot start.
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("cannot listen on {address:?}: {source}; give {flag} a free address of this host, as HOST:PORT")]
+    #[error("cannot listen on {address:?}: {source}; set {flag} to a free HOST:PORT on this host")]
     Listen { flag: &'static str, address: String, source: io::Error },
     #[error("{flag} is not supported: {remedy}")]
     Refused { flag: &'static str, remedy: &'static str },
@@ -144,7 +144,7 @@ impl Listener {
             let served = Box::pin(serve(socket));
             tokio::spawn(async move {
                 if let Err(error) = served.await {
-                    tracing::debug!(%error, "the connection of a client has failed");
+                    tracing::debug!(%error, "client connection failed");
                 }
                 drop(place);
             });

@@ -24,6 +24,7 @@ use crate::state::etcd_files;
 use crate::state::mvcc;
 use crate::storage;
 use crate::storage::datadir::{self, DivergedMark, Places};
+use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::tools::temporary::TemporaryFolder;
 use crate::tools::terminal;
@@ -33,24 +34,25 @@ use report::RescueReport;
 /// The exit code after a snapshot that lacks something.
 const PARTIAL: u8 = 3;
 
-/// Write a snapshot of all that a damaged data directory still has, and name what is lost. Changes nothing there.
+/// Salvage a corrupt data directory into a snapshot and report what was lost. The directory is not modified.
 ///
-/// Exit code 0: the snapshot is whole. 3: it is partial. 1: there is no snapshot.
+/// Exits with 0 if the snapshot is complete, 3 if it is partial, or 1 if none was written.
 #[derive(Debug, Parser)]
 #[command(name = "decklog rescue", bin_name = "decklog rescue")]
+#[command(after_help = examples(&["decklog rescue /var/lib/decklog /mnt/spare/rescued.db"]))]
 struct Options {
     /// Data directory of a stopped member.
     #[arg(value_name = "DIR")]
     data_dir: PathBuf,
-    /// The new snapshot. Its disk needs space for three times the data.
+    /// Snapshot file to create. Requires free disk space of three times the data size.
     file: PathBuf,
-    /// Directory of the raft log, if the member runs with this flag.
+    /// WAL directory, if the member runs with --wal-dir.
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// Keep the keys that a lost write may have changed or deleted, with their last known values.
+    /// Keep the last known values of keys that a lost write may have changed or deleted.
     #[arg(long)]
     keep_unproven: bool,
-    /// Write a snapshot without authentication, although the member may have had it on.
+    /// Write a snapshot with authentication disabled, even if it may have been enabled on the member.
     #[arg(long)]
     allow_no_auth: bool,
     #[command(flatten)]
@@ -59,13 +61,17 @@ struct Options {
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("{0} holds no data of Decklog; give the member's --data-dir, and check that its disk is mounted")]
+    #[error(
+        "{0} contains no Decklog data; check that it is the member's --data-dir and that its disk is mounted"
+    )]
     NoData(PathBuf),
-    #[error("{0} is in use; stop the member, or ask it for a snapshot with decklog snapshot save")]
+    #[error("{0} is in use by a running member; use decklog snapshot save, or stop the member first")]
     InUse(PathBuf),
-    #[error("{0} exists; choose another name")]
+    #[error("{0} already exists; choose another name")]
     Exists(PathBuf),
-    #[error("{0} would change the damaged directory; choose a file outside it, best on another disk")]
+    #[error(
+        "writing {0} would modify the corrupt directory; choose a file outside it, preferably on another disk"
+    )]
     Inside(PathBuf),
     #[error("no snapshot was written. {0}")]
     NeedsConsent(String),
@@ -125,11 +131,14 @@ impl Options {
         let mut needs = Vec::new();
         if report.proven_keys == 0 && !report.unproven_keys.is_empty() && !self.keep_unproven {
             needs.push(
-                "A lost write may have changed any key: --keep-unproven takes their last known values.",
+                "A lost write may have changed any key: use --keep-unproven to keep the last known values.",
             );
         }
         if report.has_unproven_users && !report.has_authentication && !self.allow_no_auth {
-            needs.push("Authentication may have been on: --allow-no-auth writes a snapshot that lets every client in.");
+            needs.push(
+                "Authentication may have been enabled: --allow-no-auth writes a snapshot that gives \
+                        every client full access.",
+            );
         }
         if needs.is_empty() {
             return Ok(());

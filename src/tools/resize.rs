@@ -17,6 +17,7 @@ use tonic::Code;
 use crate::config::parse_command_time;
 use crate::net::client::{self, ConnectionArguments, EtcdClient};
 use crate::state::members::size::{is_member_wanted, number_of};
+use crate::tools::help_text::examples;
 use crate::tools::{runtime, terminal};
 use crate::wire::etcdserverpb::Member;
 use crate::wire::size::{GetSizeRequest, SetSizeRequest, SizeResponse};
@@ -28,23 +29,24 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Far above any useful size.
 const MAX_SIZE: i64 = 99;
 
-/// Grow or shrink a cluster whose names end in numbers from 0, such as db-0 and db-1.
+/// Scale a cluster whose member names are numbered from 0, such as db-0 and db-1.
 ///
-/// The leader removes each member with the number SIZE or a higher one. New members join when they are started with
+/// The leader removes members numbered SIZE or higher. New members join when started with
 /// --initial-cluster-state=auto.
 #[derive(Parser)]
 #[command(name = "decklog resize", bin_name = "decklog resize")]
+#[command(after_help = examples(&["decklog resize 5 --endpoints db-0:2379"]))]
 struct Resize {
-    /// Number of members.
+    /// Desired number of members.
     #[arg(required_unless_present_any = ["clear", "chart_pre_stop", "stop_anyway"], value_parser = clap::value_parser!(u32).range(1..=MAX_SIZE))]
     size: Option<u32>,
-    /// Forget the size, so that members with any name may stay.
+    /// Clear the desired size, so that members can have any name.
     #[arg(long, conflicts_with_all = ["size", "wait"])]
     clear: bool,
-    /// The state in which the command ends.
+    /// Condition to wait for before exiting.
     #[arg(long, value_enum, default_value = "all")]
     wait: WaitFor,
-    /// Time limit for everything, also for a cluster that is still starting.
+    /// Overall timeout, including any wait for the cluster to start.
     #[arg(long, value_name = "TIME", value_parser = time_limit, default_value = "5m")]
     timeout: Duration,
     #[command(flatten)]
@@ -59,11 +61,11 @@ struct Resize {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum WaitFor {
-    /// The wanted members vote, and the others are removed.
+    /// All desired members are voters, and excess members are removed.
     All,
-    /// The other members are removed.
+    /// Excess members are removed.
     Removals,
-    /// The size is stored.
+    /// The desired size is stored.
     None,
 }
 
@@ -72,18 +74,18 @@ enum Error {
     #[error(transparent)]
     Client(#[from] client::Error),
     #[error(
-        "the server is etcd or an earlier release of Decklog, which cannot store a size: upgrade all members"
+        "the server runs etcd or an older Decklog version, which cannot store a cluster size: upgrade all members"
     )]
     Unsupported,
-    #[error("another command has changed the size meanwhile")]
+    #[error("another command changed the size concurrently")]
     Replaced,
-    #[error("the time is over, and the size may not be stored: {0}")]
+    #[error("timed out, and the size may not be stored: {0}")]
     NotStored(String),
-    #[error("the time is over: {0}. The size is stored, and the cluster continues by itself")]
+    #[error("timed out: {0}. The size is stored, and the cluster continues resizing automatically")]
     Unfinished(String),
     #[error(
-        "{refusal}\nHelm leaves a refused rollback pending. To end that, roll back to revision {installed}, even if it has \
-         failed. Then upgrades work again."
+        "{refusal}\nHelm leaves a rejected rollback pending, which blocks upgrades. To clear it, roll back \
+         to revision {installed}, even if that revision failed."
     )]
     RefusedChange { refusal: HookRefusal, installed: u64 },
     #[error(transparent)]
@@ -108,7 +110,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
 
 impl Resize {
     async fn run(&self) -> Result<String, Error> {
-        let no_effect = |flag| format!("{flag} has no effect: pods stop without waiting for the quorum.\n");
+        let no_effect = |flag| format!("{flag} has no effect: pods stop without waiting for quorum.\n");
         if self.pre_stop.chart_own_probe.is_some() {
             terminal::print(&no_effect("--chart-own-probe"));
         }
@@ -133,8 +135,8 @@ impl Resize {
         };
         let voters = names(members.iter().filter(|member| !member.is_learner));
         Ok(match self.size {
-            Some(size) => format!("The wanted size is {size}. Voters: {voters}.\n"),
-            None => format!("The cluster has no wanted size. Voters: {voters}.\n"),
+            Some(size) => format!("The desired size is {size}. Voters: {voters}.\n"),
+            None => format!("The cluster has no desired size. Voters: {voters}.\n"),
         })
     }
 
@@ -185,7 +187,9 @@ impl Resize {
         if unwanted().next().is_some() {
             let own = answer.header.as_ref().map(|header| header.member_id);
             let hint = match unwanted().any(|member| Some(member.id) == own) {
-                true => " (one of them answers this command, which needs another endpoint afterwards)",
+                true => {
+                    " (this command is connected to one of them, and will need another endpoint afterwards)"
+                }
                 false => "",
             };
             return Some(format!("the leader has yet to remove {}{hint}", names(unwanted())));
@@ -202,10 +206,12 @@ impl Resize {
         let missing: Vec<_> = missing.map(|number| number.to_string()).collect();
         if !missing.is_empty() {
             let (have, missing) = (voting.len(), missing.join(", "));
-            return Some(format!("{have} of {size} members vote; these numbers have yet to join: {missing}"));
+            return Some(format!(
+                "{have} of {size} members are voters; these ordinals have yet to join: {missing}"
+            ));
         }
         (voters().count() > voting.len()).then(|| {
-            format!("some of the voters {} have no number of their own: remove them", names(voters()))
+            format!("some of the voters {} have no unique ordinal: remove those members", names(voters()))
         })
     }
 }
@@ -219,7 +225,7 @@ impl ResizeProgress {
     }
 
     fn reason(self) -> String {
-        if self.waits_for.is_empty() { "no member has answered".to_owned() } else { self.waits_for }
+        if self.waits_for.is_empty() { "no member responded".to_owned() } else { self.waits_for }
     }
 }
 
@@ -255,5 +261,5 @@ fn time_limit(text: &str) -> Result<Duration, &'static str> {
     parse_command_time(text)
         .ok()
         .filter(|time| !time.is_zero())
-        .ok_or("write a time above 0, such as 90s or 10m")
+        .ok_or("expected a positive duration, such as 90s or 10m")
 }

@@ -13,6 +13,7 @@ use clap::error::ErrorKind;
 use clap::{Args, Parser, Subcommand};
 
 use crate::net::client::{self, AccessArguments, ClientSettings, EtcdClient};
+use crate::tools::help_text::examples;
 use crate::tools::{runtime, terminal, utl};
 pub(super) use save::{SaveError, save_to};
 
@@ -22,9 +23,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// An exit code of etcdutl.
 const BAD_ARGUMENTS: u8 = 128;
 
-/// Save, check and restore snapshots in etcd's file format.
+/// Save, verify and restore snapshots in etcd's file format.
 #[derive(Parser)]
 #[command(name = "decklog snapshot")]
+#[command(after_help = examples(&["decklog snapshot save snapshot.db"]))]
 struct Options {
     #[command(subcommand)]
     command: Command,
@@ -32,14 +34,17 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Save the state of a server to a file.
+    /// Save a server's snapshot to a file.
+    #[command(after_help = examples(&["decklog snapshot save snapshot.db --endpoints db-0:2379"]))]
     Save(Box<SaveOptions>),
-    /// Check a snapshot from standard input, and save it. This brings one into a container without a shell.
+    /// Verify and save a snapshot from standard input, for containers without a shell.
+    #[command(after_help = examples(&["decklog snapshot receive /data/snapshot.db < snapshot.db"]))]
     Receive {
         /// File to write.
         file: PathBuf,
     },
-    /// Check a snapshot file and show its summary.
+    /// Verify a snapshot file and show a summary.
+    #[command(after_help = examples(&["decklog snapshot status snapshot.db -w table"]))]
     Status {
         #[command(flatten)]
         options: Box<utl::StatusOptions>,
@@ -47,15 +52,18 @@ enum Command {
         #[arg(short, long, default_value = "simple")]
         write_out: String,
     },
-    /// Create a data directory from a snapshot file. Each member of the new cluster needs one.
+    /// Create a data directory from a snapshot. Run this for each new member.
+    #[command(after_help = examples(&[
+        "decklog snapshot restore snapshot.db --data-dir restored --bump-revision 1000000000 --mark-compacted",
+    ]))]
     Restore(Box<utl::RestoreOptions>),
 }
 
 #[derive(Args)]
-#[command(mut_arg("endpoints", |flag| flag.help("URL of one server. Without a scheme, any TLS flag turns TLS on")))]
+#[command(mut_arg("endpoints", |flag| flag.help("URL of a single server. If the scheme is omitted, any TLS flag enables TLS")))]
 #[command(mut_arg("dial_timeout", |flag| flag.default_value("10s")))]
 // The variable is meant for short requests, and must not end a transfer.
-#[command(mut_arg("command_timeout", |flag| flag.env(None).help("Time limit for the transfer")))]
+#[command(mut_arg("command_timeout", |flag| flag.env(None).help("Timeout for the transfer")))]
 struct SaveOptions {
     /// File to write.
     file: PathBuf,

@@ -24,7 +24,7 @@ pub(crate) struct TemporaryFolder {
 
 /// `$TMPDIR` does not suit the tool.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot keep the copy in {place}: {why}; set TMPDIR to another folder")]
+#[error("cannot store the copy in {place}: {why}; set TMPDIR to another directory")]
 pub(crate) struct Unsuitable {
     place: PathBuf,
     why: String,
@@ -96,7 +96,7 @@ fn name_abandoned_folders(place: &Path, prefix: &str) {
             && path.exists()
         {
             terminal::print_error(&format!(
-                "Warning: an earlier run has left an unencrypted copy in {path:?}; delete that folder."
+                "Warning: an earlier run left an unencrypted copy in {path:?}; delete that directory."
             ));
         }
     }

@@ -34,6 +34,7 @@ use tonic::body::Body;
 
 use crate::api::ui::{self, JSON, TEXT};
 use crate::net::client::{self, ConnectionArguments, EtcdClient, MemberClients, Trusted};
+use crate::tools::help_text::examples;
 use crate::tools::{runtime, terminal};
 use survey::survey;
 
@@ -45,21 +46,22 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The page waits this long for a member that does not answer.
 const MEMBER_LIMIT: Duration = Duration::from_secs(2);
 const MAX_METRICS_BYTES: usize = 16 << 20;
-const NO_SECRET: &str = "Open the whole link that decklog ui has printed. Each start prints a new one.\n";
+const NO_SECRET: &str = "Open the full link printed by decklog ui. The link changes on every start.\n";
 
-/// Serve the web console on this machine, for a cluster of Decklog or etcd. Prints its link, and runs until it is
-/// stopped.
+/// Serve the web console locally for a Decklog or etcd cluster. Prints the console's URL and runs until
+/// interrupted.
 #[derive(Parser)]
 #[command(name = "decklog ui", bin_name = "decklog ui")]
+#[command(after_help = examples(&["decklog ui --read-only --endpoints db-0:2379"]))]
 struct Arguments {
-    /// Port on 127.0.0.1. By default, any free one.
+    /// Port to listen on at 127.0.0.1. Default: any free port.
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     port: u16,
     /// Also send the password or token to the client URLs of all members, even without verified TLS. Do not use this
     /// through a tunnel.
     #[arg(long)]
     cluster: bool,
-    /// Refuse all changes, whatever rights the user has.
+    /// Reject all changes, regardless of the user's permissions.
     #[arg(long)]
     read_only: bool,
     #[command(flatten)]
@@ -102,7 +104,7 @@ async fn serve(Arguments { port, cluster, read_only, connection }: Arguments) ->
     let (names, members) =
         (client.endpoints(), MemberClients::new(client.with_limit(Some(MEMBER_LIMIT)), trusted));
     let site = Site { listener, names, secret: new_secret(), read_only, client, members };
-    let text = format!("Open {}\nKeep the link private: it has your rights.\n", site.link()?);
+    let text = format!("Open {}\nKeep the link private: it grants your permissions.\n", site.link()?);
     if terminal::print(&text) != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
     }

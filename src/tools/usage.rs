@@ -13,6 +13,7 @@ use tonic::Code;
 
 use crate::base::prefix;
 use crate::net::client::{self, AccessArguments, ConnectionArguments, EtcdClient};
+use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::tools::table::size;
 use crate::tools::{runtime, shell, terminal};
@@ -21,9 +22,10 @@ use crate::wire::usage::{LoadRequest, LoadResponse, Share, SpaceRequest, SpaceRe
 
 const NO_USAGE: &str = "this member runs etcd or an older Decklog, which cannot report usage";
 
-/// Show keys, live bytes and history for the children of a prefix, the largest first.
+/// Show the key count, live size and history size for each child of a prefix, largest first.
 #[derive(Parser)]
 #[command(name = "decklog du", bin_name = "decklog du")]
+#[command(after_help = examples(&["decklog du /registry/ --limit 10"]))]
 struct Du {
     #[command(flatten)]
     query: Query,
@@ -32,9 +34,10 @@ struct Du {
     bytes: bool,
 }
 
-/// Show the busiest prefixes and clients of the last minute, for each endpoint.
+/// Show each endpoint's busiest prefixes and clients over the last minute.
 #[derive(Parser)]
 #[command(name = "decklog top", bin_name = "decklog top")]
+#[command(after_help = examples(&["decklog top /registry/ --endpoints db-0:2379,db-1:2379"]))]
 struct Top {
     #[command(flatten)]
     query: Query,
@@ -42,9 +45,9 @@ struct Top {
 
 #[derive(Args)]
 struct Query {
-    /// Such as /registry/pods/. Without it, an overview of all keys.
+    /// Key prefix, such as /registry/pods/. Omit it for an overview of all keys.
     prefix: Option<OsString>,
-    /// Most rows in a list.
+    /// Maximum number of rows per list.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(i64).range(1..=1000))]
     limit: i64,
     #[command(flatten)]
@@ -146,7 +149,8 @@ impl Du {
         }
         let [save, open] = du_by_snapshot(&self.query.connection.access, &endpoint, &prefix);
         terminal::print_error(&format!(
-            "decklog du: {NO_USAGE}. Run du on a snapshot instead, and then remove that file, which has all your data:\n  {save}\n  {open}"
+            "decklog du: {NO_USAGE}. Run du on a snapshot instead, then delete the file, because it contains \
+             all your data:\n  {save}\n  {open}"
         ))
     }
 

@@ -17,6 +17,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use crate::base::version::ETCD_VERSION;
 use crate::state::etcd_files;
 use crate::storage::{self, datadir};
+use crate::tools::help_text::examples;
 use crate::tools::{pflag, terminal};
 use crate::{config, server};
 
@@ -29,14 +30,15 @@ const BAD_OUTPUT: u8 = 4;
 const BAD_ARGUMENTS: u8 = 128;
 const LOCK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Works on snapshots, and on the data directories of stopped members.
+/// Offline tool for snapshots and the data directories of stopped members. Run it as etcdutl or as decklog utl.
 #[derive(Parser)]
 #[command(name = "etcdutl")]
+#[command(after_help = examples(&["etcdutl snapshot status snapshot.db"]))]
 struct Options {
     /// Output format: fields, json, simple or table.
     #[arg(short, long, default_value = "simple")]
     write_out: String,
-    /// Time to wait for a server that uses the file or directory; 0 is no limit.
+    /// Time to wait for a server to release the file or directory. 0 waits indefinitely.
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     timeout: Duration,
     #[command(subcommand)]
@@ -45,39 +47,49 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Print a completion script for a shell.
+    /// Print a shell completion script.
+    #[command(after_help = examples(&["etcdutl completion bash"]))]
     Completion { shell: pflag::Shell },
-    /// Free the unused space in the data directory of a stopped member.
+    /// Reclaim unused space in a stopped member's data directory.
+    #[command(after_help = examples(&["etcdutl defrag --data-dir /var/lib/decklog"]))]
     Defrag {
-        /// The data directory; required.
+        /// Data directory (required).
         #[arg(long)]
         data_dir: Option<PathBuf>,
-        /// Directory of the raft log, if the member runs with this flag.
+        /// WAL directory, if the member runs with --wal-dir.
         #[arg(long)]
         wal_dir: Option<PathBuf>,
     },
-    /// Print the hash of the keys in a snapshot. The file does not change.
+    /// Print the hash of the keys in a snapshot without modifying the file.
+    #[command(after_help = examples(&["etcdutl hashkv snapshot.db"]))]
     Hashkv {
         #[arg(value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// The revision to hash; 0 is the newest.
+        /// Revision to hash. 0 means the latest.
         #[arg(long, default_value_t = 0)]
         rev: i64,
     },
-    /// Check the version of a data directory. Only directories of etcd have other versions.
+    /// Check a data directory's storage version. Only etcd data directories have other versions.
+    #[command(after_help = examples(&["etcdutl migrate --data-dir /var/lib/decklog --target-version 3.7"]))]
     Migrate(directory::MigrateOptions),
-    /// Check and restore snapshots.
+    /// Verify and restore snapshots.
+    #[command(after_help = examples(&["etcdutl snapshot status snapshot.db"]))]
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Print the version of etcdutl whose behaviour this program has.
+    /// Print the etcdutl version that this binary is compatible with.
+    #[command(after_help = examples(&["etcdutl version"]))]
     Version,
 }
 
 #[derive(Subcommand)]
 enum SnapshotCommand {
-    /// Create a data directory of Decklog from a snapshot. Each member of the new cluster needs one.
+    /// Create a Decklog data directory from a snapshot. Run this for each member of the new cluster.
+    #[command(after_help = examples(&[
+        "etcdutl snapshot restore snapshot.db --data-dir restored --bump-revision 1000000000 --mark-compacted",
+    ]))]
     Restore(Box<RestoreOptions>),
-    /// Check a snapshot, and print its hash, revision, number of keys, size and version.
+    /// Verify a snapshot and print its hash, revision, key count, size and version.
+    #[command(after_help = examples(&["etcdutl snapshot status snapshot.db -w table"]))]
     Status(Box<StatusOptions>),
 }
 
@@ -117,7 +129,8 @@ pub(crate) enum Error {
     #[error("{0} is in use by a running server; stop it, or use etcdctl")]
     InUse(PathBuf),
     #[error(
-        "{0} is no database, because its directory belongs to Decklog; use etcdctl snapshot save or decklog inspect"
+        "{0} is not a database file, because its directory belongs to Decklog; create a snapshot with \
+         etcdctl snapshot save"
     )]
     NoDatabase(PathBuf),
     #[error("mvcc: required revision has been compacted")]
@@ -134,13 +147,14 @@ pub(crate) enum Error {
     WalDirExists(PathBuf),
     #[error("Failed to defragment etcd data[{0}] ({1})")]
     Defragment(PathBuf, Box<Error>),
-    #[error("{0} is a bbolt directory of etcd; only etcd's own etcdutl can change it")]
+    #[error("{0} is an etcd bbolt directory; only etcd's own etcdutl can change it")]
     Bbolt(PathBuf),
     #[error(
-        "the store lacks writes that the raft log no longer has; check the disk, and start the member to see the remedy"
+        "the store is missing writes that are no longer in the WAL; check the disk, then start the member \
+         for recovery instructions"
     )]
     StoreBehind,
-    #[error("there is no raft log in {0}; give the --wal-dir that the member runs with")]
+    #[error("there is no WAL in {0}; specify the member's --wal-dir")]
     NoLog(PathBuf),
     #[error("the store belongs to user {0}, who could not open the new files; run this command as that user")]
     OtherOwner(u32),
@@ -151,8 +165,8 @@ pub(crate) enum Error {
     #[error("target version {0:?} not supported. Minimal \"3.5\"")]
     OldVersion(String),
     #[error(
-        "{0} belongs to Decklog, and only bbolt directories of etcd have other storage versions; docs/migrating.md shows \
-         how to move to etcd"
+        "{0} belongs to Decklog, and only etcd's bbolt directories have other storage versions; to convert \
+         it for etcd, see docs/migrating.md#roll-back-to-etcd"
     )]
     NoOtherVersion(PathBuf),
     #[error("{0}: {1}")]

@@ -1,5 +1,6 @@
 //! Decklog's own commands are one family: they share their flags, times and JSON, and they answer mistakes.
 
+mod help;
 mod page;
 
 use std::fs;
@@ -32,7 +33,7 @@ async fn mistakes_get_a_useful_answer() {
         ("help", 0, "decklog backup "),
         ("help backup list", 0, "Usage: decklog backup list"),
         ("help ctl put -- a", 0, "Write a key"),
-        ("help nothing", 1, "decklog help lists them"),
+        ("help nothing", 1, "run decklog help for a list"),
         ("version", 0, VERSION),
         ("-v", 0, VERSION),
         ("--port 1", 1, "did you mean --listen-client-urls?"),

@@ -24,42 +24,51 @@ const FOREVER: Duration = Duration::from_secs(1 << 30);
 pub(crate) struct AccessArguments {
     #[command(flatten)]
     typed: TypedFlags,
-    /// Servers, separated by commas. The first one that answers and has a leader is used.
+    /// Comma-separated endpoints. The first one that responds and has a leader is used.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_ENDPOINTS"), value_name = "URLS")]
     #[arg(value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub(crate) endpoints: Vec<String>,
-    /// Domain whose SRV records name the servers.
+    /// Domain to query for SRV records that list the endpoints.
     #[arg(short, long, env = TlsArguments::variable("ETCDCTL_DISCOVERY_SRV"), value_name = "DOMAIN")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub(crate) discovery_srv: Option<String>,
-    /// Suffix of the service in these records.
+    /// Service name suffix for SRV discovery.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_DISCOVERY_SRV_NAME"), value_name = "NAME")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     discovery_srv_name: Option<String>,
-    /// Set this to false to use only records for TLS, and only certificates for the domain.
+    /// Set to false to accept only TLS SRV records, and only certificates valid for the domain.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_INSECURE_DISCOVERY"), value_parser = BoolishValueParser::new())]
     #[arg(action = ArgAction::Set, default_value = "true")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     insecure_discovery: bool,
-    /// Set this to false to use TLS without another TLS flag.
+    /// Set to false to enable TLS when no other TLS flag is set.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_INSECURE_TRANSPORT"), value_parser = BoolishValueParser::new())]
     #[arg(action = ArgAction::Set, default_value = "true")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub(crate) insecure_transport: bool,
     #[command(flatten)]
     pub(crate) tls: TlsArguments,
     #[command(flatten)]
     pub(crate) user: UserArguments,
-    /// File with the password of --user, or of root.
+    /// File containing the password for --user, or for root if no user is set.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_PASSWORD_FILE"), value_name = "FILE")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub(crate) password_file: Option<PathBuf>,
     /// JSON Web Token to send instead of logging in.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_AUTH_JWT_TOKEN"), hide_env_values = true, value_name = "TOKEN")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub(crate) auth_jwt_token: Option<String>,
-    /// Time limit for one attempt to connect, and for the first login.
+    /// Timeout for each connection attempt and for the initial login.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_DIAL_TIMEOUT"), value_name = "TIME")]
     #[arg(value_parser = parse_command_time, default_value = "2s")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     dial_timeout: Duration,
-    /// Time limit for a request. By default, short requests have 5s, and the others have none.
+    /// Request timeout. Default: 5s for short requests, none for long-running ones.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_COMMAND_TIMEOUT"), value_name = "TIME", value_parser = parse_command_time)]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub(crate) command_timeout: Option<Duration>,
 }
 

@@ -19,19 +19,23 @@ const MIN_KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 pub(crate) struct ConnectionArguments {
     #[command(flatten)]
     pub(crate) access: AccessArguments,
-    /// Silence after which the server gets a ping. At least 10s are used; 0 turns pings off.
+    /// Idle time before a keepalive ping. Values below 10s are raised to 10s; 0 disables pings.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_KEEPALIVE_TIME"), value_name = "TIME")]
     #[arg(value_parser = parse_command_time, default_value = "2s")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     keepalive_time: Duration,
-    /// Time limit for the answer to a ping.
+    /// Timeout for a keepalive ping.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_KEEPALIVE_TIMEOUT"), value_name = "TIME")]
     #[arg(value_parser = parse_command_time, default_value = "6s")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     keepalive_timeout: Duration,
-    /// Size of the largest request. 0 means 2 MiB.
+    /// Maximum request size. 0 means 2 MiB.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_MAX_REQUEST_BYTES"), value_name = "BYTES", default_value_t = 0)]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     max_request_bytes: i64,
-    /// Size of the largest response. 0 means 2 GiB.
+    /// Maximum response size. 0 means 2 GiB.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_MAX_RECV_BYTES"), value_name = "BYTES", default_value_t = 0)]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     max_recv_bytes: i64,
 }
 

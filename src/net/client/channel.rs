@@ -33,7 +33,7 @@ const ALERT: u8 = 0x15;
 const USE_TLS: &str = "use https:// or --cacert";
 /// Docker's proxy accepts a connection to a published port, and closes it if the container does not listen there.
 const CHECK_LISTENER: &str =
-    "If it runs in a container, check that --listen-client-urls is not only loopback";
+    "If it runs in a container, check that --listen-client-urls includes a non-loopback address";
 
 #[derive(Clone)]
 pub(crate) struct ChannelOptions {
@@ -111,12 +111,12 @@ impl ChannelOptions {
             },
             Ok(Err(error)) => explain(error, target),
             Err(_elapsed) => {
-                io::Error::new(ErrorKind::TimedOut, format!("no answer within {:?}", self.dial_timeout))
+                io::Error::new(ErrorKind::TimedOut, format!("no response within {:?}", self.dial_timeout))
             }
         };
         Err(match target.proxy().map(Proxy::variable) {
             Some(variable) => io::Error::other(format!(
-                "{error} (through the proxy of {variable}; add the host to NO_PROXY to connect directly)"
+                "{error} (through the proxy set by {variable}; add the host to NO_PROXY to connect directly)"
             )),
             None => error,
         })
@@ -189,7 +189,7 @@ impl Service<Uri> for OneConnection {
 
     fn call(&mut self, _url: Uri) -> Self::Future {
         future::ready(
-            self.0.take().map(TokioIo::new).ok_or_else(|| io::Error::other("the connection has ended")),
+            self.0.take().map(TokioIo::new).ok_or_else(|| io::Error::other("the connection was closed")),
         )
     }
 }

@@ -10,13 +10,13 @@ use crate::net::{innermost, tls};
 
 /// Scripts look for this text of etcd's client.
 pub(crate) const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
-pub(super) const UNKNOWN_FATE: &str = "the write may or may not have taken effect, so it was not repeated";
+pub(super) const UNKNOWN_FATE: &str = "the write may or may not have taken effect, so it was not retried";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("at least one Endpoint is required in client config")]
     NoEndpoints,
-    #[error("{0} cannot be reached: it is not a URL with http, https, unix or unixs")]
+    #[error("{0} cannot be reached: it is not a valid http, https, unix or unixs URL")]
     Endpoint(String),
     #[error(transparent)]
     Tls(#[from] tls::Error),
@@ -24,11 +24,11 @@ pub(crate) enum Error {
     Dns(String),
     #[error("cannot use --password-file {}: {source}", path.display())]
     PasswordFile { path: PathBuf, source: std::io::Error },
-    #[error("--password-file and another password or token are both given: remove one of them")]
+    #[error("--password-file conflicts with another password or token: remove one of them")]
     TwoPasswords,
     #[error("cannot read the password: {0}")]
     Password(io::Error),
-    #[error("--auth-jwt-token has characters that no token has")]
+    #[error("--auth-jwt-token contains invalid characters")]
     Token,
     #[error("gRPC message recv limit ({response} bytes) must be greater than send limit ({request} bytes)")]
     Limits { response: usize, request: usize },
@@ -37,10 +37,10 @@ pub(crate) enum Error {
     Unreachable(String),
     #[error("{DEADLINE_EXCEEDED}: {0}")]
     TooLate(String),
-    #[error("the connection to {endpoint} broke ({cause}): {UNKNOWN_FATE}")]
+    #[error("the connection to {endpoint} was lost ({cause}): {UNKNOWN_FATE}")]
     Lost { endpoint: String, cause: String },
     /// The connection broke during a read or a stream.
-    #[error("the connection broke: {0}")]
+    #[error("the connection was lost: {0}")]
     Broken(String),
     #[error("{}", .0.message())]
     Refused(Status),

@@ -96,8 +96,8 @@ impl MemberClients {
             }
         };
         let mut why = match member.client_ur_ls.first() {
-            Some(first) => format!("it advertises {first:?}, which does not identify it from here"),
-            None if member.is_standby() => "a standby advertises no client URL".to_owned(),
+            Some(first) => format!("it advertises {first:?}, which does not identify it from this host"),
+            None if member.is_standby() => "a standby does not advertise a client URL".to_owned(),
             None => return Err("it has never started".to_owned()),
         };
         let advertised = self.urls_of(member, &list.members);
@@ -117,7 +117,7 @@ impl MemberClients {
         Err(if why.contains("--endpoints") {
             why
         } else {
-            format!("{why}; if it runs, add its URL to --endpoints")
+            format!("{why}; if it is running, add its URL to --endpoints")
         })
     }
 }

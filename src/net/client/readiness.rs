@@ -41,7 +41,7 @@ impl NotReady {
 
 impl fmt::Display for NotReady {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "does not serve, and its /readyz says: \"{}\"", self.0)
+        write!(out, "is not ready, and its /readyz reports: \"{}\"", self.0)
     }
 }
 

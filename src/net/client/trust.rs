@@ -42,7 +42,7 @@ impl Trusted {
         let settings = client.settings();
         let target = settings.channel.target(url).map_err(|error| error.to_string())?;
         if client.is_secure() && !target.is_secure() {
-            return Err(format!("{url} has no TLS, so it gets no credentials"));
+            return Err(format!("{url} does not use TLS, so credentials were not sent"));
         }
         let is_named =
             |endpoint: &String| settings.channel.target(endpoint).is_ok_and(|named| named == target);
@@ -58,7 +58,8 @@ impl Trusted {
         let has_secret = !matches!(settings.identity, ClientIdentity::Anonymous);
         if has_secret && !is_trusted && !client.endpoints().iter().any(is_named) {
             return Err(format!(
-                "{url} has no verified TLS, so it gets no credentials; add it to --endpoints, or use --cluster"
+                "{url} does not use verified TLS, so credentials were not sent; if you trust it, add it to \
+                 --endpoints"
             ));
         }
         Ok(())

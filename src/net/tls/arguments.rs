@@ -11,22 +11,30 @@ use crate::net::Target;
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct TlsArguments {
-    /// CAs that sign the certificates of servers. Default: the CAs of this system.
+    /// CA bundle for verifying server certificates. Default: the system trust store.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_CACERT"), value_name = "FILE")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub cacert: Option<PathBuf>,
-    /// Client certificate.
+    /// Client certificate for mTLS.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_CERT"), value_name = "FILE", requires = "key")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub cert: Option<PathBuf>,
-    /// Private key of --cert.
+    /// Private key for --cert.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_KEY"), value_name = "FILE", requires = "cert")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub key: Option<PathBuf>,
-    /// Accept any server certificate.
+    /// Skip server certificate verification.
     #[arg(long, env = TlsArguments::variable("ETCDCTL_INSECURE_SKIP_TLS_VERIFY"), value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(help_heading = TlsArguments::HELP_HEADING)]
     pub insecure_skip_tls_verify: bool,
 }
 
 impl TlsArguments {
+    /// The heading of all connection flags in `--help`. Each flag sets it, because the `next_help_heading` of a
+    /// flattened struct would also apply to the fields after that struct.
+    pub(crate) const HELP_HEADING: &str = "Connection options";
+
     /// # Errors
     /// When a file cannot be used.
     pub fn load(&self) -> Result<Tls, Error> {

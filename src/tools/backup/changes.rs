@@ -18,10 +18,10 @@ use crate::wire::KeyValue;
 
 #[derive(Args)]
 pub(super) struct ChangeFilter {
-    /// Show only keys that begin with this, and no users or roles. May be repeated.
+    /// Show only keys with this prefix, and omit users and roles. May be repeated.
     #[arg(long, default_value = "")]
     prefix: Vec<OsString>,
-    /// Show only changes from this time on, such as "2h ago".
+    /// Show only changes since this time, such as "2h ago".
     #[arg(long, value_name = "TIME", value_parser = times::parse)]
     since: Option<i64>,
     #[command(flatten)]
@@ -101,7 +101,7 @@ impl ChangeFilter {
                     continue;
                 }
             };
-            let pair = KeyValue::decode(change.pair).or(Err("a pair is invalid"))?;
+            let pair = KeyValue::decode(change.pair).or(Err("a key-value pair is invalid"))?;
             if has_prefix(&self.prefix, &pair.key) {
                 let kind = match pair.version {
                     _ if change.tombstone => "deleted",

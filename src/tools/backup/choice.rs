@@ -10,7 +10,7 @@ use crate::tools::terminal;
 
 /// The clock of this machine may be this many microseconds behind those of the members.
 const OWN_CLOCK_TOLERANCE: i64 = 60 * CLOCK_TOLERANCE;
-const BY_REVISION: &str = "find the moment with decklog backup changes, and give it as --revision";
+const BY_REVISION: &str = "find the revision with decklog backup changes, and pass it as --revision";
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum WantedMoment {
@@ -26,37 +26,39 @@ pub(super) enum Error {
     Archive(#[from] backup::Error),
     #[error("several clusters have written to this backup; choose one with --timeline:{0}")]
     Several(String),
-    #[error("no timeline has that moment:{0}")]
+    #[error("no timeline contains that restore point:{0}")]
     NoTimeline(String),
-    #[error("timeline {0} has no usable base; decklog backup list tells more")]
+    #[error("timeline {0} has no usable full backup; run decklog backup list for details")]
     NoBase(u64),
-    #[error("that is too early; the oldest moment in the backup is {}", described(.0))]
+    #[error("that is too early; the oldest restore point in the backup is {}", described(.0))]
     TooEarly(Moment),
     #[error("the backup ends with {}", described(.0))]
     TooLate(Moment),
-    #[error("the backup has a gap there; {0}")]
+    #[error("the backup has a gap at that point; {0}")]
     Gap(String),
     #[error("{flaw}; {advice}")]
     Broken { flaw: String, advice: String },
     #[error(
-        "that time is in the future; a time without a date means today, and \"yesterday 23:50\" the day before"
+        "that time is in the future; a time without a date means today, so use \"yesterday 23:50\" for the \
+         previous day"
     )]
     Future,
     #[error(
-        "the backup ends {} before that time, with {}, and may lack later writes; if the cluster runs, repeat in a \
-         minute with --time \"{}\"; to restore that end, give --timeline {timeline} --revision {}",
+        "the backup ends {} before that time, with {}, and may be missing later writes; if the cluster is \
+         running, retry in a minute with --time \"{}\"; otherwise, restore the end of the backup with \
+         --timeline {timeline} --revision {}",
         times::distance(end.time, *time), described(end), times::shown(*time), end.revision
     )]
     AfterEnd { timeline: u64, end: Moment, time: i64 },
     #[error(
-        "the writes around that time have no sure times, because a member crashed, was cut off, or saw its clock jump; \
-         the state then was one of the revisions {}; {BY_REVISION}",
+        "the writes around that time have unreliable timestamps because of a member crash, network partition \
+         or clock jump; the cluster was at one of the revisions {}; {BY_REVISION}",
         match first { Some(first) => format!("{first} to {last}"), None => format!("up to {last}") }
     )]
     Unsure { first: Option<i64>, last: i64 },
     #[error("{flaw}, so that time may mean {}; {BY_REVISION}", match found {
         Some(found) => format!("revision {found}, or another one"),
-        None => "several moments".to_owned(),
+        None => "several restore points".to_owned(),
     })]
     WrongClock { flaw: String, found: Option<i64> },
 }
@@ -64,7 +66,7 @@ pub(super) enum Error {
 /// Tells what is left before a fault.
 pub(super) fn last_point(last: Option<&Moment>) -> String {
     match last {
-        Some(last) => format!("the last point that can be restored before it is {}", described(last)),
+        Some(last) => format!("the last restore point before it is {}", described(last)),
         None => "nothing before it can be restored".to_owned(),
     }
 }
@@ -82,7 +84,7 @@ pub(super) fn setbacks(
     backup: &OpenBackup,
     timeline: &Timeline,
 ) -> Result<Vec<(Setback, String)>, backup::Error> {
-    let spinner = terminal::spinner(format!("checking the times of timeline {}", timeline.number));
+    let spinner = terminal::spinner(format!("checking the timestamps of timeline {}", timeline.number));
     let found = backup.archive.setbacks(timeline, &|| spinner.tick());
     spinner.finish_and_clear();
     let is_future = |moment: &Moment| moment.time > backup.now.saturating_add(OWN_CLOCK_TOLERANCE);
@@ -191,7 +193,7 @@ impl WantedMoment {
             return Err(broken(flaw, Some(replay.moment)));
         }
         for flaw in &reach.skipped {
-            terminal::print_error(&format!("Warning: {flaw}; using an earlier base"));
+            terminal::print_error(&format!("Warning: {flaw}; using an earlier full backup"));
         }
         let last = replay.moment;
         // A base that cannot be read may be the one that would end the gap.
@@ -236,7 +238,7 @@ fn newest_timeline(backup: &OpenBackup) -> Result<&Timeline, Error> {
         }
     }
     spinner.finish_and_clear();
-    Err(Error::Several(format!("{text}\nThe newest is in doubt: {}", reasons.join("; "))))
+    Err(Error::Several(format!("{text}\nThe latest restore point is in doubt: {}", reasons.join("; "))))
 }
 
 /// The timeline that has a time, if the candidates are one cluster before and after its recoveries, by the same rule as
@@ -269,8 +271,8 @@ fn in_succession_at<'a>(
 fn advice(backup: &OpenBackup, timeline: &Timeline, last: Option<Moment>) -> String {
     let point =
         last.map(|last| backup.summary.point(timeline.number, &last).bumped(backup.summary.blind_bump()));
-    let flag = point.map(|point| format!("; give --point {point} for it")).unwrap_or_default();
-    format!("{}{flag}; --rescue passes lost objects", last_point(last.as_ref()))
+    let flag = point.map(|point| format!("; select it with --point {point}")).unwrap_or_default();
+    format!("{}{flag}; --rescue skips missing objects", last_point(last.as_ref()))
 }
 
 /// A replay has the state at a time only if the sure times on both sides of its end can be trusted, and no write is

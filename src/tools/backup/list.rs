@@ -31,19 +31,23 @@ pub(super) fn show(timeline: &Timeline, say: &dyn Fn(BackupFinding<'_>)) -> usiz
             say(Fault.with(&format!("{flaw}; {}{remedy}", last_point(Some(&span.end)))));
             faults += 1;
         } else if span.last < timeline.last {
-            say(Gap.with("the moments from here to the next base cannot be restored"));
+            say(Gap.with("the period from here to the next full backup cannot be restored"));
         }
     }
     timeline.flaws.iter().for_each(|flaw| say(Fault.with(&flaw.to_string())));
     for manifest in &timeline.unfinished {
-        say(Note.with(&format!("{manifest} is missing; that base is being written, or was interrupted")));
+        say(Note.with(&format!("{manifest} is missing; that full backup is in progress or was interrupted")));
     }
     if timeline.lacks_base() {
         let loss = match timeline.spans.is_empty() {
-            true => "it has no complete base, so nothing can be restored",
-            false => "no base follows the gap, so the newest writes cannot be restored",
+            true => "it has no completed full backup, so nothing can be restored",
+            false => {
+                "no base follows the gap, so the latest writes cannot be restored without a new full backup"
+            }
         };
-        say(Fault.with(&format!("{loss}; unless a base is being written, the log of the members tells why")));
+        say(Fault.with(&format!(
+            "{loss}; unless a full backup is in progress, check the members' logs for the cause"
+        )));
         faults += 1;
     }
     faults

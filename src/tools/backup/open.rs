@@ -20,6 +20,7 @@ use crate::net::client::{ChannelOptions, ClientIdentity, ClientSettings, EtcdCli
 use crate::net::tls::TlsArguments;
 use crate::server::{self, OpenedStore, process};
 use crate::tools::ctl::prefix_range;
+use crate::tools::help_text::examples;
 use crate::tools::temporary::Unfinished;
 use crate::tools::ui_server::Site;
 use crate::tools::{runtime, terminal, utl};
@@ -30,27 +31,32 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The `ETCDCTL_` variables that suit the copy. Others could lead a command to production, or make it insist on TLS.
 const KEPT_VARIABLES: [&str; 4] = ["ENDPOINTS", "COMMAND_TIMEOUT", "HEX", "WRITE_OUT"];
 
-/// Serve a snapshot, or a moment of a continuous backup, as a temporary copy for etcdctl and the console. The source is
-/// only read. The copy is below $TMPDIR, and is deleted at the end.
+/// Serve a temporary copy of a snapshot or restore point for etcdctl and the console. The source is not modified.
+/// The copy is stored under $TMPDIR and deleted on exit.
 #[derive(Parser)]
 #[command(name = "decklog open", bin_name = "decklog open")]
+#[command(after_help = examples(&[
+    "decklog open snapshot.db",
+    r#"decklog open s3://backups/prod --time "10m ago" -- decklog ctl get /app/ --prefix"#,
+]))]
 pub(super) struct OpenCommand {
-    /// Snapshot file (also packed by gzip, zip, zstd or tar), data directory of a stopped etcd, directory of a backup, or s3://BUCKET/PREFIX.
+    /// Snapshot file (plain, gzip, zip, zstd or tar), data directory of a stopped etcd member, backup directory, or
+    /// s3://BUCKET/PREFIX.
     source: BackupLocation,
-    /// Open the backup's last moment with this revision, instead of its newest.
+    /// Open the last restore point at this revision. Default: the latest restore point.
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..), conflicts_with = "time")]
     revision: Option<i64>,
-    /// Open the backup at this time: 2026-12-25T14:30:00Z, "yesterday 14:30" in the zone of this machine, or "10m ago".
+    /// Open the backup as of this time: 2026-12-25T14:30:00Z, "yesterday 14:30" (local time), or "10m ago".
     #[arg(long, value_parser = times::parse)]
     time: Option<i64>,
     #[command(flatten)]
     reading: Reading,
     #[command(flatten)]
     entry: EntryChoice,
-    /// Allow changes to the keys and leases of the copy. They are lost at the end.
+    /// Allow changes to keys and leases in the copy. Changes are discarded on exit.
     #[arg(long)]
     writable: bool,
-    /// Run this command with ETCDCTL_ENDPOINTS set to the copy, and end with its exit code.
+    /// Run this command with ETCDCTL_ENDPOINTS pointing to the copy, and return its exit code.
     #[arg(last = true)]
     command: Vec<OsString>,
 }
@@ -104,7 +110,7 @@ impl OpenCommand {
         if let Some(path) = SnapshotFile::path_in(&self.source)? {
             if wanted.is_some() || self.reading.timeline.is_some() {
                 return Err(Error::NoMoments(
-                    "open it as it is, and read its history with etcdctl get --rev",
+                    "open it without selecting either, and read its history with etcdctl get --rev",
                 ));
             }
             let file = SnapshotFile::open(&path, self.entry)?;
@@ -112,7 +118,7 @@ impl OpenCommand {
             let name = file.name.clone();
             if file.state.pair_bytes() == 0 {
                 terminal::print_error(&format!(
-                    "Warning: {name} has no keys. etcd keeps those of its v2 API outside its database, so only etcd \
+                    "Warning: {name} has no keys. etcd stores v2 API keys outside its database, so only etcd \
                      itself can show them."
                 ));
             }
@@ -150,8 +156,8 @@ impl OpenCommand {
         let console = Site::of_copy(client, name, !self.writable).await.map_err(Error::Runtime)?;
         let unset: String = unsuitable_variables().map(|name| format!("unset {name}\n")).collect();
         print(&format!(
-            "{summary}\nAuthentication is off, and its leases do not expire. Ctrl-C deletes it.\nConsole: {}\n\
-             {unset}export ETCDCTL_ENDPOINTS={endpoint}\n",
+            "{summary}\nAuthentication is disabled, and leases do not expire. Press Ctrl-C to delete the \
+             copy.\nConsole: {}\n{unset}export ETCDCTL_ENDPOINTS={endpoint}\n",
             console.link().map_err(Error::Runtime)?
         ))?;
         match console.serve().await {}

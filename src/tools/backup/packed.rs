@@ -30,11 +30,9 @@ const TELLING_NAMES: [&str; 2] = [".db", "snap"];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    #[error(
-        "cannot unpack {0}: {1}; if it is damaged or cut short, copy it again, or else unpack it yourself"
-    )]
+    #[error("cannot unpack {0}: {1}; it may be corrupt or truncated, so try extracting it manually")]
     Unreadable(String, String),
-    #[error("{0} holds no snapshot, neither plain nor packed by gzip, zip or zstd")]
+    #[error("{0} contains no snapshot in a supported format (plain, gzip, zip or zstd)")]
     NoSnapshot(String),
     #[error("choose one of the snapshots in {0} with --entry NUMBER:{1}")]
     Choose(String, String),
@@ -118,7 +116,7 @@ impl Unpacked {
         if let Some((name, _)) = found.get(wanted - 1).filter(|_| entry.is_some() || found.len() == 1) {
             if let Some(skipped) = skipped.filter(|_| entry.is_none()) {
                 terminal::print_error(&format!(
-                    "decklog: skipped {skipped}, which is damaged or no snapshot, or is packed in another format"
+                    "decklog: skipped {skipped}, which is corrupt, not a snapshot, or in an unsupported format"
                 ));
             }
             return Ok(Some(Self { path, name: name.clone(), _folder: folder }));
@@ -150,7 +148,7 @@ impl Search<'_> {
             return Ok(());
         };
         if layers > MAX_LAYERS {
-            return Err(failed(io::Error::other("it is packed too many times")));
+            return Err(failed(io::Error::other("it has too many nested archives")));
         }
         let (mut whole, found_before) = (head.as_slice().chain(reader), self.found.len());
         match kind {

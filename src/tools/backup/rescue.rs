@@ -33,8 +33,9 @@ pub(super) fn find(
     }
     if !losses.is_empty() {
         report.note(
-            "Keys that changed only there are absent or outdated, and keys that were deleted there are back. \
-             So are old users, passwords and rights, and authentication may be off: check them before clients connect.",
+            "Keys changed only in the missing revisions are absent or stale, and keys deleted in them have \
+             reappeared. Old users, passwords and permissions can also reappear, and authentication may be \
+             disabled: check them before clients connect.",
         );
     }
     let point = backup.summary.point(timeline.number, &replay.moment);

@@ -14,6 +14,7 @@ use crate::backup::{BackupSummary, MAX_BUMP, Replay, RestorePoint, Timeline};
 use crate::config::{BackupLocation, Config};
 use crate::net::client::ConnectionArguments;
 use crate::server;
+use crate::tools::help_text::examples;
 use crate::tools::temporary::TemporaryFolder;
 use crate::tools::terminal;
 use crate::tools::utl::MemberArguments;
@@ -29,9 +30,15 @@ const MEMBER_FLAGS: [&str; 6] = [
 const UNDO_FLAGS: [&str; 7] =
     ["endpoints", "discovery_srv", "prefix", "only", "namespace", "entry", "overwrite"];
 
-/// Restore a moment from a continuous backup, by default the newest. S3 is reached by the AWS_* variables.
+/// Restore from a continuous backup, by default to the latest restore point. S3 access uses the AWS_* environment
+/// variables.
 #[derive(Parser)]
 #[command(name = "decklog restore", bin_name = "decklog restore")]
+#[command(after_help = examples(&[
+    r#"decklog restore --from s3://backups/prod --time "10m ago" --data-dir restored"#,
+    "decklog restore --from s3://backups/prod --to-snapshot snapshot.db",
+    "decklog restore --from snapshot.db --prefix /app/ --into 127.0.0.1:2379 --dry-run",
+]))]
 #[command(group = ArgGroup::new("moment").args(["revision", "time", "point"]))]
 #[command(group = ArgGroup::new("no_member").args(["endpoints", "to_snapshot", "dry_run"]).multiple(true))]
 // clap waives `requires` if the required flag conflicts with a given one. So each flag for a running cluster must also
@@ -39,50 +46,52 @@ const UNDO_FLAGS: [&str; 7] =
 #[command(group = ArgGroup::new("undo").args(UNDO_FLAGS).multiple(true).conflicts_with("to_snapshot").conflicts_with_all(MEMBER_FLAGS))]
 #[command(mut_arg("endpoints", |into| {
     into.long("into").env(None).default_value(None).requires("selection")
-        .help("Put keys back into the running cluster at these endpoints, as new writes")
+        .help_heading("Running cluster options").display_order(0)
+        .help("Restore keys into the running cluster at these endpoints, as new writes")
 }))]
 #[command(mut_arg("discovery_srv", |domain| domain.env(None).hide(true).requires("endpoints")))]
 #[command(mut_arg("entry", |entry| entry.requires("endpoints")))]
 pub(super) struct RestoreCommand {
-    /// Directory of the backup, or s3://BUCKET/PREFIX. With --into, also a snapshot file, plain or packed.
+    /// Backup directory or s3://BUCKET/PREFIX. With --into, this can also be a snapshot file or archive.
     #[arg(long, value_name = "URL")]
     from: BackupLocation,
     #[command(flatten)]
     reading: Reading,
     #[command(flatten)]
     report: RestoreReport,
-    /// Restore the last moment with this revision.
+    /// Use the last restore point at this revision.
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
-    /// Restore this time: 2026-12-25T14:30:00Z, "2026-12-25 14:30" in the zone of this machine, or "10m ago".
+    /// Restore to this time: 2026-12-25T14:30:00Z, "2026-12-25 14:30" (local time), or "10m ago".
     #[arg(long, value_parser = times::parse)]
     time: Option<i64>,
-    /// Restore exactly what the restore of another member has printed.
+    /// Use the exact restore point that was printed when another member was restored.
     #[arg(long)]
     point: Option<RestorePoint>,
-    /// Raise the revision by at least this much more, because clients have seen revisions that the backup lacks.
+    /// Increase the revision by at least this additional amount. Use it if clients have seen revisions that are not
+    /// in the backup.
     #[arg(long, value_name = "NUMBER", default_value = "0", conflicts_with_all = ["point", "endpoints"])]
     #[arg(value_parser = clap::value_parser!(i64).range(0..=MAX_BUMP))]
     bump_revision: i64,
-    /// Pass lost objects and gaps, and name the missing revisions. Needs --into, --to-snapshot or --dry-run.
+    /// Skip missing objects and gaps, and report the lost revisions. Requires --into, --to-snapshot or --dry-run.
     #[arg(long, requires = "no_member", conflicts_with_all = ["time", "point"], conflicts_with_all = MEMBER_FLAGS)]
     rescue: bool,
-    /// Read the backup and show the result, but write nothing.
+    /// Read the backup and show the result without writing anything.
     #[arg(long)]
     dry_run: bool,
-    /// Write a snapshot in etcd's format, instead of a data directory.
+    /// Write an etcd-format snapshot instead of a data directory.
     #[arg(long, value_name = "FILE", conflicts_with_all = MEMBER_FLAGS)]
     to_snapshot: Option<PathBuf>,
-    #[command(flatten, next_help_heading = "The new member")]
+    #[command(flatten, next_help_heading = "New member options")]
     member: MemberArguments,
-    #[command(flatten, next_help_heading = "Into a running cluster")]
+    #[command(flatten, next_help_heading = "Running cluster options")]
     selection: undo::Selection,
-    #[command(flatten, next_help_heading = "Into a running cluster")]
+    #[command(flatten, next_help_heading = "Running cluster options")]
     entry: EntryChoice,
-    /// Also replace keys that exist with another value.
-    #[arg(long, requires = "endpoints", help_heading = "Into a running cluster")]
+    /// Also overwrite existing keys whose values differ.
+    #[arg(long, requires = "endpoints", help_heading = "Running cluster options")]
     overwrite: bool,
-    #[command(flatten, next_help_heading = "Into a running cluster")]
+    #[command(flatten)]
     connection: ConnectionArguments,
 }
 
@@ -91,7 +100,7 @@ impl RestoreCommand {
         let is_undo = !self.connection.access.endpoints.is_empty();
         if is_undo && let Some(path) = SnapshotFile::path_in(&self.from)? {
             if self.time.is_some() || self.point.is_some() || self.reading.timeline.is_some() || self.rescue {
-                return Err(Error::NoMoments("give --revision, or nothing for its newest state"));
+                return Err(Error::NoMoments("use --revision, or omit it for the latest state"));
             }
             return self.undo().with_file(SnapshotFile::open(&path, self.entry)?, self.revision);
         }
@@ -112,7 +121,7 @@ impl RestoreCommand {
             true => rescue::find(&backup, self.revision, self.report)?,
             false => wanted.unwrap_or(WantedMoment::Newest).find(&backup)?,
         };
-        let end = if replay.has_reached_bound { "" } else { "; the backup has no later moment" };
+        let end = if replay.has_reached_bound { "" } else { "; this is the latest restore point" };
         let (moment, timeline) = (times::described(&replay.moment), replay.base.timeline);
         let (revision, time, keys) =
             (replay.moment.revision, times::in_utc(replay.moment.time), replay.keys());
@@ -177,7 +186,7 @@ impl RestoreCommand {
             let it = summary.candidate(RestorePoint { raised: point.raised.max(fresh.raised), ..fresh });
             let losses = summary.losses(Some(it.point));
             let text = format!(
-                "Code:   --accept-restore={} lets founders with auto restore it, and loses {losses}",
+                "Code:   --accept-restore={} lets initial members in auto mode restore it, and loses {losses}",
                 it.code
             );
             self.report.line("code", &text, json!({ "code": it.code, "loses": losses }));

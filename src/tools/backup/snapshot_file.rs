@@ -17,7 +17,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Args, Clone, Copy)]
 pub(super) struct EntryChoice {
-    /// The snapshot to use, if an archive has several. Without this flag, the command lists their numbers.
+    /// Snapshot to use if the archive contains several. Omit this flag to list them.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     entry: Option<u32>,
 }
@@ -81,8 +81,8 @@ impl SnapshotFile {
             Err(etcd_files::Error::WrongDigest { .. }) => return Err(Error::WrongDigest(name)),
             Err(etcd_files::Error::NoDigest) if state.is_ok() => {
                 terminal::print_error(&format!(
-                    "Warning: {name} has no digest, so damage may go unnoticed. If it is from a data directory, etcd's \
-                     log may have newer writes."
+                    "Warning: {name} has no digest, so corruption may go undetected. If it was copied from a \
+                     data directory, etcd's WAL may contain newer writes."
                 ));
             }
             Err(etcd_files::Error::NoDigest) | Ok(()) => {}

@@ -7,8 +7,8 @@ use chrono::{
 
 pub(super) use crate::backup::{described, distance, shown_time as shown};
 
-const FORMS: &str = "write 2026-12-25T14:30:00Z, \"2026-12-25 14:30\", 14:30, \"yesterday 14:30\", \"10m ago\" or \
-                     @SECONDS; a zone is UTC or an offset such as +01:00";
+const FORMS: &str = "expected 2026-12-25T14:30:00Z, \"2026-12-25 14:30\", 14:30, \"yesterday 14:30\", \"10m \
+                     ago\" or @SECONDS; the time zone can be UTC or an offset such as +01:00";
 /// After ISO 8601 come the outputs of `date` in common locales, and of `date -R`. Their zone is taken out before.
 const DATE_AND_TIME: [&str; 7] = [
     "%Y-%m-%d %H:%M:%S%.f",
@@ -49,7 +49,7 @@ pub(super) fn in_utc(time: i64) -> Option<String> {
 fn duration(text: &str) -> Result<TimeDelta, &'static str> {
     // `--backup-keep` reads this unit as a month, and people who type in capitals mean a minute.
     if text.split(|letter: char| !letter.is_ascii_alphabetic()).any(|unit| unit == "M") {
-        return Err("M may mean minutes or months; write min or months");
+        return Err("M may mean minutes or months; use min or months");
     }
     let duration = humantime::parse_duration(&text.to_ascii_lowercase()).ok();
     duration.and_then(|duration| TimeDelta::from_std(duration).ok()).ok_or(FORMS)
@@ -107,6 +107,8 @@ fn on_clock<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Option<i64>, &
     match full.or_else(midnight).or_else(recent).map(|time| now.timezone().from_local_datetime(&time)) {
         None => Ok(None),
         Some(MappedLocalTime::Single(time)) => Ok(Some(time.timestamp_micros())),
-        Some(_) => Err("the clocks changed then, so this time is not unique; add its zone, such as +01:00"),
+        Some(_) => {
+            Err("this local time is ambiguous because of a clock change; add a UTC offset, such as +01:00")
+        }
     }
 }

@@ -37,8 +37,8 @@ const KEYS_PER_PAGE: i64 = 500;
 const WRITES_AT_ONCE: usize = 32;
 /// A short lease can end between its grant and the write, if the cluster is slow.
 const GRANTS_PER_KEY: usize = 3;
-const TOO_LARGE_HINT: &str = "The condition of a write makes it larger than the original put. Raise --max-request-bytes of \
-                              the members and of this command, and repeat the command.";
+const TOO_LARGE_HINT: &str = "A conditional write is larger than the original put. Increase \
+                              --max-request-bytes on the members and for this command, then retry.";
 
 pub(super) struct Undo<'a> {
     pub connection: &'a ConnectionArguments,
@@ -122,7 +122,7 @@ impl Undo<'_> {
     /// `--namespace` selects are no failure, because the pods of an active namespace end all the time.
     fn run(&self, pairs: Vec<KeyValue>, ttls: &BTreeMap<i64, i64>) -> Result<Vec<KeyValue>, Error> {
         for namespace in pairs.iter().filter(|pair| self.selection.is_namespace(&pair.key)) {
-            if let Some(since) = self.terminating_since(namespace, "at that moment") {
+            if let Some(since) = self.terminating_since(namespace, "at that restore point") {
                 return Err(Error::WasTerminating(since));
             }
         }
@@ -160,7 +160,7 @@ impl Undo<'_> {
             self.warn_of_absent_namespaces(&client, &difference).await?;
             if self.is_dry_run {
                 let keys = difference.lost.len();
-                let text = format!("Nothing was written. Keys to put back: {keys}");
+                let text = format!("Nothing was written. Keys to restore: {keys}");
                 self.report.line("result", &text, json!({ "keys": keys, "dry_run": true }));
                 return Ok(left_out);
             }
@@ -217,8 +217,8 @@ impl Undo<'_> {
         }
         for name in absent.into_iter().map(shown) {
             self.report.note(&format!(
-                "Warning: the namespace {name} is missing or terminating in the cluster, so Kubernetes cannot use its \
-                 objects. Put it back with --namespace {name}, or create it again."
+                "Warning: the namespace {name} is missing or terminating in the cluster, so Kubernetes \
+                 cannot use its objects. Restore it with --namespace {name}, or recreate it."
             ));
         }
         Ok(())
@@ -230,8 +230,8 @@ impl Undo<'_> {
             Phase::Terminating(since) => return Some(since),
             Phase::Active => {}
             Phase::Unknown => self.report.note(&format!(
-                "Warning: the Namespace is encrypted, or in an unknown encoding. Make sure that it is not terminating \
-                 {when}, or Kubernetes will empty it again."
+                "Warning: the Namespace is encrypted or in an unknown encoding. Make sure that it is not \
+                 terminating {when}, or Kubernetes will delete its objects again."
             )),
         }
         None
@@ -244,9 +244,9 @@ impl Undo<'_> {
             self.report.key(fate, key, None);
         }
         difference.added.iter().for_each(|key| self.report.key("new, stays", key, None));
-        self.report.note(&format!("Keys that are as they were: {}", difference.equal.len()));
+        self.report.note(&format!("Unchanged keys: {}", difference.equal.len()));
         if !self.overwrites && difference.lost.values().any(|(_, revision)| *revision != 0) {
-            self.report.note("To replace the changed keys, too, add --overwrite.");
+            self.report.note("To also replace the changed keys, add --overwrite.");
         }
     }
 }
@@ -310,7 +310,7 @@ async fn put_back(
     let (mut written, mut raced, mut refused) = (0_u64, Vec::new(), Vec::new());
     for mut pairs in stages {
         if !raced.is_empty() || !refused.is_empty() {
-            report.note("The Namespace was not put back, so the other keys were not tried.");
+            report.note("The Namespace was not restored, so the other keys were skipped.");
             break;
         }
         // The keys of a lease come together, and the shortest leases last, so that few end while the command runs.
@@ -337,7 +337,7 @@ async fn put_back(
     for (key, status) in &refused {
         report.key("refused", key, Some(status.message()));
     }
-    report.line("result", &format!("Keys put back: {written}"), json!({ "keys": written, "dry_run": false }));
+    report.line("result", &format!("Keys restored: {written}"), json!({ "keys": written, "dry_run": false }));
     if refused.iter().any(|(_, status)| is_too_large(status)) {
         report.note(TOO_LARGE_HINT);
     }

@@ -61,7 +61,7 @@ fn wait_for_base(backup: &OpenBackup, listed: &Timeline) -> Result<Option<Timeli
     let mut relisted = None;
     for _ in age.map_or(0, |age| age.max(0))..GRACE_SECONDS {
         if relisted.as_ref().unwrap_or(listed).lacks_base() {
-            while_showing("a base that is being written", || thread::park_timeout(Duration::from_secs(1)));
+            while_showing("a full backup in progress", || thread::park_timeout(Duration::from_secs(1)));
             relisted = Some(backup.archive.timeline(listed.number)?);
         }
     }
@@ -80,8 +80,9 @@ impl<'a> TimelineCheck<'a> {
             check.span(span)?;
         }
         for (_, flaw) in choice::setbacks(backup, timeline)? {
-            say(Clock
-                .with(&format!("{flaw}; these moments can be restored by --revision, but not by --time")));
+            say(Clock.with(&format!(
+                "{flaw}; these restore points can be selected by --revision, but not by --time"
+            )));
         }
         Ok(check)
     }
@@ -91,7 +92,7 @@ impl<'a> TimelineCheck<'a> {
         if archive.key_id() != self.backup.archive.key_id() {
             let end = described(&span.end);
             (self.say)(Note.with(&format!(
-                "the moments up to {end} are not encrypted; restore them without the key file"
+                "the restore points up to {end} are not encrypted; restore them without the key file"
             )));
         }
         for base in &span.bases {
@@ -101,7 +102,7 @@ impl<'a> TimelineCheck<'a> {
             };
             match self.unless_pruned(base, error)? {
                 Some(flaw) if bases.is_empty() => self.flaw(base, &flaw),
-                Some(flaw) => self.fault(&format!("{flaw}; a restore uses an earlier base instead")),
+                Some(flaw) => self.fault(&format!("{flaw}; a restore uses an earlier full backup instead")),
                 None => {}
             }
         }
@@ -124,7 +125,7 @@ impl<'a> TimelineCheck<'a> {
         span: &Span,
     ) -> Result<(), backup::Error> {
         let (last, name) =
-            (next.map_or(span.last, |next| next.number), format!("the log after {}", base.name()));
+            (next.map_or(span.last, |next| next.number), format!("the change log after {}", base.name()));
         let replay = while_showing(&name, || archive.replay(base, last, Bounds::NONE, &|| ()))?;
         for number in &replay.bridged {
             if let Err(error) = archive.segment(base.timeline, *number)
@@ -137,9 +138,9 @@ impl<'a> TimelineCheck<'a> {
         replay.broken_by.take().map_or(Ok(()), Err)?;
         let (Some(next), moment) = (next, described(&replay.moment)) else { return Ok(()) };
         if while_showing(&moment, || archive.hash_of(replay))? == archive.recorded_hash(next)? {
-            (self.say)(Passed.with(&format!("the log gives the hash of the server for {moment}")));
+            (self.say)(Passed.with(&format!("the change log matches the server's hash for {moment}")));
         } else {
-            self.fault(&format!("{} and its segments do not give the hash of {}", base.name(), next.name()));
+            self.fault(&format!("{} and its segments do not match the hash of {}", base.name(), next.name()));
         }
         Ok(())
     }
@@ -168,7 +169,7 @@ impl<'a> TimelineCheck<'a> {
                 &hash[..16]
             )));
         } else {
-            self.fault(&format!("the restored store of {moment} has another hash than the backup"));
+            self.fault(&format!("the hash of the store restored to {moment} does not match the backup"));
         }
         Ok(true)
     }
@@ -179,7 +180,7 @@ impl<'a> TimelineCheck<'a> {
         if !self.backup.archive.is_pruned(base)? {
             return Ok(Some(flaw));
         }
-        (self.say)(Note.with(&format!("{} was pruned meanwhile", base.name())));
+        (self.say)(Note.with(&format!("{} was pruned during verification", base.name())));
         self.newest = None;
         Ok(None)
     }

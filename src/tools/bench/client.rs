@@ -194,7 +194,7 @@ impl Answers {
         match trailers.as_ref().and_then(Status::from_header_map).or_else(|| self.status.take()) {
             Some(status) if status.code() == Code::Ok => Ok(None),
             Some(status) => Err(status),
-            None => Err(Status::unknown("the answer has no status")),
+            None => Err(Status::unknown("the response has no status")),
         }
     }
 }
@@ -259,7 +259,7 @@ fn take_message(begun: &mut BytesMut, frame: &mut Bytes) -> Option<Bytes> {
 }
 
 fn not_one_message() -> Status {
-    Status::internal("the answer is not one whole message")
+    Status::internal("the response is not a single complete message")
 }
 
 fn unavailable(error: impl std::fmt::Display) -> Status {

@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use super::cases::RANGE;
 use super::connections::LoadedServers;
 use super::{seconds, whole_seconds};
+use crate::tools::help_text::examples;
 use crate::tools::output::OutputArguments;
 use crate::wire::etcdserverpb as pb;
 use caller::KubeCaller;
@@ -41,13 +42,13 @@ const FILL_CLIENTS: u64 = 64;
 /// The size of a large cluster, by its nodes.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Profile {
-    /// 150,000 pods, 1,000 writes and 3 MB a second, a store of 4 GB.
+    /// 150,000 pods, 1,000 writes/s, 3 MB/s, 4 GB store.
     #[value(name = "5000")]
     Small,
-    /// 500,000 pods, 5,600 writes and 15 MB a second, a store of 17 GB.
+    /// 500,000 pods, 5,600 writes/s, 15 MB/s, 17 GB store.
     #[value(name = "30000")]
     Medium,
-    /// 900,000 pods, 15,000 writes and 32 MB a second, a store of 35 GB.
+    /// 900,000 pods, 15,000 writes/s, 32 MB/s, 35 GB store.
     #[value(name = "100000")]
     Large,
 }
@@ -57,62 +58,64 @@ fn by_profile([small, medium, large]: [&'static str; 3]) -> [(&'static str, &'st
     [("profile", "5000", small), ("profile", "30000", medium), ("profile", "100000", large)]
 }
 
-/// Drives a server like the control plane of a Kubernetes cluster.
+/// Benchmark a server with a synthetic Kubernetes control plane load.
 ///
-/// The run has four phases. The fill phase creates the pods. The start phase lists and watches every resource, as an
-/// API server does. The steady phase runs the cluster. The restart phase drops all connections and starts the API
-/// server again.
+/// A run has four phases. The fill phase creates the pods. The start phase lists and watches every resource, as an
+/// API server does. The steady phase simulates normal operation. The restart phase drops all connections and
+/// simulates an API server restart.
 ///
-/// With --profile, the fill phase also creates the events of one TTL, and is left out if the store has the pods. Each
-/// new pod replaces the oldest. Lists use RangeStream if the server has it, and keys are listed every minute. Events
-/// are not listed, because API servers do not cache them. There is no restart phase.
+/// With --profile, the fill phase also creates one TTL's worth of events, and is skipped if the pods already exist.
+/// Each new pod replaces the oldest. Lists use RangeStream if the server supports it, and keys are listed every
+/// minute. Events are not listed, because API servers do not cache them. There is no restart phase.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "decklog bench kube", args_override_self = true)]
+#[command(after_help = examples(&["decklog bench kube --nodes 500 --seconds 60 --endpoints test-host:2379"]))]
 pub struct KubeOptions {
-    /// Run although the store has keys of other programs. They may be overwritten or deleted, and lose their history.
-    /// This also saves the time to read all keys first.
+    /// Run even if the store contains other applications' keys, which may be overwritten or deleted and lose their
+    /// history. Also skips the initial scan of all keys.
     #[arg(long)]
     pub allow_foreign_keys: bool,
-    /// Nodes of a large cluster. Sets the defaults of the other options. The server's quota must fit the store.
+    /// Preset for a cluster with this many nodes. Sets defaults for the other options. The store must fit within
+    /// the server's quota.
     #[arg(long)]
     pub profile: Option<Profile>,
-    /// Nodes of the cluster. Each renews its Lease object every 10 seconds.
+    /// Number of nodes. Each renews its Lease object every 10 seconds.
     #[arg(long, default_value_t = 1000, default_value_ifs = by_profile(["5000", "30000", "100000"]))]
     pub nodes: u64,
-    /// Pods that exist before the steady phase.
+    /// Number of pods created before the steady phase.
     #[arg(long, default_value_t = 10_000, default_value_ifs = by_profile(["150000", "500000", "900000"]))]
     pub objects: u64,
-    /// Size of a pod in bytes.
+    /// Pod size in bytes.
     #[arg(long, default_value_t = 2000, default_value_ifs = by_profile(["10000"; 3]))]
     pub object_size: usize,
-    /// Pods created per second. Each is bound, changed and deleted, and has five events.
+    /// Pods created per second. Each is bound, updated and deleted, and generates five events.
     #[arg(long, default_value_t = 5.0, default_value_ifs = by_profile(["50", "250", "500"]))]
     pub churn: f64,
     /// Seconds until an event expires.
     #[arg(long, value_parser = whole_seconds, default_value_t = 3600)]
     pub event_ttl: u32,
-    /// Seconds between two compactions, and the history that they keep. 0 for no compactions.
+    /// Compaction interval and history retention in seconds. 0 disables compaction.
     #[arg(long, value_parser = whole_seconds, default_value_t = 0, default_value_ifs = by_profile(["300"; 3]))]
     pub compaction_interval: u32,
     /// Watch without listing the objects first.
     #[arg(long)]
     pub no_lists: bool,
-    /// Watches of each busy resource: leases, nodes, pods, events.
+    /// Number of watches per busy resource (leases, nodes, pods and events).
     #[arg(long, default_value_t = 1)]
     pub informers: usize,
-    /// Objects in a page of a list.
+    /// Number of objects per list page.
     #[arg(long, default_value_t = 10_000)]
     pub page: i64,
-    /// Seconds of the steady phase.
+    /// Duration of the steady phase in seconds.
     #[arg(long, value_parser = seconds, default_value_t = 30.0, default_value_ifs = by_profile(["1320"; 3]))]
     pub seconds: f64,
-    /// Seconds of load before the steady phase is measured.
+    /// Warm-up duration in seconds before the steady phase is measured.
     #[arg(long, value_parser = seconds, default_value_t = 5.0, default_value_ifs = by_profile(["15"; 3]))]
     pub warm_up: f64,
-    /// Process id of a server. The CPU time, context switches, memory and written bytes of all servers are reported.
+    /// Server process ID, for reporting CPU time, context switches, memory and bytes written. May be repeated.
     #[arg(long = "pid")]
     pub pids: Vec<u32>,
-    /// The same as -w json.
+    /// Same as -w json.
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]

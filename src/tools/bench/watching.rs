@@ -24,10 +24,10 @@ const SLOW_WINDOW_BYTES: u32 = 1 << 20;
 /// Options that let the watchers of watch-fanout and watch-keys fall behind.
 #[derive(Clone, Copy, clap::Args)]
 pub(super) struct WatcherLag {
-    /// Puts whose events may be missing. Up to this number, writers do not wait for the watchers.
+    /// Number of puts by which writers may run ahead of watchers.
     #[arg(long, default_value_t = 0)]
     ahead: u32,
-    /// Responses that a watch stream reads per second at most. etcd's Go client is much slower than this tool.
+    /// Maximum responses read per second on each watch stream. etcd's Go client is much slower than this tool.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     read_rate: Option<u32>,
 }
@@ -93,7 +93,7 @@ async fn watch(mut client: Client, creates: Vec<Bytes>) -> Result<Answers, Statu
     let messages = tokio_stream::iter(creates).chain(tokio_stream::pending());
     let mut events = client.stream(cases::WATCH, messages).await?;
     for _ in 0..watchers {
-        events.message().await?.ok_or_else(|| Status::unknown("the watch ended at once"))?;
+        events.message().await?.ok_or_else(|| Status::unknown("the watch ended immediately"))?;
     }
     Ok(events)
 }

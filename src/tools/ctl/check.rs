@@ -13,6 +13,7 @@ use super::printer::print;
 use super::{Context, input};
 use crate::net::HttpConnection;
 use crate::net::client::EtcdClient;
+use crate::tools::help_text::examples;
 use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
@@ -32,17 +33,19 @@ const MAX_METRICS_BYTES: usize = 64 << 20;
 
 #[derive(Subcommand)]
 pub(super) enum CheckVerb {
-    /// Write for a minute, and judge throughput and latency.
+    /// Check throughput and latency with a one-minute write load.
+    #[command(after_help = examples(&["etcdctl check perf --load m"]))]
     Perf {
-        /// Prefix of the keys. They are deleted afterwards.
+        /// Prefix for the test keys, which are deleted afterwards.
         #[arg(long, default_value = "/etcdctl-check-perf/")]
         prefix: String,
         #[command(flatten)]
         flags: CheckFlags,
     },
-    /// Write many keys, and print the memory that the first endpoint needs for them.
+    /// Write test keys and report their memory usage on the first endpoint.
+    #[command(after_help = examples(&["etcdctl check datascale --load s"]))]
     Datascale {
-        /// Prefix of the keys. They are deleted afterwards.
+        /// Prefix for the test keys, which are deleted afterwards.
         #[arg(long, default_value = "/etcdctl-check-datascale/")]
         prefix: String,
         #[command(flatten)]
@@ -52,13 +55,13 @@ pub(super) enum CheckVerb {
 
 #[derive(Args)]
 pub(super) struct CheckFlags {
-    /// s, m, l or xl.
+    /// Workload size: s, m, l or xl.
     #[arg(long, default_value = "s")]
     load: String,
-    /// Compact the whole history afterwards.
+    /// Compact all history after the test.
     #[arg(long)]
     auto_compact: bool,
-    /// Defragment the endpoints afterwards.
+    /// Defragment the endpoints after the test.
     #[arg(long)]
     auto_defrag: bool,
 }

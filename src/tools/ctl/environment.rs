@@ -27,7 +27,7 @@ pub(super) fn check(matches: &ArgMatches) -> CtlResult {
             {
                 let flag = flag.get_long().unwrap_or_default();
                 let text = "conflicting environment variable is shadowed by corresponding command-line flag";
-                return Err(Exit::new(FAILED, format!("{text}: unset {variable}, or leave out --{flag}")));
+                return Err(Exit::new(FAILED, format!("{text}: unset {variable}, or omit --{flag}")));
             }
         } else if name != "API"
             && !OTHERS.iter().any(|(id, command)| is_it(id) && matches.subcommand_name() == Some(command))

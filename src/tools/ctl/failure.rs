@@ -106,7 +106,7 @@ impl From<Error> for Exit {
 
 impl From<prost::DecodeError> for Exit {
     fn from(error: prost::DecodeError) -> Self {
-        Self::new(FAILED, format!("the server has sent an invalid response: {error}"))
+        Self::new(FAILED, format!("the server sent an invalid response: {error}"))
     }
 }
 

@@ -33,62 +33,62 @@ pub(super) struct GetFlags {
     words: Vec<OsString>,
     #[command(flatten)]
     range: RangeChoice,
-    /// l for a linearizable read, s for a serializable one, which may be stale.
+    /// Read consistency: l (linearizable) or s (serializable, may be stale).
     #[arg(long, default_value = "l")]
     consistency: String,
-    /// ASCEND or DESCEND.
+    /// Sort order: ASCEND or DESCEND.
     #[arg(long)]
     order: Option<String>,
-    /// KEY, VALUE, VERSION, CREATE or MODIFY.
+    /// Sort field: KEY, VALUE, VERSION, CREATE or MODIFY.
     #[arg(long, value_name = "FIELD")]
     sort_by: Option<String>,
-    /// Largest number of keys. 0 for all.
+    /// Maximum number of keys. 0 means no limit.
     #[arg(long, default_value_t = 0)]
     limit: i64,
-    /// Revision to read. 0 for the latest.
+    /// Revision to read. 0 means the latest.
     #[arg(long, default_value_t = 0)]
     rev: i64,
-    /// Leave out the values.
+    /// Return only the keys.
     #[arg(long)]
     keys_only: bool,
-    /// Only count the keys. Needs -w fields.
+    /// Return only the key count. Requires -w fields.
     #[arg(long)]
     count_only: bool,
-    /// Leave out the keys. Needs -w simple.
+    /// Print only the values. Requires -w simple.
     #[arg(long)]
     print_value_only: bool,
-    /// Leave out keys created before this revision.
+    /// Omit keys created before this revision.
     #[arg(long, default_value_t = 0, value_name = "REV")]
     min_create_rev: i64,
-    /// Leave out keys created after this revision.
+    /// Omit keys created after this revision.
     #[arg(long, default_value_t = 0, value_name = "REV")]
     max_create_rev: i64,
-    /// Leave out keys last changed before this revision.
+    /// Omit keys last modified before this revision.
     #[arg(long, default_value_t = 0, value_name = "REV")]
     min_mod_rev: i64,
-    /// Leave out keys last changed after this revision.
+    /// Omit keys last modified after this revision.
     #[arg(long, default_value_t = 0, value_name = "REV")]
     max_mod_rev: i64,
-    /// Let the server send the keys in parts.
+    /// Stream the result in chunks.
     #[arg(long)]
     stream: bool,
 }
 
 #[derive(Args)]
 pub(super) struct PutFlags {
-    /// Write -- before a value that begins with a dash.
+    /// Key and value. Use -- before a value that starts with a dash.
     #[arg(value_name = "KEY [VALUE]")]
     words: Vec<OsString>,
-    /// Lease of the key, in hexadecimal.
+    /// Hexadecimal ID of the lease to attach to the key.
     #[arg(long, default_value = "0", value_name = "ID")]
     lease: String,
-    /// Print the pair that is replaced.
+    /// Print the previous key-value pair.
     #[arg(long)]
     prev_kv: bool,
-    /// Keep the value of the key.
+    /// Keep the key's current value.
     #[arg(long)]
     ignore_value: bool,
-    /// Keep the lease of the key.
+    /// Keep the key's current lease.
     #[arg(long)]
     ignore_lease: bool,
 }
@@ -99,10 +99,10 @@ pub(super) struct DelFlags {
     words: Vec<OsString>,
     #[command(flatten)]
     choice: RangeChoice,
-    /// Print the deleted pairs.
+    /// Print the deleted key-value pairs.
     #[arg(long)]
     prev_kv: bool,
-    /// Delete from KEY to END without a pause of two seconds.
+    /// Delete from KEY to END without the two-second delay.
     #[arg(long)]
     range: bool,
 }
@@ -111,17 +111,17 @@ pub(super) struct DelFlags {
 pub(super) struct CompactionFlags {
     #[arg(value_name = "REVISION")]
     words: Vec<String>,
-    /// Wait until the old revisions have left the store.
+    /// Wait until the old revisions are physically removed.
     #[arg(long)]
     physical: bool,
 }
 
 #[derive(Args)]
 pub(super) struct RangeChoice {
-    /// All keys that begin with KEY.
+    /// Match all keys with the prefix KEY.
     #[arg(long)]
     pub(super) prefix: bool,
-    /// KEY and all keys after it.
+    /// Match all keys greater than or equal to KEY.
     #[arg(long)]
     pub(super) from_key: bool,
 }
@@ -285,7 +285,7 @@ impl PutFlags {
     pub(super) async fn run(self, context: &Context) -> CtlResult {
         let request = self.request(|| {
             if io::stdin().is_terminal() {
-                terminal::hint("type the value, and end it with Ctrl-D");
+                terminal::hint("type the value, then press Ctrl-D");
             }
             let mut value = Vec::new();
             io::stdin().read_to_end(&mut value).is_ok_and(|bytes| bytes > 0).then_some(value)
@@ -310,7 +310,7 @@ impl DelFlags {
         let (key, range_end) = self.choice.of_words("del", &self.words)?;
         if self.words.len() == 2 && !self.range {
             terminal::print_error(&format!(
-                "Warning: the keys from {} up to {} are deleted in two seconds; --range skips this pause",
+                "Warning: the keys from {} up to {} will be deleted in two seconds; --range skips this delay",
                 go::quote(&key),
                 go::quote(&range_end)
             ));

@@ -11,6 +11,7 @@ use super::json::{self, GoJson};
 use super::printer::{Forms, OutputFormat, Printer, print};
 use crate::client_error::ClientError;
 use crate::net::client::{self, EtcdClient};
+use crate::tools::help_text::examples;
 use crate::tools::{go, terminal};
 use crate::wire::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest,
@@ -23,30 +24,35 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(Subcommand)]
 pub(super) enum LeaseVerb {
     /// Create a lease.
+    #[command(after_help = examples(&["etcdctl lease grant 60"]))]
     Grant {
         #[arg(value_name = "SECONDS")]
         words: Vec<String>,
     },
-    /// End a lease, and delete its keys.
+    /// Revoke a lease and delete its keys.
+    #[command(after_help = examples(&["etcdctl lease revoke 694d77aa9e38260f"]))]
     Revoke {
         #[arg(value_name = "ID")]
         words: Vec<String>,
     },
-    /// Print the remaining time of a lease.
+    /// Show a lease's remaining TTL.
+    #[command(after_help = examples(&["etcdctl lease timetolive 694d77aa9e38260f --keys"]))]
     Timetolive {
         #[arg(value_name = "ID")]
         words: Vec<String>,
-        /// Also print its keys.
+        /// Also list the attached keys.
         #[arg(long)]
         keys: bool,
     },
-    /// List the leases.
+    /// List all leases.
+    #[command(after_help = examples(&["etcdctl lease list"]))]
     List,
-    /// Renew a lease until it ends.
+    /// Keep a lease alive by renewing it continuously.
+    #[command(after_help = examples(&["etcdctl lease keep-alive 694d77aa9e38260f"]))]
     KeepAlive {
         #[arg(value_name = "ID")]
         words: Vec<String>,
-        /// Renew it only once.
+        /// Renew the lease once and exit.
         #[arg(long)]
         once: bool,
     },

@@ -28,10 +28,11 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(super) struct LockFlags {
-    /// The command gets ETCD_LOCK_KEY and ETCD_LOCK_REV. Write -- before a command with flags.
+    /// Lock name and optional command, which runs with ETCD_LOCK_KEY and ETCD_LOCK_REV set. Use -- before a command
+    /// that has flags.
     #[arg(value_name = "NAME [COMMAND]")]
     words: Vec<OsString>,
-    /// Seconds after which the lock of a dead holder is released.
+    /// Seconds until the lock is released if its holder dies.
     #[arg(long, default_value_t = 10)]
     ttl: i64,
 }
@@ -40,7 +41,7 @@ pub(super) struct LockFlags {
 pub(super) struct ElectFlags {
     #[arg(value_name = "NAME [PROPOSAL]")]
     words: Vec<OsString>,
-    /// Only print each leader.
+    /// Observe the election and print each leader.
     #[arg(short, long)]
     listen: bool,
 }
@@ -77,7 +78,7 @@ impl LockFlags {
             let mut done = pin!(watch::execute(command, &variables));
             tokio::select! {
                 done = &mut done => return done,
-                () = expiry => tracing::warn!("the lock is lost, but the command is still running"),
+                () = expiry => tracing::warn!("the lock was lost, but the command is still running"),
             }
             done.await
         };

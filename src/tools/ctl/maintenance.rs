@@ -14,6 +14,7 @@ use super::{Context, logged_in};
 use crate::client_error::ClientError;
 use crate::net::client::{EtcdClient, NamedMessage, UnaryCall};
 use crate::net::tls::TlsArguments;
+use crate::tools::help_text::examples;
 use crate::tools::{go, snapshot, table, terminal};
 use crate::wire::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcdserverpb::{
@@ -44,20 +45,23 @@ const STATUS_HEADS: [&str; 16] = [
 pub(super) struct EndpointFlags {
     #[command(subcommand)]
     verb: EndpointVerb,
-    /// Ask all members, at their client URLs.
+    /// Query all members at their advertised client URLs.
     #[arg(long, global = true, env = TlsArguments::variable("ETCDCTL_CLUSTER"))]
     cluster: bool,
 }
 
 #[derive(Subcommand)]
 enum EndpointVerb {
-    /// Check that each endpoint serves a linearizable read, and has no alarm.
+    /// Check that each endpoint serves linearizable reads and has no alarms.
+    #[command(after_help = examples(&["etcdctl endpoint health --cluster"]))]
     Health,
-    /// Print version, size and raft state of each endpoint.
+    /// Show each endpoint's version, size and raft state.
+    #[command(after_help = examples(&["etcdctl endpoint status --cluster -w table"]))]
     Status,
     /// Print the hash of each endpoint's history.
+    #[command(after_help = examples(&["etcdctl endpoint hashkv --cluster"]))]
     Hashkv {
-        /// Last revision to hash. 0 for the latest.
+        /// Last revision to hash. 0 means the latest.
         #[arg(long, default_value_t = 0)]
         rev: i64,
     },
@@ -65,19 +69,21 @@ enum EndpointVerb {
 
 #[derive(Args)]
 pub(super) struct EndpointChoice {
-    /// Use all members, one after another.
+    /// Defragment all members, one at a time.
     #[arg(long)]
     cluster: bool,
 }
 
 #[derive(Subcommand)]
 pub(super) enum AlarmVerb {
-    /// List the alarms.
+    /// List active alarms.
+    #[command(after_help = examples(&["etcdctl alarm list"]))]
     List {
         #[arg(hide = true)]
         words: Vec<String>,
     },
     /// Clear all alarms.
+    #[command(after_help = examples(&["etcdctl alarm disarm"]))]
     Disarm {
         #[arg(hide = true)]
         words: Vec<String>,
@@ -86,14 +92,15 @@ pub(super) enum AlarmVerb {
 
 #[derive(Subcommand)]
 pub(super) enum SnapshotVerb {
-    /// Save the state of one endpoint to a file.
+    /// Save a snapshot of one endpoint to a file.
+    #[command(after_help = examples(&["etcdctl snapshot save snapshot.db"]))]
     Save {
         #[arg(value_name = "FILE")]
         words: Vec<PathBuf>,
     },
-    /// The same as "etcdutl snapshot status".
+    /// Same as "etcdutl snapshot status".
     Status,
-    /// The same as "etcdutl snapshot restore".
+    /// Same as "etcdutl snapshot restore".
     Restore,
 }
 

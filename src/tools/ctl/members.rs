@@ -9,6 +9,7 @@ use super::{Context, json, keys};
 use crate::config::{Url, UrlError};
 use crate::net::client::{Error, NamedMessage};
 use crate::tools::go;
+use crate::tools::help_text::examples;
 use crate::wire::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::wire::etcdserverpb::{
     DowngradeRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
@@ -17,38 +18,45 @@ use crate::wire::etcdserverpb::{
 
 #[derive(Subcommand)]
 pub(super) enum MemberVerb {
-    /// Add a member, and print the settings for its start.
+    /// Add a member and print its startup settings.
+    #[command(after_help = examples(&["etcdctl member add db-3 --peer-urls http://db-3:2380 --learner"]))]
     Add {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
-        /// Its peer URLs, separated by commas.
+        /// Comma-separated peer URLs of the new member.
         #[arg(long, value_name = "URLS")]
         peer_urls: Option<String>,
-        /// Add it without a vote.
+        /// Add the member as a non-voting learner.
         #[arg(long)]
         learner: bool,
     },
     /// Remove a member.
+    #[command(after_help = examples(&["etcdctl member remove 8e9e05c52164694d"]))]
     Remove {
         #[arg(value_name = "ID")]
         words: Vec<String>,
     },
-    /// Change the peer URLs of a member.
+    /// Update a member's peer URLs.
+    #[command(after_help = examples(&[
+        "etcdctl member update 8e9e05c52164694d --peer-urls http://db-3:2380",
+    ]))]
     Update {
         #[arg(value_name = "ID")]
         words: Vec<String>,
-        /// Its peer URLs, separated by commas.
+        /// Comma-separated new peer URLs.
         #[arg(long, value_name = "URLS")]
         peer_urls: Option<String>,
     },
-    /// Give a learner its vote.
+    /// Promote a learner to a voting member.
+    #[command(after_help = examples(&["etcdctl member promote 8e9e05c52164694d"]))]
     Promote {
         #[arg(value_name = "ID")]
         words: Vec<String>,
     },
-    /// List the members.
+    /// List all members.
+    #[command(after_help = examples(&["etcdctl member list -w table"]))]
     List {
-        /// l for a linearizable read, s for one that also works without a majority.
+        /// Read consistency: l (linearizable) or s (serializable, works without quorum).
         #[arg(long, default_value = "l")]
         consistency: String,
     },
@@ -56,24 +64,27 @@ pub(super) enum MemberVerb {
 
 #[derive(Args)]
 pub(super) struct MoveLeaderFlags {
-    /// The endpoints must include the present leader.
+    /// ID of the new leader. The endpoints must include the current leader.
     #[arg(value_name = "ID")]
     words: Vec<String>,
 }
 
 #[derive(Subcommand)]
 pub(super) enum DowngradeVerb {
-    /// Check whether the cluster can go back to a version.
+    /// Check whether the cluster can be downgraded to a version.
+    #[command(after_help = examples(&["etcdctl downgrade validate 3.6"]))]
     Validate {
         #[arg(value_name = "VERSION")]
         words: Vec<String>,
     },
-    /// Begin a downgrade.
+    /// Start a downgrade.
+    #[command(after_help = examples(&["etcdctl downgrade enable 3.6"]))]
     Enable {
         #[arg(value_name = "VERSION")]
         words: Vec<String>,
     },
-    /// End a downgrade that has begun.
+    /// Cancel a downgrade in progress.
+    #[command(after_help = examples(&["etcdctl downgrade cancel"]))]
     Cancel,
 }
 

@@ -27,40 +27,40 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub(super) struct MirrorFlags {
-    /// An endpoint of the other cluster. The number of copied changes is printed every 30 s.
+    /// Endpoint of the destination cluster. The number of mirrored changes is printed every 30 seconds.
     #[arg(value_name = "DESTINATION")]
     words: Vec<String>,
-    /// Copy only the keys that begin with this.
+    /// Mirror only keys with this prefix.
     #[arg(long)]
     prefix: Option<OsString>,
-    /// Replace the prefix with this one.
+    /// Replace the source prefix with this one at the destination.
     #[arg(long, value_name = "PREFIX")]
     dest_prefix: Option<OsString>,
-    /// Remove the prefix.
+    /// Strip the source prefix at the destination.
     #[arg(long)]
     no_dest_prefix: bool,
-    /// Copy only the changes from this revision on.
+    /// Mirror only changes starting at this revision.
     #[arg(long, default_value_t = 0)]
     rev: i64,
-    /// Most changes in one transaction at the destination.
+    /// Maximum number of operations per transaction at the destination.
     #[arg(long, default_value_t = 128, value_name = "COUNT")]
     max_txn_ops: usize,
-    /// As --cacert, for the destination.
+    /// CA bundle for verifying the destination's certificates.
     #[arg(long, value_name = "FILE")]
     dest_cacert: Option<PathBuf>,
-    /// As --cert, for the destination.
+    /// Client certificate for the destination.
     #[arg(long, value_name = "FILE", requires = "dest_key")]
     dest_cert: Option<PathBuf>,
-    /// As --key, for the destination.
+    /// Private key for --dest-cert.
     #[arg(long, value_name = "FILE", requires = "dest_cert")]
     dest_key: Option<PathBuf>,
-    /// As --insecure-transport, for the destination.
+    /// Like --insecure-transport, but for the destination.
     #[arg(long, action = ArgAction::Set, default_value = "true")]
     dest_insecure_transport: bool,
-    /// As --user, for the destination.
+    /// User name for the destination.
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     dest_user: Option<String>,
-    /// As --password, for the destination.
+    /// Password for --dest-user.
     #[arg(long, value_name = "PASSWORD")]
     dest_password: Option<String>,
 }

@@ -11,6 +11,7 @@ use super::keys::{RangeChoice, ZERO, bytes_of, prefix_range};
 use super::printer::Printer;
 use super::users::confirm;
 use crate::net::client::EtcdClient;
+use crate::tools::help_text::examples;
 use crate::tools::{go, terminal};
 use crate::wire::authpb::Permission;
 use crate::wire::authpb::permission::Type;
@@ -19,33 +20,39 @@ use crate::wire::etcdserverpb as pb;
 #[derive(Subcommand)]
 pub(super) enum RoleVerb {
     /// Add a role.
+    #[command(after_help = examples(&["etcdctl role add app"]))]
     Add {
         #[arg(value_name = "ROLE")]
         words: Vec<String>,
     },
     /// Delete a role.
+    #[command(after_help = examples(&["etcdctl role delete app"]))]
     Delete {
         #[arg(value_name = "ROLE")]
         words: Vec<String>,
     },
-    /// Print the permissions of a role.
+    /// Show a role's permissions.
+    #[command(after_help = examples(&["etcdctl role get app"]))]
     Get {
         #[arg(value_name = "ROLE")]
         words: Vec<String>,
     },
-    /// List the roles.
+    /// List all roles.
+    #[command(after_help = examples(&["etcdctl role list"]))]
     List {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Let a role read or write keys.
+    /// Grant a role permission to read or write keys.
+    #[command(after_help = examples(&["etcdctl role grant-permission app readwrite /app/ --prefix"]))]
     GrantPermission {
         #[arg(value_name = "ROLE read|write|readwrite KEY [END]")]
         words: Vec<OsString>,
         #[command(flatten)]
         range: RangeChoice,
     },
-    /// Take a permission from a role.
+    /// Revoke a permission from a role.
+    #[command(after_help = examples(&["etcdctl role revoke-permission app /app/ --prefix"]))]
     RevokePermission {
         #[arg(value_name = "ROLE KEY [END]")]
         words: Vec<OsString>,
@@ -103,9 +110,7 @@ async fn grant(words: &[OsString], range: &RangeChoice, context: &Context) -> Ct
     let perm_type = perm_type.ok_or_else(|| Exit::usage(format!("invalid permission type: {kind}")))?.into();
     let (key, range_end) = range_of(range, key, more.first())?;
     if key.ends_with(b"*") {
-        terminal::hint(
-            "* is no wildcard here; to grant all keys with a prefix, leave it out, and use --prefix",
-        );
+        terminal::hint("* is not a wildcard here; to grant access to a prefix, omit the * and use --prefix");
     }
     let line = format!("Role {name} updated");
     let request =

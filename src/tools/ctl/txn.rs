@@ -15,8 +15,8 @@ use crate::wire::etcdserverpb::request_op::Request;
 use crate::wire::etcdserverpb::response_op::Response;
 use crate::wire::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse};
 
-pub(super) const HELP: &str = r#"The input has three parts, each ended by an empty line:
-comparisons, operations for their success, and operations for their failure.
+pub(super) const HELP: &str = r#"The input has three parts, each followed by an empty line:
+comparisons, operations to run on success, and operations to run on failure.
 
   mod("key") = "0"
 
@@ -24,16 +24,20 @@ comparisons, operations for their success, and operations for their failure.
 
   get key
 
-A comparison reads value, version, create, mod or lease, and uses =, !=, < or >."#;
+A comparison tests value, version, create, mod or lease with =, !=, < or >.
 
-const CUT_OFF: &str = "nothing was sent, because the input ends early. Each of its three parts (comparisons, operations \
-                       for success, operations for failure) must end with an empty line";
+Examples:
+  etcdctl txn --interactive
+  etcdctl txn < transaction.txt"#;
+
+const CUT_OFF: &str = "nothing was sent, because the input is incomplete. Each of its three parts \
+                       (comparisons, success operations, failure operations) must end with an empty line";
 
 #[derive(Args)]
 pub(super) struct TxnFlags {
     #[arg(hide = true)]
     words: Vec<String>,
-    /// Ask for each part.
+    /// Prompt for each part of the transaction.
     #[arg(short, long)]
     interactive: bool,
 }

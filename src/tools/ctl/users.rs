@@ -7,23 +7,27 @@ use super::printer::{Printer, print};
 use super::{Context, roles};
 use crate::client_error::ClientError;
 use crate::net::client::NamedMessage;
+use crate::tools::help_text::examples;
 use crate::tools::terminal;
 use crate::wire::authpb::UserAddOptions;
 use crate::wire::etcdserverpb::{self as pb, ResponseHeader};
 
 #[derive(Subcommand)]
 pub(super) enum AuthVerb {
-    /// Require a user for each request. The user root must exist.
+    /// Enable authentication. The root user must exist.
+    #[command(after_help = examples(&["etcdctl auth enable"]))]
     Enable {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Allow all requests again.
+    /// Disable authentication.
+    #[command(after_help = examples(&["etcdctl auth disable --user root"]))]
     Disable {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Print whether authentication is on.
+    /// Show whether authentication is enabled.
+    #[command(after_help = examples(&["etcdctl auth status"]))]
     Status {
         #[arg(hide = true)]
         words: Vec<String>,
@@ -33,51 +37,58 @@ pub(super) enum AuthVerb {
 #[derive(Subcommand)]
 pub(super) enum UserVerb {
     /// Add a user.
+    #[command(after_help = examples(&["etcdctl user add alice"]))]
     Add {
         #[arg(value_name = "NAME[:PASSWORD]")]
         words: Vec<String>,
-        /// Set this to false to read the password once, without a prompt.
+        /// Set to false to read the password from standard input without prompting.
         #[arg(long, action = ArgAction::Set, default_value = "true")]
         interactive: bool,
-        /// The password.
+        /// Password for the new user.
         #[arg(long, value_name = "PASSWORD")]
         new_user_password: Option<String>,
-        /// The user has only a certificate.
+        /// Create a user that authenticates only with a client certificate.
         #[arg(long)]
         no_password: bool,
     },
     /// Delete a user.
+    #[command(after_help = examples(&["etcdctl user delete alice"]))]
     Delete {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
     },
-    /// Print the roles of a user.
+    /// Show a user's roles.
+    #[command(after_help = examples(&["etcdctl user get alice --detail"]))]
     Get {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
-        /// Also print their permissions.
+        /// Also show each role's permissions.
         #[arg(long)]
         detail: bool,
     },
-    /// List the users.
+    /// List all users.
+    #[command(after_help = examples(&["etcdctl user list"]))]
     List {
         #[arg(hide = true)]
         words: Vec<String>,
     },
-    /// Change the password of a user.
+    /// Change a user's password.
+    #[command(after_help = examples(&["etcdctl user passwd alice"]))]
     Passwd {
         #[arg(value_name = "NAME")]
         words: Vec<String>,
-        /// Set this to false to read the password once, without a prompt.
+        /// Set to false to read the password from standard input without prompting.
         #[arg(long, action = ArgAction::Set, default_value = "true")]
         interactive: bool,
     },
-    /// Give a user a role.
+    /// Grant a role to a user.
+    #[command(after_help = examples(&["etcdctl user grant-role alice app"]))]
     GrantRole {
         #[arg(value_name = "NAME ROLE")]
         words: Vec<String>,
     },
-    /// Take a role from a user.
+    /// Revoke a role from a user.
+    #[command(after_help = examples(&["etcdctl user revoke-role alice app"]))]
     RevokeRole {
         #[arg(value_name = "NAME ROLE")]
         words: Vec<String>,
@@ -135,7 +146,7 @@ impl UserVerb {
                     (None, Some((name, password))) => {
                         if password.is_empty() {
                             terminal::print_error(
-                                "Warning: the password is empty; for a user with only a certificate, use --no-password",
+                                "Warning: the password is empty; for a certificate-only user, use --no-password",
                             );
                         }
                         (name, password.to_owned())
@@ -229,7 +240,7 @@ fn read_word() -> CtlResult<String> {
         || Exit::usage("empty password").with_cause("the first line of standard input has no password");
     let password = words.next().ok_or_else(missing)?.to_owned();
     if words.next().is_some() {
-        terminal::print_error("Warning: the password is only the first word of the input");
+        terminal::print_error("Warning: only the first word of the input is used as the password");
     }
     Ok(password)
 }

@@ -24,25 +24,26 @@ const BAD_COUNT: &str = "bad number of arguments";
 
 #[derive(Parser)]
 pub(super) struct WatchFlags {
-    /// ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END may replace these.
+    /// Key or range to watch. Can also be set with ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END.
     #[arg(value_name = "KEY [END]")]
     words: Vec<OsString>,
-    /// Runs for each event, with ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE.
+    /// Command to run for each event, with ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and
+    /// ETCD_WATCH_VALUE set.
     #[arg(last = true)]
     command: Vec<OsString>,
-    /// Read the commands "watch" and "progress" from standard input.
+    /// Read "watch" and "progress" commands from standard input.
     #[arg(short, long)]
     interactive: bool,
-    /// All keys that begin with KEY.
+    /// Watch all keys with the prefix KEY.
     #[arg(long)]
     prefix: bool,
-    /// First revision to print. 0 for the next one.
+    /// Revision to start from. 0 means the next revision.
     #[arg(long, default_value_t = 0)]
     rev: i64,
-    /// Also print the pair before each change.
+    /// Also print the previous key-value pair for each event.
     #[arg(long)]
     prev_kv: bool,
-    /// Let the server report its revision when nothing changes.
+    /// Request periodic progress notifications while there are no events.
     #[arg(long)]
     progress_notify: bool,
 }

@@ -57,7 +57,7 @@ impl ResumingWatch {
             let create = request(RequestUnion::CreateRequest(self.request.clone()));
             let mut responses = self.client.open(create, progress_requests).await?;
             let first =
-                responses.next().await?.ok_or_else(|| Exit::new(FAILED, "the server has ended the watch"))?;
+                responses.next().await?.ok_or_else(|| Exit::new(FAILED, "the server closed the watch"))?;
             if !first.canceled {
                 if self.request.start_revision == 0 {
                     self.request.start_revision = first.header.unwrap_or_default().revision + 1;

@@ -5,22 +5,25 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::config::parse_duration;
+use crate::net::tls::TlsArguments;
+use crate::tools::help_text::examples;
 
-/// Reads and writes keys with the v2 API. The server needs --enable-v2.
+/// Read and write keys with the v2 API. The server must run with --enable-v2.
 #[derive(Parser)]
 #[command(name = "etcdctl", no_binary_name = true, args_override_self = true)]
+#[command(after_help = examples(&["ETCDCTL_API=2 etcdctl get /app/mode"]))]
 pub(super) struct V2Arguments {
     /// Print each request as a curl command.
     #[arg(long)]
     pub debug: bool,
-    /// Use the given endpoints, not those that the members advertise.
-    #[arg(long)]
+    /// Use only the specified endpoints instead of the members' advertised URLs.
+    #[arg(long, help_heading = TlsArguments::HELP_HEADING)]
     pub no_sync: bool,
-    /// Format of the output.
+    /// Output format.
     #[arg(long, short, value_enum, default_value = "simple")]
     pub output: V2Format,
-    /// URLs of members, separated by commas. Default: http://127.0.0.1:2379,http://127.0.0.1:4001
-    #[arg(long)]
+    /// Comma-separated endpoints. Default: http://127.0.0.1:2379,http://127.0.0.1:4001
+    #[arg(long, help_heading = TlsArguments::HELP_HEADING)]
     pub endpoints: Option<String>,
     #[arg(long, hide = true)]
     pub endpoint: Option<String>,
@@ -29,22 +32,22 @@ pub(super) struct V2Arguments {
     #[arg(long, short = 'D', hide = true)]
     pub discovery_srv: Option<String>,
     /// Client certificate.
-    #[arg(long)]
+    #[arg(long, help_heading = TlsArguments::HELP_HEADING)]
     pub cert_file: Option<String>,
-    /// Private key of --cert-file.
-    #[arg(long)]
+    /// Private key for --cert-file.
+    #[arg(long, help_heading = TlsArguments::HELP_HEADING)]
     pub key_file: Option<String>,
-    /// CAs that sign the certificates of servers.
-    #[arg(long)]
+    /// CA bundle for verifying server certificates.
+    #[arg(long, help_heading = TlsArguments::HELP_HEADING)]
     pub ca_file: Option<String>,
-    /// User, as name:password. Asks for a missing password.
-    #[arg(long, short)]
+    /// User as name:password. Prompts for the password if it is omitted.
+    #[arg(long, short, help_heading = TlsArguments::HELP_HEADING)]
     pub username: Option<String>,
-    /// Time limit for each endpoint; 0 for none.
-    #[arg(long, default_value = "2s", value_parser = duration)]
+    /// Timeout per endpoint. 0 disables it.
+    #[arg(long, default_value = "2s", value_parser = duration, help_heading = TlsArguments::HELP_HEADING)]
     pub timeout: Duration,
-    /// Time limit for the command, except for watch.
-    #[arg(long, default_value = "5s", value_parser = duration)]
+    /// Timeout for the whole command, except watch.
+    #[arg(long, default_value = "5s", value_parser = duration, help_heading = TlsArguments::HELP_HEADING)]
     pub total_timeout: Duration,
     /// Print the version.
     #[arg(long, short)]
@@ -63,87 +66,98 @@ pub(super) enum V2Format {
 #[derive(Subcommand)]
 pub(super) enum KeyCommand {
     /// Write a key.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl set /app/mode live --ttl 60"]))]
     Set {
         #[command(flatten)]
         given: FileArguments,
-        /// Only if the key has this value.
+        /// Write only if the key has this value.
         #[arg(long, default_value = "")]
         swap_with_value: String,
-        /// Only if the key was last changed at this index.
+        /// Write only if the key was last modified at this index.
         #[arg(long, default_value_t = 0)]
         swap_with_index: u64,
     },
     /// Print the value of a key.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl get /app/mode"]))]
     Get {
         key: Option<String>,
-        /// Ask for a sorted answer.
+        /// Sort the result.
         #[arg(long)]
         sort: bool,
-        /// Confirm the answer with a majority.
+        /// Use a quorum read.
         #[arg(long, short)]
         quorum: bool,
     },
-    /// Write a key that does not exist.
+    /// Create a key if it does not exist.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl mk /app/mode live"]))]
     Mk {
         #[command(flatten)]
         given: FileArguments,
-        /// KEY is a directory, and the new key gets the next number in it.
+        /// Create a sequentially numbered key in the directory KEY.
         #[arg(long)]
         in_order: bool,
     },
-    /// Write a key that exists.
+    /// Update an existing key.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl update /app/mode test"]))]
     Update(FileArguments),
     /// Delete a key or a directory.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl rm /app/mode"]))]
     Rm {
         key: Option<String>,
-        /// Also delete an empty directory.
+        /// Allow deleting an empty directory.
         #[arg(long)]
         dir: bool,
-        /// Also delete a directory with all its keys.
+        /// Delete a directory and all its keys.
         #[arg(long, short)]
         recursive: bool,
-        /// Only if the key has this value.
+        /// Delete only if the key has this value.
         #[arg(long, default_value = "")]
         with_value: String,
-        /// Only if the key was last changed at this index.
+        /// Delete only if the key was last modified at this index.
         #[arg(long, default_value_t = 0)]
         with_index: u64,
     },
     /// List a directory.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl ls /app --recursive"]))]
     Ls {
         #[arg(default_value = "/")]
         key: String,
         /// Sort by name.
         #[arg(long)]
         sort: bool,
-        /// Also list its subdirectories.
+        /// List subdirectories recursively.
         #[arg(long, short)]
         recursive: bool,
-        /// End the names of directories with a slash.
+        /// Append a slash to directory names.
         #[arg(short = 'p')]
         slash: bool,
-        /// Confirm the answer with a majority.
+        /// Use a quorum read.
         #[arg(long, short)]
         quorum: bool,
     },
     /// Create a directory.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl mkdir /app"]))]
     Mkdir(DirectoryArguments),
-    /// Create a directory, also in the place of a key.
+    /// Create a directory, replacing any key with that name.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl setdir /app"]))]
     Setdir(DirectoryArguments),
     /// Change the TTL of a directory.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl updatedir /app --ttl 60"]))]
     Updatedir(DirectoryArguments),
-    /// Delete an empty directory, or a key.
+    /// Delete an empty directory or a key.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl rmdir /app"]))]
     Rmdir { key: Option<String> },
-    /// Wait for a change, and print it.
+    /// Wait for a change and print it.
+    #[command(after_help = examples(&["ETCDCTL_API=2 etcdctl watch /app --recursive --forever"]))]
     Watch {
         key: Option<String>,
-        /// Continue after the first change.
+        /// Keep watching after the first change.
         #[arg(long, short)]
         forever: bool,
-        /// Begin with the first change after this index.
+        /// Start at the first change after this index.
         #[arg(long, default_value_t = 0)]
         after_index: u64,
-        /// Also watch all keys below KEY.
+        /// Also watch all keys under KEY.
         #[arg(long, short)]
         recursive: bool,
     },
@@ -152,9 +166,9 @@ pub(super) enum KeyCommand {
 #[derive(Args)]
 pub(super) struct FileArguments {
     pub key: Option<String>,
-    /// Default: standard input.
+    /// Value to write. Read from standard input if omitted.
     pub value: Option<String>,
-    /// Seconds until the key expires; 0 for never.
+    /// Key TTL in seconds. 0 means no expiry.
     #[arg(long, default_value_t = 0)]
     pub ttl: u64,
 }
@@ -162,7 +176,7 @@ pub(super) struct FileArguments {
 #[derive(Args)]
 pub(super) struct DirectoryArguments {
     pub key: Option<String>,
-    /// Seconds until the directory expires; 0 for never.
+    /// Directory TTL in seconds. 0 means no expiry.
     #[arg(long, default_value_t = 0)]
     pub ttl: u64,
 }
@@ -173,5 +187,5 @@ pub(super) fn flag_or(flag: &Option<String>, variable: &str) -> Option<String> {
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
-    parse_duration(text).ok_or("write a duration such as 500ms or 2s")
+    parse_duration(text).ok_or("expected a duration such as 500ms or 2s")
 }

@@ -81,7 +81,7 @@ impl fmt::Display for Summary {
             Some((LogPosition { index, term }, revision)) => {
                 writeln!(f, "applied: term {term}, index {index}, revision {revision}")
             }
-            None => writeln!(f, "applied: not known, since the store cannot be read"),
+            None => writeln!(f, "applied: unknown, because the store cannot be read"),
         }
     }
 }
@@ -127,6 +127,6 @@ impl fmt::Display for OmittedRecords {
         if let Some((first, last)) = self.entries {
             write!(f, "; entries {first} to {last}")?;
         }
-        writeln!(f, "{}", if self.closed { "; closed by an orderly stop" } else { "" })
+        writeln!(f, "{}", if self.closed { "; closed by a clean shutdown" } else { "" })
     }
 }

@@ -18,7 +18,7 @@ impl Survey {
         let mut voters: Vec<_> = states.filter(|state| !state.status.is_learner).collect();
         let clients: Vec<_> = voters.iter().map(|voter| &voter.client).collect();
         let Some(hashes) = comparable_hashes(&clients).await? else {
-            return Ok(Some("the data of the members could not be compared: try again".to_owned()));
+            return Ok(Some("the members' data could not be compared: try again".to_owned()));
         };
         for (voter, hash) in voters.iter_mut().zip(&hashes) {
             voter.hash = Some(*hash);

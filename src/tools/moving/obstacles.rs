@@ -37,8 +37,8 @@ impl Survey {
         for member in self.with_standbys() {
             faults.extend(member.peer_urls.iter().filter(|url| !etcd_can_parse(url)).map(|url| {
                 format!(
-                    "etcd cannot parse the peer URL {url:?} of member {}: change it with etcdctl member update, and \
-                     write a % as %25",
+                    "etcd cannot parse the peer URL {url:?} of member {}: change it with etcdctl member \
+                     update, encoding any % as %25",
                     member.name
                 )
             }));
@@ -61,8 +61,8 @@ impl Survey {
                 Some(_) => "",
             };
             Some(format!(
-                "Decklog would refuse member {name}, which runs etcd {version}, because {why}: {wait}accept a pause, \
-                 and take over all members of etcd at once"
+                "Decklog would reject member {name}, which runs etcd {version}, because {why}: {wait}migrate \
+                 all etcd members at once, with brief downtime"
             ))
         });
         refusals.collect()
@@ -84,7 +84,7 @@ impl Survey {
         let error = voter.client.call(request).await.err()?.to_string();
         Some(match error == ClientError::DowngradeInProcess.text() {
             true => enabled(),
-            false => format!("etcd does not tell whether a downgrade is enabled: {error}"),
+            false => format!("cannot determine whether an etcd downgrade is enabled: {error}"),
         })
     }
 
@@ -102,9 +102,9 @@ impl Survey {
         let needed = decklog.size_in_etcd().await?;
         Ok((needed > room).then(|| {
             format!(
-                "etcd would need {} MiB for this data, which is above {QUOTA_PERCENT} % of the quota of {} MiB, and \
-                 would soon raise NOSPACE: compact, or raise --quota-backend-bytes on all members; twice that size \
-                 leaves room",
+                "etcd would need {} MiB for this data, which is above {QUOTA_PERCENT} % of the quota of {} \
+                 MiB, and would soon raise NOSPACE: compact, or raise --quota-backend-bytes on all members \
+                 to twice the required size",
                 needed.div_ceil(MEBIBYTE),
                 quota / MEBIBYTE
             )
@@ -127,7 +127,7 @@ impl MemberState {
         let list: Value = serde_json::from_slice(answer.body()).ok()?;
         Some(match list["node"]["nodes"][0]["key"].as_str() {
             Some(key) => format!(
-                "has data of the v2 API, such as {key:?}, which cannot be converted: delete it, and restart etcd \
+                "has v2 API data, such as {key:?}, which cannot be converted: delete it, and restart etcd \
                  without --enable-v2"
             ),
             None => "serves the v2 API, whose writes Decklog would not store: restart it without --enable-v2"

@@ -117,7 +117,7 @@ impl Survey {
     pub fn standby_notes(&self) -> String {
         let note = |SurveyedMember { name, state, .. }: &SurveyedMember| match state {
             Err(_) => {
-                format!("The standby {name} was not reached. If it runs, add its URL to --endpoints.\n")
+                format!("The standby {name} is unreachable. If it is running, add its URL to --endpoints.\n")
             }
             Ok(state) if self.has_diverged(state) == Some(true) => {
                 format!("The data of the standby {name} differs from the voters'. {DIVERGED_REMEDY}\n")
@@ -125,7 +125,9 @@ impl Survey {
             Ok(state) => match state.standby_health {
                 Some(health) => format!("The standby {name} has a lag of {:.3} s.\n", health.lag_seconds),
                 None => {
-                    format!("The lag of the standby {name} is unknown, because that URL serves no metrics.\n")
+                    format!(
+                        "The lag of the standby {name} is unknown, because that URL does not serve metrics.\n"
+                    )
                 }
             },
         };
@@ -173,13 +175,15 @@ impl Survey {
     pub fn faults(&self) -> Vec<String> {
         let fault = |SurveyedMember { name, state, .. }: &SurveyedMember| {
             let fault = match state {
-                Err(why) => format!("does not answer: {why}"),
+                Err(why) => format!("does not respond: {why}"),
                 Ok(state) if !state.status.errors.is_empty() => {
                     format!("reports {:?}", state.status.errors.join(", "))
                 }
                 Ok(state) if !state.is_in_sync => "lags behind the others".to_owned(),
                 Ok(state) if state.lists_others => {
-                    "disagrees about the members: run etcdctl member list at each, and replace the one that differs from most; after an update of a learner at etcd, remove that learner instead"
+                    "reports a different member list: run etcdctl member list against each member, and \
+                     replace the one that differs from the majority; if a learner was updated through etcd, \
+                     remove that learner instead"
                         .to_owned()
                 }
                 Ok(_) => return None,
@@ -194,9 +198,12 @@ impl Survey {
         let versions: BTreeSet<_> = self.states().map(|state| state.status.version.as_str()).collect();
         let minors: BTreeSet<_> = versions.iter().map(|version| etcd_cluster_version(version)).collect();
         let limits = [
-            (self.voters() < 3, "it has fewer than three voters, so it pauses while one is down"),
+            (self.voters() < 3, "it has fewer than three voters, so it loses quorum while one is down"),
             (self.members.len() > self.voters(), "it has a learner: promote or remove it"),
-            (self.has_authentication, "authentication is on, and etcd's versions check rights differently"),
+            (
+                self.has_authentication,
+                "authentication is enabled, and permission checks differ between etcd versions",
+            ),
             (minors.len() > 1, "its members run different minor versions: finish that upgrade"),
         ];
         let limits = limits.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned());

@@ -23,32 +23,32 @@ const LAST_PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(super) struct EndpointFlags {
-    /// Address for clients
+    /// Address to listen on for clients
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:23790")]
     pub listen_addr: String,
-    /// Members, separated by commas
+    /// Comma-separated member endpoints
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// Take the members from the SRV records of this domain, once at the start
+    /// Discover members from this domain's SRV records, once at startup
     #[arg(long, value_name = "DOMAIN", default_value = "", hide_default_value = true)]
     discovery_srv: String,
-    /// Suffix of the service name in these records
+    /// Service name suffix for SRV discovery
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     discovery_srv_name: String,
-    /// Also accept records of members without TLS
+    /// Also accept SRV records for members without TLS
     #[arg(long)]
     insecure_discovery: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    #[error("no endpoints found: name the members in --endpoints")]
+    #[error("no endpoints found: list the members in --endpoints")]
     Empty,
     #[error(
         "no endpoints found: {0}; check --discovery-srv, and --insecure-discovery for members without TLS"
     )]
     Dns(String),
-    #[error("cannot use the endpoint {0:?}: write HOST:PORT, with or without http:// or https://")]
+    #[error("cannot use the endpoint {0:?}: expected HOST:PORT, with or without http:// or https://")]
     Form(String),
     #[error("the endpoint {0} is this proxy itself: change --endpoints or --listen-addr")]
     Itself(String),
@@ -162,7 +162,7 @@ impl Endpoint {
         match timeout(limit, connect).await {
             Ok(Ok(success)) => return Some(success),
             Ok(Err(error)) => self.has_failed(&error.to_string()),
-            Err(_elapsed) => self.has_failed(&format!("no answer within {limit:?}")),
+            Err(_elapsed) => self.has_failed(&format!("no response within {limit:?}")),
         }
         None
     }

@@ -17,6 +17,7 @@ use super::{Error, Listener, Verb};
 use crate::net::client::{ChannelOptions, go_duration};
 use crate::net::tls::TlsArguments;
 use crate::net::{Socket, Target};
+use crate::tools::help_text::examples;
 
 /// For each direction of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
@@ -27,15 +28,19 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The first byte of a TLS alert.
 const ALERT: u8 = 0x15;
 
-/// Pass TCP connections on to the members of a cluster of Decklog or etcd
+const EXAMPLE: &str = "decklog gateway start --endpoints db-0:2379,db-1:2379,db-2:2379";
+
+/// Forward TCP connections to the members of a Decklog or etcd cluster
 #[derive(Parser)]
 #[command(name = "decklog gateway", bin_name = "decklog gateway")]
+#[command(after_help = examples(&[EXAMPLE]))]
+#[command(mut_subcommand("start", |start| start.after_help(examples(&[EXAMPLE]))))]
 struct Flags {
     #[command(subcommand)]
     verb: Verb,
     #[command(flatten)]
     members: EndpointFlags,
-    /// How long a failed member is tried last
+    /// How long to prefer other members after one fails
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = go_duration)]
     retry_delay: Duration,
     #[arg(long, hide = true, default_value = "")]
@@ -55,7 +60,7 @@ async fn start(flags: Flags) -> Result<Infallible, Error> {
     let endpoints = Arc::new(members.find(listener.address, retry_delay, without_tls).await?);
     let options = Arc::new(ChannelOptions::of_flags(&TlsArguments::default())?);
     if !trusted_ca_file.is_empty() {
-        tracing::warn!("--trusted-ca-file has no effect: the clients check the certificates of the members");
+        tracing::warn!("--trusted-ca-file has no effect: clients verify member certificates themselves");
     }
     tracing::info!(address = %listener.address, endpoints = endpoints.names(), "ready to proxy client requests");
     super::notify_systemd();
@@ -87,9 +92,9 @@ async fn serve(client: Socket, endpoints: Arc<Endpoints>, options: Arc<ChannelOp
         // A member that is sick or hangs still accepts connections. The request may have arrived, so it cannot go to
         // another member, but the next connection can.
         match timeout(PATIENCE, from_member.fill_buf()).await {
-            Ok(Ok([] | [ALERT, ..]) | Err(_)) => endpoint.has_failed("it has turned a client away"),
+            Ok(Ok([] | [ALERT, ..]) | Err(_)) => endpoint.has_failed("it rejected a client connection"),
             Ok(Ok(_)) => endpoint.has_answered(),
-            Err(_elapsed) => endpoint.has_failed(&format!("no answer within {PATIENCE:?}")),
+            Err(_elapsed) => endpoint.has_failed(&format!("no response within {PATIENCE:?}")),
         }
         copy_buf(&mut from_member, &mut to_client).await.map(drop)
     };

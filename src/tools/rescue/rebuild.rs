@@ -66,8 +66,9 @@ impl RebuiltState {
         let logged = logged_values(&log);
         let remains = state.find_remains(&rows, &logged, &log)?;
         report.damage.extend(state.copy_changes(&remains)?);
-        let mut caveat = (rows.proof == RowProof::Unsummed && rows.applied.index.0 > 0)
-            .then_some("an earlier release wrote this store, so no checksum proves that it has all rows");
+        let mut caveat = (rows.proof == RowProof::Unsummed && rows.applied.index.0 > 0).then_some(
+            "an earlier version wrote this store, so there is no checksum to verify that it is complete",
+        );
         let mut of_log: Option<Self> = None;
         if let Some(founders) = founders_of_complete_log(identity, &log, rows.applied)
             && (!state.losses.is_empty() || rows.proof != RowProof::Summed)
@@ -80,7 +81,7 @@ impl RebuiltState {
             Some(of_log) => {
                 state = of_log;
                 caveat = (rows.proof == RowProof::Unproven).then_some(
-                    "all data comes from the log, and the store cannot confirm that it is no older copy",
+                    "all data comes from the WAL, and the store cannot confirm that the WAL is not an older copy",
                 );
             }
             None => state.apply_log(&log, places)?,
@@ -92,17 +93,18 @@ impl RebuiltState {
                 .flat_map(|folder| names_in(folder))
                 .any(|name| name.starts_with("store.lost-"))
         {
-            report
-                .warnings
-                .push("a folder store.lost-N may have more; in a copy of the directory, name it store");
+            report.warnings.push(
+                "a store.lost-N directory may contain more data; rename it to store in a copy of the \
+                       data directory",
+            );
         }
         if log.has_torn_end {
             report
                 .warnings
-                .push("the log's last record is invalid, and counts as a write that a crash interrupted");
+                .push("the last WAL record is invalid, and is treated as a write interrupted by a crash");
         }
         if Membership::of_store(&*state.store)?.list().len() > 1 {
-            report.warnings.push("this member was not alone, so another one may have newer writes");
+            report.warnings.push("the cluster had other members, which may have newer writes");
         }
         state.ledger.judge(&mut report);
         report.losses.append(&mut state.losses);
@@ -142,9 +144,7 @@ impl RebuiltState {
         let reaches_log =
             self.applied.index.0 >= last_index(log) || log.entries.contains_key(&(self.applied.index.0 + 1));
         if rows.proof == RowProof::Unproven || !reaches_log {
-            self.lose_unknown_writes(
-                "an unknown part of the store's rows, or of the log entries after them".to_owned(),
-            );
+            self.lose_unknown_writes("an unknown number of store rows or subsequent WAL entries".to_owned());
             remains.takes_all_files = true;
         }
         Ok(remains)
@@ -159,7 +159,7 @@ impl RebuiltState {
                 Remnant::Change { change, has_value } => (change, has_value),
                 Remnant::Gap(gap) => {
                     self.losses
-                        .push(format!("changes of unknown keys, beginning at revision {}", gap.start.main));
+                        .push(format!("changes to unknown keys, starting at revision {}", gap.start.main));
                     self.ledger.add_unknown(gap.end);
                     return Ok(());
                 }
@@ -208,7 +208,7 @@ impl RebuiltState {
         let LogPosition { index: LogIndex(stored), term: Term(term) } = self.applied;
         if log.entries.get(&stored).is_some_and(|entry| entry.term != term) {
             self.lose_unknown_writes(format!(
-                "the log after entry {stored}, because it contradicts the store"
+                "the WAL after entry {stored}, because it is inconsistent with the store"
             ));
             return Ok(());
         }
@@ -238,13 +238,13 @@ impl RebuiltState {
             log.entries.range(applied + 1..).filter_map(|(_, entry)| commands(entry)).collect();
         skipped.iter().flatten().for_each(|command| self.ledger.skip(command));
         if !skipped.is_empty() {
-            self.losses.push(format!("log entries whose outcome depends on lost data: {}", skipped.len()));
+            self.losses.push(format!("WAL entries whose outcome depends on lost data: {}", skipped.len()));
         }
         if applied + (skipped.len() as u64) < last {
-            self.lose_unknown_writes(format!("log entries between {applied} and {}", last + 1));
+            self.lose_unknown_writes(format!("WAL entries between {applied} and {}", last + 1));
         }
         if log.lacks_end || last < applied {
-            self.lose_unknown_writes(format!("any writes after log entry {}", last.max(applied)));
+            self.lose_unknown_writes(format!("any writes after WAL entry {}", last.max(applied)));
         }
     }
 

@@ -97,26 +97,29 @@ impl RescueReport {
     fn consequences(&self) -> impl Iterator<Item = &'static str> {
         let unproven = match self.keeps_unproven {
             true => {
-                "The unproven keys have their last known values. A lost write may have changed or deleted them, \
-                 and keys that were deleted long ago may be back."
+                "The unproven keys have their last known values. A lost write may have changed or deleted \
+                 them, and keys that were deleted long ago may reappear."
             }
             false => {
-                "The unproven keys are left out, because a lost write may have changed them. --keep-unproven keeps them."
+                "The unproven keys were omitted, because a lost write may have changed them. Use \
+                 --keep-unproven to include them."
             }
         };
         let users = match self.has_authentication {
             true => {
-                "Authentication is on, but old users, passwords and rights may be back: check them before clients connect."
+                "Authentication is enabled, but old users, passwords and permissions may reappear: check \
+                 them before clients connect."
             }
             false => {
-                "Authentication is OFF in the snapshot, but may have been on: set it up before clients connect."
+                "Authentication is DISABLED in the snapshot, but may have been enabled before: set it up \
+                 before clients connect."
             }
         };
         let all = [
             (!self.is_whole(), "The snapshot has no earlier revisions."),
             (!self.unproven_keys.is_empty(), unproven),
-            (self.may_lack_other_keys, "More keys may be missing, whose names are lost."),
-            (self.has_unproven_leases, "Leases may be missing, and revoked ones may be back."),
+            (self.may_lack_other_keys, "More keys may be missing, but their names could not be recovered."),
+            (self.has_unproven_leases, "Leases may be missing, and revoked leases may reappear."),
             (self.has_unproven_users, users),
         ];
         all.into_iter().filter_map(|(applies, line)| applies.then_some(line))

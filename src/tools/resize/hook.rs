@@ -60,28 +60,28 @@ pub(super) enum HookRefusal {
     #[error("{setting} would change from {from} to {to}. {steps}")]
     Setting { setting: String, from: String, to: String, steps: String },
     #[error(
-        "restarting the pods would cost the quorum, because these members are not ready, or this Job cannot reach them: \
-         {0}. Repair that first. Or upgrade with manualRestarts=true, delete only the pods that are not ready, and \
-         unset manualRestarts when they are ready"
+        "restarting the pods would cause quorum loss, because these members are not ready or this Job cannot \
+         reach them: {0}. Fix them first; if that requires this upgrade, see manualRestarts in \
+         docs/helm.md#a-pod-is-not-ready"
     )]
     Quorum(String),
     #[error(
-        "the store would stay open in spite of auth.enabled, because its users were set up by hand. Run `etcdctl user \
-         add root` with the password in root's Secret, `etcdctl user grant-role root root` and `etcdctl auth enable`, \
-         and try again. Or set auth.enabled=false"
+        "authentication would remain disabled despite auth.enabled, because users were created manually. Run \
+         `etcdctl user add root` with the password in root's Secret, `etcdctl user grant-role root root` and \
+         `etcdctl auth enable`, then retry"
     )]
     Open,
     #[error(
-        "the store rejects root's password from the Secret {0}, and a Secret does not change the password in the store. \
-         Put the present password into that Secret, or give root the new one with `etcdctl user passwd root`. Then \
-         try again"
+        "the cluster rejects root's password from the Secret {0}; editing a Secret does not change the \
+         stored password. Put the current password in that Secret and retry. To change it, see \
+         docs/helm.md#change-the-root-password"
     )]
     Password(String),
-    #[error("cannot tell whether auth.enabled would take effect: {0}. Set it when the cluster answers")]
+    #[error("cannot determine whether auth.enabled would take effect: {0}. Set it once the cluster responds")]
     UnknownLogin(String),
     #[error(
-        "the members must learn the new size, but do not answer: {0}. Repair the cluster at its installed size first. \
-         If the members already have the new size, add Helm's --no-hooks"
+        "cannot set the new size, because the members do not respond: {0}. Repair the cluster at its \
+         installed size first. If the members already have the new size, add Helm's --no-hooks"
     )]
     Unreachable(String),
     #[error(transparent)]
@@ -265,7 +265,7 @@ fn is_wrong_password(error: &Error) -> bool {
 }
 
 fn unchanged_size(error: &Error) -> String {
-    format!("The size stays, so the change needs no answer from the cluster: {error}.\n")
+    format!("The size is unchanged, so continuing without a response from the cluster: {error}.\n")
 }
 
 fn record(text: &str) -> Result<ReleaseRecord, serde_json::Error> {

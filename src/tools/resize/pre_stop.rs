@@ -14,7 +14,7 @@ const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(super) struct PreStopArguments {
-    /// Has no effect, because the pods of the Helm chart stop without waiting for the quorum.
+    /// Has no effect, because the Helm chart's pods stop without waiting for quorum.
     #[arg(long, conflicts_with_all = ["size", "clear"])]
     pub stop_anyway: bool,
     // The value is the data directory. Only the program of 0.4.0 reads it.

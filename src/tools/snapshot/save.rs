@@ -31,7 +31,9 @@ pub(crate) enum SaveError {
     File(#[from] etcd_files::Error),
     #[error("{path}: {source}")]
     Io { path: String, source: io::Error },
-    #[error("a terminal would damage the snapshot: redirect the output, and give kubectl or docker no --tty")]
+    #[error(
+        "a terminal would corrupt the snapshot: redirect the output, and run kubectl or docker without --tty"
+    )]
     Terminal,
     #[error("the snapshot does not match its digest: discard the output, and try again")]
     Damaged,

@@ -72,7 +72,7 @@ pub(super) async fn answer(
 /// Makes the call of `READS` that has this path in the gateway.
 async fn read(client: &EtcdClient, path: &str, request: &[u8]) -> Result<Value, Status> {
     let known = READS.iter().find(|(known, _)| *known == path);
-    let (_, rpc) = known.ok_or_else(|| Status::not_found("the console does not make this call"))?;
+    let (_, rpc) = known.ok_or_else(|| Status::not_found("the console does not support this request"))?;
     call(client, rpc, request).await
 }
 

@@ -20,13 +20,13 @@ const SLICE_BYTES: u64 = 4 << 20;
 
 #[derive(Args)]
 pub(super) struct MigrateOptions {
-    /// The data directory; required.
+    /// Data directory (required).
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// A version of etcd, such as 3.7; required.
+    /// etcd version, such as 3.7 (required).
     #[arg(long)]
     target_version: Option<String>,
-    /// For bbolt directories of etcd. It cannot make etcd read a directory of Decklog.
+    /// Applies only to etcd's bbolt directories. It cannot make a Decklog directory readable by etcd.
     #[arg(long)]
     force: bool,
 }
@@ -60,8 +60,8 @@ fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> R
         }
         // This is no error, because scripts for etcd and for earlier releases give no `--wal-dir`.
         warn(
-            "nothing was defragmented, so deleted values stay in the files: the raft log is not in this directory, \
-             and only the log can prove that the store is complete; add the member's --wal-dir",
+            "nothing was defragmented, so deleted values remain on disk: the WAL is required to verify the \
+             store, but is not in this directory; add the member's --wal-dir",
         );
         return Ok(());
     }

@@ -20,18 +20,18 @@ pub(crate) struct RestoreOptions {
     pub(super) files: Vec<PathBuf>,
     #[command(flatten)]
     member: MemberArguments,
-    /// Accept a file without a digest, such as a copy from a data directory of etcd.
+    /// Accept a file without an integrity hash, such as one copied from an etcd data directory.
     #[arg(long, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     skip_hash_check: bool,
-    /// Number to add to the revision of the snapshot.
+    /// Amount to add to the snapshot's revision.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=MAX_FILE_BUMP.cast_unsigned()))]
     bump_revision: u64,
     /// Mark all earlier revisions as compacted; required with --bump-revision.
     #[arg(long, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     mark_compacted: bool,
-    /// For bbolt directories of etcd; Decklog maps no file.
+    /// Has no effect, because Decklog does not use bbolt.
     #[arg(long)]
     initial_memory_map_size: Option<u64>,
     #[command(flatten)]
@@ -41,19 +41,19 @@ pub(crate) struct RestoreOptions {
 /// The member that a restore creates.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MemberArguments {
-    /// Data directory to create. Default: NAME.etcd under the names of etcd's programs, or else NAME.decklog.
+    /// Data directory to create. Default: NAME.decklog, or NAME.etcd if the binary is run under an etcd name.
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// Directory of the raft log, if it is not in the data directory.
+    /// WAL directory, if it is outside the data directory.
     #[arg(long)]
     wal_dir: Option<PathBuf>,
     /// Name of this member.
     #[arg(long, default_value = "default")]
     name: String,
-    /// Names and peer URLs of the members, as name=url, separated by commas.
+    /// Initial members as comma-separated NAME=PEER_URL pairs.
     #[arg(long, default_value = "default=http://localhost:2380")]
     initial_cluster: String,
-    /// Token of the new cluster.
+    /// Cluster token for the new cluster.
     #[arg(long, default_value = "etcd-cluster")]
     pub(crate) initial_cluster_token: String,
     /// Peer URLs of this member.
@@ -97,7 +97,7 @@ impl UnusedConnectionFlags {
 }
 
 pub(crate) fn warn_about_connection_flags() {
-    warn("flags for a connection have no effect, because this command only reads a file");
+    warn("connection flags have no effect, because this command only reads a file");
 }
 
 /// Returns a line that names the new directory.

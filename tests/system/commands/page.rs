@@ -11,13 +11,11 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
 fn the_page_is_up_to_date() {
-    let overview = run("help").1;
-    let listed = overview.lines().filter_map(|line| line.strip_prefix("  decklog ")?.split_once(' '));
-    let own =
-        listed.filter(|(name, _)| !["[flags]", "ctl", "utl", "gateway", "grpc-proxy", "help"].contains(name));
-    let mut commands: Vec<_> = own.flat_map(|(name, purpose)| with_verbs(name, purpose.trim())).collect();
+    let others = ["[flags]", "ctl", "utl", "gateway", "grpc-proxy", "help"];
+    let own = listed_commands().into_iter().filter(|(name, _)| !others.contains(&name.as_str()));
+    let mut commands: Vec<_> = own.flat_map(|(name, purpose)| with_verbs(&name, &purpose)).collect();
     // It has a parser of its own, so the help of `bench` lists it as no verb.
-    commands.push(("bench kube".to_owned(), "load a server like a Kubernetes cluster".to_owned()));
+    commands.push(("bench kube".to_owned(), "generate a synthetic Kubernetes load".to_owned()));
     commands.sort();
     let flags = connection_flags();
     let rows: String = commands.iter().map(|(name, purpose)| row(name, purpose, &flags)).collect();
@@ -44,6 +42,14 @@ pub(super) fn run(words: &str) -> (i32, String) {
     (output.code.expect("no signal"), output.stdout_text())
 }
 
+/// The name and the purpose of each command in `decklog help`.
+pub(super) fn listed_commands() -> Vec<(String, String)> {
+    let overview = run("help").1;
+    let lines = overview.lines().take_while(|line| *line != "Examples:");
+    let rows = lines.filter_map(|line| line.strip_prefix("  decklog ")?.split_once(' '));
+    rows.map(|(name, purpose)| (name.to_owned(), purpose.trim().to_owned())).collect()
+}
+
 /// A command with its purpose, or its verbs with theirs.
 fn with_verbs(name: &str, purpose: &str) -> Vec<(String, String)> {
     let help = run(&format!("{name} -h")).1;
@@ -56,7 +62,7 @@ fn with_verbs(name: &str, purpose: &str) -> Vec<(String, String)> {
 }
 
 /// The flags of `health` that have a variable, each with that variable.
-fn connection_flags() -> Vec<(String, String)> {
+pub(super) fn connection_flags() -> Vec<(String, String)> {
     let help = run("health -h").1;
     let names = help.split("[env: ETCDCTL_").skip(1).filter_map(|rest| rest.split(['=', ']']).next());
     let mut flags: Vec<_> = names

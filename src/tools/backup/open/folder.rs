@@ -22,7 +22,7 @@ impl CopyFolder {
         // The path becomes a part of a URL, of a list of endpoints, and of a line for the shell.
         let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+@".contains(letter);
         if !socket.to_string_lossy().chars().all(is_plain) {
-            return Err(folder.refusal("its path has characters that the URL of a socket cannot have"));
+            return Err(folder.refusal("its path contains characters that are not allowed in a socket URL"));
         }
         Ok(Self(folder))
     }

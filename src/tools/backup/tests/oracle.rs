@@ -145,7 +145,7 @@ fn check_verify(world: &SimWorld, backup: &OpenBackup, place: usize) {
     let say = |finding: BackupFinding<'_>| lines.lock().push(finding.to_string());
     let faults = TimelineCheck::run(backup, &backup.timelines[place], &say).expect("the target works").faults;
     assert!(faults == 0 || world.day == Day::Bad, "{lines:#?}");
-    assert!(!lines.lock().iter().any(|line| line.contains("do not give the hash")), "{lines:#?}");
+    assert!(!lines.lock().iter().any(|line| line.contains("do not match the hash")), "{lines:#?}");
     if faults == 0 {
         let restored = restore(world, backup, WantedMoment::Newest);
         assert!(restored.is_ok(), "{restored:?} after {lines:#?}");

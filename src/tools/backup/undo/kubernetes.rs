@@ -26,10 +26,10 @@ const ROOTS: [&str; 3] = ["/registry/", "/kubernetes.io/", "/openshift.io/"];
 /// The beginnings of values that identify an object below any other root: protobuf, encrypted, and a custom resource.
 const MARKS: [&str; 3] = ["k8s\0", "k8s:enc:", r#"{"apiVersion":"#];
 const ADVICE: [&str; 2] = [
-    "Stop every kube-controller-manager while the objects are put back. Its garbage collector would delete those whose \
-     owners are not back yet.",
-    "Events are skipped. Volumes, definitions of custom resources and the reserved addresses of services are outside \
-     the namespace, and are not restored. If another service has taken such an address, both then have it.",
+    "Stop every kube-controller-manager during the restore. Otherwise, its garbage collector deletes objects \
+     whose owners have not been restored yet.",
+    "Events are skipped. PersistentVolumes, CRDs and Service IP allocations are cluster-scoped and are not \
+     restored. If another Service has taken a restored Service's IP, both will have that IP.",
 ];
 
 /// The name of a namespace.
@@ -105,7 +105,7 @@ impl Namespace<'_> {
         if counts.is_empty() {
             return;
         }
-        report.note("Objects to put back, by resource:");
+        report.note("Objects to restore, by resource:");
         for (resource, objects) in counts.into_iter().map(|(resource, count)| (shown(resource), count)) {
             let text = format!("{objects:8}  {resource}");
             report.line("resource", &text, json!({ "resource": resource, "objects": objects }));
@@ -168,8 +168,8 @@ pub(super) fn warn_of_unknown_phases<'p>(pairs: impl Iterator<Item = &'p KeyValu
     let values = pairs.filter(|pair| Phase::of_pair(pair) == Phase::Unknown).count();
     if values > 0 {
         report.note(&format!(
-            "Warning: values that are encrypted, or in an unknown encoding: {values}. If Kubernetes had begun to delete \
-             such an object at that moment, it will delete it again."
+            "Warning: values that are encrypted or in an unknown encoding: {values}. If any of these objects \
+             was terminating at that restore point, Kubernetes will delete it again."
         ));
     }
 }

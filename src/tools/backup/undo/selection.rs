@@ -15,13 +15,13 @@ use crate::wire::KeyValue;
 #[derive(Args)]
 #[group(id = "selection", multiple = true, requires = "endpoints")]
 pub(crate) struct Selection {
-    /// Put back the keys that begin with this. May be repeated.
+    /// Restore keys with this prefix. May be repeated.
     #[arg(long)]
     prefix: Vec<OsString>,
-    /// Put back exactly this key. May be repeated.
+    /// Restore this exact key. May be repeated.
     #[arg(long, value_name = "KEY")]
     only: Vec<OsString>,
-    /// Put back this namespace of Kubernetes, with its objects.
+    /// Restore this Kubernetes namespace and its objects.
     #[arg(long, value_name = "NAME")]
     namespace: Option<String>,
 }
@@ -56,13 +56,13 @@ impl Selection {
     pub(super) fn absent_from(&self, pairs: &[KeyValue]) -> Option<Absent> {
         let (what, hint) = match &self.namespace {
             Some(name) if !pairs.iter().any(|pair| self.is_namespace(&pair.key)) => {
-                (format!("namespace {name:?}"), "If the API server has its own --etcd-prefix, use --prefix")
+                (format!("namespace {name:?}"), "If the API server uses a custom --etcd-prefix, use --prefix")
             }
             _ if !pairs.is_empty() => return None,
             _ if self.prefix.is_empty() => {
-                ("such key".to_owned(), "--only takes a whole key, and --prefix the beginning of one")
+                ("such key".to_owned(), "--only matches an exact key; use --prefix to match a prefix")
             }
-            _ => ("key with such a prefix".to_owned(), "A prefix has no wildcards, such as *"),
+            _ => ("key with that prefix".to_owned(), "Prefixes do not support wildcards such as *"),
         };
         Some(Absent { what, hint })
     }
@@ -71,12 +71,12 @@ impl Selection {
     pub(super) fn note_unused(&self, pairs: &[KeyValue], report: RestoreReport) {
         for prefix in self.prefix.iter().map(|prefix| prefix.as_encoded_bytes()) {
             if !pairs.iter().any(|pair| pair.key.starts_with(prefix)) {
-                report.note(&format!("That moment has no key with the prefix {}.", shown(prefix)));
+                report.note(&format!("That restore point has no key with the prefix {}.", shown(prefix)));
             }
         }
         for key in self.only.iter().map(|key| key.as_encoded_bytes()) {
             if !pairs.iter().any(|pair| pair.key == key) {
-                report.note(&format!("That moment has no key {}.", shown(key)));
+                report.note(&format!("That restore point has no key {}.", shown(key)));
             }
         }
     }

@@ -109,7 +109,7 @@ pub async fn list_and_watch(
     };
     let begun = Instant::now();
     let (requests, messages) = mpsc::channel(1);
-    let ended = || Status::unknown("the watch ended at once");
+    let ended = || Status::unknown("the watch ended immediately");
     requests.try_send(requests::watch(resource, start)).map_err(|_full| ended())?;
     let mut answers = caller.client.stream(WATCH, ReceiverStream::new(messages)).await?;
     answers.message().await?.ok_or_else(ended)?;

@@ -110,7 +110,7 @@ impl KubeCaller {
             }
             TxnOutcome::Conflict(revision) => {
                 object.revision = revision;
-                Err(Status::aborted("the object has another revision"))
+                Err(Status::aborted("the object has a different revision"))
             }
         };
         self.call(request, (TXN, message), read).await;

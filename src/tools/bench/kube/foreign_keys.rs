@@ -22,16 +22,16 @@ const MAX_PAGE_KEYS: i64 = 10_000;
 /// When the run could harm a key that `decklog bench` did not write, or the keys cannot be read.
 pub async fn refuse(options: &KubeOptions, servers: &LoadedServers) -> Result<(), Box<dyn Error>> {
     let (from, to, harm) = match options.compaction_interval {
-        0 => (REGISTRY, "/registry0", "write below /registry/"),
-        _ => ("\0", "\0", "write below /registry/ and compact all history"),
+        0 => (REGISTRY, "/registry0", "write under /registry/"),
+        _ => ("\0", "\0", "write under /registry/ and compact all history"),
     };
     for (endpoint, client) in servers.endpoints.iter().zip(servers.connect(servers.endpoints.len()).await?) {
         let found = first_foreign(client, from.into(), to.into()).await;
         if let Some(key) = found.map_err(|error| format!("cannot read the keys of {endpoint}: {error}"))? {
             let key = prefix::text(&key);
             return Err(format!(
-                "{endpoint} has keys of another program, such as {key}, and this run would {harm}: use an empty \
-                 store, or add --allow-foreign-keys"
+                "{endpoint} contains another application's keys, such as {key}, and this run would {harm}: \
+                 use an empty store (--allow-foreign-keys overrides this check)"
             )
             .into());
         }

@@ -23,7 +23,7 @@ use crate::client_error::ClientError;
 const NOT_SENT: &str = "there is no connection available";
 /// That client repeats a call 100 times, 25 ms apart. With this delay, its attempts outlast the restart of a member.
 const NOT_SENT_DELAY: Duration = Duration::from_millis(500);
-const MEMBER_LOST: &str = "the proxy has lost its connection to the member";
+const MEMBER_LOST: &str = "the proxy lost its connection to the member";
 
 /// Why a call ends without the member's status.
 enum Failure {

@@ -44,7 +44,7 @@ pub(super) async fn choose(
             tracing::info!(
                 from,
                 to,
-                "moved a client, because its member does not answer a linearizable read"
+                "moved a client because its member did not respond to a linearizable read"
             );
             return Some(other);
         }

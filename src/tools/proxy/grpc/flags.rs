@@ -10,98 +10,103 @@ use crate::config::{NamedFile, Setting, TlsConfig};
 use crate::net::Tls;
 use crate::net::client::{ChannelOptions, go_duration};
 use crate::net::tls::{self, TlsArguments};
+use crate::tools::help_text::examples;
 use crate::tools::proxy::endpoints::EndpointFlags;
 use crate::tools::proxy::{Error, Verb};
 
-const MEMBERS: &str = "Connections to members";
-const CLIENTS: &str = "Connections of clients";
+const MEMBERS: &str = "Member connection options";
+const CLIENTS: &str = "Client connection options";
 
-/// Pass gRPC calls on to the members of a cluster of Decklog or etcd
+const EXAMPLE: &str = "decklog grpc-proxy start --endpoints db-0:2379,db-1:2379,db-2:2379 --namespace app/";
+
+/// Forward gRPC requests to the members of a Decklog or etcd cluster
 #[derive(Parser)]
 #[command(name = "decklog grpc-proxy", bin_name = "decklog grpc-proxy")]
+#[command(after_help = examples(&[EXAMPLE]))]
+#[command(mut_subcommand("start", |start| start.after_help(examples(&[EXAMPLE]))))]
 pub(super) struct Flags {
     #[command(subcommand)]
     _verb: Verb,
     #[command(flatten)]
     pub members: EndpointFlags,
-    /// Prefix for the keys of KV and Watch calls. This is no access control
+    /// Key prefix for KV and Watch requests. This does not provide access control
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     pub namespace: String,
-    /// The only client URL in the list of members; if empty, the real members are listed [default: --listen-addr]
+    /// Client URL to return as the member list; if empty, the actual members are returned [default: --listen-addr]
     #[arg(long, value_name = "URL")]
     advertise_client_url: Option<String>,
-    /// A second listener for /health and /metrics, such as http://0.0.0.0:9090
+    /// Additional listener for /health and /metrics, such as http://0.0.0.0:9090
     #[arg(long, value_name = "URL", default_value = "", hide_default_value = true, value_parser = metrics_url)]
     pub metrics_addr: MetricsUrl,
-    /// Largest request
+    /// Maximum request size
     #[arg(long, value_name = "BYTES", default_value_t = 16 << 20)]
     max_send_bytes: i64,
-    /// Largest response
+    /// Maximum response size
     #[arg(long, value_name = "BYTES", default_value_t = i32::MAX.into())]
     max_recv_bytes: i64,
-    /// Also log details
+    /// Enable debug logging
     #[arg(long)]
     pub debug: bool,
 
-    /// CAs that sign the certificates of members
+    /// CA bundle for verifying member certificates
     #[arg(long, value_name = "FILE", help_heading = MEMBERS)]
     cacert: Option<String>,
-    /// Certificate for members. It must have no Common Name
+    /// Client certificate to present to members. It must not have a Common Name
     #[arg(long, value_name = "FILE", help_heading = MEMBERS)]
     cert: Option<String>,
-    /// Private key of --cert
+    /// Private key for --cert
     #[arg(long, value_name = "FILE", help_heading = MEMBERS)]
     key: Option<String>,
-    /// Accept any certificate of a member
+    /// Skip verification of member certificates
     #[arg(long, help_heading = MEMBERS)]
     insecure_skip_tls_verify: bool,
-    /// Time between pings of a member, at least 10s; 0 for none
+    /// Interval between keepalive pings to members, at least 10s; 0 disables them
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = go_duration, help_heading = MEMBERS)]
     dial_keepalive_time: Duration,
-    /// Time for the answer to such a ping
+    /// Timeout for a keepalive ping to a member
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = go_duration, help_heading = MEMBERS)]
     dial_keepalive_timeout: Duration,
-    /// Also ping on connections without calls
+    /// Send keepalive pings even when there are no active requests
     #[arg(long, help_heading = MEMBERS)]
     pub permit_without_stream: bool,
 
-    /// Certificate for clients
+    /// Server certificate to present to clients
     #[arg(long, value_name = "FILE", help_heading = CLIENTS)]
     cert_file: Option<String>,
-    /// Private key of --cert-file
+    /// Private key for --cert-file
     #[arg(long, value_name = "FILE", help_heading = CLIENTS)]
     key_file: Option<String>,
-    /// Require client certificates of these CAs
+    /// Require client certificates signed by these CAs (mTLS)
     #[arg(long, value_name = "FILE", help_heading = CLIENTS)]
     trusted_ca_file: Option<String>,
-    /// Revoked client certificates
+    /// Revocation list for client certificates
     #[arg(long, value_name = "FILE", help_heading = CLIENTS)]
     client_crl_file: Option<String>,
     /// Use a self-signed certificate
     #[arg(long, help_heading = CLIENTS)]
     auto_tls: bool,
-    /// Folder for that certificate
+    /// Directory for the self-signed certificate
     #[arg(long, value_name = "DIR", default_value = "default.proxy", help_heading = CLIENTS)]
     data_dir: PathBuf,
-    /// Its lifetime [default: 1]
+    /// Validity period of the self-signed certificate [default: 1]
     #[arg(long, value_name = "YEARS", help_heading = CLIENTS)]
     self_signed_cert_validity: Option<String>,
-    /// Cipher suites of TLS 1.2, separated by commas
+    /// Comma-separated TLS 1.2 cipher suites
     #[arg(long, value_name = "NAMES", help_heading = CLIENTS)]
     listen_cipher_suites: Vec<String>,
-    /// TLS1.2 or TLS1.3
+    /// Minimum TLS version: TLS1.2 or TLS1.3
     #[arg(long, value_name = "VERSION", help_heading = CLIENTS)]
     tls_min_version: Option<String>,
-    /// TLS1.2 or TLS1.3
+    /// Maximum TLS version: TLS1.2 or TLS1.3
     #[arg(long, value_name = "VERSION", help_heading = CLIENTS)]
     tls_max_version: Option<String>,
-    /// Time between pings of a client; 0 for none
+    /// Interval between keepalive pings to clients; 0 disables them
     #[arg(long, value_name = "TIME", default_value = "2h", value_parser = go_duration, help_heading = CLIENTS)]
     pub grpc_keepalive_interval: Duration,
-    /// Time for the answer to such a ping
+    /// Timeout for a keepalive ping to a client
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = go_duration, help_heading = CLIENTS)]
     pub grpc_keepalive_timeout: Duration,
-    /// Open calls of one connection
+    /// Maximum concurrent streams per connection
     #[arg(long, value_name = "COUNT", default_value_t = 65_536, help_heading = CLIENTS)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub max_concurrent_streams: u32,
@@ -142,12 +147,12 @@ impl Flags {
             (
                 !self.experimental_leasing_prefix.is_empty(),
                 "--experimental-leasing-prefix",
-                "this proxy keeps no keys; remove the flag from all proxies at once, or keep etcd's proxy",
+                "this proxy does not cache keys; remove the flag from all proxies at once, or keep etcd's proxy",
             ),
             (
                 self.experimental_serializable_ordering,
                 "--experimental-serializable-ordering",
-                "remove it, and use linearizable reads where revisions must not go back",
+                "remove it, and use linearizable reads where revisions must be monotonic",
             ),
         ];
         let found = refused.into_iter().find(|(is_set, ..)| *is_set);
@@ -159,7 +164,7 @@ impl Flags {
             (
                 !self.endpoints_auto_sync_interval.is_zero(),
                 "--endpoints-auto-sync-interval",
-                "name all members in --endpoints; their names are looked up for each connection",
+                "list all members in --endpoints; their names are resolved for each connection",
             ),
             (
                 !self.grpc_keepalive_min_time.is_zero(),
@@ -171,11 +176,11 @@ impl Flags {
                 "--data-dir",
                 "only --auto-tls writes files",
             ),
-            (self.enable_pprof, "--enable-pprof", "it profiles programs in Go"),
+            (self.enable_pprof, "--enable-pprof", "pprof is specific to Go"),
             (
                 self.experimental_enable_grpc_logging,
                 "--experimental-enable-grpc-logging",
-                "members can log calls",
+                "log requests on the members instead",
             ),
         ];
         for (_, flag, why) in ignored.into_iter().filter(|(is_set, ..)| *is_set) {
@@ -219,7 +224,7 @@ impl Flags {
         let [cacert, cert, key] =
             [&self.cacert, &self.cert, &self.key].map(|path| given(path).map(PathBuf::from));
         if cert.is_some() != key.is_some() {
-            return Err(Error::Refused { flag: "--cert or --key alone", remedy: "give both" });
+            return Err(Error::Refused { flag: "--cert or --key alone", remedy: "set both" });
         }
         let flags =
             TlsArguments { cacert, cert, key, insecure_skip_tls_verify: self.insecure_skip_tls_verify };
@@ -278,6 +283,6 @@ fn metrics_url(text: &str) -> Result<MetricsUrl, &'static str> {
         None if text.is_empty() => Ok(MetricsUrl::None),
         Some(("http", address)) => Ok(MetricsUrl::Plain(address.to_owned())),
         Some(("https", address)) => Ok(MetricsUrl::Secure(address.to_owned())),
-        _ => Err("write http://HOST:PORT or https://HOST:PORT"),
+        _ => Err("expected http://HOST:PORT or https://HOST:PORT"),
     }
 }

@@ -36,8 +36,9 @@ pub(super) const MAX_HEADER_BYTES: u32 = 256 << 10;
 const MAX_UNFINISHED_BYTES: usize = 256 << 20;
 /// Frames for closed streams, in the lifetime of a connection. They follow many cancelled calls.
 pub(super) const MAX_LATE_FRAMES: usize = 1 << 20;
-const TOO_MANY_PINGS: &str = "a member has closed a connection because of too many pings: set --dial-keepalive-time \
-                              above its --grpc-keepalive-min-time, and do not use --permit-without-stream";
+const TOO_MANY_PINGS: &str = "a member closed a connection because of too many pings: set \
+                              --dial-keepalive-time above its --grpc-keepalive-min-time, and do not use \
+                              --permit-without-stream";
 
 /// An attempt to choose a member. All calls that arrive meanwhile wait for the same one.
 type Attempt = Shared<BoxFuture<'static, Option<Member>>>;
@@ -186,7 +187,7 @@ pub(super) async fn connect(
                 tracing::warn!(address = endpoint.name, "{TOO_MANY_PINGS}");
             },
             _client_has_gone = alive.changed() => {}
-            () = until_silent(pings, times, is_due) => endpoint.has_failed("it does not answer pings"),
+            () = until_silent(pings, times, is_due) => endpoint.has_failed("it does not respond to pings"),
         }
     });
     Ok(member)

@@ -131,7 +131,7 @@ impl<'a> Messages<'a> {
         let message = match (compression, self.is_gzip) {
             (0, _) => edit(text, message)?,
             (1, true) => edit(text, decompress(&message, self.limit.0)?.slice(PREFIX_BYTES..))?,
-            _ => return Err(Status::unimplemented("the proxy knows no other compression than gzip")),
+            _ => return Err(Status::unimplemented("the proxy supports only gzip compression")),
         };
         if before.is_empty() {
             return Ok(message);

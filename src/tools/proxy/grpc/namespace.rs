@@ -59,7 +59,7 @@ pub(super) fn edits(path: &str) -> Result<[Option<Edit>; 2], Status> {
         _ if UNCONFINED.contains(&service) && is_known() => [None, None],
         _ => {
             return Err(Status::unimplemented(format!(
-                "{path} is not available in a namespace: call a member"
+                "{path} is not available in a namespace: connect directly to a member"
             )));
         }
     })
@@ -107,7 +107,7 @@ fn remove_from_pairs<'a>(
     for encoded in pairs {
         let mut pair = encoded.decode().map_err(|error| Status::internal(error.to_string()))?;
         let key = without(prefix, &pair.key);
-        pair.key = key.ok_or_else(|| Status::internal("the member has sent a key outside the namespace"))?;
+        pair.key = key.ok_or_else(|| Status::internal("the member returned a key outside the namespace"))?;
         *encoded = (&pair).into();
     }
     Ok(())

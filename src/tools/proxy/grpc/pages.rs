@@ -72,14 +72,14 @@ async fn answer(proxy: &Proxy, request: &Request<()>) -> Response<Bytes> {
             match failover::first_serving(proxy, proxy.endpoints.ranked(), alive).await {
                 Some(_) => (StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#.into()),
                 None => {
-                    tracing::warn!("the health check has failed: no member answers a linearizable read");
+                    tracing::warn!("health check failed: no member responded to a linearizable read");
                     (StatusCode::SERVICE_UNAVAILABLE, JSON, UNHEALTHY.into())
                 }
             }
         }
         "/metrics" => match metrics_of_member(proxy).await {
             Some(text) => (StatusCode::OK, metrics::CONTENT_TYPE, text),
-            None => (StatusCode::BAD_GATEWAY, TEXT, "no member has sent its metrics\n".into()),
+            None => (StatusCode::BAD_GATEWAY, TEXT, "no member returned metrics\n".into()),
         },
         "/proxy/metrics" => {
             let all = proxy.metrics.text(|_| ());
@@ -107,7 +107,7 @@ async fn metrics_of_member(proxy: &Proxy) -> Option<Bytes> {
         };
         match timeout(METRICS_TIME, get).await {
             Ok(Ok(answer)) if answer.status().is_success() => return Some(answer.into_body()),
-            failed => tracing::debug!(address = endpoint.name, ?failed, "a member has sent no metrics"),
+            failed => tracing::debug!(address = endpoint.name, ?failed, "cannot fetch metrics from a member"),
         }
     }
     None
