@@ -433,8 +433,8 @@ impl EtcdClient {
             (ClientIdentity::User { .. }, Some(token)) => token,
             (ClientIdentity::User { name, password }, None) => {
                 let failure = format!(
-                    "did not respond to the login: it has no quorum, or password verification is slow. \
-                     Increase --dial-timeout (currently {:?}) and --command-timeout",
+                    "did not respond to the login: it has no quorum, or password verification is slow. Try a \
+                     longer --dial-timeout than {:?}, and a longer --command-timeout",
                     self.settings.channel.dial_timeout
                 );
                 self.state.lock().failures.insert(place, failure);

@@ -22,7 +22,8 @@ use crate::wire::etcdserverpb as pb;
 use crate::wire::moving::{MoveStatusRequest, SetMixedRequest};
 use survey::{MemberState, Survey};
 
-const SHORT_STOP: &str = "To migrate with brief downtime instead: stop all members, then start each one as Decklog with --take-over.\n";
+const SHORT_STOP: &str = "To migrate with brief downtime instead: stop all members, then start each one \
+                          as Decklog with --take-over.\n";
 const HIDDEN_V2_DATA: &str = "This check cannot detect v2 data while the v2 API is disabled. If there is \
                               any, --take-over fails without changing anything, and you can restart etcd.\n";
 const NOT_COMPARED: &str =
