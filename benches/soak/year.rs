@@ -12,8 +12,8 @@ const DAY: u64 = 24 * 3600;
 const KEPT_DAYS: u64 = 7;
 /// By then, the backup has its full size, and is pruned.
 const WARM_UP_DAYS: u64 = 14;
-const BASE: &str = "wrote a base of the backup";
-const ROW_CHECK: &str = "verified the rows of the store";
+const BASE: &str = "wrote a full backup";
+const ROW_CHECK: &str = "verified the store's rows";
 /// The daily verification takes a step this often.
 const CHECK_STEP_SECONDS: u64 = 301;
 

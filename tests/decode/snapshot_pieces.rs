@@ -144,7 +144,7 @@ fn wrong_trailers_and_piece_numbers_are_refused() {
     {
         assert_refused(&[piece(0, &snapshot)], "trailer");
     }
-    assert_refused(&[piece(1, &snapshot_with_trailer(1, 2, 0))], "instead of piece 0");
+    assert_refused(&[piece(1, &snapshot_with_trailer(1, 2, 0))], "instead of chunk 0");
 }
 
 /// All checksums are valid, as from a sender with a damaged store. The receiver does not read written changes again.
@@ -179,7 +179,7 @@ fn receive(pieces: &[Bytes]) -> Result<(), Error> {
     let received_index = result.as_ref().map_or(0, |received| received.position().index.0);
     if result.is_err() && store.applied().index.0 > 0 {
         // The store gets its position after the check of all pieces. Only the recovery can fail later.
-        assert!(!matches!(result, Err(Error::Damaged(ref reason)) if reason.contains("piece")));
+        assert!(!matches!(result, Err(Error::Damaged(ref reason)) if reason.contains("chunk")));
     }
     assert!(result.is_err() || store.applied().index.0 == received_index);
     result.map(drop)

@@ -137,8 +137,8 @@ refuses 'backup: {restore: true}' 'no target'
 refuses 'tls: {existingSecret: a, issuerRef: {name: b}}' 'set only one'
 refuses 'tls: {issuerRef: {kind: Issuer}}' name
 refuses 'extraArgs: ["--log-level debug"]' extraArgs
-refuses 'extraArgs: [--force-new-cluster]' 'the members decide'
-refuses 'fullnameOverride: my.store' 'cannot name'
+refuses 'extraArgs: [--force-new-cluster]' 'is managed automatically'
+refuses 'fullnameOverride: my.store' 'is not a valid StatefulSet'
 refuses 'compaction: {retention: 1d}' retention
 for time in true 60 0s; do refuses "compaction: {whenFull: $time}" whenFull; done
 for rule in /a/ /a/=5 /a/=0keys '/a/*=1MB' '/a/*/b/=1MB'; do refuses "prefixQuotas: ['$rule']" prefixQuotas; done
@@ -147,16 +147,16 @@ refuses '{restore: {from: "s3://a/b/"}, backup: {to: "s3://a/b"}}' 'would write 
 refuses '{restore: {from: /restore/store, existingClaim: a}, backup: {existingClaim: a}}' 'would write into'
 refuses 'restore: {point: 1-9-7-20}' 'no source'
 refuses 'restore: {code: "source:0123abcd"}' 'no target'
-refuses 'tls: {clients: false, clientCertificates: true}' 'needs TLS'
-refuses 'tls: {peers: false, peerSecret: a}' 'needs TLS'
+refuses 'tls: {clients: false, clientCertificates: true}' 'requires TLS'
+refuses 'tls: {peers: false, peerSecret: a}' 'requires TLS'
 refuses 'takeOver: true' tls.clientCertificates
-refuses '{takeOver: true, tls: {clientCertificates: false}}' 'no claim'
-refuses "{takeOver: true, deployedBy: argocd, $own}" 'move with helm install'
+refuses '{takeOver: true, tls: {clientCertificates: false}}' 'no PVC'
+refuses "{takeOver: true, deployedBy: argocd, $own}" 'migrate with helm install'
 refuses 'confirm: {peerScheme: http}' outdated
 refuses '{image: {tag: 0.3.0}, restore: {from: /tmp/a}}' 'clear image.tag'
 refuses "{image: {tag: 0.3.0}, deployedBy: argocd, $own}" 'clear image.tag'
 refuses '{image: {tag: 0.3.0}, expectData: true}' 'clear image.tag'
-refuses 'deployedBy: argocd' 'another password'
-refuses '{deployedBy: argocd, auth: {enabled: false}}' 'another CA'
+refuses 'deployedBy: argocd' 'a new password'
+refuses '{deployedBy: argocd, auth: {enabled: false}}' 'a new CA'
 refuses "{deployedBy: kubectl, $own}" 'set pods to 3'
 echo "the chart passes its lints, and refuses wrong values"

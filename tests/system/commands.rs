@@ -38,18 +38,18 @@ async fn mistakes_get_a_useful_answer() {
         ("-v", 0, VERSION),
         ("--port 1", 1, "did you mean --listen-client-urls?"),
         ("--backup b", 1, "did you mean --backup-to?"),
-        ("--backup-to=backup@nas:/srv/b", 1, "looks like a remote place"),
-        ("--backup-to=arn:aws:s3:::b", 1, "looks like a remote place"),
+        ("--backup-to=backup@nas:/srv/b", 1, "looks like a remote location"),
+        ("--backup-to=arn:aws:s3:::b", 1, "looks like a remote location"),
         ("bakup list", 1, "did you mean decklog backup?"),
         ("put a b", 1, "did you mean decklog ctl put?"),
-        ("--name=a du", 1, "write the command first"),
+        ("--name=a du", 1, "put the command first"),
         ("--auto-compaction-retention 7d", 1, "7d is 168h"),
-        ("du --command-timeout 5x", 2, "write a number of seconds, or a time"),
+        ("du --command-timeout 5x", 2, "use a number of seconds, or a duration"),
         ("ctl get a --command-timeout 5", 1, "missing unit"),
         ("snapshot save file", 0, "saved"),
         ("restore --from file", 1, "decklog snapshot restore"),
         ("import file", 1, "decklog snapshot restore"),
-        ("--name=a --backup-to=b --backup-key-file=none", 1, "the start stopped: cannot use the backup"),
+        ("--name=a --backup-to=b --backup-key-file=none", 1, "startup stopped: cannot use the backup"),
     ] {
         expect(&server, words, code, answer);
     }

@@ -210,7 +210,7 @@ async fn an_overwritten_difference_raises_no_alarm() {
     let servers = start_all(&planted.three(&["--compact-hash-check-time=100ms", STEADY])).await;
     compact(&servers[0], put(&servers[0], "b", "new").await.expect("the key is put")).await;
     until("the present data is compared", async || checks(&servers, "compaction", "equal") > 0.0).await;
-    assert!(servers.iter().any(|server| server.launch.log().contains("the hashes of a compaction differ")));
+    assert!(servers.iter().any(|server| server.launch.log().contains("compaction hashes differ")));
     let calls = || -> f64 {
         let hashes = servers.iter().map(|server| server.metric("etcd_mvcc_hash_rev_duration_seconds_count"));
         hashes.sum()
@@ -289,7 +289,7 @@ async fn the_doctor_finds_lost_revisions_among_writes() {
             report = doctor::finds(&words, &["problem split"]) => report,
             never = writes => never,
         };
-        assert!(report.remedy().contains("replace the one with the wrong data"));
+        assert!(report.remedy().contains("replace the inconsistent one"));
         report.says(&format!("and {} have different data", servers[2].launch.client_url()));
 
         let wrong = servers.pop().expect("there are three");

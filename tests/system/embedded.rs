@@ -59,7 +59,7 @@ async fn a_member_of_a_larger_cluster_is_refused() {
     crate::targets::expect(&server, "snapshot save file", 0, "");
     crate::targets::expect(&server, &format!("snapshot restore file --name=a --data-dir=a {cluster}"), 0, "");
     let error = EmbeddedMember::start(server.launch.folder.path().join("a")).expect_err("it has a peer");
-    assert!(error.to_string().contains("several members"), "{error}");
+    assert!(error.to_string().contains("multi-member cluster"), "{error}");
     let alone = server.stop().await;
     EmbeddedMember::start(alone.data_dir()).expect("a single member starts").stop().expect("it stops");
 }

@@ -59,7 +59,8 @@ async fn a_quota_beyond_the_memory_gets_a_warning() {
     let start =
         async |memory| Server::start(decklog_program(), &["--quota-backend-bytes=40000000000", memory]).await;
     let (large, small) = (start("--memory-limit=8GiB").await, start("--memory-limit=1GiB").await);
-    let warns = |server: &Server| server.launch.log().contains("too small for the index of a full store");
+    let warns =
+        |server: &Server| server.launch.log().contains("not enough memory for the index of a full store");
     until("the small member has warned", async || warns(&small)).await;
     assert!(!warns(&large), "{}", large.launch.log());
 }

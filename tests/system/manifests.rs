@@ -56,7 +56,7 @@ fn compose_file_forms_one_cluster_of_three() {
         assert_eq!(&config.name, name);
         // Only `auto` has this warning. The peer ports are not published.
         assert!(
-            matches!(&config.warnings[..], [only] if only.starts_with("the peer URLs need no certificate"))
+            matches!(&config.warnings[..], [only] if only.starts_with("the peer URLs do not require a certificate"))
         );
         // The health check of the image needs no login, so it also passes with authentication.
         assert!(service["healthcheck"].is_null(), "{service}");
@@ -131,5 +131,9 @@ fn unit_variables_start_a_member() {
     let config = load(&[], &[variables_of_unit, example].concat());
     // The example has no certificates, and its comment says so.
     assert_eq!((config.warnings.len(), config.member.initial.len()), (1, 3), "{:?}", config.warnings);
-    assert!(config.warnings[0].starts_with("the peer URLs need no certificate"), "{:?}", config.warnings);
+    assert!(
+        config.warnings[0].starts_with("the peer URLs do not require a certificate"),
+        "{:?}",
+        config.warnings
+    );
 }

@@ -84,7 +84,7 @@ async fn callers_that_are_no_members_are_refused() {
     let (own, unknown) = (caller.to, "the caller is not a known member");
     for (from, change, error) in [
         (1, Change::Add(learner(7, UNUSED_URL)), unknown),
-        (own, Change::Add(learner(7, UNUSED_URL)), "the caller uses the id of this member"),
+        (own, Change::Add(learner(7, UNUSED_URL)), "the caller uses this member's ID"),
         (0, Change::Add(Member { is_learner: false, ..learner(7, UNUSED_URL) }), unknown),
         (0, Change::Update(learner(own, UNUSED_URL)), unknown),
         (0, Change::Promote(7), unknown),

@@ -118,7 +118,7 @@ async fn a_full_prefix_refuses_only_new_keys_and_large_growth() {
     let too_large = write(&server.channel, put("other", 1_100_000)).await;
     assert_eq!(too_large, Err("etcdserver: mvcc: database space exceeded".to_owned()));
     let log = server.stop().await.log();
-    for warning in ["a prefix nears its quota", "a prefix has reached its quota"] {
+    for warning in ["a prefix is approaching its quota", "a prefix has reached its quota"] {
         let lines = log.lines().filter(|line| line.contains(warning) && line.contains("/secret/"));
         assert_eq!(lines.count(), 1, "{log}");
     }
@@ -250,7 +250,7 @@ async fn a_full_prefix_does_not_keep_other_keys_from_being_restored() {
         said.contains("has reached its quota of 1 kB")
     })
     .await;
-    assert!(said.contains("Keys put back: 1"), "{said}");
+    assert!(said.contains("Keys restored: 1"), "{said}");
 }
 
 #[tokio::test]

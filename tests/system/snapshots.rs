@@ -281,7 +281,7 @@ async fn invalid_snapshots_are_refused_with_the_reason() {
     for (bytes, cause) in [
         (&saved[..without_digest], "snapshot missing hash but --skip-hash-check=false"),
         (&saved[..without_digest + 10], "the file is truncated in its digest"),
-        (&[&saved[..], b"\n"].concat(), "it has other bytes after its digest"),
+        (&[&saved[..], b"\n"].concat(), "it has extra bytes after its digest"),
         (&saved[..9000], "the file is truncated"),
         (b"", "the file is empty"),
         (b"\x1f\x8b\x08", "it is packed with gzip; unpack it first"),
@@ -294,7 +294,7 @@ async fn invalid_snapshots_are_refused_with_the_reason() {
             assert_eq!(refused(&["status", &copy]), (1, text));
         }
     }
-    assert!(refused(&["restore", &path(""), "--data-dir", &data]).1.contains("it is a folder"));
+    assert!(refused(&["restore", &path(""), "--data-dir", &data]).1.contains("it is a directory"));
     let (code, text) = refused(&["restore", &copy, "--data-dir", &data, "--skip-hash-check"]);
     assert!(code == 1 && text.contains("it has no valid bbolt header"), "{text}");
     assert!(refused(&["restore", &path("none"), "--data-dir", &data]).1.contains("No such file"));

@@ -136,7 +136,7 @@ async fn spans_arrive_after_an_outage_of_the_collector() {
     assert!(server.wait_for_log("cannot send traces").await);
     let receiver = Receiver::start(port).await;
     put(&server, Some((2, "01"))).await;
-    assert!(server.wait_for_log("traces are sent again").await);
+    assert!(server.wait_for_log("trace export has resumed").await);
     let call = wait_for_sync(|| receiver.spans(PUT).into_iter().find(|span| span.trace_id == [2; 16])).await;
     let (call, waits) = (call.expect("the span arrives"), receiver.spans("consensus"));
     assert_eq!(text(&call.attributes, "key").as_deref(), Some("key"));

@@ -171,7 +171,7 @@ async fn nospace_is_announced_and_ends_by_flag() {
     let warnings = |server: &Server| -> Vec<Value> {
         let log = server.launch.log();
         log.lines()
-            .filter(|line| line.contains("nears its quota"))
+            .filter(|line| line.contains("is approaching its quota"))
             .filter_map(|line| line.parse().ok())
             .collect()
     };

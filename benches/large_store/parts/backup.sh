@@ -2,8 +2,8 @@
 # The continuous backup of the store of `one`, under the same load. The restored store replaces it.
 await_base() { # await_base NUMBER: sets base_seconds and base_end
   local line
-  await_log one "wrote a base" "$1"
-  line=$(grep "wrote a base" one.log | sed -n "$1p")
+  await_log one "wrote a full backup" "$1"
+  line=$(grep "wrote a full backup" one.log | sed -n "$1p")
   base_seconds=$(jq '.took | (rtrimstr("s") | tonumber? | round) // 1' <<<"$line")
   base_end=$(date --date "$(jq --raw-output .ts <<<"$line")" +%s)
   echo "base $1: $(jq '.bytes / 1e8 | round / 10' <<<"$line") GB in $base_seconds s"

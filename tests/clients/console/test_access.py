@@ -117,7 +117,7 @@ class Access(PageTest):
         first, second = self.machine.cluster("ab", "--bcrypt-cost=4")
         add_users(first)
         link = self.machine.ui(first, "--user=root:secret")
-        self.assertIn(f"{second.url} has no verified TLS", str(survey(link)))
+        self.assertIn(f"{second.url} does not use verified TLS", str(survey(link)))
         # The first member asks the second, and needs no password for that.
         self.driver.get(link)
         self.see(f"up {second.url} Decklog", "tr")
@@ -222,11 +222,11 @@ class Access(PageTest):
         self.assertEqual((preflight.status, preflight.headers["access-control-allow-origin"]), (403, None))
         self.assertIsNone(member.get("planted"))
         self.driver.get(site)
-        self.see("Open the whole link")
+        self.see("Open the full link")
 
         admitted = {"decklog-secret": secret}
         for path, invalid, cause in [
-            ("/v3/cluster/member/remove", {}, b"does not make this call"),
+            ("/v3/cluster/member/remove", {}, b"does not support this request"),
             ("/v3/kv/range", [], b"expected"),
             ("/v3/watch", "", b"expected"),
         ]:

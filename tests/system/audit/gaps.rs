@@ -131,7 +131,8 @@ async fn a_failing_output_shows_in_metrics_and_stop() {
     }
     let log = server.stop().await.log();
     // The fourth line is that of the stop.
-    let is_report = |line: &str| line.contains("loses its last lines") && line.contains(r#""lines":4"#);
+    let is_report =
+        |line: &str| line.contains("dropping the last audit log lines") && line.contains(r#""lines":4"#);
     assert!(log.lines().any(is_report), "{log}");
 }
 
@@ -174,11 +175,11 @@ async fn a_dash_means_the_standard_output() {
 #[test]
 fn wrong_settings_are_refused_in_one_line() {
     for (flags, cause) in [
-        ("--audit-log=none/audit.log", "cannot open the file none/audit.log of --audit-log: No such file"),
-        ("--audit-log=.", "cannot open the file . of --audit-log: Is a directory"),
-        ("--audit-log=true", "it must be the path of a file"),
-        ("--audit-log-reads", "it needs --audit-log"),
-        ("--audit-log=./same --log-outputs=same", "--log-outputs names this file, too"),
+        ("--audit-log=none/audit.log", "cannot open the --audit-log file none/audit.log: No such file"),
+        ("--audit-log=.", "cannot open the --audit-log file .: Is a directory"),
+        ("--audit-log=true", "it must be a file path"),
+        ("--audit-log-reads", "it requires --audit-log"),
+        ("--audit-log=./same --log-outputs=same", "--log-outputs already uses this file"),
         ("--enable-log-rotation --log-rotation-config-json={maxsize:1}", "it must be JSON such as"),
         (
             r#"--enable-log-rotation --log-rotation-config-json={"maxage":"7"}"#,

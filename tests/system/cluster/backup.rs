@@ -99,7 +99,7 @@ impl Backup {
     /// Starts a lone member, and waits for its first base.
     async fn serve(&self, flags: &[&str]) -> Server {
         let mut server = Server::launch(self.launch(flags)).await;
-        assert!(server.wait_for_log("wrote a base of the backup").await, "{}", server.launch.log());
+        assert!(server.wait_for_log("wrote a full backup").await, "{}", server.launch.log());
         server
     }
 

@@ -36,7 +36,7 @@ impl Report {
     async fn of(words: &str) -> Option<Self> {
         let interval = if words.contains("--interval") { "" } else { "--interval=200ms" };
         let output = decklog(&format!("doctor -w json {interval} --endpoints={words}")).await;
-        if output.stderr_text().contains("no member of Decklog or etcd answers") {
+        if output.stderr_text().contains("no Decklog or etcd member responded") {
             return None;
         }
         let report = Self(
@@ -219,14 +219,17 @@ async fn seven_healthy_members_give_no_finding_and_get_no_entry() {
             }
             assert_eq!(after.raft_index, before.raft_index, "the doctor has written to the log");
             for report in reports {
-                let report = report.expect("the member answers").says("7 of 7, and a quorum is 4");
+                let report = report.expect("the member answers").says("7 of 7 (quorum is 4)");
                 assert!(report.has_only(&[]), "{:#}", report.0);
             }
             true
         })
         .await;
         let text = decklog(&format!("doctor --interval=0 --endpoints={url}")).await.stdout_text();
-        assert!(text.starts_with("7 members of ") && text.contains("No compaction has run yet."), "{text}");
+        assert!(
+            text.starts_with("7 members running ") && text.contains("No compaction has run yet."),
+            "{text}"
+        );
     }
 }
 

@@ -34,7 +34,7 @@ async fn a_voter_without_data_cannot_vote() {
     (0..2).for_each(|member| cluster.kill(member));
     cluster.delete_data(1);
     let restarted = cluster.spawn(1);
-    cluster.wait_for_log(1, "opened the raft log").await;
+    cluster.wait_for_log(1, "opened the WAL").await;
     let other = cluster.spawn(2);
     let log = cluster.wait_for_failure(1, restarted).await;
     assert!(log.contains(DATA_LOST), "the start did not report the lost data: {log}");

@@ -43,7 +43,7 @@ async fn one_of_three_voters_continues_alone() {
     cluster.launch(0).await;
     let log = cluster.log(0);
     assert!(
-        log.contains("the log has removed members that the store still knows"),
+        log.contains("the WAL removes members that are still in the store"),
         "the removal was not completed: {log}"
     );
     assert_eq!(list_members(&cluster, 0).await, remaining);

@@ -27,7 +27,7 @@ const INTERRUPTIONS: usize = 12;
 const MAX_DELAY: Duration = Duration::from_millis(800);
 const STORE_LOST: &str = "the store is lost";
 /// Logged after the store is restored.
-const STORE_RESTORED: &str = "opened the raft log";
+const STORE_RESTORED: &str = "opened the WAL";
 
 /// The log then drops the entries that the store has.
 const NO_CATCH_UP: &str = "--snapshot-catchup-entries=1";
@@ -253,7 +253,7 @@ async fn a_store_is_kept_until_another_can_replace_it() {
     let (file, away) = (cluster.data_dir(0).join("member/store/blocks-0/1"), cluster.folder(0).join("away"));
     fs::rename(&file, &away).expect("the file exists");
     let damaged = cluster.spawn(0);
-    cluster.wait_for_log(0, "keeping the damaged store").await;
+    cluster.wait_for_log(0, "keeping the corrupt store").await;
     let lagging = cluster.spawn(2);
     cluster.wait_for_log(0, "its snapshot ends at entry").await;
     fs::rename(&away, &file).expect("the store is still in its place");

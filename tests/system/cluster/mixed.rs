@@ -300,7 +300,7 @@ async fn a_mixed_cluster_keeps_its_limits() {
         return;
     };
     mixed.cluster.kill(0);
-    mixed.wait_for_refusal("status", &["member m0 does not answer"]).await;
+    mixed.wait_for_refusal("status", &["member m0 does not respond"]).await;
     mixed.take_over(0).await;
     mixed.wait_for_refusal("finish", &["member m1 runs etcd"]).await;
 
@@ -329,7 +329,9 @@ async fn a_mixed_cluster_keeps_its_limits() {
         .await
         .expect("the password is right");
     mixed.cluster.wait_for_log(0, "cannot mix with Decklog: authentication is on").await;
-    mixed.wait_for_refusal("check --user=root:root", &["authentication is on", "short stop"]).await;
+    mixed
+        .wait_for_refusal("check --user=root:root", &["authentication is enabled", "brief downtime instead"])
+        .await;
 }
 
 /// Authentication stays on while the log has etcd's form.

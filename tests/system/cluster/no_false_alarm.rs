@@ -91,7 +91,7 @@ async fn a_released_member_is_not_compared() {
     go_back(&mut cluster, 2, &old_program).await;
     cluster.transfer_leadership_to(0).await;
     churn(&cluster).await;
-    cluster.wait_for_log(0, "its release does not answer such requests").await;
+    cluster.wait_for_log(0, "its version does not support this request").await;
     cluster.kill(1);
     cluster.launch(1).await;
     assert_no_difference(&cluster);
@@ -110,7 +110,7 @@ async fn a_release_without_sums_is_compared_by_its_keys() {
         churn(&cluster).await;
         cluster.wait_for_log(leader, "all members have the same data").await;
     }
-    cluster.wait_for_log(0, "its release does not answer such requests").await;
+    cluster.wait_for_log(0, "its version does not support this request").await;
     cluster.kill(2);
     cluster.launch_of_stopped(2).program = new_program;
     cluster.launch(2).await;

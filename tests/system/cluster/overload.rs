@@ -151,7 +151,7 @@ async fn impossible_requests_fail_with_their_cause() {
     fill(&cluster).await;
     let mut kv = KvClient::new(channel(&cluster.urls()[0]));
     let refusal = kv.range(floods::by_value()).await.expect_err("the values exceed a quarter of the memory");
-    assert!(refusal.message().contains("and one request may take 16 MiB"), "{refusal}");
+    assert!(refusal.message().contains("but the per-request limit is 16 MiB"), "{refusal}");
     assert_eq!(scrape(&cluster, 0).value("decklog_memory_refusals_total", &[("pool", "answers")]), 1.0);
     // A list is larger than all pools, but it is read while it is sent.
     let list =

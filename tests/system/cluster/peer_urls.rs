@@ -11,7 +11,7 @@ use crate::support::ports::free_port;
 use crate::support::server::{Launch, Server, decklog_program};
 use crate::support::until::until;
 
-const REMEDY: &str = "a peer URL must lead to the peer port of a Decklog member";
+const REMEDY: &str = "a peer URL must point to the peer port of a Decklog member";
 
 fn by_name(url: &str) -> String {
     url.replace("127.0.0.1", "localhost")
@@ -77,11 +77,11 @@ async fn serve(answer: &'static [u8]) -> String {
 async fn other_programs_at_peer_urls_are_named() {
     let other = Server::start(decklog_program(), &[]).await;
     for (url, cause) in [
-        (other.launch.client_url(), "an HTTP server or proxy answered"),
+        (other.launch.client_url(), "an HTTP server or proxy responded"),
         (serve(b"HTTP/1.1 400 Bad Request\r\n\r\n").await, "HTTP/1.1 400 Bad Request"),
-        (serve(b"\0\0\0\x04\0\0\0\0\0").await, "an HTTP/2 server or proxy answered"),
-        (serve(b"\x15\x03\x01\0\x02\x02\x46").await, "a TLS server answered"),
-        (serve(b"SSH-2.0-OpenSSH_9.2\r\n").await, "another program answered"),
+        (serve(b"\0\0\0\x04\0\0\0\0\0").await, "an HTTP/2 server or proxy responded"),
+        (serve(b"\x15\x03\x01\0\x02\x02\x46").await, "a TLS server responded"),
+        (serve(b"SSH-2.0-OpenSSH_9.2\r\n").await, "another program responded"),
     ] {
         for state in ["new", "existing"] {
             let mut launch = Launch::new(decklog_program(), &[&format!("--initial-cluster-state={state}")]);

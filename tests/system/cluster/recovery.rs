@@ -99,7 +99,7 @@ async fn diverge(cluster: &mut Cluster, terms: u64) -> Acknowledged {
 async fn check_that_only_member_0_stops(cluster: &Cluster, process: Process, acknowledged: &Acknowledged) {
     let log = cluster.wait_for_failure(0, process).await;
     assert!(
-        log.contains("differs from the one of the leader, member"),
+        log.contains("differs from that of the leader, member"),
         "the member did not report its diverged log: {log}"
     );
     cluster.check_members(&[1, 2], acknowledged).await;
@@ -125,7 +125,7 @@ async fn a_majority_survives_a_diverged_leader() {
     }
     let process = cluster.spawn(0);
     for member in [1, 2] {
-        cluster.wait_for_log(member, "the leader has another history").await;
+        cluster.wait_for_log(member, "the leader has a different history").await;
     }
     cluster.network.heal();
     check_that_only_member_0_stops(&cluster, process, &acknowledged).await;

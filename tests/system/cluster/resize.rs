@@ -48,7 +48,7 @@ async fn a_busy_cluster_shrinks_and_its_leader_goes_last() {
     cluster.transfer_leadership_to(4).await;
     let mut acknowledged = Acknowledged::from([("before".to_owned(), cluster.put_at(4, "before", "").await)]);
     // As if the command was interrupted. The cluster continues without it.
-    expect(&format!("resize 3 --wait=none {all}"), 0, "The wanted size is 3.").await;
+    expect(&format!("resize 3 --wait=none {all}"), 0, "The desired size is 3.").await;
     cluster.wait_for_exit(3).await;
     expect(&format!("resize 3 {all}"), 0, "Voters: m0, m1, m2.").await;
     cluster.wait_for_exit(4).await;
@@ -101,7 +101,7 @@ async fn growing_waits_for_voters_and_passes_the_size_on() {
     let mut cluster = Cluster::start_with(1, options).await;
     let at = format!("--endpoints={}", cluster.urls()[0]);
     expect(&format!("resize 2 --wait=removals {at}"), 0, "Voters: m0.").await;
-    expect(&format!("resize 2 --timeout=2s {at}"), 1, "these numbers have yet to join: 1").await;
+    expect(&format!("resize 2 --timeout=2s {at}"), 1, "these ordinals have yet to join: 1").await;
     let (wanted, url) = cluster.prepare_member().await;
     add_member(&cluster, 0, &url, true).await.expect("the learner is added");
     cluster.launch(wanted).await;
@@ -123,7 +123,7 @@ async fn growing_waits_for_voters_and_passes_the_size_on() {
     cluster.add_flags(wanted, &["--force-new-cluster"]);
     cluster.launch(wanted).await;
     cluster.stop(wanted).await;
-    assert!(cluster.launch_of_stopped(wanted).inspect().contains("wanted size: 2"));
+    assert!(cluster.launch_of_stopped(wanted).inspect().contains("desired size: 2"));
 }
 
 #[tokio::test]
@@ -159,18 +159,18 @@ async fn only_root_may_resize() {
     expect(&format!("resize 3 {at} --{}", file("empty", "\n")), 1, "it is empty").await;
     expect(&format!("resize 0 {at} --{right}"), 2, "0 is not in 1..=99").await;
     let launch = server.stop().await;
-    assert!(launch.inspect().contains("wanted size: 1"));
+    assert!(launch.inspect().contains("desired size: 1"));
     let server = Server::launch(launch).await;
-    expect(&format!("resize --clear {at} --user=root:secret"), 0, "no wanted size").await;
-    assert!(!server.stop().await.inspect().contains("wanted size"));
+    expect(&format!("resize --clear {at} --user=root:secret"), 0, "no desired size").await;
+    assert!(!server.stop().await.inspect().contains("desired size"));
 }
 
 #[tokio::test]
 async fn names_must_count_from_0() {
-    for (name, cause) in [("main", "main ends in no number"), ("db-1", "no member has the number 0")] {
+    for (name, cause) in [("main", "main does not end in a number"), ("db-1", "no member has the number 0")] {
         let server = Server::launch(named(decklog_program(), name)).await;
         expect(&format!("resize 1 --timeout=2s --endpoints={}", server.launch.client_url()), 1, cause).await;
-        assert!(!server.stop().await.inspect().contains("wanted size"));
+        assert!(!server.stop().await.inspect().contains("desired size"));
     }
 }
 
@@ -187,7 +187,7 @@ async fn earlier_releases_block_a_size_and_are_refused_later() {
     expect(&at_new, 1, "(m2) does not support this request: upgrade it").await;
     expect(&at_old, 1, "upgrade all members").await;
     cluster.replace_program(2, &new_program).await;
-    expect(&at_old, 0, "The wanted size is 3.").await;
+    expect(&at_old, 0, "The desired size is 3.").await;
     cluster.stop(2).await;
     cluster.launch_of_stopped(2).program = old_program;
     let log = cluster.start_until_failure(2).await;
@@ -200,27 +200,27 @@ async fn snapshots_and_exports_have_no_size() {
     let Some(etcd) = peer_or_skip("snapshots_and_exports_have_no_size", "etcd") else { return };
     let server = Server::launch(named(decklog_program(), "db-0")).await;
     let at = format!("--endpoints={}", server.launch.client_url());
-    expect(&format!("resize 1 {at}"), 0, "The wanted size is 1.").await;
+    expect(&format!("resize 1 {at}"), 0, "The desired size is 1.").await;
     expect(&format!("ctl put key value {at}"), 0, "OK").await;
     let folder = server.launch.folder.path().display().to_string();
     expect(&format!("ctl snapshot save {folder}/saved {at}"), 0, "").await;
     expect(&format!("snapshot restore {folder}/saved --data-dir={folder}/restored"), 0, "").await;
-    assert!(!expect(&format!("inspect {folder}/restored"), 0, "1 keys").await.contains("wanted size"));
+    assert!(!expect(&format!("inspect {folder}/restored"), 0, "1 keys").await.contains("desired size"));
 
     let mut launch = server.stop().await;
     expect(&format!("export {folder}/data"), 0, "").await;
     launch.program = etcd;
     let server = Server::launch(launch).await;
     expect(&format!("ctl get key {at}"), 0, "value").await;
-    expect(&format!("resize 1 {at}"), 1, "the server is etcd").await;
+    expect(&format!("resize 1 {at}"), 1, "the server runs etcd").await;
     let mut launch = server.stop().await;
     launch.program = decklog_program().to_owned();
     launch.more_flags.push("--take-over".to_owned());
     let server = Server::launch(launch).await;
-    expect(&format!("resize 1 {at}"), 0, "The wanted size is 1.").await;
+    expect(&format!("resize 1 {at}"), 0, "The desired size is 1.").await;
     expect(&format!("move back --to=3.6 {at}"), 0, "").await;
     expect(&format!("resize 1 {at}"), 1, "run decklog move finish first").await;
-    assert!(!server.stop().await.inspect().contains("wanted size"));
+    assert!(!server.stop().await.inspect().contains("desired size"));
 }
 
 /// The fixture is the directory of a member `db-0` with one key and the size 1.
@@ -234,5 +234,5 @@ async fn a_directory_of_format_8_opens() {
     assert!(unpack.status().expect("tar is installed").success());
     let server = Server::launch(launch).await;
     expect(&format!("ctl get key --endpoints={}", server.launch.client_url()), 0, "value").await;
-    assert!(server.stop().await.inspect().contains("wanted size: 1"));
+    assert!(server.stop().await.inspect().contains("desired size: 1"));
 }

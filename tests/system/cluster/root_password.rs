@@ -142,7 +142,7 @@ async fn an_unfinished_setup_is_completed() {
         let server = Server::launch(launch).await;
         ctl(&server, "put a b", 1, NO_USER).await;
         ctl(&server, "put a b --user=root:secret", 0, "OK").await;
-        assert_eq!(server.launch.log().contains("root already had another password"), count == 1);
+        assert_eq!(server.launch.log().contains("root already had a different password"), count == 1);
     }
 }
 
@@ -160,11 +160,11 @@ async fn bad_files_are_refused_before_any_change() {
     let files: [(&[u8], &str); 7] = [
         (b"", "it is empty"),
         (b"\xef\xbb\xbf \r\n", "it is empty"),
-        (b"secret\nmore\n", "it has several lines"),
-        (b"secret \n", "white space"),
+        (b"secret\nmore\n", "it has multiple lines"),
+        (b"secret \n", "whitespace"),
         (b"\xff\xfes\0e\0", "not UTF-8"),
         (b"s\0e\0", "not UTF-8"),
-        (&[b's'; 73], "more than 72 bytes"),
+        (&[b's'; 73], "longer than 72 bytes"),
     ];
     let missing = Launch::new(decklog_program(), &["--initial-root-password-file=missing"]);
     let launches = files.map(|(content, cause)| (with_file(content), cause));

@@ -19,7 +19,7 @@ use crate::support::small_disk::SmallDisk;
 use crate::support::until::{LIMIT, until};
 
 const CAUSE: &str = "has no space";
-const QUOTE: &str = "does not serve, and its /readyz says: \"disk failed: the disk of the ";
+const QUOTE: &str = "is not ready, and its /readyz reports: \"disk failed: the disk holding the ";
 
 /// Returns the cluster, and the port of member 0's metrics URL.
 async fn start(size: usize, options: Options) -> Option<(Cluster, u16)> {
@@ -116,9 +116,9 @@ async fn probes_keep_a_sick_member_alive_and_the_doctor_heals_it() {
     for endpoints in [&all, &cluster.urls()[0], &cluster.urls()[1]] {
         finds(endpoints, &["problem disk", "skipped"])
             .await
-            .says("It is sick")
+            .says("The member is unhealthy")
             .says(CAUSE)
-            .says("free space");
+            .says("free up space");
     }
     disk(&cluster).make_room();
     finds(&all, &[]).await;
@@ -144,7 +144,7 @@ async fn the_doctor_names_a_hanging_log() {
     bad_disk::begin(cluster.folder(0), "hanging-sync", "data/member/wal");
     write_until_sick(&cluster, port).await;
     let words = format!("{} --metrics-urls=http://127.0.0.1:{port}", cluster.urls().join(","));
-    finds(&words, &["problem lag", "skipped"]).await.says("the disk of the log hangs");
+    finds(&words, &["problem lag", "skipped"]).await.says("the disk holding the WAL is stalled");
     bad_disk::end(cluster.folder(0));
     finds(&words, &[]).await;
 }

@@ -94,7 +94,7 @@ fn contradictory_flags_change_no_file() {
         let output = CapturedProcess::run(Command::new(decklog_program()).args(launch.args()), "", LIMIT)
             .expect("it ends");
         let (error, name) = (output.stderr_text(), flag.split('=').next().unwrap_or_default());
-        assert!(error.contains(name) && error.contains("contradicts --standby"), "{error}");
+        assert!(error.contains(name) && error.contains("conflicts with --standby"), "{error}");
         assert!(output.code != Some(0) && error.lines().count() == 1, "{output:?}");
         assert!(!launch.data_dir().exists());
     }
@@ -182,7 +182,7 @@ async fn a_standby_proposes_neither_a_root_user_nor_a_write() {
     let launch = add_standby(&voter, &["--initial-root-password-file=password", "--enable-v2"]).await;
     std::fs::write(launch.folder.path().join("password"), "classified").expect("the file is written");
     let mut standby = Server::launch(launch).await;
-    assert!(standby.wait_for_log("a standby cannot turn it on").await);
+    assert!(standby.wait_for_log("a standby cannot enable it").await);
     // Unlike gRPC, the v2 API of an ordinary learner forwards writes.
     let create = |server: &Server| {
         http_client::ask(server.launch.client_port, "PUT", "/v2/keys/key?value=1&prevExist=false").status

@@ -22,8 +22,8 @@ use crate::support::small_disk::SmallDisk;
 use crate::support::transfers::try_transfer;
 use crate::support::until::until;
 
-const STORE_FULL: &str = "the disk of the store has no space";
-const LOG_FULL: &str = "the disk of the log has no space";
+const STORE_FULL: &str = "the disk holding the store has no space";
+const LOG_FULL: &str = "the disk holding the WAL has no space";
 
 /// A cluster whose first members have small disks. The fields are dropped in this order.
 struct TightCluster {
@@ -105,7 +105,7 @@ async fn a_leader_with_a_full_store_hands_over() {
     let Some(tight) = TightCluster::start("--data-dir", 1).await else { return };
     let (cluster, acknowledged) = (&tight.cluster, tight.fill(STORE_FULL).await);
     assert_replaced(cluster, STORE_FULL, ["store", "full"]).await;
-    let is_refused = |status: Status| status.message().contains("unfit to lead");
+    let is_refused = |status: Status| status.message().contains("is degraded and avoids leadership");
     // Prevents this bug: a new leader had no report yet, and took the member for fit.
     until("even a new leader refuses the full member", async || {
         let other = if cluster.leader().await == 1 { 2 } else { 1 };
@@ -114,7 +114,7 @@ async fn a_leader_with_a_full_store_hands_over() {
     })
     .await;
     tight.disks[0].make_room();
-    cluster.wait_for_log(0, "fit to lead again").await;
+    cluster.wait_for_log(0, "is no longer degraded").await;
     cluster.transfer_leadership_to(0).await;
     cluster.check(&acknowledged).await;
 }
@@ -186,7 +186,7 @@ async fn stallable_cluster_with(size: usize, flags: &[&str]) -> Option<Cluster> 
 /// Lets that disk hang on all members, until each names it everywhere, and none is sick. `disk` is its name in messages.
 async fn check_hang_of_all(size: usize, place: &str, disk: &str) {
     let Some(cluster) = stallable_cluster(size).await else { return };
-    let cause = format!("the disk of the {disk} hangs");
+    let cause = format!("the disk holding the {} is stalled", disk.replace("log", "WAL"));
     (0..size).for_each(|member| stall(&cluster, member, place));
     for member in 0..size {
         until("the member names the cause", async || {
@@ -200,7 +200,7 @@ async fn check_hang_of_all(size: usize, place: &str, disk: &str) {
         assert_eq!(metrics.value("decklog_refuses_clients", &[]), 0.0);
     }
     (0..size).for_each(|member| bad_disk::end(cluster.folder(member)));
-    cluster.wait_for_log(0, "fit to lead again").await;
+    cluster.wait_for_log(0, "is no longer degraded").await;
     cluster.put_at(0, "after", "value").await;
     cluster.wait_until_equal().await;
 }
@@ -225,8 +225,8 @@ async fn a_leader_whose_store_hangs_hands_over() {
     for key in (0..24).map(|number| format!("key {number}")) {
         acknowledged.insert(key.clone(), cluster.put_at(2, key, vec![7; 1 << 20]).await);
     }
-    assert_replaced(&cluster, "the disk of the store hangs", ["store", "hanging"]).await;
+    assert_replaced(&cluster, "the disk holding the store is stalled", ["store", "hanging"]).await;
     bad_disk::end(cluster.folder(0));
-    cluster.wait_for_log(0, "fit to lead again").await;
+    cluster.wait_for_log(0, "is no longer degraded").await;
     cluster.check(&acknowledged).await;
 }

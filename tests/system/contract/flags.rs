@@ -209,7 +209,11 @@ fn blocks_in_a_file_set_flags() {
         let block = format!("client-transport-security: {{trusted-ca-file: {inside}}}\n");
         let key = format!("trusted-ca-file: {outside}\n");
         for text in [format!("{block}{key}"), format!("{key}{block}")] {
-            assert_eq!(file(&text).contains("another value outside this block"), inside != outside, "{text}");
+            assert_eq!(
+                file(&text).contains("a different value outside this block"),
+                inside != outside,
+                "{text}"
+            );
         }
     }
     assert!(file("auto-tls: true\nself-signed-cert-validity: 0").starts_with("Config"));
@@ -222,11 +226,11 @@ fn blocks_in_a_file_set_flags() {
     );
     assert!(file("discovery-config: {tokn: a}").contains("line 1 has no effect"));
     let second = [format!("--config-file={}", folder.path().join("config").display())];
-    assert!(outcome(&second, &[("ETCD_CONFIG_FILE", "first")]).contains("is not read"));
+    assert!(outcome(&second, &[("ETCD_CONFIG_FILE", "first")]).contains("is ignored: only the last"));
     for (block, refused) in [
         (
             "client-transport-security: {allowed-cn: ['shop, eu']}",
-            "line 1: a name in \"allowed-cn\" has a comma",
+            "line 1: a name in \"allowed-cn\" contains a comma",
         ),
         (
             "client-transport-security: {cret-file: c}",
@@ -234,7 +238,7 @@ fn blocks_in_a_file_set_flags() {
         ),
         (
             "discovery-config: {discovery-client-config: {endpoints: [a]}}",
-            "line 1: endpoints is given without discovery-token: the discovery service needs both",
+            "line 1: endpoints is set without discovery-token: the discovery service requires both",
         ),
     ] {
         let answer = file(block);
@@ -246,7 +250,7 @@ fn blocks_in_a_file_set_flags() {
 fn boolean_flags_need_an_equals_sign() {
     for flag in flags::all().filter(|flag| flag.kind == Kind::Bool) {
         let args = [format!("--{}", flag.name), "true".to_owned()];
-        let expected = format!("'true' is not a valid flag; flags begin with --; write --{}=true", flag.name);
+        let expected = format!("'true' is not a valid flag; flags begin with --; use --{}=true", flag.name);
         assert_eq!(outcome(&args, &[]), expected);
     }
 }
@@ -358,7 +362,7 @@ fn repeated_gates_add_up_and_other_repeats_warn() {
     assert_eq!(of(&repeated), of(&["--feature-gates=InitialCorruptCheck=true,CompactHashCheck=false"]));
     assert_ne!(of(&repeated), of(&repeated[1..]));
     assert!(of(&["--name=a", "--name=b"]).contains("--name replaces an earlier value"));
-    assert!(of(&["--data-dir=~/d"]).contains("a ~ that no shell has replaced"));
+    assert!(of(&["--data-dir=~/d"]).contains("an unexpanded ~"));
 }
 
 /// Each sample is tried without the flags that it needs.
@@ -376,7 +380,7 @@ fn no_flag_is_silent_without_its_companions() {
         ("--auth-token=jwt,sign-method=HS256 --auth-token-ttl=9", "--auth-token-ttl has no effect"),
         ("--auto-compaction-retention=0h", "--auto-compaction-retention has no effect"),
         ("--auto-compaction-retention=-1", "--auto-compaction-retention has no effect"),
-        ("--listen-peer-urls=https://127.0.0.1:1 --peer-auto-tls --peer-client-cert-auth", "every CA that"),
+        ("--listen-peer-urls=https://127.0.0.1:1 --peer-auto-tls --peer-client-cert-auth", "any CA that"),
         ("--backup-to --initial-root-password-file=a", "flag needs an argument: --backup-to"),
     ] {
         let found = outcome(&line.split(' ').map(str::to_owned).collect::<Vec<_>>(), &[]);

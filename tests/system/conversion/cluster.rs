@@ -78,7 +78,7 @@ async fn members_with_unequal_logs_move_and_return() {
     }
 
     let refused = run(&mut tool("export --to=3.7", &members[0])).stderr_text();
-    assert!(refused.contains("leave out --to"), "{refused}");
+    assert!(refused.contains("omit --to"), "{refused}");
     convert_all("export", &members);
     let _servers = start(members.clone()).await;
     assert_eq!(common_contents(&etcd, &members), expected);

@@ -92,7 +92,7 @@ async fn empty_range_of_a_user_is_left_to_etcd() {
     let launch = server.kill();
     use_database_of(&earlier, &launch);
     let refused = run(&mut tool("import", &launch)).stderr_text();
-    assert!(refused.contains("may name an empty range; let etcd apply the entry"), "{refused}");
+    assert!(refused.contains("may access an empty range; let etcd apply the entry"), "{refused}");
     let server = Server::launch(launch.clone()).await;
     etcd.ctl(&launch, "--user=root:root get k");
     server.stop().await;
@@ -252,10 +252,10 @@ async fn export_names_the_quota_and_v2_data() {
     assert!(size < VALUES * BYTES * 5 / 4, "{size}");
     for text in texts {
         assert!(
-            text.contains(&format!("has {size} bytes")) && text.contains("--quota-backend-bytes"),
+            text.contains(&format!("is {size} bytes")) && text.contains("--quota-backend-bytes"),
             "{text}"
         );
-        assert!(text.contains("keys below /v2/"), "{text}");
+        assert!(text.contains("keys under /v2/"), "{text}");
     }
     // etcd changes the packed pages.
     let server = Server::launch(launch.clone()).await;

@@ -222,11 +222,11 @@ async fn mistaken_conversions_name_their_remedy() {
         assert!(run(&["export", "--to=3.6"], &launch.data_dir()).0);
     }
     let (is_exported, text) = run(&["export", "--to=3.5"], &launch.data_dir());
-    assert!(!is_exported && text.contains("already etcd's, with the version 3.6"), "{text}");
+    assert!(!is_exported && text.contains("already in etcd 3.6"), "{text}");
     let urls = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1"];
     let start = [&urls[..], &["--listen-peer-urls=http://127.0.0.2:0", "--take-over", "--data-dir"]].concat();
     let (has_started, text) = run(&start, &launch.data_dir().join("member"));
-    assert!(!has_started && text.contains("give --data-dir the directory above it"), "{text}");
+    assert!(!has_started && text.contains("set --data-dir to its parent"), "{text}");
 }
 
 #[tokio::test]
@@ -238,6 +238,10 @@ async fn a_dry_run_names_the_calls_that_need_a_login() {
         etcd.ctl(&launch, words);
         server.stop().await;
         let output = convert("import --dry-run", &launch);
-        assert_eq!(output.contains("all lease calls need a login"), words == "auth enable", "{output}");
+        assert_eq!(
+            output.contains("all lease requests require authentication"),
+            words == "auth enable",
+            "{output}"
+        );
     }
 }

@@ -54,7 +54,7 @@ async fn running_members_are_refused() {
     assert_refused("export", &server.launch, "is in use by another process");
     let launch = server.kill();
     fs::remove_dir_all(launch.data_dir().join("member")).expect("the folder exists");
-    assert_refused("import", &launch, "holds no data of etcd or Decklog");
+    assert_refused("import", &launch, "contains no etcd or Decklog data");
 }
 
 #[tokio::test]
@@ -71,9 +71,12 @@ async fn damaged_files_are_refused() {
     let cases: [(Damage, &str); 9] = [
         (&|data| open(&data.join(SEGMENT)).write_all_at(b"K", middle), "has a wrong checksum"),
         (&|data| open(&data.join(SEGMENT)).write_all_at(&[1], SECOND_RECORD + 2), "has a wrong length"),
-        (&|data| open(&data.join(SEGMENT)).set_len(middle), "they are of different times"),
-        (&|data| copy(&early.data_dir().join(SEGMENT), &data.join(SEGMENT)), "they are of different times"),
-        (&|data| copy(&early.data_dir().join(DATABASE), &data.join(DATABASE)), "they are of different times"),
+        (&|data| open(&data.join(SEGMENT)).set_len(middle), "they are from different times"),
+        (&|data| copy(&early.data_dir().join(SEGMENT), &data.join(SEGMENT)), "they are from different times"),
+        (
+            &|data| copy(&early.data_dir().join(DATABASE), &data.join(DATABASE)),
+            "they are from different times",
+        ),
         (
             &|data| fs::write(data.join("member/wal/0000000000000002-0000000000000063.wal"), ""),
             "before it is missing",
@@ -166,7 +169,7 @@ async fn unfinished_last_write_is_dropped() {
     open(&launch.data_dir().join(SEGMENT)).write_all_at(&[0; 512], sector).expect("the file can be changed");
     let expected = etcd.contents_after_start(&copy_of(&launch)).await;
     assert!(expected.contains(&"whole".to_owned()) && !expected.contains(&"torn".to_owned()));
-    assert!(convert("import", &launch).contains("ends with an unfinished write"));
+    assert!(convert("import", &launch).contains("incomplete write at the end of the WAL"));
     assert_eq!(etcd.contents_after_start(&as_decklog(&launch, &[])).await, expected);
 }
 

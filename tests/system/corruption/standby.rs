@@ -54,7 +54,7 @@ async fn check_beside_etcd(count: usize) {
     let mut standby =
         Server::launch(add_standby(&voters[0], &["--corrupt-check-time=500ms", "--backup-to=backup"]).await)
             .await;
-    assert!(standby.wait_for_log("wrote a base of the backup").await);
+    assert!(standby.wait_for_log("wrote a full backup").await);
     assert_eq!(standby.metric(DIVERGED), 0.0);
 
     let mut voters = restart_with_other_value(voters).await;

@@ -150,7 +150,7 @@ async fn a_read_of_damage_stops_an_idle_server() {
     values.and_then(|file| file.write_all_at(&[6], 50_000)).expect("damaged");
     let request = RangeRequest { key: "key".into(), ..RangeRequest::default() };
     KvClient::new(server.channel.clone()).range(request).await.expect_err("the value is damaged");
-    assert_refused(&server.ended().await.1, "the pair of revision 2.0 is damaged").await;
+    assert_refused(&server.ended().await.1, "the key-value pair at revision 2.0 is damaged").await;
 }
 
 /// The test takes the part of the store's thread, so that the second read certainly follows the fault.

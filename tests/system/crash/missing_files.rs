@@ -157,8 +157,8 @@ type LogChange = (&'static str, fn(&mut Log), Option<&'static str>);
 
 const LOG_CHANGES: &[LogChange] = &[
     ("no change", |_| {}, None),
-    ("another member's log of the same length", |log| log.owner.member.0 += 1, Some("the log in ")),
-    ("another cluster's log of the same length", |log| log.owner.cluster.0 += 1, Some("the log in ")),
+    ("another member's log of the same length", |log| log.owner.member.0 += 1, Some("the WAL in ")),
+    ("another cluster's log of the same length", |log| log.owner.cluster.0 += 1, Some("the WAL in ")),
     (
         "another member's longer log",
         |log| {
@@ -166,7 +166,7 @@ const LOG_CHANGES: &[LogChange] = &[
             let WalEntry { index, term, .. } = *log.entries.last().expect("the log has entries");
             log.entries.push(WalEntry { index: index + 1, term, kind: 0, data: Bytes::new() });
         },
-        Some("the log in "),
+        Some("the WAL in "),
     ),
     (
         "another member's shorter log",
@@ -174,7 +174,7 @@ const LOG_CHANGES: &[LogChange] = &[
             log.owner.member.0 += 1;
             log.entries.pop();
         },
-        Some("the log in "),
+        Some("the WAL in "),
     ),
     (
         "an earlier state of the member's log",
@@ -187,7 +187,7 @@ const LOG_CHANGES: &[LogChange] = &[
             log.entries.iter_mut().for_each(|entry| entry.term += 1);
             log.hard_state.term += 1;
         },
-        Some("is of term "),
+        Some("has term "),
     ),
 ];
 

@@ -24,7 +24,7 @@ const ROLES: usize = 3000;
 const NAME_BYTES: usize = 2000;
 const ROLES_PER_BATCH: usize = 100;
 const LIMITED_CACHE: &str = "do not fit into their share of the memory limit";
-const HALF_BATCH: &str = "a batch of the store has failed halfway";
+const HALF_BATCH: &str = "a store batch was only partially written";
 
 fn name(number: usize) -> String {
     format!("{number:04}{}", "r".repeat(NAME_BYTES))

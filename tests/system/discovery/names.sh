@@ -86,7 +86,7 @@ both_schemes) member a --discovery-srv both.test ;;
 domain_in_certificate) secure_members 'DNS:*.etcd,DNS:secure.test' --discovery-srv secure.test ;;
 domain_not_in_certificate)
   secure_members 'DNS:a.etcd,DNS:b.etcd' --discovery-srv secure.test
-  wait_for a 'valid for a.etcd, b.etcd, not secure.test|not for one of the hosts.*secure.test'
+  wait_for a 'valid for a.etcd, b.etcd, not secure.test|not valid for any of the hosts.*secure.test'
   exit
   ;;
 several_records) secure_members "${wildcard[@]}" ;;

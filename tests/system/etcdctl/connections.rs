@@ -132,7 +132,7 @@ async fn a_member_that_waits_is_quoted_with_and_without_tls() {
     let [cacert, cert, key] = ["ca.crt", "client.crt", "client.key"].map(|name| authority.file(name));
     for flags in [launch.client_url(), format!("{url} --cacert={cacert} --cert={cert} --key={key}")] {
         let waiting = CapturedProcess::spawn(&mut command(&format!("user list --endpoints={flags}")));
-        let quote = "it does not serve, and its /readyz says: \"membership failed: no cluster answers";
+        let quote = "it is not ready, and its /readyz reports: \"membership failed: no cluster responds";
         waiting.wait_for_stderr(quote, LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
     }
 }

@@ -32,7 +32,11 @@ async fn endpoints_of_scripts_are_understood() {
         (format!("{url},http://"), true),
     ] {
         let output = run(&format!("--endpoints={endpoints} {PATIENT} put key value"));
-        assert_eq!((output.code, output.stderr_text().contains("not a URL")), (Some(0), warns), "{output:?}");
+        assert_eq!(
+            (output.code, output.stderr_text().contains("not a valid http")),
+            (Some(0), warns),
+            "{output:?}"
+        );
     }
     // A check of all endpoints does not overlook the malformed one.
     let health = run(&format!("--endpoints={url},http:// {PATIENT} endpoint health"));
@@ -46,7 +50,7 @@ async fn other_ports_name_the_client_urls() {
     let server = Server::start(decklog_program(), &[&format!("--listen-metrics-urls={metrics}")]).await;
     for url in [server.launch.peer_url(), metrics] {
         let list = run(&format!("--endpoints={url} {PATIENT} member list"));
-        assert!(list.stderr_text().contains("use a URL of --listen-client-urls"), "{list:?}");
+        assert!(list.stderr_text().contains("use a URL from --listen-client-urls"), "{list:?}");
     }
 }
 
@@ -175,6 +179,7 @@ async fn https_proxy_is_used_except_for_loopback() {
         "CONNECT {name}:{port} HTTP/1.1\r\nHost: {name}:{port}\r\nProxy-Authorization: Basic YW5uOmFAYg==\r\n\r\n"
     );
     assert_eq!(*heads.lock(), head);
-    let cause = "Proxy Authentication Required\" (through the proxy of HTTPS_PROXY; add the host to NO_PROXY";
+    let cause =
+        "Proxy Authentication Required\" (through the proxy set by HTTPS_PROXY; add the host to NO_PROXY";
     list(name, &proxy, "").wait_for_stderr(cause, LIMIT).unwrap_or_else(|fault| panic!("{fault}"));
 }

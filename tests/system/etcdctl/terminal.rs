@@ -90,7 +90,7 @@ async fn common_mistakes_get_a_hint_at_a_terminal() {
     let server = Server::start(decklog_program(), &[]).await;
     stdout(&format!("{} role add app", at(&server)));
     for (words, hint) in [
-        ("put key", "end it with Ctrl-D"),
+        ("put key", "then press Ctrl-D"),
         ("put key hello world", "put quotes around"),
         ("put key value --lease=7587862072907194882", &format!("is {:x} in", 7_587_862_072_907_194_882_u64)),
         ("lease revoke 7587862072907194882", "in hexadecimal"),

@@ -58,7 +58,7 @@ fn probe_stops_at_its_timeout() {
     // The system accepts connections, but nothing answers.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", silent.local_addr().expect("an address"));
-    let timed_out = not_healthy(&format!("{url} did not answer in time"));
+    let timed_out = not_healthy(&format!("{url} did not respond in time"));
     assert_eq!(probe(&["--endpoint", &url, "--timeout", "0.2"]), timed_out);
 }
 

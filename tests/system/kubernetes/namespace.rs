@@ -116,7 +116,7 @@ async fn check_namespace_on(test: &str, server: &Path) {
     let said = restore("good.gz --namespace specs").expect("put back");
     println!("{said}");
     assert!(said.contains("  2  pods\n") && said.contains("aescbc key \"first\": 1."), "{said}");
-    assert!(said.contains(&format!("Keys put back: {}\n", before.len() + 1)), "{said}");
+    assert!(said.contains(&format!("Keys restored: {}\n", before.len() + 1)), "{said}");
     until("the API server has all objects", async || objects(&api) == before).await;
 
     // The garbage collector has seen all objects when it deletes this orphan.

@@ -62,7 +62,7 @@ async fn deleted_objects_come_back_from_the_backup() {
     let tls = tls.map(|(flag, file)| format!("--{flag}={}", store.authority.file(file)));
     let restore = ["restore", "--from", &backup, "--time", &time, "--into", &store.urls.join(",")];
     let said = decklog(&[&restore[..], &prefixes, &tls.each_ref().map(String::as_str)].concat());
-    assert!(said.as_ref().is_ok_and(|said| said.contains("Keys put back: 3")), "{said:?}");
+    assert!(said.as_ref().is_ok_and(|said| said.contains("Keys restored: 3")), "{said:?}");
     assert_eq!(kubectl(show), before);
     kubectl("scale deployment web --replicas=3");
 

@@ -21,7 +21,7 @@ fn unusable_output_is_reported_in_one_line() {
         ("a\nb/\u{1b}[31m", "a\\nb/\\u001b[31m", "No such file or directory (os error 2)"),
     ] {
         let outputs = format!("--log-outputs=stderr,{path}");
-        let line = format!("cannot open the log file {shown} of --log-outputs: {cause}");
+        let line = format!("cannot open the log file {shown} in --log-outputs: {cause}");
         let mut command = Command::new(decklog_program());
         let output = CapturedProcess::run(command.arg(outputs).current_dir(folder.path()), "", LIMIT)
             .expect("the process ends");

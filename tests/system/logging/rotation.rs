@@ -84,9 +84,9 @@ async fn settings_without_effect_get_a_warning() {
     let flags = [flags[0], flags[1], "--distributed-tracing-instance-id=a"];
     let log = Server::start(decklog_program(), &flags).await.stop().await.log();
     for warning in [
-        "--enable-log-rotation has no effect: --log-outputs names no file",
+        "--enable-log-rotation has no effect: --log-outputs does not include a file",
         r#""max_size" in --log-rotation-config-json has no effect: the fields are maxsize, maxage, maxbackups, localtime, compress"#,
-        "--distributed-tracing-instance-id has no effect: it needs --enable-distributed-tracing",
+        "--distributed-tracing-instance-id has no effect: it requires --enable-distributed-tracing",
     ] {
         assert_eq!(count(&parse_lines(&log), warning), 1, "{log}");
     }

@@ -70,9 +70,13 @@ async fn every_change_is_refused_by_grpc_and_json() {
         ("kv/txn", json!({ "failure": [{ "request_put": key }] }), "--writable"),
         ("kv/txn", nested("request_delete_range"), "--writable"),
         ("lease/grant", json!({ "TTL": 5 }), "--writable"),
-        ("auth/role/add", json!({ "name": "a" }), "cannot be administered"),
-        ("maintenance/alarm", json!({ "action": "ACTIVATE", "alarm": "CORRUPT" }), "cannot be administered"),
-        ("maintenance/snapshot", json!({}), "would lack authentication"),
+        ("auth/role/add", json!({ "name": "a" }), "does not support administrative"),
+        (
+            "maintenance/alarm",
+            json!({ "action": "ACTIVATE", "alarm": "CORRUPT" }),
+            "does not support administrative",
+        ),
+        ("maintenance/snapshot", json!({}), "would omit authentication"),
         ("kv/txn", nested("request_range"), r#""value":"MQ==""#),
         ("kv/range", key.clone(), r#""revision":"2""#),
     ] {

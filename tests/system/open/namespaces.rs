@@ -103,8 +103,8 @@ async fn a_namespace_comes_back_first_and_with_only_its_own_objects() {
         "       1  example.com/things\n       1  namespaces\n       1  pods\n",
         "       1  services/specs\n",
         "Stop every kube-controller-manager",
-        "Volumes, definitions of custom resources and the reserved addresses of services",
-        "Keys to put back: 8",
+        "PersistentVolumes, CRDs and Service IP allocations",
+        "Keys to restore: 8",
     ] {
         assert!(preview.contains(part), "{preview}");
     }
@@ -116,7 +116,7 @@ async fn a_namespace_comes_back_first_and_with_only_its_own_objects() {
         keys.sort();
         expected.sort();
         assert_eq!(keys, expected);
-        assert!(cluster.run(&format!("--namespace {name}")).contains("as they were: 8\nKeys put back: 0"));
+        assert!(cluster.run(&format!("--namespace {name}")).contains("Unchanged keys: 8\nKeys restored: 0"));
         cluster.delete_all().await;
     }
     cluster.refuses("--namespace sho --only /registry/minions/shop", "no namespace \"sho\"");
@@ -140,7 +140,7 @@ async fn a_terminating_namespace_is_refused_on_either_side() {
     assert_eq!(cluster.keys(), ["/kubernetes.io/namespaces/shop"]);
     cluster.put("/kubernetes.io/namespaces/shop", b"k8s:enc:aesgcm:v1:key:...").await;
     let said = cluster.run("--namespace shop");
-    assert!(said.contains("not terminating now") && said.contains("Keys put back: 1"), "{said}");
+    assert!(said.contains("not terminating now") && said.contains("Keys restored: 1"), "{said}");
 }
 
 #[tokio::test]
@@ -167,7 +167,7 @@ async fn a_terminating_object_neither_comes_back_nor_replaces_a_live_one() {
         "terminating, skipped  /registry/pods/shop/old: its deletion began at 1970-01-01T00:01:10Z",
         "terminating, skipped  /registry/example.com/things/shop/live: its deletion began at 1970-01-01T00:01:40Z",
         "or in an unknown encoding: 1.",
-        "Keys put back: 3",
+        "Keys restored: 3",
     ] {
         assert!(said.contains(part) && !said.contains("--overwrite"), "{said}");
     }
@@ -217,7 +217,10 @@ async fn no_object_comes_back_if_its_namespace_is_refused() {
     cluster.save_and_delete_all().await;
     let refused =
         output(&mut cluster.desk.command(&cluster.restore("--namespace shop --max-request-bytes=4000")));
-    assert!(refused.code == Some(1) && refused.stdout_text().contains("were not tried"), "{refused:?}");
+    assert!(
+        refused.code == Some(1) && refused.stdout_text().contains("other keys were skipped"),
+        "{refused:?}"
+    );
     assert!(cluster.keys().is_empty());
 }
 
@@ -232,7 +235,7 @@ async fn only_takes_one_key_and_the_key_of_its_encryption_is_named() {
         preview.contains("aescbc key \"key-2024\": 1.") && preview.contains("kms provider \"vault\""),
         "{preview}"
     );
-    cluster.refuses("--only /secrets/", "--only takes a whole key");
+    cluster.refuses("--only /secrets/", "--only matches an exact key");
     let said = cluster.run("--only /secrets/till --only /secrets/none -w json");
     let lines = said.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
     let names: Vec<_> =

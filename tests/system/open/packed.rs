@@ -82,7 +82,7 @@ async fn each_format_is_recognized_by_its_content() {
     assert_eq!(opened.stdout_text(), "a\n1\n");
     assert!(opened.stderr_text().starts_with("Opened sparse in packed: revision 2"), "{opened:?}");
     assert!(packer.desk.copies().is_empty());
-    is_refused(&mut packer.desk.command("open backup"), "name the file, such as backup/snapshot.db");
+    is_refused(&mut packer.desk.command("open backup"), "specify the file, such as backup/snapshot.db");
 }
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn several_snapshots_are_listed_and_their_names_are_no_paths() {
     packer.pack("(head -c 4096 /dev/zero; cat second) >newer.db; tar -c saved newer.db");
     let said = succeeds(&mut packer.restore(" --dry-run")).stderr_text();
     assert!(said.contains("skipped newer.db in packed"), "{said}");
-    is_refused(&mut desk.command("open saved --entry 1"), "saved is none");
+    is_refused(&mut desk.command("open saved --entry 1"), "saved is not an archive");
 }
 
 #[tokio::test]
@@ -135,8 +135,11 @@ async fn a_damaged_or_cut_file_gets_one_line_and_changes_nothing() {
         ("head -c 9000 saved | gzip", "packed is not an etcd snapshot: the file is truncated"),
         ("head -c -8 saved >bad; echo damaged >>bad; tar -c bad", "bad in packed is damaged"),
         ("zip -q -P secret - saved", "Password required"),
-        ("tar -cz notes", "packed holds no snapshot"),
-        ("cp saved deep; for _ in {1..9}; do gzip deep; mv deep.gz deep; done; cat deep", "too many times"),
+        ("tar -cz notes", "packed contains no snapshot"),
+        (
+            "cp saved deep; for _ in {1..9}; do gzip deep; mv deep.gz deep; done; cat deep",
+            "too many nested archives",
+        ),
     ] {
         packer.pack(script);
         packer.both_refuse(reason);

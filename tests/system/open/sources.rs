@@ -90,7 +90,7 @@ async fn the_database_of_etcd_opens_only_after_its_stop() {
     let before = fingerprint(&launch.data_dir());
     let output = succeeds(&mut open);
     assert_eq!(output.stdout_text(), "a\n1\n");
-    assert!(output.stderr_text().contains("etcd's log may have newer writes"), "{output:?}");
+    assert!(output.stderr_text().contains("etcd's WAL may contain newer writes"), "{output:?}");
     assert_eq!(fingerprint(&launch.data_dir()), before);
     for folder in ["member", "member/snap"] {
         is_refused(desk.command("open").arg(launch.data_dir().join(folder)), "/member/snap/db");
@@ -170,7 +170,7 @@ async fn a_bad_source_gets_one_line_and_changes_nothing() {
     }
     fs::create_dir(desk.path("empty")).expect("created");
     both_refuse("empty", "there is no backup");
-    both_refuse(".", "name the file, such as ./saved");
+    both_refuse(".", "specify the file, such as ./saved");
     both_refuse("missing", "No such file");
     both_refuse("saved --time=@1", "this is a snapshot");
     assert!(desk.copies().is_empty());

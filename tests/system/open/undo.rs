@@ -30,9 +30,9 @@ async fn check_undo_in(program: &Path) {
     let lease = ctl("lease timetolive 7 --keys");
     assert!(lease.contains("TTL(600s)") && lease.contains("/c"), "{lease}");
     for (flags, reason) in [
-        ("--prefix=/gone", "no key with such a prefix at revision 10"),
-        ("--prefix=/ --revision=2", "only the revisions 3 to 10"),
-        ("--prefix=/ --revision=11", "only the revisions 3 to 10"),
+        ("--prefix=/gone", "no key with that prefix at revision 10"),
+        ("--prefix=/ --revision=2", "only revisions 3 to 10"),
+        ("--prefix=/ --revision=11", "only revisions 3 to 10"),
     ] {
         is_refused(&mut desk.command(&restore(flags)), reason);
     }

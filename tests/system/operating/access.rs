@@ -70,7 +70,7 @@ async fn read_only_files_are_reported_at_the_start() {
             command.uid(NOBODY);
         }
         let error = last_error(command);
-        assert!(error.contains(&format!(" may not write {}", path.display())), "{error}");
+        assert!(error.contains(&format!(" cannot write to {}", path.display())), "{error}");
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("the owner may");
     }
 }

@@ -64,7 +64,7 @@ async fn store_is_served_without_the_log() {
     assert!(launch.log().contains("it is empty, but the store holds the state after"), "{}", launch.log());
     launch.more_flags.push(FORCE.to_owned());
     let server = Server::launch(launch).await;
-    assert!(server.launch.log().contains("the raft log was gone"), "{}", server.launch.log());
+    assert!(server.launch.log().contains("the WAL was missing"), "{}", server.launch.log());
     assert_eq!(count_keys(&server).await, KEYS);
     put(&server, "after").await;
     launch = server.stop().await;

@@ -98,7 +98,7 @@ async fn member_without_store_is_alive_but_not_ready() {
     fs::create_dir(launch.data_dir().join("member/store")).expect("the folder is created");
     fs::write(launch.data_dir().join("member/store/CURRENT"), "nothing").expect("the file is written");
     let mut one = Server::begin(launch);
-    wait_for_log(&one.launch, "keeping the damaged store").await;
+    wait_for_log(&one.launch, "keeping the corrupt store").await;
     let port = metrics_port(&one.launch);
     assert_eq!(answer_parts(&get(port, "/livez")).0, 200);
     assert_eq!(get(port, "/readyz").status, 503);

@@ -89,7 +89,7 @@ async fn rejoin_fails_in_a_cluster_of_two() {
     fs::remove_dir_all(launch.data_dir()).expect("the data directory exists");
     launch.more_flags.push("--rejoin".to_owned());
     let error = last_error(&launch);
-    assert!(error.contains("cannot lead alone in a cluster of two voters"), "{error}");
+    assert!(error.contains("cannot lead alone in a two-voter cluster"), "{error}");
     assert!(!launch.data_dir().exists(), "the data directory is not created");
     // Follows the advice of the error message.
     let mut other = two.stop().await;

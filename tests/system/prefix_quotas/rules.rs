@@ -41,13 +41,16 @@ fn all_spellings_give_the_same_rules() {
 #[test]
 fn a_malformed_rule_is_named_with_its_remedy() {
     for (rules, remedy) in [
-        (&["/a/", "=1MB", "/a/:1MB", "/a/=1MB /b/=1MB", "/a/=1MB;/b/=1MB"][..], "write PREFIX=LIMIT"),
+        (
+            &["/a/", "=1MB", "/a/:1MB", "/a/=1MB /b/=1MB", "/a/=1MB;/b/=1MB"][..],
+            "use comma-separated PREFIX=LIMIT",
+        ),
         (
             &["/a/=", "/a/=5", "/a/=10k", "/a/=0keys", "/a/=0.1B", "/a/=-1MB", "/a/=1.5keys", "/a/=10%"],
             "have a unit",
         ),
         (&["/a/=99999999999TB", "/a/=99999999999999999999keys"], "have a unit"),
-        (&["/a/*=1MB", "/a*/=1MB", "/*/b/=1MB", "/*/*/=1MB"], "the whole last part"),
+        (&["/a/*=1MB", "/a*/=1MB", "/*/b/=1MB", "/*/*/=1MB"], "the entire last segment"),
         (&["'/a/=1MB'", "- /a/=1MB", "/${TEAM}/=1MB"], "remove it"),
         (&["/a%=1MB", "/a%2/=1MB", "/%ä=1MB"], "two hexadecimal digits"),
         (&["/good/=2MB", "/g%6Fod/=1MB"], "an earlier rule"),

@@ -97,13 +97,8 @@ async fn hashes_of_files_match_those_of_etcd() {
     assert_refused(&launch, "hashkv data/member/snap/db --timeout 1ms", 1, "in use by a running server");
     server.stop().await;
     assert_eq!(ours(&launch, "hashkv data/member/snap/db -w json"), (0, json));
-    assert_refused(&launch, "defrag --data-dir data", 1, "is a bbolt directory of etcd");
-    assert_refused(
-        &launch,
-        "migrate --data-dir data --target-version 3.6",
-        1,
-        "is a bbolt directory of etcd",
-    );
+    assert_refused(&launch, "defrag --data-dir data", 1, "is an etcd bbolt directory");
+    assert_refused(&launch, "migrate --data-dir data --target-version 3.6", 1, "is an etcd bbolt directory");
 }
 
 #[tokio::test]
@@ -114,7 +109,7 @@ async fn a_member_with_a_separate_log_is_defragmented() {
     let launch = server.kill();
     let current = || fs::read(launch.data_dir().join("member/store/CURRENT")).expect("the store exists");
     let old_database = current();
-    assert_refused(&launch, "defrag --data-dir data --wal-dir typo", 1, "there is no raft log in typo");
+    assert_refused(&launch, "defrag --data-dir data --wal-dir typo", 1, "there is no WAL in typo");
     assert_eq!(current(), old_database);
     assert_eq!(ours(&launch, "defrag --data-dir data --wal-dir log-disk"), (0, String::new()));
     assert_ne!(current(), old_database);

@@ -93,5 +93,5 @@ async fn variables_of_etcdctl_reach_a_secure_server() {
     let (code, text) = run(&format!("{variables} snapshot save file --endpoints={plain}"));
     assert!(code == Some(0) && text.contains("the TLS flags have no effect"), "{text}");
     let (code, text) = run(&format!("snapshot save file --endpoints={}", plain.replace("http", "htps")));
-    assert!(code == Some(1) && text.contains("it is not a URL"), "{text}");
+    assert!(code == Some(1) && text.contains("it is not a valid http"), "{text}");
 }

@@ -137,9 +137,9 @@ async fn newer_formats_fail_and_older_ones_upgrade() {
     );
     assert_refused_unchanged(&data, &line);
     fs::write(&identity, "{}").expect("decklog.json can be written");
-    let remedy = "in a cluster, replace the member. For a lone member, restore a snapshot, or save what is left with \
-                  decklog rescue DIR FILE";
-    assert_refused_unchanged(&data, &format!("{path} is damaged: it names no format; {remedy}"));
+    let remedy = "in a cluster, replace the member. For a single member, salvage the data with \
+                  decklog rescue DIR FILE; to restore a snapshot instead, see docs/restore.md";
+    assert_refused_unchanged(&data, &format!("{path} is damaged: it specifies no format; {remedy}"));
     // The server upgrades the older format, so that older versions refuse what this one writes.
     let mut older = current;
     older["format"] = (format - 1).into();

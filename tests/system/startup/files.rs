@@ -44,7 +44,7 @@ async fn yaml_durations_have_units() {
     assert_eq!(name_of(&server).await, "from-yaml");
     assert!(server.launch.folder.path().join("yaml-data/member/wal").is_dir());
     // As in etcd, a file overrides all other flags. One warning reports that.
-    let warnings = server.launch.log().lines().filter(|line| line.contains("all other flags")).count();
+    let warnings = server.launch.log().lines().filter(|line| line.contains("all other etcd flags")).count();
     assert_eq!(warnings, 1, "{}", server.launch.log());
     server.stop().await;
 }
@@ -92,11 +92,8 @@ const REFUSED: &[(&str, &str)] = &[
         "name: one\nlisten-client-url: http://127.0.0.1:1\n",
         "line 2: unknown key \"listen-client-url\": did you mean listen-client-urls?",
     ),
-    (
-        "no-such-thing: 1\n",
-        "line 1: unknown key \"no-such-thing\": keys are named as the flags that --help lists",
-    ),
-    ("name: one\n\nwal-dir: x\nname: two\n", "line 4: \"name\" is already set in line 1: keep one of them"),
+    ("no-such-thing: 1\n", "line 1: unknown key \"no-such-thing\": keys must match the flag names in --help"),
+    ("name: one\n\nwal-dir: x\nname: two\n", "line 4: \"name\" is already set on line 1: keep one of them"),
     ("name: one\n---\nname: two\n", "line 3: a second YAML document begins here: keep only one"),
     ("name: [one\n", "line 1: unclosed bracket '['"),
     ("- name\n- one\n", "line 1: it must be a map of flag names to values"),
@@ -116,10 +113,10 @@ const REFUSED: &[(&str, &str)] = &[
         "line 2: the line is indented with a tab: YAML needs spaces",
     ),
     ("{\n  // a name\n  \"name\": \"one\"\n}\n", "line 2: a comment begins with #"),
-    ("name: one\0", "the file contains zero bytes: save it as UTF-8"),
+    ("name: one\0", "the file contains NUL bytes: save it as UTF-8"),
     (
         "grpc-keepalive-interval: soon\n",
-        "line 1: invalid value \"soon\" for grpc-keepalive-interval: it must be a time with its unit, such as 10s or \
+        "line 1: invalid value \"soon\" for grpc-keepalive-interval: it must be a duration with a unit, such as 10s or \
          1h30m",
     ),
     (
@@ -129,7 +126,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("name: {a: 1}\n", "line 1: \"name\" takes one value"),
     (
         "client-transport-security:\n  cert-file: c\n",
-        "line 2: cert-file is given without key-file: TLS needs both",
+        "line 2: cert-file is set without key-file: TLS requires both",
     ),
     (
         "listen-client-urls: http://127.0.0.1:1\n",

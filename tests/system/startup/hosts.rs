@@ -45,6 +45,6 @@ fn read_only_path_names_the_setting_of_systemd() {
 #[test]
 fn address_of_no_interface_is_not_reported_as_in_use() {
     let flags = ["--listen-client-urls=http://192.0.2.1:2379"];
-    let text = "no network interface of this host has that address";
+    let text = "no network interface on this host has that address";
     assert_each_prints("address_of_no_interface_is_not_reported_as_in_use", &flags, text);
 }

@@ -39,7 +39,7 @@ async fn forked_cluster() -> (Cluster, String) {
     cluster.launch_all().await;
     for (member, own) in list.iter().enumerate() {
         let both = format!(
-            "--initial-cluster is ignored, and {WARNING}: the list has {}, but the data is that of a cluster that \
+            "--initial-cluster is ignored, and {WARNING}: the list has {}, but the data belongs to a cluster that \
              has only ever had {own}. ",
             list.join(",")
         );

@@ -216,14 +216,8 @@ fn help_of_each_tool_describes_it() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for (tool, description) in [
         ("bench", "Drives a server and reports throughput, latencies, errors and the server's CPU time"),
-        (
-            "health",
-            "Checks the health of servers. Prints one line for each, and exits with 0 if all are healthy, else with 1",
-        ),
-        (
-            "inspect",
-            "Prints the contents of a data directory: ids, log, store, tables, checksums. Changes nothing",
-        ),
+        ("health", "Check the health of each endpoint. Exits with 0 if all are healthy, or 1 otherwise"),
+        ("inspect", "Show a data directory's IDs, WAL, store, tables and checksums without modifying it"),
     ] {
         let output = run_in(folder.path(), decklog_program(), &[tool, "--help"], &[]);
         assert_eq!(output.code, Some(0), "{}", output.stderr_text());

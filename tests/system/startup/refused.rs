@@ -131,7 +131,7 @@ async fn clusters_need_a_separate_peer_address() {
     ClusterClient::new(server.channel.clone()).member_add(other).await.expect("the member is added");
     let (status, launch) = Server::begin(server.stop().await).ended().await;
     assert_eq!(status.code(), Some(1), "{}", launch.log());
-    let line = "clients and other members need different addresses";
+    let line = "client and peer listeners need different addresses";
     assert!(launch.log().contains(line), "{}", launch.log());
 }
 

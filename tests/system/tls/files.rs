@@ -91,12 +91,7 @@ async fn unusual_files_work_or_name_the_problem() {
             certificate.clone(),
             Some("contains no certificate, but a private key"),
         ),
-        (
-            "other-key",
-            certificate.clone().into(),
-            other_key,
-            Some("does not belong to the first certificate in"),
-        ),
+        ("other-key", certificate.clone().into(), other_key, Some("does not match the first certificate in")),
         (
             "no-key",
             certificate.clone().into(),

@@ -103,10 +103,10 @@ async fn a_cut_off_ca_is_skipped() {
         let server = Server::launch(launch).await;
         assert_eq!(get(&url, &client_tls(&authority, "client")).await.as_deref(), Ok("HTTP/1.1 200"));
         let log = server.stop().await.log();
-        assert!(program != decklog_program() || log.contains("damaged certificates are skipped"), "{log}");
+        assert!(program != decklog_program() || log.contains("skipping malformed certificates"), "{log}");
     }
     let commented: String = good.lines().map(|line| format!("# {line}\n")).collect();
-    for (text, why) in [(cut, "a PEM block is cut off"), (commented, "contains no certificate")] {
+    for (text, why) in [(cut, "a PEM block is truncated"), (commented, "contains no certificate")] {
         fs::write(authority.file("bundle.crt"), text).expect("written");
         let refused = refusal(&with_tls(decklog_program(), &authority, &[&flag]).0);
         assert!(refused.contains(why), "{refused}");
@@ -121,7 +121,7 @@ fn a_cut_off_revocation_list_is_refused() {
     fs::write(authority.file("crl.pem"), format!("{good}{}", &good[..100])).expect("written");
     let flag = format!("--client-crl-file={}", authority.file("crl.pem"));
     let refused = refusal(&with_tls(decklog_program(), &authority, &[&flag]).0);
-    assert!(refused.contains("a PEM block is cut off"), "{refused}");
+    assert!(refused.contains("a PEM block is truncated"), "{refused}");
 }
 
 #[tokio::test]
@@ -175,7 +175,7 @@ async fn unusual_clients_connect_or_are_explained() {
             None => assert!(output.contains("ECDH, secp521r1"), "{offered}: {output}"),
         }
     }
-    let warning = "names weak suites, which are not offered: TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA";
+    let warning = "includes weak cipher suites, which are not offered: TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA";
     assert_eq!(server.launch.log().matches(warning).count(), 1, "{}", server.launch.log());
 }
 
@@ -203,7 +203,7 @@ fn pem_files_from_notes_and_yaml_are_read() {
     assert!(with_ca(rejected).contains("has OpenSSL's trust settings"));
     assert!(
         with_ca(format!("ca: {ca}"))
-            .ends_with("contains no certificate: other text precedes BEGIN in its line")
+            .ends_with("contains no certificate: other text precedes BEGIN on the same line")
     );
 }
 

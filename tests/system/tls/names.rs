@@ -65,8 +65,8 @@ async fn the_log_shows_protections_and_an_open_peer_port() {
     ];
     let (launch, _) = with_tls(decklog_program(), &authority, &flags.each_ref().map(String::as_str));
     let _process = launch.spawn();
-    until("it warns", async || launch.log().contains("the peer URLs need no certificate")).await;
-    let (log, shared) = (launch.log(), "the peer port trusts the CA of the clients");
+    until("it warns", async || launch.log().contains("the peer URLs do not require a certificate")).await;
+    let (log, shared) = (launch.log(), "the peer port trusts the client CA");
     for field in [r#""peer_tls":false"#, r#""backup":false"#, r#""auto_compaction":false"#, r#""users":true"#]
     {
         assert!(log.contains(field) && !log.contains(shared), "{field}: {log}");

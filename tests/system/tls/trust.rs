@@ -46,7 +46,7 @@ const DIFFERENCES: [(&str, &str); 5] = [
     ("anyPolicy mapped", POLICIES),
 ];
 const WEAK_KEY: &str = "has a weak or unknown key: use RSA with 2048";
-const POLICIES: &str = "demands a check of certificate policies";
+const POLICIES: &str = "requires validation of certificate policies";
 
 /// Both refuse these. The log names the certificate and the cause.
 const CAUSES: [&str; 7] = [

@@ -104,5 +104,5 @@ async fn a_member_with_users_warns_if_both_ports_trust_one_ca() {
     ];
     let (launch, _) = with_tls(decklog_program(), &authority, &flags.each_ref().map(String::as_str));
     let _process = launch.spawn();
-    until("it warns", async || launch.log().contains("the peer port trusts the CA of the clients")).await;
+    until("it warns", async || launch.log().contains("the peer port trusts the client CA")).await;
 }

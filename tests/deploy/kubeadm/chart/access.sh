@@ -5,15 +5,15 @@ install --set size=1,auth.enabled=false,tls.clients=false,tls.peers=false
 wait_for 120 members
 run 'kubectl exec store-0 -- etcdctl user add ann:secret'
 closed='--set auth.enabled=true,tls.clients=true,tls.clientCertificates=true'
-refused 'would stay open' "helm upgrade store \$chart --reuse-values $closed"
+refused 'would remain disabled' "helm upgrade store \$chart --reuse-values $closed"
 run 'password=$(kubectl get secret store-root --output jsonpath={.data.password} | base64 -d)
   for step in "user add root:$password" "user grant-role root root" "auth enable"; do kubectl exec store-0 -- etcdctl $step; done'
 upgrade "$closed"
 wait_for 120 members
 refused 'permission denied' 'kubectl exec store-0 -- etcdctl --user ann:secret get key'
 
-refused 'would be let in' 'helm upgrade store $chart --reuse-values --set tls.clientCertificates=false'
-refused 'would be let in' 'helm rollback store 1'
+refused 'would be accepted' 'helm upgrade store $chart --reuse-values --set tls.clientCertificates=false'
+refused 'would be accepted' 'helm rollback store 1'
 run "helm rollback store $(grep -oPm1 'roll back to revision \K\d+' "$log.last")"
 upgrade
 run 'for file in ca.crt tls.crt tls.key; do

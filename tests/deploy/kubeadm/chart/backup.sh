@@ -33,13 +33,13 @@ revision=$(on 1 kubectl exec store-0 -- etcdctl put colour blue --write-out json
 wait_for 120 is_saved colour
 
 # Helm reuses the installed values only if an upgrade sets none.
-refused 'backup would end' 'helm upgrade store $chart --set image.repository=$image'
+refused 'Backups would stop' 'helm upgrade store $chart --set image.repository=$image'
 for value in keySecret s3Secret s3CaConfigMap; do
   refused "Keep backup.$value" "helm upgrade store \$chart --reuse-values --set backup.$value="
   run "helm upgrade store \$chart --reuse-values --dry-run=server --set backup.$value=,confirm.$value=none"
 done
 refused 'Keep backup.keySecret' 'helm upgrade store $chart --set image.repository=$image,backup.to=s3://backups/store'
-refused 'already saves' 'helm install drill $chart --set backup.to=s3://backups/store/,backup.restore=true'
+refused 'already backs up' 'helm install drill $chart --set backup.to=s3://backups/store/,backup.restore=true'
 manual 'Drills and snapshots' 1
 has_value drill-0 colour blue
 run 'kubectl exec store-0 -- etcdctl put colour green; kubectl exec drill-0 -- etcdctl put colour drill'
@@ -52,7 +52,7 @@ check 3 "the drill"
 lose_volumes 0 1 2
 wait_for 300 all_wait
 forgive_since "$saved"
-refused 'could start empty' 'helm upgrade store $chart --reuse-values --set backup.to=s3://backups/other'
+refused 'could start with empty' 'helm upgrade store $chart --reuse-values --set backup.to=s3://backups/other'
 manual Restore 1
 check 3 "the loss of all volumes"
 has_value store-0 colour green

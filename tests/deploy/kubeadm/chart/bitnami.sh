@@ -9,7 +9,7 @@ start_writer http shop-etcd etcd-root-password
 check 3 "the start of etcd"
 before=$(members | cut -d, -f1-4)
 
-refused 'no claim data-other-0' 'helm install other $chart --set takeOver=true,tls.clientCertificates=false'
+refused 'no PVC data-other-0' 'helm install other $chart --set takeOver=true,tls.clientCertificates=false'
 refused tls.clientCertificates 'helm install other $chart --set extraArgs={--take-over},auth.enabled=false'
 manual Migrate 1
 manual Migrate 2

@@ -15,8 +15,8 @@ check 3 "the rollback of a bad upgrade"
 # This image has no server.
 run "kubectl set image pod/store-0 decklog=$name/kubernetes"
 wait_for 300 is_down store-0
-refused 'would cost the quorum' 'helm upgrade store $chart --reuse-values --set console=true'
-refused 'would cost the quorum' 'helm rollback store 2'
+refused 'would cause quorum loss' 'helm upgrade store $chart --reuse-values --set console=true'
+refused 'would cause quorum loss' 'helm rollback store 2'
 # This ends the pending rollback. --rollback-on-failure does the same after a refused upgrade.
 run 'helm rollback store 3'
 await_writes

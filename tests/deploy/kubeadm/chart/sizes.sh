@@ -8,10 +8,10 @@ shrink='helm upgrade store $chart --reuse-values --set size=1'
 refused 'start empty' "$shrink,fullnameOverride=other"
 refused --cascade=orphan "$shrink,volume.size=16Gi"
 refused --cascade=orphan "$shrink,volume.size=16Gi,confirm.volumeSize=16Gi"
-refused 'future claims' "$shrink,volume.storageClass=fast"
-refused 'old names' "$shrink,clusterDomain=example"
+refused 'future PVCs' "$shrink,volume.storageClass=fast"
+refused 'old domain' "$shrink,clusterDomain=example"
 refused 'both CAs' "$shrink,tls.existingSecret=mine"
-refused 'another CA' "$shrink,tls.issuerRef.name=internal"
+refused 'a new CA' "$shrink,tls.issuerRef.name=internal"
 refused 'Peer TLS' "$shrink,tls.peers=false"
 check 3 "the refusals"
 

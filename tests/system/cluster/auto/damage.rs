@@ -17,7 +17,7 @@ use crate::support::small_disk::SmallDisk;
 const SEGMENT: &str = "wal/0000000000000001.wal";
 const DATABASE: &str = "store/db-1/db";
 const LACKS_VOTE: &str = "lacks this member's vote";
-const NEEDS_LEADER: &str = "is replaced when the others have a leader";
+const NEEDS_LEADER: &str = "until its peers have a leader and can replace it";
 
 impl Hosts {
     fn file(&self, host: usize, name: &str) -> PathBuf {
@@ -137,7 +137,7 @@ async fn one_intact_member_heals_two_others() {
     hosts.damage(1, "store/CURRENT");
     hosts.damage(2, SEGMENT);
     hosts.start(&[1, 2]);
-    hosts.until_waiting(1, "until another one can provide a snapshot").await;
+    hosts.until_waiting(1, "until a peer can provide a snapshot").await;
     assert!(!hosts.file(1, "store.lost-1").exists());
     hosts.start(&[0]);
     hosts.until_ready(&[0, 1, 2]).await;
@@ -194,7 +194,7 @@ async fn unreadable_files_heal() {
     let home = hosts.launches[2].folder.path();
     bad_disk::begin(home, "unreadable-if-sticky", "data");
     hosts.launches[2].variables = bad_disk::variables(&library, home);
-    for (name, repair) in [(DATABASE, "restored the lost store"), (SEGMENT, "gives up its id")] {
+    for (name, repair) in [(DATABASE, "restored the lost store"), (SEGMENT, "will rejoin with a new ID")] {
         hosts.stop_in_order(2).await;
         fs::set_permissions(hosts.file(2, name), Permissions::from_mode(0o1600)).expect("the file exists");
         hosts.start_until_ready(&[2]).await;
@@ -211,7 +211,7 @@ async fn a_running_member_repairs_its_store() {
     hosts.stop_in_order(2).await;
     flip(&hosts.file(2, "store/blocks-0/1"), 8 << 10);
     hosts.start(&[2]);
-    hosts.until_logged(2, "starting again, to repair it").await;
+    hosts.until_logged(2, "restarting to repair it").await;
     hosts.until_logged(2, "restored the lost store").await;
     hosts.until_ready(&[2]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
@@ -229,7 +229,7 @@ async fn a_passing_fault_of_all_needs_no_repair() {
     for (host, file) in files.iter().enumerate() {
         flip(file, 8 << 10);
         hosts.start(&[host]);
-        hosts.until_logged(host, "starting again, to repair it").await;
+        hosts.until_logged(host, "restarting to repair it").await;
         hosts.kill(&[host]);
         flip(file, 8 << 10);
     }

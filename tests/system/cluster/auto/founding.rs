@@ -15,9 +15,9 @@ use crate::support::server::decklog_program;
 async fn founders_wait_for_all_and_restart_with_data() {
     let mut hosts = Hosts::new(4, 3, &[FAST]);
     hosts.start(&[0, 1, 3]);
-    let silent = format!("empty: m-2 at {} does not answer", hosts.launches[2].peer_url());
+    let silent = format!("empty: m-2 at {} does not respond", hosts.launches[2].peer_url());
     hosts.until_waiting(0, &silent).await;
-    hosts.until_waiting(3, "does not name this member, so it can only join").await;
+    hosts.until_waiting(3, "does not list this member, so it can only join").await;
     assert!(assert_looks_dead(hosts.launches[0].client_port).contains(&silent));
     assert!(
         !hosts.has_member(0) && hosts.launches[0].log().contains("can join the cluster and read all data")
@@ -48,7 +48,7 @@ async fn founders_with_different_tokens_wait() {
     let mut hosts = Hosts::new(2, 2, &[]);
     hosts.launches[1].more_flags.push("--initial-cluster-token=other".to_owned());
     hosts.start(&[0, 1]);
-    hosts.until_waiting(0, "m-1 has another --initial-cluster-token").await;
+    hosts.until_waiting(0, "m-1 has a different --initial-cluster-token").await;
     assert!(!hosts.has_member(0) && !hosts.has_member(1));
 }
 
@@ -108,9 +108,9 @@ async fn a_lone_founder_asks_every_address_of_its_service() {
     }
     publish(&[]);
     hosts.start(&[0, 1, 2]);
-    hosts.until_waiting(0, "the name db.test of the service does not answer").await;
+    hosts.until_waiting(0, "the name db.test (a service address) does not respond").await;
     publish(&[1, 2]);
-    hosts.until_waiting(0, "does not lead to this member yet").await;
+    hosts.until_waiting(0, "does not resolve to this member yet").await;
     publish(&[0, 1, 2]);
     hosts.until_ready(&[0, 1, 2]).await;
     hosts.put(0, "first").await;
@@ -119,7 +119,7 @@ async fn a_lone_founder_asks_every_address_of_its_service() {
     hosts.kill(&[1, 2]);
     hosts.lose_data(&[0]);
     hosts.start(&[0]);
-    hosts.until_waiting(0, &format!("https://127.0.0.3:{port} of the service does not answer")).await;
+    hosts.until_waiting(0, &format!("https://127.0.0.3:{port} (a service address) does not respond")).await;
     hosts.start(&[1, 2]);
     hosts.until_ready(&[0, 1, 2]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
@@ -129,13 +129,13 @@ async fn a_lone_founder_asks_every_address_of_its_service() {
 async fn flags_that_contradict_auto_are_refused() {
     let hosts = Hosts::new(1, 1, &[]);
     let cases: [(&[&str], &str); 7] = [
-        (&["--force-new-cluster"], "the log names a code for --continue-alone"),
-        (&["--restore-from-backup"], "it needs --backup-to"),
+        (&["--force-new-cluster"], "use the --continue-alone code from the log"),
+        (&["--restore-from-backup"], "it requires --backup-to"),
         (&["--continue-alone=true"], "copy it from the log"),
         (&["--initial-cluster-service=db.test"], "URL scheme must be"),
         (
             &["--initial-cluster-state=new", "--continue-alone=a:0123abcd"],
-            "it needs --initial-cluster-state=auto",
+            "it requires --initial-cluster-state=auto",
         ),
         (&["--initial-cluster=m-0=http://127.0.0.1:1"], "but missing from --initial-advertise-peer-urls"),
         (&["--name=other"], "has duplicate url"),

@@ -19,7 +19,7 @@ impl Hosts {
     async fn forced() -> Self {
         let mut hosts = Self::founded(3, &[FAST]).await;
         hosts.kill(&[1, 2]);
-        let code = hosts.code(0, "m-2 does not answer").await;
+        let code = hosts.code(0, "m-2 does not respond").await;
         hosts.add_flag(&code);
         hosts.start_until_ready(&[0]).await;
         hosts.put(0, "second").await;
@@ -48,7 +48,7 @@ pub(super) fn has_saved(backup: &Path, revision: i64) -> bool {
 async fn a_joint_start_with_a_code_keeps_one_cluster() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     hosts.kill(&[1, 2]);
-    let code = hosts.code(0, "m-2 does not answer").await;
+    let code = hosts.code(0, "m-2 does not respond").await;
     hosts.add_flag(&code);
     hosts.start(&[0, 1, 2]);
     hosts.until_joined(0).await;
@@ -139,7 +139,7 @@ async fn newer_data_withdraws_a_code_for_good() {
     hosts.put(1, "newer").await;
     hosts.kill(&[1, 2, 3, 4]);
     hosts.start(&[0]);
-    let outdated = hosts.code(0, "m-4 does not answer").await;
+    let outdated = hosts.code(0, "m-4 does not respond").await;
     hosts.add_flag(&outdated);
     hosts.kill(&[0]);
     hosts.start(&[1]);
@@ -149,7 +149,7 @@ async fn newer_data_withdraws_a_code_for_good() {
     hosts.until_waiting(0, "--continue-alone=m-1:").await;
     hosts.kill(&[1]);
     hosts.start(&[0]);
-    assert_ne!(hosts.code(0, "m-1 does not answer").await, outdated);
+    assert_ne!(hosts.code(0, "m-1 does not respond").await, outdated);
     hosts.start(&[1, 2, 3, 4]);
     hosts.until_ready(&[0, 1, 2, 3, 4]).await;
     hosts.check(&[0, 1, 2, 3, 4], &["first", "newer"]).await;

@@ -53,7 +53,7 @@ async fn a_member_without_data_gets_a_new_id() {
     hosts.kill(&[2]);
     hosts.lose_data(&[0]);
     hosts.start(&[0]);
-    hosts.until_waiting(0, "m-2 does not answer").await;
+    hosts.until_waiting(0, "m-2 does not respond").await;
     assert!(!hosts.has_member(0));
     hosts.start(&[2]);
     hosts.until_ready(&[0, 1, 2]).await;
@@ -69,7 +69,7 @@ async fn a_dead_learner_does_not_block_several_joiners() {
     // The patience with a learner is ten election timeouts.
     hosts.add_flag("--election-timeout=500");
     hosts.start(&[3, 4]);
-    hosts.until_waiting(3, "takes no further learner").await;
+    hosts.until_waiting(3, "cannot accept another learner").await;
     hosts.until_ready(&[3, 4]).await;
     hosts.check(&[0, 1, 2, 3, 4], &["first"]).await;
 }
@@ -84,7 +84,7 @@ async fn a_learner_stays_one_if_told_to_and_the_log_says_how_to_make_room() {
     // The return of this voter takes several changes of members, during which the learner could be promoted.
     hosts.lose_data(&[2]);
     hosts.start(&[2]);
-    hosts.until_waiting(2, &format!("etcdctl member remove {id:x}, which needs no restart")).await;
+    hosts.until_waiting(2, &format!("etcdctl member remove {id:x}, which requires no voter restart")).await;
     assert!(hosts.members(0).await.1.iter().any(|member| member.id == id && member.is_learner));
     assert!(!hosts.launches[3].log().contains("promoted"), "{}", hosts.logs());
 
@@ -127,7 +127,7 @@ async fn unwanted_members_idle_until_they_are_wanted() {
     hosts.resize("1 --wait=removals");
     hosts.start(&[2]);
     for host in [1, 2] {
-        hosts.until_waiting(host, "the cluster has the size 1").await;
+        hosts.until_waiting(host, "the cluster size is 1").await;
         assert!(hosts.has_member(host) && hosts.set_aside(host, "data/member") == 0);
     }
     hosts.put(0, "second").await;
@@ -138,9 +138,9 @@ async fn unwanted_members_idle_until_they_are_wanted() {
 
     // The data of removed members is a reason not to begin empty.
     hosts.resize("1");
-    hosts.until_logged(1, "starting again").await;
-    hosts.until_waiting(1, "the cluster has the size 1").await;
-    hosts.until_waiting(2, "the cluster has the size 1").await;
+    hosts.until_logged(1, "restarting to wait").await;
+    hosts.until_waiting(1, "the cluster size is 1").await;
+    hosts.until_waiting(2, "the cluster size is 1").await;
     hosts.lose_data(&[0]);
     hosts.start(&[0]);
     hosts.until_waiting(0, "has the data of a removed member").await;
@@ -161,7 +161,7 @@ async fn only_two_sets_of_old_data_are_kept() {
         })
         .await;
         until("it has joined again", async || {
-            hosts.launches[2].log().matches("set the data of the removed member aside").count() == removals
+            hosts.launches[2].log().matches("moved the removed member's data aside").count() == removals
         })
         .await;
         hosts.until_ready(&[2]).await;
@@ -179,7 +179,7 @@ async fn old_data_makes_room_unless_it_has_lost_writes() {
     hosts.start_until_ready(&[0, 1, 2]).await;
     hosts.put(0, "first").await;
     hosts.resize("1");
-    hosts.until_waiting(1, "the cluster has the size 1").await;
+    hosts.until_waiting(1, "the cluster size is 1").await;
     // Such a folder of an earlier release may have any write.
     let unknown = hosts.launches[1].data_dir().join("member/removed-0000000000000007");
     fs::create_dir(&unknown).expect("the folder is created");

@@ -42,7 +42,7 @@ async fn the_survivor_continues_alone_once() {
 async fn members_that_were_given_up_return() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     hosts.kill(&[1, 2]);
-    let flag = flag_in(&hosts.until_waiting(0, "m-2 does not answer").await);
+    let flag = flag_in(&hosts.until_waiting(0, "m-2 does not respond").await);
     hosts.add_flag(&flag);
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;
@@ -56,13 +56,13 @@ async fn a_code_is_ignored_when_the_majority_is_back() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     let before = hosts.members(0).await;
     hosts.kill(&[1, 2]);
-    let flag = flag_in(&hosts.until_waiting(0, "m-2 does not answer").await);
+    let flag = flag_in(&hosts.until_waiting(0, "m-2 does not respond").await);
     hosts.kill(&[0]);
     hosts.start_until_ready(&[1, 2]).await;
     hosts.put(1, "second").await;
     hosts.add_flag(&flag);
     hosts.start_until_ready(&[0]).await;
-    hosts.until_logged(0, "a majority of the members is back").await;
+    hosts.until_logged(0, "a majority of the members is available again").await;
     assert_eq!(hosts.members(0).await, before);
     hosts.check(&[0, 1, 2], &["first", "second"]).await;
 }
@@ -81,7 +81,7 @@ async fn members_that_the_survivor_never_knew_return() {
     hosts.put(1, "lost").await;
     hosts.kill(&[1, 2, 3, 4]);
     hosts.start(&[0]);
-    let flag = flag_in(&hosts.until_waiting(0, "m-4 does not answer").await);
+    let flag = flag_in(&hosts.until_waiting(0, "m-4 does not respond").await);
     hosts.add_flag(&flag);
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;
@@ -103,7 +103,7 @@ async fn a_running_member_learns_that_it_was_forgotten() {
     // Otherwise it would call, and be the survivor with the newest data.
     hosts.signal(&[3], "STOP");
     hosts.start(&[0]);
-    let flag = flag_in(&hosts.until_waiting(0, "m-2 does not answer").await);
+    let flag = flag_in(&hosts.until_waiting(0, "m-2 does not respond").await);
     hosts.add_flag(&flag);
     hosts.start_until_ready(&[0]).await;
     hosts.put(0, "second").await;

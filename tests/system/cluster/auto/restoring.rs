@@ -28,7 +28,7 @@ async fn the_newest_point_is_restored_only_on_request() {
     hosts.lose_data(&[0, 1, 2]);
     hosts.launches[0].more_flags.push("--restore-from-backup".to_owned());
     hosts.start(&[0, 1, 2]);
-    hosts.until_waiting(1, "start all founders with --restore-from-backup").await;
+    hosts.until_waiting(1, "start all initial members with --restore-from-backup").await;
     hosts.until_waiting(0, "has not agreed").await;
     assert!(!hosts.has_member(0) && !hosts.has_member(1));
     hosts.add_flag("--restore-from-backup");
@@ -124,7 +124,7 @@ async fn a_restore_that_finds_no_backup_waits() {
     for flag in ["--expect-data", "--accept-restore=source:0123abcd"] {
         let mut hosts = Hosts::new(1, 1, &[&target, "--restore-from-backup", flag]);
         hosts.start(&[0]);
-        hosts.until_waiting(0, "find nothing to restore").await;
+        hosts.until_waiting(0, "are empty and there is nothing to restore").await;
         assert!(!hosts.has_member(0));
     }
 }

@@ -53,7 +53,7 @@ impl Hosts {
     pub(super) async fn until_reported(&mut self, hosts: &[usize]) {
         for host in hosts {
             self.until_gauge(*host, 1).await;
-            self.until_logged(*host, "answers with other data than this member has").await;
+            self.until_logged(*host, "has different data from this member").await;
         }
         self.until_ready(hosts).await;
     }
@@ -167,7 +167,7 @@ async fn a_code_is_refused_while_the_backup_grows() {
     hosts.kill(&[1, 2]);
     hosts.listen_elsewhere(0);
     hosts.start(&[0]);
-    let code = hosts.code(0, "m-2 does not answer").await;
+    let code = hosts.code(0, "m-2 does not respond").await;
     hosts.add_flag(&code);
     hosts.start(&[0]);
     hosts.until_waiting(0, "no member has written to the backup for 70 seconds").await;
@@ -181,7 +181,7 @@ async fn a_code_is_refused_while_the_backup_grows() {
 async fn a_drill_at_the_same_address_stops_nobody() {
     let mut hosts = Hosts::founded(3, &[FAST]).await;
     hosts.kill(&[1, 2]);
-    let code = hosts.code(0, "m-2 does not answer").await;
+    let code = hosts.code(0, "m-2 does not respond").await;
     hosts.add_flag(&format!("{code}-drill"));
     hosts.start_until_ready(&[0]).await;
     hosts.start(&[1, 2]);

@@ -121,7 +121,7 @@ fn files_in(path: &Path) -> BTreeMap<PathBuf, u32> {
 async fn a_standby_never_bootstraps() {
     let hosts = Hosts::new(1, 1, &["--standby"]);
     for (state, cause) in
-        [("new", "--initial-cluster-state is new"), ("auto", "--initial-cluster names this member")]
+        [("new", "--initial-cluster-state is new"), ("auto", "--initial-cluster lists this member")]
     {
         let log = hosts.refusal(0, &[&format!("--initial-cluster-state={state}")]).await;
         assert!(log.contains(&format!("--standby cannot bootstrap a cluster, but {cause}")), "{log}");

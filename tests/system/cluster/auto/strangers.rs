@@ -47,7 +47,7 @@ async fn a_reused_address_merges_no_clusters() {
         test.launches[host].peer_port = production.launches[2].peer_port;
         test.list_founders(3);
         test.start(&[host]);
-        test.until_waiting(host, "no cluster answers").await;
+        test.until_waiting(host, "no cluster responds").await;
         production.put(0, "first").await;
         test.start(&[1, 2 - host]);
         test.until_ready(&[0, 1, 2]).await;
@@ -92,7 +92,7 @@ async fn clones_and_old_copies_do_not_serve() {
         assert!([0, host].iter().all(|it| reason.contains(&hosts.launches[*it].peer_url())), "{reason}");
     }
     hosts.start_until_ready(&[0]).await;
-    hosts.until_waiting(1, "That member runs, so this is a copy").await;
+    hosts.until_waiting(1, "That member is running, so this is a copy").await;
     hosts.lose_data(&[1, 2]);
     hosts.start_until_ready(&[1, 2]).await;
     hosts.put(1, "second").await;
@@ -127,7 +127,7 @@ async fn a_drill_on_a_copy_never_takes_over() {
     let mut hosts = forced_copy("-drill").await;
     hosts.lose_data(&[0]);
     hosts.start(&[0]);
-    hosts.until_waiting(0, "no cluster answers").await;
+    hosts.until_waiting(0, "no cluster responds").await;
     hosts.start_until_ready(&[1, 2]).await;
     hosts.until_ready(&[0]).await;
     hosts.check(&[0, 1, 2], &["first"]).await;
@@ -138,7 +138,7 @@ async fn a_survivor_on_a_copy_outlasts_its_original() {
     let mut hosts = forced_copy("-moved").await;
     hosts.start(&[0, 1, 2]);
     for host in [0, 1, 2] {
-        hosts.until_logged(host, "set the data of the removed member aside").await;
+        hosts.until_logged(host, "moved the removed member's data aside").await;
     }
     hosts.until_ready(&[0, 1, 2, 3]).await;
     hosts.check(&[0, 1, 2, 3], &["first", "later"]).await;
@@ -179,7 +179,7 @@ async fn swapped_and_late_volumes_are_noticed() {
 
     let volumes = [0, 1, 2].map(|host| hosts.unmount(host));
     hosts.start(&[0]);
-    hosts.until_waiting(0, "no cluster answers").await;
+    hosts.until_waiting(0, "no cluster responds").await;
     hosts.mount(0, &volumes[0]);
     hosts.start(&[1, 2]);
     for host in [1, 2] {

@@ -33,7 +33,7 @@ impl Clock {
 pub(super) async fn write_through_a_jump(backup: &Backup, mut launch: Launch) -> Option<[String; 2]> {
     let clock = Clock::of(&mut launch)?;
     let mut server = Server::launch(launch).await;
-    assert!(server.wait_for_log("wrote a base of the backup").await);
+    assert!(server.wait_for_log("wrote a full backup").await);
     put(&server, "key", "2").await;
     clock.set_error(HOUR);
     put(&server, "key", "3").await;
@@ -84,10 +84,10 @@ async fn a_date_far_ahead_prunes_nothing() {
         backup.set_keys(keys.join("\n"));
         clock.set_error(error);
         let mut server = Server::launch(launch).await;
-        assert!(server.wait_for_log("wrote a base of the backup").await);
+        assert!(server.wait_for_log("wrote a full backup").await);
         launch = server.stop().await;
     }
-    backup.run(&["backup", "list", "URL"]).await.says(&["bases: 3,"]);
+    backup.run(&["backup", "list", "URL"]).await.says(&["full backups: 3,"]);
 }
 
 /// The second put follows a segment, so it is rarely saved before the crash.
@@ -103,7 +103,7 @@ async fn a_crash_does_not_move_writes_in_time() {
     let ran = backup.restore(&["--dry-run", "--time", &time]).await;
     if ran.succeeded {
         ran.says(&["Found:  revision 3 "]);
-    } else if !ran.text.contains("has a gap there") {
+    } else if !ran.text.contains("has a gap at that point") {
         ran.fails_with(&["one of the revisions 2 to 3;"]);
     }
 }
@@ -120,7 +120,7 @@ async fn a_time_after_the_end_is_refused() {
     let (time, url) = (now(), server.launch.client_url());
     put(&server, "key", "mistake").await;
     let undo = backup.restore(&["--time", &time, "--prefix=key", "--overwrite", "--into", &url]).await;
-    undo.fails_with(&["the backup ends ", " before that time", "give --timeline 1 --revision 2"]);
+    undo.fails_with(&["the backup ends ", " before that time", "with --timeline 1 --revision 2"]);
     assert_eq!(super::state_of(&server).await.texts(), ["key=mistake"]);
     backup.restore(&["--dry-run", "--time=2099-01-01"]).await.fails_with(&["that time is in the future"]);
 }

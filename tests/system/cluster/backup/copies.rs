@@ -21,7 +21,7 @@ async fn a_copy_and_its_original_keep_their_own_timelines() {
     let launch = backup.launch(&[&format!("--initial-advertise-peer-urls={}", original.peer_url())]);
     copy(&original.data_dir(), &launch.data_dir());
     let mut copied = Server::launch(launch).await;
-    assert!(copied.wait_for_log("wrote a base of the backup").await);
+    assert!(copied.wait_for_log("wrote a full backup").await);
     // So far, this may be a move.
     backup.restore(&["--dry-run"]).await.says(&["timeline 2,"]);
     let original = Server::launch(original).await;
@@ -70,7 +70,7 @@ async fn a_raised_revision_begins_a_descendant_timeline() {
     words.extend(args.iter().map(String::as_str).filter(is_of_member));
     backup.run(&words).await.says(&[]);
     fs::write(identity, own).expect("the identity is written");
-    assert!(Server::launch(launch).await.wait_for_log("wrote a base of the backup").await);
+    assert!(Server::launch(launch).await.wait_for_log("wrote a full backup").await);
     backup.restore(&["--dry-run"]).await.says(&["revision 1000000002 ", "timeline 2,"]);
     assert_eq!(backup.restored_state(&[]).await.texts(), ["k=kept"]);
 }

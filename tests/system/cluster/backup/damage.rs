@@ -11,7 +11,7 @@ use super::{Backup, OTHER_KEY, fixture, put};
 use crate::support::server::Server;
 use crate::support::until::until;
 
-const LAST_POINT: &str = "the last point that can be restored before it is revision ";
+const LAST_POINT: &str = "the last restore point before it is revision ";
 const PART: &str = "timeline-1/base/0000000007/000000";
 
 pub(super) fn segment(number: u64) -> String {
@@ -147,7 +147,7 @@ async fn pruning_during_verify_is_no_fault() {
         [manifest].iter().chain(&old_segments).try_for_each(fs::remove_file)?;
         pipe.write_all(&content)
     });
-    backup.verify().await.says(&["was pruned meanwhile", "ok: restored revision 10 ", "intact"]);
+    backup.verify().await.says(&["was pruned during verification", "ok: restored revision 10 ", "intact"]);
     pruning.join().expect("the thread ends").expect("the files exist");
 }
 
@@ -166,7 +166,10 @@ async fn a_new_base_mends_a_damaged_log() {
         if is_restarted {
             server = Server::launch(server.stop().await).await;
         } else {
-            backup.run(&["backup", "request-base", "URL"]).await.says(&["Requested a base of timeline 1."]);
+            backup
+                .run(&["backup", "request-base", "URL"])
+                .await
+                .says(&["Requested a full backup of timeline 1."]);
         }
         until("the present can be restored", async || backup.restore(&["--dry-run"]).await.succeeded).await;
     }
@@ -177,14 +180,14 @@ async fn a_new_base_mends_a_damaged_log() {
 async fn forged_objects_are_refused() {
     let backup = fixture::unpack("encrypted");
     forge(&backup.path(&segment(13)), "\"log_bytes\":", "\"log_bytes\":1");
-    backup.restore(&[]).await.fails_with(&["0013 is damaged: it was changed after its encryption"]);
+    backup.restore(&[]).await.fails_with(&["0013 is damaged: it was modified after encryption"]);
 
     // Without a key, only the chain shows that the objects do not belong together.
     let backup = fixture::unpack("plain");
     forge(&backup.path(&segment(4)), "\"log_bytes\":", "\"log_bytes\":1");
-    backup.verify().await.fails_with(&["0005 is swapped: it belongs to another history"]);
+    backup.verify().await.fails_with(&["0005 is swapped: it belongs to a different history"]);
     forge(&backup.path(PART), "{", "{ ");
-    backup.verify().await.fails_with(&[&format!("{PART} is swapped: it belongs to another history")]);
+    backup.verify().await.fails_with(&[&format!("{PART} is swapped: it belongs to a different history")]);
     forge(&backup.path(&segment(13)), "decklog backup 1", "decklog backup 2");
     backup.restore(&[]).await.fails_with(&["has format 2, which needs a newer version"]);
 }
@@ -204,8 +207,8 @@ async fn verify_finds_a_log_with_a_wrong_value() {
             forge(&backup.path(&format!("timeline-1/base/{number:010}/manifest")), &digests[0], &digests[1]);
         }
     }
-    let text = "its segments do not give the hash of timeline-1/base/0000000007";
-    backup.verify().await.fails_with(&[text, "faults in the backup: 1"]);
+    let text = "its segments do not match the hash of timeline-1/base/0000000007";
+    backup.verify().await.fails_with(&[text, "problems found in the backup: 1"]);
 }
 
 #[tokio::test]
@@ -213,7 +216,7 @@ async fn only_the_right_key_opens_a_backup() {
     let mut backup = fixture::unpack("encrypted");
     backup.variables.clear();
     backup.run(&["backup", "list", "URL"]).await.says(&["to   revision 10 ", "key 6930a35726d81108"]);
-    let no_key = ["is encrypted with the key 6930a35726d81108: give that key with --backup-key-file"];
+    let no_key = ["is encrypted with the key 6930a35726d81108: provide that key with --backup-key-file"];
     backup.restore(&[]).await.fails_with(&no_key);
     backup.run(&["backup", "changes", "URL"]).await.fails_with(&no_key);
     backup.set_keys(OTHER_KEY);
@@ -222,5 +225,5 @@ async fn only_the_right_key_opens_a_backup() {
     backup.verify().await.fails_with(&wrong_key).fails_with(&["nothing before it can be restored"]);
     backup.restore(&[]).await.fails_with(&wrong_key);
     backup.url = backup.folder.path().join("plain").display().to_string();
-    backup.restore(&[]).await.fails_with(&["is not encrypted, although a key is given"]);
+    backup.restore(&[]).await.fails_with(&["is not encrypted, but a key was provided"]);
 }

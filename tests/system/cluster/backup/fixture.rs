@@ -50,7 +50,7 @@ async fn backups_in_format_1_open() {
             "to   revision 8 ",
             "GAP",
             "from revision 9 ",
-            "gives the hash",
+            "matches the server's hash",
             "intact",
         ]);
         let state = backup.restored_state(&["--revision=5"]).await;
@@ -73,7 +73,10 @@ async fn unsure_times_of_format_1_are_read() {
     let backup = unpack("with-times");
     backup.verify().await.says(&["intact"]);
     assert_eq!(backup.restored_state(&["--revision=2"]).await.texts(), ["a=1"]);
-    backup.restore(&["--dry-run", "--time=2026-12-26T17:44:30Z"]).await.fails_with(&["have no sure times"]);
+    backup
+        .restore(&["--dry-run", "--time=2026-12-26T17:44:30Z"])
+        .await
+        .fails_with(&["have unreliable timestamps"]);
     assert_eq!(backup.restored_state(&[]).await.texts(), ["a=3"]);
 }
 

@@ -24,7 +24,7 @@ async fn lose(server: Server) -> Launch {
 
 async fn with_base(launch: Launch) -> Server {
     let mut server = Server::launch(launch).await;
-    assert!(server.wait_for_log("wrote a base of the backup").await, "{}", server.launch.log());
+    assert!(server.wait_for_log("wrote a full backup").await, "{}", server.launch.log());
     server
 }
 
@@ -82,7 +82,7 @@ async fn a_later_stranger_does_not_replace_production() {
     };
     tokio::join!(
         check(&[], "is not known to descend from timeline 1"),
-        check(&RESTORING, "of other founders")
+        check(&RESTORING, "may have different initial members")
     );
 }
 
@@ -135,7 +135,7 @@ async fn a_drill_only_reads_its_source() {
     assert_eq!(state_of(&newest).await, source.restored_state(&[]).await);
     assert_eq!(state_of(&earlier).await.texts(), ["a=1"]);
     assert_eq!(files(), before);
-    waits(&with(drill(), "--restore-from=missing"), "it has no backup, and is no snapshot file").await;
+    waits(&with(drill(), "--restore-from=missing"), "it is neither a backup nor a snapshot file").await;
 }
 
 #[tokio::test]
@@ -157,9 +157,9 @@ async fn a_snapshot_replaces_a_backup_only_by_a_code() {
 #[tokio::test]
 async fn wrong_flags_of_a_restore_stop_the_start() {
     for (flags, text) in [
-        (&["--restore-from=b"][..], "it needs --initial-cluster-state=auto"),
-        (&[AUTO, "--restore-from=b", "--backup-to=b/"], "a drill needs another --backup-to"),
-        (&[AUTO, "--restore-point=1-2-3-4"], "it needs --restore-from"),
+        (&["--restore-from=b"][..], "it requires --initial-cluster-state=auto"),
+        (&[AUTO, "--restore-from=b", "--backup-to=b/"], "a drill requires a different --backup-to"),
+        (&[AUTO, "--restore-point=1-2-3-4"], "it requires --restore-from"),
         (&[AUTO, "--backup-to=b", "--accept-restore=1-2-3-4"], "copy it from the log"),
     ] {
         let launch = Launch::new(decklog_program(), flags);

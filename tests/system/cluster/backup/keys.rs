@@ -31,7 +31,7 @@ async fn members_without_the_key_write_nothing() {
     backup.wait_until_saved(1, cluster.put_at(1, "key", "2").await).await;
     drop(cluster);
     let verified = backup.verify().await;
-    assert!(!verified.says(&["bases: 1,", "intact"]).text.contains("GAP"), "{}", verified.text);
+    assert!(!verified.says(&["full backups: 1,", "intact"]).text.contains("GAP"), "{}", verified.text);
 }
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn a_backup_that_got_a_key_verifies() {
     backup.set_keys(KEY);
     launch.variables.clone_from(&backup.variables);
     let mut server = Server::launch(launch).await;
-    assert!(server.wait_for_log("wrote a base of the backup").await);
+    assert!(server.wait_for_log("wrote a full backup").await);
     backup.wait_until_saved(1, put(&server, "key", "secret").await).await;
     backup.verify().await.says(&["are not encrypted; restore them without the key file", "intact"]);
     assert_eq!(backup.restored_state(&[]).await.texts(), ["key=secret"]);

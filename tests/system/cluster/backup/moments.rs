@@ -66,7 +66,7 @@ pub(super) async fn check_random_moments(mut backup: Backup) {
     let last = cluster.put_at(0, "last", "").await;
     backup.wait_until_saved(1, last).await;
     until("the log leads to a later base", async || {
-        backup.verify().await.says(&[]).text.contains("gives the hash")
+        backup.verify().await.says(&[]).text.contains("matches the server's hash")
     })
     .await;
     drop(cluster);

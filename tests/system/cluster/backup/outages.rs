@@ -58,7 +58,7 @@ async fn a_long_outage_leaves_a_gap() {
     backup.wait_until_saved(1, after).await;
     assert_eq!(server.metric(GAPS), 1.0);
     backup.verify().await.says(&[&format!("to   revision {before} "), "GAP", "intact"]);
-    let last = format!("the last point that can be restored before it is revision {before} ");
+    let last = format!("the last restore point before it is revision {before} ");
     backup.restore(&["--revision", &(before + 1).to_string()]).await.fails_with(&["has a gap", &last]);
     assert_eq!(backup.restored_state(&[]).await.texts(), ["key=after"]);
 }
@@ -131,8 +131,8 @@ async fn clean_restarts_during_an_outage_leave_no_gap() {
 async fn an_early_stop_leaves_a_base_or_a_warning() {
     let backup = Backup::in_folder();
     let mut server = Server::launch(backup.launch(&[])).await;
-    assert!(server.wait_for_log("began a timeline").await);
-    let has_warned = server.stop().await.log().contains("stopping before the backup has a base");
+    assert!(server.wait_for_log("started a backup timeline").await);
+    let has_warned = server.stop().await.log().contains("stopping before a full backup exists");
     assert_ne!(backup.restore(&["--dry-run"]).await.succeeded, has_warned);
 }
 
@@ -176,5 +176,5 @@ async fn a_stop_before_the_first_base_warns() {
     put(&server, "key", "value").await;
     let log = server.stop().await.log();
     let is_restorable = backup.restore(&["--dry-run"]).await.succeeded;
-    assert!(is_restorable || log.contains("stopping before the backup has a base"), "{log}");
+    assert!(is_restorable || log.contains("stopping before a full backup exists"), "{log}");
 }

@@ -17,11 +17,11 @@ async fn with_three_bases(mut backup: Backup) -> (Backup, Server, i64) {
         let launch = server.stop().await;
         backup.set_keys(keys.join("\n"));
         server = Server::launch(launch).await;
-        assert!(server.wait_for_log("wrote a base of the backup").await);
+        assert!(server.wait_for_log("wrote a full backup").await);
     }
     let newest = put(&server, "newest", "").await;
     backup.wait_until_saved(1, newest).await;
-    backup.verify().await.says(&["from revision 1 ", "bases: 3,"]);
+    backup.verify().await.says(&["from revision 1 ", "full backups: 3,"]);
     (backup, server, newest)
 }
 
@@ -102,5 +102,5 @@ async fn a_share_that_syncs_no_folders_is_pruned() {
     let server = Server::launch(launch).await;
     until("the first segment is gone", async || !backup.path("timeline-1/log/0000000/0000000001").exists())
         .await;
-    assert!(!server.stop().await.log().contains("cannot remove old objects"));
+    assert!(!server.stop().await.log().contains("cannot remove old backup objects"));
 }

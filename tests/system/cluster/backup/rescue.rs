@@ -29,7 +29,11 @@ async fn a_hole_without_entries_is_bridged() {
         fs::remove_dir_all(backup.path("timeline-1/base/0000000007")).expect("the base exists");
         spoil(&backup, &segment(7), way);
         assert_eq!(backup.restored_state(&["--revision=8"]).await, intact);
-        backup.verify().await.fails_with(&[&segment(7), "it had no entries", "faults in the backup: 1"]);
+        backup.verify().await.fails_with(&[
+            &segment(7),
+            "it had no entries",
+            "problems found in the backup: 1",
+        ]);
     }
 }
 
@@ -68,7 +72,7 @@ async fn a_rescue_survives_a_lost_base_and_lease() {
     let mut launch = server.stop().await;
     backup.switch_on(&mut launch);
     let mut server = Server::launch(launch).await;
-    assert!(server.wait_for_log("wrote a base of the backup").await);
+    assert!(server.wait_for_log("wrote a full backup").await);
     backup.run(&["ctl", &endpoint, "put", "new", "1", "--lease", lease]).await.says(&["OK"]);
     backup.wait_until_saved(1, 3).await;
     // A clean stop would write a checkpoint, which brings the lease into the log.
@@ -91,12 +95,12 @@ async fn the_point_in_a_refusal_works() {
     put(&server, "k", "1").await;
     let launch = server.stop().await;
     Server::launch(Launch { more_flags: Vec::new(), ..launch.clone() }).await.stop().await;
-    assert!(Server::launch(launch).await.wait_for_log("wrote a base of the backup").await);
+    assert!(Server::launch(launch).await.wait_for_log("wrote a full backup").await);
     let bases = fs::read_dir(backup.path("timeline-1/base")).expect("the folder exists");
     let newest = bases.map(|base| base.expect("a base").path()).max().expect("a base");
     fs::write(newest.join("000000"), "").expect("the part is written");
     let refused = backup.restore(&["--revision=2"]).await;
-    let point = refused.fails_with(&["is damaged"]).between("give --point ", " ");
+    let point = refused.fails_with(&["is damaged"]).between("select it with --point ", " ");
     assert_eq!(backup.restored_state(&["--point", point]).await.texts(), ["k=1"]);
 }
 

@@ -25,8 +25,8 @@ async fn a_time_has_exactly_the_acknowledged_writes() {
     for (value, time) in times {
         assert_eq!(backup.restored_state(&["--time", &time]).await.texts(), [format!("key={value}")]);
     }
-    backup.restore(&["--dry-run"]).await.says(&["revision 5 ", "no later moment"]);
-    backup.restore(&["--time=10 minutes ago"]).await.fails_with(&["too early; the oldest moment"]);
+    backup.restore(&["--dry-run"]).await.says(&["revision 5 ", "this is the latest restore point"]);
+    backup.restore(&["--time=10 minutes ago"]).await.fails_with(&["too early; the oldest restore point"]);
     backup.restore(&["--revision=6"]).await.fails_with(&["the backup ends with revision 5 "]);
 }
 
@@ -69,11 +69,11 @@ async fn times_are_read_as_people_type_them() {
         "@",
         "é",
     ] {
-        backup.restore(&["--time", typed]).await.fails_with(&["write 2026-12-25T14:30:00Z"]);
+        backup.restore(&["--time", typed]).await.fails_with(&["expected 2026-12-25T14:30:00Z"]);
     }
-    backup.restore(&["--time", "1M ago"]).await.fails_with(&["write min or months"]);
+    backup.restore(&["--time", "1M ago"]).await.fails_with(&["use min or months"]);
     for typed in ["2026-10-25 02:30", "2026-03-29 02:30"] {
-        backup.restore(&["--time", typed]).await.fails_with(&["the clocks changed then"]);
+        backup.restore(&["--time", typed]).await.fails_with(&["because of a clock change"]);
     }
 }
 
@@ -148,7 +148,7 @@ async fn etcd_starts_from_a_moment() {
     let backup = fixture::unpack("encrypted");
     let flags = ["--revision=5", "--to-snapshot=moment.db"];
     backup.restore(&flags).await.says(&["Wrote moment.db"]);
-    backup.restore(&flags).await.fails_with(&["moment.db exists"]);
+    backup.restore(&flags).await.fails_with(&["moment.db already exists"]);
     let launch = Launch::new(&etcd, &[]);
     let mut command = Command::new(etcdutl);
     command.args(["snapshot", "restore"]).arg(backup.folder.path().join("moment.db"));
@@ -195,11 +195,11 @@ async fn wrong_settings_stop_the_start() {
         assert!(launch.log().contains(text) && !launch.data_dir().exists(), "{text}: {}", launch.log());
     };
     let mut backup = Backup::in_folder();
-    refused(&backup, &["--backup-keep=7"], "it must be a time such as 36h or 7d").await;
+    refused(&backup, &["--backup-keep=7"], "it must be a duration such as 36h or 7d").await;
     refused(&backup, &["--backup-key-file=none"], "cannot use the key file none: No such file").await;
     for content in ["", "my password is long enough to seem like a key", "c2hvcnQ="] {
         backup.set_keys(content);
-        refused(&backup, &[], "make a key with: openssl rand -base64 32").await;
+        refused(&backup, &[], "generate a key with: openssl rand -base64 32").await;
     }
     for url in ["gs://bucket/prefix", "s3:/bucket", "s3://", "s3://127.0.0.1:9000/bucket"] {
         refused(
@@ -213,7 +213,7 @@ async fn wrong_settings_stop_the_start() {
     backup = s3::backup_at("http://127.0.0.1:1");
     backup.variables.push(("AWS_SESSION_TOKEN".into(), "two\nlines".into()));
     refused(&backup, &[], "AWS_SESSION_TOKEN has a line break").await;
-    backup.run(&["--backup-keep=1d"]).await.fails_with(&["it needs --backup-to"]);
+    backup.run(&["--backup-keep=1d"]).await.fails_with(&["it requires --backup-to"]);
 }
 
 #[tokio::test]

@@ -57,7 +57,7 @@ async fn seconds_until_failures(fault: &str, failures: f64) -> Option<u64> {
         scrape.all(&format!("etcd_network_snapshot_send_{name}")).values().sum::<f64>()
     };
     assert!(
-        standby.wait_for_log("waits before it requests another snapshot").await,
+        standby.wait_for_log("is backing off before it requests another snapshot").await,
         "{}",
         standby.launch.log()
     );

@@ -38,20 +38,20 @@ async fn keys_come_back_as_new_writes() {
     let before = state_of(&server).await;
     let difference = [
         "changed, stays        a/changed\ndeleted, to put back  a/deleted\ndeleted, to put back  a/leased\n",
-        "new, stays            a/new\nKeys that are as they were: 1\n",
+        "new, stays            a/new\nUnchanged keys: 1\n",
     ];
     undo(&["--dry-run"]).await.says(&difference).says(&["Nothing was written"]);
     assert_eq!(state_of(&server).await, before);
 
-    undo(&[]).await.says(&difference).says(&["Keys put back: 2"]);
+    undo(&[]).await.says(&difference).says(&["Keys restored: 2"]);
     let state = state_of(&server).await;
     assert_eq!(state.texts(), ["a/changed=new", "a/deleted=old", "a/leased=", "a/new=new", "a/same=old"]);
     assert!(state.pairs[1].create_revision > last);
     assert_eq!((state.pairs[2].lease, state.leases), (5, vec![(5, 900)]));
 
-    undo(&["--overwrite"]).await.says(&["changed, to replace   a/changed", "Keys put back: 1"]);
+    undo(&["--overwrite"]).await.says(&["changed, to replace   a/changed", "Keys restored: 1"]);
     assert_eq!(state_of(&server).await.texts()[0], "a/changed=old");
-    undo(&["--overwrite"]).await.says(&["Keys put back: 0"]);
+    undo(&["--overwrite"]).await.says(&["Keys restored: 0"]);
 }
 
 #[tokio::test]
@@ -66,9 +66,9 @@ async fn a_stopped_backup_overwrites_nothing_by_default() {
     let url = server.launch.client_url();
     let undo = async |more: &[&str]| backup.restore(&[&["--overwrite", "--into", &url], more].concat()).await;
     undo(&["--prefix=key"]).await.fails_with(&["newer than the end of the backup", "--revision 2"]);
-    undo(&["--prefix=kay"]).await.fails_with(&["no key with such a prefix"]);
+    undo(&["--prefix=kay"]).await.fails_with(&["no key with that prefix"]);
     assert_eq!(state_of(&server).await.texts(), ["key=new"]);
-    undo(&["--prefix=key", "--revision=2"]).await.says(&["Keys put back: 1"]);
+    undo(&["--prefix=key", "--revision=2"]).await.says(&["Keys restored: 1"]);
 }
 
 /// The comparison reads the cluster in pages.
@@ -83,7 +83,7 @@ async fn many_keys_come_back() {
     KvClient::new(server.channel.clone()).delete_range(request).await.expect("deleted");
     backup.wait_until_saved(1, good).await;
     let flags = ["--revision", &good.to_string(), "--prefix=", "--into", &server.launch.client_url()];
-    backup.restore(&flags).await.says(&["Keys that are as they were: 1100", "Keys put back: 100"]);
+    backup.restore(&flags).await.says(&["Unchanged keys: 1100", "Keys restored: 100"]);
     assert_eq!(state_of(&server).await.texts(), before);
 }
 
@@ -112,7 +112,7 @@ async fn a_refused_key_stops_no_other() {
 
     let flags = ["--revision", &good.to_string(), "--prefix=", "--into", &server.launch.client_url()];
     let refused = format!("refused               {large}: etcdserver: request is too large");
-    backup.restore(&flags).await.fails_with(&[&refused, "Keys put back: 102", "--max-request-bytes"]);
+    backup.restore(&flags).await.fails_with(&[&refused, "Keys restored: 102", "--max-request-bytes"]);
     let state = state_of(&server).await;
     // A lease is granted only when its key is due, which is after the keys without a lease.
     assert_eq!((state.pairs.len(), state.leases), (102, vec![(6, 900)]));
@@ -152,12 +152,12 @@ async fn an_undo_without_keys_fails_and_names_a_revision() {
     undo(&["--prefix=/shop/", "--revision=3"]).await.fails_with(&["--revision 2."]);
     undo(&["--only=/shop/a"]).await.fails_with(&["no such key", "--revision 2."]);
     undo(&["--namespace=shop"]).await.fails_with(&["no namespace \"shop\""]);
-    undo(&["--only=/shop/a", "--revision=2", "--dry-run"]).await.says(&["Keys to put back: 1"]);
-    undo(&["--prefix=/shop/*", "--revision=2"]).await.fails_with(&["no wildcards"]);
+    undo(&["--only=/shop/a", "--revision=2", "--dry-run"]).await.says(&["Keys to restore: 1"]);
+    undo(&["--prefix=/shop/*", "--revision=2"]).await.fails_with(&["do not support wildcards"]);
     undo(&["--prefix=/shop/", "--prefix=/ship/", "--revision=2"])
         .await
-        .says(&["prefix /ship/", "Keys put back: 1"]);
-    undo(&["--prefix=/shop/", "--revision=2"]).await.says(&["Keys put back: 0"]);
+        .says(&["prefix /ship/", "Keys restored: 1"]);
+    undo(&["--prefix=/shop/", "--revision=2"]).await.says(&["Keys restored: 0"]);
 }
 
 #[tokio::test]
@@ -177,8 +177,8 @@ async fn the_named_revision_precedes_the_deletion_timestamp() {
     let undo = async |more: &[&str]| backup.restore(&[&["--into", &url], more].concat()).await;
     undo(&["--only", KEY]).await.fails_with(&["--revision 3."]);
     undo(&["--namespace=shop"]).await.fails_with(&["--revision 3."]);
-    undo(&["--only", KEY, "--revision=5"]).await.fails_with(&["Keys put back: 0", "try --revision 3\n"]);
-    undo(&["--only", KEY, "--revision=3"]).await.says(&["Keys put back: 1"]);
+    undo(&["--only", KEY, "--revision=5"]).await.fails_with(&["Keys restored: 0", "try --revision 3\n"]);
+    undo(&["--only", KEY, "--revision=3"]).await.says(&["Keys restored: 1"]);
 }
 
 #[tokio::test]

@@ -36,7 +36,7 @@ async fn old_and_new_members_share_a_timeline() {
             let ran =
                 backup.run_program(program, &["restore", "--from", "URL", "--dry-run", "--time", time]).await;
             // On a busy machine, a follower cannot vouch for its times.
-            if ran.text.contains("have no sure times") {
+            if ran.text.contains("have no sure times") || ran.text.contains("have unreliable timestamps") {
                 continue;
             }
             let found: i64 = ran.says(&[]).between("Found:  revision ", " ").parse().expect("a number");

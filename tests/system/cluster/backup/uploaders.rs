@@ -54,10 +54,10 @@ async fn an_emptied_cluster_does_not_hide_the_old_one() {
     let launch = server.stop().await;
     let time = now();
     let mut emptied = Server::launch(twin_of(&launch)).await;
-    assert!(emptied.wait_for_log("wrote a base of the backup").await);
+    assert!(emptied.wait_for_log("wrote a full backup").await);
     backup.restore(&[]).await.fails_with(&["choose one with --timeline"]);
-    assert!(emptied.launch.log().contains("next to the backup of other data"));
-    backup.restore(&["--time", &time]).await.fails_with(&["give --timeline 1 --revision 2"]);
+    assert!(emptied.launch.log().contains("next to a backup of different data"));
+    backup.restore(&["--time", &time]).await.fails_with(&["with --timeline 1 --revision 2"]);
     assert_eq!(backup.restored_state(&["--timeline=1"]).await.texts(), ["key=old"]);
 }
 
@@ -75,7 +75,7 @@ async fn a_twin_does_not_take_over_a_timeline() {
     }
     let mut launch = twin.stop().await;
     launch.more_flags.push(flag);
-    assert!(Server::launch(launch).await.wait_for_log("wrote a base of the backup").await);
+    assert!(Server::launch(launch).await.wait_for_log("wrote a full backup").await);
     assert_eq!(backup.restored_state(&["--timeline=1"]).await.texts(), ["key=same"]);
     assert_eq!(backup.restored_state(&["--timeline=2"]).await.texts(), ["key=3"]);
 }
@@ -88,7 +88,7 @@ async fn a_busy_cluster_never_answers_for_a_quiet_one() {
     let launch = backup.launch(&[]);
     backup.restore_member(&launch, &[]).await.says(&["Restored "]);
     let mut drill = Server::launch(launch).await;
-    assert!(drill.wait_for_log("wrote a base of the backup").await);
+    assert!(drill.wait_for_log("wrote a full backup").await);
     put(&drill, "key", "drill").await;
     let time = now();
     put(&drill, "key", "later").await;

@@ -24,8 +24,8 @@ async fn an_endpoint_that_is_no_etcd_gets_one_line() {
     for (words, cause) in [
         (format!("{address}"), "does not speak gRPC: check the port"),
         (format!("https://{address}"), "does not speak TLS"),
-        (format!("{address},htps://{address}"), "is not a URL"),
-        (format!("{address} --metrics-urls=ftp://{address}"), "is not a URL"),
+        (format!("{address},htps://{address}"), "is not a valid http"),
+        (format!("{address} --metrics-urls=ftp://{address}"), "is not a valid http"),
         (format!("http://root:classified@{address}"), "use --user"),
     ] {
         let output = decklog(&format!("doctor --dial-timeout=7s --endpoints={words}")).await;
@@ -49,7 +49,7 @@ async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
             page.lines().filter(|line| line.starts_with("grpc_server_started_total")).collect::<String>()
         };
         let (root, before) = (format!("{url} --user=root:classified"), calls());
-        let report = finds(&root, &["skipped"]).await.says("gets no credentials");
+        let report = finds(&root, &["skipped"]).await.says("credentials were not sent");
         assert!(!report.has("classified") && !report.has("Voters seen"));
         assert_eq!(calls(), before);
         finds(&format!("{root} --cluster --hash"), &[]).await;
@@ -66,10 +66,10 @@ async fn credentials_go_only_to_trusted_members_and_http_needs_none() {
         })
         .await;
         cluster.signal(learner, "STOP");
-        finds(&root, &["problem unreachable", "skipped"]).await.says("no answer in time");
+        finds(&root, &["problem unreachable", "skipped"]).await.says("the request timed out");
         cluster.signal(learner, "CONT");
         (1..3).for_each(|member| cluster.kill(member));
-        until_report(&root, |report| report.has("It has no leader")).await;
+        until_report(&root, |report| report.has("The member has no leader")).await;
     }))
     .await;
 }
@@ -100,17 +100,19 @@ async fn no_tool_calls_a_stranger_with_credentials() {
         for step in ["check", "status", "finish", "back --to=3.5"] {
             let text = ask(&format!("move {step}"), &two).await;
             assert!(
-                text.contains(&format!("m2 does not answer: http://localhost:{port} has no verified TLS")),
+                text.contains(&format!(
+                    "m2 does not respond: http://localhost:{port} does not use verified TLS"
+                )),
                 "{text}"
             );
         }
         let text = ask("move check", &all).await;
-        assert!(text.contains("authentication is on") && !text.contains("does not answer"), "{text}");
-        assert!(ask_console(&two).await.contains("gets no credentials"));
+        assert!(text.contains("authentication is enabled") && !text.contains("does not respond"), "{text}");
+        assert!(ask_console(&two).await.contains("credentials were not sent"));
         assert!(!ask_console(&all).await.contains("\"error\""));
         assert!(stranger.accept().is_err(), "a tool has connected to the stranger");
         // Only the user can vouch for such a URL.
-        assert!(!ask("move check --cluster", &cluster.urls()[0]).await.contains("m1 does not answer"));
+        assert!(!ask("move check --cluster", &cluster.urls()[0]).await.contains("m1 does not respond"));
         assert!(stranger.accept().is_ok());
     }
 }
@@ -177,8 +179,8 @@ async fn missing_protections_are_found() {
         let _server = Server::launch(launch).await;
         until_report(&url, |report| report.has("nor a login"))
             .await
-            .says("peer URL has no TLS")
-            .says("client URL has no TLS");
+            .says("peer URL does not use TLS")
+            .says("client URL does not use TLS");
         turn_on_users(&url).await;
         assert!(
             !finds(&format!("{url} --user=root:classified"), &["warning security"]).await.has("nor a login")
@@ -253,7 +255,7 @@ async fn a_ca_that_expires_first_is_reported() {
         })
         .await
         .says("--cert expires in 6.0 days")
-        .says("renew the intermediate or the CA");
+        .says("renew the intermediate or root CA");
         until("the log names the CA", async || !is_decklog || launch.log().contains("renew that CA")).await;
     }
 }

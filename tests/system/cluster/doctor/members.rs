@@ -40,7 +40,7 @@ async fn a_run_ends_whichever_members_hang() {
             let endpoints = [paused[0], awake].map(|member| cluster.urls()[member].as_str()).join(",");
             let words = format!("{endpoints} --dial-timeout=1h --command-timeout=1h");
             let serving = if paused.len() == 1 { "2 of 3" } else { "0 of 3" };
-            until_report(&words, |report| report.has(serving)).await.says("no answer in time");
+            until_report(&words, |report| report.has(serving)).await.says("the request timed out");
             paused.iter().for_each(|member| cluster.signal(*member, "CONT"));
             finds(&endpoints, &[]).await;
         }
@@ -56,10 +56,10 @@ async fn a_learner_that_does_not_catch_up_is_found() {
         finds(&url, &["warning lag"]).await.says("never started");
         cluster.launch(learner).await;
         finds(&url, &[]).await;
-        finds(&cluster.urls()[learner], &["skipped"]).await.says("No endpoint has listed the members");
+        finds(&cluster.urls()[learner], &["skipped"]).await.says("No endpoint returned the member list");
         cluster.network.set(0, learner, Link { is_blocked: true, ..Link::default() });
         cluster.put_at(0, "key", "value").await;
-        assert!(!until_report(&url, |report| report.has("It has applied entry")).await.has("\"split\""));
+        assert!(!until_report(&url, |report| report.has("The applied index is")).await.has("\"split\""));
         cluster.network.heal();
         finds(&url, &[]).await;
     }
@@ -82,7 +82,7 @@ async fn frequent_elections_are_found() {
         for turn in 0..6 {
             cluster.transfer_leadership_to(turn % 2).await;
         }
-        finds(&url, &["warning elections"]).await.says("since its start");
+        finds(&url, &["warning elections"]).await.says("since the member started");
     }
 }
 
@@ -118,7 +118,7 @@ async fn a_forced_member_beside_its_old_cluster_is_found() {
         cluster.kill(2);
         cluster.add_flags(2, &["--force-new-cluster"]);
         cluster.launch(2).await;
-        finds(&url, &["problem split"]).await.says("do not answer as one cluster");
+        finds(&url, &["problem split"]).await.says("do not form a single cluster");
     }
 }
 
@@ -132,7 +132,9 @@ async fn a_rival_that_only_the_members_see_is_reported() {
     let launch = Launch::new(decklog_program(), &[&flags[0], &flags[1]]);
     let rival = Server::launch(Launch { peer_port: cluster.peer_port(2), ..launch }).await;
     cluster.network.set_process(2, rival.process.id());
-    finds(&url, &["problem split", "problem unreachable", "skipped"]).await.says("It reports a split brain");
+    finds(&url, &["problem split", "problem unreachable", "skipped"])
+        .await
+        .says("The member reports a split brain");
     drop(rival);
     cluster.launch(2).await;
     finds(&url, &[]).await;

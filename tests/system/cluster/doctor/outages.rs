@@ -22,7 +22,7 @@ async fn a_member_that_restarts_without_a_quorum_is_explained() {
         let _survivor = cluster.spawn(0);
         let report = finds(&url, &["problem unreachable", "skipped"]).await.says("docs/quorum-loss.md");
         if program == decklog_program() {
-            report.says("its /readyz says");
+            report.says("its /readyz reports");
         } else {
             report.says("only after it has reached a quorum").says("certificates").says("--metrics-urls");
             finds(&format!("{url} --metrics-urls={metrics}"), &["problem quorum", "skipped"])
@@ -45,11 +45,16 @@ async fn a_member_that_is_cut_off_gets_one_finding_also_after_a_restart() {
         finds(&url, &["problem quorum"])
             .await
             .says("[\"m2\"]")
-            .says("Other members serve, so check the network");
+            .says("Other members are serving, so check the network");
         cluster.kill(2);
         let _member = cluster.spawn(2);
-        let waits = if program == decklog_program() { "its /readyz says" } else { "It accepts connections" };
-        let report = until_report(&url, |report| report.has(waits) || report.has("It has no leader")).await;
+        let waits = if program == decklog_program() {
+            "its /readyz reports"
+        } else {
+            "The member accepts connections"
+        };
+        let report =
+            until_report(&url, |report| report.has(waits) || report.has("The member has no leader")).await;
         assert!(report.remedy().contains("the network") || report.has("/readyz"), "{}", report.0);
         assert!(!report.has("Start it") && !report.has("quorum-loss.md"), "{}", report.0);
         cluster.network.heal();
@@ -65,7 +70,7 @@ async fn a_failed_join_gets_a_remedy_that_needs_no_quorum() {
         let failed_join = async |peer_url: &str| {
             ctl(&url, &format!("member add m1 --peer-urls={peer_url}")).await;
             let report = until_report(&url, |report| {
-                report.has("It has no leader") && report.has_only(&["problem quorum"])
+                report.has("The member has no leader") && report.has_only(&["problem quorum"])
             })
             .await;
             assert!(!report.has("member remove"), "{}", report.0);
@@ -149,7 +154,8 @@ async fn urls_that_do_not_work_from_here_are_no_problem() {
                 launch.more_flags.push(format!("--advertise-client-urls={}", urls[member]));
             });
             let cluster = cluster.await;
-            let is_healthy = |report: &Report| !report.has("\"problem\"") && report.has("It has a quorum");
+            let is_healthy =
+                |report: &Report| !report.has("\"problem\"") && report.has("The cluster has quorum");
             until_report(&cluster.urls()[0], is_healthy).await.says("to --endpoints");
             until_report(&cluster.urls().join(","), |report| {
                 report.has("3 of 3") && !report.has("\"skipped\"")

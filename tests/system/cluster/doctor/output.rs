@@ -117,7 +117,7 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
                 let refused = on_host(root, &tool(words)).await;
                 let text = refused.stderr_text();
                 assert!(
-                    refused.code == Some(1) && text.contains(&format!("certificates of {name}")),
+                    refused.code == Some(1) && text.contains(&format!("Found {name} etcd certificates")),
                     "{refused:?}"
                 );
                 let command = text.lines().last().expect("it has lines");
@@ -132,7 +132,10 @@ async fn the_certificates_of_the_host_are_suggested_and_never_used_unasked() {
                 let has_connected = followed.code == Some(0)
                     || text.contains("three voters")
                     || text.contains("on a snapshot");
-                assert!(has_connected && !text.contains("certificates of"), "{words}: {followed:?}");
+                assert!(
+                    has_connected && !text.contains("etcd certificates on this host"),
+                    "{words}: {followed:?}"
+                );
             }
             fs::remove_dir_all(root.join(path)).expect("the folder is removed");
         }

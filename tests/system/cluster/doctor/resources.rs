@@ -38,7 +38,7 @@ async fn each_cause_of_a_full_store_has_its_own_remedy() {
             ctl(&url, &format!("compaction --physical {revision}")).await;
             // etcd counts the freed pages only after further writes, or a start.
             restart(&mut cluster, 0, &small).await;
-            finds(&url, &["warning space"]).await.says("are in use").follow(&url, "etcdctl defrag").await;
+            finds(&url, &["warning space"]).await.says("is in use").follow(&url, "etcdctl defrag").await;
             finds(&url, &[]).await;
         }
 
@@ -75,7 +75,7 @@ async fn a_slow_disk_is_found() {
     for _ in 0..12 {
         cluster.put_at(0, "key", "value").await;
     }
-    finds(&cluster.urls()[0], &["warning disk"]).await.says("Since its start");
+    finds(&cluster.urls()[0], &["warning disk"]).await.says("Since startup");
 }
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn refused_calls_are_found_while_they_last() {
         }
     };
     tokio::select! {
-        report = finds(&url, &["warning memory"]) => drop(report.says("refuses calls")),
+        report = finds(&url, &["warning memory"]) => drop(report.says("rejecting requests")),
         () = greedy => {}
     }
     finds(&url, &[]).await;
@@ -122,7 +122,7 @@ async fn a_full_prefix_and_different_quotas_are_found() {
         finds(&url, &[]).await;
         cluster.put_at(0, format!("app/a/{number}"), "").await;
     }
-    let report = finds(&url, &["warning space"]).await.says(r#"\"app/a/\" takes 80% of its quota of 5 keys"#);
+    let report = finds(&url, &["warning space"]).await.says(r#"\"app/a/\" is at 80% of its quota of 5 keys"#);
     assert!(report.remedy().contains("raise --prefix-quota on all members"));
     for member in 0..3 {
         cluster.stop(member).await;
@@ -131,8 +131,8 @@ async fn a_full_prefix_and_different_quotas_are_found() {
         flags.extend((member < 2).then(|| "--prefix-quota=app/*/=50keys".to_owned()));
         cluster.launch(member).await;
     }
-    let report = finds(&url, &["warning space"]).await.says("limited to 50 keys at m0, m1, but not at m2");
-    assert_eq!(report.remedy(), "Give all members the same --prefix-quota.");
+    let report = finds(&url, &["warning space"]).await.says("limited to 50 keys on m0, m1, but not on m2");
+    assert_eq!(report.remedy(), "Set the same --prefix-quota on all members.");
     restart(&mut cluster, 2, &["--prefix-quota=app/*/=50keys"]).await;
     finds(&url, &[]).await;
 }

@@ -36,7 +36,7 @@ async fn a_standby_is_named_with_its_lag_and_hash_and_blocks_no_move() {
         let (mut cluster, voter, standby) = with_standby(&program, 3).await;
         let revision = cluster.put_at(0, "key", "value").await;
         let both = format!("{standby},{voter}");
-        finds(&voter, &["skipped"]).await.says("3 members of").says("dr-3 is a standby.");
+        finds(&voter, &["skipped"]).await.says("3 members running").says("dr-3 is a standby.");
         finds(&format!("{both} --hash"), &[]).await.says("dr-3 is a standby, with a lag of").says("matches");
         finds(&format!("{standby} --hash"), &["skipped"])
             .await
@@ -54,7 +54,7 @@ async fn a_standby_is_named_with_its_lag_and_hash_and_blocks_no_move() {
 
         cluster.kill(3);
         finds(&voter, &["warning standby"]).await.says("No voter is connected");
-        prints(&format!("move check --endpoints={both}"), 0, "dr-3 was not reached").await;
+        prints(&format!("move check --endpoints={both}"), 0, "dr-3 is unreachable").await;
         prints(&format!("move status --endpoints={voter}"), 0, "The next member may stop").await;
         prints(&format!("ctl endpoint health --cluster --endpoints={voter}"), 0, "is healthy").await;
     }
@@ -80,7 +80,7 @@ async fn a_standby_blocks_no_resize_and_shows_its_lag_without_a_login_or_a_voter
     turn_on_users(&voter).await;
     finds(&format!("{standby},{voter} --user=root:classified --hash"), &[]).await.says("matches");
     let alone = format!("{standby} --user=root:classified");
-    finds(&alone, &["skipped"]).await.says("with a lag of").says("accepts no login");
+    finds(&alone, &["skipped"]).await.says("with a lag of").says("does not accept logins");
     cluster.kill(0);
     finds(&alone, &["problem standby", "skipped"]).await.says("Fail over");
 }
@@ -100,12 +100,12 @@ async fn a_diverged_standby_is_found() {
     change.arg(cluster.data_dir(0).join("member/snap/db"));
     assert_eq!(run(change).await.code, Some(0));
     cluster.launch(0).await;
-    finds(&format!("{both} --hash"), &["problem standby"]).await.says("Its hash differs");
+    finds(&format!("{both} --hash"), &["problem standby"]).await.says("The standby's hash differs");
     // With one voter, this command fails anyway.
     prints(&format!("move status --endpoints={both}"), 1, "dr-3 differs").await;
 
     restart(&mut cluster, 1, &["--corrupt-check-time=100ms"]).await;
-    finds(&both, &["problem standby"]).await.says("refuses reads");
+    finds(&both, &["problem standby"]).await.says("rejects reads");
     finds(&standby, &["problem standby", "skipped"]).await.says("If its data diverges");
     prints(&format!("move status --endpoints={standby}"), 1, "differs").await;
     cluster.kill(0);

@@ -29,11 +29,11 @@ async fn the_check_finds_v2_data_and_downgrades() {
     let Some(etcd) = etcd_3_5_or_skip("the check of etcd 3.5") else { return };
     let mut mixed = Mixed::start_unchecked(etcd, 3, &[STEADY]).await;
     let urls = mixed.cluster.urls().to_vec();
-    expect(&urls, "move check", true, "cannot see data of the v2 API").await;
+    expect(&urls, "move check", true, "cannot detect v2 data").await;
 
     for (action, can_mix, text) in [
         (DowngradeAction::Enable, false, "a downgrade is enabled: "),
-        (DowngradeAction::Cancel, true, "can mix"),
+        (DowngradeAction::Cancel, true, "supports zero-downtime"),
     ] {
         let request = pb::DowngradeRequest { action: action.into(), version: "3.4".into() };
         // etcd 3.5 applies the request, but never answers it.
@@ -50,7 +50,7 @@ async fn the_check_finds_v2_data_and_downgrades() {
     expect(&urls, "move check", false, "member m2 serves the v2 API").await;
     let put = tokio::task::spawn_blocking(move || http_client::ask(port, "PUT", "/v2/keys/old?value=1"));
     assert_eq!(put.await.expect("no panic").status, 201);
-    expect(&urls, "move check", false, "member m2 has data of the v2 API, such as \"/old\"").await;
+    expect(&urls, "move check", false, "member m2 has v2 API data, such as \"/old\"").await;
 }
 
 /// The update of a learner makes it a voter in the list of this etcd, although its raft still counts a learner.
@@ -69,7 +69,7 @@ async fn the_status_compares_the_member_lists() {
     expect(etcd, "move status", true, "The next member may stop").await;
     let update = pb::MemberUpdateRequest { id: mixed.cluster.id(new), peer_ur_ls: vec![url] };
     cluster_client(&mixed.cluster, 1).member_update(update).await.expect("the learner is updated");
-    expect(etcd, "move status", false, "member m0 disagrees about the members").await;
+    expect(etcd, "move status", false, "member m0 reports a different member list").await;
 }
 
 #[tokio::test]
@@ -91,7 +91,10 @@ async fn members_with_one_client_url_can_finish() {
 async fn the_way_back_names_its_conditions() {
     let cluster = Cluster::start_with(3, Options::with_flags(&["--bcrypt-cost=4"])).await;
     let urls = cluster.urls();
-    for (to, text) in [("3.4", "cannot mix: stop all members"), ("3.5", "before 3.5.16, stop all members")] {
+    for (to, text) in [
+        ("3.4", "cannot run in a mixed cluster: stop all members"),
+        ("3.5", "before 3.5.16, stop all members"),
+    ] {
         expect(urls, &format!("move back --to {to}"), true, text).await;
         expect(urls, "move status", true, text).await;
     }
@@ -107,7 +110,13 @@ async fn the_way_back_names_its_conditions() {
     }
     expect(urls, "move status", false, "user name is empty): add --user root").await;
     for words in ["move back --to 3.6 --user=root:root", "move status --user=root:root"] {
-        expect(urls, words, true, "Authentication is on, so the two programs cannot mix: stop all").await;
+        expect(
+            urls,
+            words,
+            true,
+            "Authentication is enabled, so etcd and Decklog cannot run in a mixed cluster: stop all",
+        )
+        .await;
     }
 }
 
@@ -116,7 +125,7 @@ async fn the_way_back_names_its_conditions() {
 async fn the_way_back_respects_the_quota_of_etcd() {
     let cluster = Cluster::start_with(1, Options::with_flags(&["--quota-backend-bytes=2097152"])).await;
     let (urls, kv) = (cluster.urls(), KvClient::new(channel(&cluster.urls()[0])));
-    expect(urls, "move back --to 3.5", true, "Members can return").await;
+    expect(urls, "move back --to 3.5", true, "Members can now roll back").await;
     let put = |key: u8| {
         let put = pb::PutRequest { key: vec![key].into(), ..Default::default() };
         pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
@@ -134,5 +143,5 @@ async fn the_way_back_respects_the_quota_of_etcd() {
         kv.clone().compact(pb::CompactionRequest { revision, physical: true }).await.is_ok()
     })
     .await;
-    expect(urls, "move back --to 3.5", true, "Members can return").await;
+    expect(urls, "move back --to 3.5", true, "Members can now roll back").await;
 }

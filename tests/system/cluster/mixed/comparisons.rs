@@ -31,7 +31,7 @@ async fn large_data_is_compared_without_pausing_etcd() {
     until("the hashes of a compaction are compared", async || {
         let revision = cluster.put_at(1, "small", "").await;
         drop(KvClient::new(channel(etcd)).compact(pb::CompactionRequest { revision, physical: true }).await);
-        cluster.log(0).contains("no member has a different hash of the compaction")
+        cluster.log(0).contains("no member has a different compaction hash")
     })
     .await;
     let status = mixed.insist("status").await;

@@ -15,13 +15,15 @@ async fn an_untested_etcd_needs_the_flag() {
     let Some(etcd) = etcd_3_5_or_skip("an_untested_etcd_needs_the_flag") else { return };
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut mixed = Mixed::start_unchecked(etcd_as(&etcd, "3.5.15", folder.path()), 3, &[]).await;
-    mixed.wait_for_refusal("check", &["it runs etcd 3.5.15, but only etcd 3.5.16", "short stop"]).await;
+    mixed
+        .wait_for_refusal("check", &["it runs etcd 3.5.15, but only etcd 3.5.16", "brief downtime instead"])
+        .await;
     let mut acknowledged = Acknowledged::new();
     mixed.cluster.stop(0).await;
     put_several(&mixed.cluster, 1, "without the flag", &mut acknowledged).await;
     mixed.use_decklog(0);
     let refusing = mixed.cluster.spawn(0);
-    mixed.cluster.wait_for_log(0, "or risk --mix-with-untested-etcd").await;
+    mixed.cluster.wait_for_log(0, "or use --mix-with-untested-etcd at your own risk").await;
     put_several(&mixed.cluster, 1, "while it refuses", &mut acknowledged).await;
     let log = mixed.cluster.log(0);
     assert!(!log.contains("connected to a member") && !log.contains("ready to serve"), "{log}");
@@ -67,7 +69,10 @@ async fn an_export_during_the_finish_loses_nothing() {
     // Decklog's members do not count etcd's vote, and send it nothing.
     put_several(&mixed.cluster, 1, "next to etcd", &mut acknowledged).await;
     for member in 0..2 {
-        mixed.cluster.wait_for_log(member, "the move to Decklog is finished; convert that member").await;
+        mixed
+            .cluster
+            .wait_for_log(member, "the migration to Decklog is finalized; convert that member")
+            .await;
     }
     let log = mixed.cluster.log(2);
     assert!(etcd.status().is_none() && !log.contains("ready to serve"), "{log}");

@@ -123,7 +123,7 @@ async fn a_second_learner_of_etcd_stops_the_member_but_no_rescue() {
 async fn an_entry_of_an_unknown_kind_is_reported() {
     let mut member = MixedMember::start().await;
     assert_eq!(member.post(&[APPEND, JOINT_ENTRY].concat()).expect("the member answers"), 204);
-    assert!(member.server.wait_for_log("an entry has the kind 2").await);
+    assert!(member.server.wait_for_log("an entry has the unsupported type 2").await);
 }
 
 /// Prevents this bug: a member that became Decklog between two attempts to dial it counted as etcd for ever.

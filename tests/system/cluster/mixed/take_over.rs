@@ -25,7 +25,7 @@ async fn a_configuration_file_hides_no_take_over() {
     for decklog in [as_decklog(&launch, &["--take-over"]), by_variable] {
         Server::launch(launch.clone()).await.stop().await;
         let log = Server::launch(decklog).await.stop().await.log();
-        assert!(log.contains("took over the data of etcd"), "{log}");
+        assert!(log.contains("converted the etcd data"), "{log}");
         convert("export", &launch);
     }
 }

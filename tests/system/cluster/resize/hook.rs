@@ -39,14 +39,14 @@ async fn restarts_must_leave_a_quorum_if_there_is_one() {
     let (up, down) = (server.launch.client_url(), absent.client_url());
     let (up, down) = (up.as_str(), down.as_str());
     for (size, digest, urls, code, text) in [
-        (3, "new", &[down, up, up][..], 1, "would cost the quorum"),
-        (3, "new", &[up, down, up, up, up], 1, "would cost the quorum"),
-        (5, "new", &[up, down, up, down, up], 1, "would cost the quorum"),
+        (3, "new", &[down, up, up][..], 1, "would cause quorum loss"),
+        (3, "new", &[up, down, up, up, up], 1, "would cause quorum loss"),
+        (5, "new", &[up, down, up, down, up], 1, "would cause quorum loss"),
         (3, "new", &[up, up, down], 0, "size"),
         (3, "old", &[up, down, up], 0, "size"),
         (3, "", &[up, down, up], 0, "size"),
-        (3, "new", &[down, down, down], 0, "The size stays"),
-        (1, "old", &[down, down, down], 1, "must learn the new size"),
+        (3, "new", &[down, down, down], 0, "The size is unchanged"),
+        (1, "old", &[down, down, down], 1, "cannot set the new size"),
     ] {
         let words = hook(size, [&pods("old"), &pods(digest)], urls);
         expect(&format!("{words} --timeout=3s --command-timeout=500ms"), code, text).await;
@@ -61,9 +61,9 @@ async fn a_login_that_would_not_take_effect_is_refused() {
     let words = hook(1, [&record("optional"), &record("required")], &[&url]);
     expect(&words, 0, "Voters: m0").await;
     expect(&format!("ctl --endpoints={url} role add app"), 0, "created").await;
-    expect(&words, 1, "would stay open").await;
+    expect(&words, 1, "would remain disabled").await;
     let _stopped = server.kill();
-    expect(&format!("{words} --timeout=1s --command-timeout=200ms"), 1, "cannot tell").await;
+    expect(&format!("{words} --timeout=1s --command-timeout=200ms"), 1, "cannot determine").await;
 }
 
 #[tokio::test]
@@ -82,8 +82,8 @@ async fn another_secret_must_have_the_password_of_the_store() {
         (1, [&old, &new], "wrong", 1, "rejects root's password from the Secret new"),
         (1, [&unknown, &new], "wrong", 1, "rejects root's password"),
         (3, [&old, &old], "wrong", 1, "rejects root's password"),
-        (1, [&old, &old], "wrong", 0, "The size stays"),
-        (1, [&unknown, &unknown], "wrong", 0, "The size stays"),
+        (1, [&old, &old], "wrong", 0, "The size is unchanged"),
+        (1, [&unknown, &unknown], "wrong", 0, "The size is unchanged"),
         (1, [&old, &new], "right", 0, "Voters: m0"),
     ] {
         expect(&format!("{} --user=root:{password}", hook(size, records, &[&url])), code, text).await;
@@ -125,7 +125,7 @@ async fn the_source_stays_while_members_may_wait_for_it() {
     let record =
         |source| json!({"settings": {"source": source}, "pods": "", "refusals": {"source": "STEPS"}});
     expect(&hook(1, [&record("a"), &record("b")], &[&up]), 0, "Voters: m0").await;
-    for (installed, code, text) in [("a", 1, "source would change"), ("_none", 0, "The size stays")] {
+    for (installed, code, text) in [("a", 1, "source would change"), ("_none", 0, "The size is unchanged")] {
         let words = hook(1, [&record(installed), &record("b")], &[&down]);
         expect(&format!("{words} --timeout=1s --command-timeout=200ms"), code, text).await;
     }
@@ -139,7 +139,7 @@ async fn a_rejecting_network_is_no_outage() {
     for (ready, known, code, text) in [
         ("localhost", "localhost", 1, "cannot reach them"),
         ("no..name", "no..name", 1, "cannot reach them"),
-        ("no..name", "localhost", 0, "The size stays"),
+        ("no..name", "localhost", 0, "The size is unchanged"),
     ] {
         let words = format!("{words} --chart-ready-host={ready} --chart-known-host={known}");
         expect(&format!("{words} --timeout=1s --command-timeout=200ms"), code, text).await;

@@ -30,7 +30,7 @@ use crate::support::scrape::Scrape;
 use crate::support::server::{Process, decklog_program};
 use crate::support::until::{LIMIT, until};
 
-pub const SICK: &str = "sends its clients to the other members";
+pub const SICK: &str = "rejects clients so that they fail over";
 const HEALED: &str = "accepts clients again";
 
 async fn connect(cluster: &Cluster) -> RoamingClient {
@@ -130,7 +130,7 @@ async fn clients_leave_a_voter_whose_log_hangs_but_not_a_learner() {
     let mut answer = String::new();
     timeout(LIMIT, json_watch.read_to_string(&mut answer)).await.expect("it is cut").expect("it is text");
     assert!(answer.contains(r#""created":true"#) && !answer.contains("error"), "{answer}");
-    assert!(assert_looks_dead(port(&cluster, 0)).contains("the disk of the log hangs"));
+    assert!(assert_looks_dead(port(&cluster, 0)).contains("the disk holding the WAL is stalled"));
     let of_other_host = raw(port(&cluster, 0), b"GET /metrics HTTP/1.1\r\nHost: other\r\n\r\n");
     assert!(of_other_host.is_err(), "the list of hosts is ignored");
     let read = RangeRequest { key: "lock/1".into(), serializable: true, ..RangeRequest::default() };

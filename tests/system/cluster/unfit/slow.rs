@@ -115,7 +115,7 @@ async fn a_hang_of_all_logs_does_not_move_the_leadership() {
     hang_logs(&cluster, &[0, 1, 2]).await;
     (0..3).for_each(|member| bad_disk::end(cluster.folder(member)));
     cluster.wait_for_log(1, "consensus stalled longer").await;
-    let hands_over = async || cluster.log(1).contains("a disk holds up this leader").then_some(());
+    let hands_over = async || cluster.log(1).contains("a disk fault is blocking this leader").then_some(());
     assert_eq!(wait_for_within(HANG, hands_over).await, None);
     cluster.put_at(1, "after", "value").await;
 }
@@ -127,7 +127,7 @@ async fn a_follower_whose_store_hangs_serves_while_it_is_up_to_date() {
     stall(&cluster, 0, "store");
     until("the member finds the hang", async || {
         cluster.put_at(0, "key", "value").await;
-        cluster.log(0).contains("the disk of the store hangs")
+        cluster.log(0).contains("the disk holding the store is stalled")
     })
     .await;
     cluster.put_at(0, "later", "value").await;

@@ -141,7 +141,7 @@ async fn a_member_that_cannot_free_space_names_the_remedy() {
     writer.put_until_refused(&process, false).await;
     let revoked = process.lease().lease_revoke(LeaseRevokeRequest { id }).await.expect("revoked");
     until("the member names the remedy", async || {
-        process.log().contains("before they fit: enlarge the volume")
+        process.log().contains("before they fit: expand the volume")
     })
     .await;
     disk.make_room();

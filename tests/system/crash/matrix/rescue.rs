@@ -135,7 +135,7 @@ async fn the_log_repairs_a_flipped_bit() {
         flip_bytes(&site, BLOCKS, text, 1);
     }
     let (report, _) = checked_rescue(&site, &[]).await;
-    let repairs = report["damage"].to_string().matches("repaired from the log").count();
+    let repairs = report["damage"].to_string().matches("repaired from the WAL").count();
     assert!(report["whole"] == true && repairs == 3, "{report}");
 }
 
@@ -262,7 +262,7 @@ async fn lost_users_never_open_the_data_silently() {
     assert_refused(&site, "saved.db", &["--keep-unproven"], "--allow-no-auth");
     let (_, found) = checked_rescue(&site, &ACCEPT_ALL).await;
     assert!((1..=12).all(|round| found.contains_key(&key(&format!("large {round}")))));
-    assert!(rescue(&site, "saved.db", &ACCEPT_ALL).stdout_text().contains("Authentication is OFF"));
+    assert!(rescue(&site, "saved.db", &ACCEPT_ALL).stdout_text().contains("Authentication is DISABLED"));
 }
 
 #[tokio::test]
@@ -295,7 +295,7 @@ async fn an_offline_defrag_erases_nothing_that_older_rows_lack() {
     files::put_back(&older.data(0), &site.data(0), &["member/store/CURRENT", "member/store/db-*/*"]);
     let blocks = || fs::read(site.data(0).join(BLOCKS)).expect("the file exists");
     let before = blocks();
-    for (code, text) in [(1, "the store lacks writes"), (0, "nothing was defragmented")] {
+    for (code, text) in [(1, "the store is missing writes"), (0, "nothing was defragmented")] {
         let mut command = Command::new(decklog_program());
         command.args(["utl", "defrag", "--data-dir"]).arg(site.data(0));
         let output = CapturedProcess::run(&mut command, "", LIMIT).expect("the command ends");
@@ -308,7 +308,7 @@ async fn an_offline_defrag_erases_nothing_that_older_rows_lack() {
 #[tokio::test]
 async fn mistakes_are_refused() {
     let mut site = Site::empty(1);
-    assert_refused(&site, "saved.db", &ACCEPT_ALL, "holds no data of Decklog");
+    assert_refused(&site, "saved.db", &ACCEPT_ALL, "contains no Decklog data");
     site.start_all().await;
     assert_refused(&site, "saved.db", &[], "is in use");
     site.kill(0);

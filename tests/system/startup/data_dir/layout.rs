@@ -63,8 +63,8 @@ async fn log_without_its_member_is_refused() {
     put_once(&launch).await;
     fs::remove_dir_all(launch.data_dir().join("member")).expect("the folder exists");
     let before = content(&log);
-    let line = "the log directory log-disk holds a raft log, but the data directory is new. Check that its disk is \
-                mounted and --data-dir is correct. To reset this member, empty the log directory, too";
+    let line = "the WAL directory log-disk contains a WAL, but the data directory is new. Check that its disk is \
+                mounted and --data-dir is correct. To reset this member, also wipe the WAL directory";
     assert_refused(&run_to_end(&launch), line);
     assert!(content(&log) == before && names_in(&launch.data_dir()).is_empty());
     fs::remove_dir_all(log).expect("the folder exists");
@@ -85,7 +85,7 @@ async fn wal_dir_is_refused_until_the_log_is_moved() {
     launch.more_flags.push(format!("--wal-dir={}", new.display()));
     let (before, auto, force) = (content(&data), "--initial-cluster-state=auto", "--force-new-cluster");
     let expected =
-        format!("is in {}, but --wal-dir names {}, which has none. Move", old.display(), new.display());
+        format!("is in {}, but --wal-dir is {}, which has none. Move", old.display(), new.display());
     for flags in [&[][..], &[force], &[auto], &[auto, force]] {
         let mut launch = launch.clone();
         launch.more_flags.extend(flags.iter().map(ToString::to_string));
@@ -113,7 +113,7 @@ async fn other_files_do_not_matter() {
             fs::write(data.join(file), "text").expect("the file is written");
         }
         assert_eq!([put_once(&launch).await, put_once(&launch).await], [2, 3]);
-        assert!(launch.log().contains("this folder is not used"), "{}", launch.log());
+        assert!(launch.log().contains("this directory is not used"), "{}", launch.log());
     }
 }
 
@@ -133,7 +133,7 @@ async fn directory_without_member_keeps_its_layout() {
     assert_eq!(put_once(&launch).await, 4);
 
     fs::copy(data.join("decklog.json"), data.join("member/decklog.json")).expect("the file is copied");
-    let line = "holds two members, one at its top and one in member/; move the files of one away";
+    let line = "holds two members, one at the top level and one in member/; move the files of one elsewhere";
     assert_refused_unchanged(&data, &format!("the data directory {} {line}", data.display()));
 }
 
@@ -158,7 +158,7 @@ fn remains_of_a_member_are_refused() {
                 data.display()
             ),
             _ => format!(
-                "{} is data of Decklog, but its decklog.json is missing; put that file back, or delete the data to start \
+                "{} contains Decklog data, but its decklog.json is missing; put that file back, or delete the data to start \
                  a new member",
                 data.join(named).display()
             ),

@@ -154,10 +154,10 @@ async fn a_new_cluster_names_the_data_nearby() {
     let expected = [
         "/backups/monday (a snapshot)",
         "/disk/copy (a continuous backup)",
-        "/disk/new/child (a member of Decklog)",
-        "/disk/new/member.old (a member of Decklog)",
-        "/disk/sibling (a member of Decklog)",
-        "/logs/old (a raft log)",
+        "/disk/new/child (a Decklog member)",
+        "/disk/new/member.old (a Decklog member)",
+        "/disk/sibling (a Decklog member)",
+        "/logs/old (a WAL)",
     ];
     assert_eq!(found, expected);
     put_once(&launch).await;
@@ -170,7 +170,7 @@ async fn a_new_cluster_names_etcd_in_its_parent() {
     let of_etcd = Server::start(&etcd, &["--unsafe-no-fsync"]).await.stop().await;
     let more_flags = vec!["--data-dir=data/below".to_owned()];
     let found = found_by(&Launch { program: decklog_program().into(), more_flags, ..of_etcd }).await;
-    assert!(found.contains("/data (a member of etcd)"), "{found}");
+    assert!(found.contains("/data (an etcd member)"), "{found}");
 }
 
 #[tokio::test]

@@ -59,7 +59,7 @@ pub const MALFORMED_FLAGS: &[Mistake] = &[
         &["--pre-vote", "true"],
         Extended(
             "'true' is not a valid flag",
-            "'true' is not a valid flag; flags begin with --; write --pre-vote=true",
+            "'true' is not a valid flag; flags begin with --; use --pre-vote=true",
         ),
     ),
     args(
@@ -81,14 +81,14 @@ pub const MALFORMED_FLAGS: &[Mistake] = &[
         &["--grpc-keepalive-interval=abc"],
         Extended(
             "invalid value \"abc\" for flag -grpc-keepalive-interval: parse error",
-            "invalid value \"abc\" for flag --grpc-keepalive-interval: it must be a time with its unit, such as \
+            "invalid value \"abc\" for flag --grpc-keepalive-interval: it must be a duration with a unit, such as \
              10s or 1h30m",
         ),
     ),
     args(
         &["--watch-progress-notify-interval", "5"],
         OnlyDecklog(
-            "invalid value \"5\" for flag --watch-progress-notify-interval: it must be a time with its unit, such as 10s \
+            "invalid value \"5\" for flag --watch-progress-notify-interval: it must be a duration with a unit, such as 10s \
              or 1h30m",
         ),
     ),
@@ -144,7 +144,7 @@ pub const MALFORMED_FLAGS: &[Mistake] = &[
         &["--log-outputs=/no/such/folder/log"],
         Extended(
             "open /no/such/folder/log: no such file or directory",
-            "cannot open the log file /no/such/folder/log of --log-outputs: No such file or directory (os error 2)",
+            "cannot open the log file /no/such/folder/log in --log-outputs: No such file or directory (os error 2)",
         ),
     ),
     args(
@@ -206,7 +206,7 @@ pub const INVALID_URLS: &[Mistake] = &[
             "--initial-cluster=one=http://localhost:2380,two=http://127.0.0.1:1",
         ],
         OnlyDecklog(
-            "\"http://localhost:2380\": clients and other members need different addresses; change \
+            "\"http://localhost:2380\": client and peer listeners need different addresses; change \
              --listen-client-urls or --listen-peer-urls",
         ),
     ),
@@ -238,7 +238,7 @@ pub const INVALID_URLS: &[Mistake] = &[
         Extended(
             "must be \"host:port\" (unexpected empty host (http://:2379))",
             "invalid value \"http://:2379\" for flag --advertise-client-urls: \"http://:2379\": URL address does not \
-             have the form \"host:port\": it names no host",
+             have the form \"host:port\": the host is missing",
         ),
     ),
 ];
@@ -322,7 +322,7 @@ pub const INCONSISTENT_FLAGS: &[Mistake] = &[
         &["--name=one", "--initial-cluster=one"],
         Extended(
             "error setting up initial cluster: URL scheme must be http, https, unix, or unixs: ",
-            "invalid value \"one\" for flag --initial-cluster: it must be name=url, separated by commas",
+            "invalid value \"one\" for flag --initial-cluster: it must be a comma-separated list of name=url pairs",
         ),
     ),
     args(
@@ -343,7 +343,7 @@ pub const INCONSISTENT_FLAGS: &[Mistake] = &[
         &["--auto-compaction-retention=often"],
         Extended(
             "error parsing CompactionRetention: time: invalid duration \"often\"",
-            "invalid value \"often\" for flag --auto-compaction-retention: it must be a number of hours, or a time such \
+            "invalid value \"often\" for flag --auto-compaction-retention: it must be a number of hours, or a duration such \
              as 10h",
         ),
     ),
@@ -406,7 +406,7 @@ pub const INCONSISTENT_FLAGS: &[Mistake] = &[
         &[],
         OnlyDecklog(
             "invalid value \"\\\"new\\\"\" for ETCD_INITIAL_CLUSTER_STATE: it must be one of new, existing, auto; the value \
-             includes the quotes around it",
+             includes surrounding quotes",
         ),
     ),
     variables(
@@ -414,7 +414,7 @@ pub const INCONSISTENT_FLAGS: &[Mistake] = &[
         &[],
         OnlyDecklog(
             "invalid value \"'default=http://127.0.0.1:1'\" for ETCD_INITIAL_CLUSTER: \"http://127.0.0.1:1'\": URL \
-             address does not have the form \"host:port\"; the value includes the quotes around it",
+             address does not have the form \"host:port\"; the value includes surrounding quotes",
         ),
     ),
     // systemd passes comments on like this.

@@ -139,12 +139,12 @@ async fn check_archived_timeline(s3: &S3) {
     let launch = backup.launch(&[]);
     backup.restore_member(&launch, &[]).await.says(&["Restored "]);
     archive("/timeline-1/");
-    assert!(Server::launch(launch.clone()).await.wait_for_log("wrote a base of the backup").await);
+    assert!(Server::launch(launch.clone()).await.wait_for_log("wrote a full backup").await);
     // A run without the backup leaves a gap.
     let server = Server::launch(Launch { more_flags: Vec::new(), ..launch.clone() }).await;
     put(&server, "key", "later").await;
     server.stop().await;
-    assert!(Server::launch(launch).await.wait_for_log("wrote a base of the backup").await);
+    assert!(Server::launch(launch).await.wait_for_log("wrote a full backup").await);
     backup.run(&["backup", "list", "URL"]).await.fails_with(&[
         "InvalidObjectState",
         "not lost",
@@ -208,14 +208,14 @@ async fn check_lasting_conflict(s3: &S3) {
     assert!(server.wait_for_log("OperationAborted").await, "{}", server.launch.log());
     assert!(server.metric("decklog_backup_failures_total") > 0.0);
     proxy.follow(|_| None);
-    assert!(server.wait_for_log("wrote a base of the backup").await);
+    assert!(server.wait_for_log("wrote a full backup").await);
 }
 
 async fn check_missing_conditions(s3: &S3) {
     let (proxy, backup) = Proxy::before(s3).await;
     proxy.follow(|request| request.headers().contains_key("if-none-match").then_some(Fault::Answer(501, "")));
     let mut server = Server::launch(backup.launch(&[])).await;
-    assert!(server.wait_for_log("must support puts with If-None-Match").await, "{}", server.launch.log());
+    assert!(server.wait_for_log("that supports PUT with If-None-Match").await, "{}", server.launch.log());
 }
 
 /// Before a restarted member writes, it checks the newest segment, as followers do all the time.
@@ -246,11 +246,11 @@ async fn check_outage(s3: &S3) {
     proxy.follow(move |request| {
         (request.uri().path().ends_with("/manifest") && refusals.next().is_some()).then(slow_down)
     });
-    backup.restore(&["--dry-run"]).await.says(&["SlowDown", "trying again", "keys: 1"]);
+    backup.restore(&["--dry-run"]).await.says(&["SlowDown", "retrying", "keys: 1"]);
     // This refusal concerns the caller, so the object must not count as lost.
     let mut refusal = Some(Fault::Answer(403, "<Error><Code>RequestTimeTooSkewed</Code></Error>"));
     proxy.follow(move |request| refusal.take_if(|_| request.uri().path().contains("/log/")));
-    backup.restore(&["--dry-run"]).await.says(&["RequestTimeTooSkewed", "trying again", "keys: 1"]);
+    backup.restore(&["--dry-run"]).await.says(&["RequestTimeTooSkewed", "retrying", "keys: 1"]);
 }
 
 async fn check_connections(s3: &S3) {
