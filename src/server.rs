@@ -85,8 +85,8 @@ pub enum Error {
     Restore(String),
     #[error(
         "cannot use the WAL: {0}. In a cluster, replace the member. For a single member, first salvage the \
-         data with decklog rescue DIR FILE; to restore a snapshot or continue from the store, see \
-         docs/lost-member.md"
+         data with decklog rescue DIR FILE. To continue from the store, see docs/lost-member.md#lost-wal; to \
+         restore a snapshot, see docs/restore.md"
     )]
     DamagedLog(storage::Error),
     #[error("cannot read the key space: {0}")]

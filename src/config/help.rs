@@ -23,10 +23,7 @@ pub fn version() -> String {
 /// Every flag that does something, by group.
 pub fn text() -> String {
     let mut text = Tool::overview();
-    text += "\nExample:\n  \
-             # Start a single-member cluster that serves clients on localhost:2379\n  \
-             $ decklog --name dev --data-dir ./dev.data\n\n\
-             Each server flag can also be set as an environment variable, such as ETCD_DATA_DIR for --data-dir.\n\
+    text += "\nEach server flag can also be set as an environment variable, such as ETCD_DATA_DIR for --data-dir.\n\
              With --config-file FILE, settings are read from a YAML or JSON file; only Decklog-specific flags override it.\n\
              \"With auto\" marks flags that require --initial-cluster-state=auto.\n\
              docs/flags.md also lists the etcd flags that have no effect in Decklog.\n";

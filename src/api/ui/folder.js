@@ -91,7 +91,7 @@ function deleteFolder(prefix, done) {
     if (!succeeded) {
       fill(amount, ...(await recount()));
       const message = "Another client has added or changed keys. Nothing was deleted. Check the updated count.";
-      throw new Objection(message, "Delete changed keys too", () => remove(true));
+      throw new Objection(message, "Also delete changed keys", () => remove(true));
     }
     const deleted = plural(number(responses?.[0].response_delete_range?.deleted), "key");
     tell("Deleted", h("p", "", `Deleted ${deleted} with prefix `, h("strong", "mono", quote(prefix))));

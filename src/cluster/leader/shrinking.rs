@@ -33,7 +33,7 @@ impl Leader {
                     why.message().clone_into(&mut logged);
                     tracing::info!(
                         reason = logged,
-                        "members beyond the target cluster size have not been removed yet"
+                        "members beyond the desired cluster size have not been removed yet"
                     );
                 }
                 Err(_already_logged) => {}
@@ -56,14 +56,14 @@ impl Leader {
                     self.change_members(removal).await?;
                     let (member, name) =
                         (format!("{:x}", id.0), members.get(id).map(|one| one.name.as_str()));
-                    tracing::info!(member, name, size, "removed a member beyond the target cluster size");
+                    tracing::info!(member, name, size, "removed a member beyond the desired cluster size");
                 }
                 Some(SizeStep::HandOver(to)) => {
                     let to_id = format!("{:x}", to.0);
                     tracing::info!(
                         to = to_id,
                         size,
-                        "the leader is beyond the target cluster size: transferring leadership"
+                        "the leader is beyond the desired cluster size: transferring leadership"
                     );
                     self.consensus.transfer_leadership(Some(to));
                     break;
@@ -94,7 +94,7 @@ impl Leader {
         let members = self.members.now();
         match members.get(id).filter(|member| !size::is_wanted(&member.name, members.wanted_size())) {
             Some(member) => Err(Status::failed_precondition(format!(
-                "decklog: member {} is beyond the target cluster size: increase it with decklog resize",
+                "decklog: member {} is beyond the desired cluster size: increase it with decklog resize",
                 member.name
             ))),
             None => Ok(()),

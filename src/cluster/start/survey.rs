@@ -151,7 +151,7 @@ async fn ask(
     let target = target.ok_or("invalid URL")?;
     let mut connection = HttpConnection::open(&target, tls).await.map_err(|error| error.to_string())?;
     let answer = connection.get(path, MAX_REPORT_BYTES).await.map_err(|error| {
-        tracing::debug!(%error, url = asked.place, "a member has not answered on an open connection");
+        tracing::debug!(%error, url = asked.place, "a member did not respond on an open connection");
         if target.is_secure() { peers::HANGS_UP.to_owned() } else { error.to_string() }
     })?;
     match answer.status() {

@@ -100,12 +100,12 @@ pub(crate) enum Wait {
     ClonedVolume(String),
     #[error(
         "{HOLDS} {found}. Start it at its old URL or, if its address has changed, run etcdctl member update {id:x} \
-        --peer-urls={urls} against its cluster. For other causes, see {WRONG_VOLUME}"
+        --peer-urls={urls} against its cluster. If this is the wrong volume, do neither: see {WRONG_VOLUME}"
     )]
     ChangedAddress { found: String, id: u64, urls: String },
     #[error(
         "{HOLDS} {found}. Give each member its own volume or, if that member has moved here, run etcdctl member \
-        update {id:x} --peer-urls={urls} instead. For other causes, see {WRONG_VOLUME}"
+        update {id:x} --peer-urls={urls} instead. If this is only a copy, see {WRONG_VOLUME}"
     )]
     WrongVolume { found: String, id: u64, urls: String },
     #[error(

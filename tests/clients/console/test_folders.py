@@ -80,7 +80,7 @@ class Folders(PageTest):
         self.see("Another client has added or changed keys", "dialog")
         self.assertEqual(len(pairs(member, "app/")), 33)
         member.put("app/new", "changed again")
-        self.click("Delete changed keys too", "dialog button")
+        self.click("Also delete changed keys", "dialog button")
         self.finish("Deleted 33 keys")
         self.see_all(["app0", "apple"], ".node")
 

@@ -105,7 +105,7 @@ async fn a_leader_with_a_full_store_hands_over() {
     let Some(tight) = TightCluster::start("--data-dir", 1).await else { return };
     let (cluster, acknowledged) = (&tight.cluster, tight.fill(STORE_FULL).await);
     assert_replaced(cluster, STORE_FULL, ["store", "full"]).await;
-    let is_refused = |status: Status| status.message().contains("is degraded and avoids leadership");
+    let is_refused = |status: Status| status.message().contains("degraded by a disk fault and cannot lead");
     // Prevents this bug: a new leader had no report yet, and took the member for fit.
     until("even a new leader refuses the full member", async || {
         let other = if cluster.leader().await == 1 { 2 } else { 1 };

@@ -185,7 +185,7 @@ async fn old_data_makes_room_unless_it_has_lost_writes() {
     fs::create_dir(&unknown).expect("the folder is created");
     fs::write(unknown.join("data"), vec![1; 162 << 20]).expect("the file fits");
     hosts.resize("3 --wait=removals");
-    hosts.until_waiting(1, "move removed-0000000000000007 away").await;
+    hosts.until_waiting(1, "move removed-0000000000000007 elsewhere").await;
     hosts.until_ready(&[2]).await;
     assert_eq!(hosts.set_aside(1, "data/member"), 1);
     fs::remove_dir_all(unknown).expect("it was kept");
