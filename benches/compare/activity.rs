@@ -23,7 +23,7 @@ impl Activity {
     /// The name of the activity on a store with `keys` keys.
     pub fn name(self, keys: u64) -> String {
         match self {
-            Self::CpuBound => "a CPU-bound program".to_owned(),
+            Self::CpuBound => "a CPU-bound process".to_owned(),
             Self::Range => format!("a range of {keys} keys"),
             Self::Defragment => "Defragment".to_owned(),
             Self::Compaction => format!("a compaction of {keys} revisions"),

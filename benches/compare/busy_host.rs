@@ -59,7 +59,8 @@ impl Round<'_> {
         let channel = client::channel(&ctl.endpoint)?;
         let (list, snapshot) = (["get", "", "--prefix", "-w", "protobuf"], snapshot.to_string_lossy());
         self.repeat("list", async || ctl.run(&list).await).await?;
-        self.repeat("list of keys", async || ctl.run(&[&list[..], &["--keys-only"]].concat()).await).await?;
+        self.repeat("keys-only list", async || ctl.run(&[&list[..], &["--keys-only"]].concat()).await)
+            .await?;
         self.repeat("HashKV", async || ctl.run(&["endpoint", "hashkv"]).await).await?;
         let revision = client::known_revision(&channel).await?;
         self.once("compaction", client::compact(&channel, revision)).await?;
@@ -128,7 +129,10 @@ impl Round<'_> {
         };
         let (puts, took) = Load::new(&self.cluster, &self.programs.decklog, &PUTS).during(timed).await?;
         self.add(name, took.as_secs_f64() * 1e3);
-        self.add(&format!("{name}, put p99"), puts["latency_us"]["p99"].as_f64().unwrap_or(f64::NAN) / 1e3);
+        self.add(
+            &format!("{name}, p99 latency of concurrent puts"),
+            puts["latency_us"]["p99"].as_f64().unwrap_or(f64::NAN) / 1e3,
+        );
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! Draws the chart: a group of bars for each case, on a logarithmic scale. A bar to the left is a lower cost
 //! than etcd's.
 
-use crate::report::{MEASURES, ratio_text};
-use crate::table::Row;
+use crate::figures::difference;
+use crate::report::{Case, MEASURES, ratio_text};
 
 const COLOURS: [&str; 4] = ["#2f81c7", "#3fa66a", "#c77b2f", "#8a63c7"];
 /// Room for the longest name.
@@ -16,19 +16,21 @@ const LOWEST: f64 = -5.0;
 const HIGHEST: f64 = 1.0;
 
 /// Draws the chart as SVG. The colours are readable on light and dark backgrounds.
-pub fn draw(rows: &[Row]) -> String {
-    let is_drawn = |place: usize| rows.iter().any(|row| row.ratios[place].median.is_finite());
+pub fn draw(cases: &[Case]) -> String {
+    let rows =
+        Vec::from_iter(cases.iter().filter(|case| MEASURES.iter().any(|(_, pointer)| case.has(pointer))));
+    let is_drawn = |place: usize| rows.iter().any(|row| row.has(MEASURES[place].1));
     // Single bars need no legend, and less room.
     let has_groups = (0..MEASURES.len()).filter(|place| is_drawn(*place)).count() > 1;
     let group = if has_groups { GROUP } else { GROUP / 2.0 };
-    let (width, height) = (LEFT + STEP * (HIGHEST - LOWEST) + 70.0, TOP + group * rows.len() as f64 + 20.0);
+    let (width, height) = (LEFT + STEP * (HIGHEST - LOWEST) + 110.0, TOP + group * rows.len() as f64 + 20.0);
     let x = |ratio: f64| LEFT + STEP * (ratio.log2().clamp(LOWEST, HIGHEST) - LOWEST);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
          viewBox=\"0 0 {width} {height}\" font-family=\"sans-serif\" font-size=\"12\" fill=\"#7d8590\">\n"
     );
     svg += &format!(
-        "<text x=\"{}\" y=\"20\" text-anchor=\"end\">Decklog / etcd: lower is better</text>\n",
+        "<text x=\"{}\" y=\"20\" text-anchor=\"end\">Decklog's cost relative to etcd: further left is better</text>\n",
         LEFT - 20.0
     );
     for (place, (name, _)) in MEASURES.iter().enumerate().filter(|(place, _)| has_groups && is_drawn(*place))
@@ -62,8 +64,8 @@ pub fn draw(rows: &[Row]) -> String {
             top + group / 2.0 - 2.0,
             row.name
         );
-        for (number, spread) in row.ratios.iter().enumerate().filter(|(_, spread)| spread.median.is_finite())
-        {
+        for (number, (_, pointer)) in MEASURES.iter().enumerate().filter(|(_, measure)| row.has(measure.1)) {
+            let spread = row.ratios(pointer);
             // A case that happens once has a single bar, at the position of the first.
             let y = top + (BAR + 2.0) * (number % 3) as f64;
             let (from, to) = (x(1.0).min(x(spread.median)), x(1.0).max(x(spread.median)));
@@ -78,7 +80,7 @@ pub fn draw(rows: &[Row]) -> String {
                 x(spread.high),
                 x(spread.high).max(to) + 5.0,
                 middle + 3.5,
-                ratio_text(spread.median)
+                difference(row, pointer)
             );
         }
     }

@@ -218,11 +218,15 @@ impl Observation {
     /// Each figure with its name and unit.
     fn figures(&self) -> [(&'static str, &'static str, f64); 5] {
         [
-            ("CPU of the store", "ms per s", self.store.cpu_ms_per_second()),
-            ("written to disk", "KiB per s", self.store.written_bytes / 1024.0 / self.store.seconds),
-            ("the API server's calls to the store, mean", "us", self.api.mean(CALLS) * 1e6),
-            ("the API server's calls to the store, p99", "ms", p99_ms(&self.api)),
-            ("highest resident memory", "MiB", self.peak_mib),
+            ("CPU usage", "ms per s", self.store.cpu_ms_per_second()),
+            (
+                "disk writes (overcounted)",
+                "KiB per s",
+                self.store.written_bytes / 1024.0 / self.store.seconds,
+            ),
+            ("mean storage latency at the API server", "us", self.api.mean(CALLS) * 1e6),
+            ("p99 storage latency at the API server", "ms", p99_ms(&self.api)),
+            ("peak resident memory", "MiB", self.peak_mib),
         ]
     }
 }

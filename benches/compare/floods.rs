@@ -17,20 +17,21 @@ const MEMORY_MIB: u32 = 512;
 const MIN_SECONDS: f64 = 15.0;
 const FILL: [&str; 7] = ["fill", "--keys", "100000", "--value-size", "1000", "--clients", "200"];
 const QUIET: [&str; 7] = ["put", "--clients", "20", "--connections", "1", "--rate", "100"];
-const METHOD: &str = "One member has 512 MiB and 100 MB of data. One client floods it from a process with low priority. \
-                      A quiet client puts 100 times a second; its latency counts from each scheduled start.";
+const METHOD: &str = "One member has 512 MiB of memory and 100 MB of data. A low-priority process floods it with requests, \
+                      while a second client sends 100 puts per second. Each cell shows that client's p99 latency, measured \
+                      from each put's scheduled start, and the server's peak resident memory.";
 
 /// The name of a flood, its number of processes, and their command. `bench` and `ctl` are Decklog's tools.
 const FLOODS: [(&str, usize, &str); 10] = [
     (NONE, 0, ""),
-    ("5000 small puts at once", 1, "bench put --clients 5000 --connections 2 --keys 1000"),
+    ("5000 concurrent small puts", 1, "bench put --clients 5000 --connections 2 --keys 1000"),
     (
-        "1000 puts of 1 MB at once",
+        "1000 concurrent 1 MB puts",
         1,
         "bench put --clients 1000 --connections 2 --keys 100 --value-size 1000000 --total 2000",
     ),
     (
-        "500 pages of 500 keys at once",
+        "500 concurrent reads of 500-key pages",
         1,
         "bench range-many --keys 100000 --limit 500 --clients 500 --connections 2",
     ),
@@ -42,7 +43,7 @@ const FLOODS: [(&str, usize, &str); 10] = [
         5,
         r#"curl -s $URL/v3/kv/range -d '{"key":"YmVuY2gv","range_end":"YmVuY2gw"}'"#,
     ),
-    ("2000 watchers, values of 1 MB", 1, "bench watch-fanout --clients 2000 --value-size 1000000"),
+    ("2000 watchers, 1 MB values", 1, "bench watch-fanout --clients 2000 --value-size 1000000"),
     (
         "a put and 20 lists in one transaction",
         1,
@@ -131,7 +132,10 @@ fn cell(rounds: &[Value]) -> String {
     let served = served.map(|p99| format!("{p99:.0} ms, {:.0} MiB", median("peak_mib")));
     let ends = ["killed", "errors"].into_iter().filter_map(|end| {
         let count = rounds.iter().filter(|round| round["end"] == end).count();
-        (count > 0).then(|| format!("**{end}** in {count} of {}", rounds.len()))
+        (count > 0).then(|| match rounds.len() {
+            1 => format!("**{end}**"),
+            all => format!("**{end}** in {count} of {all} rounds"),
+        })
     });
     served.into_iter().chain(ends).collect::<Vec<_>>().join("; ")
 }
@@ -142,11 +146,11 @@ pub fn table(report: &Report) -> String {
         rounds => format!("Median of {rounds} rounds"),
     };
     let head = format!(
-        "{rounds} of {} s: the p99 of the quiet client, and the server's peak of resident memory.\n\n{METHOD}\n\n\
-         | flood | etcd | Decklog |\n| --- | --- | --- |\n",
+        "{rounds} of {} s.\n\n{METHOD}\n\n\
+         | flood | Decklog | etcd |\n| --- | --- | --- |\n",
         report.seconds
     );
-    let row = |case: &Case| format!("| {} | {} | {} |\n", case.name, cell(&case.etcd), cell(&case.decklog));
+    let row = |case: &Case| format!("| {} | {} | {} |\n", case.name, cell(&case.decklog), cell(&case.etcd));
     head + &report.cases.iter().map(row).collect::<String>()
 }
 

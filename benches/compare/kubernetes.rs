@@ -22,32 +22,33 @@ const STEADY_CPU: &str = "/steady/server_cpu_seconds";
 /// The steady rates of the servers may differ by this share. One that falls behind would seem to need less CPU.
 const RATE_TOLERANCE: f64 = 0.03;
 
-pub const METHOD: &str = "The rows with nodes are `decklog bench kube`. All servers carried the same rate, and no request failed.
+pub const METHOD: &str = "Each workload starts with fresh servers. Rows with a node count use `decklog bench kube`. \
+All servers sustained the same request rate without errors. **1000 nodes** runs for 30 s.
 
-**5000 nodes** is [profile 5000](README.md#try-your-hardware), shortened by `--seconds 150 --compaction-interval 60`. \
-So it has two compactions, of which the first removes little. Kubernetes compacts only every five minutes, and Decklog's lead may then be smaller. \
-Memory is read at the end. It includes the pages of etcd's mapped file, but not the page cache of Decklog's files.";
+**5000 nodes** is [profile 5000](README.md#try-your-hardware), shortened with `--seconds 150 --compaction-interval 60`. \
+It includes two compactions, the first of which removes little. Kubernetes compacts only every five minutes, so Decklog's lead may be smaller in practice. \
+Memory is measured at the end. It includes etcd's mapped database file, but not Decklog's page cache.";
 
 const RUNS: [Run; 7] = [
     Run {
         args: &["kube", "--profile", "5000", "--seconds", "150", "--compaction-interval", "60"],
         figures: &[
-            ("5000 nodes, CPU in 150 s", "s", STEADY_CPU, 1.0),
+            ("5000 nodes, CPU usage", "s per 150 s", STEADY_CPU, 1.0),
             ("5000 nodes, resident memory", "MiB", "/steady/server_resident_bytes", 1.0 / usage::MIB),
             (
-                "5000 nodes, p50 of writes between compactions",
+                "5000 nodes, p50 write latency between compactions",
                 "us",
                 "/steady/requests/usual writes/latency_us/p50",
                 1.0,
             ),
             (
-                "5000 nodes, p99 of writes between compactions",
+                "5000 nodes, p99 write latency between compactions",
                 "us",
                 "/steady/requests/usual writes/latency_us/p99",
                 1.0,
             ),
             (
-                "5000 nodes, p99 of writes in compactions",
+                "5000 nodes, p99 write latency during compactions",
                 "us",
                 "/steady/requests/in compaction/latency_us/p99",
                 1.0,
@@ -57,22 +58,22 @@ const RUNS: [Run; 7] = [
     Run {
         args: &["kube", "--nodes", "1000", "--seconds", "30"],
         figures: &[
-            ("1000 nodes in steady state, CPU in 30 s", "ms", STEADY_CPU, 1e3),
-            (
-                "1000 nodes in steady state, resident memory",
-                "MiB",
-                "/steady/server_resident_bytes",
-                1.0 / usage::MIB,
-            ),
+            ("1000 nodes, CPU usage", "ms per 30 s", STEADY_CPU, 1e3),
+            ("1000 nodes, resident memory", "MiB", "/steady/server_resident_bytes", 1.0 / usage::MIB),
         ],
     },
     Run {
         args: &["kube", "--nodes", "1000", "--seconds", "30", SECURE],
-        figures: &[("1000 nodes on three members with TLS, CPU of all in 30 s", "ms", STEADY_CPU, 1e3)],
+        figures: &[("1000 nodes, three members with TLS, total CPU usage", "ms per 30 s", STEADY_CPU, 1e3)],
     },
     Run {
         args: &["kube", "--objects", "200000", "--object-size", "2000", "--seconds", "1"],
-        figures: &[("list of 200 000 pods of 2 kB in pages, CPU", "ms", "/start/server_cpu_seconds", 1e3)],
+        figures: &[(
+            "paginated list of 200,000 pods (2 KB each), CPU time",
+            "ms",
+            "/start/server_cpu_seconds",
+            1e3,
+        )],
     },
     Run {
         args: &[
@@ -88,11 +89,16 @@ const RUNS: [Run; 7] = [
             "--seconds",
             "60",
         ],
-        figures: &[("100 puts of 1 KiB a second, written per put", "KiB", "/written_bytes", 1.0 / 1024e3)],
+        figures: &[(
+            "1 KiB puts at 100/s, disk writes per put (overcounted)",
+            "KiB",
+            "/written_bytes",
+            1.0 / 1024e3,
+        )],
     },
     Run {
         args: &["watch-latency", "--clients", "100", "--rate", "2000", "--seconds", "10"],
-        figures: &[("write to event, 100 watchers, 2000 writes a second, p99", "us", "/latency_us/p99", 1.0)],
+        figures: &[("100 watchers, 2000 writes/s, p99 event latency", "us", "/latency_us/p99", 1.0)],
     },
     Run {
         args: &[
@@ -109,7 +115,7 @@ const RUNS: [Run; 7] = [
             "32",
         ],
         figures: &[(
-            "event for 1000 watchers, 64 puts in flight, CPU",
+            "1000 watchers, 64 concurrent puts, CPU per event",
             "us",
             "/server_cpu_us_per_operation",
             1.0,

@@ -197,11 +197,11 @@ impl Limits<'_> {
         let ratio = p99(&during.result) / p99(&alone.result);
         self.add(&format!("put p99 during {activity}, ratio to puts alone"), "", ratio);
         self.add(&format!("longest put during {activity}"), "ms", longest(during));
-        let flush = "longest flush of the disk probe";
+        let flush = "longest fsync of the disk probe";
         self.add(&format!("{flush} during {activity}"), "ms", during.longest_flush);
         // The rest is roughly the server's part. Puts and probe may meet different stalls.
         let beyond = (longest(during) - during.longest_flush).max(0.0);
-        self.add(&format!("longest put minus that flush, during {activity}"), "ms", beyond);
+        self.add(&format!("longest put minus that fsync, during {activity}"), "ms", beyond);
         let name = format!("CPU steal during {activity}");
         self.add(&name, "%", found.steal() * 100.0);
         self.add(&format!("put p99 {alone_name}"), "ms", p99(&alone.result) / 1e3);
@@ -244,7 +244,7 @@ impl Limits<'_> {
         let pages = (self.options.keys / 500).to_string();
         let unread = ["--keys", &keys, "--limit", "500", "--warm-up", "0", "--total", &pages];
         let unread = cpu(self.tool, cluster, &unread, self.options.seconds)?;
-        self.add(&format!("page of 500 out of {keys} keys, not read lately, CPU"), "us", unread);
+        self.add(&format!("page of 500 out of {keys} keys, not recently read, CPU"), "us", unread);
         let reads: [(&Cluster, &[&str]); 6] = [
             (cluster, &["--keys", &keys, "--count-only"]),
             (&small, &["--keys", "1000", "--limit", "500"]),
@@ -328,10 +328,10 @@ impl Limits<'_> {
         let seconds = self.options.seconds;
         for _ in 0..self.options.rounds {
             let longest = disk::longest_flush_in(DISK_TIME).map_err(describe)?;
-            let name = format!("longest flush of the disk probe, in {DISK_TIME:?}");
+            let name = format!("longest fsync of the disk probe, in {DISK_TIME:?}");
             self.add(&name, "ms", longest.as_secs_f64() * 1e3);
 
-            let name = format!("CPU steal from {COMPUTING} CPU-bound programs");
+            let name = format!("CPU steal from {COMPUTING} CPU-bound processes");
             let before = usage::cpu_times()?;
             compute(COMPUTING, seconds).await?;
             self.add(&name, "%", usage::steal_since(before)? * 100.0);
@@ -363,7 +363,7 @@ impl Limits<'_> {
             }
             let syncs = (at[1].0 - at[0].0) / (at[1].1 - at[0].1);
             let switches = result["server_context_switches_per_operation"].as_f64().unwrap_or(f64::NAN);
-            self.add("flushes of log and store per put, 1000 clients", "", syncs);
+            self.add("WAL and store fsyncs per put, 1000 clients", "", syncs);
             self.add("context switches per put, 1000 clients", "", switches);
             self.add("put, 1000 clients, CPU", "us", cpu_per_operation(&result)?);
         }
@@ -383,7 +383,7 @@ impl Limits<'_> {
             let (during, ()) = self.during(&cluster, computing).await?;
             let took = Duration::from_secs_f64(self.options.seconds);
             let found = Comparison { alone: self.alone(&cluster, took).await?, during, took };
-            let name = format!("{COMPUTING} CPU-bound programs");
+            let name = format!("{COMPUTING} CPU-bound processes");
             self.add_comparison((&name, ALONE), &found);
             let found = Self::repeat_while_disturbed(async || {
                 // The new member runs on a separate machine, because only the work of the others counts.
@@ -403,13 +403,13 @@ impl Limits<'_> {
         let [resident, highest, _, _, cpu, _] =
             store::measure_full(&mut cluster, self.tool, &LARGE_FILL).await?;
         self.add("4 Mi keys x 1 KiB: resident memory after the load", "MiB", resident);
-        self.add("4 Mi keys x 1 KiB: highest resident memory", "MiB", highest);
+        self.add("4 Mi keys x 1 KiB: peak resident memory", "MiB", highest);
         self.add("4 Mi keys x 1 KiB: restart, CPU", "ms", cpu);
         Load::new(&cluster, self.tool, &[&["fill", "--clients", "100"], &MORE_FILL[..]].concat()).run()?;
         let member = cluster.first()?.running()?;
         usage::wait_until_idle(member).await?;
         let (with_more, highest) = usage::memory_mib(member)?;
-        self.add("2 Mi keys x 1 KiB more: highest resident memory", "MiB", highest);
+        self.add("2 Mi keys x 1 KiB more: peak resident memory", "MiB", highest);
         let per_key = (with_more - resident) * MIB / MORE_KEYS - MORE_KEY_BYTES;
         self.add("resident memory per additional key, without the key itself", "bytes", per_key);
         Ok(())

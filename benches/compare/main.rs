@@ -25,6 +25,7 @@ mod chart;
 mod client;
 mod control_plane;
 mod disk;
+mod figures;
 mod floods;
 mod floor;
 mod idle;
@@ -105,6 +106,7 @@ async fn run() -> Result<(), String> {
         seconds: options.seconds,
         rate: options.rate,
         measured,
+        note: String::new(),
         etcd_version,
         cases,
     };

@@ -21,7 +21,7 @@ const CASES: &[(&str, &[&str])] = &[
         "range, serializable, 1000 clients",
         &["range", "--fill", "--serializable", "--clients", "1000", "--connections", "100"],
     ),
-    ("txn-put, 1000 clients", &["txn-put", "--clients", "1000", "--connections", "100"]),
+    ("transaction, 1000 clients", &["txn-put", "--clients", "1000", "--connections", "100"]),
     (
         "put over TLS, 1000 clients",
         &["put", "--clients", "1000", "--connections", "100", "--insecure-skip-tls-verify"],
@@ -30,11 +30,11 @@ const CASES: &[(&str, &[&str])] = &[
         "range over TLS, linearizable, 1000 clients",
         &["range", "--fill", "--clients", "1000", "--connections", "100", "--insecure-skip-tls-verify"],
     ),
-    ("mixed 80/20, 100 clients", &["mixed", "--fill", "--clients", "100"]),
+    ("80% reads and 20% writes, 100 clients", &["mixed", "--fill", "--clients", "100"]),
     ("lease keep-alive, 1000 clients", &["lease-keepalive", "--clients", "1000", "--connections", "100"]),
     ("watch fan-out, 1000 watchers on 10 streams", &["watch-fanout", "--clients", "1000", "--streams", "10"]),
     (
-        "watch burst, 1000 watchers, 10 writers of 4 bytes that do not wait",
+        "watch burst, 1000 watchers, 10 writers, 4-byte values",
         &[
             "watch-fanout",
             "--clients=1000",
@@ -49,11 +49,11 @@ const CASES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "put to 10 000 watched keys",
+        "put, 10,000 watched keys",
         &["watch-keys", "--clients", "10000", "--streams", "100", "--writers", "100"],
     ),
-    ("put to its event, 1 client", &["watch-latency", "--clients", "1", "--connections", "1"]),
-    ("range of 10 000 keys, 4 clients", &["range-many", "--fill", "--clients", "4"]),
+    ("put and its watch event, 1 client", &["watch-latency", "--clients", "1", "--connections", "1"]),
+    ("range of 10,000 keys, 4 clients", &["range-many", "--fill", "--clients", "4"]),
 ];
 
 /// # Errors

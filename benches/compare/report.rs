@@ -10,8 +10,9 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// The compared measures: the name, and the JSON pointer in a result.
 pub const MEASURES: [(&str, &str); 4] =
-    [("time per operation", RATE), ("p99", P99), ("CPU per operation", CPU), ("once", ONCE)];
+    [("throughput", RATE), ("p99 latency", P99), ("CPU per operation", CPU), ("other", ONCE)];
 pub const RATE: &str = "/operations_per_second";
+pub const P50: &str = "/latency_us/p50";
 pub const P99: &str = "/latency_us/p99";
 pub const CPU: &str = "/server_cpu_us_per_operation";
 /// The measure of a case that happens once. It has no throughput.
@@ -67,12 +68,12 @@ impl Mode {
     fn title(self) -> &'static str {
         match self {
             Self::OneMember => "One member compared with etcd",
-            Self::ThreeMembers => "Three members compared with three of etcd",
+            Self::ThreeMembers => "Three members compared with etcd",
             Self::Store => "A full store compared with etcd",
-            Self::ControlPlane => "A real control plane of Kubernetes, compared with etcd",
-            Self::Kubernetes => "An imitation of Kubernetes' load, compared with etcd",
-            Self::BusyHost => "Long work on a busy host, compared with etcd",
-            Self::Floods => "Floods from one client, compared with etcd",
+            Self::ControlPlane => "A real Kubernetes control plane, compared with etcd",
+            Self::Kubernetes => "A synthetic Kubernetes load, compared with etcd",
+            Self::BusyHost => "Long-running operations on a busy host, compared with etcd",
+            Self::Floods => "Overload from one client, compared with etcd",
             Self::Limits => "Limits of Decklog, on a disk",
             Self::LimitsInMemory => "Limits of Decklog, in memory",
         }
@@ -123,20 +124,38 @@ impl Case {
 
     /// The spread of a measure for etcd and for Decklog.
     pub fn sides(&self, pointer: &str) -> (Spread, Spread) {
-        let side = |values: &[Value]| Spread::of(values.iter().map(|value| number(value, pointer)));
-        (side(&self.etcd), side(&self.decklog))
+        (spread(&self.etcd, pointer), spread(&self.decklog, pointer))
     }
 
-    /// Decklog's cost divided by etcd's, sample by sample, so that the range shows the noise of both.
+    /// Decklog's cost divided by etcd's.
     pub fn ratios(&self, pointer: &str) -> Spread {
         ratios(&self.decklog, &self.etcd, pointer)
     }
+
+    /// Whether both servers have this measure.
+    pub fn has(&self, pointer: &str) -> bool {
+        self.ratios(pointer).median.is_finite()
+    }
+}
+
+pub fn spread(samples: &[Value], pointer: &str) -> Spread {
+    Spread::of(samples.iter().map(|sample| number(sample, pointer)))
+}
+
+/// The median cost of one server divided by that of another. The range is that of the pairs, and shows the noise of both.
+pub fn ratios(samples: &[Value], others: &[Value], pointer: &str) -> Spread {
+    let median = cost_ratio(spread(samples, pointer).median, spread(others, pointer).median, pointer);
+    Spread { median, ..Spread::of(paired_ratios(samples, others, pointer).into_iter()) }
 }
 
 /// The costs of one server divided by those of another, sample by sample.
-pub fn ratios(samples: &[Value], others: &[Value], pointer: &str) -> Spread {
-    let cost = |value| if pointer == RATE { number(value, RATE).recip() } else { number(value, pointer) };
-    Spread::of(samples.iter().zip(others).map(|(sample, other)| cost(sample) / cost(other)))
+pub fn paired_ratios(samples: &[Value], others: &[Value], pointer: &str) -> Vec<f64> {
+    let ratio = |(sample, other)| cost_ratio(number(sample, pointer), number(other, pointer), pointer);
+    samples.iter().zip(others).map(ratio).collect()
+}
+
+fn cost_ratio(figure: f64, other: f64, pointer: &str) -> f64 {
+    if pointer == RATE { other / figure } else { figure / other }
 }
 
 /// The median with the smallest and the largest value.
@@ -182,6 +201,8 @@ pub struct Report {
     pub rate: f64,
     /// The date and the machine.
     pub measured: String,
+    /// A caveat that applies only to this run, or nothing.
+    pub note: String,
     pub etcd_version: String,
     pub cases: Vec<Case>,
 }
@@ -213,6 +234,7 @@ impl Report {
             seconds: field("seconds")?,
             rate: field("rate")?,
             measured: word(&whole["measured"]),
+            note: word(&whole["note"]),
             etcd_version: word(&whole["etcd_version"]),
             cases: cases.collect(),
         })
@@ -232,7 +254,7 @@ impl Report {
         let cases: Vec<Value> = cases.collect();
         let whole = json!({
             "measured": self.measured, "rounds": self.rounds, "seconds": self.seconds, "rate": self.rate,
-            "etcd_version": self.etcd_version, "cases": cases,
+            "etcd_version": self.etcd_version, "note": self.note, "cases": cases,
         });
         let text = serde_json::to_string_pretty(&whole).map_err(|error| error.to_string())?;
         write(&self.mode.path("json"), &(text + "\n"))?;
@@ -252,8 +274,7 @@ impl Report {
         if matches!(self.mode, Mode::Floods | Mode::Limits | Mode::LimitsInMemory) {
             return Ok(());
         }
-        let rows = table::rows(self);
-        write(&self.mode.path("svg"), &chart::draw(&rows))
+        write(&self.mode.path("svg"), &chart::draw(&self.cases))
     }
 }
 
@@ -272,8 +293,8 @@ pub fn redraw() -> Result<(), String> {
 /// A document lacks the place for its table, or a file cannot be read or written.
 pub fn write_summary() -> Result<(), String> {
     let reports = last_reports()?;
-    write_into(("docs/performance.md", "ratios"), &summary::table(&reports))?;
-    write_into(("README.md", "ratios"), &summary::headlines(&reports))
+    write_into(("docs/performance.md", "ratios"), &summary::table(&reports)?)?;
+    write_into(("README.md", "ratios"), &summary::headlines(&reports)?)
 }
 
 fn last_reports() -> Result<Vec<Report>, String> {

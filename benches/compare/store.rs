@@ -16,16 +16,16 @@ pub const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
 /// The measured figures and their units.
 const CASES: [(&str, &str); 10] = [
-    ("resident memory after the load", "MiB"),
-    ("highest resident memory of the load", "MiB"),
-    ("data folder after the load", "MiB"),
-    ("load, CPU per put", "us"),
-    ("restart to the first linearizable read, CPU", "ms"),
-    ("restart to the first linearizable read, time", "ms"),
-    ("highest resident memory while ten clients read everything", "MiB"),
-    ("any page of 500 keys, CPU", "us"),
-    ("any page of 500 keys at an older revision, CPU", "us"),
-    ("scattered overwrites, written to disk per put", "KiB"),
+    ("resident memory after loading", "MiB"),
+    ("peak resident memory while loading", "MiB"),
+    ("data directory size", "MiB"),
+    ("CPU per put while loading", "us"),
+    ("CPU time of a restart", "ms"),
+    ("restart time", "ms"),
+    ("peak resident memory while ten clients list all keys", "MiB"),
+    ("CPU per random 500-key page", "us"),
+    ("CPU per random 500-key page at an older revision", "us"),
+    ("scattered overwrites, disk writes per put (overcounted)", "KiB"),
 ];
 /// Reads random pages in sequence.
 const PAGES: [&str; 7] = ["range-many", "--limit", "500", "--clients", "1", "--connections", "1"];

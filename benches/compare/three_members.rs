@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use crate::client;
+use crate::figures::figure;
 use crate::load::Load;
 use crate::options::Options;
 use crate::report::Case;
@@ -28,24 +29,24 @@ const CASES: &[(&str, &[&str], To)] = &[
     ("put, 1 client, to the leader", &["put", "--clients", "1", "--connections", "1"], To::Leader),
     ("put, 1 client, to a follower", &["put", "--clients", "1", "--connections", "1"], To::Follower),
     ("put, 100 clients, to the leader", &["put", "--clients", "100", "--connections", "12"], To::Leader),
-    ("put, 100 clients, to all", &["put", "--clients", "100", "--connections", "12"], To::All),
-    ("put, 1000 clients, to all", &["put", "--clients", "1000", "--connections", "99"], To::All),
+    ("put, 100 clients, to all members", &["put", "--clients", "100", "--connections", "12"], To::All),
+    ("put, 1000 clients, to all members", &["put", "--clients", "1000", "--connections", "99"], To::All),
     (
-        "range, linearizable, 100 clients, to all",
+        "range, linearizable, 100 clients, to all members",
         &["range", "--fill", "--clients", "100", "--connections", "12"],
         To::All,
     ),
     (
-        "mixed 80/20, 100 clients, to all",
+        "80% reads and 20% writes, 100 clients, to all members",
         &["mixed", "--fill", "--clients", "100", "--connections", "12"],
         To::All,
     ),
 ];
 
-const FAILOVER: &str = "leader killed, next accepted write";
+const FAILOVER: &str = "failover time, leader killed";
 /// SIGSTOP freezes the leader, and closes no connection. As after a failure of its network, the others only miss its
 /// heartbeats.
-const SILENCE: &str = "leader falls silent, next accepted write";
+const SILENCE: &str = "failover time, leader unresponsive";
 /// The time limit for one join.
 const LIMIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -69,7 +70,7 @@ pub async fn measure(programs: &Programs, options: &Options) -> Result<Vec<Case>
     let mut once = [
         Case::once(FAILOVER, "ms"),
         Case::once(SILENCE, "ms"),
-        Case::once(&format!("new member, {} keys, in sync", options.keys), "ms"),
+        Case::once(&format!("new member catch-up time, {} keys", figure(options.keys as f64)), "ms"),
     ];
     // There are two parts, so that each kind is first in one of them.
     for part in 0..2 {

@@ -27,7 +27,7 @@ pub fn environment(program: &str) -> Result<String, String> {
     // deploy/optimize.sh has this folder.
     let build = if program.contains("/optimized/") { "shipped build" } else { "plain build" };
     Ok(format!(
-        "{}, {build}, {} x {}; load average before it {}",
+        "{}, {build}, {} x {}; initial load average {}",
         String::from_utf8_lossy(&day).trim(),
         models.len(),
         models.first().unwrap_or(&"?"),

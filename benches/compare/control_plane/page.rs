@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::StoreUsage;
-use crate::report::{Report, Spread};
-use crate::table::figure;
+use crate::figures::figure;
+use crate::report::{Report, spread};
 
-pub const NEEDED_MEMORY: &str = "memory that the store needs";
+pub const NEEDED_MEMORY: &str = "minimum memory limit";
 /// This case describes the load, and has no ratio.
 pub const LOAD: &str = "load";
 
@@ -24,18 +24,18 @@ const COUNTERS: [(&str, &str, &str, f64); 9] = [
     ("KiB sent", "etcd_network_client_grpc_sent_bytes_total", "", 1.0 / 1024.0),
 ];
 
-const METHOD: &str = "kube-apiserver, the controller manager and the scheduler run on one member. A driver plays the nodes: it renews \
-their leases, reports their pods' states, and sends their events. It also rolls one Deployment after the other, and each has a Service.
+const METHOD: &str = "kube-apiserver, the controller manager and the scheduler run against one member. A driver simulates the nodes: it renews \
+their leases, reports pod status and sends events. It also rolls out Deployments one at a time, each with a Service.
 
-- The member has kubeadm's flags, with TLS and client certificates. etcd then serves gRPC and HTTP on one port, which takes more CPU than \
+- The member uses kubeadm's flags, including mTLS. etcd then serves gRPC and HTTP on one port, which uses more CPU than \
 with `--listen-client-http-urls`.
-- The measurement lasts two minutes, with two compactions. Kubernetes' default is one in five minutes, which keeps more history.
-- The cluster is only minutes old. Events live for an hour, so an older cluster has more keys, and needs more memory.
-- The API server's times include its own wait for a core. Its histogram has wide buckets, within which the p99 is interpolated. The mean is exact.
-- Resident memory counts etcd's mapped file, but not Decklog's page cache. The memory that a store *needs* counts both, and the \
-program's code. It is the smallest cgroup limit, in steps of a factor of two, under which the store restarts with an empty page cache \
-and carries the load for a minute, without errors and within twice its p99 in one of two tries. Decklog sizes its caches by that limit, and etcd has no \
-`GOMEMLIMIT`. Such a limit leaves no reserve; [sizing](../../docs/sizing.md) has the figures to plan with.";
+- The measurement lasts two minutes and includes two compactions. By default, Kubernetes compacts every five minutes and so retains more history.
+- The cluster is only minutes old. Events expire after an hour, so an older cluster has more keys and needs more memory.
+- Latencies include the time that the API server waits for a CPU. The p99 is interpolated from wide histogram buckets; the mean is exact.
+- Resident memory includes etcd's mapped database file, but not Decklog's page cache.
+- The minimum memory limit covers both, as well as the binary. It is the smallest power-of-two cgroup limit at which the server restarts with a cold page cache \
+and sustains the load for a minute, without errors and within twice its usual p99, in one of two attempts. Decklog sizes its caches from the limit, and etcd runs without \
+`GOMEMLIMIT`. This limit leaves no headroom, so use [the sizing guide](../../docs/sizing.md) for capacity planning.";
 
 /// The rates of a period, by the names of their rows.
 pub(super) fn rates(store: &StoreUsage) -> Value {
@@ -63,19 +63,21 @@ pub fn table(report: &Report, ratios: &str) -> String {
         of_first(rounds, "with_half").split(": {").next().unwrap_or_default().to_owned()
     });
     let mut text = format!(
-        "\n{METHOD}\n\nThe cluster has {}. It wrote {etcd_puts} keys a second to etcd, and {our_puts} to Decklog. \
-         All programs together took {etcd_busy} and {our_busy} % of the cores.\n{ratios}\n\
-         With half of the memory that etcd needs, {etcd_half}. With half of Decklog's, {our_half}.\n\n\
-         ## The imitation\n\n`decklog bench kube` ran with as many nodes, pods and new pods. etcd counted these in a second:\n\n\
-         | | real | imitation |\n| --- | --- | --- |\n",
+        "\n{METHOD}\n\nThe cluster has {}. It wrote {our_puts} keys per second to Decklog and {etcd_puts} to etcd. \
+         Total CPU utilization was {our_busy}% and {etcd_busy}% respectively.\n{ratios}\n\
+         At half of Decklog's minimum memory limit, {our_half}. At half of etcd's, {etcd_half}.\n\n\
+         ## Compared with the synthetic load\n\n\
+         `decklog bench kube` ran with the same node count, pod count and pod churn. Rates come from etcd's metrics.\n\n\
+         | | real | synthetic |\n| --- | --- | --- |\n",
         of_first(&load.etcd, "size")
     );
-    let row = |title: &str, rounds: &[Value], name: &str| {
-        let [real, imitation] = ["real", "imitation"].map(|load| {
-            figure(Spread::of(rounds.iter().filter_map(|round| round[load][name].as_f64())).median)
-        });
-        format!("| {title} | {real} | {imitation} |\n")
+    let medians = |rounds: &[Value], name: &str| {
+        ["real", "imitation"].map(|load| spread(rounds, &format!("/{load}/{name}")).median)
     };
-    text.extend(COUNTERS.map(|(name, ..)| row(name, &load.etcd, name)));
-    text + &row("CPU of etcd in ms", &load.etcd, CPU) + &row("CPU of Decklog in ms", &load.decklog, CPU)
+    for (name, ..) in COUNTERS {
+        let [real, synthetic] = medians(&load.etcd, name);
+        text += &format!("| {name} per second | {real:.1} | {synthetic:.1} |\n");
+    }
+    let [decklog, etcd] = [&load.decklog, &load.etcd].map(|rounds| figure(medians(rounds, CPU)[1] / 1e3));
+    text + &format!("\nUnder the synthetic load, Decklog used {decklog} cores and etcd {etcd}.\n")
 }

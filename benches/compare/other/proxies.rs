@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use super::put_keys;
 use crate::client;
+use crate::figures::describe;
 use crate::launch::Process;
 use crate::load::{Load, output_of};
 use crate::options::Options;
@@ -21,7 +22,7 @@ use crate::servers::{Cluster, etcd_version};
 const MEMORY: &str = "/server_resident_bytes";
 const WATCHERS: &str = "watch-fanout --clients 1000 --streams 10";
 /// This case measures the member. All others measure the proxy.
-const OF_MEMBER: &str = "the same: the member's CPU per event (µs)";
+const OF_MEMBER: &str = "1,000 watchers on one key: member CPU per event (µs)";
 /// The name, the JSON pointer to the figure, and the arguments of `decklog bench`.
 const COSTS: [(&str, &str, &str); 8] = [
     ("CPU per put, 1 client (µs)", CPU, "put --clients 1 --connections 1"),
@@ -54,7 +55,10 @@ pub async fn measure(options: &Options) -> Result<(), String> {
 async fn costs(etcd: &str, options: &Options) -> Result<(), String> {
     let cluster = Cluster::start(&options.decklog, 1, &[]).await?;
     put_keys(&cluster, options, "fill --keys 1000")?;
-    println!("| `grpc-proxy` | etcd {} | Decklog | ratio |\n| --- | --- | --- | --- |", etcd_version(etcd)?);
+    println!(
+        "| `grpc-proxy` | Decklog | etcd {} | Decklog vs. etcd |\n| --- | --- | --- | --- |",
+        etcd_version(etcd)?
+    );
     for (name, pointer, words) in COSTS {
         let cost = async |program: &str| {
             let proxy = Proxy::start(program, "grpc-proxy", &cluster).await?;
@@ -65,7 +69,7 @@ async fn costs(etcd: &str, options: &Options) -> Result<(), String> {
             Ok::<_, String>(if pointer == MEMORY { figure / 1e6 } else { figure })
         };
         let (theirs, ours) = (cost(etcd).await?, cost(&options.decklog).await?);
-        println!("| {name} | {theirs:.2} | {ours:.2} | {:.2} |", ours / theirs);
+        println!("| {name} | {ours:.2} | {theirs:.2} | **{}** |", describe(ours / theirs, pointer));
     }
     Ok(())
 }
