@@ -1,11 +1,11 @@
-# Three members with their own volumes and network. Clients reach them on loopback.
+# A three-member test cluster, with client ports published on loopback. See docs/compose.md for a walk-through.
 #
 #   deploy/image.sh && docker compose -f deploy/compose.yaml up -d      (or docker-compose)
 #   docker compose -f deploy/compose.yaml exec a etcdctl endpoint status --cluster -w table
 #
-# A member whose volume is lost returns by itself (docs/self-managing.md).
-# This cluster is for trials, because all members fail with their machine. In production, each member has its own host.
-# It has no TLS, so any container on the network `members` can join it. docs/tls.md gives members and clients a CA each.
+# A member that loses its volume rejoins automatically (docs/self-managing.md).
+# All members share one machine, so the cluster is not highly available. In production, give each member its own host.
+# TLS is disabled, so any container on the `members` network can join the cluster. See docs/tls.md to enable mTLS.
 x-member: &member
   image: ${DECKLOG_IMAGE:-decklog:latest}
   restart: unless-stopped
@@ -13,7 +13,7 @@ x-member: &member
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # A member that stops flushes its store first.
+  # Allow time to sync the store to disk on shutdown.
   stop_grace_period: 30s
 
 x-flags:
@@ -33,7 +33,8 @@ services:
       - --advertise-client-urls=http://a:2379
       - *cluster
       - *state
-    volumes: ["a:/data"]
+    # Compose would parse the short syntax, a:/data, as a Windows path.
+    volumes: [{type: volume, source: a, target: /data}]
     ports: ["${DECKLOG_PORT_A:-127.0.0.1:2379}:2379"]
   b:
     <<: *member
@@ -45,7 +46,7 @@ services:
       - --advertise-client-urls=http://b:2379
       - *cluster
       - *state
-    volumes: ["b:/data"]
+    volumes: [{type: volume, source: b, target: /data}]
     ports: ["${DECKLOG_PORT_B:-127.0.0.1:22379}:2379"]
   c:
     <<: *member
@@ -57,7 +58,7 @@ services:
       - --advertise-client-urls=http://c:2379
       - *cluster
       - *state
-    volumes: ["c:/data"]
+    volumes: [{type: volume, source: c, target: /data}]
     ports: ["${DECKLOG_PORT_C:-127.0.0.1:32379}:2379"]
 
 networks:
