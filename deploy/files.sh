@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Prepares the files of an image, for deploy/image.sh and for the Dockerfile that builds from source.
 #
-#   deploy/files.sh FOLDER BINARY [PROGRAM...]      writes FOLDER/root and FOLDER/data
+#   deploy/files.sh DIR BINARY [EXTRA_BINARY...]      writes DIR/root and DIR/data
 #
 # The image has the binary without debugging information, as `decklog`, `etcd`, `etcdctl` and `etcdutl`. It also has
-# the public CAs, the licences, and the libraries of any program that is not static.
-# A further program replaces one of the same name.
+# the public CAs, the licences, and the libraries of any binary that is not static.
+# An extra binary replaces one of the same name.
 set -euo pipefail
-folder=${1:?usage: deploy/files.sh FOLDER BINARY [PROGRAM...]} binary=${2:?the binary is missing}
+folder=${1:?usage: deploy/files.sh DIR BINARY [EXTRA_BINARY...]} binary=${2:?the binary is missing}
 
 programs=$folder/root/usr/local/bin
 umask 022
@@ -31,14 +31,14 @@ if [ -f "$here/../NOTICES" ]; then
   install -m 0644 "$here/../NOTICES" "$documents/decklog"
 elif ! "$here/notices.sh" >"$documents/decklog/NOTICES"; then
   rm "$documents/decklog/NOTICES"
-  echo "files.sh: this image lacks the notices of its dependencies: to distribute it, build it where cargo works" >&2
+  echo "files.sh: cannot generate third-party licence notices: rebuild the image with a working cargo before distributing it" >&2
 fi
 # Mozilla's list comes first, because the bundle of this machine may also have private CAs.
 roots=(/usr/share/ca-certificates/mozilla/*.crt)
 for bundle in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt /etc/ssl/ca-bundle.pem; do
   [ -s "${roots[0]}" ] || roots=("$bundle")
 done
-[ -s "${roots[0]}" ] || { echo "files.sh: this machine has no public CAs: install the package ca-certificates" >&2; exit 1; }
+[ -s "${roots[0]}" ] || { echo "files.sh: no CA bundle found: install the ca-certificates package" >&2; exit 1; }
 mkdir -p "$folder/root/etc/ssl/certs"
 awk 1 "${roots[@]}" >"$folder/root/etc/ssl/certs/ca-certificates.crt"
 notice=ca-certificates/copyright

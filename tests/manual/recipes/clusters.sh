@@ -40,6 +40,36 @@ follow_on() { # follow_on HOSTS PAGE HEADING: only these hosts take the steps th
   echo "$2.md: $3" >>"$work/followed"
 }
 
+# Filters for the text of a section.
+only_steps() { awk -v first="$1" -v last="$2" '/^[0-9]+\. / { step = $1 + 0 } step >= first && step <= last'; }
+for_host() { sed -E "s/^( *)(a|abc)\\$/\\1$1$/"; }
+
+follow_in_turn() { # follow_in_turn 'HOST...' PAGE HEADING: each host completes all steps before the next one begins
+  local host
+  open_fresh_shells
+  for host in $1; do run_blocks "$(section "$2" "$3" | for_host "$host")"; done
+  echo "$2.md: $3" >>"$work/followed"
+}
+
+paste_on() { # paste_on HOST TEXT: runs all commands, as a reader does who overlooks a failure
+  local commands
+  commands=$(sed -nE 's/^ *([a-f]+\$|>) //p' <<<"$2")
+  [[ -n $commands ]] || die "there are no commands in: $2"
+  run "$1" "$commands"$'\necho pasted' ...pasted
+}
+
+volume_steps() { # volume_steps LAST_STEP
+  section after-the-move 'Move the data' | only_steps 1 2
+  section after-the-move 'Move a dedicated volume'
+  section after-the-move 'Move the data' | only_steps 4 "$1"
+}
+
+move_volume() { # move_volume HOST [WAL_DIRECTORY]
+  open_fresh_shells
+  run_blocks "$(volume_steps 5 | for_host "$1" | sed "s|chown -R decklog:|& ${2:-}|")"
+  echo 'after-the-move.md: Move a dedicated volume' >>"$work/followed"
+}
+
 client() { open_fresh_shells; run '' ". client/env && $1" "${2:-}"; } # client COMMAND [EXPECTED]
 paint() { client "etcdctl put /shop/colour $1" OK; }
 check_voters() { client "etcdctl member list | grep -c ', started, .*false'" 3; }

@@ -53,7 +53,7 @@ make_apt() { # make_apt HOST
 make_files() { # make_files HOST
   local top=$hosts_folder/$1 link target
   local units=$top/etc/systemd/system
-  mkdir -p "$top"/{usr,root/deploy,var/lib,var/log,var/tmp,mnt/backup,local/bin} "$units"
+  mkdir -p "$top"/{usr,root/deploy,root/docs,var/lib,var/log,var/tmp,mnt/backup,local/bin} "$units"
   for link in bin sbin lib lib64; do ln -s "usr/$link" "$top/$link"; done
   make_usr "$top"
   make_apt "$1"
@@ -71,6 +71,7 @@ make_files() { # make_files HOST
   # The members have only the packages and the unpacked archive, which the manual installs.
   if [[ $1 == admin ]]; then ln -s decklog "$top/local/bin/etcdctl"; else mv "$top/local/bin/decklog" "$top/root/"; fi
   cp "$root/deploy/decklog.service" "$top/root/deploy"
+  cp "$root/docs/production.md" "$top/root/docs"
   ln "$work"/old/*.deb "$top/root/"
   # systemd sees only these units, so none of this machine's services starts.
   for target in sysinit basic shutdown network-online; do printf '[Unit]\nDefaultDependencies=no\n' >"$units/$target.target"; done

@@ -86,7 +86,8 @@ scenario_debian_without_a_stop() {
   start_writer
   install_beside_etcd
   follow migrating systemd
-  follow after-the-move 'Finalize the migration' 'Copy the settings' 'Move the data'
+  follow after-the-move 'Finalize the migration' 'Copy the settings'
+  follow_in_turn 'a b c' after-the-move 'Move the data'
   purge_and_reboot
   run a 'grep ^ETCD_INITIAL_CLUSTER= /etc/decklog/member.env' ETCD_INITIAL_CLUSTER=a=http://10.0.0.1:2380
   follow after-the-move 'Enable automatic member recovery'
@@ -130,10 +131,12 @@ scenario_debian_with_tls_and_volumes() {
   run abc 'export ETCDCTL_ENDPOINTS=<ENDPOINTS> && systemctl start etcd && decklog move status' '...The next member may stop.'
   follow after-the-move 'Finalize the migration' 'Copy the settings'
   # Too early, the purge must not happen.
-  run a "! { $(section after-the-move 'Remove the package' | sed -n 's/^abc\$ \(systemctl.*\)/\1/p; s/^> //p'); } && dpkg --status etcd-server" ...
-  follow_on ab after-the-move 'Move a dedicated volume'
+  paste_on a "$(section after-the-move 'Remove the package')"
+  run a 'dpkg --status etcd-server && systemctl is-active etcd && test -e /etc/systemd/system/etcd.service.d/decklog.conf' ...
+  move_volume a
+  move_volume b
   run c 'printf "[Service]\nReadWritePaths=/srv/log\n" | install -D -m 0644 /dev/stdin /etc/systemd/system/decklog.service.d/log.conf'
-  run_blocks "$(section after-the-move 'Move a dedicated volume' | sed 's/^abc\$/c$/; s|chown -R decklog:|& /srv/log|')"
+  move_volume c /srv/log
   mount_at_boot
   purge_and_reboot
   run abc 'mountpoint --quiet /var/lib/decklog && test -e /volume/member/decklog.json'
@@ -178,7 +181,7 @@ check_other_hosts() { # check_other_hosts INSTALL REMOVE
     decklog ctl put colour blue' OK
   run c "$main_pid >pid && $1" '...dynamic user.../usr/local/bin/decklog hides.../etc/systemd/system/decklog.service hides...'
   run c "$2 && $main_pid | cmp pid && $1" ...
-  follow_on c install 'Switch from the archive to the package'
+  follow_in_turn c install 'Switch from the archive to the package'
   run c 'etcdctl get colour --print-value-only' blue
 }
 

@@ -78,6 +78,18 @@ check_new_backup_key() {
   run a "! decklog backup verify $backup $with_key" '...which is not in the key file...'
 }
 
+# Host a installs the packages, and host b the archive.
+scenario_single_member() {
+  run a 'apt install ./decklog*.deb' ...
+  follow_on b install 'Install the archive'
+  run b 'test -s "$(sed -n s/^Documentation=file://p /etc/systemd/system/decklog.service)"'
+  follow_in_turn 'a b' install 'A single member under systemd'
+  switch_off a b
+  switch_on a b
+  run ab 'etcdctl get greeting --print-value-only && test -e /var/lib/decklog/member/decklog.json' hello
+  run ab 'journalctl -u decklog' '...ready to serve client requests...'
+}
+
 scenario_members() {
   production_cluster
   follow disasters 'Check each member'
@@ -259,13 +271,14 @@ scenario_without_auto() {
 scenario_from_plain_text() {
   plain_cluster
   check_sandbox 6
+  follow ../CHANGELOG 'Installations with a dynamic user'
   follow production '1. Create the certificate authorities'
   follow tls 'Enable TLS on a running cluster' 'Check both ports'
   run a 'cd /etc/decklog && decklog health --endpoints https://127.0.0.1:2379 --cacert ca.crt --cert member.crt --key member.key' '... is healthy...'
   follow users 'Enable authentication on a running cluster'
   follow backup 'Enable continuous backup' 'Verify a backup'
   check_upgrade_of_archive
-  follow install 'Switch from the archive to the package'
+  follow_in_turn 'a b c' install 'Switch from the archive to the package'
   check_sandbox 379
   check_colour blue
 }
@@ -285,12 +298,14 @@ scenario_from_one_ca() {
 }
 
 scenario_from_etcd() {
+  local host
   etcd_cluster
   follow migrating systemd
   check_colour blue
   paint green
   values[VERSION]=3.5
   follow migrating 'Roll back under systemd'
+  for host in b c; do run_blocks "$(section migrating 'Roll back under systemd' | only_steps 2 3 | for_host "$host")"; done
   check_colour green
   check_move_of_one_member
 }
@@ -310,6 +325,28 @@ check_move_of_one_member() {
   run a 'decklog ctl get colour --print-value-only' red
 }
 
+# A step fails, and the reader pastes the later ones anyway. The data must stay in place, and the new unit must not start.
+check_failed_moves() {
+  local move purge
+  local intact='test -e /var/lib/etcd/default/member/decklog.json && test -e /etc/systemd/system/etcd.service.d/decklog.conf &&
+    dpkg --status etcd-server >/dev/null && ! grep decklog /etc/fstab && ! systemctl --quiet is-enabled decklog'
+  move=$(section after-the-move 'Move the data' | only_steps 1 4) purge=$(section after-the-move 'Remove the package')
+
+  # An earlier trial has left data in the new directory.
+  run ac 'mkdir -p /var/lib/decklog/member'
+  paste_on a "$move"$'\n'"$purge"
+  paste_on c "$(volume_steps 4)"$'\n'"$purge"
+  run ac "$intact && rm -r /var/lib/decklog && systemctl is-active etcd" active
+
+  # The volume is busy, so c stays stopped. Member a must then keep running.
+  run c 'mkdir /var/lib/etcd/busy && mount -t tmpfs tmpfs /var/lib/etcd/busy'
+  paste_on c "$(volume_steps 4)"$'\n'"$purge"
+  paste_on a "$move"$'\n'"$purge"
+  run a "$intact && systemctl is-active etcd" active
+  run c "$intact && umount /var/lib/etcd/busy && systemctl unmask etcd && systemctl start etcd" ...
+  check_colour blue
+}
+
 # The cluster has moved with a copy of the program. Only host c has a volume, so that both ways are followed.
 scenario_after_the_move() {
   give_volume c
@@ -317,13 +354,14 @@ scenario_after_the_move() {
   follow migrating systemd
   run abc 'rm /etc/systemd/system/decklog.service && apt install ./decklog_*.deb' '.../usr/local/bin/decklog hides...'
   follow after-the-move 'Finalize the migration' 'Copy the settings'
-  follow_on ab after-the-move 'Move the data'
-  follow_on c after-the-move 'Move a dedicated volume'
+  check_failed_moves
+  follow_in_turn 'a b' after-the-move 'Move the data'
+  move_volume c
   # The old unit would found an empty cluster, and the purge would delete data that was left behind.
   run a '! systemctl start etcd' ...masked...
   run a 'mkdir -p /var/lib/etcd/left/member && touch /var/lib/etcd/left/member/decklog.json'
-  run a "! { $(section after-the-move 'Remove the package' | sed -n 's/^abc\$ //p; s/^> //p'); } && rm -r /var/lib/etcd/left &&
-    test -e /usr/local/bin/decklog" ...
+  paste_on a "$(section after-the-move 'Remove the package')"
+  run a 'dpkg --status etcd-server && rm -r /var/lib/etcd/left && test -e /usr/local/bin/decklog' ...
   follow after-the-move 'Remove the package' 'Enable automatic member recovery'
   check_colour blue
 }
