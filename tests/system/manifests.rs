@@ -63,7 +63,8 @@ fn compose_file_forms_one_cluster_of_three() {
         // The path is relative to the working directory of the image.
         assert_eq!(config.data_dir.to_str(), Some(format!("{name}.decklog").as_str()));
         assert!(text_of("Dockerfile").contains("\nWORKDIR /data\n"));
-        assert_eq!(words(&service["volumes"]), [format!("{name}:/data")]);
+        let volumes = serde_json::json!([{"type": "volume", "source": name, "target": "/data"}]);
+        assert_eq!(service["volumes"], volumes);
         assert_eq!(config.member.initial.len(), 3);
         ids.push(config.member.id);
         clusters.push(config.member.cluster_id);

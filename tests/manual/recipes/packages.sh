@@ -147,14 +147,14 @@ check_life_cycle() {
   local old=${1//@/old} new=${1//@/new} step
   local files='find /etc/decklog /var/lib/decklog -printf "%p %u %g %m\n" -type f -exec sha256sum {} + | sort; id decklog'
   cp -al "$work"/{old,new} "$hosts_folder/a/root"
-  run a "$old" '...only after you have written /etc/decklog/member.env...'
+  run a "$old" '...will not start until you create /etc/decklog/member.env...'
   run a 'systemctl is-enabled decklog; systemctl is-active decklog; id -u decklog; test ! -e /var/lib/decklog' $'disabled\ninactive\n379'
   run a '! systemctl start decklog && test ! -e /var/lib/decklog' '...Assertion failed...'
   run a 'cp /etc/decklog/member.env{.example,} && systemctl --quiet enable --now decklog && etcdctl put colour blue' OK
   check_sandbox 379
   run a "$main_pid >pid"
   for step in "$new" "$old"; do
-    run a "$step" '...still runs the previous program...'
+    run a "$step" '...still running the previous binary...'
     run a "$main_pid | cmp pid && systemctl is-enabled decklog && etcdctl get colour --print-value-only" $'enabled\nblue'
   done
 
@@ -173,13 +173,13 @@ check_life_cycle() {
 check_other_hosts() { # check_other_hosts INSTALL REMOVE
   local host
   for host in b c; do cp -al "$work/old" "$hosts_folder/$host/root"; done
-  run b "useradd --system --uid 379 other && $1" '...the user id 379 is taken...'
+  run b "useradd --system --uid 379 other && $1" '...UID 379 is taken...'
   run b 'echo ETCD_NAME=only >/etc/decklog/member.env && systemctl start decklog && etcdctl put colour blue' OK
 
   run c 'echo ETCD_NAME=only | install -D -m 0644 /dev/stdin /etc/decklog/member.env'
   run c 'install decklog /usr/local/bin && cp deploy/decklog.service /etc/systemd/system && systemctl start decklog &&
     decklog ctl put colour blue' OK
-  run c "$main_pid >pid && $1" '...dynamic user.../usr/local/bin/decklog hides.../etc/systemd/system/decklog.service hides...'
+  run c "$main_pid >pid && $1" '...dynamic user.../usr/local/bin/decklog overrides.../etc/systemd/system/decklog.service overrides...'
   run c "$2 && $main_pid | cmp pid && $1" ...
   follow_in_turn c install 'Switch from the archive to the package'
   run c 'etcdctl get colour --print-value-only' blue

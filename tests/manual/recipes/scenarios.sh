@@ -352,7 +352,7 @@ scenario_after_the_move() {
   give_volume c
   etcd_cluster
   follow migrating systemd
-  run abc 'rm /etc/systemd/system/decklog.service && apt install ./decklog_*.deb' '.../usr/local/bin/decklog hides...'
+  run abc 'rm /etc/systemd/system/decklog.service && apt install ./decklog_*.deb' '.../usr/local/bin/decklog overrides...'
   follow after-the-move 'Finalize the migration' 'Copy the settings'
   check_failed_moves
   follow_in_turn 'a b' after-the-move 'Move the data'

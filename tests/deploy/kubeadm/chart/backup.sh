@@ -57,10 +57,10 @@ manual Restore 1
 check 3 "the loss of all volumes"
 has_value store-0 colour green
 
-manual Restore 2 "revision=$revision" timeline=1
+run "$(for block in 2 3; do "$root/tests/manual/block.sh" helm.md Restore "$block"; done)" "revision=$revision" timeline=1
 wait_for 300 all_wait
 forgive_since "$moment"
-manual Restore 3 "revision=$revision" timeline=1
+manual Restore 4 "revision=$revision" timeline=1
 check 3 "the return to revision $revision"
 has_value store-0 colour blue
 
