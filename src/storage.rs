@@ -34,7 +34,7 @@ pub(crate) use etcd_versions::EtcdVersions;
 pub(crate) use hang_detector::{HangDetector, WatchedThread};
 #[doc(hidden)]
 pub use memory::MemoryStore;
-pub(crate) use removal::Removal;
+pub(crate) use removal::{Effort, Removal};
 pub(crate) use store::available_memory;
 pub use store::{DiskStore, DiskStoreOptions};
 // The names of 0.1.0.
@@ -232,7 +232,7 @@ pub trait Store: Send + Sync + 'static {
         let full =
             |range: &Range<Revision>| FullRevision::start_of(range.start)..FullRevision::start_of(range.end);
         let ranges: Vec<_> = ranges.iter().map(full).collect();
-        self.remove(&Removal { ranges: &ranges, from, through, limit, avoids_copies: false }, keep)
+        self.remove(&Removal { ranges: &ranges, from, through, limit, effort: Effort::Full }, keep)
     }
 
     /// Like `retain_within`, with ranges that may end within a revision.

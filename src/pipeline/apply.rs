@@ -391,6 +391,9 @@ impl Applier {
 
     fn compact(&mut self, request: &pb::CompactionRequest) -> Result<pb::CompactionResponse, Failure> {
         self.keyspace.compact(request.revision)?;
+        if request.physical {
+            self.keyspace.mark_compaction_physical();
+        }
         self.compacted = Some(Revision(request.revision));
         Ok(pb::CompactionResponse { header: Some(header(self.keyspace.revision())) })
     }

@@ -6,6 +6,7 @@ mod background;
 mod defragmentation;
 mod mailbox;
 mod scrub;
+mod sweeps;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -117,7 +118,11 @@ pub struct Persist {
     began_compaction: Instant,
     /// When a blocked compaction was last reported.
     reported_wait: Instant,
+    /// The revision of the last sweep.
     removed_through: watch::Sender<Revision>,
+    leftovers: Option<sweeps::Leftovers>,
+    /// With this many bytes in use, every compaction is a sweep.
+    sweep_from_bytes: u64,
     defragmenting: Vec<DefragmentReply>,
     /// Callers whose defragmentation has not begun, each with the revision that was compacted when it asked.
     next_defragmenting: Vec<(Revision, DefragmentReply)>,
@@ -160,6 +165,8 @@ impl Persist {
             began_compaction: Instant::now(),
             reported_wait: Instant::now(),
             removed_through,
+            leftovers: None,
+            sweep_from_bytes: 0,
             defragmenting: Vec::new(),
             next_defragmenting: Vec::new(),
             slice_pause: Duration::ZERO,
@@ -202,7 +209,8 @@ impl Persist {
     /// Starts to remove the revisions that the compaction at `revision` dropped. The batch of that compaction is in
     /// the store. If a newer compaction is already published, nothing is removed until its batch is written, too.
     pub fn begin_compaction(&mut self, revision: Revision) {
-        if let Some(compaction) = Compaction::begin_at(&self.reader, &self.store, revision) {
+        if let Some(mut compaction) = Compaction::begin_at(&self.reader, &self.store, revision) {
+            self.plan_compaction(&mut compaction);
             self.compaction = Some(compaction);
             self.began_compaction = Instant::now();
         }
@@ -219,7 +227,7 @@ impl Persist {
         staged_store.activate()?;
         (self.store, self.write_buffer, self.compaction) =
             (staged_store.store.clone(), write_buffer.clone(), None);
-        self.next_compaction = None;
+        (self.next_compaction, self.leftovers) = (None, None);
         // The data was just written.
         self.next_verifying = None;
         self.digester = StoreDigester::of(&self.reader, &self.store);
@@ -271,15 +279,16 @@ impl Persist {
             return Ok(());
         }
         let tables = compaction.finished()?;
-        let (revision, removed) = (compaction.revision(), compaction.removed());
+        let (revision, removed, partial) =
+            (compaction.revision(), compaction.removed(), compaction.is_partial());
         self.store.write(&StoreBatch { applied: self.store.applied(), changes: Vec::new(), tables })?;
         self.compaction = None;
         let took = self.began_compaction.elapsed();
         self.metrics.compaction_milliseconds.observe(took.as_secs_f64() * 1e3);
         self.metrics.compacted_keys.inc_by(removed);
         self.metrics.last_compaction.set(unix_seconds());
-        tracing::info!(%revision, removed, ?took, "finished compaction");
-        self.removed_through.send_replace(revision);
+        tracing::info!(%revision, removed, ?took, partial, "finished compaction");
+        self.record_removal(revision, removed, partial);
         Ok(())
     }
 

@@ -133,7 +133,7 @@ pub(super) fn start(
     let mailbox = Arc::new(Mailbox::default());
     let parts = persist_parts(store, &state.keyspace, &progress, &metrics);
     let (persist, removed_through) = Persist::new(parts, compaction_is_open);
-    let persist = persist.with_log(data_dir.log());
+    let persist = persist.with_log(data_dir.log()).with_partial_compactions(config.limits.quota_bytes);
     let alarm_log = AlarmLog::new(tables.alarms.clone(), reader.clone(), config.limits.quota_bytes);
     let apply = ApplyStage {
         applier: Applier::new(state, applied)

@@ -11,8 +11,19 @@ pub struct Removal<'a> {
     pub(crate) from: FullRevision,
     pub(crate) through: Revision,
     pub(crate) limit: usize,
-    /// The store may leave refused changes whose removal would copy more than it frees.
-    pub(crate) avoids_copies: bool,
+    pub(crate) effort: Effort,
+}
+
+/// How much the store copies to remove changes. Removing one change means copying the rest of its block.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Effort {
+    /// Removes every rejected change.
+    #[default]
+    Full,
+    /// May leave rejected changes whose removal would copy more than it frees.
+    Cheap,
+    /// Like `Cheap`, for a nearly full disk: it does not merge small blocks, and postpones the cleaner.
+    Minimal,
 }
 
 impl Removal<'_> {

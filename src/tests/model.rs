@@ -9,6 +9,7 @@ pub mod naive;
 mod programs;
 pub mod sim;
 mod state_machine;
+mod sweeps;
 mod test_member;
 mod transfer;
 mod watching;

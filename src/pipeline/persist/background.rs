@@ -36,8 +36,10 @@ impl Persist {
         Ok(())
     }
 
-    pub(super) fn begin_next_compaction(&mut self) {
-        if let Some(revision) = self.next_compaction.take_if(|_| self.compaction.is_none()) {
+    pub(crate) fn begin_next_compaction(&mut self) {
+        if self.compaction.is_none()
+            && let Some(revision) = self.next_compaction.take().or_else(|| self.due_sweep())
+        {
             self.begin_compaction(revision);
         }
     }

@@ -40,7 +40,13 @@ impl Persist {
     /// # Errors
     /// I/O errors, because it is unknown which database is active. Other errors go to the callers of Defragment.
     pub(super) fn step_defragment(&mut self) -> Result<(), storage::Error> {
-        let removed = if self.is_removing() { *self.removed_through.borrow() } else { Revision(i64::MAX) };
+        // A sweep cannot begin between the publication of a newer compaction and the write of its batch.
+        let awaits_sweep = self.leftovers.is_some() && !self.is_compacting() && !self.progress.disk_full();
+        let removed = if self.is_removing() || awaits_sweep {
+            *self.removed_through.borrow()
+        } else {
+            Revision(i64::MAX)
+        };
         self.begin_defragment(removed);
         self.metrics.defragment_in_flight.set(i64::from(!self.defragmenting.is_empty()));
         if self.defragmenting.is_empty() {

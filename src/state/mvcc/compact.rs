@@ -3,15 +3,16 @@
 //! restart continues the removal.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::compaction_hashes::{HashGuard, IncompleteHash};
-use super::digests::{Census, Rewrite};
-use super::read::{Reader, Snapshot};
+use super::digests::{Census, Digest, Rewrite};
+use super::read::{Reader, Snapshot, View};
 use super::write::{COMPACT_FINISHED, COMPACT_SCHEDULED, Keyspace, meta};
 use super::{Error, decode};
 use crate::base::ids::{FullRevision, Revision};
-use crate::storage::{Removal, Store, TableWrite};
+use crate::storage::{Effort, Removal, Store, TableWrite};
 
 impl Keyspace {
     /// Compacts the key space at `revision`. Reads at older revisions fail from now on.
@@ -35,6 +36,11 @@ impl Keyspace {
         Ok(())
     }
 
+    /// Requires the store to remove everything that the newest compaction has dropped, regardless of the cost.
+    pub(crate) fn mark_compaction_physical(&self) {
+        self.shared.physical_compaction.store(self.view.compacted.0, Ordering::Relaxed);
+    }
+
     /// Prunes up to `leaves` leaves of the index for the newest compaction, and passes those without history.
     /// Returns `true` while there are more.
     pub fn prune(&mut self, leaves: usize) -> bool {
@@ -52,12 +58,21 @@ impl Keyspace {
     }
 }
 
+impl Reader {
+    /// See `Keyspace::mark_compaction_physical`.
+    pub(crate) fn physical_compaction(&self) -> Revision {
+        Revision(self.shared.physical_compaction.load(Ordering::Relaxed))
+    }
+}
+
 /// Removes from the store the changes that one compaction dropped. Belongs to the only thread that writes the
 /// store.
 pub struct Compaction {
     snapshot: Snapshot,
     next: Option<FullRevision>,
     removed: u64,
+    /// The previous compaction, if it left dropped changes in the store. `removed` does not count these again.
+    leftovers_of: Option<Revision>,
     phase: Phase,
     pass: Pass,
 }
@@ -73,6 +88,8 @@ enum Pass {
         from: FullRevision,
     },
     Second,
+    /// Like `First`, but a later compaction removes the rest. On disk, this looks like an interrupted compaction.
+    Partial,
 }
 
 enum Phase {
@@ -108,6 +125,7 @@ impl Compaction {
             snapshot,
             next: Some(FullRevision::default()),
             removed: 0,
+            leftovers_of: None,
             phase: Phase::NotBegun,
             pass: Pass::Only,
         }
@@ -155,9 +173,7 @@ impl Compaction {
             return Ok(true);
         };
         self.count(&hashing);
-        if self.snapshot.view.pairs.store.is_nearly_full() {
-            self.take_two_passes();
-        }
+        let effort = self.choose_effort();
         let second_pass_from = self.second_pass_from();
         let Phase::Removing(rewrite) = &mut self.phase else {
             return Ok(true);
@@ -166,8 +182,7 @@ impl Compaction {
         let mut removed = 0;
         let view = &self.snapshot.view;
         let to_read = std::mem::take(&mut rewrite.to_read);
-        let removal =
-            Removal { ranges: &to_read, from, through, limit, avoids_copies: second_pass_from.is_some() };
+        let removal = Removal { ranges: &to_read, from, through, limit, effort };
         // HashKV covers changes that are about to go, so one pass both hashes and removes. Revisions with nothing to
         // remove are not read, and their digests stand in for them.
         let next = view.pairs.store.remove(&removal, &mut |stored| match decode(stored) {
@@ -176,6 +191,8 @@ impl Compaction {
                 let kept = view.keeps(stored.at, &pair.key);
                 if kept {
                     rewrite.add(stored);
+                } else if self.pass == Pass::Partial {
+                    rewrite.add_leftover();
                 }
                 for hash in &mut hashing {
                     // The hash of an earlier compaction may still be incomplete, and follows its own index.
@@ -184,8 +201,9 @@ impl Compaction {
                         false => index.keeps(stored.at, &pair.key),
                     });
                 }
-                removed += u64::from(!kept);
-                kept || removal.avoids_copies && stored.tombstone
+                let is_new = |previous| survived(view, previous, stored.at, &pair.key);
+                removed += u64::from(!kept && self.leftovers_of.is_none_or(is_new));
+                kept || effort != Effort::Full && stored.tombstone
             }
             Err(error) => {
                 failed = Some(error);
@@ -204,6 +222,29 @@ impl Compaction {
             rewrite.close(end);
         }
         Ok(self.next.is_some())
+    }
+
+    fn choose_effort(&mut self) -> Effort {
+        let is_nearly_full = self.snapshot.view.pairs.store.is_nearly_full();
+        if is_nearly_full {
+            self.take_two_passes();
+        }
+        match self.pass {
+            Pass::Only | Pass::Second => Effort::Full,
+            Pass::Partial if !is_nearly_full => Effort::Cheap,
+            Pass::Partial | Pass::First { .. } => Effort::Minimal,
+        }
+    }
+
+    /// Call this before the first step. `leftovers_of` is the previous compaction, if that was partial.
+    pub(crate) fn plan(&mut self, is_partial: bool, leftovers_of: Option<Revision>) {
+        self.pass = if is_partial { Pass::Partial } else { Pass::Only };
+        self.leftovers_of = leftovers_of;
+    }
+
+    /// Whether dropped changes may stay in the store. Any other compaction is a *sweep*.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.pass == Pass::Partial
     }
 
     /// See `Pass`.
@@ -232,9 +273,11 @@ impl Compaction {
         self.phase = if census.step(view) {
             Phase::Counting(census)
         } else {
-            Phase::Removing(
-                census.finish(view.compacted, |digest| hashing.iter().all(|hash| hash.can_skip(digest))),
-            )
+            // If a sweep skipped a leftover put but removed its tombstone, the key would return after a restart.
+            let must_read = |digest: &Digest| digest.has_leftovers && !self.is_partial();
+            let may_skip =
+                |digest: &Digest| !must_read(digest) && hashing.iter().all(|hash| hash.can_skip(digest));
+            Phase::Removing(census.finish(view.compacted, may_skip))
         };
     }
 
@@ -244,6 +287,13 @@ impl Compaction {
     /// A storage error.
     pub fn finished(&self) -> Result<Vec<TableWrite>, Error> {
         let hashes = self.snapshot.shared.hashes.row(self.revision())?;
-        Ok(hashes.into_iter().chain([meta(COMPACT_FINISHED, self.revision())]).collect())
+        // Without this row, the next startup sweeps, also in earlier releases.
+        let swept = (!self.is_partial()).then(|| meta(COMPACT_FINISHED, self.revision()));
+        Ok(hashes.into_iter().chain(swept).collect())
     }
+}
+
+/// Whether the compaction at `previous` kept a change. An index that has been pruned since then may wrongly deny it.
+fn survived(view: &View, previous: Revision, at: FullRevision, key: &[u8]) -> bool {
+    at.main > previous || view.tree.get(key).is_some_and(|history| history.survives(at, previous))
 }

@@ -26,13 +26,15 @@ const DIGEST_BYTES: u64 = if cfg!(test) { 256 } else { 15 << 10 };
 /// Keys or versions that one step counts. The store writes no batch meanwhile.
 const COUNTED_KEYS: usize = if cfg!(test) { 150 } else { 1 << 18 };
 
-/// The changes that the store has in some revisions. It may begin and end within a transaction.
+/// The changes in some revisions that no compaction has dropped. It may begin and end within a transaction.
 #[derive(Clone, Debug)]
 pub(super) struct Digest {
     pub revisions: Range<FullRevision>,
     changes: u32,
     /// Such a digest has small blocks, which are worth joining with their neighbours.
     is_small: bool,
+    /// The store may still have dropped changes in these revisions, so a sweep must read them.
+    pub has_leftovers: bool,
     pub hash: ChecksumSuffix,
 }
 
@@ -162,6 +164,7 @@ struct OpenDigest {
     bytes: u64,
     checksum: u32,
     is_full: bool,
+    has_leftovers: bool,
 }
 
 impl OpenDigest {
@@ -180,9 +183,10 @@ impl OpenDigest {
 
     /// Ends this digest before `end`, and begins the next one there.
     fn close(&mut self, end: FullRevision) -> Digest {
-        let Self { start, changes, bytes, checksum, .. } = std::mem::replace(self, Self::at(end));
+        let Self { start, changes, bytes, checksum, has_leftovers, .. } =
+            std::mem::replace(self, Self::at(end));
         let (is_small, hash) = (bytes < DIGEST_BYTES / 2, ChecksumSuffix::new(checksum, bytes));
-        Digest { revisions: start..end, changes, is_small, hash }
+        Digest { revisions: start..end, changes, is_small, has_leftovers, hash }
     }
 }
 
@@ -230,6 +234,11 @@ impl Rewrite {
         self.next = kept.at.successor();
     }
 
+    /// Records that the next change is dropped, but may stay in the store.
+    pub fn add_leftover(&mut self) {
+        self.open.has_leftovers = true;
+    }
+
     /// Ends the open digest before `end`.
     pub fn close(&mut self, end: FullRevision) {
         if self.open.start >= end {
@@ -237,7 +246,10 @@ impl Rewrite {
         }
         let digest = self.open.close(end);
         match self.ring.range_mut(self.unpassed..).next_back() {
-            Some(last) if digest.changes == 0 => last.revisions.end = end,
+            Some(last) if digest.changes == 0 => {
+                last.revisions.end = end;
+                last.has_leftovers |= digest.has_leftovers;
+            }
             _ => self.push(digest),
         }
     }

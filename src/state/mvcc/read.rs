@@ -94,6 +94,8 @@ impl Pairs {
 pub(super) struct SharedKeyspace {
     pub view: ArcSwap<View>,
     pub hashes: CompactionHashes,
+    /// The revision of the last compaction that a client requested with `physical`, or -1.
+    pub physical_compaction: AtomicI64,
 }
 
 /// The handle to `SharedKeyspace` for the writer and the readers. Only snapshots clone the inner `Arc`, so its count

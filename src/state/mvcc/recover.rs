@@ -137,7 +137,11 @@ impl Recovery {
         });
         let view = View { revision, compacted, tree: self.tree.finish(), pairs };
         let hashes = CompactionHashes::of_row(meta.get(compaction_hashes::ROW), compacted)?;
-        let shared = SharedKeyspace { view: ArcSwap::from_pointee(view.clone()), hashes };
+        let shared = SharedKeyspace {
+            view: ArcSwap::from_pointee(view.clone()),
+            hashes,
+            physical_compaction: (-1).into(),
+        };
         // The store may have had changes that a compaction has dropped, so the index is pruned once more.
         let keyspace = Keyspace {
             prune_from: scheduled.map(|_| Vec::new()),

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use super::super::{Error, Removal, StoredChange, change_size};
+use super::super::{Effort, Error, Removal, StoredChange, change_size};
 use super::Blocks;
 use super::batch::{BlockChanges, NewBlock};
 use super::block::{BLOCK_BYTES, Block, BlockEntry};
@@ -35,7 +35,7 @@ impl Blocks {
         keep: &mut dyn FnMut(&StoredChange) -> bool,
     ) -> Result<CompactedSlice, Error> {
         let range = removal.from..removal.end();
-        let mut slice = Slice { avoids_copies: removal.avoids_copies, ..Slice::default() };
+        let mut slice = Slice { effort: removal.effort, ..Slice::default() };
         let mut next = None;
         let mut rest = Bound::Included(self.find_block(range.start).map_or(range.start, |(first, _)| first));
         while let Some((found, is_adjacent)) = self.next_to_compact(rest, removal) {
@@ -88,7 +88,7 @@ impl Blocks {
 /// their neighbours.
 #[derive(Default)]
 struct Slice {
-    avoids_copies: bool,
+    effort: Effort,
     changes: BlockChanges,
     /// Remaining changes of the blocks that were removed since the last unmodified block.
     run: Vec<BlockEntry>,
@@ -118,10 +118,12 @@ impl Slice {
                 pairs.extend(entry.extent());
             }
         }
-        let stays = if self.avoids_copies {
-            dropped_bytes < kept.iter().map(|entry| entry.fill() as u64).sum::<u64>()
-        } else {
-            dropped_bytes == 0 && block.fill() >= SMALL_BLOCK_BYTES && place != BlockLocation::Row
+        let is_mostly_kept = || dropped_bytes < kept.iter().map(|entry| entry.fill() as u64).sum::<u64>();
+        let is_packed = || block.fill() >= SMALL_BLOCK_BYTES && place != BlockLocation::Row;
+        let stays = match self.effort {
+            Effort::Full => dropped_bytes == 0 && is_packed(),
+            Effort::Cheap => is_mostly_kept() && is_packed(),
+            Effort::Minimal => is_mostly_kept(),
         };
         if stays {
             return self.close_run();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::super::blocks::{Emptying, FileUsage};
 use super::super::engine::BallastShare;
 use super::super::row_batch::RowBatch;
-use super::super::{Error, Removal, Store};
+use super::super::{Effort, Error, Removal, Store};
 use super::commit::{StoreWriter, WriteState};
 use super::{DiskStore, slice_bytes};
 use crate::base::ids::FullRevision;
@@ -35,7 +35,7 @@ impl Goal {
     /// The goal before a slice of a compaction. Without some slack until the end, a small store would copy the rest of
     /// the file that the compaction is just passing.
     pub fn before(removal: &Removal<'_>) -> Self {
-        if removal.avoids_copies {
+        if removal.effort == Effort::Minimal {
             return Self::Room;
         }
         Self::Limit { slack: if removal.from < removal.end() { 32 << 20 } else { 0 } }

@@ -227,6 +227,21 @@ impl TestMember {
         self.running().persist.step_compaction(changes).expect("the compaction continues");
     }
 
+    /// Allows partial compactions until the next restart.
+    pub fn allow_partial_compactions(&mut self, quota_bytes: Option<u64>) {
+        let running = self.running.take().expect("the member runs");
+        self.running =
+            Some(Running { persist: running.persist.with_partial_compactions(quota_bytes), ..running });
+    }
+
+    pub fn begin_due_sweep(&mut self) {
+        self.running().persist.begin_next_compaction();
+    }
+
+    pub fn store(&mut self) -> Arc<dyn Store> {
+        self.running().store.clone()
+    }
+
     pub fn is_compacting(&mut self) -> bool {
         self.running().persist.is_compacting()
     }

@@ -108,6 +108,7 @@ impl Twins {
             self.publish();
             unchecked.push(revision);
             let mut compaction = Compaction::begin(&self.keyspaces[0].reader());
+            compaction.plan(self.random.random_ratio(1, 3), None);
             if self.random.random_ratio(1, 3) {
                 compaction.take_two_passes();
             }
@@ -117,7 +118,9 @@ impl Twins {
                 continue;
             }
             compaction.finished().expect("finished");
-            self.assert_only_kept_changes();
+            if !compaction.is_partial() {
+                self.assert_only_kept_changes();
+            }
             for revision in unchecked.drain(..) {
                 let hashes =
                     self.keyspaces.each_ref().map(|of| of.reader().hash_kv(revision).expect("hashed"));
