@@ -1,6 +1,6 @@
 //! A connection that several threads can write to without waiting. Members use it for raft's messages.
 
-use std::io::{self, BufRead, ErrorKind, Write};
+use std::io::{self, BufRead, ErrorKind, Read, Write};
 use std::sync::Arc;
 
 use bytes::BytesMut;
@@ -25,6 +25,19 @@ type Session = Arc<Mutex<Connection>>;
 pub struct DetachedStream {
     socket: DetachedSocket,
     session: Option<Session>,
+}
+
+/// A read that does not fill its buffer has drained the socket, so the next one needs no system call to find that out.
+struct DrainingReader<'a>(&'a Socket);
+
+impl Read for DrainingReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.0.non_blocking().read(buffer)?;
+        if (1..buffer.len()).contains(&read) {
+            self.0.clear_readiness();
+        }
+        Ok(read)
+    }
 }
 
 impl From<Stream> for SharedStream {
@@ -88,7 +101,7 @@ impl SharedStream {
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                 Err(error) => return Err(error),
             }
-            session.read_tls(&mut self.socket.non_blocking())?;
+            session.read_tls(&mut DrainingReader(&self.socket))?;
             let processed = session.process_new_packets();
             processed.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
         }
