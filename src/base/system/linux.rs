@@ -1,6 +1,7 @@
 //! The calls and files of Linux.
 
 mod memory;
+mod timer;
 mod usage;
 
 use std::fs::{self, File};
@@ -19,6 +20,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 use rustix::time::ClockId;
 
 pub use memory::memory;
+pub use timer::SystemTimer;
 pub use usage::process_usage;
 
 /// A monotonic clock that is cheap to read, and a few milliseconds late.

@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::time::ClockId;
@@ -19,6 +20,22 @@ pub const COARSE_CLOCK: ClockId = ClockId::Monotonic;
 /// On macOS, this one continues while the machine sleeps.
 pub const UPTIME_CLOCK: ClockId = ClockId::Monotonic;
 pub const MEMORY_FOLDER: Option<&str> = None;
+
+pub enum SystemTimer {}
+
+impl SystemTimer {
+    pub fn new() -> Option<Self> {
+        None
+    }
+
+    pub fn set(&self, _delay: Duration) -> io::Result<()> {
+        match *self {}
+    }
+
+    pub async fn expired(&self) -> io::Result<()> {
+        match *self {}
+    }
+}
 
 /// That of the smallest Mac with Apple's processors. `--memory-limit` overrides it.
 pub fn memory() -> u64 {

@@ -37,7 +37,7 @@ impl Loop {
                 break;
             }
             if has_deferred_ticks {
-                timer.postpone(self.last_deferred_tick());
+                timer.set(self.last_deferred_tick());
             }
         }
         Ok(())
