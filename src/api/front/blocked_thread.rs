@@ -3,15 +3,19 @@
 //! one that is blocked for the request timeout. Clients that connect to it again get no greeting, and use other members.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeMetrics};
+use tokio::sync::Notify;
 
 use crate::base::ticks;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A parked thread that woke less often since the last check is idle. This exceeds the wake-ups that probes cause.
+const BUSY_WAKE_UPS: u64 = 16;
 
 type Cut = Box<dyn Fn() + Send>;
 
@@ -21,6 +25,9 @@ pub(crate) struct ThreadConnections {
     /// Behind a lock, which is taken only to add, remove or cut connections.
     open: Mutex<BTreeMap<u64, Cut>>,
     missed_checks: AtomicU32,
+    runtime: OnceLock<RuntimeMetrics>,
+    /// Notified at each check, unless the thread is idle. The thread responds with `note_running`.
+    pub(super) probe: Notify,
 }
 
 /// Keeps a connection in the list until it is dropped.
@@ -35,7 +42,11 @@ impl ThreadConnections {
         ListedConnection(self.clone(), number)
     }
 
-    /// The thread calls this more often than it is checked, while it has connections.
+    /// Lets the checks see whether the current thread is parked, so that they need not wake it.
+    pub(super) fn register_thread(&self) {
+        self.runtime.get_or_init(|| Handle::current().metrics());
+    }
+
     pub(super) fn note_running(&self) {
         self.missed_checks.store(0, Ordering::Relaxed);
     }
@@ -43,13 +54,21 @@ impl ThreadConnections {
     /// Runs on another thread, until it is dropped. It counts checks instead of time, because a pause of the whole
     /// process holds up the checks, too.
     pub(crate) async fn cut_when_blocked(self: Arc<Self>, request_timeout: Duration) {
-        let mut ticks = ticks::every(CHECK_INTERVAL);
+        let (mut ticks, mut previous) = (ticks::every(CHECK_INTERVAL), 0);
         loop {
             ticks.tick().await;
+            // This count is odd while the thread waits for events.
+            let count = self.runtime.get().map_or(0, |runtime| runtime.worker_park_unpark_count(0));
+            let wake_ups = (count - std::mem::replace(&mut previous, count)) / 2;
+            if count % 2 == 1 && wake_ups < BUSY_WAKE_UPS {
+                self.note_running();
+                continue;
+            }
             let open = self.open.lock();
             if CHECK_INTERVAL * self.missed_checks.fetch_add(1, Ordering::Relaxed) >= request_timeout {
                 open.values().for_each(|cut| cut());
             }
+            self.probe.notify_one();
         }
     }
 }
@@ -82,5 +101,35 @@ mod tests {
         assert!(!is_cut.load(Ordering::Relaxed));
         sleep(3 * CHECK_INTERVAL).await;
         assert!(is_cut.load(Ordering::Relaxed));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_parked_thread_keeps_its_connections_until_it_blocks() {
+        let (connections, is_cut) = (Arc::<ThreadConnections>::default(), Arc::new(AtomicBool::new(false)));
+        let (cut, of_thread) = (is_cut.clone(), connections.clone());
+        let _listed = connections.add(Box::new(move || cut.store(true, Ordering::Relaxed)));
+        let (wake, woken) = tokio::sync::oneshot::channel();
+        let (block, unblock) = std::sync::mpsc::sync_channel(0);
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let metrics = runtime.metrics();
+        let thread = std::thread::spawn(move || {
+            runtime.block_on(async {
+                of_thread.register_thread();
+                woken.await.expect("the test wakes it");
+                (0..2).for_each(|_| block.send(()).expect("the test receives"));
+            });
+        });
+        while metrics.worker_park_unpark_count(0) == 0 {
+            std::thread::yield_now();
+        }
+        tokio::spawn(connections.cut_when_blocked(7 * CHECK_INTERVAL));
+        sleep(60 * CHECK_INTERVAL).await;
+        assert!(!is_cut.load(Ordering::Relaxed));
+        wake.send(()).expect("the thread waits");
+        unblock.recv().expect("the thread runs, and then blocks again");
+        sleep(9 * CHECK_INTERVAL).await;
+        assert!(is_cut.load(Ordering::Relaxed));
+        unblock.recv().expect("the thread is blocked");
+        thread.join().expect("no panic");
     }
 }

@@ -19,6 +19,8 @@ use crate::net::{self, DetachedSocket, Tls};
 /// Connections that wait for a worker.
 const MAX_QUEUED_CONNECTIONS: usize = 1024;
 const TICK: Duration = Duration::from_millis(500);
+/// A worker stops ticking after this many ticks without a new connection or a probe, which means that it is idle.
+const IDLE_TICKS: u32 = 3;
 /// The pauses after errors of `accept`, such as too many open files. Each one is twice as long as the last.
 const FIRST_BACK_OFF: Duration = Duration::from_millis(10);
 const MAX_BACK_OFF: Duration = Duration::from_secs(1);
@@ -142,19 +144,28 @@ pub async fn serve(
     tokio::spawn(ReplyQueue::run());
     let (open, mut all_closed) = mpsc::channel::<()>(1);
     let mut told = stopping.clone();
-    let mut ticks = ticks::every(TICK);
+    let (mut ticks, mut idle_ticks) = (ticks::every(TICK), 0);
+    dispatcher.connections.register_thread();
     loop {
         dispatcher.connections.note_running();
         let accepted = tokio::select! {
             accepted = connections.recv() => accepted,
             // Keeps a timer that is due earlier than the timers of requests. When a new timer is the earliest, tokio
             // wakes its own thread by a system call. Without this one, that would happen for each request.
-            _ = ticks.tick(), if open.strong_count() > 1 => continue,
+            _ = ticks.tick(), if idle_ticks < IDLE_TICKS => {
+                idle_ticks += 1;
+                continue;
+            }
+            () = dispatcher.connections.probe.notified() => {
+                idle_ticks = 0;
+                continue;
+            }
             _ = told.wait_for(|stopping| *stopping) => None,
         };
         let Some(AcceptedConnection { socket, serves, security, slot }) = accepted else {
             break;
         };
+        idle_ticks = 0;
         let (dispatcher, stopping, open) = (dispatcher.clone(), stopping.clone(), open.clone());
         tokio::spawn(async move {
             let (absence, served_by) = (dispatcher.presence.end(), (dispatcher, serves));
