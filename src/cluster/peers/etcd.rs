@@ -8,6 +8,7 @@
 //! etcd: it does not vote, lead or forward requests. It cannot leave altogether, because only the log can tell it that
 //! authentication is off again. To raft, the other messages are lost, which is safe.
 
+mod append_order;
 mod bodies;
 mod calls;
 mod client;

@@ -17,6 +17,7 @@ use tonic::body::Body;
 use super::super::handshake::broken;
 use super::super::queue::PushResult;
 use super::super::{MAX_BATCH_MESSAGES, Peers, REMOVED};
+use super::append_order::{AppendOrder, MAX_SILENCE, take_batch};
 use super::bodies::next_bytes;
 use super::client::{PeerUrlClient, ReportedVersions, SILENCE_LIMIT, describe};
 use super::frames::{EtcdStream, StreamDecoder};
@@ -24,6 +25,7 @@ use super::messages::{UnknownEntryKind, from_etcd, to_etcd};
 use super::routes::{CLUSTER, DECKLOG_HEADER, FROM, PEER_URLS, TO, VERSION, id_value};
 use super::{AUTHENTICATION_IS_ON, TO_FOLLOWER};
 use crate::base::ids::MemberId;
+use crate::base::memory;
 use crate::net::Target;
 use crate::pipeline::consensus::{Handle, MessageType};
 use crate::wire::etcd_raft::EtcdMessage;
@@ -34,6 +36,8 @@ const MAX_QUEUED_MESSAGES: usize = 16 << 10;
 const MAX_QUEUED_BYTES: u32 = 64 << 20;
 /// The most bytes of messages that are written together.
 const MAX_WRITE_BYTES: usize = 1 << 20;
+/// The most bytes of appends that wait for their predecessor.
+const MAX_HELD_BYTES: usize = 32 << 20;
 /// The longest silence on a stream.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a member that does not know this one is dialled again.
@@ -276,20 +280,26 @@ impl Session {
         mut body: Incoming,
     ) -> Result<Infallible, Status> {
         let (mut decoder, mut messages) = (StreamDecoder::new(stream), Vec::new());
+        let mut order = AppendOrder::new(memory::part(16, MAX_HELD_BYTES));
         loop {
+            // No commit waits for a standby, so it can afford to wait for a missing append.
+            let sorts = matches!(stream, EtcdStream::Appends) && consensus.progress().is_standby();
             while messages.len() < MAX_BATCH_MESSAGES
                 && let Some(message) = decoder.next().map_err(broken)?
             {
-                messages.push(message);
+                if sorts { order.push(message, &mut messages) } else { messages.push(message) }
             }
-            if messages.is_empty() {
-                decoder.received.put(
-                    next_bytes(&mut body)
-                        .await?
-                        .ok_or_else(|| Status::unavailable("the member closed the connection"))?,
-                );
-            } else {
-                peers.deliver_from_etcd(consensus, self.member, std::mem::take(&mut messages));
+            if !messages.is_empty() {
+                peers.deliver_from_etcd(consensus, self.member, take_batch(&mut messages));
+                continue;
+            }
+            tokio::select! {
+                biased;
+                bytes = next_bytes(&mut body) => {
+                    let closed = || Status::unavailable("the member closed the connection");
+                    decoder.received.put(bytes?.ok_or_else(closed)?);
+                }
+                () = sleep(MAX_SILENCE), if order.is_holding() => order.release(&mut messages),
             }
         }
     }
