@@ -14,7 +14,7 @@ use crate::wire::peer as pb;
 /// How long a member keeps running after its removal. The others may still need its last messages.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// The shortest time between two heartbeat responses of a standby.
-const STANDBY_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const STANDBY_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Outbound {
     peers: Peers,

@@ -7,10 +7,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::super::outbound::STANDBY_RESPONSE_INTERVAL;
 use crate::wire::etcd_raft::{EtcdEntry, EtcdMessage};
 
 /// After this much silence, a predecessor counts as lost, and raft must reject the held appends to get it again.
 pub(super) const MAX_SILENCE: Duration = Duration::from_millis(500);
+// Each heartbeat response may cause another empty append, which would end the silence.
+const _: () = assert!(MAX_SILENCE.as_millis() < STANDBY_RESPONSE_INTERVAL.as_millis());
 /// Consensus writes each delivered batch as part of one WAL record, which must fit into a segment.
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -25,19 +28,20 @@ pub(super) struct AppendOrder {
 
 impl AppendOrder {
     pub fn new(max_bytes: usize) -> Self {
-        Self { released_through: u64::MAX, held: VecDeque::new(), held_bytes: 0, max_bytes }
+        Self { released_through: 0, held: VecDeque::new(), held_bytes: 0, max_bytes }
     }
 
     pub fn is_holding(&self) -> bool {
         !self.held.is_empty()
     }
 
-    /// Takes the next append of the stream, and adds those that raft should get now to `ready`.
-    pub fn push(&mut self, append: EtcdMessage, ready: &mut Vec<EtcdMessage>) {
+    /// Takes the next append of the stream, and adds those that raft should get now to `ready`. `committed` is this
+    /// member's commit index.
+    pub fn push(&mut self, append: EtcdMessage, committed: u64, ready: &mut Vec<EtcdMessage>) {
         if self.held.front().is_some_and(|first| first.index != last_index(&append)) {
             self.release(ready);
         }
-        let has_predecessor = append.index <= self.released_through;
+        let has_predecessor = append.index == self.released_through || append.index <= committed;
         self.held_bytes += bytes_of(&append);
         self.held.push_front(append);
         // The leader resends the newest entries later.
@@ -81,13 +85,13 @@ fn bytes_of(append: &EtcdMessage) -> usize {
 mod tests {
     use super::*;
 
-    /// Each append is given by the index before its entries and its last index. An entry has 10 KB.
+    /// Each append is given by the index before its entries and its last index. An entry has 10 KB, and entry 1 is committed.
     fn released(order: &mut AppendOrder, appends: &[(u64, u64)]) -> Vec<(u64, u64)> {
         let mut ready = Vec::new();
         for &(index, last) in appends {
             let entry = |index| EtcdEntry { index, data: vec![0; 10_000].into(), ..EtcdEntry::default() };
             let entries = (index + 1..=last).map(entry).collect();
-            order.push(EtcdMessage { index, entries, ..EtcdMessage::default() }, &mut ready);
+            order.push(EtcdMessage { index, entries, ..EtcdMessage::default() }, 1, &mut ready);
         }
         ready.iter().map(|append| (append.index, last_index(append))).collect()
     }
@@ -95,7 +99,7 @@ mod tests {
     #[test]
     fn ordered_and_repeated_appends_pass_at_once() {
         let mut order = AppendOrder::new(0);
-        for append in [(7, 9), (9, 9), (9, 12), (7, 8), (8, 10)] {
+        for append in [(1, 9), (9, 9), (9, 12), (1, 8), (8, 10)] {
             assert_eq!(released(&mut order, &[append]), [append]);
         }
     }
@@ -109,12 +113,21 @@ mod tests {
 
     #[test]
     fn a_real_gap_reaches_raft_with_the_next_append() {
-        for next in [(5, 6), (6, 7), (1, 2)] {
+        for next in [(6, 7), (1, 2)] {
             let mut order = AppendOrder::new(1 << 20);
             assert_eq!(released(&mut order, &[(0, 1), (5, 6)]), [(0, 1)]);
             assert!(order.is_holding());
             assert_eq!(released(&mut order, &[next]), [(5, 6), next]);
         }
+    }
+
+    #[test]
+    fn the_batch_after_a_gap_is_sorted() {
+        let appends = [(0, 1), (8, 9), (6, 10), (3, 6), (1, 3)];
+        assert_eq!(
+            released(&mut AppendOrder::new(1 << 20), &appends),
+            [(0, 1), (8, 9), (1, 3), (3, 6), (6, 10)]
+        );
     }
 
     #[test]

@@ -287,7 +287,11 @@ impl Session {
             while messages.len() < MAX_BATCH_MESSAGES
                 && let Some(message) = decoder.next().map_err(broken)?
             {
-                if sorts { order.push(message, &mut messages) } else { messages.push(message) }
+                if sorts {
+                    order.push(message, consensus.status().committed.index.0, &mut messages)
+                } else {
+                    messages.push(message)
+                }
             }
             if !messages.is_empty() {
                 peers.deliver_from_etcd(consensus, self.member, take_batch(&mut messages));
