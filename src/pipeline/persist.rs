@@ -121,6 +121,8 @@ pub struct Persist {
     /// The revision of the last sweep.
     removed_through: watch::Sender<Revision>,
     leftovers: Option<sweeps::Leftovers>,
+    /// The current compaction only completes an earlier one, after a startup or a partial compaction.
+    is_resumed: bool,
     /// With this many bytes in use, every compaction is a sweep.
     sweep_from_bytes: u64,
     defragmenting: Vec<DefragmentReply>,
@@ -166,6 +168,7 @@ impl Persist {
             reported_wait: Instant::now(),
             removed_through,
             leftovers: None,
+            is_resumed: compaction_is_open,
             sweep_from_bytes: 0,
             defragmenting: Vec::new(),
             next_defragmenting: Vec::new(),

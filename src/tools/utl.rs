@@ -114,6 +114,8 @@ pub(crate) enum Error {
     DataDir(#[from] datadir::Error),
     #[error(transparent)]
     Store(#[from] storage::Error),
+    #[error(transparent)]
+    Keyspace(#[from] crate::state::mvcc::Error),
     #[error("snapshot {0} requires exactly one argument")]
     OneArgument(&'static str),
     #[error("accepts 1 arg(s), received {0}")]

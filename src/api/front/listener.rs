@@ -152,7 +152,7 @@ pub async fn serve(
             accepted = connections.recv() => accepted,
             // Keeps a timer that is due earlier than the timers of requests. When a new timer is the earliest, tokio
             // wakes its own thread by a system call. Without this one, that would happen for each request.
-            _ = ticks.tick(), if idle_ticks < IDLE_TICKS => {
+            _ = ticks.tick(), if open.strong_count() > 1 && idle_ticks < IDLE_TICKS => {
                 idle_ticks += 1;
                 continue;
             }

@@ -37,7 +37,9 @@ impl Persist {
     }
 
     pub(crate) fn begin_next_compaction(&mut self) {
-        if self.compaction.is_none()
+        // A resumed sweep copies much and frees little, so it must not delay the compaction that relieves a full disk.
+        let gives_way = || self.is_resumed && self.next_compaction.is_some() && self.store.is_nearly_full();
+        if (self.compaction.is_none() || gives_way())
             && let Some(revision) = self.next_compaction.take().or_else(|| self.due_sweep())
         {
             self.begin_compaction(revision);

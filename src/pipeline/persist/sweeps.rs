@@ -27,9 +27,10 @@ impl Persist {
         self
     }
 
-    pub(super) fn plan_compaction(&self, compaction: &mut Compaction) {
+    pub(super) fn plan_compaction(&mut self, compaction: &mut Compaction) {
         let (revision, leftovers_of) = (compaction.revision(), self.leftovers.map(|left| left.through));
-        compaction.plan(leftovers_of != Some(revision) && !self.must_sweep(revision), leftovers_of);
+        self.is_resumed = leftovers_of == Some(revision);
+        compaction.plan(!self.is_resumed && !self.must_sweep(revision), leftovers_of);
     }
 
     /// The revision of the last compaction, if it was partial and a sweep cannot wait for the next one.

@@ -135,7 +135,13 @@ impl Recovery {
             digests: Default::default(),
             new_digests: Default::default(),
         });
-        let view = View { revision, compacted, tree: self.tree.finish(), pairs };
+        // An unfinished compaction has left dropped changes in the store, possibly with gaps in a key's history. No reader
+        // may see these. Pruning before the index is shared also avoids copying it.
+        let (mut tree, mut next_key) = (self.tree.finish(), (scheduled > finished).then(Vec::new));
+        while let Some(from) = next_key {
+            next_key = tree.compact_leaf(&from, compacted);
+        }
+        let view = View { revision, compacted, tree, pairs };
         let hashes = CompactionHashes::of_row(meta.get(compaction_hashes::ROW), compacted)?;
         let shared = SharedKeyspace {
             view: ArcSwap::from_pointee(view.clone()),

@@ -89,6 +89,18 @@ fn a_restart_sweeps() {
     assert_eq!(leftovers(&mut member), 0);
 }
 
+/// The store keeps the first version of the key, but not the second, which is the true predecessor of the third.
+#[test]
+fn a_leftover_is_not_the_previous_value_after_a_restart() {
+    let mut member = with_leftovers(None);
+    write(&mut member, [put(1, 20_000), put(1, 10)]);
+    request_compaction(&mut member, false);
+    assert_eq!(leftovers(&mut member), 6);
+    member.restart();
+    let snapshot = member.reader().snapshot();
+    assert!(snapshot.previous(&name(1), snapshot.compacted()).expect("read").is_none());
+}
+
 fn restart(member: &mut TestMember) {
     let applied = member.restart();
     member.allow_partial_compactions(None);

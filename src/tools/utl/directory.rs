@@ -9,11 +9,12 @@ use clap::Args;
 
 use super::{Error, api_version, wait_until_free, warn};
 use crate::pipeline::consensus::needed_snapshot;
+use crate::state::mvcc::{self, Compaction, Recovery};
 use crate::storage::datadir::{self, Places};
 use crate::storage::disk::RealDisk;
 use crate::storage::salvage::names_in;
 use crate::storage::wal::{Owner, Wal, WalOptions};
-use crate::storage::{DiskStore, DiskStoreOptions, Store};
+use crate::storage::{self, DiskStore, DiskStoreOptions, Store, StoreBatch};
 
 /// Bytes that a defragmentation copies between two flushes.
 const SLICE_BYTES: u64 = 4 << 20;
@@ -65,15 +66,35 @@ fn defragment_store(root: &Path, wal_dir: Option<&Path>, timeout: Duration) -> R
         );
         return Ok(());
     }
-    let store = open_complete_store(&places)?;
-    while store.defragment(SLICE_BYTES)? {}
-    store.flush()?;
+    let mut index = Recovery::default();
+    let store: Arc<dyn Store> = Arc::new(open_complete_store(&places, &mut index)?);
+    let swept = sweep(index, &store);
+    // On a full disk, the defragmentation may free the space that the next attempt needs.
+    if matches!(swept, Ok(()) | Err(mvcc::Error::Storage(storage::Error::Full { .. }))) {
+        while store.defragment(SLICE_BYTES)? {}
+        store.flush()?;
+    }
+    Ok(swept?)
+}
+
+/// Removes the values that a partial or interrupted compaction has left.
+fn sweep(index: Recovery, store: &Arc<dyn Store>) -> Result<(), mvcc::Error> {
+    let recovered = index.finish_index(store.clone())?;
+    if recovered.compaction_is_open {
+        let mut compaction = Compaction::begin(&recovered.keyspace.reader());
+        while compaction.step(usize::MAX)? {}
+        store.write(&StoreBatch {
+            applied: store.applied(),
+            changes: Vec::new(),
+            tables: compaction.finished()?,
+        })?;
+    }
     Ok(())
 }
 
 /// After damage or a failed read, a store may open older rows. All newer values then look dead, and a defragmentation would
 /// erase them. So the store must reach the beginning of the log, as at a start.
-fn open_complete_store(places: &Places) -> Result<DiskStore, Error> {
+fn open_complete_store(places: &Places, index: &mut Recovery) -> Result<DiskStore, Error> {
     let own = datadir::identity(&places.root)?;
     let owner = Owner { member: own.member, cluster: own.cluster };
     let (_, log) =
@@ -82,7 +103,7 @@ fn open_complete_store(places: &Places) -> Result<DiskStore, Error> {
         &places.store(),
         &DiskStoreOptions::default(),
         log.begins_after,
-        &mut |_| {},
+        &mut |change| index.add(change),
     )?;
     if needed_snapshot(&log).is_some_and(|needed| store.applied().index < needed.at_least) {
         return Err(Error::StoreBehind);

@@ -5,7 +5,7 @@ use std::process::Command;
 use decklog::wire::etcdserverpb::kv_client::KvClient;
 use decklog::wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use decklog::wire::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, HashKvRequest, PutRequest, StatusRequest,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest, PutRequest, StatusRequest,
 };
 
 use crate::cluster::releases::released_program;
@@ -59,11 +59,62 @@ async fn a_defragmentation_erases_what_a_running_compaction_drops() {
     compact(&server, CompactionRequest { revision, physical: false }).await;
     MaintenanceClient::new(server.channel.clone()).defragment(DefragmentRequest {}).await.expect("done");
     let launch = server.stop().await;
-    for (text, code) in [("valuevalue", 0), ("secret", 1)] {
-        let search =
-            Command::new("grep").args(["-rq", text]).arg(launch.data_dir().join("member/store")).status();
-        assert_eq!(search.expect("grep runs").code(), Some(code), "{text}");
-    }
+    assert!(store_has(&launch, "valuevalue") && !store_has(&launch, "secret"));
+}
+
+fn store_has(launch: &Launch, text: &str) -> bool {
+    let search =
+        Command::new("grep").args(["-rq", text]).arg(launch.data_dir().join("member/store")).status();
+    let code = search.expect("grep runs").code();
+    assert!(matches!(code, Some(0 | 1)), "{code:?}");
+    code == Some(0)
+}
+
+/// Starts a server whose last compaction has left a deleted secret in the store. Also returns its revision.
+async fn with_leftover_secret() -> (Server, i64) {
+    let mut server = Server::start(decklog_program(), &[]).await;
+    put(&server, 0..1, "secret").await;
+    let revision = put(&server, (3..300).step_by(3), "value").await;
+    compact(&server, CompactionRequest { revision, physical: true }).await;
+    let deletion = DeleteRangeRequest { key: "key-0".into(), ..DeleteRangeRequest::default() };
+    KvClient::new(server.channel.clone()).delete_range(deletion).await.expect("deleted");
+    let revision = put(&server, 150..151, "value").await;
+    compact(&server, CompactionRequest { revision, physical: false }).await;
+    assert!(server.wait_for_log(r#""partial":true"#).await);
+    (server, revision)
+}
+
+#[tokio::test]
+async fn a_defragmentation_erases_what_a_partial_compaction_left() {
+    let (server, _) = with_leftover_secret().await;
+    MaintenanceClient::new(server.channel.clone()).defragment(DefragmentRequest {}).await.expect("done");
+    assert!(!store_has(&server.stop().await, "secret"));
+}
+
+#[tokio::test]
+async fn an_offline_defragmentation_erases_what_a_partial_compaction_left() {
+    let (server, _) = with_leftover_secret().await;
+    let (before, launch) = (hash(&server, 0).await, server.stop().await);
+    assert!(store_has(&launch, "secret"));
+    let tool =
+        Command::new(decklog_program()).args(["utl", "defrag", "--data-dir"]).arg(launch.data_dir()).status();
+    assert!(tool.expect("it runs").success());
+    assert!(!store_has(&launch, "secret"));
+    assert_eq!(hash(&Server::launch(launch).await, 0).await, before);
+}
+
+#[tokio::test]
+async fn an_earlier_release_finishes_a_partial_compaction() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let Some(released) = released_program("3c17404", directory.path()) else { return };
+    let (server, revision) = with_leftover_secret().await;
+    let before = [hash(&server, revision).await, hash(&server, 0).await];
+    let mut launch = server.stop().await;
+    launch.program = released;
+    let server = Server::launch(launch).await;
+    MaintenanceClient::new(server.channel.clone()).defragment(DefragmentRequest {}).await.expect("done");
+    assert_eq!([hash(&server, revision).await, hash(&server, 0).await], before);
+    assert!(!store_has(&server.stop().await, "secret"));
 }
 
 /// That release makes holes in the files, and this one shortens them.
